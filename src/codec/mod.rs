@@ -78,6 +78,12 @@ pub trait Codec<T>: Send + Sync + 'static {
     fn checks_values(&self) -> bool {
         false
     }
+
+    /// Returns a hash of the fields that `value` has and its bytes do not show, or 0 if there are none.
+    #[doc(hidden)]
+    fn omitted_fields(&self, _value: &T) -> Result<u64, CodecError> {
+        Ok(0)
+    }
 }
 
 /// Appends the bytes of a value that is going to be stored, or returns an error if they could not be read again.

@@ -9,15 +9,15 @@ use std::collections::HashSet;
 use std::error::Error as StdError;
 use std::fmt;
 use std::ops::Deref;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::cache::TwoGenerationCache;
 use super::erase::Epoch;
 use super::kinds::{Changes, Selector};
 use super::query::WithKind;
 use super::snapshot::{self, Snapshot, Snapshots};
+use super::snapshot_form::{self, Encoded, SnapshotCodec, WithCodec};
 use super::{Event, Events, Query, RecordedEvent};
-use crate::codec::{self, Codec};
+use crate::codec::{self, Codec, CodecError};
 use crate::sync::{Arc, Mutex};
 use crate::{ErrorKind, Offset, Result};
 
@@ -160,23 +160,19 @@ pub struct Aggregates<A> {
     snapshots: Option<Snapshots>,
     /// After how many events a snapshot is stored.
     every: u64,
-    /// `None` if the aggregate encodes its snapshots itself.
-    codec: Option<Arc<dyn SnapshotCodec<A>>>,
+    codec: Arc<dyn SnapshotCodec<A>>,
 }
 
-/// A [`Codec`] without its errors. Unlike `dyn Codec<A>` it does not need `A: 'static`.
-trait SnapshotCodec<A>: Send + Sync {
-    fn save(&self, state: &A) -> Option<Vec<u8>>;
-    fn load(&self, snapshot: &[u8]) -> Option<A>;
-}
+/// Lets the aggregate encode its snapshots itself.
+struct OwnEncoding;
 
-impl<A, C: Codec<A>> SnapshotCodec<A> for C {
-    fn save(&self, state: &A) -> Option<Vec<u8>> {
-        codec::written(self, state).ok()
+impl<A: Aggregate> SnapshotCodec<A> for OwnEncoding {
+    fn save(&self, state: &A) -> Result<Option<Encoded>, CodecError> {
+        Ok(state.save().map(|bytes| (bytes, 0)))
     }
 
     fn load(&self, snapshot: &[u8]) -> Option<A> {
-        self.decode(snapshot).ok()
+        A::load(snapshot)
     }
 }
 
@@ -396,7 +392,13 @@ impl Events {
     pub fn aggregates<A: Aggregate>(&self) -> Aggregates<A> {
         self.inner.types.add(A::changes());
         let states = Arc::new(Mutex::new(TwoGenerationCache::new(STATES)));
-        Aggregates { events: self.clone(), states, snapshots: None, every: u64::MAX, codec: None }
+        Aggregates {
+            events: self.clone(),
+            states,
+            snapshots: None,
+            every: u64::MAX,
+            codec: Arc::new(OwnEncoding),
+        }
     }
 }
 
@@ -410,26 +412,30 @@ impl<A: Aggregate> Aggregates<A> {
     /// The queries of [commands](Aggregates::command_over) get snapshots too, unless the event store is encrypted.
     ///
     /// A snapshot is loaded only by the type that has stored it, as [`std::any::type_name`] names it. Two types that
-    /// load the same stream need two names, or they replace each other's snapshots. Choose another `name` also when the
-    /// form of the snapshots changes.
+    /// load the same stream need two names, or they replace each other's snapshots.
+    ///
+    /// A snapshot is used only if its state would be saved with the same bytes again, in any order. So the events
+    /// replace it after a field was added, removed or renamed. Choose another `name` when [`Aggregate::apply`] changes
+    /// what it makes of old events, or when a new field does not show in the bytes while it is empty.
     ///
     /// # Errors
     /// Returns the errors of [`Store::open_topic`](crate::Store::open_topic).
     pub fn snapshots(mut self, name: &str, every: u64) -> Result<Self> {
         let snapshots = self.events.snapshots(name)?.of_type(type_name::<A>());
-        (self.snapshots, self.every, self.codec) = (Some(snapshots), every.max(1), None);
+        (self.snapshots, self.every, self.codec) = (Some(snapshots), every.max(1), Arc::new(OwnEncoding));
         Ok(self)
     }
 
     /// Stores snapshots like [`Aggregates::snapshots`], but encodes them with a codec such as `Json`. A state that
     /// the codec would not give back is not stored, and a snapshot that it cannot decode is replaced by the events.
     ///
+    /// `Json` also notices a new field with `#[serde(skip_serializing_if)]`, except in or beside a flattened struct.
     /// A field with `#[serde(skip)]` is not stored, and has its default value when the snapshot is loaded.
     ///
     /// # Errors
     /// Returns the errors of [`Aggregates::snapshots`].
     pub fn snapshots_with(self, name: &str, every: u64, codec: impl Codec<A>) -> Result<Self> {
-        Ok(Aggregates { codec: Some(Arc::new(codec)), ..self.snapshots(name, every)? })
+        Ok(Aggregates { codec: Arc::new(WithCodec(codec)), ..self.snapshots(name, every)? })
     }
 
     /// Returns the current state of a stream. If there are no events, this is the default.
@@ -567,9 +573,9 @@ impl<A: Aggregate> Aggregates<A> {
             true => snapshots.load(&key),
             false => snapshots.load_earlier(&key, |version, next| limit.allows(version, next)),
         };
-        let Snapshot { version, next, state } = found.filter(|found| found.next > after)?;
-        let state =
-            disposable(|| self.codec.as_ref().map_or_else(|| A::load(&state), |codec| codec.load(&state)))?;
+        let found = found.filter(|found| found.next > after)?;
+        let Snapshot { version, next, .. } = found;
+        let state = snapshot_form::decode(&*self.codec, &found)?;
         let state = Loaded { state: Arc::new(state), version };
         Some(CachedAggregate { state, next, saved: version, epoch, converted: None })
     }
@@ -597,37 +603,35 @@ impl<A: Aggregate> Aggregates<A> {
         states.evict(|_| false);
     }
 
-    /// Stores a snapshot if one is due. An error does not matter, because the events are stored already.
+    /// Stores a snapshot if one is due. An error is only reported, because the events are stored already.
     fn save(&self, scope: &Scope, known: &mut CachedAggregate<A>) {
         let is_current = |epoch| self.epoch(scope).is_ok_and(|now| now == epoch);
         // A snapshot would not show which kinds were converted, and the ids of requests depend on that.
         if known.state.version >= known.saved.saturating_add(self.every)
             && known.converted.is_none()
             && let Some((snapshots, key)) = self.snapshot_key(scope)
-            && let Some(state) = self.encode(&known.state)
+            && let Some(encoded) = snapshot_form::encode(&*self.codec, &*known.state).transpose()
             && is_current(known.epoch)
         {
-            let _ = snapshots.write(
-                &key,
-                &Snapshot { version: known.state.version, next: known.next, state },
-                None,
-            );
+            let (version, next) = (known.state.version, known.next);
+            let written = match encoded {
+                Ok((state, omitted)) => {
+                    snapshots.write(&key, &Snapshot { version, next, state, omitted }, None)
+                }
+                Err(why) => {
+                    let why = format!("its snapshot: {}", codec::reason(&*why, self.events.is_encrypted()));
+                    let refused = ErrorKind::Unencodable { topic: self.events.name().to_owned(), why };
+                    return snapshots.report::<()>("writing", &Err(refused.into()));
+                }
+            };
+            snapshots.report("writing", &written);
             known.saved = known.state.version;
             if !is_current(known.epoch) {
                 // An erasure has run meanwhile, and may have missed this snapshot.
-                let _ = snapshot::erase(&self.events, &[&key]);
+                self.events.report(snapshot::ERASING, &snapshot::erase(&self.events, &[&key]));
             }
         }
     }
-
-    fn encode(&self, state: &A) -> Option<Vec<u8>> {
-        disposable(|| self.codec.as_ref().map_or_else(|| state.save(), |codec| codec.save(state)))
-    }
-}
-
-/// Saves or loads a snapshot. A panic counts as a failure, because otherwise it would end each load of the stream.
-fn disposable<T>(work: impl FnOnce() -> Option<T>) -> Option<T> {
-    catch_unwind(AssertUnwindSafe(work)).ok().flatten()
 }
 
 impl<A> Clone for Aggregates<A> {
@@ -638,7 +642,7 @@ impl<A> Clone for Aggregates<A> {
             states,
             snapshots: self.snapshots.clone(),
             every: self.every,
-            codec: self.codec.clone(),
+            codec: Arc::clone(&self.codec),
         }
     }
 }

@@ -12,11 +12,12 @@
 
 use std::fmt;
 use std::ops::{Deref, Range};
+use std::time::Instant;
 
 use super::aggregate::{CachedAggregate, Limit, ONCE_OVER, Scope, decode_into};
 use super::kinds::Selector;
 use super::others::Touched;
-use super::turns::CommandTurn;
+use super::turns::{Claim, CommandTurn};
 use super::wait::{Wait, on_this_thread};
 use super::{Aggregate, Aggregates, Append, Event, Loaded, OtherStreams, Query, RecordedEvent, deciding};
 use crate::sorted::SortedSet;
@@ -88,8 +89,10 @@ impl<A: Aggregate> Aggregates<A> {
 /// A command with its options. Created by [`Aggregates::command`] and [`Aggregates::command_over`]. The
 /// [guide](crate::guide::events) has examples.
 ///
-/// Commands on the same stream or query take turns, so each one is usually decided once. This holds for all clones of
-/// one [`Events`](super::Events). A turn lasts until the events are committed.
+/// Commands on the same stream or query take turns, so each one is usually decided once. A turn lasts until the
+/// events are committed. After a second, a waiting thread goes ahead, because the command may be waiting for that
+/// thread. If this outdates the command, it is decided again in a turn that is long enough. Plain appends, and commands
+/// over other queries, wait for no turn.
 #[must_use = "a command does nothing until `run` or `execute` is called"]
 pub struct Command<'a, A> {
     aggregates: &'a Aggregates<A>,
@@ -247,7 +250,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
         on_this_thread(Command { is_across: true, ..self }.run_with(decide, Wait::Thread))
     }
 
-    /// Executes the command like [`Command::execute_across`], from a task like [`Command::run`].
+    /// Executes the command like [`Command::execute_across`], from a task like [`Command::run`]. If the future is
+    /// dropped, the events of all streams are committed or none.
     ///
     /// # Errors
     /// Returns the errors of [`Command::execute`].
@@ -279,11 +283,13 @@ impl<'a, A: Aggregate> Command<'a, A> {
             .into());
         }
         let (mut others, mut own_conflicts) = (SortedSet::new(), 0);
-        let mut turns = self.take_turns(&others, wait).await?;
+        let mut claim = Claim::first(wait);
+        let mut turns = self.take_turns(&others, claim).await?;
         loop {
             self.wait_for_written(&others, wait).await?;
-            let removals = store.removals();
+            let (removals, began) = (store.removals(), Instant::now());
             let mut step = self.step(&mut decide, &others)?;
+            claim = claim.after(began.elapsed());
             if let Step::Append(append, _) = &mut step {
                 append.removals = Some(removals);
             }
@@ -294,6 +300,10 @@ impl<'a, A: Aggregate> Command<'a, A> {
                     return Ok(self.first_outcome(&first)?);
                 }
                 Step::Outdated(loaded) => loaded,
+                Step::Append(_, decided) if self.would_overtake(&decided.others, &others) => {
+                    self.remember(decided.known);
+                    decided.others
+                }
                 Step::Append(append, decided) => match store.commit_with(append, wait).await {
                     Ok(positions) => return Ok(self.outcome(decided, positions)),
                     Err(error)
@@ -310,15 +320,26 @@ impl<'a, A: Aggregate> Command<'a, A> {
                     Err(error) => return Err(error.into()),
                 },
             };
-            if loaded.difference(&others).next().is_some() {
+            let has_lost = !turns.iter().all(|turn| turn.keep(claim));
+            if has_lost {
+                claim = claim.doubled();
+            }
+            if has_lost || loaded.difference(&others).next().is_some() {
                 others.extend(loaded);
                 turns.clear();
-                turns = self.take_turns(&others, wait).await?;
+                turns = self.take_turns(&others, claim).await?;
             }
         }
     }
 
-    async fn take_turns(&self, others: &SortedSet<String>, wait: Wait) -> Result<Vec<CommandTurn<'a>>> {
+    /// Returns whether a decision has used a stream without its turn, while another command is decided again there.
+    fn would_overtake(&self, used: &SortedSet<String>, with_turn: &SortedSet<String>) -> bool {
+        let store = &self.aggregates.events;
+        let mut without_turn = used.difference(with_turn).map(Query::stream);
+        without_turn.any(|query| store.inner.turns.has_repeat(&query) && !deciding::has_turn(store, &query))
+    }
+
+    async fn take_turns(&self, others: &SortedSet<String>, claim: Claim) -> Result<Vec<CommandTurn<'a>>> {
         let store = &self.aggregates.events;
         let mut queries = Vec::from_iter(others.iter().map(|stream| Arc::new(Query::stream(stream))));
         let before = |own| others.iter().filter(|other| other.as_str() < own).count();
@@ -326,7 +347,9 @@ impl<'a, A: Aggregate> Command<'a, A> {
         let mut turns = Vec::with_capacity(queries.len());
         for query in queries {
             deciding::check_outside(store, &query)?;
-            turns.push(store.inner.turns.take(query, wait).await);
+            if !deciding::has_turn(store, &query) {
+                turns.push(store.inner.turns.take(query, claim).await);
+            }
         }
         Ok(turns)
     }

@@ -128,7 +128,8 @@ impl Events {
         on_this_thread(self.commit_with(append, Wait::Thread))
     }
 
-    /// Appends like [`Events::append`], from a task of any async runtime. See [`Events::commit_async`].
+    /// Appends like [`Events::append`], from a task of any async runtime. If the future is dropped, either all events
+    /// are committed or none: see [`Events::commit_async`].
     ///
     /// # Errors
     /// Returns the errors of [`Events::append`].

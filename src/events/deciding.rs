@@ -35,6 +35,14 @@ pub(super) fn check_outside(events: &Events, query: &Query) -> Result<()> {
     }
 }
 
+/// Returns `true` if this thread is deciding a command on this query, with any handle of the event store.
+pub(super) fn has_turn(events: &Events, query: &Query) -> bool {
+    let is_same = |outer: &Decision| {
+        Arc::ptr_eq(&outer.events.inner.turns, &events.inner.turns) && *outer.query == *query
+    };
+    DECISIONS.try_with(|all| all.borrow().iter().any(is_same)).unwrap_or(false)
+}
+
 /// Calls a decision. Returns its result, and the positions of the events that it has appended to this event store.
 pub(super) fn run<T>(
     events: &Events,

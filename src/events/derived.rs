@@ -3,7 +3,10 @@
 //! Rows of views and snapshots choose their encryption keys first, and are stored only if no subject was forgotten
 //! since they were computed.
 
+use std::fmt::Display;
+
 use super::Events;
+use crate::failures::Work;
 use crate::{
     Acks, BatchReceipt, Error, ErrorKind, Offset, Partition, Record, RecordRef, Result, Topic, TopicConfig,
 };
@@ -12,6 +15,11 @@ use crate::{
 pub(super) const LOST_KEYS: &str = "lost-keys";
 
 impl Events {
+    /// Takes the result of work whose error no caller gets.
+    pub(super) fn report<T>(&self, work: impl Display, result: &Result<T>) {
+        self.inner.store.failures().report(Work::Events, format_args!("{}: {work}", self.name()), result);
+    }
+
     /// Opens the topic of a view or of snapshots, which is encrypted if the events are.
     pub(super) fn open_derived(&self, name: &str, config: TopicConfig) -> Result<Topic> {
         // A new topic accepts any key, and would refuse the right one afterwards.

@@ -59,10 +59,12 @@ impl Events {
     /// its last remaining event. So new events can get the versions of erased ones. Do not append with an expected
     /// version that you read before the erasure.
     ///
+    /// **It deletes all files named `quarantine-…`** of the events, their snapshots and their views, because nothing
+    /// tells whose data a damaged file has. It also appends one record without key, value and headers. Only a plain
+    /// consumer or [`Partition`] returns that record; typed topics, worker pools and stream applications skip it.
+    ///
     /// After all steps of the guide, these places can still have the data:
     ///
-    /// - files named `quarantine-…`, which a recovery or a repair has left in a partition's directory, until you delete
-    ///   them
     /// - on Windows, the old file of a segment, until the first maintenance after the program has dropped its records
     /// - earlier versions of objects in a bucket with versioning
     /// - the memory of programs, and files that a reader in another process has open
@@ -157,7 +159,8 @@ impl Events {
         let moved = self.inner.partition.append([Record::to(&self.inner.topic)], None, Acks::All);
         // Commands may have stored snapshots meanwhile. Those that do it later notice the new count.
         erased.and(moved).and_then(|_| snapshot::erase(self, streams))?;
-        self.remove_unused_databases()?;
+        self.report(snapshot::ERASING, &Ok(()));
+        self.remove_unused_view_files()?;
         self.inner.store.remove_deleted_topics()
     }
 
@@ -206,7 +209,8 @@ impl Store {
     /// erase all records of a key or none, because an earlier value would count again.
     ///
     /// Records that retention or [`Store::delete_records`] has deleted can still be in a file. All of these are erased
-    /// too, and so is what the deletion of topics has left. They are not passed to `is_erased`, and not counted.
+    /// too, and so is what the deletion of topics has left, and **every file named `quarantine-…`** of this topic. They
+    /// are not passed to `is_erased`, and not counted.
     ///
     /// ```
     /// use logstead::{Record, Store, TopicConfig};

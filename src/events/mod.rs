@@ -43,6 +43,7 @@ mod read;
 #[cfg(feature = "serde")]
 mod serde_form;
 mod snapshot;
+mod snapshot_form;
 mod streams;
 mod subscription;
 mod turns;
@@ -110,7 +111,7 @@ struct EventsInner {
     snapshot_types: Arc<SnapshotTypes>,
     erasures: Arc<Erasures>,
     heads: Mutex<Heads>,
-    turns: Turns,
+    turns: Arc<Turns>,
     stream_names: Mutex<StreamNames>,
 }
 
@@ -162,7 +163,7 @@ impl Events {
             snapshot_types: store.attached(key, || Ok(SnapshotTypes::default()))?,
             erasures: store.attached(key, || Ok(Erasures::default()))?,
             heads: Mutex::ranked(Rank::EventHeads, Heads::new()),
-            turns: Turns::default(),
+            turns: store.attached(key, || Ok(Turns::default()))?,
             stream_names: Mutex::default(),
         };
         Ok(Events { inner: Arc::new(inner) })

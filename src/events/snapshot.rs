@@ -9,8 +9,8 @@
 //! any stream, so each erasure removes it, and an encrypted event store has none.
 //!
 //! A snapshot has its version, and the position and a checksum of the last event that it can include, so that it can be
-//! compared with the event store. That of an aggregate also has the name of its type. Older snapshots can lack the
-//! checksum and the type.
+//! compared with the event store. That of an aggregate also has the name of its type, and a hash of the fields that its
+//! codec has left out. Older snapshots can lack the checksum, the type and the hash.
 
 use std::str::FromStr;
 
@@ -28,6 +28,10 @@ const VERSION: &str = "version";
 const NEXT: &str = "next";
 const SUM: &str = "sum";
 const TYPE: &str = "aggregate";
+const OMITTED: &str = "omitted";
+
+/// Names the failure of a command to erase a snapshot that it has stored during an erasure.
+pub(super) const ERASING: &str = "erasing snapshots";
 
 /// The last snapshot of each stream, or of any other key, for programs that build their state without
 /// [`Aggregates`](super::Aggregates). Created by [`Events::snapshots`].
@@ -74,6 +78,8 @@ pub struct Snapshot {
     pub(super) next: Offset,
     /// The bytes that were saved.
     pub state: Vec<u8>,
+    /// See `Codec::omitted_fields`.
+    pub(super) omitted: u64,
 }
 
 impl Events {
@@ -116,6 +122,11 @@ impl Snapshots {
         }
     }
 
+    /// Takes the result of work whose failure only makes loading slower.
+    pub(super) fn report<T>(&self, work: &str, result: &Result<T>) {
+        self.events.report(format_args!("{work} snapshots {}", self.name), result);
+    }
+
     fn key(&self, stream: &str) -> String {
         format!("{stream}{}", self.suffix)
     }
@@ -123,7 +134,9 @@ impl Snapshots {
     /// Returns the last snapshot of a key. Returns `None` if there is none that can be read, or if the event store has
     /// lost events that it had when the snapshot was saved. Read the events instead then.
     pub fn load(&self, key: &str) -> Option<Snapshot> {
-        self.decode(&self.partition.last_of(&self.key(key)).ok()??.record(), &|_, _| true)
+        let last = self.partition.last_of(&self.key(key));
+        self.report("reading", &last);
+        self.decode(&last.ok()??.record(), &|_, _| true)
     }
 
     /// Returns the last snapshot of a key whose version and `next` fit. Earlier ones exist until a compaction.
@@ -146,8 +159,8 @@ impl Snapshots {
         if !has_last_event(&self.events, record, next).ok()? {
             return None;
         }
-        let state = record.value()?.to_vec();
-        self.events.has_same_keys(record).ok()?.then_some(Snapshot { version, next, state })
+        let (state, omitted) = (record.value()?.to_vec(), number(record, OMITTED).unwrap_or(0));
+        self.events.has_same_keys(record).ok()?.then_some(Snapshot { version, next, state, omitted })
     }
 
     /// Stores the state of a key, which follows from events that are committed. Returns `false` and stores nothing if
@@ -157,7 +170,8 @@ impl Snapshots {
     /// Returns the errors of [`Partition::append`].
     pub fn save(&self, key: &str, version: u64, state: &[u8]) -> Result<bool> {
         let last = self.events.last_position()?;
-        let snapshot = Snapshot { version, next: last.map_or(0, |last| last + 1), state: state.to_vec() };
+        let snapshot =
+            Snapshot { version, next: last.map_or(0, |last| last + 1), state: state.to_vec(), omitted: 0 };
         loop {
             let end = self.partition.try_log_end_offset()?;
             if self.load(key).is_some_and(|stored| stored.version >= version) {
@@ -175,8 +189,10 @@ impl Snapshots {
         let (key, version, next) = (self.key(key), saved.version.to_string(), saved.next.to_string());
         let Some(sum) = sum_before(&self.events, saved.next)? else { return Ok(false) };
         let (sum, lost) = (sum.to_string(), self.events.lost_keys()?);
+        let omitted = (saved.omitted != 0).then(|| saved.omitted.to_string());
         let mut headers = vec![header(VERSION, &version), header(NEXT, &next), header(SUM, &sum)];
         headers.extend(self.aggregate.map(|name| header(TYPE, name)));
+        headers.extend(omitted.as_ref().map(|omitted| header(OMITTED, omitted)));
         headers.extend(lost.as_ref().map(|lost| header(LOST_KEYS, lost)));
         let record = Record::to(&self.topic).key(&key).value(&saved.state).headers(&headers);
         let is_current = || Ok(sum_before(&self.events, saved.next)?.is_some());

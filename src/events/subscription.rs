@@ -42,8 +42,8 @@ pub struct Subscription {
     selector: Selector,
     progress: ProgressGuard,
     consumer: Consumer,
-    /// Whether a group keeps the position.
-    is_named: bool,
+    /// The group that keeps the position.
+    name: Option<String>,
     /// Events that were read and not returned yet.
     ready: VecDeque<RecordedEvent>,
     /// The position after everything that was read. `None` until the group has given the events to this subscription.
@@ -101,7 +101,7 @@ impl Events {
     pub fn subscribe(&self, name: &str, query: Query) -> Result<Subscription> {
         let mut consumer = self.inner.store.group(name).from_beginning().driven().consumer()?;
         consumer.subscribe([self.name()])?;
-        Ok(Subscription::new(self, query, consumer, true))
+        Ok(Subscription::new(self, query, consumer, Some(name.to_owned())))
     }
 
     /// Follows the events after a position, for a program that stores the position itself. If it stores it together
@@ -138,7 +138,7 @@ impl Events {
         let mut consumer = self.inner.store.consumer_with(config)?;
         consumer.assign([(self.name(), 0)])?;
         consumer.seek(self.name(), 0, first_after(after))?;
-        Ok(Subscription::new(self, query, consumer, false))
+        Ok(Subscription::new(self, query, consumer, None))
     }
 
     /// Follows the events after a bookmark like [`Events::follow`], if the event store still has the event of the
@@ -176,12 +176,12 @@ impl Events {
 }
 
 impl Subscription {
-    fn new(events: &Events, query: Query, consumer: Consumer, is_named: bool) -> Subscription {
+    fn new(events: &Events, query: Query, consumer: Consumer, name: Option<String>) -> Subscription {
         Subscription {
             events: events.clone(),
             selector: Selector::new(events, query),
             consumer,
-            is_named,
+            name,
             ready: VecDeque::new(),
             read_to: None,
             handled: None,
@@ -283,7 +283,7 @@ impl Subscription {
     }
 
     fn check_named(&self) -> Result<()> {
-        if self.is_named { Ok(()) } else { Err(ErrorKind::NoGroup.into()) }
+        if self.name.is_some() { Ok(()) } else { Err(ErrorKind::NoGroup.into()) }
     }
 
     /// Returns a transaction with the results of the next events and the position after them, and their number.
@@ -339,7 +339,7 @@ impl Subscription {
         }
         self.discard_outdated()?;
         self.mark_handled();
-        let is_due = self.is_named && self.events.now() >= self.committed_at + STORE_INTERVAL;
+        let is_due = self.name.is_some() && self.events.now() >= self.committed_at + STORE_INTERVAL;
         if is_due { self.store_position() } else { Ok(()) }
     }
 
@@ -410,7 +410,7 @@ impl Subscription {
     /// Returns the errors of [`Consumer::commit`](crate::Consumer::commit).
     pub fn commit(&mut self) -> Result<()> {
         self.mark_handled();
-        if let Some(handled) = self.handled.filter(|_| self.is_named) {
+        if let Some(handled) = self.handled.filter(|_| self.name.is_some()) {
             self.consumer.commit_offsets([(self.events.name(), 0, handled)])?;
             self.committed = self.handled;
         }
@@ -438,15 +438,22 @@ impl Subscription {
         }
     }
 
+    fn report_position(&self, stored: &Result<()>) {
+        if let Some(name) = &self.name {
+            self.events.report(format_args!("position of {name}"), stored);
+        }
+    }
+
     /// Commits the position, if it has changed. A process that is killed later continues there.
     fn store_position(&mut self) -> Result<()> {
-        let is_new = self.is_named && self.committed != self.handled;
+        let is_new = self.name.is_some() && self.committed != self.handled;
         let Some(handled) = self.handled.filter(|_| is_new) else { return Ok(()) };
         match self.consumer.commit_offsets_async([(self.events.name(), 0, handled)]) {
             // Another subscription has these events now. It continues at the last position that was stored.
             Err(error) if matches!(error.kind(), ErrorKind::NotOwner { .. }) => {}
             stored => stored?,
         }
+        self.report_position(&Ok(()));
         (self.committed, self.committed_at) = (self.handled, self.events.now());
         Ok(())
     }
@@ -467,7 +474,8 @@ impl Iterator for Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         // If this fails, some events are returned again.
-        let _ = self.store_position();
+        let stored = self.store_position();
+        self.report_position(&stored);
     }
 }
 
@@ -569,7 +577,7 @@ impl AsyncSubscription {
     }
 
     /// Like [`AsyncSubscription::next_transactional`], with up to `max` events in one transaction. Returns their
-    /// number.
+    /// number. If the future is dropped, they take effect together or come again.
     ///
     /// # Errors
     /// Returns the errors of [`Subscription::next_batch_transactional`].
@@ -595,7 +603,9 @@ impl AsyncSubscription {
         poll_fn(|cx| self.poll_commit(cx)).await?;
         let subscription = &mut self.inner;
         subscription.mark_handled();
-        let Some(handled) = subscription.handled.filter(|_| subscription.is_named) else { return Ok(()) };
+        let Some(handled) = subscription.handled.filter(|_| subscription.name.is_some()) else {
+            return Ok(());
+        };
         subscription.consumer.commit_offsets_async([(subscription.events.name(), 0, handled)])?;
         subscription.committed = Some(handled);
         subscription.events.inner.store.topic(OFFSETS_TOPIC)?.all_committed().await

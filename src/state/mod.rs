@@ -52,8 +52,7 @@ impl StateStorage {
     /// store keeps the rows in memory. That of an encrypted view has keys and offsets, but no values.
     ///
     /// After `Events::erase`, the next read builds a new file without a trace of deleted rows. On a full disk, a read
-    /// that needs to build or commit it returns `ErrorKind::Full`. Only one handle of a view can have the database, so
-    /// clone that handle.
+    /// that needs to build or commit it returns `ErrorKind::Full`. The handles of a view share its database.
     #[cfg(feature = "database")]
     pub fn database(memory_bytes: usize) -> Self {
         StateStorage { database_bytes: Some(memory_bytes.max(1 << 20)), allows_plain_values: false }

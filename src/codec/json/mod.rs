@@ -60,6 +60,10 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
     fn checks_values(&self) -> bool {
         true
     }
+
+    fn omitted_fields(&self, value: &T) -> Result<u64, CodecError> {
+        Ok(parts::omitted(value)?)
+    }
 }
 
 /// Decodes the JSON of a value and compares the result. `root` is the path of the type.

@@ -23,6 +23,12 @@ pub(super) trait Parts {
 
     /// Called for a struct with `#[serde(flatten)]`. It is written as a map, so paths do not tell its fields apart.
     fn add_flattened(&mut self) {}
+
+    /// Called for a field that is left out by `#[serde(skip_serializing_if)]`.
+    #[inline]
+    fn add_omitted(&mut self, path: u64) {
+        self.add(path, || 0);
+    }
 }
 
 /// Passes all parts of a value to `parts`. Their paths begin with `root`.
@@ -48,6 +54,29 @@ impl Parts for Digest {
     #[inline]
     fn add(&mut self, path: u64, content: impl FnOnce() -> u64) {
         self.0 = self.0.wrapping_add(mix(mix(path, content()), 0));
+    }
+}
+
+/// Returns a hash of the fields that are left out. Snapshots store it, so they are made again if it is changed.
+pub(super) fn omitted<T: Serialize>(value: &T) -> Result<u64, Error> {
+    let mut sum = Omitted(0);
+    walk(value, 0, &mut sum).map(|()| sum.0)
+}
+
+struct Omitted(u64);
+
+impl Parts for Omitted {
+    #[inline]
+    fn name(name: &'static str) -> u64 {
+        hash(name.as_bytes())
+    }
+
+    #[inline]
+    fn add(&mut self, _: u64, _: impl FnOnce() -> u64) {}
+
+    #[inline]
+    fn add_omitted(&mut self, path: u64) {
+        self.0 = self.0.wrapping_add(path);
     }
 }
 
@@ -336,7 +365,7 @@ macro_rules! structs {
             }
 
             fn skip_field(&mut self, name: &'static str) -> Result<(), Error> {
-                self.parts.add(mix(mix(self.path, P::name(name)), Step::LeftOut as u64), || 0);
+                self.parts.add_omitted(mix(mix(self.path, P::name(name)), Step::LeftOut as u64));
                 Ok(())
             }
 

@@ -36,7 +36,7 @@ use super::{Events, Query, RecordedEvent};
 use crate::codec::{self, Ordered, Plain};
 use crate::state::{KeyRange, Overlay, StateStorage};
 use crate::store::Attachment;
-use crate::sync::{Arc, Condvar, Mutex, callback};
+use crate::sync::{Arc, Condvar, Mutex, Turn, callback};
 use crate::{
     Acks, CleanupPolicy, Durability, Error, ErrorKind, Offset, Partition, Record, Result, Topic, TopicConfig,
     header,
@@ -44,7 +44,7 @@ use crate::{
 use codecs::Codecs;
 use page::Page;
 use position::{POSITION, Position, VERSION};
-use replica::Replica;
+use replica::{Replica, SharedReplica};
 use rows::value_of;
 
 pub use codecs::AsKey;
@@ -81,9 +81,7 @@ struct ViewInner {
     state: Mutex<ViewState>,
     moved: Condvar,
     settings: Settings,
-    /// `None` until the rows are first needed in order, and after an error. This lock has no rank: a thread that
-    /// waits for it holds no other one.
-    replica: parking_lot::Mutex<Option<Replica>>,
+    replica: Arc<SharedReplica>,
     _version: Arc<OpenVersion>,
 }
 
@@ -206,6 +204,10 @@ impl Events {
     fn open_view(&self, name: &str, query: Query, settings: Settings, apply: Box<Apply>) -> Result<View> {
         let store = &self.inner.store;
         let is_read_only = self.inner.topic.is_read_only();
+        self.inner.topic.check_process()?;
+        // Otherwise two threads could find the same outdated topic, and the second would delete its successor.
+        let opening = store.attached(self.inner.topic.identity(), || Ok(Turn::default()))?;
+        let turn = opening.take();
         let mut topic = self.view_topic(name)?;
         let open_version =
             |topic: &Topic| store.attached(topic.identity(), || Ok(OpenVersion(settings.version)));
@@ -218,6 +220,7 @@ impl Events {
             topic = self.view_topic(name)?;
         }
         let (partition, _version) = (topic.partition(0)?, open_version(&topic)?);
+        drop(turn);
         let (rows, selector) = (Rows::new(&partition), Selector::new(self, query));
         let (cursor, no_space, deletions) = (None, None, None);
         let projector =
@@ -226,7 +229,7 @@ impl Events {
         // In a read-only store there is nothing to apply.
         let seen = if is_read_only { Offset::MAX } else { 0 };
         let (state, events) = (Mutex::new(ViewState { seen, unstored: None, projector }), self.clone());
-        let (moved, replica) = (Condvar::new(), parking_lot::Mutex::new(None));
+        let (moved, replica) = (Condvar::new(), SharedReplica::of(self, &topic, &settings.storage)?);
         let inner = ViewInner { events, topic, partition, state, moved, settings, replica, _version };
         Ok(View { inner: Arc::new(inner) })
     }
@@ -400,7 +403,9 @@ impl View {
         }
         view.state.lock().projector = Some(projector);
         view.moved.notify_all();
-        followed.unwrap_or_else(|panic| resume_unwind(panic))
+        let no_space: Result<Option<Error>> = followed.unwrap_or_else(|panic| resume_unwind(panic));
+        // Readers get their rows from memory, and no error.
+        no_space.inspect(|full| view.events.report(view.topic.name(), &full.clone().map_or(Ok(()), Err)))
     }
 }
 
@@ -411,18 +416,10 @@ impl fmt::Debug for View {
     }
 }
 
-impl Drop for ViewInner {
-    fn drop(&mut self) {
-        let Some(replica) = self.replica.get_mut().take() else { return };
-        // A forked process must not close the database, because the parent still uses it.
-        if self.topic.check_process().is_ok() { replica.close() } else { std::mem::forget(replica) }
-    }
-}
-
 impl ViewInner {
     /// Calls `work` with the sorted copy of the rows. After an error the next call opens the copy again.
     fn with_replica<T>(&self, work: impl FnOnce(&mut Replica) -> Result<T>) -> Result<T> {
-        let mut slot = self.replica.lock();
+        let mut slot = self.replica.slot.lock();
         let mut replica = match slot.take() {
             Some(replica) if replica.is_current(&self.events)? => replica,
             outdated => {
@@ -432,13 +429,14 @@ impl ViewInner {
         };
         let done = work(&mut replica)?;
         *slot = Some(replica);
+        self.replica.report(&Ok(()));
         Ok(done)
     }
 
     /// Passes new records to the sorted copy before compaction can remove some, which would make it start again. A
     /// thread that has the copy does that itself, and an error is left to the next reader.
     fn feed_replica(&self) {
-        let Some(mut slot) = self.replica.try_lock() else { return };
+        let Some(mut slot) = self.replica.slot.try_lock() else { return };
         let Some(mut replica) = slot.take() else { return };
         if matches!(replica.is_current(&self.events), Ok(true)) && replica.follow().is_ok() {
             *slot = Some(replica);

@@ -11,11 +11,55 @@ use std::time::Duration;
 use super::position::POSITION;
 use crate::events::Events;
 use crate::state::{KeyRange, OrderedStore, StateStorage, Usage, Visit};
+use crate::store::Attachment;
+use crate::sync::Arc;
 use crate::topic::internal::{Cursor, Found};
-use crate::{IsolationLevel, Offset, Partition, Records, Result};
+use crate::{IsolationLevel, Offset, Partition, Records, Result, Topic};
 
 /// After so many bytes of the topic, a database commits.
 const COMMIT_BYTES: usize = 256 * 1024;
+
+/// How long a new handle waits while the last one of the view is closing the database.
+const CLOSE_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// The place of a copy. A database is one file, so all handles of a view that use it share their copy.
+pub(super) struct SharedReplica {
+    /// `None` until the rows are first needed in order, and after an error. This lock has no rank: a thread that
+    /// waits for it holds no other one.
+    pub(super) slot: parking_lot::Mutex<Option<Replica>>,
+    events: Events,
+    topic: Topic,
+}
+
+impl Attachment for SharedReplica {}
+
+impl SharedReplica {
+    pub(super) fn of(events: &Events, topic: &Topic, storage: &StateStorage) -> Result<Arc<SharedReplica>> {
+        let new = || Ok(SharedReplica { slot: None.into(), events: events.clone(), topic: topic.clone() });
+        if storage.is_database() {
+            events.inner.store.attached(topic.identity(), new)
+        } else {
+            new().map(Arc::new)
+        }
+    }
+
+    pub(super) fn report(&self, result: &Result<()>) {
+        self.events.report(format_args!("database of {}", self.topic.name()), result);
+    }
+}
+
+impl Drop for SharedReplica {
+    /// Stores the position of a database, for the next start. After an error it continues from its last commit.
+    fn drop(&mut self) {
+        let Some(mut replica) = self.slot.get_mut().take() else { return };
+        // A forked process must not close the database, because the parent still uses it.
+        if self.topic.check_process().is_ok() {
+            self.report(&replica.commit())
+        } else {
+            std::mem::forget(replica)
+        }
+    }
+}
 
 pub(super) struct Replica {
     rows: Box<dyn OrderedStore>,
@@ -42,7 +86,7 @@ impl Replica {
         let erasures = has_file.then(|| erasures(events)).transpose()?;
         let generation = erasures.unwrap_or(0);
         let instance = partition.opened()?.instance();
-        let usage = Usage { shares: 1, generation, is_temporary: false, patience: Duration::ZERO };
+        let usage = Usage { shares: 1, generation, is_temporary: false, patience: CLOSE_WAIT_MAX };
         let rows = storage.open(partition, usage)?;
         let position = rows.position();
         if position.is_none() && generation > 0 {
@@ -114,12 +158,6 @@ impl Replica {
 
     fn commit(&mut self) -> Result<()> {
         if std::mem::take(&mut self.uncommitted_bytes) == 0 { Ok(()) } else { self.rows.commit(self.next) }
-    }
-
-    /// Stores the position of a database, for the next start.
-    pub(super) fn close(mut self) {
-        // After an error the database continues from its last commit.
-        let _ = self.commit();
     }
 
     /// Calls `visit` with the rows of a range. Sets `is_outdated` and stops if the topic no longer has a value.

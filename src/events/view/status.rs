@@ -30,14 +30,14 @@ impl Events {
         names
     }
 
-    /// Removes the databases that no handle has open. They can have rows that were deleted long ago. A handle that has
-    /// its database open builds it again itself after an erasure.
-    pub(in crate::events) fn remove_unused_databases(&self) -> Result<()> {
-        #[cfg(feature = "database")]
+    /// Removes the files of views that can have rows which were deleted long ago: those that are never read, and the
+    /// databases that no handle has open. A handle builds its open database again itself after an erasure.
+    pub(in crate::events) fn remove_unused_view_files(&self) -> Result<()> {
         for name in self.view_names() {
-            crate::state::remove_unused(
-                &self.inner.store.topic(&self.view_topic_name(&name))?.partition(0)?,
-            )?;
+            let partition = self.inner.store.topic(&self.view_topic_name(&name))?.partition(0)?;
+            partition.erase("Events::erase", &[])?;
+            #[cfg(feature = "database")]
+            crate::state::remove_unused(&partition)?;
         }
         Ok(())
     }

@@ -5,7 +5,8 @@
 //! So a crash leaves either the old or the new segments. All other records keep their offsets and their content.
 //!
 //! Invariant: a caller can only choose among the records that it can read. So each erasure also removes all that are
-//! stored and cannot be read any more: those before the start of the log, and those in old files and in the journal.
+//! stored and cannot be read any more: those before the start of the log, and those in old files, in quarantine and in
+//! the journal.
 
 use std::ops::Range;
 
@@ -19,6 +20,8 @@ use super::{CompactOptions, Compactor};
 use crate::cipher::LogCipher;
 use crate::error::Result;
 use crate::record::RecordIter;
+use crate::segment::name::QUARANTINE_PREFIX;
+use crate::storage::EntryKind;
 use crate::sync::callback;
 use crate::types::Offset;
 
@@ -36,7 +39,24 @@ impl Compactor<'_> {
         if let Some(last) = offsets.last().copied().max(has_deleted.then_some(before - 1)) {
             self.change(Change::Erase(Erased { before, offsets }), last)?;
         }
+        self.remove_quarantined()?;
         self.remove_old_files()
+    }
+
+    /// Removes what recoveries and repairs have set aside. [`Compactor::remove_old_files`] syncs the directory.
+    fn remove_quarantined(&self) -> Result<()> {
+        if self.log.env.is_read_only() {
+            return Ok(());
+        }
+        let (storage, dir) = (self.log.env.storage.as_ref(), &self.log.dir);
+        let _names = self.log.file_names.lock();
+        self.log.check_writable()?;
+        for file in storage.list(dir)? {
+            if file.kind == EntryKind::File && file.name.starts_with(QUARANTINE_PREFIX) {
+                storage.remove_file(&dir.join(&file.name))?;
+            }
+        }
+        Ok(())
     }
 
     /// Encrypts all records again that were encrypted with older keys. Records whose keys were deleted stay as they

@@ -456,8 +456,8 @@ impl PartitionCopy<'_, '_> {
             ) => !kept.contains(&base),
             Some(SegmentFile::Snapshot(offset)) => offset != end && !here.contains_key(*name),
             Some(SegmentFile::Deleted | SegmentFile::Cleaned | SegmentFile::Swap) => true,
-            // A small file that was being replaced.
-            None => name.ends_with(".tmp"),
+            // A small file that was being replaced, or what a repair has set aside. That can have erased records.
+            None => name.ends_with(".tmp") || name.starts_with(name::QUARANTINE_PREFIX),
         };
         let files = self.there.iter().filter(|(_, entry)| entry.kind != EntryKind::Directory);
         files.map(|(name, _)| name).filter(is_stale).map(|name| self.to.join(name)).collect()

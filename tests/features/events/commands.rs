@@ -1,8 +1,9 @@
 //! Commands with options, commands over queries, and appends that do more than add to one stream.
 
 use std::pin::pin;
-use std::sync::Barrier;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Barrier, mpsc};
+use std::time::Duration;
 
 use logstead::events::{Aggregates, Append, Command, Event, Events, Expected, Query};
 use logstead::{Error, ErrorKind, SimDisk};
@@ -225,4 +226,44 @@ fn an_append_can_name_a_stream_twice_or_only_check() {
     assert!(poll(check.as_mut()).is_none());
     store.maintain().unwrap();
     assert_eq!(poll(check).unwrap().unwrap(), 13..13);
+}
+
+#[test]
+fn a_slow_command_is_decided_twice_at_most_while_other_commands_keep_coming() {
+    // The others use the same handle, another handle, or come from another stream.
+    let run = |route| {
+        let (store, events) = open_manual(&SimDisk::new(1));
+        let rooms = events.aggregates::<Room>();
+        let rivals =
+            if route == 1 { Events::open(&store, "hotel").unwrap().aggregates() } else { rooms.clone() };
+        let rival = |day| match route {
+            2 => drop(
+                rivals
+                    .command("guest")
+                    .execute_across(|_, others| {
+                        others.append(&rivals, "room", [Change::Booked { day }]).map(|()| [])
+                    })
+                    .unwrap(),
+            ),
+            _ => drop(rivals.execute("room", book(day)).unwrap()),
+        };
+        let mut decisions = 0;
+        std::thread::scope(|scope| {
+            let slow = rooms.execute("room", |room| {
+                decisions += 1;
+                assert!(decisions <= 2, "route {route}");
+                let ((sender, ended), day) = (mpsc::channel::<()>(), decisions);
+                scope.spawn(move || {
+                    rival(day);
+                    drop(sender);
+                });
+                // A decision lasts longer than a first turn, unless it is outdated before that.
+                let _ = ended.recv_timeout(Duration::from_millis(if route == 2 { 100 } else { 1_300 }));
+                book(0)(room)
+            });
+            slow.unwrap();
+        });
+        assert_eq!(events.version("room").unwrap(), u64::from(decisions) + 1);
+    };
+    std::thread::scope(|scope| (0..3).for_each(|route| drop(scope.spawn(move || run(route)))));
 }

@@ -1,6 +1,8 @@
 //! A command stores only what can be loaded again, and a name stands for one thing. Random commands, some with events
-//! that cannot be applied, run against lists of numbers, between restarts and appends of others.
+//! that cannot be applied, run against lists of numbers, between restarts, releases with other fields, and appends of
+//! others.
 
+use std::collections::HashSet;
 use std::error::Error as StdError;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
@@ -111,6 +113,50 @@ impl TypedAggregate for Audit {
 
     fn apply(&mut self, event: &Change) {
         if *event == Change::Added(UNCOUNTABLE) { fail() } else { self.0 += 1 }
+    }
+}
+
+/// Loads a stream in each of several releases of a program, whose types have the same name. Each stores snapshots, and
+/// must get the state of the events whatever the release before it has stored.
+fn load_in_releases(events: &Events, stream: &str, random: &mut Random) {
+    macro_rules! release {
+        ($($(#[$form:meta])* $field:ident),*) => {{
+            #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+            struct Details { $($(#[$form])* $field: Option<u32>),* }
+
+            #[derive(Clone, Default, Serialize, Deserialize)]
+            struct Summary { details: Details, articles: HashSet<u32>, #[serde(skip)] applied: u32 }
+
+            impl TypedAggregate for Summary {
+                type Event = Change;
+
+                fn apply(&mut self, event: &Change) {
+                    self.applied += 1;
+                    if let Change::Added(article) = *event {
+                        self.articles.insert(article);
+                        $(self.details.$field = (stringify!($field) != "never").then_some(article);)*
+                    }
+                }
+            }
+            let load = || events.aggregates::<Summary>().snapshots_with("summary", 1, Json).unwrap().load(stream);
+            assert_eq!(load().unwrap().details, events.aggregates::<Summary>().load(stream).unwrap().details);
+            assert_eq!(load().unwrap().applied, 0, "its own snapshot is not used");
+        }};
+    }
+    for _ in 0..2 {
+        match random.below(5) {
+            0 => release!(),
+            1 => release!(last),
+            2 => release!(last, top),
+            3 => release!(
+                #[serde(skip_serializing_if = "Option::is_none")]
+                newest
+            ),
+            _ => release!(
+                #[serde(skip_serializing_if = "Option::is_none")]
+                never
+            ),
+        }
     }
 }
 
@@ -272,6 +318,9 @@ fn a_command_stores_its_events_if_and_only_if_every_state_can_be_loaded_with_the
                             assert_eq!(program.events.view_status("removals").unwrap().lag, 0);
                         }
                         3..6 => model.check(&program, random.below(3) as usize),
+                        6 => {
+                            load_in_releases(&program.events, STREAMS[random.below(3) as usize], &mut random)
+                        }
                         _ => outcomes[usize::from(execute(&program, &mut model, &mut random))] += 1,
                     }
                 }
@@ -305,6 +354,16 @@ fn a_snapshot_that_names_no_type_is_not_loaded_when_two_types_use_its_name() {
     assert_eq!(load().0, [2]);
     events.aggregates::<History>().snapshots_with("state", 9, Json).unwrap();
     assert_eq!(load().0, [1]);
+}
+
+#[test]
+fn a_snapshot_that_cannot_be_stored_is_a_failure_until_the_next_one_is() {
+    let Program { own_carts, _store: store, .. } = Program::open(&SimDisk::new(1));
+    let failures = [1, 2, 3, 4].map(|article| {
+        own_carts.execute("cart", |_| Ok::<_, Error>([Change::Added(article)])).unwrap();
+        store.stats().failures.into_iter().map(|failure| failure.place).collect::<String>()
+    });
+    assert_eq!(failures, ["", "", "hotel: writing snapshots own", ""]);
 }
 
 /// Declares a type of events with one variant, and the kinds that it has renamed.

@@ -382,7 +382,9 @@ fn a_reader_and_verify_leave_the_database_alone_and_it_has_one_user() {
     assert!(refused.to_string().contains("another version"), "{refused}");
 
     let second = places(&events, database());
-    assert!(second.update().unwrap_err().to_string().contains("in use by another handle"));
+    change(&events, &mut random, 20);
+    check(&events, &second);
+    check(&events, &view);
     drop(view);
     check(&events, &second);
     store.close().unwrap();

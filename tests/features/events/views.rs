@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 use std::error::Error as StdError;
 use std::io::Write;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
-use logstead::events::{Event, Events, Expected, Query, Recorded, Rows, View};
+use logstead::codec::Json;
+use logstead::events::{Event, Events, Expected, Query, Recorded, Rows, TypedView, View, ViewConfig};
+use logstead::state::StateStorage;
 use logstead::{Durability, Error, ErrorKind, ManualClock, SimDisk, Store, TopicConfig};
 
 use crate::common::{self, CHILD_BEGINS, Random, in_parallel, manual, run_and_kill, seed, soak, telling};
@@ -330,4 +332,27 @@ fn a_read_only_store_has_the_values_that_the_writer_has_stored() {
     assert_eq!(reader.get("a").unwrap().unwrap(), b"2");
     assert_eq!(reader.all().unwrap().len(), 1);
     store.close().unwrap();
+}
+
+#[test]
+fn threads_that_open_a_new_version_of_a_view_at_once_all_get_its_rows() {
+    let dir = tempfile::tempdir().unwrap();
+    let events = Events::open(&Store::open(dir.path()).unwrap(), "shop").unwrap();
+    events.append("order", 0, [Event::new("placed", "")]).unwrap();
+    let together = Barrier::new(3);
+    for version in 0..8 {
+        let open = || {
+            let storage = if version == 7 { StateStorage::database(1 << 20) } else { StateStorage::memory() };
+            let config = ViewConfig::new(Json).version(version).storage(storage);
+            together.wait();
+            let view: TypedView<String, u32> = events
+                .view_with("orders", Query::all(), config, move |event, rows| {
+                    Ok(rows.put(event.stream(), &version)?)
+                })
+                .unwrap();
+            assert_eq!(view.rows().take(9).unwrap(), [("order".to_owned(), version)]);
+            view
+        };
+        std::thread::scope(|scope| [(); 3].map(|()| scope.spawn(open)).map(|thread| thread.join().unwrap()));
+    }
 }

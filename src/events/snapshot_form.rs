@@ -1,0 +1,62 @@
+//! Converts the states of aggregates to snapshots and back.
+//!
+//! Invariants:
+//! - A snapshot is used only if this program would have written it. A decoder fills a missing field with a default,
+//!   although the events may say something else. Encoding the result again shows that.
+//! - A panic of the user's code counts as a failure, because otherwise it would end each load of the stream.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use super::snapshot::Snapshot;
+use crate::codec::{self, Codec, CodecError, Fixed};
+
+/// The bytes of a state, and the result of [`Codec::omitted_fields`].
+pub(super) type Encoded = (Vec<u8>, u64);
+
+/// Unlike `dyn Codec<A>`, this does not need `A: 'static`.
+pub(super) trait SnapshotCodec<A>: Send + Sync {
+    /// Returns `None` if the state has no snapshot.
+    fn save(&self, state: &A) -> Result<Option<Encoded>, CodecError>;
+    fn load(&self, snapshot: &[u8]) -> Option<A>;
+}
+
+pub(super) struct WithCodec<C>(pub(super) C);
+
+impl<A, C: Codec<A>> SnapshotCodec<A> for WithCodec<C> {
+    fn save(&self, state: &A) -> Result<Option<Encoded>, CodecError> {
+        Ok(Some((codec::written(&self.0, state)?, self.0.omitted_fields(state)?)))
+    }
+
+    fn load(&self, snapshot: &[u8]) -> Option<A> {
+        self.0.decode(snapshot).ok()
+    }
+}
+
+pub(super) fn encode<A>(codec: &dyn SnapshotCodec<A>, state: &A) -> Result<Option<Encoded>, CodecError> {
+    catch_unwind(AssertUnwindSafe(|| codec.save(state)))
+        .unwrap_or_else(|_| Err(Fixed::error("saving it panicked")))
+}
+
+/// Returns the state of a snapshot, unless it has another form.
+pub(super) fn decode<A>(codec: &dyn SnapshotCodec<A>, snapshot: &Snapshot) -> Option<A> {
+    let state = catch_unwind(AssertUnwindSafe(|| codec.load(&snapshot.state))).ok()??;
+    // An aggregate that only loads snapshots has to judge them itself.
+    let Some((again, omitted)) = encode(codec, &state).ok()? else { return Some(state) };
+    if (again.len(), omitted) != (snapshot.state.len(), snapshot.omitted) {
+        return None;
+    }
+    // If a codec adds random bytes, as encryption does, only the length can be compared.
+    let is_same =
+        have_same_bytes(&again, &snapshot.state) || !have_same_bytes(&again, &encode(codec, &state).ok()??.0);
+    is_same.then_some(state)
+}
+
+/// The order does not count, because a hash map returns its entries in any order.
+fn have_same_bytes(one: &[u8], other: &[u8]) -> bool {
+    let counts = |bytes: &[u8]| {
+        let mut counts = [0_usize; 256];
+        bytes.iter().for_each(|byte| counts[usize::from(*byte)] += 1);
+        counts
+    };
+    one == other || counts(one) == counts(other)
+}
