@@ -229,7 +229,8 @@ impl Archiver {
         self.round(Wanted::Any, timeout).map(|header| Round::of(&header))
     }
 
-    /// Like [`Archiver::wait`], for an async task. It works with any runtime.
+    /// Like [`Archiver::wait`], for an async task. It works with any runtime. If the future is dropped after its first
+    /// poll, the round is made nevertheless.
     ///
     /// # Errors
     /// Returns the errors of [`Archiver::wait`].

@@ -18,6 +18,7 @@ use crate::types::Durability;
 impl Log {
     /// Uses `config` from the next append on.
     pub(crate) fn set_config(self: &Arc<Self>, config: &Arc<TopicConfig>) {
+        self.source.configure(config);
         if self.env.is_read_only() {
             self.settings.replace(config);
             return;

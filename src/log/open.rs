@@ -76,8 +76,9 @@ impl Log {
         let (segments, ends) =
             (Arc::new(Segments::new(segments)), Arc::new(Ends::new(log_start, next_offset)));
         let producers = Producers::new(env, &dir, hints.contiguous, &segments, &ends, producers);
-        let source =
-            Source { topic: topic.shared(), partition, instance, pins, read: TrafficCounter::default() };
+        let (read, has_events) = (TrafficCounter::default(), false.into());
+        let source = Source { topic: topic.shared(), partition, instance, pins, read, has_events };
+        source.configure(config);
         let log = Arc::new(Log {
             core: LogCore {
                 env: Arc::clone(env),

@@ -7,6 +7,7 @@ use std::fmt;
 
 use super::stored::{SharedFile, StoredBatch, StoredBatches};
 use crate::cipher::{SharedKeyring, UsedKeys};
+use crate::config::TopicConfig;
 use crate::error::Result;
 use crate::limits::UNPACKED_PER_STORED_BYTE;
 use crate::metrics::{Pins, TrafficCounter};
@@ -25,6 +26,15 @@ pub(crate) struct Source {
     pub(crate) instance: u64,
     pub(crate) pins: Arc<Pins>,
     pub(crate) read: TrafficCounter,
+    /// Whether the topic has the settings of an event store.
+    pub(crate) has_events: std::sync::atomic::AtomicBool,
+}
+
+impl Source {
+    pub(super) fn configure(&self, config: &TopicConfig) {
+        let has_events = config.get_append_only() && config.get_index_keys();
+        self.has_events.store(has_events, std::sync::atomic::Ordering::Relaxed);
+    }
 }
 
 /// One checked batch, or consecutive records of it.
@@ -476,6 +486,15 @@ impl<'a> RecordRef<'a> {
     pub fn is_erased(&self) -> bool {
         let erased = self.part.keys.as_ref().map(|keys| &keys.erased);
         erased.is_some_and(|erased| erased.binary_search(&self.raw.offset_delta).is_ok())
+    }
+
+    /// Returns `true` for the empty record with which an erasure ends in an event store.
+    #[inline]
+    pub(crate) fn marks_erasure(&self) -> bool {
+        self.value().is_none()
+            && self.key().is_none()
+            && self.headers().is_empty()
+            && self.part.source.has_events.load(std::sync::atomic::Ordering::Relaxed)
     }
 
     /// Returns `true` if the value and the headers are stored encrypted.

@@ -175,9 +175,9 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
             .map(|record| self.decode(record))
     }
 
-    /// Returns `true` for a forgotten record, which has no value of this type.
+    /// Returns `true` for a forgotten record, which has no value of this type, and for the end of an erasure.
     pub(crate) fn skips(&self, record: &RecordRef<'_>) -> bool {
-        record.is_erased() && !self.values.is_optional()
+        record.is_erased() && !self.values.is_optional() || record.marks_erasure()
     }
 }
 
