@@ -445,6 +445,7 @@ impl StoreInner {
         let mut entry = CatalogEntry { state: TopicState::Deleting, ..self.entry_of(&catalog, &topic)? };
         // A broker may have added partitions since the entry was written.
         entry.config.partitions = topic.partitions();
+        let (id, is_noted) = (entry.id, self.note_deletion(&catalog, entry.id));
         catalog.topics.insert(topic.name.clone(), entry);
         if let Err(error) = catalog.write_topic(self.env.storage.as_ref(), &topic.name) {
             match before {
@@ -467,6 +468,10 @@ impl StoreInner {
             // The next open removes what could not be removed now.
             let (given_back, _) = remove_partition_dir(self.env.storage.as_ref(), &dir);
             self.env.quota.subtract(given_back);
+        }
+        // A full disk has space for the note now.
+        if !is_noted && let Ok(catalog) = self.change_catalog("Store::delete_topic") {
+            self.note_deletion(&catalog, id);
         }
         Ok(())
     }

@@ -10,8 +10,8 @@
 //! ```
 //! There is one line per partition. It contains the base offset of the last segment, and how many bytes of
 //! that segment are known to be correct. The other fields of [`Marker`] have lines of the same form:
-//! `logstead-topics <time> 0`, `logstead-mixed 0 0`, `restoring 0 0`, `<partition>:damaged 0 0` and
-//! `<partition>/<file> <end> 0`.
+//! `logstead-topics <time> 0`, `logstead-removed <count> 0`, `logstead-mixed 0 0`, `restoring 0 0`,
+//! `<partition>:damaged 0 0` and `<partition>/<file> <end> 0`.
 //!
 //! Invariants:
 //! - While the file says `incomplete`, the directory cannot be used as a store.
@@ -38,6 +38,7 @@ const FILE: TextFile = TextFile(FILE_NAME);
 
 // The first words of the lines that are no tails. No partition has such a name.
 const CATALOG_TIME: &str = crate::topic::catalog::FILE_NAME;
+const DELETIONS: &str = super::deleted::FILE_NAME;
 const MIXED: &str = "logstead-mixed";
 const RESTORING: &str = "restoring";
 const DAMAGED: &str = ":damaged";
@@ -56,6 +57,8 @@ pub(in crate::store) struct Marker {
     pub(in crate::store) renames: SortedMap<String, Offset>,
     /// When the catalog of the store was written, in milliseconds since 1970.
     pub(in crate::store) catalog_ms: Option<i64>,
+    /// How many topics the store had deleted. Earlier versions have not noted their deletions.
+    pub(in crate::store) deletions: Option<i64>,
     /// Some partitions may have a transaction that others lack.
     pub(in crate::store) is_mixed: bool,
     /// A restore is filling the directory.
@@ -72,6 +75,7 @@ impl Marker {
         lines.extend(self.damaged.iter().map(|dir| (format!("{dir}{DAMAGED}"), (0, 0))));
         lines.extend(self.renames.iter().map(|(file, end)| (file.clone(), (*end, 0))));
         lines.extend(self.catalog_ms.map(|ms| (CATALOG_TIME.to_owned(), (ms, 0))));
+        lines.extend(self.deletions.map(|count| (DELETIONS.to_owned(), (count, 0))));
         lines.extend(self.is_mixed.then(|| (MIXED.to_owned(), (0, 0))));
         lines.extend(self.is_restoring.then(|| (RESTORING.to_owned(), (0, 0))));
         let lines: String =
@@ -121,6 +125,7 @@ fn parse(mut lines: Lines<'_>) -> Option<Marker> {
         let (name, base, bytes) = (words.next()?, words.next()?.parse().ok()?, words.next()?.parse().ok()?);
         match (name, name.strip_suffix(DAMAGED)) {
             (CATALOG_TIME, _) => marker.catalog_ms = Some(base),
+            (DELETIONS, _) => marker.deletions = Some(base),
             (MIXED, _) => marker.is_mixed = true,
             (RESTORING, _) => marker.is_restoring = true,
             (_, Some(dir)) => drop(marker.damaged.insert(dir.to_owned())),

@@ -20,6 +20,7 @@
 //! - A read-only store makes the same copies, and each store can update the copies of the other.
 
 mod cut;
+mod deleted;
 pub(super) mod marker;
 pub(super) mod partition;
 pub(super) mod renames;
@@ -43,6 +44,7 @@ use crate::topic::{TopicInner, Topics};
 use crate::txn::STATE_TOPIC;
 use crate::types::TopicName;
 pub(crate) use cut::{ChangingPartitions, Cut};
+use deleted::DeletedTopics;
 use marker::Marker;
 use partition::PartitionCopier;
 use target::{Ends, Target, resolved};
@@ -101,8 +103,11 @@ impl Store {
     /// if they write to it.
     ///
     /// If the store is lost and the copy is refused as not finished, a repair of the copy completes it. A damaged copy
-    /// can be repaired from the store. A store that was set back to an older state, without one of the two signs below,
-    /// seems to have deleted its newer topics, and so a refresh deletes them in the copy.
+    /// can be repaired from the store.
+    ///
+    /// A refresh removes a topic only if the store has noted its deletion, so a store that was set back to an older
+    /// state is refused. There are no such notes for the first refresh of a copy that an earlier version has made,
+    /// after 2,000 deletions between two refreshes, and for the topics of a broker that have no settings here.
     ///
     /// ```
     /// # let dir = tempfile::tempdir().unwrap();
@@ -134,7 +139,8 @@ impl Store {
     ///   keep their state from the previous copy. A first copy has the partition with its damage, or lacks it if it
     ///   cannot be opened. Each refresh returns the error again until the store is repaired.
     /// - [`ErrorKind::Damaged`] if the store lacks a topic of the copy and seems to be set back to an older state: it
-    ///   also lacks records of another topic, or its list of topics is older than before. Then nothing was changed.
+    ///   has not deleted the topic, also lacks records of another one, or its list of topics is older than before. Then
+    ///   nothing was changed.
     pub fn checkpoint(&self, dir: impl AsRef<Path>) -> Result<Checkpoint> {
         Checkpointer::new(self.shared()).checkpoint(dir.as_ref())
     }
@@ -281,7 +287,7 @@ impl<'s> Checkpointer<'s> {
         may_repeat: bool,
     ) -> Result<Option<Checkpoint>> {
         renames::complete(target.storage, &target.root, &mut target.marker)?;
-        let catalog_ms = self.catalog_ms()?;
+        let (catalog_ms, deletions) = (self.catalog_ms()?, Some(DeletedTopics::read(self.env)?.count));
         let Cut { mut topics, mut catalog, clean } = self.cut(busy)?;
         for (topic, _) in &topics {
             // If the source has lost the settings of a topic, the copy keeps them.
@@ -304,7 +310,7 @@ impl<'s> Checkpointer<'s> {
         let root = target.root.clone();
         let copier = PartitionCopier::new(target.storage, &root);
         let (ends, stale, left, damage) = Default::default();
-        let marker = Marker { complete: true, catalog_ms, ..Marker::default() };
+        let marker = Marker { complete: true, catalog_ms, deletions, ..Marker::default() };
         let mut writer = CheckpointWriter { target, copier, ends, marker, stale, left, damage };
         let is_offsets = |topic: &TopicInner| topic.name.as_str() == OFFSETS_TOPIC;
         sort_by_key(&mut topics, |(topic, _)| is_offsets(topic));
@@ -379,8 +385,8 @@ impl<'s> Checkpointer<'s> {
         Ok(files.iter().find(|file| file.name == catalog::FILE_NAME).map(|file| file.modified_ms))
     }
 
-    /// Returns an error if the store lacks a topic of the copy, and has an older catalog than then or also lacks
-    /// records of another topic. Then it may be an older state of the store, which has never had the topic.
+    /// Returns an error if the store lacks a topic of the copy, and has not deleted it, has an older catalog than then,
+    /// or also lacks records of another topic. Then it may be an older state of the store, which never had the topic.
     fn check_not_rolled_back(
         &self,
         target: &Target<'_>,
@@ -423,7 +429,19 @@ impl<'s> Checkpointer<'s> {
                 }
             }
         }
-        Ok(())
+        let Some(earlier) = target.marker.deletions else { return Ok(()) };
+        let deleted = DeletedTopics::read(self.env)?;
+        match target
+            .catalog
+            .topics
+            .iter()
+            .find(|(name, entry)| !stays(name) && deleted.excludes(entry.id, earlier))
+        {
+            Some((name, _)) => {
+                refuse(name, "the store lacks this topic and has no note of its deletion".to_owned())
+            }
+            None => Ok(()),
+        }
     }
 
     /// Returns true if a topic was deleted after the cut.

@@ -1,0 +1,70 @@
+//! `logstead-removed`: the ids of the topics that were deleted last. By them a refresh tells a deleted topic from one
+//! that the store lacks because it was set back to an older state.
+//!
+//! It is a text file in the root directory, which the first deletion creates. The number counts all deletions:
+//! ```text
+//! logstead-removed 1
+//! 1
+//! S44MOp8dTieKVhwtPk9aaw
+//! crc32 0a1b2c3d
+//! ```
+//! Invariant: an id is written before its topic is deleted. If that fails, as on a full disk, it is written afterwards.
+//! A missing id makes a refresh refuse, so it loses nothing.
+
+use std::str::Lines;
+
+use crate::error::Result;
+use crate::failures::Work;
+use crate::log::LogEnv;
+use crate::storage::TextFile;
+use crate::store::StoreInner;
+use crate::topic::catalog::{Catalog, TopicId};
+
+pub(super) const FILE_NAME: &str = "logstead-removed";
+const FILE: TextFile = TextFile(FILE_NAME);
+
+/// Each deletion writes the whole file, which has 46 KB with so many ids.
+const IDS_MAX: usize = 2_000;
+
+#[derive(Default)]
+pub(super) struct DeletedTopics {
+    pub(super) count: i64,
+    ids: Vec<TopicId>,
+}
+
+impl DeletedTopics {
+    /// A file that is missing or damaged shows no deletion.
+    pub(super) fn read(env: &LogEnv) -> Result<DeletedTopics> {
+        let parse = |mut lines: Lines<'_>| {
+            let count = lines.next()?.parse().ok()?;
+            Some(DeletedTopics { count, ids: lines.map(TopicId::parse).collect::<Option<_>>()? })
+        };
+        match FILE.read(env.storage.as_ref(), &env.root, parse) {
+            Err(error) if error.is_corrupt() => Ok(DeletedTopics::default()),
+            read => Ok(read?.unwrap_or_default()),
+        }
+    }
+
+    /// Returns `true` if the topic is not among those that were deleted since the count was `earlier`. After more
+    /// deletions than the file has room for, that is not known.
+    pub(super) fn excludes(&self, id: TopicId, earlier: i64) -> bool {
+        self.count.saturating_sub(earlier) < IDS_MAX as i64 && !self.ids.contains(&id)
+    }
+}
+
+impl StoreInner {
+    /// Notes that a topic is deleted, and returns `false` if that fails. The lock of the catalog protects the file.
+    pub(in crate::store) fn note_deletion(&self, _locked: &Catalog, id: TopicId) -> bool {
+        let written = DeletedTopics::read(&self.env).and_then(|DeletedTopics { count, ids }| {
+            let kept = ids.iter().skip(ids.len().saturating_sub(IDS_MAX - 1));
+            let lines: String = kept.chain([&id]).map(|id| format!("{id}\n")).collect();
+            FILE.write(
+                self.env.storage.as_ref(),
+                &self.env.root,
+                &format!("{}\n{lines}", count.saturating_add(1)),
+            )
+        });
+        self.env.failures.report(Work::Files, FILE_NAME, &written);
+        written.is_ok()
+    }
+}
