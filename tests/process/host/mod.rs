@@ -169,3 +169,15 @@ fn a_paused_partition_keeps_no_deleted_segment_in_use() {
         assert!(!is_in_use(), "{policy}");
     }
 }
+
+#[test]
+fn a_hook_that_owns_another_producer_does_not_keep_the_store_open() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::options().maintenance(Maintenance::Manual).open(dir.path()).unwrap();
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    let (producer, audit) = (store.producer().unwrap(), store.producer().unwrap());
+    producer.on_delivery(move |_| drop(audit.send(Record::to("t").value("stored")))).unwrap();
+    producer.send(Record::to("t").value("2 apples")).unwrap();
+    drop((producer, store));
+    assert_eq!(count(&Store::open(dir.path()).unwrap(), "t").unwrap(), 2);
+}
