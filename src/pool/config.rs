@@ -98,8 +98,9 @@ impl PoolConfig {
     /// Which records are handled one after another. Default [`OrderBy::Partition`].
     ///
     /// With `OrderBy::Key`, the metadata of a committed offset says which later records are done, so the next pool
-    /// leaves them out after a stop or a rebalance. It has room for about 500 different keys of a partition that wait.
-    /// With more, and after a reset of the group, the later records are handled again.
+    /// leaves them out after a stop or a rebalance. If hundreds of records wait in a partition, the list goes to the
+    /// topic `__logstead_done`. If that fails, as in a full store, and after a reset of the group, the later records
+    /// are handled again.
     #[must_use]
     pub fn order_by(mut self, order: OrderBy) -> Self {
         self.order = order;

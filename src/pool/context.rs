@@ -19,6 +19,7 @@ use super::schedule::Schedule;
 use super::scheduler::{Counts, Next, Scheduler};
 use super::task::Task;
 use crate::cipher::SharedKeyring;
+use crate::failures::{Failures, Work};
 use crate::sorted::SortedMap;
 use crate::sync::{Condvar, Mutex, Turn};
 use crate::time::ClockWatch;
@@ -41,11 +42,21 @@ pub(super) struct PoolContext {
     /// Wakes the reader's consumer.
     pub(super) waker: Waker,
     signal: StopSignal,
+    failures: Failures,
     state: Mutex<PoolState>,
     /// Worker threads without a record wait here.
     work: Condvar,
     /// Threads that wait for progress of the pool wait here.
     moved: Condvar,
+}
+
+/// Work whose failure does not stop the pool.
+#[derive(Clone, Copy)]
+pub(super) enum Step {
+    Read,
+    Keys,
+    Commit,
+    DoneRecords,
 }
 
 struct PoolState {
@@ -90,12 +101,14 @@ impl PoolContext {
             exactly_once,
             waker,
             signal: StopSignal::default(),
+            failures: group.store().failures().clone(),
             state: Mutex::new(state),
             work: Condvar::new(),
             moved: Condvar::new(),
         });
         context.watch.start(&*context.clock, &context, Stoppable::wake_all);
         group.store().add_pool(group.id(), context.signal.error());
+        context.failures.report(Work::Pool, group.id(), &Ok(()));
         Ok(context)
     }
 
@@ -187,18 +200,40 @@ impl PoolContext {
     }
 
     /// Remembers an error of a read that can pass by itself, and waits before the next one, unless the pool stops.
-    pub(super) fn pause_after(&self, error: &Error) {
-        self.set_last_error(error);
+    pub(super) fn pause_after(&self, step: Step, error: &Error) {
+        self.report::<()>(step, &Err(error.clone()));
         let (deadline, mut state) = (Instant::now() + Duration::from_secs(1), self.state.lock());
         state.watchers += 1;
         while !self.is_stopping() && self.moved.wait_until(&mut state, deadline) {}
         state.watchers -= 1;
     }
 
-    /// Remembers an error that does not stop the pool.
-    pub(super) fn set_last_error(&self, error: &Error) {
-        let text = error.to_string();
-        self.state.lock().scheduler.last_error = Some(text);
+    /// Takes the result of a step, and remembers its error.
+    pub(super) fn report<T>(&self, step: Step, result: &Result<T>) {
+        if let Err(error) = result {
+            let text = error.to_string();
+            self.state.lock().scheduler.last_error = Some(text);
+            if has_lost_partition(error.kind()) {
+                return;
+            }
+        }
+        let step = match step {
+            Step::Read => "reading",
+            Step::Keys => "looking up keys",
+            Step::Commit => "committing",
+            Step::DoneRecords => "list of done records",
+        };
+        self.failures.report(Work::Pool, format_args!("{}: {step}", self.group.id()), result);
+    }
+
+    /// Reports the error with which the pool has ended. It stays until another pool of the group starts.
+    pub(super) fn report_end(&self) {
+        for step in [Step::Read, Step::Keys, Step::Commit] {
+            self.report(step, &Ok(()));
+        }
+        if let failed @ Err(_) = self.signal.result() {
+            self.failures.report(Work::Pool, self.group.id(), &failed);
+        }
     }
 
     /// Counts records that were deleted before the pool read them.
@@ -350,4 +385,13 @@ impl PoolState {
             moved.notify_all();
         }
     }
+}
+
+/// Returns `true` if the partition now belongs to another member or was deleted. The next poll handles both.
+pub(super) fn has_lost_partition(kind: &ErrorKind) -> bool {
+    matches!(kind, ErrorKind::RemovedFromGroup { .. } | ErrorKind::NotOwner { .. }) || is_topic_gone(kind)
+}
+
+pub(super) fn is_topic_gone(kind: &ErrorKind) -> bool {
+    matches!(kind, ErrorKind::UnknownTopic { .. } | ErrorKind::TopicDeleted { .. })
 }

@@ -4,8 +4,11 @@
 //! the previous range of offsets, or from 0. `<last>` is the greatest offset that is done, and `<sum>` the checksum of
 //! its batch. `;<topic>` can follow, which is a checksum of the topic's id or empty.
 //!
-//! If the ranges do not fit, they also cover the records of the keys with the most waiting ones. Each of these keys
-//! follows as `;<hash>,<offset>`: its records from this offset on are not done.
+//! The metadata has as many ranges as fit. If there are more when a partition is given back, the whole word is stored
+//! in a topic, and `logstead-more=<offset>,<checksum>` refers to it. What it says stays true, so later commits keep the
+//! reference for as long as their ranges do not fit.
+//!
+//! In words of earlier versions, keys can follow as `;<hash>,<offset>`: their records from this offset on are not done.
 //!
 //! Invariant: the word never applies to other records with the same offsets. The group removes it when the partition
 //! has lost records (`group/ends.rs`). If the metadata is copied to another log, the checksum does not match.
@@ -15,7 +18,7 @@ use std::ops::Range;
 use crate::Offset;
 use crate::group::DONE_AHEAD;
 use crate::limits::OFFSET_METADATA_BYTES_MAX;
-use crate::sorted::{SortedMap, sort_by_key};
+use crate::sorted::SortedMap;
 
 #[derive(Debug, Default)]
 pub(super) struct DoneAhead {
@@ -26,6 +29,7 @@ pub(super) struct DoneAhead {
     /// `<last>` and `<sum>`.
     last: Option<(Offset, u32)>,
     pub(super) topic: Option<u32>,
+    pub(super) stored: Option<StoredWord>,
 }
 
 /// `<last>`, `<sum>` and `<topic>`.
@@ -35,9 +39,24 @@ pub(super) struct LastDone {
     pub(super) topic: Option<u32>,
 }
 
-/// How many keys a word names at most, and how many waiting records each of them has at least.
-const HELD_KEYS_MAX: usize = 150;
-const HELD_RECORDS_MIN: usize = 6;
+/// Refers to a word in the topic.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StoredWord {
+    pub(super) offset: Offset,
+    pub(super) sum: u32,
+}
+
+const MORE: &str = " logstead-more=";
+
+/// The size of the metadata that leaves room for a reference.
+const NOTE_BYTES_MAX: usize = OFFSET_METADATA_BYTES_MAX - MORE.len() - 30;
+
+impl StoredWord {
+    pub(super) fn of(metadata: &str) -> Option<StoredWord> {
+        let (offset, sum) = metadata.split_once(MORE)?.1.split_once(',')?;
+        Some(StoredWord { offset: offset.parse().ok()?, sum: sum.parse().ok()? })
+    }
+}
 
 impl DoneAhead {
     /// Returns `None` if the metadata has no word that counts. `is_same` checks that it is about this log.
@@ -61,12 +80,16 @@ impl DoneAhead {
         }
         let sum = u32::try_from(*sum).ok()?;
         let counts = end - 1 <= *last && is_same(&LastDone { offset: *last, sum, topic });
-        counts.then_some(DoneAhead { earlier, held, last: Some((*last, sum)), topic })
+        counts.then_some(DoneAhead { earlier, held, last: Some((*last, sum)), topic, stored: None })
     }
 
     /// Sets `<topic>` for the words that are written.
     pub(super) fn of_topic(self, topic: Option<u32>) -> DoneAhead {
         DoneAhead { topic, ..self }
+    }
+
+    pub(super) fn stored_as(self, stored: StoredWord) -> DoneAhead {
+        DoneAhead { stored: Some(stored), ..self }
     }
 
     /// Returns `true` if an earlier pool has done this record. `key` returns the hash of its key.
@@ -92,63 +115,57 @@ impl DoneAhead {
         self.last.is_some_and(|(last, _)| last >= offset)
     }
 
-    /// Adds the word to the metadata of the offset `read.start`, with as many ranges as fit. This pool has read the
-    /// offsets in `read`, and `open` has those in ascending order that are not done, with the hashes of their keys.
+    /// Adds the word to the metadata of the offset `read.start`, and returns whether all ranges fit. This pool has read
+    /// the offsets in `read`, and `open` has those in ascending order that are not done.
     pub(super) fn write(
         &self,
         metadata: &mut String,
         read: Range<Offset>,
-        open: impl Iterator<Item = (Offset, u32)> + Clone,
-    ) {
-        let Some((last, sum)) = self.last.filter(|_| self.has_any_from(read.start)) else { return };
-        let separator = if metadata.is_empty() { "" } else { " " };
-        metadata.push_str(&format!("{separator}{DONE_AHEAD}{last},{sum}"));
-        let (length, open) = (metadata.len(), open.filter(|(offset, _)| read.contains(offset)));
-        let mut held = SortedMap::default();
-        if self.earlier.last().is_some_and(|range| range.end > read.end) {
-            self.held.iter().for_each(|(key, first)| _ = held.insert(*key, read.end.max(*first)));
+        open: &mut dyn Iterator<Item = Offset>,
+    ) -> bool {
+        let fits = self.write_up_to(NOTE_BYTES_MAX, metadata, read, open);
+        if !fits && let Some(StoredWord { offset, sum }) = self.stored {
+            metadata.push_str(&format!("{MORE}{offset},{sum}"));
         }
-        if self.write_ranges(metadata, &read, last, &mut open.clone().map(|(offset, _)| offset), &held) {
-            return;
-        }
-        let mut keys = SortedMap::<u32, (Offset, usize)>::default();
-        open.clone().for_each(|(offset, key)| keys.entry(key).or_insert((offset, 0)).1 += 1);
-        let mut keys = Vec::from_iter(keys.iter().filter(|(_, (_, count))| *count >= HELD_RECORDS_MIN));
-        sort_by_key(&mut keys, |(_, (_, count))| std::cmp::Reverse(*count));
-        for (key, (first, _)) in keys {
-            if held.len() < HELD_KEYS_MAX || held.contains_key(key) {
-                held.insert(*key, *first);
-            }
-        }
-        let others = open.filter(|(offset, key)| held.get(key).is_none_or(|first| offset < first));
-        metadata.truncate(length);
-        self.write_ranges(metadata, &read, last, &mut others.map(|(offset, _)| offset), &held);
+        fits
     }
 
-    /// Adds the rest of the word. Returns whether all ranges fit.
-    fn write_ranges(
+    /// Returns the word with all its ranges.
+    pub(super) fn whole(&self, read: Range<Offset>, open: &mut dyn Iterator<Item = Offset>) -> String {
+        let mut word = String::new();
+        self.write_up_to(usize::MAX, &mut word, read, open);
+        word
+    }
+
+    fn write_up_to(
         &self,
+        bytes_max: usize,
         metadata: &mut String,
-        read: &Range<Offset>,
-        last: Offset,
+        read: Range<Offset>,
         open: &mut dyn Iterator<Item = Offset>,
-        held: &SortedMap<u32, Offset>,
     ) -> bool {
+        let Some((last, sum)) = self.last.filter(|_| self.has_any_from(read.start)) else { return true };
+        let separator = if metadata.is_empty() { "" } else { " " };
+        metadata.push_str(&format!("{separator}{DONE_AHEAD}{last},{sum}"));
+        let open = open.filter(|offset| read.contains(offset));
+        let unread = &self.earlier[self.earlier.partition_point(|range| range.end <= read.end)..];
         let mut rest = format!(";{}", self.topic.map_or_else(String::new, |sum| sum.to_string()));
-        rest.extend(held.iter().map(|(key, first)| format!(";{key},{first}")));
+        if !unread.is_empty() {
+            rest.extend(self.held.iter().map(|(key, first)| format!(";{key},{}", read.end.max(*first))));
+        }
         let mut start = read.start;
         let own = open.chain([read.end]).map(|end| std::mem::replace(&mut start, end + 1)..end.min(last + 1));
-        let unread = self.earlier.iter().map(|range| range.start.max(read.end)..range.end);
+        let unread = unread.iter().map(|range| range.start.max(read.end)..range.end);
         let mut end = 0;
         let fits = own.chain(unread).filter(|range| !range.is_empty()).all(|range| {
             let text = format!(",{},{}", range.start - end, range.end - range.start);
             end = range.end;
-            let fits = metadata.len() + text.len() + rest.len() <= OFFSET_METADATA_BYTES_MAX;
+            let fits = metadata.len() + text.len() + rest.len() <= bytes_max;
             metadata.extend(fits.then_some(text));
             fits
         });
         // Without a range, the keys say nothing.
-        metadata.extend((metadata.len() + rest.len() <= OFFSET_METADATA_BYTES_MAX).then_some(rest));
+        metadata.extend((metadata.len() + rest.len() <= bytes_max).then_some(rest));
         fits
     }
 }
@@ -169,10 +186,19 @@ mod tests {
     }
 
     #[test]
+    fn the_waiting_keys_in_a_word_of_an_earlier_version_stay_not_done() {
+        let earlier = DoneAhead::read(&format!("{DONE_AHEAD}9,7,0,10;;5,2"), |_| true).unwrap();
+        let next = DoneAhead::read(&earlier.whole(2..6, &mut [2].into_iter()), |_| true).unwrap();
+        let done = |key| Vec::from_iter((2..10).filter(|offset| next.contains(*offset, || key)));
+        assert_eq!((done(5), done(6)), (vec![3, 4, 5], Vec::from_iter(3..10)));
+    }
+
+    #[test]
     fn ranges_that_do_not_fit_count_as_not_done() {
         let (mut ahead, mut metadata) = (DoneAhead::default(), "other".to_owned());
         ahead.finish(9_999, 7);
-        ahead.write(&mut metadata, 0..10_000, (0..10_000).step_by(2).map(|offset| (offset, offset as u32)));
+        ahead.stored = Some(StoredWord { offset: Offset::MAX, sum: u32::MAX });
+        assert!(!ahead.write(&mut metadata, 0..10_000, &mut (0..10_000).step_by(2)));
         assert!(metadata.len() <= OFFSET_METADATA_BYTES_MAX);
         let next = DoneAhead::read(&metadata, |last| last.sum == 7).unwrap();
         let done = Vec::from_iter((0..10_000).filter(|offset| next.contains(*offset, || 0)));

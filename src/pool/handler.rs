@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::attempt;
-use super::context::PoolContext;
+use super::context::{PoolContext, Step};
 use super::exactly_once;
 use super::schedule::Schedule;
 use super::task::Task;
@@ -120,9 +120,7 @@ pub(super) fn commit_notes(
     let (offsets, member) = context.schedule(|schedule| (note(schedule), schedule.member.clone()));
     let offsets =
         Vec::from_iter(offsets.iter().map(|(name, offset)| (&*name.topic, name.partition, offset.clone())));
-    if let Some(Err(error)) =
-        member.filter(|_| !offsets.is_empty()).map(|member| member.commit_async(&offsets))
-    {
-        context.set_last_error(&error);
+    if let Some(member) = member.filter(|_| !offsets.is_empty()) {
+        context.report(Step::Commit, &member.commit_async(&offsets));
     }
 }

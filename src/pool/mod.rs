@@ -15,6 +15,7 @@ mod context;
 mod crashes;
 mod dead_letters;
 mod done_ahead;
+mod done_topic;
 mod exactly_once;
 mod handler;
 #[cfg(test)]

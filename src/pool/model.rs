@@ -68,6 +68,7 @@ enum Handler {
 enum Fault {
     FailsTwice,
     AsksForPause,
+    FailsAfterPauses,
     Permanent,
     AlwaysFails,
 }
@@ -89,7 +90,13 @@ fn case() -> impl Strategy<Value = Case> {
     let rates = (select(vec![None, None, Some(1), Some(50)]), select(vec![None, None, Some(4_000)]));
     let retries = (select(vec![0, 2, u32::MAX]), select(vec![0, 100]), select(vec![0, 3]));
     let memory = (select(vec![1, 1_000]), select(vec![6_000, 1 << 20]), select(vec![0, 5_000]));
-    let kinds = select(vec![Fault::FailsTwice, Fault::AsksForPause, Fault::Permanent, Fault::AlwaysFails]);
+    let kinds = select(vec![
+        Fault::FailsTwice,
+        Fault::AsksForPause,
+        Fault::FailsAfterPauses,
+        Fault::Permanent,
+        Fault::AlwaysFails,
+    ]);
     let faults = proptest::collection::vec(((0..PARTITIONS, 0..RECORDS), kinds), 0..8);
     let restarts = proptest::collection::vec(0..200_usize, 0..4);
     let (threads, times) = ((1..5_usize, any::<bool>(), 0..3_usize), (20..400_u64, 0..30_u64, restarts));
@@ -129,6 +136,9 @@ struct Known {
     is_running: bool,
     is_done: bool,
     not_before: Duration,
+    /// How often the pool has chosen its pause, and when its last pause ends at the latest.
+    backoffs: u32,
+    due: Duration,
     /// The records with which it must be tried again.
     batch: Option<Vec<Id>>,
 }
@@ -144,7 +154,8 @@ struct Run<'a> {
     /// When the reader polls next, if it is awake, and the partition whose turn it is.
     poll_at: Option<Duration>,
     turn: usize,
-    running: Vec<(Duration, Task)>,
+    /// The end of each attempt, and its place in `calls`.
+    running: Vec<(Duration, usize, Task)>,
     /// The time, the records and the bytes of each call.
     calls: Vec<(Duration, usize, usize)>,
     committed: Vec<(TopicPartition, OffsetAndMetadata)>,
@@ -235,7 +246,7 @@ impl Run<'_> {
             self.known[id.0][id.1].is_running = true;
         }
         self.calls.push((self.now, ids.len(), size));
-        self.running.push((self.now + self.case.call_time, task));
+        self.running.push((self.now + self.case.call_time, self.calls.len() - 1, task));
     }
 
     /// Calls the simulated handler for a record.
@@ -244,18 +255,25 @@ impl Run<'_> {
         *calls += 1;
         match self.case.faults.iter().find(|(other, _)| *other == id)?.1 {
             Fault::FailsTwice => (*calls <= 2).then(|| "not yet".into()),
-            Fault::AsksForPause => (*calls <= 3).then(|| HandlerError::retry_after(ASKED_PAUSE, "busy")),
+            Fault::FailsAfterPauses if *calls == 4 => Some("reset".into()),
+            Fault::AsksForPause | Fault::FailsAfterPauses => {
+                (*calls <= 3).then(|| HandlerError::retry_after(ASKED_PAUSE, "busy"))
+            }
             Fault::Permanent => Some(HandlerError::permanent("bad")),
             Fault::AlwaysFails => Some("no answer".into()),
         }
     }
 
-    fn end(&mut self, mut task: Task) {
+    fn end(&mut self, call: usize, mut task: Task) {
         let ids = ids(&task);
         let failed = match self.case.handler {
             Handler::Batch => ids.iter().filter_map(|id| self.call(*id)).last().map(|error| (None, error)),
             _ => ids.iter().enumerate().find_map(|(number, id)| Some((Some(number), self.call(*id)?))),
         };
+        if let Some((Some(last), _)) = failed {
+            (self.calls[call].1, self.calls[call].2) =
+                (last + 1, ids[..=last].iter().copied().map(bytes).sum());
+        }
         let next = failed.as_ref().map(|(record, error)| {
             task.count_call(*record);
             NextAction::after(error, *record, &task, &self.case.config).unwrap_or(NextAction::Skip)
@@ -268,6 +286,9 @@ impl Run<'_> {
                 && record.is_none_or(|record| record == number)
             {
                 known.not_before = self.now + error.retry_wait().unwrap_or_default();
+                known.backoffs += u32::from(error.retry_wait().is_none());
+                known.due =
+                    self.now + error.retry_wait().unwrap_or(self.case.config.backoff(known.backoffs, 1.0));
             }
         }
         let outcome = match failed.zip(next) {
@@ -290,8 +311,8 @@ impl Run<'_> {
 
     /// Stops the pool, and starts another one with what it has committed.
     fn restart(&mut self) {
-        while let Some((_, task)) = self.running.pop() {
-            self.end(task);
+        while let Some((_, call, task)) = self.running.pop() {
+            self.end(call, task);
         }
         (0..PARTITIONS).for_each(|partition| _ = self.scheduler.schedule.leave(&name(partition)));
         self.committed.extend(self.scheduler.schedule.to_commit(Commit::All));
@@ -324,6 +345,7 @@ impl Run<'_> {
                     Next::Run(task) => self.begin(task),
                     Next::Wait(until) => {
                         assert!(until.is_none_or(|until| until > self.now), "a thread would not sleep");
+                        self.check_wait(until);
                         due = until;
                         break;
                     }
@@ -332,16 +354,35 @@ impl Run<'_> {
             if std::mem::take(&mut self.scheduler.schedule.needs_reader) {
                 self.poll_at.get_or_insert(self.now + self.case.poll_time);
             }
-            let next = self.running.iter().map(|(end, _)| *end).chain(due).chain(self.poll_at).min();
+            let next = self.running.iter().map(|(end, ..)| *end).chain(due).chain(self.poll_at).min();
             self.now = next.expect("progress: all threads sleep for ever");
-            if let Some(at) = self.running.iter().position(|(end, _)| *end <= self.now) {
-                let (_, task) = self.running.remove(at);
-                self.end(task);
+            if let Some(at) = self.running.iter().position(|(end, ..)| *end <= self.now) {
+                let (_, call, task) = self.running.remove(at);
+                self.end(call, task);
             }
             if restarts.pop_if(|calls| *calls <= self.calls.len()).is_some() {
                 self.restart();
             }
         }
+    }
+
+    /// A thread waits no longer than the pause of a retry, or than the rate demands for what the handler has got.
+    fn check_wait(&self, until: Option<Duration>) {
+        let config = &self.case.config;
+        let Some((until, (began, records, bytes))) = until.zip(self.calls.last()) else { return };
+        // The circuit breaker and the records of preferred topics are other reasons to wait.
+        if config.breaker_failures > 0 || !config.preferred_topics.is_empty() {
+            return;
+        }
+        let time =
+            |amount: usize, rate: Option<u64>| ms(rate.map_or(0, |rate| amount as u64 * 1_000 / rate + 1));
+        let paid =
+            *began + time(*records, config.records_per_second).max(time(*bytes, config.bytes_per_second));
+        let open = || self.known.iter().flatten().filter(|known| !known.is_done && !known.is_running);
+        let retry = open().filter(|known| known.batch.is_some()).map(|known| known.due).min();
+        let any = || open().map(|known| known.due).fold(self.now + config.batch_wait, Duration::max);
+        let latest = paid.max(retry.unwrap_or_else(any));
+        assert!(until <= latest, "rate and pauses: a thread waits until {until:?} instead of {latest:?}");
     }
 
     /// In any window, the calls before the last one have at most what the rate allows for its length and 20 ms.

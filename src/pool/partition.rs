@@ -1,6 +1,7 @@
 //! Which records of a partition are done.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use super::buffer::Amount;
 use super::crashes::CrashNotes;
@@ -12,8 +13,8 @@ use crate::{Offset, OffsetAndMetadata, TopicPartition};
 pub(super) struct PartitionState {
     pub(super) name: TopicPartition,
     /// The records that were added, beginning with the first one that is not done. The flag says whether a record is
-    /// done, and the number is the hash of its key. Later records that are done may be missing.
-    added: VecDeque<(Offset, bool, u32)>,
+    /// done. Later records that are done may be missing.
+    added: VecDeque<(Offset, bool)>,
     /// The offset where reading continues after the added records, or where it begins.
     pub(super) position: Option<Offset>,
     pub(super) committed: Option<Offset>,
@@ -67,9 +68,9 @@ impl PartitionState {
     pub(super) fn add(&mut self, item: &Item) {
         // Otherwise the memory would grow for as long as one record waits.
         if self.added.len() > 1_024 + 2 * self.open {
-            self.added.retain(|(_, done, _)| !done);
+            self.added.retain(|(_, done)| !done);
         }
-        self.added.push_back((item.offset, false, item.queue.key as u32));
+        self.added.push_back((item.offset, false));
         self.position = Some(item.offset + 1);
         self.buffered.add(item);
         self.open += 1;
@@ -82,23 +83,41 @@ impl PartitionState {
             Some((first, ..)) if *first == offset => Ok(0),
             _ => self.added.binary_search_by_key(&offset, |(offset, ..)| *offset),
         };
-        if let Some((_, done, _)) = at.ok().and_then(|at| self.added.get_mut(at))
+        if let Some((_, done)) = at.ok().and_then(|at| self.added.get_mut(at))
             && !std::mem::replace(done, true)
         {
             self.open -= 1;
         }
-        while self.added.front().is_some_and(|(_, done, _)| *done) {
+        while self.added.front().is_some_and(|(_, done)| *done) {
             self.added.pop_front();
         }
     }
 
     /// Returns an offset to commit, with the notes about crashes and about later records that are done.
     pub(super) fn with_note(&self, offset: Offset) -> OffsetAndMetadata {
-        let note = self.notes.as_ref().map(|notes| notes.text(offset, self.leaving));
-        let mut note = note.unwrap_or_default();
-        let open = self.added.iter().filter(|(_, done, _)| !done).map(|(offset, _, key)| (*offset, *key));
-        self.ahead.write(&mut note, offset..self.position.map_or(offset, |at| at.max(offset)), open);
-        OffsetAndMetadata::from(offset).metadata(note)
+        OffsetAndMetadata::from(offset).metadata(self.note(offset).0)
+    }
+
+    /// Returns the whole word about later records that are done, if the partition is given back and the word is too
+    /// long for the metadata.
+    pub(super) fn word_to_store(&self, offset: Offset) -> Option<String> {
+        let is_needed = self.leaving && !self.note(offset).1;
+        is_needed.then(|| self.ahead.whole(self.read_from(offset), &mut self.open_offsets()))
+    }
+
+    /// Returns the metadata, and whether it names all records that are done.
+    fn note(&self, offset: Offset) -> (String, bool) {
+        let mut note = self.notes.as_ref().map(|notes| notes.text(offset, self.leaving)).unwrap_or_default();
+        let is_whole = self.ahead.write(&mut note, self.read_from(offset), &mut self.open_offsets());
+        (note, is_whole)
+    }
+
+    fn read_from(&self, offset: Offset) -> Range<Offset> {
+        offset..self.position.map_or(offset, |at| at.max(offset))
+    }
+
+    fn open_offsets(&self) -> impl Iterator<Item = Offset> {
+        self.added.iter().filter(|(_, done)| !done).map(|(offset, _)| *offset)
     }
 
     pub(super) fn view(&self) -> PartitionSnapshot {

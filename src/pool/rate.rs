@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::config::PoolConfig;
-use super::task::Task;
+use super::task::{Item, Task};
 
 /// A thread that wakes up this much too late does not lower the rate. Clocks and sleeps are not more exact.
 const LATENESS_MAX: Duration = Duration::from_millis(20);
@@ -13,6 +13,8 @@ pub(super) struct RateLimit {
     records_per_second: Option<u64>,
     bytes_per_second: Option<u64>,
     due: Option<Duration>,
+    /// The number of the last attempt that has begun.
+    last: u64,
 }
 
 impl RateLimit {
@@ -21,6 +23,7 @@ impl RateLimit {
             records_per_second: config.records_per_second,
             bytes_per_second: config.bytes_per_second,
             due: None,
+            last: 0,
         }
     }
 
@@ -30,16 +33,32 @@ impl RateLimit {
     }
 
     /// Counts an attempt that begins at `now`.
-    pub(super) fn count(&mut self, task: &Task, now: Duration) {
+    pub(super) fn count(&mut self, task: &mut Task, now: Duration) {
+        let Some(time) = self.time_of(&task.items) else { return };
+        let begin = self.due.filter(|due| now.saturating_sub(*due) <= LATENESS_MAX).unwrap_or(now);
+        (self.due, self.last) = (Some(begin.saturating_add(time)), self.last + 1);
+        task.number = self.last;
+    }
+
+    /// Counts only the first records of an attempt, because the handler has not got the others. If a later attempt has
+    /// begun, their time has passed already.
+    pub(super) fn correct(&mut self, task: &Task, handed: usize) {
+        if task.number == self.last
+            && handed < task.items.len()
+            && let Some((all, used)) = self.time_of(&task.items).zip(self.time_of(&task.items[..handed]))
+        {
+            self.due = self.due.map(|due| due.saturating_sub(all - used));
+        }
+    }
+
+    fn time_of(&self, items: &[Item]) -> Option<Duration> {
         let time = |amount: usize, rate: u64| {
             let nanos = (amount as u128 * 1_000_000_000).div_ceil(rate.into());
             Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX))
         };
-        let of_records = self.records_per_second.map(|rate| time(task.items.len(), rate));
+        let of_records = self.records_per_second.map(|rate| time(items.len(), rate));
         let of_bytes =
-            self.bytes_per_second.map(|rate| time(task.items.iter().map(|item| item.bytes).sum(), rate));
-        let Some(time) = of_records.max(of_bytes) else { return };
-        let begin = self.due.filter(|due| now.saturating_sub(*due) <= LATENESS_MAX).unwrap_or(now);
-        self.due = Some(begin.saturating_add(time));
+            self.bytes_per_second.map(|rate| time(items.iter().map(|item| item.bytes).sum(), rate));
+        of_records.max(of_bytes)
     }
 }

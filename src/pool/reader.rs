@@ -15,9 +15,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::context::PoolContext;
+use super::context::{PoolContext, Step, has_lost_partition, is_topic_gone};
 use super::crashes::CrashNotes;
-use super::done_ahead::{DoneAhead, LastDone};
+use super::done_ahead::{DoneAhead, LastDone, StoredWord};
+use super::done_topic;
 use super::schedule::Commit;
 use crate::workers::{Stoppable, commit_pause};
 use crate::{
@@ -61,7 +62,6 @@ impl Reader {
         self.context.drain(&all, None);
         let committed = match commit(&self.context, &mut self.consumer, None) {
             Err(error) if is_topic_gone(error.kind()) => {
-                self.context.set_last_error(&error);
                 let store = self.context.group.store();
                 let mut there = all;
                 there.retain(|name| store.topic(&name.topic).is_ok());
@@ -73,6 +73,7 @@ impl Reader {
         if let Err(error) = committed.and(self.consumer.close()) {
             self.context.fail(error);
         }
+        self.context.report_end();
     }
 
     fn read(&mut self) -> Result<()> {
@@ -84,13 +85,16 @@ impl Reader {
             let polled = self.consumer.poll(timeout);
             self.consumer.take_gaps().iter().for_each(|gap| self.context.count_gap(gap));
             match polled {
-                Ok(records) => self.enqueue(&records)?,
+                Ok(records) => {
+                    self.context.report(Step::Read, &Ok(()));
+                    self.enqueue(&records)?;
+                }
                 Err(error) => match error.kind() {
                     // The consumer rejoins with the next poll. The listener was told which partitions were
                     // lost.
                     ErrorKind::Woken | ErrorKind::RemovedFromGroup { .. } => {}
                     ErrorKind::KeyringFailed { .. } | ErrorKind::TooManyOpenFiles { .. } => {
-                        self.context.pause_after(&error)
+                        self.context.pause_after(Step::Read, &error)
                     }
                     _ => return Err(error),
                 },
@@ -154,14 +158,10 @@ impl Reader {
         self.ignore_recoverable(committed)
     }
 
-    /// Passes on the error of a commit, unless the pool can continue after it. Such an error is only
-    /// remembered.
+    /// Passes on the error of a commit, unless the pool can continue after it. It is reported already.
     fn ignore_recoverable(&self, committed: Result<()>) -> Result<()> {
         match committed {
-            Err(error) if is_recoverable(error.kind()) || error.is_retriable() => {
-                self.context.set_last_error(&error);
-                Ok(())
-            }
+            Err(error) if has_lost_partition(error.kind()) || error.is_retriable() => Ok(()),
             other => other,
         }
     }
@@ -220,26 +220,35 @@ impl Reader {
     }
 }
 
-/// Returns `true` if the partition now belongs to another member or was deleted. The next poll handles both.
-fn is_recoverable(kind: &ErrorKind) -> bool {
-    matches!(kind, ErrorKind::RemovedFromGroup { .. } | ErrorKind::NotOwner { .. }) || is_topic_gone(kind)
-}
-
-fn is_topic_gone(kind: &ErrorKind) -> bool {
-    matches!(kind, ErrorKind::UnknownTopic { .. } | ErrorKind::TopicDeleted { .. })
-}
-
 /// Commits what is done: of the given partitions, or of all if `only` is `None`. Returns whether there was any.
 fn commit(context: &PoolContext, consumer: &mut Consumer, only: Option<&[TopicPartition]>) -> Result<bool> {
     let _turn = context.committing.take();
-    let mut offsets = context.schedule(|schedule| match context.exactly_once {
-        None => schedule.to_commit(Commit::All),
+    let which = || match context.exactly_once {
+        None => Commit::All,
         // After an error the outcome of a transaction may not be known.
-        Some(_) if context.signal().result().is_err() => schedule.to_commit(Commit::Idle),
-        Some(_) => schedule.to_commit(Commit::IdleOrLeft),
-    });
+        Some(_) if context.signal().result().is_err() => Commit::Idle,
+        Some(_) => Commit::IdleOrLeft,
+    };
+    let mut offsets = context.schedule(|schedule| schedule.to_commit(which()));
     offsets.retain(|(name, _)| only.is_none_or(|only| only.contains(name)));
-    commit_offsets(context, consumer, &offsets).map(|()| !offsets.is_empty())
+    for (name, offset) in &mut offsets {
+        let Some(word) = context.schedule(|schedule| schedule.word_to_store(name, offset.offset)) else {
+            continue;
+        };
+        // Without the word the next pool repeats some records, and without the commit even more.
+        let stored = done_topic::store(&context.group, name, &word);
+        context.report(Step::DoneRecords, &stored);
+        if let Ok(stored) = stored {
+            context.schedule(|schedule| schedule.refer_to(name, stored, offset));
+        }
+    }
+    commit_offsets(context, consumer, &offsets)?;
+    for (name, _) in offsets.iter().filter(|(_, offset)| StoredWord::of(&offset.metadata).is_none()) {
+        if context.schedule(|schedule| schedule.forget_stored_word(name)) {
+            context.report(Step::DoneRecords, &done_topic::delete(&context.group, name));
+        }
+    }
+    Ok(!offsets.is_empty())
 }
 
 fn commit_offsets(
@@ -250,9 +259,10 @@ fn commit_offsets(
     if offsets.is_empty() {
         return Ok(());
     }
-    consumer.commit_offsets(
-        offsets.iter().map(|(name, offset)| (&*name.topic, name.partition, offset.clone())),
-    )?;
+    let committed = consumer
+        .commit_offsets(offsets.iter().map(|(name, offset)| (&*name.topic, name.partition, offset.clone())));
+    context.report(Step::Commit, &committed);
+    committed?;
     context.advance(|schedule| {
         for (name, offset) in offsets {
             schedule.committed(name, offset.offset);
@@ -265,7 +275,8 @@ fn commit_offsets(
 /// offsets.
 fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartition], resumes: bool) {
     let committed = consumer.committed(partitions.iter().map(|name| (&*name.topic, name.partition)));
-    // If the offsets cannot be read, the next poll returns the error.
+    // If the offsets cannot be read, the next poll returns the error, or the pool goes on without their notes.
+    context.report(Step::DoneRecords, &committed);
     let committed = committed.unwrap_or_default().into_iter().chain(std::iter::repeat(None));
     let starts = Vec::from_iter(partitions.iter().zip(committed).map(|(name, committed)| {
         let notes = context.config.crashes_max().map(|_| {
@@ -273,8 +284,7 @@ fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartiti
             CrashNotes::read(metadata, || context.end_of(name).ok())
         });
         let committed = committed.filter(|_| resumes);
-        let is_same = |last: &LastDone| context.has_batch(name, last).unwrap_or(false);
-        let ahead = committed.as_ref().and_then(|committed| DoneAhead::read(&committed.metadata, is_same));
+        let ahead = committed.as_ref().and_then(|committed| done_ahead(context, name, &committed.metadata));
         (
             name,
             committed.map(|committed| committed.offset),
@@ -288,6 +298,18 @@ fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartiti
             schedule.leave_out(name, ahead);
         }
     });
+}
+
+/// Returns the records that earlier pools have done. Those for which this cannot be read are handled again.
+fn done_ahead(context: &PoolContext, name: &TopicPartition, metadata: &str) -> Option<DoneAhead> {
+    let report = |error| context.report::<()>(Step::DoneRecords, &Err(error));
+    let is_same = |last: &LastDone| context.has_batch(name, last).map_err(report).unwrap_or(false);
+    let first_ranges = DoneAhead::read(metadata, is_same)?;
+    let all = StoredWord::of(metadata).and_then(|stored| {
+        let word = done_topic::load(&context.group, stored).map_err(report).ok()??;
+        Some(DoneAhead::read(&word, is_same)?.stored_as(stored))
+    });
+    Some(all.unwrap_or(first_ranges))
 }
 
 struct Listener(Arc<PoolContext>);
@@ -312,10 +334,7 @@ impl RebalanceListener for Listener {
         let committed = commit(&self.0, consumer, Some(partitions));
         self.lost(consumer, partitions)?;
         match committed {
-            Err(error) if is_recoverable(error.kind()) => {
-                self.0.set_last_error(&error);
-                Ok(())
-            }
+            Err(error) if has_lost_partition(error.kind()) => Ok(()),
             other => other.map(drop),
         }
     }

@@ -61,7 +61,7 @@ impl Scheduler {
         let Some(mut task) = self.schedule.take(now, choice) else {
             return Next::Wait(self.schedule.next_due(now).into_iter().chain(self.breaker.due(now)).min());
         };
-        self.rate.count(&task, now);
+        self.rate.count(&mut task, now);
         task.is_trial = self.breaker.begin(now, &self.config);
         Next::Run(task)
     }
@@ -70,6 +70,7 @@ impl Scheduler {
     pub(super) fn end(&mut self, task: Task, outcome: Outcome, now: Duration) -> Result<()> {
         match outcome {
             Outcome::Handled(count) => {
+                self.rate.correct(&task, count);
                 self.counts.handled += count as u64;
                 self.breaker.succeeded();
                 self.schedule.finish(task, count);
@@ -80,13 +81,14 @@ impl Scheduler {
     }
 
     fn fail(&mut self, mut task: Task, failure: Failure, now: Duration) -> Result<()> {
+        self.rate.correct(&task, task.handed);
         self.counts.failures += 1;
         self.counts.panics += u64::from(failure.panicked);
         self.last_error = Some(failure.text);
         let is_search = matches!(failure.next, NextAction::Split(_) | NextAction::Isolate(..));
         let handled = self.counts.handled as u16;
         if task.failures() == 0 {
-            task.items.iter_mut().for_each(|item| item.handled_before = handled);
+            task.items.iter_mut().for_each(|item| (item.handled_before, item.backoffs) = (handled, 0));
         }
         let have_others_succeeded = task.first().handled_before != handled;
         if failure.is_expected {
@@ -100,7 +102,10 @@ impl Scheduler {
             self.breaker.let_new_record_try(now, &self.config);
         }
         let random = self.random();
-        let backoff = self.config.backoff(task.failures().saturating_add(1), random);
+        if matches!(failure.next, NextAction::Retry(None) | NextAction::Isolate(_, None)) {
+            task.items.iter_mut().for_each(|item| item.backoffs = item.backoffs.saturating_add(1));
+        }
+        let backoff = self.config.backoff(task.first().backoffs.into(), random);
         let after = |pause: Option<Duration>| now.saturating_add(pause.unwrap_or(backoff));
         match failure.next {
             NextAction::Retry(pause) => self.schedule.retry(task, after(pause)),

@@ -35,6 +35,8 @@ pub(super) struct Item {
     pub(super) attempts: u32,
     /// The failed attempts of its current batch.
     pub(super) failures: u32,
+    /// After how many of these the pool has chosen the pause, and not the handler.
+    pub(super) backoffs: u8,
     /// The low bits of the number of handled records at the first of these failures.
     pub(super) handled_before: u16,
     /// How often the process has ended while the handler had it, since the handler has last returned for it.
@@ -67,6 +69,10 @@ pub(super) struct Task {
     pub(super) is_suspect: bool,
     /// Its outcome decides whether the circuit breaker closes.
     pub(super) is_trial: bool,
+    /// How many of the records the handler has got in an attempt that has failed.
+    pub(super) handed: usize,
+    /// The number of the attempt, for the rate limit.
+    pub(super) number: u64,
 }
 
 impl Task {
@@ -82,7 +88,8 @@ impl Task {
     /// Counts a failed call for each record that the handler has got. `record` is the number of the last one, if the
     /// handler gets one at a time.
     pub(super) fn count_call(&mut self, record: Option<usize>) {
-        for item in self.items.iter_mut().take(record.map_or(usize::MAX, |number| number + 1)) {
+        self.handed = record.map_or(self.items.len(), |number| number + 1);
+        for item in self.items.iter_mut().take(self.handed) {
             (item.attempts, item.crashes) = (item.attempts.saturating_add(1), 0);
         }
     }

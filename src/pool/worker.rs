@@ -9,7 +9,7 @@ use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-use super::context::PoolContext;
+use super::context::{PoolContext, Step};
 use super::exactly_once::{self, FailureKind};
 use super::handler::{Failed, Handler, commit_notes};
 use super::outcome::{Failure, NextAction, Outcome, tries_again};
@@ -40,7 +40,7 @@ fn stop(context: &PoolContext, task: &Task, payload: Box<dyn Any + Send>) -> Out
     // Dropping the payload could run the user's code and panic again.
     std::mem::forget(payload);
     let why = format!("the handler's error panicked: {text}");
-    let next = NextAction::Stop(failed(context, task, why.clone()));
+    let next = NextAction::Stop(failed(context, task, why.clone()).into());
     Outcome::Failed(Failure { text: why, is_expected: false, panicked: true, next })
 }
 
@@ -71,7 +71,7 @@ fn handle(context: &PoolContext, thread: usize, task: &mut Task, handler: &Handl
         FailureKind::Lost => NextAction::Retry(None),
         FailureKind::Full if tries_again(&error, task, &context.config) => NextAction::Retry(None),
         FailureKind::InDoubt | FailureKind::Full => {
-            NextAction::Stop(failed(context, task, error.to_string()))
+            NextAction::Stop(Error::caused_by(failed(context, task, error.to_string()), error.inner()))
         }
         FailureKind::Failed => match NextAction::after(&error, record, task, &context.config) {
             Some(next) => next,
@@ -89,10 +89,13 @@ fn erase_forgotten(context: &PoolContext, task: &mut Task) -> bool {
     task.items.iter_mut().all(|item| {
         loop {
             match item.record.forgotten(&context.keyring) {
-                Ok(None) => return true,
+                Ok(None) => {
+                    context.report(Step::Keys, &Ok(()));
+                    return true;
+                }
                 Ok(Some(erased)) => item.record = erased,
                 Err(_) if context.is_stopping() => return false,
-                Err(error) => context.pause_after(&error),
+                Err(error) => context.pause_after(Step::Keys, &error),
             }
         }
     })
@@ -134,7 +137,7 @@ fn give_up(context: &PoolContext, worker: usize, task: &Task, error: &HandlerErr
                 Err(error) => NextAction::Stop(error),
             }
         }
-        _ => NextAction::Stop(failed(context, task, error.to_string())),
+        _ => NextAction::Stop(Error::caused_by(failed(context, task, error.to_string()), error.inner())),
     }
 }
 
@@ -144,7 +147,7 @@ fn skip(context: &PoolContext, task: &Task) -> Result<()> {
     exactly_once::process(context, producer, &task.items, |_| Ok(1)).map(drop)
 }
 
-fn failed(context: &PoolContext, task: &Task, why: String) -> Error {
+fn failed(context: &PoolContext, task: &Task, why: String) -> ErrorKind {
     let (record, attempts) = (task.first().record.record(), task.first().attempts);
     ErrorKind::HandlerFailed {
         group: context.group.id().to_owned(),
@@ -154,5 +157,4 @@ fn failed(context: &PoolContext, task: &Task, why: String) -> Error {
         attempts,
         why,
     }
-    .into()
 }

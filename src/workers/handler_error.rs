@@ -86,7 +86,6 @@ impl HandlerError {
         std::iter::successors(self.error.source(), |&error| error.source())
     }
 
-    #[cfg(feature = "stream")]
     pub(crate) fn inner(&self) -> &(dyn Error + 'static) {
         &*self.error
     }

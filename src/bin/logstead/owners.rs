@@ -58,7 +58,9 @@ impl Owners {
         });
         let served = [POSITION, JOURNAL].iter().find_map(|part| Some(topic.rsplit_once(part)?.0));
         match (events, application, served.filter(|served| self.topics.contains(*served))) {
-            _ if ["__consumer_offsets", "__transaction_state", "passphrase-key"].contains(&topic) => {
+            _ if ["__consumer_offsets", "__transaction_state", "__logstead_done", "passphrase-key"]
+                .contains(&topic) =>
+            {
                 Owner::Store
             }
             (Some(name), ..) => Owner::EventStore(name),

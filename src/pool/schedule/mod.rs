@@ -164,7 +164,9 @@ impl Schedule {
                 OrderBy::Partition => 0,
                 OrderBy::Key => record.key().map_or(offset as u64, hash),
             };
-            if progress.ahead.contains(offset, || record.key().map_or(offset as u64, hash) as u32) {
+            if record.marks_erasure()
+                || progress.ahead.contains(offset, || record.key().map_or(offset as u64, hash) as u32)
+            {
                 continue;
             }
             let id = QueueId { assignment, key, rank };
@@ -188,6 +190,7 @@ impl Schedule {
                 part: if crashes > 0 { self.last_number } else { NO_PART },
                 attempts: crashes,
                 failures: 0,
+                backoffs: 0,
                 handled_before: 0,
                 crashes,
                 is_split: false,
@@ -398,7 +401,7 @@ fn set_aside(item: &mut Item, progress: &mut PartitionState, used: &mut usize, c
     fits
 }
 
-/// The notes of committed offsets have these hashes, so they must not change.
+/// Notes of earlier versions in committed offsets have these hashes, so they must not change.
 fn hash(key: &[u8]) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write(key);

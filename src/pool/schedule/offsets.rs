@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::Schedule;
 use crate::pool::crashes::CrashNotes;
-use crate::pool::done_ahead::DoneAhead;
+use crate::pool::done_ahead::{DoneAhead, StoredWord};
 use crate::pool::partition::PartitionState;
 use crate::pool::task::{Item, Task};
 use crate::{Offset, OffsetAndMetadata, TopicPartition};
@@ -72,6 +72,31 @@ impl Schedule {
             is_due.then(|| (progress.name.clone(), progress.with_note(done)))
         };
         self.in_order().filter_map(done).collect()
+    }
+
+    // ───────── long words about done records
+
+    /// See [`PartitionState::word_to_store`].
+    pub(in crate::pool) fn word_to_store(&mut self, name: &TopicPartition, offset: Offset) -> Option<String> {
+        self.progress(name)?.word_to_store(offset)
+    }
+
+    /// Makes an offset that is to be committed refer to a word that was stored.
+    pub(in crate::pool) fn refer_to(
+        &mut self,
+        name: &TopicPartition,
+        stored: StoredWord,
+        offset: &mut OffsetAndMetadata,
+    ) {
+        if let Some(progress) = self.progress(name) {
+            progress.ahead.stored = Some(stored);
+            *offset = progress.with_note(offset.offset);
+        }
+    }
+
+    /// Returns `true` if the partition had a stored word.
+    pub(in crate::pool) fn forget_stored_word(&mut self, name: &TopicPartition) -> bool {
+        self.progress(name).is_some_and(|progress| progress.ahead.stored.take().is_some())
     }
 
     // ───────── notes about crashes

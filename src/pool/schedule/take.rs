@@ -173,6 +173,6 @@ impl Schedule {
         }
         let is_suspect = items.first().is_some_and(|item| item.crashes > 0);
         (self.tasks, self.has_suspect) = (self.tasks + 1, is_suspect);
-        Task { items, needs_note, is_suspect, is_trial: false }
+        Task { items, needs_note, is_suspect, is_trial: false, handed: 0, number: 0 }
     }
 }

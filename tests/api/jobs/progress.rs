@@ -1,8 +1,11 @@
 //! A pool says what it does, and commits soon after its start.
 
+use std::error::Error;
+use std::fmt;
 use std::time::Duration;
 
-use logstead::{PoolConfig, TopicConfig};
+use logstead::stats::Work;
+use logstead::{HandlerError, PoolConfig, TopicConfig};
 
 use super::{PATIENCE, World, until};
 
@@ -87,4 +90,36 @@ fn a_pool_has_not_caught_up_with_a_new_topic_by_what_it_has_done_in_the_old_one(
         world.store.delete_topic("t").unwrap();
         world.store.create_topic("t", TopicConfig::keep_all()).unwrap();
     }
+}
+
+#[derive(Debug)]
+struct Chain(&'static str, Option<Box<Chain>>);
+
+impl fmt::Display for Chain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.0)
+    }
+}
+
+impl Error for Chain {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.1.as_deref().map(|cause| cause as _)
+    }
+}
+
+#[test]
+fn a_pool_that_stops_keeps_the_causes_of_its_error_and_is_a_failure_until_the_next_one_starts() {
+    let world = World::new();
+    world.send("t", [1]);
+    let group = world.store.group("g").from_beginning();
+    let error = || Chain("upload failed", Some(Box::new(Chain("certificate expired", None))));
+    let error =
+        group.run(["t"], 1, move |_| Err(HandlerError::permanent(error()))).unwrap().join().unwrap_err();
+    let causes = std::iter::successors(error.source(), |cause| (*cause).source()).map(ToString::to_string);
+    assert_eq!(Vec::from_iter(causes), ["upload failed", "certificate expired"]);
+    let failures =
+        || Vec::from_iter(world.store.stats().failures.into_iter().map(|one| (one.work, one.place)));
+    assert_eq!(failures(), [(Work::Pool, "g".to_owned())]);
+    let _next = group.run(["t"], 1, |_| Ok(())).unwrap();
+    assert_eq!(failures(), []);
 }

@@ -301,3 +301,43 @@ fn deleted_records_that_an_earlier_pool_has_done_do_not_count_as_missed() {
         assert_eq!(pool.progress().missed, missed);
     }
 }
+
+#[test]
+fn pools_that_stop_in_order_handle_each_record_once_however_many_keys_wait() {
+    const RECORDS: u32 = 4_000;
+    let (mut world, (sender, handled)) = (World::new(), mpsc::channel());
+    world.send("t", 0..RECORDS);
+    let even_ones_from = |first| move |number: u32| number.is_multiple_of(2) && number >= first;
+    // The pools with another order stop before they have read all that the first one has done.
+    let runs = [
+        (OrderBy::Key, false, 0, RECORDS),
+        (OrderBy::Partition, false, 10, 6),
+        (OrderBy::Partition, true, 20, 6),
+        (OrderBy::Key, false, RECORDS, RECORDS / 2 - 10),
+    ];
+    for (order, is_transactional, first, calls) in runs {
+        let ((group, consumer), sender, waits) =
+            (world.member("g", &["t"]), sender.clone(), even_ones_from(first));
+        let handle = move |number| match waits(number) {
+            true => Err(HandlerError::retry_after(PATIENCE, "busy")),
+            false => Ok(sender.send(number)?),
+        };
+        let config = PoolConfig::default().threads(1).order_by(order);
+        let pool = match is_transactional {
+            true => group.run_transactional_with(consumer, config, move |record, _| handle(number(record))),
+            false => group.run_with(consumer, config, move |record| handle(number(record))),
+        };
+        let pool = pool.unwrap();
+        until(|| pool.progress().handled + pool.progress().failures >= calls.into());
+        assert!(first < RECORDS || pool.wait_caught_up(PATIENCE).unwrap());
+        pool.stop().unwrap();
+        if first < RECORDS {
+            world = World::on(world.disk.crash(1), world.clock.clone());
+        }
+    }
+    let mut handled = Vec::from_iter(handled.try_iter());
+    handled.sort_unstable();
+    assert!(handled.iter().copied().eq(0..RECORDS), "{} calls", handled.len());
+    world.store.compact_now("__logstead_done").unwrap();
+    assert!(!committed(&world.store, "__logstead_done", |list| list.value().is_some()).contains(&true));
+}
