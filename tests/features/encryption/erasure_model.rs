@@ -2,10 +2,14 @@
 //! crashes. Then a customer is erased or forgotten as the guides say, and every file, reader and error is searched.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use logstead::archive::{Archive, Restore};
+use logstead::codec::Plain;
 use logstead::encryption::Keyring;
 use logstead::events::{Append, Event, Expected, Query};
+use logstead::pool::HandlerError;
+use logstead::typed::TypedTopic;
 use logstead::{Error, ErrorKind, FaultKind, FaultOp, Record, Result, SimDisk, Store, stream};
 
 use super::shop::{CUSTOMERS, Change, MARK, PATIENCE, Setup, Shop, crash_during, files_with, readable};
@@ -153,7 +157,19 @@ fn the_model_takes_the_steps_of_the_guide() {
 }
 
 impl Model {
-    /// Erases a customer, and checks that no file has anything of them and that the others have lost nothing.
+    /// Sets a copy of each segment with this text aside, as a repair does.
+    fn quarantine(&self, text: &str) {
+        let disk = &self.shop.disk;
+        for file in files_with(disk, text) {
+            if let Some((dir, base)) = file.strip_suffix(".log").and_then(|file| file.rsplit_once('/')) {
+                disk.write_file(format!("{dir}/quarantine-{base}-0"), disk.read_file(&file).unwrap())
+                    .unwrap();
+            }
+        }
+    }
+
+    /// Erases a customer, and checks that no file has anything of them, that the readers of the events go on, and that
+    /// the others have lost nothing.
     fn erase(&mut self, customer: usize) {
         let mark = self.mark(customer);
         if self.random.one_in(2) {
@@ -168,11 +184,33 @@ impl Model {
         });
         // This commits what was written, so it is not always done.
         let others = self.random.one_in(2).then(|| self.of_others(customer));
+        self.quarantine(&mark);
+        let (store, events) = (&self.shop.store, &self.shop.events);
+        let typed = TypedTopic::<String, Vec<u8>>::new("shop", Plain, Plain);
+        let group = |name| store.group(name).from_beginning();
+        let pools = [
+            group("typed").run(["shop"], 1, typed.handler(|_| Ok(()))).unwrap(),
+            group("plain")
+                .run(["shop"], 1, |event| {
+                    event.value().map(drop).ok_or_else(|| HandlerError::permanent("no event"))
+                })
+                .unwrap(),
+        ];
+        let mut subscription = events.follow(Query::all(), None).unwrap();
+        subscription.next_within(Duration::ZERO).unwrap();
         erase(&self.shop, customer).unwrap();
         for disk in [self.shop.disk.kill(), self.shop.disk.crash(self.random.next())] {
-            let mut left = files_with(&disk, &mark);
-            left.retain(|file| !file.contains("/quarantine-"));
-            assert_eq!(left, [""; 0], "these files have {mark}");
+            assert_eq!(files_with(&disk, &mark), [""; 0], "these files have {mark}");
+        }
+        for pool in pools {
+            assert!(pool.wait_caught_up(PATIENCE).unwrap());
+            pool.stop().unwrap();
+        }
+        for records in store.topic("shop").unwrap().partition(0).unwrap().scan(0) {
+            typed.read(&records.unwrap()).for_each(|event| drop(event.unwrap()));
+        }
+        while let Some(event) = subscription.next_within(Duration::ZERO).unwrap() {
+            assert!(!String::from_utf8_lossy(event.data()).contains(&mark));
         }
         let (stored, backups) = (self.of_others(customer), self.backups());
         assert_eq!(others.as_ref().unwrap_or(&stored), &stored);

@@ -4,11 +4,12 @@ use std::path::PathBuf;
 
 use logstead::archive::{Repair, Restore};
 use logstead::encryption::Key;
-use logstead::{ErrorKind, Record, Store, TopicConfig};
+use logstead::{ErrorKind, FaultKind, FaultOp, Record, Store, TopicConfig};
 
 use super::support::{
     DATA, DAY, Site, append, append_numbered, assert_same, directory, numbered, on_request, values,
 };
+use crate::tasks::{block_on, drop_after};
 
 #[test]
 fn a_segment_that_is_encrypted_again_with_the_same_name_and_length_is_sent_again() {
@@ -208,8 +209,8 @@ fn a_segment_that_is_put_back_gets_its_indexes() {
 
 #[test]
 fn a_checkpoint_of_a_store_that_was_set_back_keeps_the_records_and_topics_that_only_it_has() {
-    // The store shows it by fewer records, by other records, or only by the time of its catalog.
-    for (lost, written, catalog_ms) in [(1, 0, 0), (1, 2, 0), (0, 0, 1_000)] {
+    // The store shows it by fewer records, by other records, by the time of its catalog, or by none of these.
+    for (lost, written, catalog_ms) in [(1, 0, 0), (1, 2, 0), (0, 0, 1_000), (0, 0, 0), (0, 2, 0)] {
         let site = Site::new();
         site.disk.set_time_ms(0);
         let store = site.open();
@@ -226,10 +227,51 @@ fn a_checkpoint_of_a_store_that_was_set_back_keeps_the_records_and_topics_that_o
         }
         let store = older.open();
         append_numbered(&store, 100..100 + written);
+        if (lost, written) == (0, 2) {
+            // This is another topic with the same name.
+            store.create_topic("invoices", TopicConfig::keep_all()).unwrap();
+            store.delete_topic("invoices").unwrap();
+        }
         let error = store.checkpoint("/copy").unwrap_err();
         assert!(error.to_string().contains("set back to an older state"), "{error}");
         let copy = older.options().open_read_only("/copy").unwrap();
         assert_eq!(values(&copy, "t"), numbered(0..3 + lost));
         assert_eq!(values(&copy, "invoices"), ["the only copy"]);
+    }
+}
+
+#[test]
+fn a_refresh_follows_a_deletion_that_a_power_cut_or_a_full_disk_has_disturbed() {
+    for is_full in [false, true] {
+        let site = Site::new();
+        let store = site.open();
+        store.create_topic("old", TopicConfig::keep_all()).unwrap();
+        store.checkpoint("/copy").unwrap();
+        site.disk.record_states(!is_full);
+        if is_full {
+            site.disk.fail_nth(FaultOp::Write, 1, FaultKind::NoSpace, false);
+        }
+        store.delete_topic("old").unwrap();
+        let points = site.disk.crash_points();
+        for disk in points.iter().flat_map(|point| point.states(1, 1)).chain([site.disk.crash(1)]) {
+            let site = site.with(disk);
+            let store = site.open();
+            store.checkpoint("/copy").unwrap();
+            let copy = site.options().open_read_only("/copy").unwrap();
+            assert_eq!(copy.topic("old").is_ok(), store.topic("old").is_ok());
+        }
+    }
+}
+
+#[test]
+fn a_wait_for_the_archive_does_not_take_the_answer_of_one_that_was_dropped() {
+    let site = Site::new();
+    let store = site.open();
+    let archiver = store.archive_to(directory(&site.disk), on_request()).unwrap();
+    for (polls, end) in (0..3).zip(1..) {
+        drop_after(polls, archiver.wait_async()).transpose().unwrap();
+        append_numbered(&store, end - 1..end);
+        block_on(archiver.wait_async()).unwrap();
+        assert_eq!(values(&site.restore(Restore::latest()).unwrap().open(), "t"), numbered(0..end));
     }
 }
