@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use logstead::{Acks, Consumer, Durability, ProducerConfig, Record, SimDisk, Store, TopicConfig};
+use logstead::{Acks, Consumer, Durability, Producer, ProducerConfig, Record, SimDisk, Store, TopicConfig};
 
 /// Long enough for the slowest machine. Only a hang takes this long.
 const HANG: Duration = Duration::from_secs(60);
@@ -17,6 +17,16 @@ fn is_closed_in_order(disk: &SimDisk) -> bool {
     Store::options().disk(disk).lock_timeout(HANG).open("/s").unwrap().recovery_report().clean
 }
 
+/// Drops a producer where it cannot wait for its deliveries. So its batches keep its hook.
+fn drop_without_waiting(producer: Producer) {
+    let store = Store::in_memory().unwrap();
+    store.create_topic("t", TopicConfig::default()).unwrap();
+    let (other, producer) = (store.producer().unwrap(), Mutex::new(Some(producer)));
+    other.on_delivery(move |_| drop(producer.lock().unwrap().take())).unwrap();
+    other.send(Record::to("t").value("v")).unwrap();
+    store.close().unwrap();
+}
+
 #[test]
 fn a_store_whose_last_handle_is_in_a_delivery_hook_is_closed_cleanly() {
     for (durability, linger_ms, acks) in [
@@ -25,16 +35,19 @@ fn a_store_whose_last_handle_is_in_a_delivery_hook_is_closed_cleanly() {
         (Durability::Disk, 0, Acks::All),
         (Durability::Disk, 5, Acks::All),
     ] {
-        let disk = SimDisk::new(1);
-        let store = Store::options().disk(&disk).open("/s").unwrap();
-        let topic = store.create_topic("t", TopicConfig::default().durability(durability)).unwrap();
-        let audit = store.producer().unwrap();
-        let config = ProducerConfig::default().linger_ms(linger_ms).acks(acks);
-        let producer = store.producer_with(config).unwrap();
-        producer.on_delivery(move |_| drop(audit.send(Record::to("t").value("seen")))).unwrap();
-        drop(producer.send(Record::to(&topic).value("v")).unwrap());
-        drop((producer, topic, store));
-        assert!(is_closed_in_order(&disk), "{durability:?}, linger.ms {linger_ms}, {acks:?}");
+        for drop_producer in [drop, drop_without_waiting] {
+            let disk = SimDisk::new(1);
+            let store = Store::options().disk(&disk).open("/s").unwrap();
+            let topic = store.create_topic("t", TopicConfig::default().durability(durability)).unwrap();
+            let audit = store.producer().unwrap();
+            let config = ProducerConfig::default().linger_ms(linger_ms).acks(acks);
+            let producer = store.producer_with(config).unwrap();
+            producer.on_delivery(move |_| drop(audit.send(Record::to("t").value("seen")))).unwrap();
+            drop(producer.send(Record::to(&topic).value("v")).unwrap());
+            drop((topic, store));
+            drop_producer(producer);
+            assert!(is_closed_in_order(&disk), "{durability:?}, linger.ms {linger_ms}, {acks:?}");
+        }
     }
 }
 
@@ -44,11 +57,11 @@ fn a_wait_ends_although_it_drops_a_hook_that_owns_the_last_handle() {
     let store = Store::options().disk(&disk).open("/s").unwrap();
     // Only a thread that waits for a delivery syncs here.
     store.create_topic("t", TopicConfig::default().flush_ms(3_600_000)).unwrap();
-    let (audit, plain, main) =
-        (store.producer().unwrap(), store.producer().unwrap(), store.producer().unwrap());
+    let (audit, plain) = (store.producer().unwrap(), store.producer().unwrap());
+    let main = store.producer_with(ProducerConfig::default().linger_ms(0)).unwrap();
     main.on_delivery(move |_| drop(audit.send(Record::to("t").value("seen")))).unwrap();
     drop(main.send(Record::to("t").value("v")).unwrap());
-    drop(main);
+    drop_without_waiting(main);
     let delivery = plain.send(Record::to("t").value("w")).unwrap();
     drop((plain, store));
     let (done, waited) = mpsc::channel();
