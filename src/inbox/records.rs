@@ -16,6 +16,7 @@ use crate::record::{
 use crate::sorted::{SortedMap, sort_by_key};
 use crate::sync::Arc;
 use crate::topic::appender::seal;
+use crate::topic::partitioner::partition_of;
 use crate::workers::check_destination;
 use crate::writing::TopicRef;
 use crate::{Compression, Offset, Partition, ProducerConfig, Receipt, Record, Store, Topic};
@@ -61,7 +62,8 @@ impl Outgoing {
                 self.topics.entry(name.to_owned()).or_insert((topic, SortedMap::new()))
             }
         };
-        let partition = record.partition.or_else(|| key.map(|key| topic.partition_for_key(key)));
+        let partition =
+            record.partition.or_else(|| key.map(|key| partition_of(key, topic.partitions()) as i32));
         let partition = partition.unwrap_or_else(|| (turn % topic.partitions().max(1)) as i32);
         let batch = batches.entry(partition).or_insert_with(|| BatchBuilder::new(0));
         batch.push_at(self.count as i32, record.timestamp_ms.unwrap_or(now_ms), key, value, headers)?;

@@ -46,7 +46,7 @@ use queue::{Incoming, PartitionQueue};
 
 pub use delivery::{Delivery, Receipt};
 pub(crate) use lingering::Lingering;
-pub(crate) use resume::{FILE_NAME as PARTITION_COUNTS, read_partition_counts, save_partition_counts};
+pub(crate) use resume::named_producers_of;
 pub(crate) use session::Session;
 pub(crate) use storable::check_storable;
 pub use writer::Writer;
@@ -373,23 +373,27 @@ impl ProducerInner {
         let timestamp = record.timestamp_ms.unwrap_or_else(|| shared.clock.now_ms());
         topic.check_record(&record)?;
         let (key, value, headers) = (record.key, record.value, record.all_headers());
-        let incoming = Incoming { timestamp, key, value, headers, bytes };
-        let partition = match (record.partition, record.key) {
-            (Some(partition), _) => partition,
-            _ if shared.config.partitioner.is_some() => {
-                queues.partition_counts.check(shared, topic)?;
-                self.ask_partitioner(topic, &record)
+        let mut incoming = Incoming { timestamp, key, value, headers, bytes, ticket: None };
+        loop {
+            let partition = match (record.partition, record.key) {
+                (Some(partition), _) => partition,
+                _ if shared.config.partitioner.is_some() => {
+                    incoming.ticket = Some(topic.ticket());
+                    queues.partition_counts.check(shared, topic)?;
+                    self.ask_partitioner(topic, &record)
+                }
+                (None, Some(key)) if !shared.config.partitioner_ignore_keys => {
+                    incoming.ticket = Some(topic.ticket());
+                    queues.partition_counts.check(shared, topic)?;
+                    partition_of(key, topic.partitions()) as i32
+                }
+                (None, _) => return queues.send_anywhere(incoming),
+            };
+            let queue = u32::try_from(partition).ok().and_then(|p| queues.queue(p));
+            // Without a delivery, the topic has begun to grow since the partition was chosen.
+            if let Some(delivery) = queue.ok_or_else(|| topic.unknown(partition))?.send(incoming, None)? {
+                return Ok(delivery);
             }
-            (None, Some(key)) if !shared.config.partitioner_ignore_keys => {
-                queues.partition_counts.check(shared, topic)?;
-                partition_of(key, topic.partitions()) as i32
-            }
-            (None, _) => return queues.send_anywhere(incoming),
-        };
-        match u32::try_from(partition).ok().and_then(|p| queues.queue(p)) {
-            // `None` is returned only for records that may go to another partition.
-            Some(queue) => queue.send(incoming, None)?.ok_or_else(|| ErrorKind::Closed.into()),
-            None => Err(topic.unknown(partition)),
         }
     }
 

@@ -20,6 +20,7 @@ use crate::record::{BatchBuilder, HeadersIn};
 use crate::sync::{Arc, AtomicBool, AtomicU64, Condvar, Mutex, MutexGuard, Ordering, Rank, Task, callback};
 use crate::topic::TopicInner;
 use crate::topic::appender::{Appender, Codec, seal};
+use crate::topic::growth::pause::Ticket;
 use crate::topic::partitioner::Sticky;
 use crate::types::{Acks, Offset};
 
@@ -134,6 +135,8 @@ pub(super) struct Incoming<'a> {
     pub(super) value: Option<&'a [u8]>,
     pub(super) headers: HeadersIn<'a>,
     pub(super) bytes: usize,
+    /// Set if the partition was chosen by the number of partitions.
+    pub(super) ticket: Option<Ticket>,
 }
 
 impl PartitionQueue {
@@ -158,7 +161,7 @@ impl PartitionQueue {
     /// `sticky` is given for a record that may go to any partition. If the record does not fit into the
     /// batch, it is not added, this returns `None`, and `sticky` moves to another partition. The same happens
     /// before a new batch if the earlier ones add up to `batch.size`. `sticky` also moves when the record fills the
-    /// batch.
+    /// batch. A record whose ticket is outdated is not added either.
     #[inline]
     pub(super) fn send(
         self: &Arc<Self>,
@@ -166,14 +169,15 @@ impl PartitionQueue {
         sticky: Option<&Sticky>,
     ) -> Result<Option<Delivery>> {
         // A new batch is prepared with the queue unlocked. So usually the queue is locked only once.
-        let mut state = match (self.has_open.load(Ordering::Relaxed), sticky) {
-            (true, _) => self.state.lock(),
+        let state = match (self.has_open.load(Ordering::Relaxed), sticky) {
+            (true, _) => Some(self.state.lock()).filter(|_| !self.topic.is_outdated(record.ticket)),
             (false, Some(sticky)) if sticky.bytes() >= self.shared.config.batch_size => {
                 sticky.leave(self.partition.unsigned_abs(), self.topic.partitions());
                 return Ok(None);
             }
             (false, _) => self.open_batch(record)?,
         };
+        let Some(mut state) = state else { return Ok(None) };
         if self.shared.is_closed() {
             return Err(self.shared.closed_error());
         }
@@ -184,7 +188,8 @@ impl PartitionQueue {
                 return Ok(None);
             }
             drop(state);
-            state = self.open_batch(record)?;
+            let Some(with_room) = self.open_batch(record)? else { return Ok(None) };
+            state = with_room;
         }
         // A transaction has one outcome for all its threads.
         if self.shared.slot.is_none() {
@@ -250,9 +255,9 @@ impl PartitionQueue {
     }
 
     /// Returns the locked state with an open batch that has room for the record. If necessary, this queues
-    /// the current batch and reserves memory for a new one.
+    /// the current batch and reserves memory for a new one. Returns `None` if the ticket of the record is outdated.
     #[cold]
-    fn open_batch(self: &Arc<Self>, record: Incoming<'_>) -> Result<MutexGuard<'_, QueueState>> {
+    fn open_batch(self: &Arc<Self>, record: Incoming<'_>) -> Result<Option<MutexGuard<'_, QueueState>>> {
         if self.is_named()
             && let Some(stopped) = &self.state.lock().stopped
         {
@@ -279,13 +284,17 @@ impl PartitionQueue {
             // The clock may be the user's code, so the queue must not be locked.
             let now = self.shared.clock.monotonic();
             let mut state = self.state.lock();
-            let is_closed = self.shared.is_closed();
+            let (is_closed, is_outdated) = (self.shared.is_closed(), self.topic.is_outdated(record.ticket));
             // Another sender may have opened a batch in the meantime.
-            if is_closed || state.open.as_ref().is_some_and(|open| open.fits(record)) {
+            if is_closed || is_outdated || state.open.as_ref().is_some_and(|open| open.fits(record)) {
                 if reserved {
                     self.shared.release(reserved_bytes);
                 }
-                return if is_closed { Err(self.shared.closed_error()) } else { Ok(state) };
+                return if is_closed {
+                    Err(self.shared.closed_error())
+                } else {
+                    Ok((!is_outdated).then_some(state))
+                };
             }
             self.queue_open(&mut state);
             if reserved {
@@ -306,7 +315,7 @@ impl PartitionQueue {
             self.shared.list(self, now, due);
         }
         self.shared.notify_blocked_senders();
-        Ok(state)
+        Ok(Some(state))
     }
 
     /// Moves the open batch to the end of the queue, where it is due at once.

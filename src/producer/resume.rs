@@ -1,39 +1,21 @@
 //! Resuming after a restart: the last record that a producer stored, and the partition of a key.
 //!
 //! When a topic gets more partitions, the records of a key go to a different one. A program that resumes
-//! after a restart (`Producer::last_offset`) would then look for a record in the wrong partition. So before a
-//! topic gets more partitions, `logstead-spread` is written to the directory of its first partition. It
-//! contains the number of partitions for every named producer that has stored something in the topic, or may
-//! be about to:
-//! ```text
-//! logstead-spread 1
-//! 4107553126871306240 2
-//! crc32 0a1b2c3d
-//! ```
-//! Each line consists of a producer id and a number of partitions. Most topics never have this file.
-//!
-//! Invariant: the topic gets more partitions only after the file durably contains every named producer that
-//! has stored something in it, and every open one that sends to it.
-
-use std::path::{Path, PathBuf};
-use std::str::Lines;
+//! after a restart (`Producer::last_offset`) would then look for a record in the wrong partition. So each growth
+//! records the named producers that have stored something in the topic, or may be about to (`topic::growth`). They keep
+//! the number of partitions that the topic had.
 
 use super::{Producer, ProducerShared};
 use crate::error::{ErrorKind, Result};
 use crate::group::OFFSETS_TOPIC;
 use crate::log::producers::names;
-use crate::sorted::SortedMap;
-use crate::storage::{Storage, TextFile, read_small};
+use crate::storage::read_small;
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank, callback};
 use crate::topic::TopicInner;
 use crate::topic::partitioner::partition_of;
 use crate::types::Offset;
 
-pub(crate) const FILE_NAME: &str = "logstead-spread";
-
-const FILE: TextFile = TextFile(FILE_NAME);
-
-/// The state of a producer's entry in that file, for one topic.
+/// What a producer knows of the growth of one topic.
 #[derive(Debug)]
 pub(super) struct PartitionCounts {
     /// The program has called `last_offset` for this topic, so it resumes.
@@ -63,8 +45,8 @@ impl PartitionCounts {
         if let Some((_, among)) = found.filter(|(of, _)| *of == partitions) {
             return Ok(among);
         }
-        let known = read(topic)?;
-        let among = identity.ids().iter().find_map(|id| known.get(id).copied());
+        let history = topic.history()?;
+        let among = identity.ids().iter().find_map(|id| history.producers.get(id).copied());
         let among = among.map_or(partitions, |among| among.clamp(1, partitions.max(1)));
         *found = Some((partitions, among));
         Ok(among)
@@ -162,14 +144,14 @@ impl Producer {
     ///
     /// # Errors
     /// Returns [`ErrorKind::UnknownTopic`], [`ErrorKind::InvalidTopic`] for the topic of committed offsets,
-    /// or [`ErrorKind::BadFile`] if `logstead-spread` is damaged.
+    /// or [`ErrorKind::BadFile`] if `logstead-growth` is damaged.
     pub fn partition_for_key<K: AsRef<[u8]> + ?Sized>(&self, topic: &str, key: &K) -> Result<i32> {
         let topic = self.0.topics.get(topic)?;
         let shared = &self.0.shared;
         let queues = self.0.by_topic.get_or_make(shared, &topic)?;
         let partition = partition_of(key.as_ref(), queues.partition_counts.among(shared, &topic)?);
         // The result must stay valid even if the topic gets more partitions before the record is sent.
-        // Creating the queue tells `save_partition_counts` about this producer.
+        // Creating the queue tells `named_producers_of` about this producer.
         queues.queue(partition);
         Ok(partition as i32)
     }
@@ -182,6 +164,15 @@ impl Producer {
 }
 
 impl ProducerShared {
+    /// Appends what was sent to this topic.
+    pub(crate) fn append_queued(&self, topic: &Arc<TopicInner>) {
+        let queues = self.queues.lock().all();
+        for queue in queues.iter().filter(|queue| Arc::ptr_eq(&queue.topic, topic)) {
+            // The batches stay in the queue, and their deliveries and the next flush return the error.
+            let _ = queue.drain_in_bounds(None);
+        }
+    }
+
     /// Returns `true` if the producer has a queue to this topic.
     fn sends_to(&self, topic: &TopicInner) -> bool {
         let queues = self.queues.lock().all();
@@ -189,21 +180,20 @@ impl ProducerShared {
     }
 }
 
-/// Saves the number of partitions for all named producers that have stored something in this topic, and for
-/// open ones that may still hold records for it. Must be called before the topic gets more partitions.
-pub(crate) fn save_partition_counts(topic: &TopicInner, open: &[Arc<ProducerShared>]) -> Result<()> {
+/// Returns the ids of the named producers that have stored something in this topic, and of open ones that may still
+/// hold records for it.
+pub(crate) fn named_producers_of(topic: &TopicInner, open: &[Arc<ProducerShared>]) -> Result<Vec<i64>> {
     let env = &topic.env;
     if read_small(env.storage.as_ref(), &env.root.join(names::FILE_NAME))?.is_none() {
-        return Ok(());
+        return Ok(Vec::new());
     }
-    let (before, partitions) = (read(topic)?, topic.partitions());
-    let mut known = before.clone();
+    let (mut known, partitions) = (Vec::new(), topic.partitions());
     // The open producers are checked before the logs. A producer that appends its records and is closed in
     // between is found in the log.
     for producer in open.iter().filter(|producer| producer.config.name.is_some() && producer.sends_to(topic))
     {
         if let Some(identity) = &producer.identity {
-            known.entry(identity.id).or_insert(partitions);
+            known.push(identity.id);
         }
     }
     for partition in 0..i32::try_from(partitions).unwrap_or(i32::MAX) {
@@ -212,49 +202,8 @@ pub(crate) fn save_partition_counts(topic: &TopicInner, open: &[Arc<ProducerShar
         for (id, _) in
             producers.iter().filter(|(id, entry)| entry.last().is_some() && env.producers.names.is_named(*id))
         {
-            known.entry(*id).or_insert(partitions);
+            known.push(*id);
         }
     }
-    if known == before {
-        return Ok(());
-    }
-    let lines: String = known.iter().map(|(id, partitions)| format!("{id} {partitions}\n")).collect();
-    FILE.write(env.storage.as_ref(), &dir(topic), &lines)
-}
-
-fn dir(topic: &TopicInner) -> PathBuf {
-    topic.env.root.join(format!("{}-0", topic.name))
-}
-
-fn read(topic: &TopicInner) -> Result<SortedMap<i64, u32>> {
-    read_partition_counts(topic.env.storage.as_ref(), &dir(topic))
-}
-
-/// Reads the numbers of partitions by producer id from the directory of a topic's first partition.
-pub(crate) fn read_partition_counts(storage: &dyn Storage, dir: &Path) -> Result<SortedMap<i64, u32>> {
-    Ok(FILE.read(storage, dir, counts_in)?.unwrap_or_default())
-}
-
-fn counts_in(lines: Lines<'_>) -> Option<SortedMap<i64, u32>> {
-    let line = |line: &str| {
-        let (id, partitions) = line.split_once(' ')?;
-        Some((id.parse().ok()?, partitions.parse().ok()?))
-    };
-    lines.map(line).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn invalid_bytes_are_errors() {
-        let parse = |bytes: &[u8]| FILE.parse(bytes, counts_in);
-        let good = |body: &str| format!("{body}crc32 {:08x}\n", crc32fast::hash(body.as_bytes()));
-        assert_eq!(parse(good("logstead-spread 1\n7 2\n").as_bytes()).unwrap(), SortedMap::from([(7, 2)]));
-        for body in ["", "logstead-spread 2\n", "logstead-spread 1\n7\n", "logstead-spread 1\n7 -2\n"] {
-            assert!(parse(good(body).as_bytes()).is_err(), "{body:?}");
-        }
-        assert!(parse(b"logstead-spread 1\n7 2\n").is_err());
-    }
+    Ok(known)
 }

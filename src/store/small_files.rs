@@ -12,8 +12,8 @@ use crate::log::encryption::TOPIC_KEYS;
 use crate::log::flush::committed_file;
 use crate::log::offset_files::{LEADER_EPOCHS, read_epochs};
 use crate::log::recovery::start::{self, read_start};
-use crate::producer::{PARTITION_COUNTS, read_partition_counts};
 use crate::storage::{Storage, check_sum, read_small};
+use crate::topic::growth::file::{self as growth, GrowthFile};
 
 pub(crate) struct SmallFile {
     pub(crate) name: &'static str,
@@ -37,7 +37,7 @@ pub(crate) enum Scope {
     },
 }
 
-pub(crate) const SMALL_FILES: [SmallFile; 7] = [
+pub(crate) const SMALL_FILES: [SmallFile; 8] = [
     SmallFile {
         name: METADATA,
         scope: Scope::Log,
@@ -61,9 +61,14 @@ pub(crate) const SMALL_FILES: [SmallFile; 7] = [
     // A crash can leave any bytes in it. Valid ones are compared with the log.
     SmallFile { name: committed_file::FILE_NAME, scope: Scope::Tail, check: |_, _| Ok(()) },
     SmallFile {
-        name: PARTITION_COUNTS,
+        name: growth::FILE_NAME,
         scope: Scope::Topic { is_replaceable: false },
-        check: |storage, dir| read_partition_counts(storage, dir).map(drop),
+        check: |storage, dir| GrowthFile::read(storage, dir).map(drop),
+    },
+    SmallFile {
+        name: growth::OLD_FILE_NAME,
+        scope: Scope::Topic { is_replaceable: false },
+        check: |storage, dir| GrowthFile::read_old(storage, dir).map(drop),
     },
     SmallFile {
         name: TOPIC_KEYS,

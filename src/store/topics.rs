@@ -23,7 +23,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::group::OFFSETS_TOPIC;
 use crate::log::OpenHints;
 use crate::metrics::span;
-use crate::producer::save_partition_counts;
+use crate::producer::named_producers_of;
 use crate::sync::{Arc, MutexGuard, callback};
 use crate::time::ClockFreeze;
 use crate::topic::catalog::{Catalog, CatalogEntry, TopicId, TopicState};
@@ -110,7 +110,9 @@ impl Store {
     /// settings with which it began. The change is durable when this returns. If a crash interrupts the call,
     /// either all settings are changed or none. If the topic becomes a
     /// [`Durability::Disk`](crate::Durability::Disk) topic, it is synced first. With more partitions, keys
-    /// are assigned to different partitions than before, as in Kafka.
+    /// are assigned to different partitions than before, as in Kafka. The topic records where its partitions ended, so
+    /// that [searches](crate::guide::keys), tables and compaction keep the order of each key. Producers wait meanwhile
+    /// with records for which they choose the partition by the key, for up to five seconds.
     ///
     /// Encryption can be switched on only for a topic whose settings were lost, as its first change. An event store
     /// keeps its one partition, and its index by keys and tags.
@@ -152,7 +154,16 @@ impl Store {
     fn change_topic(&self, call: &'static str, name: &str, change: Change<'_>) -> Result<()> {
         let topic = self.shared().topics.get(name)?;
         let was_encrypted = topic.config().encrypted;
+        callback::check_outside(call)?;
+        self.shared().env.check_process()?;
+        let grows = change(&topic.config()).is_ok_and(|new| new.partitions > topic.partitions());
+        let pause = grows.then(|| topic.pause_senders());
+        if grows {
+            // An append can need the catalog, so this comes before it is locked.
+            self.shared().live_producers().iter().for_each(|producer| producer.append_queued(&topic));
+        }
         self.shared().offset_files.with_reserve(|| self.shared().change_topic(call, name, change))?;
+        drop(pause);
         self.shared().topics.notify_change();
         if topic.config().encrypted && !was_encrypted {
             // A log gets its cipher when it is opened.
@@ -310,7 +321,7 @@ impl StoreInner {
         let storage = self.env.storage.as_ref();
         // A call that failed may have left directories with the id of this entry.
         let begun = catalog.topics.get(&name).filter(|entry| entry.state == TopicState::Creating);
-        let id = begun.map_or_else(TopicId::random, |entry| Ok(entry.id))?;
+        let id = begun.map_or_else(|| TopicId::for_partitions(config.partitions), |entry| Ok(entry.id))?;
         let entry = CatalogEntry { id, state: TopicState::Creating, config };
         let partitions = 0..entry.config.partitions;
         catalog.topics.insert(name.clone(), entry.clone());
@@ -371,7 +382,7 @@ impl StoreInner {
         {
             config.check_stays_encrypted(&before)?;
         }
-        config.index.record_partitions(&before.index, partitions.start, partitions.end);
+        config.index.earlier_partitions.clone_from(&before.index.earlier_partitions);
         if name == OFFSETS_TOPIC && !partitions.is_empty() {
             let why = "it cannot be changed for this topic, because each group's offsets are in the partition \
                        given by the hash of its name";
@@ -394,9 +405,7 @@ impl StoreInner {
         let config = self.changed_config(&catalog, &topic, change)?;
         let (before, partitions) = (topic.config(), topic.partitions()..config.partitions);
         dirs::check_free(&self.env, &topic.name, partitions.clone())?;
-        if !partitions.is_empty() {
-            save_partition_counts(&topic, &self.live_producers())?;
-        }
+
         let old = self.entry_of(&catalog, &topic)?;
         let id = old.id;
         let new = CatalogEntry { config: config.clone(), ..old.clone() };
@@ -410,6 +419,9 @@ impl StoreInner {
         let mut listed = false;
         let made = synced.and_then(|()| {
             dirs::make_partitions(&self.env, &topic.name, &id, partitions.clone())?;
+            if !partitions.is_empty() {
+                topic.record_growth(partitions.end, &named_producers_of(&topic, &self.live_producers())?)?;
+            }
             catalog.topics.insert(topic.name.clone(), new);
             listed = true;
             catalog.write_topic(self.env.storage.as_ref(), &topic.name)

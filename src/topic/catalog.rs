@@ -60,6 +60,23 @@ impl TopicId {
         }
     }
 
+    /// Creates the id of a new topic. Its last four bytes encode the number of partitions, so a topic that has never
+    /// grown needs no file to prove it.
+    pub(crate) fn for_partitions(partitions: u32) -> Result<Self> {
+        let random = TopicId::random()?;
+        Ok(TopicId(
+            (u128::from_be_bytes(random.0) ^ u128::from(random.first_partitions() ^ partitions))
+                .to_be_bytes(),
+        ))
+    }
+
+    /// Returns the argument of [`TopicId::for_partitions`]. For any other id this is a random number, which is almost
+    /// certainly greater than the number of partitions of its topic.
+    pub(crate) fn first_partitions(&self) -> u32 {
+        let [random @ .., a, b, c, d] = self.0;
+        crc32fast::hash(&random) ^ u32::from_be_bytes([a, b, c, d])
+    }
+
     pub(crate) fn of_bytes(bytes: [u8; 16]) -> Self {
         TopicId(bytes)
     }

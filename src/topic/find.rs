@@ -1,8 +1,9 @@
 //! Finding records by their keys and headers, in a partition and in a topic.
 
-use std::ops::RangeBounds;
+use std::ops::{Range, RangeBounds};
 
-use super::{Partition, Topic, partitioner};
+use super::growth::KeyRange;
+use super::{Partition, Topic};
 use crate::error::Result;
 use crate::log::key_index::KeyRecords;
 use crate::log::{SearchTerm, SharedRecord};
@@ -103,14 +104,20 @@ impl Partition {
 impl Topic {
     /// Returns the last record with this key, from the partition of the key: see [`Partition::last_of`].
     ///
-    /// If the topic got more partitions while it was indexed, this also looks where the key belonged before.
-    /// Records that a producer put into another partition are not found here.
+    /// If the topic has got more partitions, this also looks where the key belonged before. For records that a producer
+    /// put into another partition, use [`Partition::last_of`].
     ///
     /// # Errors
     /// Returns the errors of [`Partition::last_of`].
     pub fn last_of<K: AsRef<[u8]> + ?Sized>(&self, key: &K) -> Result<Option<SharedRecord>> {
-        for partition in self.partitions_of_key(key.as_ref()).into_iter().rev() {
-            if let Some(record) = self.partition(partition)?.last_of(key)? {
+        for group in self.ranges_of(key.as_ref())?.iter().rev() {
+            let last = match group[..] {
+                [(partition, Range { start: 0, end: Offset::MAX })] => {
+                    self.partition(partition)?.last_of(key)?
+                }
+                _ => self.search(key.as_ref(), group, &(0..Offset::MAX))?.next_back().transpose()?,
+            };
+            if let Some(record) = last {
                 return Ok(Some(record));
             }
         }
@@ -119,8 +126,8 @@ impl Topic {
 
     /// Returns the records with this key, from the partition of the key: see [`Partition::of_key`].
     ///
-    /// If the topic got more partitions while it was indexed, the records come from several partitions: first from
-    /// that where the key belonged first. `offsets` applies to each of them.
+    /// If the topic has got more partitions, the records come from several of them, and those from before a growth come
+    /// first. `offsets` applies to each partition.
     ///
     /// # Errors
     /// Returns the errors of [`Partition::of_key`].
@@ -130,10 +137,10 @@ impl Topic {
         offsets: impl RangeBounds<Offset>,
     ) -> Result<KeyRecords> {
         let offsets = offset_range(&offsets);
-        let of = |partition| self.partition(partition)?.of_key(key, offsets.clone());
-        let mut partitions = self.partitions_of_key(key.as_ref()).into_iter();
-        let first = of(partitions.next().unwrap_or(0))?;
-        partitions.try_fold(first, |found, partition| Ok(found.and(of(partition)?)))
+        let add = |found: KeyRecords, group: &Vec<KeyRange>| {
+            Ok(found.and(self.search(key.as_ref(), group, &offsets)?))
+        };
+        self.ranges_of(key.as_ref())?.iter().try_fold(KeyRecords::none(), add)
     }
 
     /// Returns the records that have a header with this name and value, from all partitions: see
@@ -160,20 +167,22 @@ impl Topic {
     ) -> Result<KeyRecords> {
         let offsets = offset_range(&offsets);
         let of = |partition| self.partition(partition)?.of_header(name, value, offsets.clone());
+        self.inner.follow_growth()?;
         let partitions = 1..i32::try_from(self.partitions()).unwrap_or(i32::MAX);
         partitions.into_iter().try_fold(of(0)?, |found, partition| Ok(found.and(of(partition)?)))
     }
 
-    /// Returns the partitions to which a key has belonged, the current one last.
-    fn partitions_of_key(&self, key: &[u8]) -> Vec<i32> {
-        let config = self.inner.config();
-        let counts = config.index.earlier_partitions.iter().copied().chain([self.partitions()]);
-        let mut partitions: Vec<i32> = Vec::new();
-        for count in counts {
-            let partition = partitioner::partition_of(key, count) as i32;
-            partitions.retain(|earlier| *earlier != partition);
-            partitions.push(partition);
-        }
-        partitions
+    fn ranges_of(&self, key: &[u8]) -> Result<Vec<Vec<KeyRange>>> {
+        self.inner.follow_growth()?;
+        Ok(self.inner.history()?.ranges_of(key))
+    }
+
+    /// Returns the records of a key in these ranges, merged by their timestamps.
+    fn search(&self, key: &[u8], group: &[KeyRange], offsets: &Range<Offset>) -> Result<KeyRecords> {
+        let search = |(partition, range): &KeyRange| {
+            let start = range.start.max(offsets.start);
+            self.partition(*partition)?.of_key(key, start..range.end.min(offsets.end).max(start))
+        };
+        group.iter().map(search).collect::<Result<_>>().map(KeyRecords::merged)
     }
 }

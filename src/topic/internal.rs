@@ -37,6 +37,12 @@ impl Topic {
         self.inner.config()
     }
 
+    /// Returns when the topic has got more partitions.
+    #[cfg(feature = "stream")]
+    pub(crate) fn history(&self) -> Result<Arc<super::growth::History>> {
+        self.inner.history()
+    }
+
     pub(crate) fn clock(&self) -> &Arc<dyn Clock> {
         &self.inner.env.clock
     }

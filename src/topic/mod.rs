@@ -10,6 +10,7 @@ pub(crate) mod appender;
 pub(crate) mod catalog;
 pub(crate) mod checks;
 mod find;
+pub(crate) mod growth;
 pub(crate) mod internal;
 mod partition;
 pub(crate) mod partitioner;
@@ -25,6 +26,7 @@ use std::path::Path;
 
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
+use crate::failures::Work;
 use crate::log::{Log, LogEnv, OpenHints, PartitionReport, RecoveryEvent, UnopenedStats, open_snapshot};
 use crate::metrics::span;
 use crate::storage::read_small;
@@ -99,6 +101,7 @@ pub(crate) struct TopicInner {
     hot_config: HotConfig,
     slots: Table<PartitionSlot>,
     partitions: AtomicU32,
+    growth: growth::GrowthState,
     /// The number of writers with records that are not appended. Only their owners can reach these records.
     pub(crate) unflushed_writers: AtomicU32,
 }
@@ -129,6 +132,7 @@ impl TopicInner {
             config: RwLock::new(Arc::new(config)),
             slots: Table::default(),
             partitions: AtomicU32::new(0),
+            growth: growth::GrowthState::default(),
             unflushed_writers: AtomicU32::new(0),
         };
         topic.hot_config.set(&topic.config());
@@ -144,8 +148,9 @@ impl TopicInner {
     }
 
     pub(crate) fn add(&self, hints: Vec<Option<OpenHints>>) {
+        // All become visible at once, so that no key is placed by a number in between.
+        let mut number = self.partitions();
         for hint in hints {
-            let number = self.partitions();
             let slot = || PartitionSlot {
                 state: RwLock::ranked(
                     Rank::Partition,
@@ -156,8 +161,9 @@ impl TopicInner {
                 unopened: OnceLock::new(),
             };
             self.slots.get_or_init(number as usize, slot);
-            self.partitions.store(number + 1, Ordering::Release);
+            number += 1;
         }
+        self.partitions.store(number, Ordering::Release);
     }
 
     pub(crate) fn config(&self) -> Arc<TopicConfig> {
@@ -226,6 +232,7 @@ impl TopicInner {
         if self.config() != found.config() {
             self.set_config(TopicConfig::clone(&found.config()));
         }
+        let mut added = Vec::new();
         for (number, slot) in found.slots().enumerate() {
             let hints = match &*slot.state.read() {
                 PartitionState::NotOpened(hints) => Some((**hints).clone()),
@@ -233,7 +240,7 @@ impl TopicInner {
             };
             match (self.slots.get(number), hints) {
                 // A missing partition is added too, so that the following ones keep their numbers.
-                (None, hints) => self.add(vec![hints]),
+                (None, hints) => added.push(hints),
                 (Some(known), Some(hints)) => {
                     let mut state = known.state.write();
                     if matches!(*state, PartitionState::Absent) {
@@ -243,6 +250,7 @@ impl TopicInner {
                 (Some(_), None) => {}
             }
         }
+        self.add(added);
     }
 
     fn slots(&self) -> impl Iterator<Item = &PartitionSlot> {
@@ -356,8 +364,7 @@ impl TopicInner {
                 slot.first_log.get_or_init(|| Arc::downgrade(&log));
                 Ok((log, self.report(partition, events)))
             }
-            // A lack of file descriptors is temporary, so it does not mark the partition as damaged.
-            Err(error) if error.is_retriable() => Err(error),
+            Err(error) if error.is_transient() => Err(error),
             Err(error) if self.env.is_read_only() && error.is_not_found() && self.is_deleted_elsewhere() => {
                 Err(self.deleted())
             }
@@ -383,7 +390,7 @@ impl TopicInner {
         let (env, config) = (&self.env, self.config());
         match open_snapshot(env, &self.name, partition, config, &hints, room) {
             Ok(log) => self.check_directory(partition).map(|()| log),
-            Err(error) if error.is_retriable() => Err(error),
+            Err(error) if error.is_transient() => Err(error),
             Err(error) if error.is_not_found() && self.is_deleted_elsewhere() => Err(self.deleted()),
             Err(error) => Err(self.as_damage(partition, error)),
         }
@@ -411,7 +418,7 @@ impl TopicInner {
         let topic = self.name.to_string();
         match error.kind() {
             ErrorKind::Damaged { .. } => error,
-            _ => ErrorKind::Damaged { topic, partition, why: error.to_string() }.into(),
+            _ => Error::caused_by(ErrorKind::Damaged { topic, partition, why: error.to_string() }, &error),
         }
     }
 
@@ -546,8 +553,10 @@ impl TopicInner {
                 PartitionState::NotOpened(hints) => OpenHints { clean: false, ..(**hints).clone() },
                 _ => OpenHints::default(),
             };
-            *state =
-                PartitionState::Damaged(ErrorKind::Damaged { topic, partition, why }.into(), Box::new(hints));
+            let place = format!("{topic}-{partition}");
+            let error = Error::from(ErrorKind::Damaged { topic, partition, why });
+            self.env.failures.report::<()>(Work::Partition, place, &Err(error.clone()));
+            *state = PartitionState::Damaged(error, Box::new(hints));
         }
     }
 
@@ -566,12 +575,13 @@ impl TopicInner {
     /// Releases all files of a deleted topic. Waiting threads and later calls get an error. Records that were
     /// read before stay valid.
     pub(crate) fn delete(&self) {
-        for slot in self.slots() {
+        for (partition, slot) in self.slots().enumerate() {
             let before = std::mem::replace(&mut *slot.state.write(), PartitionState::Deleted);
             if let PartitionState::Open(log) = before {
                 log.abandon(ErrorKind::TopicDeleted { topic: self.name.to_string() });
                 log.run_completions();
             }
+            self.env.failures.end_in_partition(format_args!("{}-{partition}", self.name));
             slot.waiters.notify();
         }
     }
@@ -647,6 +657,8 @@ impl Topic {
     /// there, unless the record names a partition or the producer has its own partitioner. The result changes
     /// when the topic gets more partitions.
     pub fn partition_for_key<K: AsRef<[u8]> + ?Sized>(&self, key: &K) -> i32 {
+        // If changes by another process cannot be read, the known partitions count, as in `Store::topics`.
+        let _ = self.inner.follow_growth();
         partitioner::partition_of(key.as_ref(), self.partitions()) as i32
     }
 

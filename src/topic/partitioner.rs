@@ -27,7 +27,12 @@ pub(crate) fn murmur2(key: &[u8]) -> u32 {
 
 /// Returns the partition of a key.
 pub(crate) fn partition_of(key: &[u8], partitions: u32) -> u32 {
-    (murmur2(key) & 0x7fff_ffff) % partitions.max(1)
+    partition_of_hash(murmur2(key), partitions).unsigned_abs()
+}
+
+#[inline]
+pub(crate) fn partition_of_hash(hash: u32, partitions: u32) -> i32 {
+    ((hash & 0x7fff_ffff) % partitions.max(1)) as i32
 }
 
 /// Chooses partitions for records without a key. It stays with one partition until a batch is full, or until

@@ -1113,7 +1113,7 @@ fn a_named_producer_gets_keys_moved_in_a_copy_as_in_the_source() {
     store.create_topic("lines", TopicConfig::default().partitions(7)).unwrap();
     store.checkpoint("/b/anew").unwrap();
     assert!(
-        !disk.files().iter().any(|file| file.starts_with("/b/anew") && file.ends_with("logstead-spread"))
+        !disk.files().iter().any(|file| file.starts_with("/b/anew") && file.ends_with("logstead-growth"))
     );
     import(&store).1.unwrap();
 }

@@ -10,8 +10,7 @@ use crate::sorted::sort;
 pub(crate) struct IndexedBy {
     pub(crate) keys: bool,
     pub(crate) headers: Vec<String>,
-    /// The numbers of partitions that the topic had earlier while it was indexed by key. The records of a key
-    /// can also be in the partitions that it had then.
+    /// Numbers of partitions that earlier versions have noted when the topic grew. Only `topic::growth` reads them.
     pub(crate) earlier_partitions: Vec<u32>,
 }
 
@@ -75,14 +74,6 @@ impl IndexedBy {
     pub(crate) fn checksum(&self) -> u32 {
         // Names cannot contain a comma.
         crc32c::crc32c(format!("{},{}", self.keys, self.headers.join(",")).as_bytes())
-    }
-
-    /// Remembers that the topic had `partitions` until now.
-    pub(crate) fn record_partitions(&mut self, before: &IndexedBy, partitions: u32, now: u32) {
-        self.earlier_partitions.clone_from(&before.earlier_partitions);
-        if before.keys && partitions != now {
-            self.earlier_partitions.push(partitions);
-        }
     }
 
     pub(super) fn properties(&self) -> Vec<(&'static str, String)> {

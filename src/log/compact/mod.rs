@@ -192,11 +192,17 @@ impl Drop for Reservation<'_> {
 /// Compacts a log, and rewrites records that are erased or get another key.
 pub(crate) struct Compactor<'l> {
     log: &'l Arc<Log>,
+    is_elsewhere: &'l dyn Fn(&[u8]) -> bool,
 }
 
 impl<'l> Compactor<'l> {
     pub(super) fn of(log: &'l Arc<Log>) -> Self {
-        Compactor { log }
+        Compactor { log, is_elsewhere: &|_| false }
+    }
+
+    /// Keeps the tombstones of the keys for which another partition can have a value.
+    pub(crate) fn keeping(self, is_elsewhere: &'l dyn Fn(&[u8]) -> bool) -> Self {
+        Compactor { is_elsewhere, ..self }
     }
 
     /// Returns what can be compacted, or `None` if the topic is not compacted or the log has failed.
@@ -324,6 +330,7 @@ impl<'l> Compactor<'l> {
             self.log.env.ask_for_offset_files();
         }
         let mut pass = CompactionPass::new(self.log, options, config, closed, now.now_ms);
+        pass.is_elsewhere = self.is_elsewhere;
         if what.cleanable_bytes == 0 && self.log.compaction.progress() == Progress::assumed(0, true) {
             pass.find_horizon(&what)?;
         }

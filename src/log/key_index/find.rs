@@ -211,10 +211,11 @@ impl KeyIndex<'_> {
         };
         let (mut searches, mut next) = (VecDeque::new(), offsets.start);
         for unread in state.spec.iter().flat_map(|spec| spec.unread.within(&offsets)) {
-            searches.extend([search(next..unread.start, true), search(unread.clone(), false)]);
+            searches
+                .extend([search(next..unread.start, true), search(unread.clone(), false)].map(Source::One));
             next = unread.end;
         }
-        searches.push_back(search(next..offsets.end, true));
+        searches.push_back(Source::One(search(next..offsets.end, true)));
         Ok(KeyRecords { searches })
     }
 
@@ -418,10 +419,55 @@ impl Search {
 #[must_use = "records are read when the iterator returns them"]
 pub struct KeyRecords {
     /// In the order of the partitions and their offsets.
-    searches: VecDeque<Search>,
+    searches: VecDeque<Source>,
+}
+
+/// The search in one partition, or those in several whose records are merged by their timestamps.
+#[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "nearly all are of one partition")]
+enum Source {
+    One(Search),
+    /// Each with the records that were taken from its front and its back, and not returned yet.
+    Merged(Vec<(KeyRecords, [Option<SharedRecord>; 2])>),
+}
+
+impl Source {
+    fn take(&mut self, from_back: bool) -> Result<Option<SharedRecord>> {
+        let sources = match self {
+            Source::One(search) => return search.take(from_back),
+            Source::Merged(sources) => sources,
+        };
+        let mut heads = Vec::with_capacity(sources.len());
+        for (source, [front, back]) in sources {
+            let (near, far) = if from_back { (back, front) } else { (front, back) };
+            if near.is_none() {
+                *near = source.take(from_back).transpose()?.or_else(|| far.take());
+            }
+            heads.extend(near.as_ref().map(|record| record.record().timestamp_ms()).map(|time| (time, near)));
+        }
+        // Of equal ones, `min_by_key` returns the first and `max_by_key` the last.
+        let heads = heads.into_iter();
+        let head = if from_back { heads.max_by_key(|head| head.0) } else { heads.min_by_key(|head| head.0) };
+        Ok(head.and_then(|(_, record)| record.take()))
+    }
 }
 
 impl KeyRecords {
+    pub(crate) fn none() -> KeyRecords {
+        KeyRecords { searches: VecDeque::new() }
+    }
+
+    /// Merges the records of several partitions by their timestamps, and equal ones in this order.
+    pub(crate) fn merged(all: Vec<KeyRecords>) -> KeyRecords {
+        match <[KeyRecords; 1]>::try_from(all) {
+            Ok([only]) => only,
+            Err(all) => {
+                let all = all.into_iter().map(|records| (records, [None, None])).collect();
+                KeyRecords { searches: VecDeque::from([Source::Merged(all)]) }
+            }
+        }
+    }
+
     /// Adds the records of another partition after these.
     pub(crate) fn and(mut self, other: KeyRecords) -> KeyRecords {
         self.searches.extend(other.searches);

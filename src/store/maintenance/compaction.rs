@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use crate::error::{ErrorKind, Result};
+use crate::failures::Work;
 use crate::log::compact::{CompactOptions, CompactionReport};
 use crate::log::env::cleaner::{CHECK_PAUSE, CleanerWork};
 use crate::log::env::hooks::Need;
@@ -27,6 +28,10 @@ const BACKOFF_MAX: Duration = Duration::from_secs(600);
 
 /// While a store is nearly full, a log is compacted when its new records are more than this part of the older ones.
 const TIGHT_PARTS: u64 = 8;
+
+/// How much of the other partitions is read for their keys before a background pass, so that a program with short runs
+/// gets to the pass. The next one reads on, and tombstones stay until then.
+const OTHERS_BYTES_MAX: usize = 256 << 20;
 
 /// Compacts the logs of a store, one at a time.
 pub(in crate::store) struct CompactionScheduler {
@@ -173,8 +178,17 @@ impl CompactionScheduler {
     /// Queues a log if its compaction is due. Returns how long the next call for it can wait, unless it closes a
     /// segment.
     pub(super) fn consider(&self, log: &Arc<Log>, time: CheckedTime) -> Option<Duration> {
-        // A partition that cannot be read is tried again. Its users get the error.
-        let Ok(what) = log.compactor().cleanable() else { return Some(CHECK_PAUSE) };
+        let what = log.compactor().cleanable();
+        // A failure also ends when there is nothing left to compact.
+        let is_left = match &what {
+            Ok(Some(what)) => what.is_due(&log.config()),
+            Ok(None) => log.config().cleanup.compact,
+            Err(_) => false,
+        };
+        if !is_left {
+            log.report(Work::Compaction, &what);
+        }
+        let Ok(what) = what else { return Some(CHECK_PAUSE) };
         let (what, now) = (what?, self.env.clock.monotonic());
         if let Some((until, _)) = self.failed.lock().get(&log.key()).filter(|(until, _)| *until > now) {
             return Some(*until - now);
@@ -255,12 +269,25 @@ impl CompactionScheduler {
         wait: bool,
         stop: &(dyn Fn() -> bool + Sync),
     ) -> Result<Option<CompactionReport>> {
-        let compacted = log.compactor().compact(&CompactOptions {
-            wait,
-            map_bytes: self.options.dedupe_buffer_bytes,
-            bytes_per_second: self.options.bytes_per_second,
-            stop,
+        let ((topic, partition), mut read_bytes) = (log.key(), 0_usize);
+        let mut may_read = |bytes| {
+            read_bytes = read_bytes.saturating_add(bytes);
+            !stop() && (wait || read_bytes <= OTHERS_BYTES_MAX)
+        };
+        let elsewhere = log
+            .check_writable()
+            .and_then(|()| self.topics.known(&topic)?.keys_elsewhere(partition, &mut may_read));
+        let compacted = elsewhere.and_then(|elsewhere| {
+            log.compactor().keeping(&|key| elsewhere.can_have(key)).compact(&CompactOptions {
+                wait,
+                map_bytes: self.options.dedupe_buffer_bytes,
+                bytes_per_second: self.options.bytes_per_second,
+                stop,
+            })
         });
+        if !matches!(compacted, Ok(None)) {
+            log.report(Work::Compaction, &compacted);
+        }
         if log.key_index().exists() {
             self.env.cleaner.request(CleanerWork::Index);
         }

@@ -1,0 +1,107 @@
+//! `logstead-growth`, in the first partition of a topic that has got more partitions:
+//! ```text
+//! logstead-growth 1
+//! partitions 2 4 1200 1187
+//! producer 4107553126871306240 2
+//! crc32 0a1b2c3d
+//! ```
+//! A `partitions` line has the old and the new number, and where each old partition ended. It has no ends if one of
+//! them was not known. A `producer` line has the id of a named producer, and the number of partitions that it keeps
+//! using.
+//!
+//! Earlier versions wrote only the producers, to `logstead-spread`. That file is still read.
+
+use std::path::Path;
+use std::str::Lines;
+
+use crate::error::Result;
+use crate::sorted::SortedMap;
+use crate::storage::{Storage, TextFile};
+use crate::types::Offset;
+
+pub(crate) const FILE_NAME: &str = "logstead-growth";
+pub(crate) const OLD_FILE_NAME: &str = "logstead-spread";
+const FILE: TextFile = TextFile(FILE_NAME);
+const OLD_FILE: TextFile = TextFile(OLD_FILE_NAME);
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct GrowthFile {
+    pub(super) growths: Vec<Growth>,
+    pub(super) producers: SortedMap<i64, u32>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Growth {
+    pub(super) from: u32,
+    pub(super) to: u32,
+    pub(super) ends: Option<Vec<Offset>>,
+}
+
+impl GrowthFile {
+    pub(crate) fn read(storage: &dyn Storage, dir: &Path) -> Result<GrowthFile> {
+        Ok(FILE.read(storage, dir, parse)?.unwrap_or_default())
+    }
+
+    pub(crate) fn read_old(storage: &dyn Storage, dir: &Path) -> Result<SortedMap<i64, u32>> {
+        Ok(OLD_FILE.read(storage, dir, parse_old)?.unwrap_or_default())
+    }
+
+    pub(super) fn write(&self, storage: &dyn Storage, dir: &Path) -> Result<()> {
+        let growths = self.growths.iter().map(|Growth { from, to, ends }| {
+            let ends: String = ends.iter().flatten().map(|end| format!(" {end}")).collect();
+            format!("partitions {from} {to}{ends}\n")
+        });
+        let producers = self.producers.iter().map(|(id, count)| format!("producer {id} {count}\n"));
+        FILE.write(storage, dir, &growths.chain(producers).collect::<String>())
+    }
+}
+
+fn parse(lines: Lines<'_>) -> Option<GrowthFile> {
+    let mut file = GrowthFile::default();
+    for line in lines {
+        if let Some(rest) = line.strip_prefix("producer ") {
+            file.producers.extend([producer(rest)?]);
+            continue;
+        }
+        let mut words = line.strip_prefix("partitions ")?.split(' ');
+        let (from, to): (u32, u32) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        let ends: Vec<Offset> =
+            words.map(|end| end.parse().ok().filter(|end| *end >= 0)).collect::<Option<_>>()?;
+        let before = file.growths.last().map_or(1, |last| last.to);
+        if !(before..to).contains(&from) || ![0, from as usize].contains(&ends.len()) {
+            return None;
+        }
+        file.growths.push(Growth { from, to, ends: Some(ends).filter(|ends| !ends.is_empty()) });
+    }
+    Some(file)
+}
+
+fn parse_old(lines: Lines<'_>) -> Option<SortedMap<i64, u32>> {
+    lines.map(producer).collect()
+}
+
+fn producer(line: &str) -> Option<(i64, u32)> {
+    let (id, partitions) = line.split_once(' ')?;
+    Some((id.parse().ok()?, partitions.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_bytes_are_errors() {
+        let old = |bytes: &[u8]| OLD_FILE.parse(bytes, parse_old);
+        let good = |body: &str| format!("{body}crc32 {:08x}\n", crc32fast::hash(body.as_bytes()));
+        assert_eq!(old(good("logstead-spread 1\n7 2\n").as_bytes()).unwrap(), SortedMap::from([(7, 2)]));
+        for body in ["", "logstead-spread 2\n", "logstead-spread 1\n7\n", "logstead-spread 1\n7 -2\n"] {
+            assert!(old(good(body).as_bytes()).is_err(), "{body:?}");
+        }
+        assert!(old(b"logstead-spread 1\n7 2\n").is_err());
+
+        assert_eq!(parse("partitions 1 2 5\npartitions 3 4\nproducer 7 1".lines()).unwrap().growths.len(), 2);
+        for rest in ["0 1", "2 2", "2 3 5", "1 2 -1", "1 3\npartitions 2 4", "1 2\nproducer 7"] {
+            assert_eq!(parse(format!("partitions {rest}").lines()), None, "{rest:?}");
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! When a topic has got more partitions, and so where the records of a key can be, and in which order.
+//!
+//! The id of a topic says how many partitions it had first, and `file` has each growth since. Where these numbers do
+//! not follow each other, a broker or an earlier version has added partitions, or the file was lost. Then the topic may
+//! have had any number in between, at any offset.
+//!
+//! Invariants:
+//! - A growth is durable in the file before the catalog has the new partitions. So one to more partitions than the
+//!   topic has did not happen.
+//! - The records below the recorded ends are durable, so no later record gets their offsets.
+//! - The records that producers have placed by the old number are below these ends (`pause`).
+
+pub(crate) mod file;
+pub(crate) mod pause;
+pub(crate) mod tombstones;
+
+use std::path::PathBuf;
+
+use super::TopicInner;
+use super::partitioner::{murmur2, partition_of_hash};
+use crate::error::Result;
+use crate::sorted::{SortedMap, sort};
+use crate::storage::read_small;
+use crate::sync::{Arc, Mutex};
+use crate::types::Offset;
+use file::{Growth, GrowthFile};
+
+/// What an open topic keeps for this module.
+#[derive(Default)]
+pub(super) struct GrowthState {
+    /// With the number of partitions for which it was read.
+    history: Mutex<Option<(u32, Arc<History>)>>,
+    pauses: pause::Pauses,
+    keys: Mutex<SortedMap<i32, Arc<tombstones::KeyFilter>>>,
+}
+
+pub(crate) struct History {
+    /// The oldest first. There is at least one.
+    pub(crate) periods: Vec<Period>,
+    /// The named producers that keep using an earlier number of partitions, by their ids.
+    pub(crate) producers: SortedMap<i64, u32>,
+}
+
+/// The time between two growths whose offsets are known.
+#[derive(Default)]
+pub(crate) struct Period {
+    /// The numbers of partitions that the topic may have had, ascending, each with whether that is certain.
+    counts: Vec<(u32, bool)>,
+    /// Where each partition ended. The last period has no ends.
+    pub(crate) ends: Option<Vec<Offset>>,
+}
+
+impl Period {
+    /// The number of partitions at its end.
+    pub(crate) fn partitions(&self) -> u32 {
+        self.counts.last().map_or(1, |(count, _)| *count)
+    }
+
+    /// Whether the topic may have grown during it.
+    pub(crate) fn may_have_grown(&self) -> bool {
+        self.counts.len() > 1
+    }
+
+    /// The offset after its records in a partition.
+    pub(crate) fn end(&self, partition: i32) -> Offset {
+        self.ends.as_ref().map_or(Offset::MAX, |ends| ends.get(partition as usize).copied().unwrap_or(0))
+    }
+
+    /// The greatest number of partitions by which a key with this hash can have come into a partition.
+    pub(crate) fn count_for(&self, hash: u32, partition: i32) -> Option<u32> {
+        self.counts
+            .iter()
+            .rev()
+            .map(|(count, _)| *count)
+            .find(|count| partition_of_hash(hash, *count) == partition)
+    }
+}
+
+/// The offsets of a partition that can have records of a key.
+pub(super) type KeyRange = (i32, std::ops::Range<Offset>);
+
+impl History {
+    pub(super) fn may_have_grown(&self) -> bool {
+        self.periods.len() > 1 || self.periods.iter().any(Period::may_have_grown)
+    }
+
+    /// Returns where the records of a key can be, in groups. Those of a group were written before those of the next
+    /// one. Within a group only timestamps tell the order, and the partition that has got the key last comes last.
+    pub(super) fn ranges_of(&self, key: &[u8]) -> Vec<Vec<KeyRange>> {
+        let (hash, mut groups, mut before) = (murmur2(key), Vec::new(), None::<&Period>);
+        // For each partition, the last number that has certainly put the key there, or 0.
+        let mut ranks = SortedMap::<i32, u32>::new();
+        for period in &self.periods {
+            for (count, is_certain) in &period.counts {
+                let rank = ranks.entry(partition_of_hash(hash, *count)).or_insert(0);
+                *rank = if *is_certain { *count } else { *rank };
+            }
+            // A sender that names its partitions can keep using earlier ones.
+            let mut ranked = Vec::from_iter(ranks.iter().map(|(partition, rank)| (*rank, *partition)));
+            sort(&mut ranked);
+            let is_ordered = period.may_have_grown() && self.producers.is_empty();
+            let range = |&(_, partition): &(u32, i32)| {
+                (partition, before.map_or(0, |before| before.end(partition))..period.end(partition))
+            };
+            let together = ranked.chunk_by(|one, next| !is_ordered || one.0 == next.0);
+            groups.extend(together.map(|group| group.iter().map(range).collect()));
+            before = Some(period);
+        }
+        groups
+    }
+}
+
+impl TopicInner {
+    fn partition_dir(&self, partition: u32) -> PathBuf {
+        self.env.root.join(format!("{}-{partition}", self.name))
+    }
+
+    /// In a read-only store, takes over the partitions that the writer has added.
+    pub(super) fn follow_growth(&self) -> Result<()> {
+        let next = || self.partition_dir(self.partitions()).join("partition.metadata");
+        if self.env.is_read_only()
+            && !matches!(read_small(self.env.storage.as_ref(), &next()), Ok(None))
+            && let Some(store) = self.env.hooks()
+        {
+            store.refresh_topic(self.name.as_str())?;
+        }
+        Ok(())
+    }
+
+    fn read_growths(&self, partitions: u32) -> Result<GrowthFile> {
+        let (storage, dir) = (self.env.storage.as_ref(), self.partition_dir(0));
+        let mut file = GrowthFile::read(storage, &dir)?;
+        file.growths.retain(|growth| growth.to <= partitions);
+        file.producers.extend(GrowthFile::read_old(storage, &dir)?);
+        Ok(file)
+    }
+
+    pub(crate) fn history(&self) -> Result<Arc<History>> {
+        let partitions = self.partitions();
+        if let Some((_, known)) = self.growth.history.lock().as_ref().filter(|(of, _)| *of == partitions) {
+            return Ok(Arc::clone(known));
+        }
+        let GrowthFile { growths, producers } = self.read_growths(partitions)?;
+        let first = growths.first().map_or(partitions, |first| first.from);
+        let created = self.id.map(|id| id.first_partitions()).filter(|created| (1..=first).contains(created));
+        let (config, mut least) = (self.config(), created.unwrap_or(1));
+        let (mut periods, mut period) = (Vec::new(), Period::default());
+        for Growth { from, to, ends } in
+            growths.into_iter().chain([Growth { from: partitions, to: 0, ends: None }])
+        {
+            let is_certain = |count| count == from || config.index.earlier_partitions.contains(&count);
+            period.counts.extend((least..=from).map(|count| (count, is_certain(count))));
+            least = to;
+            if ends.is_some() {
+                periods.push(Period { ends, ..std::mem::take(&mut period) });
+            }
+        }
+        periods.push(period);
+        let history = Arc::new(History { periods, producers });
+        *self.growth.history.lock() = Some((partitions, Arc::clone(&history)));
+        Ok(history)
+    }
+
+    /// Must be called before the topic gets `to` partitions. These named producers keep the number that it has now.
+    pub(crate) fn record_growth(&self, to: u32, producers: &[i64]) -> Result<()> {
+        let from = self.partitions();
+        let mut file = self.read_growths(from)?;
+        for id in producers {
+            file.producers.entry(*id).or_insert(from);
+        }
+        // A topic can grow although a partition is damaged. The users of that partition get its error.
+        let ends: Result<Vec<Offset>> =
+            (0..from as i32).map(|number| Ok(self.log(number)?.log_end())).collect();
+        let ends = ends.and_then(|ends| self.sync_all().map(|()| ends)).ok();
+        file.growths.push(Growth { from, to, ends });
+        match file.write(self.env.storage.as_ref(), &self.partition_dir(0)) {
+            // Without a first partition the growth counts as unknown.
+            Err(error) if error.is_not_found() && producers.is_empty() => Ok(()),
+            written => written,
+        }
+    }
+}
