@@ -46,6 +46,7 @@
 //! The key for this is Argon2id 1.3 of the passphrase in Unicode's form NFKC. The nonce is zero, and bytes 0 to 32 are
 //! authenticated.
 
+mod json_key;
 mod lost;
 mod passphrase;
 mod subjects;

@@ -12,10 +12,12 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-use super::{Key, KeyId, KeyLookup, Keyring, KeyringError};
+use super::{Key, KeyId, KeyLookup, Keyring, KeyringError, json_key};
 use crate::cipher::{fingerprint, random};
+use crate::failures::{Failures, Work};
 use crate::sync::{Arc, Mutex, Rank, RwLock, ThreadPool};
 use crate::topic::internal::{Cursor, Found};
 use crate::{
@@ -83,6 +85,7 @@ pub struct SubjectKeys {
 
 struct SubjectKeysInner {
     partition: Partition,
+    failures: Failures,
     subject_of: Box<SubjectOf>,
     /// Held while a key is made or deleted, so that a subject never has two.
     changing: Mutex<()>,
@@ -167,6 +170,11 @@ impl SubjectKeys {
     /// `subject_of` also gets the keys of rows and the ids of timers. In a tuple, a zero byte follows each string. The
     /// rows of windows and joins belong to the subject of their records' key.
     ///
+    /// Keys in JSON, such as the tuples of a stream application, need no case of their own. If `subject_of` returns the
+    /// beginning of the JSON text or all of it, it is called again with the values in that text, each followed by two
+    /// zero bytes: `7\0\01\0\0` for `["7", 1]` or `{"customer": 7, "order": 1}`. That result counts, unless it is empty
+    /// or the whole argument.
+    ///
     /// ```
     /// # use logstead::Store;
     /// # use logstead::encryption::{Key, SubjectKeys};
@@ -190,6 +198,7 @@ impl SubjectKeys {
         let topic = store.open_topic(TOPIC, config)?;
         let inner = SubjectKeysInner {
             partition: topic.partition(0)?,
+            failures: store.failures().clone(),
             subject_of: Box::new(subject_of),
             changing: Mutex::ranked(Rank::SubjectKeys, ()),
             known: RwLock::new(KeyCache::default()),
@@ -270,6 +279,21 @@ impl SubjectKeys {
 }
 
 impl SubjectKeysInner {
+    /// Returns the subject of a record: see [`SubjectKeys::open_by`].
+    fn subject(&self, topic: &str, key: Option<&[u8]>) -> Vec<u8> {
+        let subject = (self.subject_of)(topic, key);
+        let in_parts = || {
+            let key = key.filter(|key| key.starts_with(&subject))?;
+            let parts = json_key::parts(key)?;
+            // A function that expects JSON may panic for anything else.
+            let found = catch_unwind(AssertUnwindSafe(|| (self.subject_of)(topic, Some(&parts)))).ok()?;
+            // A number can have the bytes of a string in JSON, and its subject is then a fixed number of them.
+            let is_binary = key.starts_with(b"\"") && found.len() == subject.len();
+            (!found.is_empty() && found != parts && !is_binary).then_some(found)
+        };
+        in_parts().unwrap_or(subject)
+    }
+
     /// Reads what was appended since the last call.
     fn catch_up(&self) -> Result<()> {
         let now = Instant::now();
@@ -303,7 +327,12 @@ impl SubjectKeysInner {
         if self.known.read().left.is_empty() || self.is_read_only() {
             return Ok(());
         }
-        self.empty_large_segments()?;
+        let erased = self.empty_large_segments().and_then(|()| self.erase_records());
+        self.failures.report(Work::Keys, TOPIC, &erased);
+        erased
+    }
+
+    fn erase_records(&self) -> Result<()> {
         let mut left = self.known.read().left.clone();
         left.sort_unstable();
         self.partition.erase("SubjectKeys::forget", &left)?;
@@ -410,13 +439,13 @@ fn on_own_thread<T: Send + 'static>(
 
 impl Keyring for SubjectKeys {
     fn key_for(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {
-        let subject = (self.inner.subject_of)(topic, record_key);
+        let subject = self.inner.subject(topic, record_key);
         self.inner.refresh_if_stale()?;
         self.inner.key_or_new(&subject)
     }
 
     fn key_for_tombstone(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {
-        let subject = (self.inner.subject_of)(topic, record_key);
+        let subject = self.inner.subject(topic, record_key);
         self.inner.refresh_if_stale()?;
         self.inner.key_of(&subject).map_or_else(|| self.inner.key_or_new(TOMBSTONES), Ok)
     }
@@ -440,12 +469,14 @@ impl Keyring for SubjectKeys {
     }
 
     fn is_erased(&self, id: KeyId, topic: &str, record_key: Option<&[u8]>) -> Result<bool, KeyringError> {
-        let print = fingerprint(&(self.inner.subject_of)(topic, record_key));
+        // Earlier versions have passed a key in JSON only as it is.
+        let subjects = [self.inner.subject(topic, record_key), (self.inner.subject_of)(topic, record_key)];
+        let prints = subjects.map(|subject| fingerprint(&subject));
         let known = self.inner.known.read();
         Ok(match known.ids.get(&id) {
             Some(KeyStatus::Kept(_)) => false,
-            Some(KeyStatus::Deleted(subject)) => subject.is_none_or(|subject| subject == print),
-            None => known.forgotten.contains(&print),
+            Some(KeyStatus::Deleted(subject)) => subject.is_none_or(|subject| prints.contains(&subject)),
+            None => prints.iter().any(|print| known.forgotten.contains(print)),
         })
     }
 
