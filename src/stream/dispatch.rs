@@ -1,7 +1,7 @@
 //! Passes records to the sources of a topology, and fires its timers, in one task.
 
 use super::fault::{Fault, StepResult};
-use super::graph::{Graph, TimerClock};
+use super::graph::{Graph, TimerClock, TimerSpec};
 use super::ids::StateId;
 use super::messages::Message;
 use super::task::Task;
@@ -41,6 +41,9 @@ impl Graph {
             task.closes_at[state.0] = task.guard(|task| close(task, now))?;
         }
         task.clock(state).now = now;
+        let mut timers =
+            self.timers.iter().filter(|timer| (timer.state, timer.clock) == (state, TimerClock::Stream));
+        timers.try_for_each(|timer| timer.fire_if_due(task, now))?;
         Ok(close.is_some())
     }
 
@@ -71,22 +74,31 @@ impl Graph {
     pub(super) fn fire(&self, task: &mut Task, by: TimerClock, time: i64) -> StepResult {
         let mut done = Ok(());
         for timer in self.timers.iter().filter(|timer| timer.clock == by) {
-            let clock = task.clock(timer.state);
-            let Some(due) = clock.due else { continue };
-            let mut now = time;
-            if by == TimerClock::Stream {
-                now = now.max(clock.now);
-                clock.now = now;
+            if task.has_state(timer.state) && !task.is_rebuilding() {
+                done = done.and(timer.fire_if_due(task, time));
             }
-            if now < due {
-                // The wall clock may have been set back, or the program may have a shorter interval now.
-                clock.due = Some(due.min(now.saturating_add(timer.every)));
-                continue;
-            }
-            let passed = now.saturating_sub(due) % timer.every;
-            clock.due = Some((now - passed).saturating_add(timer.every));
-            done = done.and(task.detached(|task| (timer.fire)(task, now)));
         }
         done
+    }
+}
+
+impl TimerSpec {
+    #[inline]
+    fn fire_if_due(&self, task: &mut Task, mut now: i64) -> StepResult {
+        let clock = task.clock(self.state);
+        if self.clock == TimerClock::Stream {
+            now = now.max(clock.now);
+            clock.now = now;
+        }
+        // Of the tasks that share a processor, only the first has its timer.
+        let Some(due) = clock.due else { return Ok(()) };
+        if now < due {
+            // The wall clock may have been set back, or the program may have a shorter interval now.
+            clock.due = Some(due.min(now.saturating_add(self.every)));
+            return Ok(());
+        }
+        let passed = now.saturating_sub(due) % self.every;
+        clock.due = Some((now - passed).saturating_add(self.every));
+        task.detached(|task| (self.fire)(task, now))
     }
 }

@@ -3,6 +3,7 @@
 use std::any::{Any, type_name};
 use std::fmt::Display;
 
+use super::ids::StateId;
 use crate::codec::reason;
 use crate::{Error, ErrorKind, HandlerError};
 
@@ -61,6 +62,8 @@ pub(super) enum Fault {
     Store(Error),
     /// An encryption key was deleted. The application starts again from its last commit.
     KeyDeleted,
+    /// Two tasks have stored the same row of this state. The application starts again with another plan.
+    Split(StateId),
 }
 
 impl Fault {
@@ -93,6 +96,7 @@ impl Fault {
             Fault::State { table, why } => {
                 format!("the state {table:?} cannot be used: {}", why.text(is_encrypted))
             }
+            Fault::Split(_) => "two tasks have the same row".to_owned(),
             Fault::KeyDeleted => "an encryption key was deleted".to_owned(),
         };
         let place = place.unwrap_or_else(|| "a record".to_owned());

@@ -272,6 +272,10 @@ impl<K2: Stored, K: Stored> Stored for Subscription<K2, K> {
         self.left.store(out)
     }
 
+    fn task_key(mut stored: &[u8], without_times: bool) -> Option<&[u8]> {
+        K2::task_key(super::pair::take_with_length(&mut stored)?, without_times)
+    }
+
     fn record_key(stored: &[u8]) -> Option<&[u8]> {
         let (length, rest) = stored.split_first_chunk()?;
         K::record_key(rest.get(u32::from_be_bytes(*length) as usize..)?)

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::fault::StepResult;
 use super::ids::{StateId, StepId, TopicId};
+use super::keys::{KeyType, SourceKey};
 use super::semantics::Semantics;
 use super::serde::Stored;
 use super::state::{Layout, RowChange, is_row};
@@ -74,6 +75,11 @@ pub(super) struct StateSpec {
     pub(super) computed_from: Option<StateId>,
     /// [`Stored::record_key`] of the type of its keys.
     record_key: fn(&[u8]) -> Option<&[u8]>,
+    /// [`Stored::task_key`] of that type.
+    pub(super) task_key: fn(&[u8], bool) -> Option<&[u8]>,
+    pub(super) key_type: KeyType,
+    /// Whether it belongs to a processor whose records may have got other keys since they were read.
+    pub(super) has_new_keys: bool,
     /// [`Stored::encodings`] of the types of its keys and values.
     pub(super) encodings: Vec<&'static str>,
     is_row: fn(&[u8], &[u8]) -> bool,
@@ -91,6 +97,11 @@ pub(super) type PassOn = dyn Fn(&mut Task, &RowChange) -> StepResult + Send + Sy
 pub(super) type Compute = dyn Fn(&mut Task) -> StepResult + Send + Sync;
 
 impl StateSpec {
+    /// Returns the key by which the records of a row reach their task: see [`Stored::task_key`].
+    pub(super) fn task_key<'r>(&self, row: &'r [u8], without_times: bool) -> &'r [u8] {
+        self.layout.without_times(row).and_then(|key| (self.task_key)(key, without_times)).unwrap_or(row)
+    }
+
     /// Returns the key of the records that a row belongs to. An encrypted row is forgotten together with them.
     pub(super) fn record_key<'r>(&self, row: &'r [u8]) -> Option<&'r [u8]> {
         (self.record_key)(self.layout.without_times(row)?)
@@ -141,8 +152,8 @@ pub(super) struct Graph {
     pub(super) sources: Vec<Source>,
     /// The sources that read windows, each with a text that identifies their kind. Applications store this text.
     pub(super) window_sources: Vec<(StepId, String)>,
-    /// The sources that decode their keys with the codec of a typed topic.
-    pub(super) typed_sources: Vec<StepId>,
+    /// How the sources of the user's topics read their keys.
+    pub(super) source_keys: Vec<(StepId, SourceKey)>,
     pub(super) topics: Vec<Topic>,
     pub(super) states: Vec<StateSpec>,
     pub(super) timers: Vec<TimerSpec>,
@@ -216,6 +227,9 @@ impl Graph {
             fed_by: None,
             computed_from: None,
             record_key: K::record_key,
+            task_key: K::task_key,
+            key_type: KeyType::of::<K>(),
+            has_new_keys: false,
             encodings: [K::encodings(), V::encodings()].concat(),
             is_row: is_row::<K, V>,
             shares_time: false,
@@ -236,6 +250,10 @@ impl Graph {
         let state = &mut self.states[state.0];
         state.shares_time = true;
         state.close = Some(Box::new(close));
+    }
+
+    pub(super) fn is_of_processor(&self, state: StateId) -> bool {
+        self.steps[self.states[state.0].step.0].kind == StepKind::Custom
     }
 
     /// Gives a state the name that the user chose.

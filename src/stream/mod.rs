@@ -45,6 +45,7 @@ mod graph;
 mod grouped;
 mod ids;
 mod join;
+mod keys;
 mod messages;
 mod pair;
 mod paired_join;

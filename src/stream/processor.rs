@@ -8,15 +8,15 @@ use super::edge::{Edge, Records};
 use super::fault::{Fault, StepResult};
 use super::graph::{CUSTOM_STEP, StepKind, TimerClock, TimerSpec};
 use super::serde::{Stored, bytes_of, row_bytes};
-use super::state::{Layout, Rows};
+use super::state::{Layout, Rows, StateLookup};
 use super::steps::Stream;
-use super::task::{Memory, Remembered, Task};
+use super::task::Task;
 use crate::Headers;
 
 /// A step that remembers something, can return any number of records, and can act at intervals.
 ///
-/// Each task has its own processor. What a processor keeps in its fields is lost when the application stops, and
-/// when it panics.
+/// A processor gets all records of its keys: see [`Stream::process`]. What it keeps in its fields is lost when the
+/// application stops, and when it panics.
 /// Rows that it writes with [`Output::put`] are kept. If a record fails, its changes of the rows are undone, but not
 /// those of the fields.
 ///
@@ -174,42 +174,35 @@ impl<K, V> Output<'_, K, V> {
     }
 }
 
-/// The processor of a task. It is created with the first record or call.
-struct Instance<P>(Option<P>);
-
-impl<P> Default for Instance<P> {
-    fn default() -> Self {
-        Instance(None)
-    }
-}
-
-impl<P: Send + 'static> Remembered for Instance<P> {}
-
 /// The step that creates and calls the processor of each task.
-struct ProcessorNode<P, K, V, M> {
-    memory: Memory<Instance<P>>,
+struct ProcessorNode<K, V, M> {
     next: Arc<Records<K, V>>,
     state: Rows<Vec<u8>, Vec<u8>>,
     make: M,
 }
 
-impl<P: Send + 'static, K, V, M: Fn() -> P> ProcessorNode<P, K, V, M> {
+impl<P: Send + 'static, K, V, M: Fn() -> P> ProcessorNode<K, V, M> {
     fn call(&self, task: &mut Task, act: impl FnOnce(&mut P, &mut Output<'_, K, V>)) -> StepResult {
         if task.is_rebuilding() {
             return Ok(());
         }
         // The processor is out of the task while it works, because its results go through the task.
-        let mut processor = task.memory(&self.memory).0.take().unwrap_or_else(&self.make);
+        let known = task.state(self.state.state()).processor.take().and_then(|known| known.downcast().ok());
+        let mut processor: Box<P> = known.unwrap_or_else(|| Box::new((self.make)()));
         let mut output = Output { task, next: &self.next, state: self.state, done: Ok(()) };
         act(&mut processor, &mut output);
         let done = output.done;
-        task.memory(&self.memory).0 = Some(processor);
+        task.state(self.state.state()).processor = Some(processor);
         done
     }
 }
 
 impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
     /// Passes the records to a processor of the program. `make` creates one for each task.
+    ///
+    /// All records of a key reach the same processor. So after a step that can change the keys, such as `map` or
+    /// another processor, the tasks share one processor and run on one thread. Call [`Stream::repartition`] first to
+    /// avoid that.
     pub fn process<P: Processor<K, V>>(
         &self,
         every: Every,
@@ -224,6 +217,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
                 graph.mistake("a processor acts at intervals of 0 ms".to_owned());
             }
             let state = graph.state::<Vec<u8>, Vec<u8>>(Layout::Plain, step);
+            graph.states[state.0].has_new_keys = self.rekeyed;
             graph.states[state.0].method = match every.clock {
                 TimerClock::Stream => "by stream time".to_owned(),
                 TimerClock::Wall => "by the wall clock".to_owned(),
@@ -231,7 +225,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
             (step, Rows::new(state))
         };
         let next: Arc<Records<P::Key, P::Value>> = Arc::clone(&out);
-        let node = Arc::new(ProcessorNode { memory: app.memory(), next, state, make });
+        let node = Arc::new(ProcessorNode { next, state, make });
         let timed = Arc::clone(&node);
         self.out.add(Box::new(move |task, key, value, time| {
             node.call(task, |processor: &mut P, output| processor.process(key, value, time, output))

@@ -227,6 +227,13 @@ pub trait Stored: Sized + 'static {
         Some(stored)
     }
 
+    /// Returns the part of these bytes that chooses the task. `without_times` says whether all windows of a key are in
+    /// one.
+    #[doc(hidden)]
+    fn task_key(stored: &[u8], without_times: bool) -> Option<&[u8]> {
+        if without_times { Self::record_key(stored) } else { Some(stored) }
+    }
+
     /// Returns the start and the end, if this is the key of a window.
     #[doc(hidden)]
     fn window_bounds(&self) -> Option<(i64, i64)> {

@@ -8,6 +8,7 @@ use super::edge::{Edge, OnRecord, Records};
 use super::fault::{Fault, StepResult};
 use super::graph::StepKind;
 use super::ids::{StepId, TopicId};
+use super::keys::SourceKey;
 use super::serde::{Data, Stored, store_some};
 use super::task::Task;
 use crate::HandlerError;
@@ -39,7 +40,9 @@ impl Builder {
     /// `Option`. Use `()` for what does not matter.
     pub fn stream<K: Data, V: Data>(&self, topic: &str) -> Stream<'_, K, V> {
         let topic = self.graph().topic(topic);
-        self.read_topic(topic, K::Inner::receive, V::Inner::receive)
+        let stream = self.read_topic(topic, K::Inner::receive, V::Inner::receive);
+        self.graph().source_keys.push((stream.step, SourceKey::of::<K::Inner>()));
+        stream
     }
 
     /// Adds a source for this topic, whose records are decoded by these functions.

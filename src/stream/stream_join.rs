@@ -198,6 +198,10 @@ impl<K: Stored> Stored for Waiting<K> {
         Ok(())
     }
 
+    fn task_key(stored: &[u8], without_times: bool) -> Option<&[u8]> {
+        K::task_key(stored.get(size_of::<i64>() + 1..)?.split_last_chunk::<NUMBER>()?.0, without_times)
+    }
+
     fn record_key(stored: &[u8]) -> Option<&[u8]> {
         K::record_key(stored.get(size_of::<i64>() + 1..)?.split_last_chunk::<NUMBER>()?.0)
     }

@@ -105,6 +105,7 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         let layout = Layout::Windows { size, retention };
         let step = graph.step("KTABLE-TOP", &[changes.step], StepKind::TableChange);
         let rows = graph.state::<K, V>(layout, step);
+        graph.states[rows.0].task_key = |_, _| Some(&[]);
         graph.states[rows.0].method = format!("rows of windows of {size} ms");
         let step = graph.step("KTABLE-TOP", &[step], StepKind::TableChange);
         let state = graph.state::<(), Ranking<K, V>>(layout, step);

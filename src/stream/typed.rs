@@ -6,6 +6,7 @@ use super::builder::Builder;
 use super::edge::{Edge, Records};
 use super::fault::Fault;
 use super::graph::StepKind;
+use super::keys::SourceKey;
 use super::steps::Stream;
 use crate::HandlerError;
 use crate::codec::CodecError;
@@ -24,12 +25,13 @@ impl Builder {
         let (id, topic) = (self.graph().topic(topic.name()), topic.clone());
         let out: Arc<Records<K, V>> = Edge::new();
         let next = Arc::clone(&out);
+        let source_key = SourceKey::of_typed(&topic);
         let step = self.read_raw(id, move |task, key, value, time| {
             let key = topic.keys.read(key).map_err(fault("the key cannot be decoded"))?;
             let value = topic.values.read(value).map_err(fault("the value cannot be decoded"))?;
             next.send(task, &key, &value, time)
         });
-        self.graph().typed_sources.push(step);
+        self.graph().source_keys.push((step, source_key));
         Stream::new(self, step, out, false)
     }
 }

@@ -3,7 +3,7 @@
 //! Random schedules append, search, compact, delete, change the settings, close, kill and cut the power, and
 //! they damage and remove index files. The index files are tiny, so that there are many of them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -305,6 +305,118 @@ fn every_answer_is_that_of_a_scan() {
 #[ignore = "takes minutes; .ci/soak runs it with more cases"]
 fn every_answer_is_that_of_a_scan_in_five_thousand_schedules() {
     run_schedules(if soak() { 100_000 } else { 5_000 });
+}
+
+/// Writes and deletes keys while their topic grows, with timestamps that tell nothing. The index is switched on at the
+/// end. With every third seed the topic grows once, and has no record of it, as after an earlier version.
+fn check_growth(seed: u64) {
+    let (mut random, is_recorded) = (Random(seed), !seed.is_multiple_of(3));
+    let (disk, clock) = (SimDisk::in_memory(), ManualClock::new(1_700_000_000_000));
+    let mut store = open(&disk, &clock, 1_000);
+    let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT);
+    store.create_topic("t", config.partitions(1 + random.below(3) as u32)).unwrap();
+    let mut written = BTreeMap::<String, Vec<Option<Vec<u8>>>>::new();
+    for round in 0..4 {
+        // The records are still in the producer when the topic grows.
+        let producer = store.producer().unwrap();
+        for number in 0..30 {
+            let (key, value) = (key(random.below(25)), (!random.one_in(3)).then(|| vec![round, number]));
+            let record = Record::to("t").key(&key).timestamp_ms(random.below(3) as i64);
+            producer.send(value.as_ref().map_or(record, |value| record.value(value))).unwrap();
+            written.entry(key).or_default().push(value);
+        }
+        if round == 2 || is_recorded && random.one_in(2) {
+            let partitions = store.topic("t").unwrap().partitions() + 1 + random.below(2) as u32;
+            store.update_topic("t", TopicConfig::default().partitions(partitions)).unwrap();
+        }
+        producer.close().unwrap();
+        if !is_recorded || random.one_in(3) {
+            store.close().unwrap();
+            for file in disk.files().iter().filter(|file| !is_recorded && file.ends_with("logstead-growth")) {
+                disk.delete_file(file).unwrap();
+            }
+            store = open(&disk, &clock, 1_000);
+        }
+    }
+    // No other partition has these keys, so their tombstones go.
+    let unused = ["u", "v", "w", "x"];
+    store.producer().unwrap().send_all(unused.map(|key| Record::to("t").key(key))).unwrap();
+    store.update_topic("t", TopicConfig::default().index_keys(true)).unwrap();
+    let topic = store.topic("t").unwrap();
+    for (key, values) in &written {
+        let found = || topic.of_key(key, ..).unwrap().map(|record| row(record.unwrap().record()).2);
+        assert_eq!(Vec::from_iter(found()), *values, "{key}");
+        assert!(found().rev().eq(values.iter().rev().cloned()), "{key}");
+    }
+    for name in ["written", "compacted", "without-tombstones"] {
+        let app = logstead::stream::Builder::new(name);
+        app.table::<String, Vec<u8>>("t").named("rows");
+        let running = app.start(&store).unwrap();
+        assert!(running.wait_caught_up(Duration::from_secs(60)).unwrap());
+        for (key, values) in &written {
+            let last = topic.last_of(key).unwrap().and_then(|record| row(record.record()).2);
+            let in_table = running.table::<String, Vec<u8>>("rows").unwrap().get(key).unwrap();
+            assert_eq!([Some(&last), Some(&in_table)], [values.last(); 2], "{key} {name}");
+        }
+        running.stop().unwrap();
+        clock.advance(Duration::from_secs(2 * 86_400));
+        store.compact_now("t").unwrap();
+    }
+    assert!(unused.iter().all(|key| topic.last_of(key).unwrap().is_none()));
+    assert_eq!(store.compact_now("t").unwrap(), [], "tombstones that stay cause no pass at once");
+}
+
+#[test]
+fn searches_tables_and_compaction_keep_the_order_of_each_key_when_a_topic_grows() {
+    let first = seed();
+    in_parallel(common::fewer(common::cases(12, 200)), |number| {
+        let seed = first + number as u64;
+        telling(|| format!("replay with LOGSTEAD_SEED={seed}"), || check_growth(seed));
+    });
+}
+
+#[test]
+fn a_key_keeps_its_order_if_it_is_sent_during_growths_and_read_by_another_store() {
+    let disk = SimDisk::in_memory();
+    let store = Store::options().disk(&disk).open(DIR).unwrap();
+    indexed(&store, 1);
+    let beside = Store::options().disk(&disk).open_read_only(DIR).unwrap().topic("t").unwrap();
+    let (producer, mut sent) = (store.producer().unwrap(), 0);
+    std::thread::scope(|scope| {
+        let grow = |count| store.update_topic("t", TopicConfig::default().partitions(count)).unwrap();
+        let growing = scope.spawn(move || (2..7).for_each(grow));
+        while sent < 100 || sent < 10_000 && !growing.is_finished() {
+            sent += 1;
+            producer.send(Record::to("t").key(&key(sent % 5)).timestamp_ms(10_000 - sent as i64)).unwrap();
+        }
+    });
+    producer
+        .send_all([0, 1, 2, 3, 4].map(key).iter().map(|key| Record::to("t").key(key).timestamp_ms(0)))
+        .unwrap();
+    for number in 0..5 {
+        let found =
+            beside.of_key(&key(number), ..).unwrap().map(|record| record.unwrap().record().timestamp_ms());
+        let expected = (1..=sent).filter(|sent| sent % 5 == number).map(|sent| 10_000 - sent as i64);
+        assert!(found.eq(expected.chain([0])), "{number}");
+    }
+}
+
+#[test]
+fn timestamps_order_the_records_of_a_producer_that_keeps_its_partitions_among_the_others() {
+    let store = Store::in_memory().unwrap();
+    let topic = indexed(&store, 1);
+    let named = store.producer_with(logstead::ProducerConfig::default().producer_name("import")).unwrap();
+    let old = named.partition_for_key("t", "a").unwrap();
+    store.update_topic("t", TopicConfig::default().partitions(3)).unwrap();
+    assert_eq!((named.partition_for_key("t", "a").unwrap(), topic.partition_for_key("a")), (old, 1));
+    for time in 0..5 {
+        let record = Record::to("t").key("a").timestamp_ms(time);
+        named.send_all([if time % 2 == 0 { record.partition(old) } else { record }]).unwrap();
+        assert_eq!(topic.last_of("a").unwrap().unwrap().record().timestamp_ms(), time);
+        assert!(
+            topic.of_key("a", ..).unwrap().map(|record| record.unwrap().record().timestamp_ms()).eq(0..=time)
+        );
+    }
 }
 
 fn indexed(store: &Store, partitions: u32) -> logstead::Topic {

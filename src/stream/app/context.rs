@@ -10,6 +10,7 @@ use super::config::AppConfig;
 use super::plan::Plan;
 use super::topics::numbers;
 use crate::cipher::SharedKeyring;
+use crate::failures::Work;
 use crate::stream::graph::Topology;
 use crate::stream::ids::{StateId, TopicId};
 use crate::stream::state::SharedState;
@@ -162,8 +163,14 @@ impl AppContext {
 
     // ───────── the end
 
+    /// Tells the store whether the application works, because the program may never ask it.
+    pub(super) fn report(&self, result: &Result<()>) {
+        self.store.failures().report(Work::Stream, self.name(), result);
+    }
+
     pub(super) fn end(&self) {
         if std::thread::panicking() {
+            self.report(&Err(ErrorKind::Panicked { work: "ran this stream application" }.into()));
             self.hide_tables();
         }
         self.status.change(|inner| inner.has_ended = true);

@@ -12,6 +12,7 @@ use crossbeam_channel::{Receiver, Sender, unbounded};
 use super::context::AppContext;
 use super::inputs::{Inputs, Origin, PASSED_ON};
 use super::outbox::{self, Outbox, is_refusal};
+use super::router::Router;
 use super::routes::Routes;
 use super::unit::{Failure, Order, Unit};
 use crate::sorted::sort_by_key;
@@ -35,6 +36,7 @@ const RECORDS_PER_THREAD_MAX: usize = 200;
 pub(super) struct Engine<'a> {
     context: &'a AppContext,
     routes: &'a Routes<'a>,
+    pub(super) router: Router<'a>,
     units: Vec<Unit>,
     /// `None` while states are rebuilt. Then results are dropped, and failures are not reported again.
     pub(super) outbox: Option<Outbox>,
@@ -55,12 +57,14 @@ impl<'a> Engine<'a> {
     pub(super) fn new(
         context: &'a AppContext,
         routes: &'a Routes<'a>,
+        router: Router<'a>,
         units: Vec<Unit>,
         outbox: Option<Outbox>,
     ) -> Self {
         Engine {
             context,
             routes,
+            router,
             units,
             outbox,
             origins: Vec::new(),
@@ -185,8 +189,11 @@ impl<'a> Engine<'a> {
                 continue;
             }
             bytes += message.value.map_or(0, <[u8]>::len);
-            let (unit, _) = self.routes.reader(message.topic, message.partition);
-            let message = Message { order: &Order::of_input(input as u32), ..message };
+            let AppContext { topology, is_encrypted, .. } = self.context;
+            let failed = |fault: Box<Fault>| fault.into_error(&topology.name, None, *is_encrypted);
+            let partition = self.router.task_of(&message, &self.units).map_err(failed)?;
+            let (unit, _) = self.routes.reader(message.topic, partition);
+            let message = Message { partition, order: &Order::of_input(input as u32), ..message };
             if size > 1 {
                 self.units[unit].inbox.push(&message);
             } else if !self.units[unit].run_alone(self.routes, &message) {

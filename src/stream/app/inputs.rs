@@ -2,14 +2,17 @@
 //!
 //! The next record is the oldest one among the first records of all partitions. So no record gets behind a later one
 //! unless it was behind such a one in its own partition. The choice depends on nothing but the positions, so it is the
-//! same after a restart. A partition is left out only while it has no record to read.
+//! same after a restart. A partition is left out only while it has no record to read. After a topic has grown, its
+//! newer records wait until all older ones are taken (`growth`).
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap};
+use std::collections::{BinaryHeap, HashMap, VecDeque};
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
 use super::context::AppContext;
+use super::growth;
 use super::plan::Plan;
 use super::resume::{Offsets, Resume};
 use super::topics::numbers;
@@ -30,6 +33,10 @@ const POLL_RECORDS: usize = 10_000;
 /// How much is read ahead in all partitions together, and the limits for one of them.
 const AHEAD_BYTES: usize = 8 << 20;
 const PARTITION_BYTES: (usize, usize) = (16 << 10, 256 << 10);
+
+/// How often an application looks whether the older records of a grown topic have ended. No record tells it that a
+/// transaction among them was aborted.
+const GROWTH_CHECK: Duration = Duration::from_millis(50);
 
 /// A partition that the application reads.
 struct Input {
@@ -52,6 +59,9 @@ struct Input {
     read_to: Option<Offset>,
     /// Records from this offset on are not wanted.
     until: Offset,
+    /// Where the partition ended at the next growth of its topic, and whether its next record waits for that.
+    grows_at: Offset,
+    is_waiting: bool,
     committed: Option<Offset>,
 }
 
@@ -79,7 +89,9 @@ pub(super) struct Inputs<'a> {
     pub(super) consumer: Consumer,
     inputs: Vec<Input>,
     /// Where the partitions of each topic are in `inputs`.
-    by_name: HashMap<String, std::ops::Range<usize>>,
+    by_name: HashMap<String, Range<usize>>,
+    /// The inputs of each topic with a growth ahead, and their ends at the growths after that one.
+    growths: Vec<(Range<usize>, VecDeque<Vec<Offset>>)>,
     /// The first record of each input that has one. The consumer does not read these inputs meanwhile.
     heads: BinaryHeap<Reverse<Head>>,
     /// The input of the record that was taken last.
@@ -152,6 +164,8 @@ impl<'a> Inputs<'a> {
                 latest: i64::MAX,
                 read_to: None,
                 until: Offset::MAX,
+                grows_at: Offset::MAX,
+                is_waiting: false,
                 committed: offsets.get(&(topic.name().to_owned(), number)).copied(),
             }));
         }
@@ -161,6 +175,7 @@ impl<'a> Inputs<'a> {
             consumer,
             inputs,
             by_name,
+            growths: Vec::new(),
             heads: BinaryHeap::new(),
             last: None,
             have_grown: false,
@@ -187,6 +202,7 @@ impl<'a> Inputs<'a> {
                 .filter(|input| input.id == *id)
                 .for_each(|input| input.rank = -1 - count as isize);
         }
+        inputs.find_growths(|input| input.committed.unwrap_or(0))?;
         inputs.fill()?;
         Ok(inputs)
     }
@@ -211,7 +227,47 @@ impl<'a> Inputs<'a> {
             input.until = input.committed.unwrap_or(0);
             gone += start.min(input.until).unsigned_abs();
         }
+        this.find_growths(|_| 0)?;
         Ok((this, gone))
+    }
+
+    /// `start` returns from where an input is read.
+    fn find_growths(&mut self, start: fn(&Input) -> Offset) -> Result<()> {
+        for (id, topic) in self.plan.inputs() {
+            let Some(range) = self.by_name.get(topic.name()).cloned() else { continue };
+            let inputs = &mut self.inputs[range.clone()];
+            let mut ends = growth::ends(self.context, id, topic, &Vec::from_iter(inputs.iter().map(start)))?;
+            ends.retain(|ends| inputs.iter().zip(ends).any(|(input, end)| start(input) < *end));
+            if let Some(first) = ends.pop_front() {
+                inputs.iter_mut().zip(first).for_each(|(input, end)| input.grows_at = end);
+                self.growths.push((range, ends));
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets the records compete that have waited for older ones which are all taken now. Returns whether there were
+    /// any.
+    fn pass_growth(&mut self) -> Result<bool> {
+        if self.growths.is_empty() || !self.inputs.iter().any(|input| input.is_waiting) {
+            return Ok(false);
+        }
+        self.update_positions()?;
+        let is_there = |input: &Input| input.position().unwrap_or(0) >= input.grows_at.min(input.until);
+        let passed =
+            self.growths.iter().position(|(range, _)| self.inputs[range.clone()].iter().all(is_there));
+        let Some((range, mut later)) = passed.map(|at| self.growths.swap_remove(at)) else {
+            return Ok(false);
+        };
+        let next = later.pop_front();
+        for (number, index) in range.clone().enumerate() {
+            self.inputs[index].grows_at = next.as_ref().map_or(Offset::MAX, |ends| ends[number]);
+            if std::mem::take(&mut self.inputs[index].is_waiting) {
+                self.offer(index)?;
+            }
+        }
+        self.growths.extend(next.map(|_| (range, later)));
+        Ok(true)
     }
 
     /// Returns the next record, or `None` if all partitions are at their ends.
@@ -253,6 +309,10 @@ impl<'a> Inputs<'a> {
     fn offer(&mut self, index: usize) -> Result<bool> {
         let input = &mut self.inputs[index];
         let Some(head) = input.head(index) else {
+            input.is_waiting = input.taken < input.offsets.len();
+            if input.is_waiting {
+                return Ok(false);
+            }
             input.messages.clear();
             input.offsets.clear();
             (input.taken, input.polled) = (0, Rc::default());
@@ -270,7 +330,7 @@ impl<'a> Inputs<'a> {
     fn fill(&mut self) -> Result<()> {
         let mut has_waited = false;
         while !self.have_grown && self.heads.len() < self.inputs.len() {
-            if self.poll(Duration::ZERO)? != Some(false) {
+            if self.poll(Duration::ZERO)? != Some(false) || self.pass_growth()? {
                 continue;
             }
             if self.heads.is_empty() || std::mem::replace(&mut has_waited, true) || !self.wait_for_syncs()? {
@@ -296,6 +356,8 @@ impl<'a> Inputs<'a> {
 
     /// Waits for records.
     pub(super) fn wait(&mut self, timeout: Duration) -> Result<()> {
+        let is_waiting = self.inputs.iter().any(|input| input.is_waiting);
+        let timeout = if is_waiting { timeout.min(GROWTH_CHECK) } else { timeout };
         if self.poll(timeout)? == Some(true) { self.fill() } else { Ok(()) }
     }
 
@@ -333,10 +395,14 @@ impl<'a> Inputs<'a> {
                 input.read_to = Some(record.offset() + 1);
                 let is_own = planned.is_passed_on
                     && record.headers().get(PASSED_ON) == Some(self.plan.name().as_bytes());
-                if !is_own && record.offset() < input.until {
+                // An erasure ends with such a record, which is no event.
+                let is_mark = record.key().is_none()
+                    && record.value().is_none()
+                    && input.topic.settings().is_event_store();
+                if !is_own && !is_mark && record.offset() < input.until {
                     let message = Message::new(input.id, record.key(), record.value(), record.timestamp_ms());
                     input.messages.push(&Message {
-                        partition: planned.task_of(record.key(), number),
+                        partition: number,
                         headers: self.plan.topology.passed_headers(record.headers(), &mut headers),
                         erased: record.is_erased(),
                         ..message
@@ -403,7 +469,7 @@ impl Input {
     /// Returns the place of the next record among those of all inputs. `index` is that of this input.
     #[inline(always)]
     fn head(&self, index: usize) -> Option<Head> {
-        let time = self.messages.time(self.taken)?;
+        let time = self.messages.time(self.taken).filter(|_| self.offsets[self.taken] < self.grows_at)?;
         // A record with a wrong time must not make the records behind it wait.
         let time = if time > self.latest.min(TIME_MAX) { i64::MIN } else { time };
         Some((self.rank, time, self.precedence, self.id, self.offsets[self.taken], index))

@@ -1,19 +1,22 @@
 //! Running applications: threads that process the topics of a store.
 //!
 //! A start makes a `plan` of the tasks and compares it with what is stored (`resume`, `progress`). Then the
-//! main thread (`run`) restores the `states` or has to `rebuild` them, merges the `inputs`, and has the `engine` pass
-//! their records through the tasks (`routes`, `unit`) into the `outbox`.
+//! main thread (`run`) restores the `states`, `moves` their rows or has to `rebuild` them, merges the `inputs`, and has
+//! the `engine` pass their records through the tasks (`router`, `routes`, `unit`) into the `outbox`.
 
 mod config;
 mod context;
 mod engine;
+mod growth;
 mod inputs;
+mod moves;
 mod outbox;
 mod plan;
 mod progress;
 mod rebuild;
 mod reset;
 mod resume;
+mod router;
 mod routes;
 mod run;
 mod states;
@@ -106,7 +109,7 @@ impl Builder {
         let topology = self.build()?;
         let name = NameGuard::take(store, &topology.name)?;
         let stored = Progress::read(store, &topology.name)?;
-        let plan = Plan::new(&topology, stored.description.as_ref(), store)?;
+        let plan = Plan::new(&topology, stored.description.as_ref(), &[], store)?;
         let dead_letters = dead_letters(&plan, &name.0, &config)?;
         let context = Arc::new(AppContext::new(&plan, config, store, dead_letters));
         let prepared = PreparedRun::new(&context, plan, stored)?;
@@ -170,7 +173,8 @@ impl Drop for NameGuard {
 /// records since the last commit again, with the tables of that commit. With
 /// [`exactly_once`](AppConfig::exactly_once), no result of their first processing is left.
 ///
-/// Dropping this stops the application as [`RunningApp::stop`] does, but errors are ignored.
+/// Dropping this stops the application as [`RunningApp::stop`] does, but an error is only logged and listed in
+/// [`Store::stats`].
 ///
 /// **Stream time.** Some steps hold results back until a stream time: `emit_on_window_close`,
 /// `suppress_until_window_closes` with the windows before it, `suppress_for_ms`, and left and outer joins of streams.
@@ -178,6 +182,12 @@ impl Drop for NameGuard {
 /// and joins, and the timers of processors, have a stream time for each task. If one input of a step can lag behind
 /// another, the grace period has to cover that. A join of two tables with windows needs none: it keeps each window
 /// until both sides have passed it.
+///
+/// **The time of a partition.** Before windows and joins of streams, a key goes to the task of the partition that it
+/// comes from, and stays there while it has rows. A new partition gets a new task, which begins at the time of the
+/// slowest one. If keys are not in the partitions of their hashes, each key with rows takes some memory, and a start
+/// reads all rows. The hash of the key chooses the task instead if the same tasks also get repartitioned records or
+/// have a processor each, and for the smaller of two joined topics.
 #[must_use = "an application that is dropped stops"]
 pub struct RunningApp {
     context: Arc<AppContext>,
@@ -247,6 +257,7 @@ impl RunningApp {
 impl Drop for RunningApp {
     fn drop(&mut self) {
         if self.threads.check_process().is_ok() {
+            // The main thread has reported its error.
             let _ = self.threads.stop_and_join();
             self.context.hide_tables();
         }

@@ -95,7 +95,12 @@ pub(super) fn record<'a>(
         Record::to(planned.stored.as_ref()?).copied_headers(message.headers).timestamp_ms(message.time);
     record = message.key.map_or(record, |key| record.key(key));
     record = message.value.map_or(record, |value| record.value(value));
-    Some(if planned.is_passed_on { record.partition(message.partition).headers(passed_on) } else { record })
+    Some(match message.key {
+        _ if !planned.is_passed_on => record,
+        // The producer knows whether the topic has grown since the plan was made.
+        Some(_) => record.headers(passed_on),
+        None => record.partition(message.partition).headers(passed_on),
+    })
 }
 
 /// Returns the error with which its topic would refuse a result. So the record that has caused it can still be undone.

@@ -16,6 +16,9 @@ use crate::{
 pub(super) const DESCRIPTION: &str = "description";
 const FORMAT: i64 = 1;
 
+/// Words in [`StateDescription::meaning`] that say how keys with windows are placed.
+pub(super) const WINDOWS_TOGETHER: &str = "with the windows of a key in one task";
+
 /// The states that an application has stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Description {
@@ -37,11 +40,61 @@ pub(super) struct StateDescription {
     /// `Stored::encodings` of the keys and values. A stored description can have none.
     pub(super) encodings: Vec<String>,
     pub(super) partitions: u32,
-    /// Whether each row is in the task of its key. Otherwise it is in that of the partition of its records.
-    pub(super) by_key: bool,
+    pub(super) placement: Placement,
     /// The topics from which the rows follow, each with the number of partitions that have a committed offset.
     pub(super) sources: BTreeMap<String, u32>,
     pub(super) derived: Derived,
+}
+
+/// Which task has a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Placement {
+    /// That of the partition of its records.
+    Partition,
+    /// That of the hash of its key, among this many. See [`StateMetadata::has_strays`] for the exception.
+    Hash(u32, Spelling),
+    /// The first one, because all tasks share the state.
+    Shared,
+}
+
+/// The bytes of a key that are hashed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Spelling {
+    /// Those of the record.
+    Sender,
+    /// Those that the codec of a typed topic writes for it. Only processors get such keys.
+    Codec,
+    /// Those that states have for it.
+    State,
+}
+
+impl Placement {
+    pub(super) fn hash(self) -> Option<(u32, Spelling)> {
+        if let Placement::Hash(tasks, spelling) = self { Some((tasks, spelling)) } else { None }
+    }
+
+    fn encode(self) -> (&'static str, u32) {
+        match self {
+            Placement::Partition => ("partition", 1),
+            Placement::Hash(tasks, Spelling::Sender) => ("sender", tasks),
+            Placement::Hash(tasks, Spelling::Codec) => ("codec", tasks),
+            Placement::Hash(tasks, Spelling::State) => ("state", tasks),
+            Placement::Shared => ("shared", 1),
+        }
+    }
+
+    fn decode(state: &Value) -> Option<Placement> {
+        let partitions = field(state, "partitions")?;
+        let (name, tasks): (String, u32) = match state.get("placement") {
+            Some(_) => field(state, "placement")?,
+            None if state["by_key"] == true => ("sender".to_owned(), partitions),
+            None => return Some(Placement::Partition),
+        };
+        let hashes =
+            [Spelling::Sender, Spelling::Codec, Spelling::State].map(|by| Placement::Hash(tasks, by));
+        let mut all = hashes.into_iter().chain([Placement::Partition, Placement::Shared]);
+        all.find(|known| known.encode().0 == name && (1..=partitions).contains(&tasks))
+    }
 }
 
 /// The input that is needed to compute the rows of a state again.
@@ -71,6 +124,8 @@ pub(super) struct StateMetadata {
     pub(super) deleted: Option<Offset>,
     /// Where it began when it had all rows. A stored record can lack this.
     pub(super) start: Option<Offset>,
+    /// Whether rows of its part can be in other tasks than those of their hashes: see `router`.
+    pub(super) has_strays: bool,
 }
 
 /// The content of the topic.
@@ -190,12 +245,21 @@ impl Description {
 
     pub(super) fn encode(&self) -> String {
         let state = |state: &StateDescription| {
-            let StateDescription { name, meaning, inputs, encodings, partitions, by_key, sources, derived } =
-                state;
+            let StateDescription {
+                name,
+                meaning,
+                inputs,
+                encodings,
+                partitions,
+                placement,
+                sources,
+                derived,
+            } = state;
             let derived = Derived::NAMES.iter().find(|(known, _)| known == derived).map(|(_, name)| name);
             json!({
                 "name": name, "meaning": meaning, "inputs": inputs, "encodings": encodings,
-                "partitions": partitions, "by_key": by_key, "sources": sources, "derived": derived,
+                "partitions": partitions, "sources": sources, "derived": derived,
+                "placement": placement.encode(), "by_key": *placement != Placement::Partition,
             })
         };
         let states: Vec<Value> = self.states.iter().map(state).collect();
@@ -210,7 +274,7 @@ impl Description {
                 inputs: field(state, "inputs"),
                 encodings: field(state, "encodings").unwrap_or_default(),
                 partitions: field(state, "partitions")?,
-                by_key: field(state, "by_key").unwrap_or(false),
+                placement: Placement::decode(state)?,
                 sources: field(state, "sources")?,
                 derived: Derived::NAMES.iter().find(|(_, name)| state["derived"] == *name)?.0,
             })
@@ -237,10 +301,12 @@ impl StateMetadata {
             written,
             deleted,
             start,
+            has_strays,
         } = self;
         let meta = json!({
             "now": now, "closes": closes, "closed": closed, "oldest": oldest, "due": due,
             "top": top, "sequence": sequence, "written": written, "deleted": deleted, "start": start,
+            "strays": has_strays,
         });
         meta.to_string()
     }
@@ -256,6 +322,7 @@ impl StateMetadata {
             written: field(value, "written")?,
             deleted: field(value, "deleted")?,
             start: field(value, "start"),
+            has_strays: value["strays"] == true,
         })
     }
 }

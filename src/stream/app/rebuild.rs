@@ -61,20 +61,22 @@ fn fill_all(
     }
 
     let routes = Routes::new(plan, 1, context.config.skips());
+    let mut router = states.router();
     let units = Unit::all(&routes, |part, partition| {
         let task = plan.new_task(part, |id| match is_new(&id) {
             true => Arc::clone(&states.entries[id.0][partition.unsigned_abs() as usize].state),
-            false => Arc::new(Mutex::new(LocalState::new(
-                &topology.states[id.0].name,
-                Builtin::in_memory(),
-                false,
-            ))),
+            false => {
+                let copy = LocalState::new(&topology.states[id.0].name, Builtin::in_memory(), false);
+                let copy = Arc::new(Mutex::new(copy));
+                router.add(part, partition, id, &copy);
+                copy
+            }
         });
         task.rebuilding()
     });
     let (mut inputs, gone) = Inputs::again(context, plan, resume, &topics)?;
     context.count(|dropped| dropped.missed += gone);
-    let mut engine = Engine::new(context, &routes, units, None);
+    let mut engine = Engine::new(context, &routes, router, units, None);
     while !topics.is_empty() && !context.is_stopping() && engine.work(&mut inputs)? {}
     engine.release()?;
 
@@ -94,5 +96,6 @@ fn fill_all(
     for entry in states.entries.iter_mut().flatten().filter(|entry| is_new(&entry.id)) {
         entry.clock = *engine.task(entry.part, entry.changelog.number()).clock(entry.id);
     }
+    states.has_strays = (0..plan.parts.len()).map(|part| engine.router.has_strays(part)).collect();
     Ok(!context.is_stopping() && !inputs.have_grown)
 }

@@ -9,7 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::plan::{Plan, PlannedTopic};
-use super::progress::{self, Derived, Description, Progress, StateDescription, StateMetadata, metadata_key};
+use super::progress::{
+    self, Derived, Description, Placement, Progress, StateDescription, StateMetadata, WINDOWS_TOGETHER,
+    metadata_key,
+};
 use super::topics::{changelog_name, find_topic, is_used, numbers};
 use crate::sorted::sort;
 use crate::stream::graph::{CUSTOM_STEP, Graph, StateSpec, StepKind};
@@ -213,7 +216,12 @@ impl Comparison<'_> {
             }
             let sources = state.sources.keys().map(|topic| (topic.clone(), 0)).collect();
             let partitions = changelog.partitions();
-            adopted.push(StateDescription { partitions, by_key: false, sources, ..state.clone() });
+            adopted.push(StateDescription {
+                partitions,
+                placement: Placement::Partition,
+                sources,
+                ..state.clone()
+            });
         }
         Ok(adopted)
     }
@@ -266,7 +274,8 @@ impl Comparison<'_> {
         // A state that follows from misplaced rows is as wrong as these.
         let has_moved = |id: usize| {
             let (before, all) = (steps_before(self.plan, StateId(id)), &self.plan.topology.states);
-            states[id].partitions != old.partitions
+            states[id].partitions < old.partitions
+                || states[id].partitions > old.partitions && !is_whole
                 || self.plan.misplaced.iter().any(|other| before.contains(&all[other.0].step))
         };
         match same {
@@ -332,7 +341,12 @@ impl Comparison<'_> {
 /// Whether the rows of `old` are rows of `new`. A state can get records of further topics.
 fn continues(old: &StateDescription, new: &StateDescription) -> bool {
     let fits = |(old, new): (&String, &String)| old == new || old.is_empty() || new.is_empty();
-    (&old.name, &old.meaning) == (&new.name, &new.meaning)
+    // Rows that are placed by key can be moved, so their number of tasks is no part of their meaning.
+    let meaning = |state: &StateDescription| match old.placement {
+        Placement::Partition => state.meaning.clone(),
+        _ => state.meaning.replace(&format!(" {WINDOWS_TOGETHER}"), ""),
+    };
+    (&old.name, meaning(old)) == (&new.name, meaning(new))
         && (old.inputs.is_none() || old.inputs == new.inputs)
         && old.encodings.iter().zip(&new.encodings).all(fits)
         && old.sources.keys().all(|topic| new.sources.contains_key(topic))
@@ -369,9 +383,10 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
     if direct.iter().all(|topic| topology.topics[topic.0].internal) {
         meaning.push("repartitioned");
     }
-    let is_spread = |topic: &PlannedTopic| topic.tasks.unwrap_or(topic.partitions) > 1;
+    let is_spread =
+        |topic: &PlannedTopic| topic.stored.is_none() && topic.tasks.unwrap_or(topic.partitions) > 1;
     if direct.iter().map(|id| &plan.topics[id.0]).any(|topic| topic.meets_windows && is_spread(topic)) {
-        meaning.push("with the windows of a key in one task");
+        meaning.push(WINDOWS_TOGETHER);
     }
     let window_sources = topology.window_sources.iter().filter(|(source, _)| steps.contains(source));
     meaning.extend(window_sources.map(|(_, kind)| kind.as_str()));
@@ -397,7 +412,7 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
         _ => Derived::FromAllRecords,
     };
     let (name, meaning, part) = (state.name.clone(), meaning.join(" "), plan.part_of(id));
-    let (partitions, by_key) = (part.partitions, part.by_key);
+    let (partitions, placement) = (part.partitions, part.placement_of(id));
     let encodings = state.encodings.iter().map(|name| (*name).to_owned()).collect();
     let inputs = Some(inputs_of(topology, state.step, &steps));
     StateDescription {
@@ -406,7 +421,7 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
         inputs,
         encodings,
         partitions,
-        by_key,
+        placement,
         sources: sources.collect(),
         derived,
     }
@@ -442,6 +457,9 @@ fn open_changelog(store: &Store, app: &str, state: &StateDescription, encrypted:
         let config = TopicConfig::default().partitions(state.partitions).encrypted_if(encrypted);
         return store.create_topic(&name, progress::compacted(config));
     };
+    if topic.partitions() < state.partitions {
+        store.update_topic(&name, TopicConfig::default().partitions(state.partitions))?;
+    }
     // Rows leave when their step drops them, never by the wall clock.
     progress::keep_compacted(store, topic)
 }

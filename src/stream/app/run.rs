@@ -5,17 +5,19 @@
 //! - After an error nothing more is committed. Everything in memory is dropped, and a new run starts from the last
 //!   commit. The same happens when an encryption key was deleted, so that no forgotten row is stored again.
 
+use std::any::Any;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::context::{AppContext, DroppedRecords, KeyState};
 use super::engine::Engine;
 use super::inputs::{self, Inputs};
+use super::moves::move_rows;
 use super::outbox::Outbox;
 use super::plan::Plan;
 use super::progress::Progress;
 use super::rebuild;
-use super::resume::Resume;
+use super::resume::{Resume, Start};
 use super::routes::Routes;
 use super::states::States;
 use super::unit::Unit;
@@ -59,13 +61,17 @@ impl PreparedRun {
     }
 }
 
-/// The counters that are kept from one run to the next.
+/// What is kept from one run to the next.
 #[derive(Default)]
 struct Committed {
     /// The counts at the last commit. What was dropped after it is counted again by the next run.
     dropped: DroppedRecords,
     /// How many runs have failed since records were last committed.
     failures: usize,
+    /// The states that were found to have the same row in two tasks, and were not built again.
+    split: Vec<StateId>,
+    /// The processors of a run that has ended because a topic has grown, each with its state and its task.
+    processors: Vec<(StateId, usize, Box<dyn Any + Send>)>,
 }
 
 /// Runs the application until it is stopped or fails.
@@ -75,7 +81,8 @@ pub(super) fn run(context: &AppContext, first: PreparedRun) {
     while !context.is_stopping() {
         let again = || {
             let stored = Progress::read(&context.store, context.name())?;
-            let plan = Plan::new(&context.topology, stored.description.as_ref(), &context.store)?;
+            let plan =
+                Plan::new(&context.topology, stored.description.as_ref(), &committed.split, &context.store)?;
             PreparedRun::new(context, plan, stored)
         };
         let ran = first.take().map_or_else(again, Ok).map_err(Box::from).and_then(|prepared| {
@@ -88,7 +95,14 @@ pub(super) fn run(context: &AppContext, first: PreparedRun) {
             context.count(|dropped| *dropped = committed.dropped);
             continue;
         }
+        if let Fault::Split(state) = *fault
+            && !committed.split.contains(&state)
+        {
+            committed.split.push(state);
+            continue;
+        }
         let error = fault.into_error(context.name(), Some("its state".to_owned()), context.is_encrypted);
+        context.report(&Err(error.clone()));
         match PAUSES.get(committed.failures).filter(|_| is_transient(&error)) {
             Some(pause) if context.pause(*pause) => committed.failures += 1,
             _ => return context.fail(error),
@@ -110,24 +124,45 @@ fn is_transient(error: &Error) -> bool {
 /// Runs from the last commit until the application is stopped, or until it needs a new plan.
 fn run_once(context: &AppContext, prepared: PreparedRun, committed: &mut Committed) -> StepResult {
     let PreparedRun { plan, resume, consumer, outbox, keys } = prepared;
+    committed.split.retain(|id| resume.starts[id.0] == Start::Changelog);
+    for id in &committed.split {
+        let changelog = resume.changelogs[id.0].name();
+        context.store.failures().warn(format_args!(
+"a processor of the stream application {:?} may not get all records of a key, because several tasks have \
+             stored the same row for it; delete the topic {changelog:?} to start with one processor for all tasks",
+context.name()
+));
+    }
     let Some(mut states) = States::restore(context, &plan, &resume)? else { return Ok(()) };
+    move_rows(&plan, &mut states).inspect_err(|_| states.abandon())?;
     if !rebuild::fill(context, &plan, &resume, &mut states)? {
         return Ok(());
+    }
+    for (id, task, processor) in committed.processors.drain(..) {
+        if let Some(entry) = states.entries[id.0].get(task) {
+            entry.state.lock().processor = Some(processor);
+        }
     }
     let routes = Routes::new(&plan, context.config.threads, context.config.skips());
     let now = context.clock.now_ms();
     let units = Unit::all(&routes, |part, partition| {
-        let entry = |id: StateId| &states.entries[id.0][partition.unsigned_abs() as usize];
+        let (planned, number) = (&plan.parts[part], partition.unsigned_abs());
+        let entry = |id: StateId| {
+            &states.entries[id.0][if planned.shared.contains(&id) { 0 } else { number as usize }]
+        };
         let mut task = plan.new_task(part, |id| Arc::clone(&entry(id).state));
-        plan.parts[part].states.iter().for_each(|id| *task.clock(*id) = entry(*id).clock);
+        planned.states.iter().for_each(|id| *task.clock(*id) = entry(*id).clock);
         plan.topology.start_timers(&mut task, now);
+        for id in planned.states.iter().filter(|id| number >= planned.tasks_with(**id)) {
+            task.clock(*id).due = None;
+        }
         task
     });
     let tables = states.entries.iter().map(|all| all.iter().map(|entry| Arc::clone(&entry.state)).collect());
     context.show_tables(tables.collect(), keys.clone());
     let inputs = Inputs::resume(context, &plan, &resume, consumer)?;
     std::thread::scope(|scope| {
-        let engine = Engine::new(context, &routes, units, Some(outbox));
+        let engine = Engine::new(context, &routes, states.router(), units, Some(outbox));
         engine.start_threads(scope)?;
         let committed_at = context.clock.monotonic();
         let mut run = Run {
@@ -145,6 +180,12 @@ fn run_once(context: &AppContext, prepared: PreparedRun, committed: &mut Committ
         let done = run.work();
         if done.is_err() {
             run.states.abandon();
+        }
+        // Tables outlive the run, but a processor is dropped with it unless the next one continues from here.
+        for (task, entry) in run.states.entries.iter().flat_map(|all| all.iter().enumerate()) {
+            let processor = entry.state.lock().processor.take();
+            let kept = processor.filter(|_| done.is_ok()).map(|processor| (entry.id, task, processor));
+            run.committed.processors.extend(kept);
         }
         done.and_then(|()| Ok(run.inputs.consumer.close()?))
     })
@@ -212,6 +253,9 @@ impl Run<'_> {
         let AppContext { clock, watch, .. } = self.context;
         self.engine.outbox.as_ref().map_or(Ok(()), Outbox::flush)?;
         self.inputs.update_positions()?;
+        if !self.has_worked {
+            self.context.report(&Ok(()));
+        }
         let commit = (self.has_worked || self.inputs.have_moved())
             .then(|| self.commit_at().saturating_sub(clock.monotonic()));
         let timer = self.next_due().map(|due| time::between(clock.now_ms(), due).min(WALL_CLOCK_SLEEP));
@@ -249,6 +293,9 @@ impl Run<'_> {
         self.committed.dropped = self.context.dropped();
         if std::mem::take(&mut self.has_worked) {
             self.committed.failures = 0;
+        }
+        if self.committed.failures == 0 {
+            self.context.report(&Ok(()));
         }
         self.states.committed()
     }

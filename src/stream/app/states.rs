@@ -10,6 +10,7 @@ use super::engine::Engine;
 use super::plan::Plan;
 use super::progress::{self, DESCRIPTION, RECORD_OVERHEAD, StateMetadata, metadata_key};
 use super::resume::{Resume, Start};
+use super::router::Router;
 use super::topics::numbers;
 use crate::cipher::SUBJECT;
 use crate::state::Usage;
@@ -34,7 +35,7 @@ pub(super) struct RestoredState {
     /// Where the changelog began when the rows were read from it.
     start: Offset,
     /// The metadata that the last commit has stored.
-    meta: Option<StateMetadata>,
+    pub(super) meta: Option<StateMetadata>,
     /// Whether the store of the rows has some that it was not told to commit.
     is_ahead: bool,
 }
@@ -45,6 +46,8 @@ pub(super) struct States<'a> {
     progress: Option<Topic>,
     /// By state, and then by partition.
     pub(super) entries: Vec<Vec<RestoredState>>,
+    /// [`StateMetadata::has_strays`] of each part, until the run has its router.
+    pub(super) has_strays: Vec<bool>,
     /// The changes of the first commit in the topic of progress: the description, and the metadata of states that
     /// are gone.
     first_changes: Vec<(String, Option<String>)>,
@@ -57,6 +60,7 @@ impl<'a> States<'a> {
         plan: &'a Plan,
         resume: &Resume,
     ) -> StepResult<Option<Self>> {
+        let mut has_strays = vec![false; plan.parts.len()];
         let mut unused = resume.metadata.clone();
         let shares = plan.parts.iter().map(|part| part.states.len() * part.partitions as usize).sum();
         let mut entries: Vec<Vec<RestoredState>> = plan.topology.states.iter().map(|_| Vec::new()).collect();
@@ -82,12 +86,29 @@ impl<'a> States<'a> {
                 if !one.restore(context, plan)? {
                     return Ok(None);
                 }
+                has_strays[part] |= one.meta.is_some_and(|meta| meta.has_strays);
                 entries[id.0].push(one);
             }
         }
         let description = resume.description.iter().map(|new| (DESCRIPTION.to_owned(), Some(new.encode())));
         let first_changes = description.chain(unused.into_keys().map(|key| (key, None))).collect();
-        Ok(Some(States { context, plan, progress: resume.progress.clone(), entries, first_changes }))
+        Ok(Some(States {
+            context,
+            plan,
+            progress: resume.progress.clone(),
+            entries,
+            has_strays,
+            first_changes,
+        }))
+    }
+
+    /// Returns a router that sends records to the tasks with the rows of their keys.
+    pub(super) fn router(&self) -> Router<'a> {
+        let mut router = Router::new(self.plan, &self.has_strays);
+        for entry in self.entries.iter().flatten() {
+            router.add(entry.part, entry.changelog.number(), entry.id, &entry.state);
+        }
+        router
     }
 
     /// Computes the encrypted states that have the data of several subjects in one row. Their changelogs get no rows.
@@ -136,6 +157,7 @@ impl<'a> States<'a> {
                 written,
                 deleted,
                 start: Some(entry.start),
+                has_strays: engine.router.has_strays(entry.part),
             };
             if let Some(outbox) = engine.outbox.as_mut().filter(|_| state.changed() > 0) {
                 entry.is_ahead = true;

@@ -91,6 +91,8 @@ pub(super) struct Unit {
     has_failed: bool,
     /// The places of the tasks that would have to undo it.
     changed: Vec<usize>,
+    /// The buffer for the key that chooses a task.
+    key: Vec<u8>,
 }
 
 impl Unit {
@@ -261,10 +263,12 @@ impl Unit {
             let topic = &routes.plan.topics[message.topic.0];
             message.order = &self.order;
             if topic.is_passed_on {
-                message.partition = topic.partition_of(message.key, *from);
+                let key = topic.task_key(message.key, &mut self.key);
+                message.partition =
+                    topic.partition_of(if topic.stored.is_some() { message.key } else { key }, *from);
                 let mut passed = message;
                 if topic.stored.is_some() {
-                    passed.partition = topic.task_of(message.key, message.partition);
+                    passed.partition = topic.task_of(key, message.partition);
                 }
                 let is_own = routes.reader(passed.topic, passed.partition).0 == self.index;
                 if is_own { self.own.push(&passed) } else { self.passed_on.push(&passed) }

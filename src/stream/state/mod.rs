@@ -12,6 +12,7 @@ mod spans;
 mod undo;
 mod windows;
 
+use std::any::Any;
 use std::panic::catch_unwind;
 use std::sync::Arc;
 
@@ -114,6 +115,8 @@ pub(super) struct LocalState {
     pub(super) top: i64,
     /// The number of the last row of a stream that waits for partners.
     pub(super) sequence: i64,
+    /// The program's processor that has this state. It is created with the first record or call.
+    pub(super) processor: Option<Box<dyn Any + Send>>,
     key: Vec<u8>,
     value: Vec<u8>,
     /// `None` if changes are never undone.
@@ -137,6 +140,7 @@ impl LocalState {
             rows: Changes::new(store, logged),
             top: UNKNOWN,
             sequence: 0,
+            processor: None,
             key: Vec::new(),
             value: Vec::new(),
             undo: None,
@@ -208,6 +212,25 @@ impl LocalState {
             Some(row) => self.set_unlogged(&row, value.map(|_| &[][..])),
             None => Ok(()),
         }
+    }
+
+    /// Calls `visit` with the key and the bytes of each row that the changelog has.
+    pub(super) fn for_each_row(&self, mut visit: impl FnMut(&[u8], &[u8])) -> StepResult {
+        self.scan_from(&[], |key, row| {
+            // The second rows of a state with two times come last, and have no value.
+            if !row.is_empty() {
+                visit(key, row);
+            }
+            Ok(!row.is_empty())
+        })
+    }
+
+    /// Like [`LocalState::restore`], but as a change for the changelog. Returns whether there was such a row.
+    pub(super) fn replace_row(&mut self, layout: Layout, key: &[u8], row: Option<&[u8]>) -> StepResult<bool> {
+        self.value.clear();
+        let was_there = self.rows.get(key, &mut self.value).map_err(|error| self.fault(&error))?;
+        self.restore(layout, key, row)?;
+        self.rows.set(key, row).map(|()| was_there).map_err(|error| self.fault(&error))
     }
 
     /// Learns from the rows how far time had advanced, if that was not stored. Returns the greatest timestamp.

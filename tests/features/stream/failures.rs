@@ -170,3 +170,15 @@ fn records_that_fail_anywhere_leave_the_results_of_an_input_without_them() {
         }
     }
 }
+
+#[test]
+fn the_store_lists_an_application_that_has_died_until_it_works_again() {
+    let store = super::store(&[("in", 1)]);
+    store.producer().unwrap().send_all([logstead::Record::to("in").value("no key")]).unwrap();
+    let failures =
+        || Vec::from_iter(store.stats().failures.iter().map(|it| format!("{} {}", it.work, it.place)));
+    super::counter().start(&store).unwrap().join().unwrap_err();
+    assert_eq!(failures(), ["stream app"]);
+    let _running = super::run(super::counter(), &store, AppConfig::default().on_error(OnError::Skip));
+    assert!(failures().is_empty());
+}

@@ -1,10 +1,11 @@
 //! An application keeps running while a subject is forgotten.
 
 use logstead::encryption::{Key, SubjectKeys};
-use logstead::stream::{AppConfig, Builder};
+use logstead::events::{Event, Events};
+use logstead::stream::{self, AppConfig, Builder};
 use logstead::{ManualClock, Record, SimDisk, TopicConfig};
 
-use super::{caught_up, count, run, send};
+use super::{caught_up, count, counter, run, send};
 use crate::common::manual;
 
 #[test]
@@ -36,4 +37,68 @@ fn forgetting_undoes_nothing_that_the_application_has_caught_up_with() {
     assert_eq!(count(&running, "counts", "Rome"), Some(1));
     running.stop().unwrap();
     assert_eq!(count(&start(), "counts", "Rome"), Some(1));
+}
+
+#[test]
+fn a_subject_is_found_in_each_encoding_of_a_key() {
+    const OF_SEVEN: [&str; 6] =
+        ["7/1", r#""7""#, r#""7/1""#, r#"[ "\u0037", 1]"#, "[7,true]", r#"{"customer":"7","order":"a\"b"}"#];
+    const OTHERS: [&str; 4] = ["8", r#"["77",7]"#, r#"{"7":8}"#, "[7 is no JSON]"];
+    let before_slash = |key: &[u8]| key.split(|byte| matches!(byte, b'/' | 0)).next().unwrap().to_owned();
+    for was_stored_before in [false, true] {
+        let options = manual(&ManualClock::new(1_000)).disk(&SimDisk::new(1));
+        let vault = options.clone().keyring(Key::from_bytes([7; 32])).open("/vault").unwrap();
+        let keys = SubjectKeys::open_by(&vault, move |_, key| before_slash(key.unwrap_or_default())).unwrap();
+        let rows = |store: &logstead::Store| {
+            let app = Builder::new("app");
+            let all = app.table::<String, String>("in").named("all").to_stream().flatten();
+            let tuples = all.group_by(|_, customer| (customer.clone(), 1_u32));
+            tuples.count().named("tuples");
+            tuples.windowed_by(stream::Tumbling::of_ms(10)).count().named("windows");
+            let running = run(app, store, AppConfig::default());
+            [
+                running.table::<String, String>("all").unwrap().rows().unwrap().len(),
+                running.table::<(String, u32), u64>("tuples").unwrap().rows().unwrap().len(),
+                running
+                    .table::<stream::Windowed<(String, u32)>, u64>("windows")
+                    .unwrap()
+                    .rows()
+                    .unwrap()
+                    .len(),
+            ]
+        };
+        // Earlier versions have made the JSON text the subject, as `SubjectKeys::open` does.
+        let first = if was_stored_before { SubjectKeys::open(&vault).unwrap() } else { keys.clone() };
+        let store = options.clone().keyring(first.clone()).open("/data").unwrap();
+        store.create_topic("in", TopicConfig::keep_all().encrypted()).unwrap();
+        send(&store, "in", &OF_SEVEN.map(|key| (key, "7", 1)));
+        send(&store, "in", &OTHERS.map(|key| (key, "8", 1)));
+        assert_eq!(rows(&store), [10, 2, 2]);
+        assert_eq!(first.contains(r#"["7",1]"#).unwrap(), was_stored_before);
+        store.close().unwrap();
+
+        let store = options.keyring(keys.clone()).open("/data").unwrap();
+        if was_stored_before {
+            store.reencrypt_all().unwrap();
+        }
+        assert!(keys.forget("7").unwrap());
+        assert_eq!(rows(&store), [4, 1, 1]);
+    }
+}
+
+#[test]
+fn an_application_goes_on_after_events_were_erased() {
+    let store = super::store(&[]);
+    let events = Events::open(&store, "in").unwrap();
+    for customer in ["7", "8"] {
+        events.append(customer, 0, [Event::new("registered", "name")]).unwrap();
+    }
+    run(counter(), &store, AppConfig::default()).stop().unwrap();
+    stream::reset(&store, "app").unwrap();
+    events.erase(["7"]).unwrap();
+    let running = run(counter(), &store, AppConfig::default());
+    assert_eq!(
+        (["7", "8"].map(|key| count(&running, "counts", key)), running.skipped()),
+        ([None, Some(1)], 0)
+    );
 }

@@ -2,7 +2,10 @@
 //!
 //! A random topology runs with one partition and one thread, and then with other numbers of partitions and threads,
 //! with records in other partitions than those of their keys, with added partitions, with one input far behind, and
-//! with restarts. The final tables must be the same.
+//! with restarts. Senders spell keys in several ways, and a release joins the tables after their input was deleted. The
+//! final tables must be the same.
+//!
+//! If each key stays in one partition, windows and joins have the rows of runs over each partition alone.
 //!
 //! The model leaves out what depends on order by its definition: a stream that is joined with a table, the last value
 //! of records from several inputs, and records that come after the grace period of a window or of a join of streams.
@@ -11,12 +14,13 @@ use std::collections::BTreeMap;
 
 use logstead::codec::{Json, Plain};
 use logstead::stream::{
-    AppConfig, Builder, JoinWithin, Ranking, RunningApp, Session, Stored, Stream, Table, Tumbling, Windowed,
+    AppConfig, Builder, Every, JoinWithin, Output, Processor, Ranking, RunningApp, Session, Sliding, Stored,
+    Stream, Table, Tumbling, Windowed,
 };
 use logstead::typed::TypedTopic;
 use logstead::{Record, Store, TopicConfig};
 
-use super::{run, store};
+use super::{caught_up, run, store};
 use crate::common::{Random, cases, fewer, in_parallel, seed, soak, telling};
 
 /// The keys of `json` are in quotes. The application writes to `middle`.
@@ -36,6 +40,8 @@ struct Topology<'b> {
     random: Random,
     tables: Vec<(String, Read)>,
     has_middle: bool,
+    /// The tables that nothing follows yet.
+    last: Vec<Table<'b, String, u64>>,
 }
 
 fn rows<K: Stored + std::fmt::Debug, V: Stored + std::fmt::Debug>(
@@ -50,6 +56,20 @@ fn key(number: u64) -> String {
     format!("k{}", number % 5)
 }
 
+/// Replaces each value by the number of records that its key has had.
+struct Numbers;
+
+impl Processor<String, u64> for Numbers {
+    type Key = String;
+    type Value = u64;
+
+    fn process(&mut self, key: &String, _: &u64, time: i64, output: &mut Output<'_, String, u64>) {
+        let number = output.get(key).unwrap_or(0_u64) + 1;
+        output.put(key, &number);
+        output.send(key.clone(), number, time);
+    }
+}
+
 impl<'b> Topology<'b> {
     fn input(&mut self) -> &'static str {
         INPUTS[self.random.below(3) as usize]
@@ -62,7 +82,7 @@ impl<'b> Topology<'b> {
     }
 
     fn stream(&mut self, depth: u64) -> Records<'b> {
-        let choice = self.random.below(if depth == 0 { 3 } else { 11 });
+        let choice = self.random.below(if depth == 0 { 3 } else { 13 });
         match choice {
             0 => return (self.app.stream_of(&TypedTopic::new("json", Json, Plain)), true),
             1 | 2 => return (self.app.stream(self.input()), true),
@@ -78,6 +98,10 @@ impl<'b> Topology<'b> {
                 (stream.join(&self.stream(depth - 1).0, within, |a, b| (a + 2 * b) % 100), false)
             }
             7 => (stream.filter(|_, value| value % 4 > 0), is_ordered),
+            8 | 9 if is_ordered => {
+                let stream = if choice == 8 { stream.select_key(|_, value| key(*value)) } else { stream };
+                (stream.process(Every::stream_ms(10), || Numbers), true)
+            }
             _ => (stream.merge(&self.stream(depth - 1).0), false),
         }
     }
@@ -130,7 +154,10 @@ impl<'b> Topology<'b> {
                 let sessions = Session::of_ms(9).grace_ms(LONG_MS);
                 ("sessions", self.stream(2).0.group_by_key().by_session(sessions).count())
             }
-            _ => return drop(self.table(2)),
+            _ => {
+                let table = self.table(2);
+                return self.last.push(table);
+            }
         };
         // This table keeps the rows of expired windows too.
         windows.to_stream().to_table().named(&self.name(kind, rows::<Windowed<String>, u64>));
@@ -142,11 +169,17 @@ fn outer(a: Option<&u64>, b: Option<&u64>) -> u64 {
 }
 
 /// Runs the topology of this seed until it has processed everything, and returns its tables.
-fn tables(seed: u64, store: &Store, config: AppConfig) -> BTreeMap<String, Vec<String>> {
+fn tables(seed: u64, store: &Store, config: AppConfig, joins: bool) -> BTreeMap<String, Vec<String>> {
     let app = Builder::new("app");
-    let mut topology = Topology { app: &app, random: Random(seed), tables: Vec::new(), has_middle: false };
+    let mut topology =
+        Topology { app: &app, random: Random(seed), tables: Vec::new(), has_middle: false, last: Vec::new() };
     topology.add_tables();
     topology.add_tables();
+    // This table has more tasks than any other, so a join with it moves their rows.
+    let wide = app.table::<String, u64>("wide").named("wide");
+    for table in std::mem::take(&mut topology.last).iter().filter(|_| joins) {
+        table.outer_join(&wide, outer).named(&topology.name("release", rows::<String, u64>));
+    }
     let names = topology.tables;
     let running = run(app, store, config);
     assert_eq!(running.skipped(), 0, "{:?}", running.dropped());
@@ -163,6 +196,7 @@ fn send<'i>(store: &Store, input: impl Iterator<Item = &'i Input>, mut scatter: 
     for (topic, key, value, time) in input {
         let (key, value) =
             (if *topic == "json" { format!("{key:?}") } else { key.clone() }, value.to_be_bytes());
+        let key = if *topic == "json" { key + &" ".repeat(*time as usize % 3) } else { key };
         let mut record = Record::to(*topic).key(&key).value(&value).timestamp_ms(*time);
         if let Some(random) = &mut scatter {
             record = record.partition(random.below(store.topic(topic).unwrap().partitions().into()) as i32);
@@ -176,21 +210,30 @@ fn check(seed: u64) {
     let mut random = Random(!seed);
     let record = |time| (INPUTS[random.below(4) as usize], key(random.next()), random.below(100), time);
     let input: Vec<Input> = (0..RECORDS).map(record).collect();
-    let topics = || INPUTS.into_iter().chain(["middle"]);
+    let topics = || INPUTS.into_iter().chain(["middle", "wide"]);
     let plain = store(&Vec::from_iter(topics().map(|topic| (topic, 1))));
-    send(&plain, input.iter(), None);
-    let expected = tables(seed, &plain, AppConfig::default());
+    let wide = Vec::from_iter((0..5).map(|number| ("wide", key(number), number, 0)));
+    send(&plain, wide.iter().chain(&input), None);
+    let expected = tables(seed, &plain, AppConfig::default(), true);
 
-    let layout = Vec::from_iter(topics().map(|topic| (topic, 1 + random.below(4) as u32)));
+    let layout = Vec::from_iter(
+        topics().map(|topic| (topic, if topic == "wide" { 7 } else { 1 + random.below(4) as u32 })),
+    );
     let (behind, is_scattered, grows) =
         (INPUTS.get(random.below(6) as usize), random.one_in(3), random.one_in(3));
     let (store, mut found) = (store(&layout), BTreeMap::new());
     let (late, early): (Vec<_>, Vec<_>) = input.iter().partition(|(topic, ..)| Some(topic) == behind);
-    for part in early.chunks(early.len().div_ceil(2)).chain([&late[..]]) {
+    send(&store, wide.iter(), None);
+    let release = random.below(3);
+    for (round, part) in (0..).zip(early.chunks(early.len().div_ceil(2)).chain([&late[..]])) {
         send(&store, part.iter().copied(), is_scattered.then_some(&mut random));
         let config =
             AppConfig::default().threads(1 + random.below(3) as usize).exactly_once(random.one_in(2));
-        found = tables(seed, &store, config);
+        found = tables(seed, &store, config, round >= release);
+        for topic in INPUTS.map(|name| store.topic(name).unwrap()).iter().filter(|_| round < release) {
+            let end = topic.partition(0).unwrap().try_high_watermark().unwrap();
+            store.delete_records(topic.name(), 0, end).unwrap();
+        }
         if grows {
             let topic = store.topic(layout[random.below(5) as usize].0).unwrap();
             store
@@ -208,9 +251,77 @@ fn check(seed: u64) {
 
 #[test]
 fn tables_are_those_of_one_partition_and_one_thread_with_any_layout_of_the_input() {
+    for_seeds(cases(24, 500), check);
+}
+
+fn for_seeds(cases: usize, check: fn(u64)) {
     let first = seed();
-    in_parallel(if soak() { 20_000 } else { fewer(cases(24, 500)) }, |number| {
+    in_parallel(if soak() { 20_000 } else { fewer(cases) }, |number| {
         let seed = first.wrapping_add(number as u64);
         telling(|| format!("replay with LOGSTEAD_SEED={seed}"), || check(seed));
     });
+}
+
+/// An application whose table `all` depends on the stream time.
+fn timed(kind: u64) -> Builder {
+    let app = Builder::new("app");
+    let stream = app.stream::<String, u64>("a").filter(|_, value| value % 5 > 0);
+    let windows = match kind {
+        0 => stream.group_by_key().windowed_by(Tumbling::of_ms(16).grace_ms(3)).count(),
+        1 => stream.group_by_key().windowed_by(Sliding::of_ms(8)).count(),
+        2 => stream.group_by_key().by_session(Session::of_ms(5)).count(),
+        _ => {
+            let pairs = stream.join(&app.stream::<String, u64>("a"), JoinWithin::of_ms(9), |a, b| a + b);
+            pairs.group_by_key().windowed_by(Tumbling::of_ms(16)).count()
+        }
+    };
+    windows.named("open").to_stream().to_table().named("all");
+    app
+}
+
+fn check_partitions(seed: u64) {
+    let mut random = Random(seed);
+    let (kind, sites) = (seed % 4, 2 + random.below(2) as usize);
+    let mut record = |site, time| {
+        ("a", format!("{site}/{}", key(random.next())), random.below(100), time + random.below(20) as i64)
+    };
+    let input =
+        Vec::from_iter((0..sites).map(|site| Vec::from_iter((0..RECORDS).map(|time| record(site, time)))));
+    let read = |running: &RunningApp| {
+        ["open", "all"].map(|name| rows::<Windowed<String>, u64>(running, name)).concat()
+    };
+    let (mut expected, mut late) = (Vec::new(), 0);
+    for records in &input {
+        let alone = store(&[("a", 1)]);
+        send(&alone, records.iter(), None);
+        let running = run(timed(kind), &alone, AppConfig::default());
+        expected.extend(read(&running));
+        late += running.dropped().late;
+    }
+
+    let (store, mut found_late) = (store(&[("a", sites as u32)]), 0);
+    let start = |threads: u64| run(timed(kind), &store, AppConfig::default().threads(threads as usize + 1));
+    let (mut running, producer) = (start(random.below(3)), store.producer().unwrap());
+    let mut left = Vec::from_iter(input.iter().map(|records| records.iter()));
+    while left.iter().any(|records| records.len() > 0) {
+        let site = random.below(sites as u64) as usize;
+        for (topic, key, value, time) in left[site].by_ref().take(50) {
+            let record = Record::to(*topic).partition(site as i32).key(key).timestamp_ms(*time);
+            producer.send(record.value(&value.to_be_bytes())).unwrap();
+        }
+        producer.flush().unwrap();
+        caught_up(&running);
+        if random.one_in(3) {
+            found_late += running.dropped().late;
+            running.stop().unwrap();
+            running = start(random.below(3));
+        }
+    }
+    assert_eq!(found_late + running.dropped().late, late);
+    assert_eq!(crate::common::sorted(read(&running)), crate::common::sorted(expected));
+}
+
+#[test]
+fn windows_and_joins_are_those_of_each_partition_alone_however_far_one_lags() {
+    for_seeds(cases(16, 200), check_partitions);
 }

@@ -12,6 +12,7 @@ mod headers;
 mod layout_model;
 mod nexmark;
 mod old;
+mod placement;
 mod ranges;
 mod regrouping;
 mod resume;

@@ -1,5 +1,5 @@
-//! Applications that commit 6b012e2 has stored. Their rows are in the tasks of their input's partitions, and their joins
-//! of windows have no state.
+//! Applications that commit 6b012e2 has stored. Their rows are in the tasks of their input's partitions, and their
+//! joins of windows have no state.
 
 use logstead::stream::{Builder, Tumbling, Windowed};
 use logstead::{ErrorKind, Record, Store};
@@ -104,4 +104,15 @@ fn a_new_total_agrees_with_the_table_before_it_although_the_input_was_deleted() 
     let counts = app.stream::<String, ()>("manual").group_by_key().count().named("counts");
     counts.group_by(|_, _| ("keys".to_owned(), ())).count().named("total");
     assert_eq!(count(&run(app, &store, once()), "total", "keys"), Some(6));
+}
+
+#[test]
+fn a_table_whose_input_was_deleted_continues_when_that_input_grows() {
+    let store = stored();
+    delete_all(&store, "manual");
+    let running = run(manual(), &store, once());
+    store.update_topic("manual", logstead::TopicConfig::default().partitions(5)).unwrap();
+    send(&store, "manual", &[("k0", "", 2)]);
+    super::caught_up(&running);
+    assert_eq!(["k0", "k1"].map(|key| count(&running, "counts", key)), [Some(2), Some(1)]);
 }

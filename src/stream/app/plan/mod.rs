@@ -2,19 +2,21 @@
 
 mod placement;
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use super::progress::Description;
+use super::progress::{Description, Placement, Spelling};
 use crate::sorted::SortedSet;
 use crate::stream::graph::{Graph, Topology};
 use crate::stream::ids::{StateId, StepId, TopicId};
+use crate::stream::keys::{Encode, Respell};
 use crate::stream::serde::Stored;
 use crate::stream::state::SharedState;
 use crate::stream::task::Task;
 use crate::stream::windows::Windowed;
 use crate::topic::partitioner::partition_of;
 use crate::{ErrorKind, Result, Store, TimestampType, Topic};
-use placement::{count_partitions, place};
+use placement::{count_partitions, place, stored_states};
 
 /// The steps that run together, and what they use. There is a task for each of its `partitions`.
 pub(super) struct SubTopology {
@@ -24,8 +26,38 @@ pub(super) struct SubTopology {
     /// The states whose stream time several tasks share, in the order of their steps.
     pub(super) shared_clocks: Vec<StateId>,
     pub(super) partitions: u32,
-    /// Whether a record goes to the task of its key, and not to that of its partition.
-    pub(super) by_key: bool,
+    /// That of all states that are not `shared`.
+    placement: Placement,
+    /// The states of the processors that all tasks share.
+    pub(super) shared: Vec<StateId>,
+    /// The stored states whose rows were placed in another way.
+    pub(super) moved: Vec<StateId>,
+    /// Whether it has an aggregation in windows, and so all windows of a key in one task.
+    pub(super) has_windows: bool,
+    /// Whether a key stays in the task that has its rows, which need not be that of its hash.
+    pub(super) follows_partitions: bool,
+    /// It does, but an earlier version has put its rows into the tasks of their hashes, whatever their partitions were.
+    pub(super) learns_partitions: bool,
+}
+
+impl SubTopology {
+    pub(super) fn placement_of(&self, state: StateId) -> Placement {
+        if self.shared.contains(&state) { Placement::Shared } else { self.placement }
+    }
+
+    /// Whether the key of a table's row tells which task gets its records.
+    pub(super) fn can_move(&self) -> bool {
+        matches!(self.placement, Placement::Hash(1, _) | Placement::Hash(_, Spelling::State))
+    }
+
+    /// How many of the tasks use a state of their own.
+    pub(super) fn tasks_with(&self, state: StateId) -> u32 {
+        match self.placement_of(state) {
+            Placement::Partition => self.partitions,
+            Placement::Hash(tasks, _) => tasks,
+            Placement::Shared => 1,
+        }
+    }
 }
 
 /// A topic of the topology.
@@ -35,35 +67,53 @@ pub(super) struct PlannedTopic {
     pub(super) partitions: u32,
     /// The part that reads it.
     pub(super) reader: Option<usize>,
-    /// The number of tasks of that part, if it gets its records [by key](SubTopology::by_key).
+    /// The number of tasks of that part, if it gets its records by key.
     pub(super) tasks: Option<u32>,
     /// Whether the records that the application sends there are passed to that part in memory.
     pub(super) is_passed_on: bool,
     /// Its keys are windows, and meet those of an aggregation in that part. An aggregation has all windows of a key in
     /// one task, so the times do not count for the partition.
     pub(super) meets_windows: bool,
+    /// How its keys become the bytes that choose the task, if they can be spelled in other ways.
+    respell: Option<(Respell, Option<Encode>)>,
+    /// Whether its records go to the task that has rows of their key.
+    pub(super) follows_rows: bool,
+    /// Whether the other records go to the task of their partition.
+    pub(super) has_own_tasks: bool,
 }
 
 impl PlannedTopic {
+    /// Returns the bytes of a key that choose its task.
+    #[inline]
+    pub(super) fn task_key<'k>(&self, key: Option<&'k [u8]>, buffer: &'k mut Vec<u8>) -> Option<&'k [u8]> {
+        let mut key = key?;
+        if let Some((respell, encode)) = self.respell.as_ref().filter(|_| self.tasks > Some(1)) {
+            buffer.clear();
+            // A key that cannot be decoded makes its record fail in whichever task gets it.
+            if catch_unwind(AssertUnwindSafe(|| respell(key, *encode, buffer))).unwrap_or(false) {
+                key = buffer;
+            }
+        }
+        Some(Windowed::<()>::record_key(key).filter(|_| self.meets_windows).unwrap_or(key))
+    }
+
     /// The partition for a record that the task `from` sends to this topic.
     #[inline]
     pub(super) fn partition_of(&self, key: Option<&[u8]>, from: i32) -> i32 {
-        let count = self.tasks.filter(|_| self.stored.is_none()).unwrap_or(self.partitions);
-        self.choose(key, from, count)
+        choose(key, from, self.tasks.filter(|_| self.stored.is_none()).unwrap_or(self.partitions))
     }
 
-    /// The task that gets a record of this partition of a stored topic.
+    /// The task for a record of this partition, by the hash of its [`task_key`](PlannedTopic::task_key).
     #[inline]
-    pub(super) fn task_of(&self, key: Option<&[u8]>, partition: i32) -> i32 {
-        self.tasks.map_or(partition, |tasks| self.choose(key, partition, tasks))
+    pub(super) fn task_of(&self, task_key: Option<&[u8]>, partition: i32) -> i32 {
+        self.tasks.map_or(partition, |tasks| choose(task_key, partition, tasks))
     }
+}
 
-    #[inline]
-    fn choose(&self, key: Option<&[u8]>, keyless: i32, count: u32) -> i32 {
-        let Some(key) = key.filter(|_| count > 1) else { return (keyless.unsigned_abs() % count) as i32 };
-        let without_times = Windowed::<()>::record_key(key).filter(|_| self.meets_windows);
-        partition_of(without_times.unwrap_or(key), count) as i32
-    }
+#[inline]
+fn choose(key: Option<&[u8]>, keyless: i32, count: u32) -> i32 {
+    key.filter(|_| count > 1).map_or_else(|| keyless.unsigned_abs() % count, |key| partition_of(key, count))
+        as i32
 }
 
 pub(super) struct Plan {
@@ -71,13 +121,19 @@ pub(super) struct Plan {
     pub(super) parts: Vec<SubTopology>,
     /// In the order of [`Graph::topics`].
     pub(super) topics: Vec<PlannedTopic>,
-    /// The stored states whose rows are in other tasks than their records will be.
+    /// The stored states whose rows cannot be brought to the tasks that get their records.
     pub(super) misplaced: Vec<StateId>,
 }
 
 impl Plan {
-    /// Checks the topics of the user. This changes nothing in the store.
-    pub(super) fn new(topology: &Topology, stored: Option<&Description>, store: &Store) -> Result<Plan> {
+    /// Checks the topics of the user. This changes nothing in the store. `split` are the states that were found to have
+    /// the same row in two tasks.
+    pub(super) fn new(
+        topology: &Topology,
+        stored: Option<&Description>,
+        split: &[StateId],
+        store: &Store,
+    ) -> Result<Plan> {
         let mut names = SortedSet::new();
         if let Some(state) = topology.states.iter().find(|state| !names.insert(&state.name)) {
             let why = format!("two tables have the name {:?}", state.name);
@@ -90,10 +146,12 @@ impl Plan {
             let id = TopicId(id);
             let stored = (!topic.internal).then(|| store.topic(&topic.name)).transpose()?;
             let reader = parts.iter().position(|part| part.inputs.contains(&id));
-            let mut states = reader.into_iter().flat_map(|part| &parts[part].states);
+
             topics.push(PlannedTopic {
-                meets_windows: topic.has_windows
-                    && states.any(|id| topology.states[id.0].layout.has_windows()),
+                meets_windows: topic.has_windows && reader.is_some_and(|part| parts[part].has_windows),
+                respell: None,
+                follows_rows: false,
+                has_own_tasks: false,
                 partitions: stored.as_ref().map_or(1, Topic::partitions),
                 is_passed_on: reader.is_some() && can_pass_on(topology, id, stored.as_ref()),
                 reader,
@@ -104,9 +162,12 @@ impl Plan {
         count_partitions(topology, &mut topics);
         let mut misplaced = Vec::new();
         for part in &mut parts {
-            misplaced.extend(place(topology, part, &mut topics, stored, store)?);
+            let stored = stored_states(topology, part, stored, store)?;
+            misplaced.extend(place(topology, part, &mut topics, &stored, split));
             if part.partitions > 1 {
-                part.shared_clocks.extend(part.states.iter().filter(|id| topology.states[id.0].shares_time));
+                let shares_time =
+                    |id: &&StateId| topology.states[id.0].shares_time || part.shared.contains(id);
+                part.shared_clocks.extend(part.states.iter().filter(shares_time));
             }
         }
         Ok(Plan { topology: Arc::clone(topology), parts, topics, misplaced })
@@ -163,14 +224,20 @@ impl Plan {
 
 fn part(topology: &Graph, steps: Vec<StepId>) -> SubTopology {
     let states = topology.states.iter().enumerate();
-    let states = states.filter(|(_, state)| steps.contains(&state.step)).map(|(id, _)| StateId(id)).collect();
+    let states: Vec<StateId> =
+        states.filter(|(_, state)| steps.contains(&state.step)).map(|(id, _)| StateId(id)).collect();
     SubTopology {
         inputs: topology.sources_of(&steps),
+        has_windows: states.iter().any(|id| topology.states[id.0].layout.has_windows()),
         steps,
         states,
         shared_clocks: Vec::new(),
         partitions: 0,
-        by_key: false,
+        placement: Placement::Partition,
+        shared: Vec::new(),
+        moved: Vec::new(),
+        follows_partitions: false,
+        learns_partitions: false,
     }
 }
 

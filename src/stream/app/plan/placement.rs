@@ -1,76 +1,206 @@
 //! Decides which task gets a record, so that all records of a key meet in one task before a step with state.
 //!
-//! A part with state gets each record in the task of its key, whatever partition the record is in. So its tables depend
-//! neither on the numbers of partitions of its inputs, nor on the partitioners of their producers.
+//! - A part with state gets each record in the task of its key's hash, whatever partition the record is in. So its
+//!   tables depend neither on the numbers of partitions of its inputs, nor on the partitioners of their producers.
+//! - If it has windows or joins over the topics of the user, it has a task for each partition, and a key without rows
+//!   goes to the task of its partition (`router`). So each partition has its own stream time.
+//! - Records whose key has changed cannot be sent to another task before a processor, because their types need not have
+//!   an encoding. Instead all tasks share that processor.
 //!
-//! States that were stored without `StateDescription::by_key` have each row in the task of its input's partition. If
-//! that has put no key into two tasks, their part continues in this way. Otherwise these states are built again.
+//! Stored rows that were placed in another way are moved (`moves`). The rows of a processor do not tell to which keys
+//! they belong. So its part keeps their placement, or else they are all moved to a shared processor.
+
+use std::any::TypeId;
 
 use super::{PlannedTopic, SubTopology};
-use crate::stream::app::progress::Description;
+use crate::stream::app::progress::{Description, Placement, Spelling, WINDOWS_TOGETHER};
 use crate::stream::app::topics::{changelog_name, find_topic, is_used};
 use crate::stream::graph::Graph;
 use crate::stream::ids::{StateId, StepId, TopicId};
+use crate::stream::keys::SourceKey;
 use crate::stream::serde::Serde;
 use crate::{Result, Store, Topic};
 
-/// Sets the number of tasks of a part, and how the records of its inputs reach them. Returns the stored states whose
-/// rows are in other tasks than their records will be.
+/// What the store has of a state.
+pub(super) struct StoredState {
+    id: StateId,
+    placement: Placement,
+    has_rows: bool,
+    /// The number of its tasks, if these have rows or processors to keep.
+    tasks: Option<u32>,
+    /// Whether each of its topics had a partition for each task.
+    was_aligned: bool,
+    /// Whether its part had all windows of a key in one task.
+    had_windows: bool,
+}
+
+pub(super) fn stored_states(
+    topology: &Graph,
+    part: &SubTopology,
+    description: Option<&Description>,
+    store: &Store,
+) -> Result<Vec<StoredState>> {
+    let mut stored = Vec::new();
+    for &id in &part.states {
+        let name = &topology.states[id.0].name;
+        let described = description.and_then(|stored| stored.states.iter().find(|state| state.name == *name));
+        let changelog = find_topic(store, &changelog_name(&topology.name, name))?;
+        let has_rows = changelog.as_ref().map(is_used).transpose()? == Some(true);
+        if described.is_some() || description.is_none() && has_rows {
+            let tasks = changelog
+                .as_ref()
+                .filter(|_| has_rows || topology.is_of_processor(id))
+                .map(Topic::partitions);
+            stored.push(StoredState {
+                id,
+                placement: described.map_or(Placement::Partition, |state| state.placement),
+                has_rows,
+                // An interrupted start may have added partitions to the changelog.
+                tasks: tasks.map(|tasks| described.map_or(tasks, |state| state.partitions)),
+                had_windows: described.is_some_and(|state| state.meaning.contains(WINDOWS_TOGETHER)),
+                was_aligned: described
+                    .is_some_and(|state| state.sources.values().all(|n| *n == state.partitions)),
+            });
+        }
+    }
+    Ok(stored)
+}
+
+/// Sets the number of tasks of a part, and how the records of its inputs reach them. `split` are the states that have
+/// the same row in two tasks. Returns the stored states whose rows cannot be brought to the tasks of their records.
 pub(super) fn place(
     topology: &Graph,
     part: &mut SubTopology,
     topics: &mut [PlannedTopic],
-    stored: Option<&Description>,
-    store: &Store,
-) -> Result<Vec<StateId>> {
-    let (mut stored_tasks, mut by_partition) = (None, Vec::new());
-    for id in &part.states {
-        let name = &topology.states[id.0].name;
-        let described = stored.and_then(|stored| stored.states.iter().find(|state| state.name == *name));
-        let changelog = find_topic(store, &changelog_name(&topology.name, name))?;
-        let has_rows = changelog.as_ref().map(is_used).transpose()? == Some(true)
-            && (described.is_some() || stored.is_none());
-        stored_tasks = stored_tasks.or(changelog.filter(|_| has_rows).as_ref().map(Topic::partitions));
-        by_partition.extend(described.map_or(has_rows, |state| !state.by_key).then_some(*id));
-    }
-
-    let partitions = |topic: &TopicId| topics[topic.0].partitions;
-    let is_stored = |topic: &TopicId| topics[topic.0].stored.is_some();
-    let most = part.inputs.iter().map(partitions).max().unwrap_or(0);
+    stored: &[StoredState],
+    split: &[StateId],
+) -> Vec<StateId> {
+    let was_shared =
+        |id: StateId| stored.iter().any(|old| old.id == id && old.placement == Placement::Shared);
+    let is_shared = |id: &StateId| {
+        topology.is_of_processor(*id)
+            && (topology.states[id.0].has_new_keys || was_shared(*id))
+            && !split.contains(id)
+    };
+    let own: Vec<StateId>;
+    (part.shared, own) = part.states.iter().copied().partition(is_shared);
     let joins = topology.joins.iter().copied().filter(|step| part.steps.contains(step));
-    let keyed = Vec::from_iter(part.states.iter().map(|id| topology.states[id.0].step).chain(joins));
-    // The key `()` stands for any bytes.
-    let ignores_keys = |step: StepId| {
-        let mut states = topology.states.iter().filter(|state| state.step == step);
-        states.any(|state| state.encodings[0] == <()>::ENCODING)
-            && inputs(topology, step).iter().any(is_stored)
+    let keyed = Vec::from_iter(own.iter().map(|id| topology.states[id.0].step).chain(joins));
+    let own_stored = || stored.iter().filter(|old| own.contains(&old.id));
+
+    let most = part.inputs.iter().map(|topic| topics[topic.0].partitions).max().unwrap_or(0);
+    let stored_tasks = stored.iter().filter_map(|old| old.tasks).max();
+    let stays_by_partition = stored_tasks == Some(most)
+        && own_stored().any(|old| old.placement == Placement::Partition)
+        && own_stored()
+            .all(|old| !old.has_rows || (old.placement, old.tasks) == (Placement::Partition, Some(most)))
+        && !keyed.iter().any(|step| splits_keys(topology, topics, *step));
+    part.partitions = most;
+    if !part.states.is_empty() && !stays_by_partition {
+        let mut fixed = own_stored().filter(|old| old.has_rows && topology.is_of_processor(old.id));
+        let fixed = fixed.find_map(|old| old.placement.hash());
+        place_by_key(topology, part, topics, (&own, &keyed), stored_tasks, fixed);
+    }
+
+    let has_spellings =
+        topology.source_keys.iter().any(|(step, key)| key.respell.is_some() && part.steps.contains(step));
+
+    let mut misplaced = Vec::new();
+    for old in stored {
+        let (step, new) = (topology.states[old.id.0].step, part.placement_of(old.id));
+        let has_same_tasks = old.placement.hash().zip(new.hash()).is_some_and(|(old, new)| old.0 == new.0);
+        // The times of a window count for its task only while the part has no aggregation in windows.
+        let reads_windows = inputs(topology, step).iter().any(|topic| topology.topics[topic.0].has_windows);
+        let has_same_keys = !reads_windows
+            || new.hash().is_none_or(|(tasks, _)| tasks == 1)
+            || old.had_windows == part.has_windows;
+        let is_in_place = has_same_keys && (old.placement == new || has_same_tasks && !has_spellings);
+        part.learns_partitions |= part.follows_partitions
+            && old.has_rows
+            && matches!(old.placement, Placement::Hash(_, Spelling::Sender));
+        let is_lost = if topology.is_of_processor(old.id) {
+            !is_in_place && split.contains(&old.id)
+        } else {
+            let was_split = old.placement == Placement::Partition
+                && splits_keys(topology, topics, step)
+                && (!old.was_aligned || ignores_keys(topology, step));
+            was_split || split.contains(&old.id) || !is_in_place && !part.can_move()
+        };
+        if is_lost {
+            misplaced.push(old.id);
+        } else if old.has_rows && !is_in_place {
+            part.moved.push(old.id);
+            part.shared
+                .extend((topology.is_of_processor(old.id) && new != Placement::Shared).then_some(old.id));
+        }
+    }
+    misplaced
+}
+
+/// `own` are the states that each task has for itself, and `keyed` the steps that need all records of a key. `fixed` is
+/// how the stored rows of a processor are placed.
+fn place_by_key(
+    topology: &Graph,
+    part: &mut SubTopology,
+    topics: &mut [PlannedTopic],
+    (own, keyed): (&[StateId], &[StepId]),
+    stored_tasks: Option<u32>,
+    fixed: Option<(u32, Spelling)>,
+) {
+    let before = Vec::from_iter(keyed.iter().flat_map(|step| topology.upstream(*step, |_| false)));
+    let keys = topology
+        .source_keys
+        .iter()
+        .filter(|(step, key)| before.contains(step) && key.id != TypeId::of::<()>());
+    let keys = Vec::from_iter(keys.filter_map(|(step, key)| Some((topology.source(*step)?, key))));
+    let tables = || own.iter().filter(|id| !topology.is_of_processor(**id)).map(|id| &topology.states[id.0]);
+    let spelling = match fixed {
+        Some((_, spelling)) if keys.iter().any(|(_, key)| key.respell.is_some()) => spelling,
+        _ if tables().next().is_none() && keys.iter().any(|(_, key)| key.is_typed) => Spelling::Codec,
+        _ => Spelling::State,
     };
-    let splits_keys = |step: StepId| {
-        let counts = Vec::from_iter(inputs(topology, step).iter().map(partitions));
-        counts.iter().any(|count| *count != counts[0] || *count > 1 && ignores_keys(step))
+    let encoder = |key: &SourceKey| {
+        let state =
+            tables().find(|state| spelling == Spelling::State && state.key_type.ids.contains(&key.id));
+        state.map(|state| state.key_type.encode)
     };
 
-    part.by_key = !part.states.is_empty()
-        && (by_partition.is_empty()
-            || stored_tasks != Some(most)
-            || keyed.iter().any(|step| splits_keys(*step)));
-    if !part.by_key {
-        part.partitions = most;
-        return Ok(Vec::new());
+    // The bytes of equal keys can differ in these cases, so only one task can have all records of a key.
+    let mut needs_one_task = keyed.iter().any(|step| ignores_keys(topology, *step));
+    for &(topic, key) in &keys {
+        let meets_others = |step: &StepId| {
+            let all = inputs(topology, *step);
+            all.len() > 1 && all.contains(&topic)
+        };
+        needs_one_task |= key.is_typed && encoder(key).is_none() && keyed.iter().any(meets_others);
+        if let Some(respell) = key.respell.clone().filter(|_| spelling != Spelling::Sender) {
+            let mut others = keys.iter().filter(|(other, _)| *other == topic);
+            needs_one_task |= others.any(|(_, other)| (other.id, other.is_typed) != (key.id, key.is_typed));
+            topics[topic.0].respell = Some((respell, encoder(key)));
+            topics[topic.0].meets_windows = key.is_window && part.has_windows;
+        }
     }
-    // The bytes of equal keys can differ here, so only one task can have all records of a key.
-    let needs_one_task = keyed.iter().any(|step| ignores_keys(*step) || mixes_codecs(topology, *step));
-    part.partitions = if needs_one_task { 1 } else { stored_tasks.unwrap_or(most) };
-    by_partition.retain(|id| {
-        let step = topology.states[id.0].step;
-        let has_moved =
-            |topic: &TopicId| partitions(topic) != if is_stored(topic) { part.partitions } else { most };
-        splits_keys(step) || inputs(topology, step).iter().any(has_moved)
-    });
-    for topic in &part.inputs {
-        topics[topic.0].tasks = Some(part.partitions);
+
+    let read = topology.sources_of(&before);
+    part.follows_partitions = !needs_one_task
+        && tables().count() == own.len()
+        && tables().any(|state| state.layout.retention().is_some() && !state.shares_time)
+        && read.iter().all(|topic| !topics[topic.0].is_passed_on);
+    let most = read.iter().map(|topic| topics[topic.0].partitions).max().unwrap_or(1);
+    let tasks = match fixed {
+        _ if needs_one_task => 1,
+        Some((tasks, _)) => tasks,
+        None if part.follows_partitions => most.max(stored_tasks.unwrap_or(1)),
+        None => stored_tasks.unwrap_or(part.partitions),
+    };
+    (part.placement, part.partitions) =
+        (Placement::Hash(tasks, spelling), tasks.max(stored_tasks.unwrap_or(1)));
+    for id in &part.inputs {
+        let topic = &mut topics[id.0];
+        topic.tasks = Some(tasks);
+        topic.follows_rows = part.follows_partitions && tasks > 1 && read.contains(id);
+        topic.has_own_tasks = topic.follows_rows && topic.partitions == most;
     }
-    Ok(by_partition)
 }
 
 /// The topics whose records reach a step without a repartition.
@@ -78,11 +208,16 @@ fn inputs(topology: &Graph, step: StepId) -> Vec<TopicId> {
     topology.sources_of(&topology.upstream(step, |_| false))
 }
 
-/// Whether the keys of a typed topic, which has a codec of its own, meet those of another topic at this step.
-fn mixes_codecs(topology: &Graph, step: StepId) -> bool {
-    let before = topology.upstream(step, |_| false);
-    topology.typed_sources.iter().any(|source| before.contains(source))
-        && topology.sources_of(&before).len() > 1
+/// Whether a state gets the records of a topic of the user with the key `()`, which stands for any bytes.
+fn ignores_keys(topology: &Graph, step: StepId) -> bool {
+    topology.states.iter().any(|state| state.step == step && state.encodings[0] == <()>::ENCODING)
+        && inputs(topology, step).iter().any(|topic| !topology.topics[topic.0].internal)
+}
+
+/// Whether a key would reach a step in two tasks if each record went to the task of its partition.
+fn splits_keys(topology: &Graph, topics: &[PlannedTopic], step: StepId) -> bool {
+    let counts = Vec::from_iter(inputs(topology, step).iter().map(|topic| topics[topic.0].partitions));
+    counts.iter().any(|count| *count != counts[0] || *count > 1 && ignores_keys(topology, step))
 }
 
 /// Gives each internal topic as many partitions as the topics whose records it takes, or that it is joined with.

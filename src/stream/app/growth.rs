@@ -1,0 +1,88 @@
+//! Where the partitions of an input ended when it got more of them. The records before that are processed first,
+//! because later records of their keys can be in other partitions.
+
+use std::collections::VecDeque;
+
+use super::context::AppContext;
+use crate::stream::graph::{Graph, StepKind};
+use crate::stream::grouped::Method;
+use crate::stream::ids::{StepId, TopicId};
+use crate::topic::growth::Period;
+use crate::topic::partitioner::murmur2;
+use crate::workers::Stoppable;
+use crate::{Offset, Result, Topic};
+
+/// Returns the ends of all partitions for each growth, the oldest first. `starts` is where each partition is read from.
+pub(super) fn ends(
+    context: &AppContext,
+    id: TopicId,
+    topic: &Topic,
+    starts: &[Offset],
+) -> Result<VecDeque<Vec<Offset>>> {
+    let (topology, mut all) = (&context.topology, VecDeque::<Vec<Offset>>::new());
+    if goes_by_time(topology, id) {
+        return Ok(all);
+    }
+    let (history, mut starts) = (topic.history()?, starts.to_vec());
+    for period in &history.periods {
+        // A copy or a repair of the store can end earlier.
+        let end = |number| Ok(period.end(number).min(topic.partition(number)?.try_log_end_offset()?));
+        let ends: Vec<Offset> = (0..).take(starts.len()).map(end).collect::<Result<_>>()?;
+        if period.may_have_grown() && history.producers.is_empty() && is_table(topology, id) {
+            all.extend(find_ends(context, topic, period, &starts, &ends)?);
+        }
+        starts.iter_mut().zip(&ends).for_each(|(start, end)| *start = (*start).max(*end));
+        all.extend(period.ends.as_ref().map(|_| ends));
+    }
+    Ok(all)
+}
+
+/// Finds a growth that was not recorded: it came after the last record that an earlier number of partitions has placed.
+/// Returns `None` if the producers do not place records by the hash of their key.
+fn find_ends(
+    context: &AppContext,
+    topic: &Topic,
+    period: &Period,
+    starts: &[Offset],
+    ends: &[Offset],
+) -> Result<Option<Vec<Offset>>> {
+    let mut found = starts.to_vec();
+    for (number, (found, end)) in (0..).zip(found.iter_mut().zip(ends)) {
+        let partition = topic.partition(number)?;
+        // The application gets the error of a record when it reads it.
+        for records in partition.scan(partition.try_log_start_offset()?.max(*found)).map_while(Result::ok) {
+            for record in records.iter().filter(|record| record.offset() < *end) {
+                match record.key().map(|key| period.count_for(murmur2(key), number)) {
+                    Some(None) => return Ok(None),
+                    Some(Some(count)) if count < period.partitions() => *found = record.offset() + 1,
+                    _ => {}
+                }
+            }
+            if context.is_stopping() || records.next_offset().is_none_or(|next| next >= *end) {
+                break;
+            }
+        }
+    }
+    Ok(Some(found))
+}
+
+fn reads(topology: &Graph, step: StepId, topic: TopicId) -> bool {
+    topology.sources_of(&topology.upstream(step, |_| true)).contains(&topic)
+}
+
+fn is_table(topology: &Graph, topic: TopicId) -> bool {
+    let mut steps = (0..).map(StepId).zip(&topology.steps);
+    steps.any(|(id, step)| step.kind == StepKind::TableOfTopic && reads(topology, id, topic))
+}
+
+/// Whether the records go to windows or joins of streams, and to no table that depends on their order. Another order
+/// than that of their timestamps would only make some of them late.
+fn goes_by_time(topology: &Graph, topic: TopicId) -> bool {
+    let states = topology.states.iter().filter(|state| reads(topology, state.step, topic));
+    let (timed, others): (Vec<_>, Vec<_>) = states.partition(|state| state.layout.retention().is_some());
+    let follows_timed =
+        |step| timed.iter().any(|state| topology.upstream(step, |_| true).contains(&state.step));
+    !timed.is_empty()
+        && !is_table(topology, topic)
+        && others.iter().all(|state| state.method == Method::Count.name() || follows_timed(state.step))
+}

@@ -1,0 +1,133 @@
+//! Moves restored rows to the tasks that get the records of their keys, after the topology or its topics have changed.
+//!
+//! The first commit stores these changes together with the new description. Until then the changelogs are unchanged.
+
+use super::plan::{Plan, SubTopology};
+use super::progress::Placement;
+use super::router::KeyTasks;
+use super::states::{RestoredState, States};
+use super::topics::numbers;
+use crate::sorted::sort_by_key;
+use crate::stream::clock::{Clock, UNKNOWN};
+use crate::stream::fault::{Fault, StepResult};
+use crate::stream::state::Layout;
+use crate::topic::partitioner::partition_of;
+use crate::{Offset, Result};
+
+/// How many records of each partition are read to learn which keys it has.
+const RECENT_RECORDS: Offset = 100_000;
+
+/// Returns [`Fault::Split`] if two tasks have the same row.
+pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
+    let topology = &plan.topology;
+    for (index, part) in plan.parts.iter().enumerate() {
+        let had_strays = std::mem::take(&mut states.has_strays[index]);
+        let checks_tables = had_strays || part.learns_partitions || !part.moved.is_empty();
+        let mut tasks = if part.learns_partitions { recent_keys(plan, part)? } else { KeyTasks::default() };
+        // The first row of a key decides its task, and rows that depend on the stream time should stay.
+        let mut ids = part.states.clone();
+        sort_by_key(&mut ids, |id| topology.states[id.0].layout.retention().is_none());
+        for id in ids {
+            let (spec, entries) = (&topology.states[id.0], &mut states.entries[id.0]);
+            start_clocks(entries);
+            match part.placement_of(id) {
+                Placement::Shared if part.moved.contains(&id) => {
+                    move_state(entries, spec.layout, &mut |_, _| 0)?
+                }
+                Placement::Hash(count, _)
+                    if checks_tables && part.can_move() && !topology.is_of_processor(id) =>
+                {
+                    move_state(entries, spec.layout, &mut |row, task| {
+                        let key = spec.task_key(row, part.has_windows);
+                        let hashed = partition_of(key, count) as i32;
+                        let task = if part.follows_partitions { tasks.get_or(key, task) } else { hashed };
+                        states.has_strays[index] |= task != hashed;
+                        task
+                    })?;
+                }
+                _ => {}
+            }
+            if part.shared.contains(&id) {
+                let now = entries.iter().map(|entry| entry.clock.now).fold(UNKNOWN, i64::max);
+                entries.iter_mut().for_each(|entry| entry.clock.now = now);
+            } else if checks_tables && spec.shares_time {
+                level_clocks(entries);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// A new task begins at the time of the slowest old one, so that it opens no window again that all of these had closed.
+fn start_clocks(entries: &mut [RestoredState]) {
+    let known = entries.iter().filter(|entry| entry.meta.is_some() && entry.clock.now != UNKNOWN);
+    if let Some(slowest) = known.map(|entry| entry.clock).min_by_key(|clock| clock.now) {
+        for entry in entries.iter_mut().filter(|entry| entry.meta.is_none()) {
+            entry.clock = Clock { oldest: None, due: None, ..slowest };
+        }
+    }
+}
+
+/// Of tasks that share a stream time, only those with results to emit have noted which windows it has closed. So
+/// another one would emit the rows again that it has got from them.
+fn level_clocks(entries: &mut [RestoredState]) {
+    let Some(now) = entries.iter().map(|entry| entry.clock.now).max() else { return };
+    // Earlier versions have stored a time for each task. Such clocks are left to catch up.
+    if entries.iter().all(|entry| entry.clock.now == now) {
+        let latest =
+            |of: fn(&Clock) -> i64| entries.iter().map(|entry| of(&entry.clock)).fold(i64::MIN, i64::max);
+        let (closes, closed) = (latest(|clock| clock.closes), latest(|clock| clock.closed));
+        entries
+            .iter_mut()
+            .for_each(|entry| entry.clock = Clock { closes, closed, oldest: None, ..entry.clock });
+    }
+}
+
+/// `task_of` gets the key of a row and the task that has it.
+fn move_state(
+    entries: &mut [RestoredState],
+    layout: Layout,
+    task_of: &mut dyn FnMut(&[u8], i32) -> i32,
+) -> StepResult {
+    for from in 0..entries.len() {
+        let mut leaving = Vec::new();
+        entries[from].state.lock().for_each_row(|key, row| {
+            let to = task_of(key, from as i32).unsigned_abs() as usize;
+            leaving.extend((to != from).then(|| (to, key.to_owned(), row.to_owned())));
+        })?;
+        for (to, key, row) in leaving {
+            entries[from].state.lock().replace_row(layout, &key, None)?;
+            if entries[to].state.lock().replace_row(layout, &key, Some(&row))? {
+                return Err(Box::new(Fault::Split(entries[to].id)));
+            }
+            if entries[to].clock.now == UNKNOWN {
+                entries[to].clock = Clock { due: entries[to].clock.due, oldest: None, ..entries[from].clock };
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the partitions of the keys of the latest records.
+fn recent_keys(plan: &Plan, part: &SubTopology) -> Result<KeyTasks> {
+    let (mut tasks, mut buffer) = (KeyTasks::default(), Vec::new());
+    for planned in part.inputs.iter().map(|id| &plan.topics[id.0]).filter(|topic| topic.has_own_tasks) {
+        let Some(topic) = &planned.stored else { continue };
+        for number in numbers(planned.partitions).rev() {
+            let partition = topic.partition(number)?;
+            let end = partition.try_high_watermark()?;
+            // A key that is not found stays in its task, so old records need not be readable.
+            for records in partition
+                .scan(partition.try_log_start_offset()?.max(end - RECENT_RECORDS))
+                .map_while(Result::ok)
+            {
+                for record in &records {
+                    if let Some(key) = planned.task_key(record.key(), &mut buffer) {
+                        tasks.get_or(key, number);
+                    }
+                }
+            }
+        }
+    }
+    Ok(tasks)
+}

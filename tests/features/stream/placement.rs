@@ -1,0 +1,170 @@
+//! An application keeps its state when its records go to other tasks: after a growth, a new join or an upgrade.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use logstead::stream::{AppConfig, Builder, Every, Output, Processor, Tumbling, Windowed};
+use logstead::{Record, Store, TopicConfig};
+
+use super::{caught_up, count, old, once, run, send, store, values};
+
+fn grow(store: &Store, topic: &str, partitions: u32) {
+    store.update_topic(topic, TopicConfig::default().partitions(partitions)).unwrap();
+}
+
+fn send_to_each_key(store: &Store, value: &str, time: i64) {
+    let keys = Vec::from_iter((0..20).map(|number| format!("k{number}")));
+    send(store, "in", &Vec::from_iter(keys.iter().map(|key| (key.as_str(), value, time))));
+}
+
+/// Passes on the first record of each key. It has no rows, and counts the calls of its timer.
+struct Remembers(Vec<String>, Arc<AtomicU64>);
+
+impl Processor<String, String> for Remembers {
+    type Key = String;
+    type Value = String;
+
+    fn process(&mut self, key: &String, value: &String, time: i64, output: &mut Output<'_, String, String>) {
+        if !self.0.contains(key) {
+            self.0.push(key.clone());
+            output.send(key.clone(), value.clone(), time);
+        }
+    }
+
+    fn punctuate(&mut self, _: i64, _: &mut Output<'_, String, String>) {
+        self.1.fetch_add(1, Ordering::SeqCst);
+    }
+}
+
+#[test]
+fn a_processor_keeps_its_fields_and_its_timer_while_its_input_grows() {
+    for (is_shared, processors) in [(false, 2), (true, 1)] {
+        let (store, app, calls) = (store(&[("in", 2), ("out", 1)]), Builder::new("app"), Arc::default());
+        let (input, counted) = (app.stream::<String, String>("in"), Arc::clone(&calls));
+        let input = if is_shared { input.select_key(|key, _| key.clone()) } else { input };
+        input.process(Every::stream_ms(100), move || Remembers(Vec::new(), Arc::clone(&counted))).to("out");
+        send_to_each_key(&store, "first", 1);
+        let running = run(app, &store, AppConfig::default().threads(2));
+        grow(&store, "in", 5);
+        send_to_each_key(&store, "second", 2);
+        caught_up(&running);
+        assert_eq!(Vec::from_iter(values(&store, "out").into_values().flatten()), ["first"; 20]);
+        assert_eq!(calls.load(Ordering::SeqCst), processors);
+        // Whichever task gets a record, one timer follows it.
+        (1..9).for_each(|number| send(&store, "in", &[(&format!("k{number}"), "", number * 100)]));
+        caught_up(&running);
+        assert_eq!(calls.load(Ordering::SeqCst), processors + 8);
+    }
+}
+
+#[test]
+fn a_growth_opens_no_window_again() {
+    let (store, app) = (store(&[("in", 1)]), Builder::new("app"));
+    app.stream::<String, ()>("in").group_by_key().windowed_by(Tumbling::of_ms(10)).count().named("counts");
+    send_to_each_key(&store, "", 1);
+    send(&store, "in", &[("k0", "", 100)]);
+    let running = run(app, &store, once());
+    grow(&store, "in", 3);
+    send_to_each_key(&store, "", 2);
+    send_to_each_key(&store, "", 101);
+    caught_up(&running);
+    let rows = running.table::<Windowed<String>, u64>("counts").unwrap().rows().unwrap();
+    assert_eq!(
+        (running.dropped().late, rows.len(), rows.iter().map(|row| row.value).sum()),
+        (20, 20, 21_u64)
+    );
+}
+
+#[test]
+fn a_table_waits_for_a_transaction_from_before_a_growth() {
+    for commits in [true, false] {
+        let (store, app) = (store(&[("in", 1)]), Builder::new("app"));
+        app.table::<String, String>("in").named("rows");
+        let transaction = store.producer().unwrap().begin().unwrap();
+        for key in (0..20).map(|number| format!("k{number}")) {
+            transaction.send(Record::to("in").key(&key).value("old")).unwrap();
+        }
+        grow(&store, "in", 4);
+        send_to_each_key(&store, "new", 1);
+        let running = app.start(&store).unwrap();
+        let table = running.table::<String, String>("rows").unwrap();
+        assert_eq!(table.rows().unwrap(), []);
+        if commits {
+            transaction.commit().unwrap()
+        } else {
+            transaction.abort().unwrap()
+        };
+        caught_up(&running);
+        assert_eq!(Vec::from_iter(table.rows().unwrap().into_iter().map(|row| row.value)), ["new"; 20]);
+    }
+}
+
+type Id = (String, u32);
+
+/// Numbers the records of each key, in its rows.
+struct Numbers;
+
+impl Processor<Id, ()> for Numbers {
+    type Key = String;
+    type Value = u64;
+
+    fn process(&mut self, key: &Id, (): &(), time: i64, output: &mut Output<'_, String, u64>) {
+        let number = output.get(key).unwrap_or(0_u64) + 1;
+        output.put(key, &number);
+        output.send(key.1.to_string(), number, time);
+    }
+}
+
+fn upgraded() -> Builder {
+    let app = Builder::new("app");
+    for topic in ["spaced", "mixed"] {
+        app.stream::<Id, ()>(topic).group_by_key().count().named(topic);
+    }
+    let numbered = [
+        ("own", app.stream::<Id, ()>("own")),
+        ("rekeyed", app.stream::<Id, ()>("rekeyed").select_key(|key, ()| key.clone())),
+        ("split", app.stream::<Id, ()>("split").select_key(|_, ()| (String::new(), 0))),
+    ];
+    for (name, stream) in numbered {
+        stream.process(Every::stream_ms(1_000), || Numbers).to_table().named(name);
+    }
+    app.stream::<Id, ()>("sites").group_by_key().windowed_by(Tumbling::of_ms(10)).count().named("sites");
+    app
+}
+
+fn send_ids(store: &Store, topic: &str, space: &str, numbers: std::ops::Range<i32>, time: i64) {
+    for number in numbers {
+        let key = format!("[\"eu\",{space}{number}]");
+        let record = Record::to(topic).key(&key).value("v").timestamp_ms(time);
+        let record = if topic == "sites" { record.partition(number / 4) } else { record };
+        store.producer().unwrap().send_all([record]).unwrap();
+    }
+}
+
+const TOPICS: [&str; 6] = ["spaced", "mixed", "own", "rekeyed", "split", "sites"];
+
+/// Commit 3196f112 has processed 8 keys with a space in each topic, and in `mixed` also without one.
+#[test]
+fn rows_that_were_placed_by_the_bytes_of_the_sender_continue() {
+    let store = old::load(include_str!("placement.txt"));
+    // This table cannot be built again.
+    store.delete_records("spaced", 0, 1).unwrap();
+    for round in 2..4 {
+        TOPICS.iter().for_each(|topic| send_ids(&store, topic, " ", 0..8, 1));
+        let running = run(upgraded(), &store, once());
+        for (table, expected) in [("spaced", round), ("mixed", round + 1)] {
+            let rows = running.table::<Id, u64>(table).unwrap().rows().unwrap();
+            assert_eq!(Vec::from_iter(rows.iter().map(|row| row.value)), [expected; 8], "{table}");
+        }
+        for key in (0..8).map(|number| number.to_string()) {
+            assert_eq!(["own", "rekeyed"].map(|table| count(&running, table, &key)), [Some(round); 2]);
+        }
+        running.stop().unwrap();
+    }
+    send_ids(&store, "sites", " ", 0..4, 500);
+    let running = run(upgraded(), &store, once());
+    send_ids(&store, "sites", " ", 4..8, 2);
+    caught_up(&running);
+    let lagging = running.table::<Windowed<Id>, u64>("sites").unwrap().windows(..10).unwrap();
+    assert_eq!(Vec::from_iter(lagging.iter().map(|row| row.value)), [4; 4]);
+}
