@@ -116,7 +116,16 @@ impl<'p> CompactionPass<'p> {
         now_ms: i64,
     ) -> Self {
         let (throttle, needs_from) = (Throttle::new(options.bytes_per_second), Offset::MAX);
-        CompactionPass { log, options, config, closed, now_ms, throttle, needs_from, is_elsewhere: &|_| false }
+        CompactionPass {
+            log,
+            options,
+            config,
+            closed,
+            now_ms,
+            throttle,
+            needs_from,
+            is_elsewhere: &|_| false,
+        }
     }
 
     /// Returns which of these closed segments are merged. `end` is the offset after the last one.
