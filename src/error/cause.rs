@@ -1,6 +1,6 @@
 //! The causes that `Error::source` returns.
 //!
-//! An error of the user is copied as text. Errors are cloned and dropped under locks, where no code of the user may run.
+//! An error of the user is copied as text, because errors are dropped under locks, where no user code may run.
 
 use std::error::Error as StdError;
 use std::panic::AssertUnwindSafe;

@@ -149,8 +149,20 @@ impl Log {
         }
     }
 
+    /// Does what the first change of a run needs, so that this does not happen while the tail is locked.
+    #[inline]
+    fn prepare_change(&self) -> Result<()> {
+        if self.env.clean_mark.is_kept() || self.flush.committed_file.is_untouched() {
+            self.check_writable()?;
+            self.env.clean_mark.remove()?;
+            self.flush.committed_file.touch();
+        }
+        Ok(())
+    }
+
     /// Stamps and encrypts batches if the topic asks for that, and appends them.
     fn store(&self, batches: &mut [Sealed], expected_end: Option<Offset>) -> Result<usize> {
+        self.prepare_change()?;
         self.producers.prepare_to_write()?;
         // Done before the tail is locked, because the clock is the user's, and new timestamps need a new
         // checksum.
@@ -455,6 +467,7 @@ impl Log {
     /// threads wait.
     fn roll(&self, config: &TopicConfig, old: &Arc<Segment>, base: Offset) -> Result<Arc<Segment>> {
         span!("roll", topic = %self.topic, partition = self.partition, base);
+        self.prepare_change()?;
         old.cut_zeros()?;
         let fail = |error: Error| if error.is_transient() { error } else { self.fail(&error) };
         old.check_name().map_err(fail)?;

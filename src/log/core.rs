@@ -36,6 +36,8 @@ pub(crate) struct LogCore {
     pub(super) source: Arc<Source>,
     pub(super) counters: Counters,
     pub(super) health: Health,
+    /// Whether the leader epochs still have an earlier start than `logstead-start`.
+    pub(super) epochs_are_due: AtomicBool,
 }
 
 /// Counts from the moment at which the log was opened.

@@ -55,7 +55,7 @@ use std::ops::Deref;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::failures::Work;
-use crate::segment::name;
+use crate::segment::{Segment, name};
 use crate::sync::{Arc, Waiters};
 use crate::types::Offset;
 use append::LogWriter;
@@ -200,7 +200,7 @@ impl Log {
         let synced = active.cut_zeros().and_then(|()| self.sync_everything());
         let _lead = synced?;
         active.check_name()?;
-        self.report(Work::Close, &self.flush.committed_file.write_stop(self, &active));
+        let stop = self.flush.committed_file.write_stop(self, &active);
         if self.settings.on_disk() {
             // After a clean stop this file is preferred to the offset file, which has no checksum.
             self.flush.committed_file.sync()?;
@@ -214,7 +214,27 @@ impl Log {
         if !self.segments.all().iter().all(|segment| segment.complete_index()) {
             self.health.set_lacks_index();
         }
-        self.producers.take_last_snapshot();
+        match self.retention().write_epochs() {
+            Err(full) if full.is_full() => self.health.set_lacks_index(),
+            written => written?,
+        }
+        let hints = self.write_last_hints(&active);
+        self.report(Work::Close, &stop.and(hints));
+        Ok(())
+    }
+
+    /// Writes the files without which the next open reads more.
+    fn write_last_hints(&self, active: &Segment) -> Result<()> {
+        if self.env.clean_mark.is_kept() && self.flush.committed_file.is_untouched() {
+            return Ok(());
+        }
+        self.producers.take_last_snapshot()?;
+        if !self.flush.committed_file.is_untouched() {
+            self.producers.write_last_restart_point(active)?;
+        }
+        if self.contiguous && self.is_whole() && !self.producers.has_open_transactions() {
+            recovery::unchanged::note_listing(self)?;
+        }
         Ok(())
     }
 

@@ -42,8 +42,12 @@ pub(crate) fn read_offsets(storage: &dyn Storage, path: &Path) -> Result<Offsets
 }
 
 pub(crate) fn write_offsets(storage: &dyn Storage, path: &Path, offsets: &Offsets) -> Result<()> {
+    replace(storage, path, offsets_text(offsets).as_bytes())
+}
+
+pub(crate) fn offsets_text(offsets: &Offsets) -> String {
     let lines = offsets.iter().map(|((topic, partition), offset)| format!("{topic} {partition} {offset}"));
-    replace(storage, path, text_of(lines).as_bytes())
+    text_of(lines)
 }
 
 /// Reads `epoch start-offset` lines. Both numbers must increase.

@@ -71,7 +71,7 @@ impl Log {
         let producers = opening.producers(&segments, log_start, next_offset)?;
         let active =
             segments.last().cloned().ok_or_else(|| opening.damaged("it has no segment file".to_owned()))?;
-        let Opening { dir, hints, mut events, slot, cleaned, proven, has_markers, .. } = opening;
+        let Opening { dir, hints, mut events, slot, cleaned, proven, has_markers, stop, .. } = opening;
         let compaction = compact::CompactionState::new(cleaned, hints.cleaned_to);
         let (segments, ends) =
             (Arc::new(Segments::new(segments)), Arc::new(Ends::new(log_start, next_offset)));
@@ -94,6 +94,7 @@ impl Log {
                 source: Arc::new(source),
                 counters: Default::default(),
                 health: Default::default(),
+                epochs_are_due: false.into(),
             },
             writer: LogWriter::new(Arc::clone(&active), next_offset, config),
             flush: LogFlush::default(),
@@ -105,6 +106,11 @@ impl Log {
             follow: env.is_read_only().then(Box::default),
             encryption: config.encrypted.then(|| Box::new(Encryption::new(&env.keyring, topic, partition))),
         });
+        let ends_as_closed = stop
+            .is_some_and(|stop| (stop.end.segment_base, stop.end.end_offset) == (active.base(), next_offset));
+        if hints.clean && ends_as_closed && events.is_empty() {
+            log.flush.committed_file.set_untouched(slot);
+        }
         match log.follower() {
             Some(follower) => follower.begin()?,
             None => events.extend(log.begin_writing(&active, has_markers && !hints.clean, slot.is_some())?),

@@ -6,6 +6,7 @@
 //!   offset index never covers more than the time index.
 //! - When a segment is opened for writing, index entries that the log does not confirm are removed from the
 //!   files.
+//! - A file that has not changed since it was synced, in this run or before a clean stop, is not synced again.
 //! - An index that was built from a damaged log is marked as incomplete.
 
 use super::batches::Found;
@@ -42,8 +43,10 @@ pub(super) struct GrowingIndex {
     pub(super) first_timestamp: Option<i64>,
     /// The number of bytes of each index that are already in the files.
     pub(super) flushed: (usize, usize),
-    /// The same when the files were last synced.
-    synced: Option<(usize, usize)>,
+    /// The same when each file was last synced.
+    synced: (Option<usize>, Option<usize>),
+    /// The only time entry of a small segment, which a clean stop has written. It stays until the index is written.
+    closing_entry: Option<[u8; time_index::ENTRY_BYTES]>,
 }
 
 impl GrowingIndex {
@@ -57,7 +60,8 @@ impl GrowingIndex {
             max_timestamp_offset: base,
             first_timestamp: None,
             flushed: (0, 0),
-            synced: None,
+            synced: (None, None),
+            closing_entry: None,
         }
     }
 
@@ -75,6 +79,15 @@ impl GrowingIndex {
             self.bytes_since_entry = 0;
         }
         self.bytes_since_entry += header.size() as u64;
+    }
+
+    /// Returns for each file whether it has all entries durably.
+    fn is_synced(&self) -> (bool, bool) {
+        let (offsets, times) = (self.offsets.bytes(), self.times.bytes());
+        (
+            self.synced.0 == Some(offsets.len()),
+            self.synced.1 == Some(times.len()) || self.closing_entry.is_some_and(|entry| entry == times),
+        )
     }
 
     /// Returns true if many entries are only in memory, so that they should be written to the files.
@@ -236,7 +249,9 @@ impl Segment {
     pub(crate) fn remove_index_files(&self) {
         self.index.lacks_files.store(true, Ordering::Release);
         match &mut *self.index.entries.write() {
-            Index::Growing(growing) => (growing.flushed, growing.synced) = ((0, 0), None),
+            Index::Growing(growing) => {
+                (growing.flushed, growing.synced, growing.closing_entry) = Default::default()
+            }
             // A map would keep the space of its file.
             other => *other = Index::NotLoaded,
         }
@@ -258,18 +273,24 @@ impl Segment {
         if !all && !self.index.is_due.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let (offsets, times, flushed) = match &*self.index.entries.read() {
+        let (offsets, times, flushed, (keeps_offsets, keeps_times)) = match &*self.index.entries.read() {
             Index::Growing(growing) if all || growing.has_many_unflushed() => (
                 growing.offsets.bytes().get(growing.flushed.0..).unwrap_or_default().to_vec(),
                 growing.times.bytes().get(growing.flushed.1..).unwrap_or_default().to_vec(),
                 growing.flushed,
+                growing.is_synced(),
             ),
             _ => return Ok(()),
         };
-        self.write_index(&name::time_index(self.base), &times, flushed.1)?.sync_data()?;
-        self.write_index(&name::offset_index(self.base), &offsets, flushed.0)?;
+        if !keeps_times {
+            self.write_index(&name::time_index(self.base), &times, flushed.1)?.sync_data()?;
+        }
+        if !keeps_offsets {
+            self.write_index(&name::offset_index(self.base), &offsets, flushed.0)?;
+        }
         if let Index::Growing(growing) = &mut *self.index.entries.write() {
             growing.flushed = (flushed.0 + offsets.len(), flushed.1 + times.len());
+            (growing.synced.1, growing.closing_entry) = (Some(growing.flushed.1), None);
             self.index.is_due.store(growing.has_many_unflushed(), Ordering::Relaxed);
         }
         Ok(())
@@ -277,14 +298,13 @@ impl Segment {
 
     /// Makes the index files complete and durable.
     pub(crate) fn sync_index(&self) -> Result<()> {
-        let lens = self.with_loaded_index(|offsets, times| (offsets.len(), times.len()));
-        if matches!(&*self.index.entries.read(), Index::Growing(growing) if growing.synced == lens) {
+        self.flush_index(true)?;
+        if matches!(&*self.index.entries.read(), Index::Growing(growing) if growing.is_synced().0) {
             return Ok(());
         }
-        self.flush_index(true)?;
         self.storage.open(&self.dir.join(name::offset_index(self.base)), Open::Write)?.sync_data()?;
         if let Index::Growing(growing) = &mut *self.index.entries.write() {
-            growing.synced = lens;
+            growing.synced.0 = Some(growing.flushed.0);
         }
         Ok(())
     }
@@ -534,6 +554,9 @@ impl Segment {
             }
         }
         let lens = (offsets.as_ref().map_or(0, Vec::len), times.as_ref().map_or(0, Vec::len));
+        let is_durable = clean && offsets.is_some() && times.is_some();
+        let closing_entry =
+            times.as_deref().filter(|_| is_durable && lens.0 == 0).and_then(|it| it.try_into().ok());
         let resumed = match (offsets, times) {
             (Some(offsets), Some(times)) => self.confirmed(&offsets, &times, proven, len, clean)?,
             // If one file is missing, the other one alone is not enough.
@@ -542,7 +565,12 @@ impl Segment {
         let (mut growing, resume) =
             resumed.unwrap_or_else(|| (GrowingIndex::new(self.base, &self.config), (0, self.base)));
         growing.flushed = (growing.offsets.bytes().len(), growing.times.bytes().len());
-        if !read_only {
+        if is_durable {
+            growing.synced = (Some(growing.flushed.0), closing_entry.is_none().then_some(growing.flushed.1));
+            growing.closing_entry = closing_entry;
+        }
+        // Without offset entries, no recovery uses the time index.
+        if !read_only && lens != (0, time_index::ENTRY_BYTES) {
             // This order preserves the first invariant of this module.
             self.cut_index(&name::offset_index(self.base), lens.0, growing.flushed.0)?;
             self.cut_index(&name::time_index(self.base), lens.1, growing.flushed.1)?;

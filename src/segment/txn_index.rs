@@ -145,9 +145,13 @@ impl Segment {
         self.aborted.compared_from.fetch_min(from, Ordering::AcqRel);
     }
 
+    pub(crate) fn compared_from(&self) -> Offset {
+        self.aborted.compared_from.load(Ordering::Acquire)
+    }
+
     /// Returns true if the entries are right for a reader of the offsets from this one on.
     pub(crate) fn is_compared_from(&self, offset: Offset) -> bool {
-        self.aborted.compared_from.load(Ordering::Acquire) <= offset.max(self.base)
+        self.compared_from() <= offset.max(self.base)
     }
 
     /// Returns true if, besides that, there are no findings.

@@ -10,6 +10,12 @@ use crate::limits::SMALL_FILE_BYTES_MAX;
 
 /// Replaces the content of `path` durably: writes `<name>.tmp`, syncs it, renames it and syncs the directory.
 pub(crate) fn replace(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Result<()> {
+    replace_name(storage, path, bytes)?;
+    storage.sync_dir(parent(path))
+}
+
+/// Like [`replace`], but a crash can bring the old content back until the caller has synced the directory.
+pub(crate) fn replace_name(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Result<()> {
     let tmp = beside(path, ".tmp");
     let written = (|| {
         let file = storage.open(&tmp, Open::Truncate)?;
@@ -23,7 +29,7 @@ pub(crate) fn replace(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Resul
         let _ = storage.remove_file(&tmp);
         return Err(error);
     }
-    storage.sync_dir(parent(path))
+    Ok(())
 }
 
 /// Writes a small file that is not used until the caller has synced its directory. A crash before that may

@@ -47,7 +47,9 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::sync::Arc;
 
 pub use crate::sys::transfer::SendTarget;
-pub(crate) use atomic::{copy_range, cut, detach, read_small, remove_if_there, replace, sum_of, write_new};
+pub(crate) use atomic::{
+    copy_range, cut, detach, read_small, remove_if_there, replace, replace_name, sum_of, write_new,
+};
 pub(crate) use buffer::Buffer;
 pub(crate) use contents::Contents;
 pub(crate) use disk::Disk;

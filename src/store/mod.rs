@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - The lock is taken before anything is written, and released after everything else is closed.
-//! - The marker of a clean shutdown is written last, and only if every partition was closed without an error.
+//! - The marker of a clean shutdown is written last, and only if every partition was closed without an error. It is not
+//!   synced: if a power cut takes it or its content, the next open only checks more.
 
 mod archivers;
 mod attached;
@@ -51,7 +52,7 @@ use crate::log::journal::JournalView;
 use crate::log::{EnvOptions, IndexMemory, LogEnv, Mode, PartitionReport, RecoveryEvent, Watcher};
 use crate::metrics::span;
 use crate::producer::{Lingering, Producer, ProducerShared};
-use crate::storage::{LockGuard, replace};
+use crate::storage::{LockGuard, Open};
 use crate::sync::{Arc, AtomicBool, Mutex, OpenStore, Ordering, Rank, Weak, callback};
 use crate::time::Clock;
 use crate::topic::Topics;
@@ -307,7 +308,7 @@ impl Store {
         let coordinator = Coordinator::new(&env, &topics);
         if opened.may_have_transactions {
             // What fails is tried again, so a full disk does not prevent opening the store.
-            let ended = coordinator.recover().unwrap_or_default();
+            let ended = coordinator.recover(&opened.unchanged).unwrap_or_default();
             opened.report.forget_transactions(&ended);
         }
         let groups = Arc::new(Groups::new(&env, &topics, options.offsets_retention));
@@ -547,10 +548,11 @@ impl Drop for StoreHandle {
         // dropped by a delivery hook, or by a thread of the store itself. Closing would wait for that thread,
         // so it is postponed until the thread is idle. If the process ends before that, the next open
         // recovers the store as after a crash.
-        callback::when_idle(move || {
+        let begun = callback::when_idle(move || {
             shared.env.failures.report(Work::Close, "the store", &parts.close(&shared));
             shared.env.failures.flush();
         });
+        self.shared.env.failures.report(Work::Close, "the last handle", &begun);
     }
 }
 
@@ -669,9 +671,15 @@ impl StoreInner {
         let served = self.topics.sorted().iter().all(|topic| topic.is_sound());
         // The next open must check a damaged partition again.
         if !closed || !served || self.env.journal.exists() || !self.may_count_as_clean() {
+            return self.env.clean_mark.remove();
+        }
+        if self.env.clean_mark.is_kept() {
             return Ok(());
         }
-        replace(self.env.storage.as_ref(), &self.env.root.join(open::CLEAN_SHUTDOWN), open::CLEAN_MARK)
+        self.env
+            .storage
+            .open(&self.env.root.join(open::CLEAN_SHUTDOWN), Open::Truncate)?
+            .write_hint(open::CLEAN_MARK, 0)
     }
 
     /// Returns `true` if a broker may treat the current state as cleanly shut down.

@@ -2,16 +2,19 @@
 //!
 //! Invariants:
 //! - The files never claim more than what is synced.
+//! - No file depends on another, so those that change together share the sync of the directory.
 //! - A file is written before its copy in memory changes. So after an error the next call still finds a difference.
 
 use std::time::Duration;
 
-use crate::error::{ErrorKind, Result};
+use crate::error::{ErrorKind, Result, each};
 use crate::failures::Work;
 use crate::log::offset_files::{
-    CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, write_offsets,
+    CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, offsets_text, read_offsets,
+    write_offsets,
 };
 use crate::log::{FEW_COMMITS_INTERVAL, LogEnv, OFFSET_FILES_INTERVAL};
+use crate::storage::replace_name;
 use crate::sync::{Arc, Mutex, Ordering, Rank};
 use crate::topic::Topics;
 use crate::types::{Offset, TopicName};
@@ -24,6 +27,8 @@ pub(super) struct SavedOffsets {
     pub(super) cleaned: Offsets,
     /// Whether the file of high watermarks exists.
     pub(super) has_high_watermarks: bool,
+    /// After an error, the files can have later offsets and more partitions than these.
+    pub(super) is_uncertain: bool,
 }
 
 pub(super) struct OffsetFiles {
@@ -50,46 +55,71 @@ impl OffsetFiles {
 
     /// Writes the files whose offsets have changed.
     pub(super) fn write(&self) -> Result<()> {
+        self.write_with(false)
+    }
+
+    /// Writes the files of a store that is being closed.
+    pub(super) fn write_last(&self) -> Result<()> {
+        self.write_with(true)
+    }
+
+    fn write_with(&self, is_last: bool) -> Result<()> {
         let (_frozen, is_due) = (self.env.freeze_clock(), &self.env.flush.offset_files_due);
         let (saved, written_at) = &mut *self.saved.lock();
         // Clear the flag before the logs are read, so that later changes cause another write.
         self.env.flush.committed_bytes.store(0, Ordering::SeqCst);
         is_due.store(false, Ordering::SeqCst);
-        let written = self.write_changed(saved);
+        let written = self.write_changed(saved, is_last);
         self.env.failures.report(Work::Files, "the offset files", &written);
         *written_at = self.env.clock.monotonic();
         written.inspect_err(|_| is_due.store(true, Ordering::SeqCst))
     }
 
-    /// Writes the files of a store that is being closed.
-    pub(super) fn write_last(&self) -> Result<()> {
-        self.write()?;
-        // Only a broker that takes over the directory reads the high watermarks.
-        let mut high_watermarks = self.saved.lock().0.recovery_points.clone();
-        let logs = self.topics.sorted().into_iter().flat_map(|topic| topic.opened_logs());
-        high_watermarks.extend(logs.map(|(_, log)| (log.key(), log.high_watermark())));
-        write_offsets(self.env.storage.as_ref(), &self.env.root.join(HIGH_WATERMARKS), &high_watermarks)
-    }
-
-    fn write_changed(&self, saved: &mut SavedOffsets) -> Result<()> {
-        let SavedOffsets { mut recovery_points, mut log_starts, mut cleaned, .. } = saved.clone();
-        for (_, log) in self.topics.sorted().iter().flat_map(|topic| topic.opened_logs()) {
-            recovery_points.insert(log.key(), log.recovery_point_to_remember());
-            cleaned.extend(log.compaction.cleaned_to().map(|to| (log.key(), to)));
+    fn write_changed(&self, saved: &mut SavedOffsets, is_last: bool) -> Result<()> {
+        let (storage, root, mut new) = (self.env.storage.as_ref(), &self.env.root, saved.clone());
+        let logs = Vec::from_iter(self.topics.sorted().iter().flat_map(|topic| topic.opened_logs()));
+        let epochs = each(logs.iter().map(|(_, log)| log.retention().update_epochs()));
+        for (_, log) in &logs {
+            new.recovery_points.insert(log.key(), log.recovery_point_to_remember());
+            new.cleaned.extend(log.compaction.cleaned_to().map(|to| (log.key(), to)));
             match log.log_start_to_remember() {
-                Some(start) => log_starts.insert(log.key(), start),
-                None => log_starts.remove(&log.key()),
+                Some(start) => new.log_starts.insert(log.key(), start),
+                None => new.log_starts.remove(&log.key()),
             };
         }
-        replace(&self.env, RECOVERY_POINTS, &mut saved.recovery_points, recovery_points)?;
-        replace(&self.env, LOG_STARTS, &mut saved.log_starts, log_starts)?;
-        replace(&self.env, CLEANER_OFFSETS, &mut saved.cleaned, cleaned)?;
-        if !saved.has_high_watermarks && !saved.recovery_points.is_empty() {
-            // This file is also the reserve for `with_reserve`. Nothing else needs it before the store is closed.
-            let (storage, path) = (self.env.storage.as_ref(), self.env.root.join(HIGH_WATERMARKS));
-            saved.has_high_watermarks = write_offsets(storage, &path, &saved.recovery_points).is_ok();
+        let mut has_written = false;
+        let mut write = |file, offsets: &Offsets| {
+            replace_name(storage, &root.join(file), offsets_text(offsets).as_bytes())
+                .map(|()| has_written = true)
+        };
+        for (file, before, offsets) in [
+            (RECOVERY_POINTS, &saved.recovery_points, &new.recovery_points),
+            (LOG_STARTS, &saved.log_starts, &new.log_starts),
+            (CLEANER_OFFSETS, &saved.cleaned, &new.cleaned),
+        ] {
+            if before != offsets {
+                write(file, offsets).inspect_err(|_| saved.is_uncertain = true)?;
+            }
         }
-        Ok(())
+        // Only a broker that takes over the directory reads the high watermarks.
+        let mut high_watermarks = new.recovery_points.clone();
+        let mut last = Ok(());
+        if is_last {
+            high_watermarks.extend(logs.iter().map(|(_, log)| (log.key(), log.high_watermark())));
+            let is_there =
+                || read_offsets(storage, &root.join(HIGH_WATERMARKS)).is_ok_and(|it| it == high_watermarks);
+            if !(saved.has_high_watermarks && is_there()) {
+                last = write(HIGH_WATERMARKS, &high_watermarks);
+            }
+        } else if !saved.has_high_watermarks && !high_watermarks.is_empty() {
+            // This file is also the reserve for `with_reserve`. Nothing else needs it before the store is closed.
+            new.has_high_watermarks = write(HIGH_WATERMARKS, &high_watermarks).is_ok();
+        }
+        if has_written {
+            storage.sync_dir(root).inspect_err(|_| saved.is_uncertain = true)?;
+        }
+        *saved = SavedOffsets { is_uncertain: false, ..new };
+        epochs.and(last)
     }
 
     /// Saves new starts of logs, and then calls `publish`. No other write comes in between, because it would use the
@@ -143,10 +173,11 @@ impl SavedOffsets {
         ];
         let partitions = (name.to_string(), 0)..=(name.to_string(), i32::MAX);
         for (file, saved) in files {
-            if saved.range(partitions.clone()).next().is_some() {
+            if self.is_uncertain || saved.range(partitions.clone()).next().is_some() {
                 let mut kept = saved.clone();
                 kept.retain(|(topic, _), _| topic != name.as_str());
-                replace(env, file, saved, kept)?;
+                write_offsets(env.storage.as_ref(), &env.root.join(file), &kept)?;
+                *saved = kept;
             }
         }
         Ok(())

@@ -2,7 +2,7 @@
 //! topics.
 //!
 //! The order matters. Nothing is written before the lock is held. The marker of a clean shutdown is durably
-//! removed before the first log is opened, so that a crash from then on is detected.
+//! removed before anything else is changed, so that a crash from then on is detected.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -21,6 +21,7 @@ use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets, write_offsets,
 };
 use crate::log::producers::names;
+use crate::log::recovery::unchanged::{CHECKED_PARTITIONS_MAX, is_unchanged};
 use crate::log::{LogEnv, OpenHints, PartitionReport, RecoveryEvent};
 use crate::segment::name::SegmentFile;
 use crate::sorted::{SortedMap, SortedSet};
@@ -44,6 +45,8 @@ pub(super) struct OpenedStore {
     pub(super) saved_offsets: SavedOffsets,
     /// The store was closed cleanly, and no other process can have opened it since.
     clean: bool,
+    /// The partitions of a crashed store that are as they were when they were last closed.
+    pub(super) unchanged: SortedSet<(String, i32)>,
     pub(super) report: RecoveryReport,
     /// Whether an earlier process may have left transactions open.
     pub(super) may_have_transactions: bool,
@@ -98,11 +101,13 @@ fn open_files(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedStore> 
         clean || !entries.iter().any(|entry| parse_dir(entry).is_some() && !dirs::is_neutral(&entry.name));
     if !env.is_read_only() {
         if clean {
-            storage.remove_file(&root.join(CLEAN_SHUTDOWN))?;
-            storage.sync_dir(root)?;
+            env.clean_mark.keep();
+        }
+        if looks {
+            env.clean_mark.remove()?;
         }
         meta::ensure(storage, root, has_topics_without_catalog(storage, root, &entries))?;
-        if !clean {
+        if !clean && entries.iter().any(|entry| !dirs::is_neutral(&entry.name)) {
             // A second crash must not lose the names of files whose records are about to be used.
             storage.sync_dir(root)?;
         }
@@ -125,14 +130,24 @@ fn open_files(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedStore> 
         catalog,
         dirs: (env.is_read_only() && marker.is_none()).then(|| found.clone()),
         topics: Topics::new(env),
-        saved_offsets: SavedOffsets { recovery_points, log_starts, cleaned, has_high_watermarks },
+        saved_offsets: SavedOffsets {
+            recovery_points,
+            log_starts,
+            cleaned,
+            has_high_watermarks,
+            is_uncertain: false,
+        },
         clean: clean && !env.is_read_only(),
+        unchanged: SortedSet::new(),
         report,
         // A copy has the transactions that were open when it was made.
         may_have_transactions: !env.is_read_only() && (looks || marker.is_some()),
     };
     if lacks_catalog(storage, root, &entries) {
         opened.report.unreadable_files.push(root.join(catalog::FILE_NAME));
+    }
+    if !clean && marker.is_none() && !env.is_read_only() {
+        opened.find_unchanged(env);
     }
     if let Some(marker) = marker {
         leave_checkpoint(env, &marker, &opened.catalog, &mut found)?;
@@ -358,12 +373,32 @@ fn read_offset_file(env: &LogEnv, name: &str, report: &mut RecoveryReport) -> Of
 }
 
 impl OpenedStore {
+    fn find_unchanged(&mut self, env: &LogEnv) {
+        let ready = self.catalog.topics.iter().filter(|(_, entry)| entry.state == TopicState::Ready);
+        let all = Vec::from_iter(
+            ready.flat_map(|(name, entry)| (0..entry.config.partitions).map(move |p| (name, p))),
+        );
+        // A journal that is still there, or was damaged, has records that the files lack.
+        if all.len() <= CHECKED_PARTITIONS_MAX
+            || env.journal.exists()
+            || !self.report.unreadable_files.is_empty()
+        {
+            return;
+        }
+        // After an error the partition is recovered, which reports it.
+        let unchanged = all.into_iter().filter(|(name, p)| {
+            is_unchanged(env.storage.as_ref(), &partition_dir(env, name, *p), &self.hints(name, *p, true))
+                .unwrap_or(false)
+        });
+        self.unchanged = unchanged.map(|(name, p)| (name.to_string(), p.cast_signed())).collect();
+    }
+
     fn hints(&self, topic: &TopicName, partition: u32, contiguous: bool) -> OpenHints {
         let key = (topic.to_string(), i32::try_from(partition).unwrap_or(i32::MAX));
         OpenHints {
             recovery_point: self.saved_offsets.recovery_points.get(&key).copied(),
             log_start: self.saved_offsets.log_starts.get(&key).copied(),
-            clean: self.clean,
+            clean: self.clean || self.unchanged.contains(&key),
             contiguous,
             cleaned_to: self.saved_offsets.cleaned.get(&key).copied(),
         }
@@ -508,7 +543,7 @@ fn finish_deletion(env: &LogEnv, opened: &mut OpenedStore, name: &TopicName, ent
     }
 }
 
-/// Checks every partition after an unclean shutdown, before any of them is used.
+/// Checks the changed partitions after an unclean shutdown, before any of them is used.
 fn recover_all(env: &LogEnv, opened: &mut OpenedStore) -> Result<()> {
     let partitions: Vec<_> = opened
         .topics
@@ -517,6 +552,7 @@ fn recover_all(env: &LogEnv, opened: &mut OpenedStore) -> Result<()> {
         .flat_map(|topic| {
             (0..i32::try_from(topic.partitions()).unwrap_or(0)).map(move |p| (Arc::clone(&topic), p))
         })
+        .filter(|(topic, p)| !opened.unchanged.contains(&(topic.name.to_string(), *p)))
         .collect();
     let reports: Mutex<SortedMap<(String, i32), PartitionReport>> = Mutex::default();
     in_parallel(env.pool.threads_max(), &partitions, |(topic, partition)| {

@@ -13,7 +13,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::sync::{Arc, Mutex, thread_local};
 use crate::time::ClockFreeze;
 
@@ -161,10 +161,12 @@ pub(crate) fn belong_to_store() {
 
 /// Runs work that waits for other threads: now, or when this thread is idle and holds no lock. A thread that
 /// works for stores starts another thread for it; if that fails, the work is not done.
-pub(crate) fn when_idle(work: impl FnOnce() + Send + 'static) {
+pub(crate) fn when_idle(work: impl FnOnce() + Send + 'static) -> Result<()> {
     if OWNED.try_with(Cell::get).unwrap_or(false) {
-        let _ = super::spawn("logstead-close", work);
-        return;
+        let name = "logstead-close";
+        return super::spawn(name, work)
+            .map(drop)
+            .map_err(|error| Error::io(name.as_ref(), "start thread", &error));
     }
     let mut now: Option<DeferredWork> = Some(Box::new(work));
     if !is_idle() {
@@ -173,6 +175,7 @@ pub(crate) fn when_idle(work: impl FnOnce() + Send + 'static) {
     if let Some(work) = now {
         work();
     }
+    Ok(())
 }
 
 fn is_idle() -> bool {

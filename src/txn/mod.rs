@@ -222,7 +222,11 @@ impl Coordinator {
             slot.advance()
         }));
         let has_left = self.has_left.load(Ordering::Relaxed);
-        let ended = ended.and(if has_left { self.recover_again(RecoveryScope::Everywhere) } else { Ok(()) });
+        let ended = ended.and(if has_left {
+            self.recover_again(RecoveryScope::Except(&Default::default()))
+        } else {
+            Ok(())
+        });
         self.env.failures.report(Work::Transactions, "", &ended);
         ended
     }

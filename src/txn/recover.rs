@@ -26,7 +26,8 @@ use crate::sync::{Arc, Mutex, Ordering, in_parallel};
 /// Where to look for open transactions, besides the partitions that unfinished ones name.
 #[derive(Clone, Copy)]
 pub(super) enum RecoveryScope<'l> {
-    Everywhere,
+    /// In all partitions but these, which are known to have none.
+    Except(&'l SortedSet<PartitionKey>),
     In(&'l Arc<Log>),
 }
 
@@ -44,8 +45,9 @@ type PartitionKey = (String, i32);
 impl Coordinator {
     /// Ends what earlier processes have left, as far as its outcome is known. What fails now is tried again by
     /// [`Coordinator::tick`], or when the partition is opened again.
-    pub(crate) fn recover(&self) -> Result<Vec<Ended>> {
-        self.attempt(RecoveryScope::Everywhere, || self.end_left(RecoveryScope::Everywhere))
+    pub(crate) fn recover(&self, unchanged: &SortedSet<PartitionKey>) -> Result<Vec<Ended>> {
+        let look = RecoveryScope::Except(unchanged);
+        self.attempt(look, || self.end_left(look))
     }
 
     /// Does the same while the store is in use. It first reserves the ids whose states it may write.
@@ -63,7 +65,7 @@ impl Coordinator {
             return Ok(Vec::new());
         }
         self.recoveries.fetch_add(1, Ordering::SeqCst);
-        if matches!(look, RecoveryScope::Everywhere) {
+        if matches!(look, RecoveryScope::Except(_)) {
             self.has_left.store(false, Ordering::SeqCst);
         }
         let ended = recover();
@@ -89,7 +91,9 @@ impl Coordinator {
             named.flat_map(|(topic, numbers)| numbers.iter().map(move |number| (topic.clone(), *number)));
         let mut places: SortedSet<PartitionKey> = named.collect();
         match look {
-            RecoveryScope::Everywhere => places.extend(self.all_places()),
+            RecoveryScope::Except(others) => {
+                places.extend(self.all_places().filter(|it| !others.contains(it)))
+            }
             RecoveryScope::In(log) => drop(places.insert((log.topic().to_owned(), log.partition()))),
         }
         let mut failure = None;

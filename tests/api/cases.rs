@@ -104,7 +104,7 @@ fn log_append_time_is_in_the_files_and_in_receipts() {
 }
 
 #[test]
-fn the_clean_shutdown_file_is_deleted_before_any_log_is_opened() {
+fn the_clean_shutdown_file_is_deleted_before_anything_is_changed() {
     let disk = SimDisk::new(1);
     let store = open(&disk).unwrap();
     store.create_topic("t", TopicConfig::default()).unwrap();
@@ -116,15 +116,21 @@ fn the_clean_shutdown_file_is_deleted_before_any_log_is_opened() {
     disk.record_states(true);
     let store = open(&disk).unwrap();
     assert!(store.recovery_report().clean);
-    assert!(disk.read_file(MARK).is_err());
     assert_eq!(values(&store, "t"), ["a", "b"]);
+    let log = |disk: &SimDisk| {
+        disk.read_file(MARK.replace(".kafka_cleanshutdown", "t-0/00000000000000000000.log")).unwrap()
+    };
+    let before = log(&disk);
+    append(&store, "t", &["c"]);
+    assert!(disk.read_file(MARK).is_err());
     let points = disk.crash_points();
     let mut unclean = 0;
     for point in &points {
         for disk in point.states(50, 1) {
+            assert!(disk.read_file(MARK).is_err() || log(&disk) == before);
             let store = open(&disk).unwrap();
             unclean += usize::from(!store.recovery_report().clean);
-            assert_eq!(values(&store, "t"), ["a", "b"]);
+            assert_eq!(values(&store, "t")[..2], ["a", "b"]);
         }
     }
     assert!(unclean > 0, "{} points", points.len());

@@ -358,7 +358,9 @@ fn a_task_that_a_failed_write_wakes_may_use_the_partition() {
     let (refused, heard) = mpsc::channel();
     let waker = Arc::new(Eager(topic.clone(), refused)).into();
     assert!(consumer.poll_ready(&mut Context::from_waker(&waker)).is_pending());
+    // A part is written, and cannot be removed.
     disk.fail_nth(FaultOp::Any, 1, FaultKind::Io, true);
+    disk.fail_write_short(1, FaultKind::Io, 10);
     std::thread::spawn(move || {
         let record = Record::to(&topic).value("v").timestamp_ms(1_010);
         topic.partition(0).unwrap().append([record], None, Acks::Leader)

@@ -26,6 +26,7 @@ mod cleaning;
 mod codecs;
 mod compaction;
 mod consumer;
+mod failures;
 mod follow;
 mod foreign;
 mod groups;

@@ -324,7 +324,8 @@ fn recovery_replaces_hints_that_cannot_be_read_and_never_cuts_such_a_log() {
     }
     store.close().unwrap();
     // The store is killed while it is open again, so it has all kinds of files and needs a recovery.
-    let _store = run.open(&run.disk).unwrap();
+    let store = run.open(&run.disk).unwrap();
+    store.create_topic("other", TopicConfig::default()).unwrap();
     for kind in ["logstead-committed", ".index", ".timeindex", ".txnindex", ".snapshot", ".log"] {
         let disk = run.disk.kill();
         let is_it = |path: &str| path.contains("/t-0/") && path.ends_with(kind);
@@ -337,7 +338,7 @@ fn recovery_replaces_hints_that_cannot_be_read_and_never_cuts_such_a_log() {
             let store = run.open(&disk).unwrap();
             let partition = store.topic("t").unwrap().partition(0);
             if kind == ".log" {
-                assert!(matches!(partition.unwrap_err().kind(), ErrorKind::Damaged { .. }));
+                assert!(matches!(partition.unwrap_err().kind(), ErrorKind::Io { op: "read", .. }));
                 assert_eq!(disk.read_file(&path).unwrap(), before);
                 continue;
             }

@@ -15,6 +15,7 @@ mod tasks;
 
 mod archive;
 mod commands_crash;
+mod costs;
 mod crash_states;
 mod damage;
 mod damage_unknown;
@@ -37,5 +38,6 @@ mod retention_model;
 mod rot;
 mod streams_crash;
 mod transaction_faults;
+mod transient_errors;
 mod window;
 mod windows;

@@ -1,5 +1,6 @@
 //! The state that all logs of a store share.
 
+mod clean_mark;
 pub(crate) mod cleaner;
 pub(crate) mod hooks;
 pub(super) mod opened;
@@ -45,6 +46,7 @@ pub(crate) struct LogEnv {
     pub(crate) root: PathBuf,
     pub(crate) keyring: SharedKeyring,
     pub(crate) failures: Failures,
+    pub(crate) clean_mark: Arc<clean_mark::CleanMark>,
     mode: Mode,
     /// Set when the store has opened.
     hooks: OnceLock<Weak<dyn StoreHooks>>,
@@ -141,9 +143,11 @@ impl LogEnv {
             Mode::Writer { journal, .. } => journal,
             Mode::Reader { .. } => None,
         });
+        let clean_mark = clean_mark::CleanMark::new(&storage, &root);
         LogEnv {
             journal,
-            storage,
+            storage: if matches!(mode, Mode::Writer { .. }) { clean_mark.disk() } else { storage },
+            clean_mark,
             root,
             keyring,
             failures: options.failures,

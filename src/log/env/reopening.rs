@@ -5,23 +5,36 @@ use std::time::Duration;
 use crate::sorted::SortedSet;
 use crate::sync::Mutex;
 
-const PAUSE: Duration = Duration::from_secs(1);
+/// The pause between attempts doubles, because each can read a whole segment.
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// The partitions, and the earliest time for the next attempt, on the monotonic clock.
 #[derive(Debug, Default)]
-pub(crate) struct Reopening(Mutex<(SortedSet<(String, i32)>, Duration)>);
+pub(crate) struct Reopening(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    partitions: SortedSet<(String, i32)>,
+    /// When the last attempt began, on the monotonic clock.
+    tried_at: Duration,
+    pause: Duration,
+}
 
 impl Reopening {
     pub(crate) fn add(&self, partition: (String, i32)) {
-        self.0.lock().0.insert(partition);
+        self.0.lock().partitions.insert(partition);
     }
 
     pub(crate) fn due(&self) -> Option<Duration> {
-        let (partitions, at) = &*self.0.lock();
-        (!partitions.is_empty()).then_some(*at)
+        let state = self.0.lock();
+        (!state.partitions.is_empty()).then(|| state.tried_at + state.pause)
     }
 
     pub(crate) fn take(&self, now: Duration) -> SortedSet<(String, i32)> {
-        std::mem::replace(&mut *self.0.lock(), (SortedSet::new(), now + PAUSE)).0
+        let mut state = self.0.lock();
+        let is_repeat = now < state.tried_at + 2 * PAUSE_MAX;
+        state.pause = if is_repeat { (2 * state.pause).clamp(PAUSE_MIN, PAUSE_MAX) } else { PAUSE_MIN };
+        state.tried_at = now;
+        std::mem::take(&mut state.partitions)
     }
 }

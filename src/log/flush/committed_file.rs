@@ -18,10 +18,13 @@ use crate::log::LogCore;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Fault, Segment};
 use crate::storage::{EntryKind, File, LOCK_FILE, Open, Storage, read_small};
-use crate::sync::{Arc, OnceLock};
+use crate::sync::{Arc, AtomicBool, Mutex, OnceLock, Ordering};
 use crate::types::Offset;
 
 pub(crate) const FILE_NAME: &str = "logstead-committed";
+
+/// Where the file has the checksum of `recovery::unchanged`.
+pub(in crate::log) const LISTING_AT: u64 = (Committed::BYTES + Stop::BYTES) as u64;
 
 /// The file in the root of a store that marks an orderly stop.
 pub(in crate::log) const CLEAN_MARK: &str = ".kafka_cleanshutdown";
@@ -279,9 +282,35 @@ fn header_sum(file: &dyn File, position: u32) -> Result<u32> {
 
 /// The open file of a log: in a `Disk` topic, if it could be opened.
 #[derive(Debug, Default)]
-pub(in crate::log) struct CommittedFile(OnceLock<Arc<dyn File>>);
+pub(in crate::log) struct CommittedFile {
+    file: OnceLock<Arc<dyn File>>,
+    /// Whether the log was closed in order, and neither it nor this file was written since.
+    is_untouched: AtomicBool,
+    /// The committed end in the file during that time.
+    found: Mutex<Option<Committed>>,
+}
 
 impl CommittedFile {
+    pub(in crate::log) fn set_untouched(&self, found: Option<Committed>) {
+        *self.found.lock() = found;
+        self.is_untouched.store(true, Ordering::Release);
+    }
+
+    #[inline]
+    pub(in crate::log) fn is_untouched(&self) -> bool {
+        self.is_untouched.load(Ordering::Acquire)
+    }
+
+    /// Called before the first change. It writes the same end again, because readers of earlier versions tell by the
+    /// time of the file whether it has a writer.
+    #[cold]
+    pub(in crate::log) fn touch(&self) {
+        // Only the locks of the disk are taken under this one.
+        let mut found = self.found.lock_apart();
+        found.take().into_iter().for_each(|slot| self.write_slot(slot));
+        self.is_untouched.store(false, Ordering::Release);
+    }
+
     /// Opens the file. Errors are ignored: without it recovery only reads more, and a full disk must not keep
     /// a log from opening.
     pub(in crate::log) fn open(&self, log: &LogCore) {
@@ -292,22 +321,33 @@ impl CommittedFile {
         };
         if let Ok(file) = file {
             // If it was already set, it is the same file.
-            let _ = self.0.set(file);
+            let _ = self.file.set(file);
         }
     }
 
     /// Writes the committed end.
     pub(in crate::log) fn write(&self, active: &Segment, position: u64, end_offset: Offset) {
-        let Some(file) = self.0.get() else { return };
         let position = u32::try_from(position).unwrap_or(u32::MAX);
         let slot = Committed { segment_base: active.base(), position, end_offset };
+        if self.is_untouched() {
+            if *self.found.lock() == Some(slot) {
+                return;
+            }
+            self.touch();
+        }
+        self.write_slot(slot);
+    }
+
+    fn write_slot(&self, slot: Committed) {
+        let Some(file) = self.file.get() else { return };
         // If this fails, recovery reads more but loses nothing.
         let _ = file.write_hint(&slot.encode(), 0);
     }
 
     /// Removes the committed end, so that readers in other processes return everything that is written.
     pub(super) fn clear(&self) {
-        let Some(file) = self.0.get() else { return };
+        let Some(file) = self.file.get() else { return };
+        self.touch();
         // If this fails, these readers see no new records until the next open.
         let _ = file.write_hint(&[0; Committed::BYTES], 0);
         // If a power cut after the next orderly stop brought the old content back, it would be taken for valid.
@@ -315,18 +355,18 @@ impl CommittedFile {
     }
 
     pub(in crate::log) fn sync(&self) -> Result<()> {
-        self.0.get().map_or(Ok(()), |file| file.sync_data())
+        self.file.get().filter(|_| !self.is_untouched()).map_or(Ok(()), |file| file.sync_data())
     }
 
     /// Writes down how the log ended, for the next open. Without this, the next open may miss some damage.
     pub(in crate::log) fn write_stop(&self, log: &LogCore, active: &Segment) -> Result<()> {
-        if !log.contiguous {
+        if !log.contiguous || self.is_untouched() {
             return Ok(());
         }
-        if self.0.get().is_none() {
+        if self.file.get().is_none() {
             self.open(log);
         }
-        let (Some(file), Ok(position)) = (self.0.get(), u32::try_from(active.written())) else {
+        let (Some(file), Ok(position)) = (self.file.get(), u32::try_from(active.written())) else {
             return Ok(());
         };
         let end = Committed { segment_base: active.base(), position, end_offset: log.log_end() };

@@ -245,6 +245,10 @@ impl Log {
         let proven = if active_too { end } else { active.base() };
         let committed = commits.then_some((active.as_ref(), position));
         let (before, bytes) = self.publish_durable(&self.ends.recovery_point, proven, committed);
+        if self.producers.has_restart_point() {
+            let _one_at_a_time = self.flush.file_sync.take_turn();
+            self.producers.write_restart_point();
+        }
         // The first recovery point shows that a partition is not empty, also if its directory is lost.
         let can_wait = commits && before > 0 && covered.sealed.is_empty();
         if before < proven {

@@ -27,7 +27,7 @@ use std::time::Duration;
 use super::flush::committed_file::{Committed, FILE_NAME, FileContent};
 use super::offset_files::{LEADER_EPOCHS, LOG_STARTS, RECOVERY_POINTS, read_epochs, read_offsets};
 use super::recovery::open::Opening;
-use super::recovery::start::confirmed;
+use super::recovery::start::{self, confirmed};
 use super::{Log, LogEnv, OpenHints, checkpoint, compact};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
@@ -398,7 +398,14 @@ impl<'l> Follower<'l> {
             }
             entries => entries?,
         };
-        // This file changes before anything else when the start moves.
+        if entries.iter().any(|entry| entry.name == start::FILE_NAME) {
+            let own = unreadable_is_none(start::read_start(self.log.env.storage.as_ref(), &self.log.dir))?;
+            self.log
+                .ends
+                .log_start
+                .fetch_max(own.unwrap_or(0).min(self.log.high_watermark()), Ordering::AcqRel);
+        }
+        // Of Kafka's two files, this one changes first when the start moves.
         let epochs = entries.iter().find(|entry| entry.name == LEADER_EPOCHS);
         let epochs = epochs.map(|entry| (entry.file, entry.modified_ms));
         if epochs != state.start_of && self.take_start()? {

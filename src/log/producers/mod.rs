@@ -1,8 +1,8 @@
 //! The state of a log's producers. It is loaded when it is first needed, updated by appends, and written to
 //! files beside the segments.
 //!
-//! It consists of the newest valid snapshot and what later batches say. Reading these batches also finds the
-//! aborted transactions of segments whose index may be lost.
+//! It consists of the restart point or the newest valid snapshot, and what later batches say. Reading these also finds
+//! the aborted transactions of segments whose index may be lost.
 //!
 //! Invariants:
 //! - The state is loaded before anything is appended. A batch is added to it before it is published, so a
@@ -16,6 +16,7 @@ mod checkpoint;
 pub(super) mod markers;
 pub(crate) mod names;
 pub(super) mod outcomes;
+mod restart;
 pub(crate) mod snapshot;
 pub(super) mod stable_offset;
 pub(crate) mod state;
@@ -31,7 +32,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::record::{EndMarker, Sealed};
 use crate::segment::{AbortedTxn, Segment, name};
 use crate::sorted::{SortedSet, sort_by_key};
-use crate::storage::{Open, read_small};
+use crate::storage::{Open, read_small, remove_if_there};
 use crate::sync::{Arc, AtomicBool, Mutex, MutexGuard, Ordering, Rank};
 use crate::types::Offset;
 use aborted::SegmentTransactions;
@@ -56,6 +57,8 @@ pub(crate) struct Producers {
     ready: AtomicBool,
     /// Set if recovery had no space for the active segment's index of aborted transactions.
     lacks_aborted: AtomicBool,
+    /// Whether a restart point waits for a sync.
+    has_restart_point: AtomicBool,
 }
 
 /// The state of a log's producers, and its snapshots.
@@ -73,12 +76,20 @@ pub(super) struct ProducerCache {
     /// The end of the log at some times of the steady clock, the latest last. They show which producers have
     /// not written for long.
     ends: VecDeque<(Duration, Offset)>,
+    restart: restart::RestartPoints,
 }
 
 impl ProducerCache {
     /// Creates the state of a log that was just opened.
     pub(super) fn new(snapshots: SortedSet<Offset>, unproven: Offset, clean: bool) -> Self {
-        ProducerCache { state: None, snapshots, unproven, clean, ends: VecDeque::new() }
+        ProducerCache {
+            state: None,
+            snapshots,
+            unproven,
+            clean,
+            ends: VecDeque::new(),
+            restart: Default::default(),
+        }
     }
 }
 
@@ -110,6 +121,7 @@ impl Producers {
             known: Mutex::ranked(Rank::LogProducers, known),
             presumed: Mutex::default(),
             ready: AtomicBool::new(false),
+            has_restart_point: AtomicBool::new(false),
             lacks_aborted: AtomicBool::new(false),
         }
     }
@@ -195,6 +207,9 @@ impl Producers {
 
     fn read(&self, known: &mut ProducerCache, end: Offset) -> Result<ProducerState> {
         let from = end.min(known.unproven);
+        if let Some(mut state) = self.resume(known, from, end)? {
+            return self.replay(&mut state, end).map(|()| state);
+        }
         let candidates = known.snapshots.range(..=from).rev().copied().collect();
         let (snapshot, bad) = self.newest_snapshot(candidates)?;
         known.snapshots.retain(|at| !bad.contains(at));
@@ -360,6 +375,11 @@ impl Producers {
         self.with(|state| state.open_transactions(log_start).map(|(first, id)| (id, first)).collect())
     }
 
+    /// For a log that is being closed. If its state is not loaded, it was closed in order before, and has none.
+    pub(super) fn has_open_transactions(&self) -> bool {
+        self.known.lock().state.as_ref().is_some_and(|state| state.open_transactions(0).next().is_some())
+    }
+
     /// Lets readers see the outcomes of the transactions that these markers have ended.
     pub(super) fn show(&self, markers: &[Offset]) {
         // The append of the markers has loaded the state.
@@ -472,13 +492,26 @@ impl Producers {
         known.state.as_ref().is_some_and(|state| state.entries().any(would_miss))
     }
 
-    pub(super) fn take_last_snapshot(&self) {
+    /// Writes the snapshot of a log that is being closed, and removes that of the last close.
+    pub(super) fn take_last_snapshot(&self) -> Result<()> {
         let clean = self.known.lock().clean;
         // A log whose state was not needed since a clean stop has not changed.
-        if !clean && self.prepare().is_err() {
-            return;
+        if !clean {
+            self.prepare()?;
         }
-        let _ = self.take_snapshot(self.would_miss_snapshot());
+        self.take_snapshot(self.would_miss_snapshot())?;
+        let bases = self.segments.all().iter().map(|segment| segment.base()).collect();
+        let old = snapshot::to_remove(
+            &self.known.lock().snapshots,
+            &bases,
+            self.ends.log_start(),
+            self.ends.log_end(),
+        );
+        // If a crash brings one back, it is still true.
+        old.into_iter().try_for_each(|at| {
+            self.forget_snapshot(at);
+            remove_if_there(self.env.storage.as_ref(), &self.dir.join(name::snapshot(at))).map(drop)
+        })
     }
 
     /// Returns the encoded state at an earlier end, or `None` if the state was not needed since a clean stop.
@@ -544,6 +577,8 @@ impl Appending<'_> {
             }
         }
         self.producers.bound(state);
+        let bytes: u64 = batches.iter().map(|batch| batch.bytes().len() as u64).sum();
+        self.producers.note_restart_point(&mut self.known, active, active.written() + bytes);
     }
 }
 

@@ -5,3 +5,4 @@ pub(crate) mod compacted;
 pub(super) mod open;
 pub(crate) mod start;
 mod survey;
+pub(crate) mod unchanged;

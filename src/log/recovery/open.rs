@@ -39,6 +39,9 @@ const CLOSED_MAX: usize = 64;
 /// The largest total size of these segments. Their indexes are in memory until they are written.
 const CLOSED_BYTES_MAX: u64 = 64 << 20;
 
+/// The cache drops only whole groups of pages. This is a multiple of their size.
+const CACHE_UNIT_BYTES: u64 = 32 << 20;
+
 /// Facts about a partition from the files in the root of its store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OpenHints {
@@ -433,8 +436,15 @@ impl<'c> Opening<'c> {
         }
         let file = segment.file(how)?;
         if looks {
-            // `sync_logs` has synced the file, so the cache can drop all of it.
-            file.drop_cache()?;
+            // `sync_logs` has synced the file, so the cache can drop what is not proven.
+            let proven = self
+                .slot
+                .filter(|slot| slot.segment_base == segment.base())
+                .map_or(0, |slot| u64::from(slot.position));
+            match proven.min(len) / CACHE_UNIT_BYTES * CACHE_UNIT_BYTES {
+                0 => file.drop_cache()?,
+                from => file.release(from..len + CACHE_UNIT_BYTES),
+            }
         }
         let next_base = later.first().map(|next| next.0);
         if let Some(end) = next_base.or_else(|| self.known_end(segment, len)) {

@@ -10,8 +10,8 @@
 //! 31
 //! crc32 0a1b2c3d
 //! ```
-//! The start moves in `logstead-start` first, then in the leader epochs, then in the store's offset file, then
-//! for readers. Only then are files removed.
+//! The start moves in `logstead-start` first, then in the leader epochs, then in the store's offset file. Only
+//! then are files removed.
 //!
 //! Invariants:
 //! - Records below the offset in `logstead-start` are never available again.

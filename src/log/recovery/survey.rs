@@ -161,11 +161,14 @@ impl Opening<'_> {
         let gone = snapshot::to_remove(&snapshots, &bases, log_start, end);
         snapshots.retain(|offset| !gone.contains(offset));
         if !self.env.is_read_only() && !gone.is_empty() {
+            let is_beyond = gone.iter().any(|offset| *offset > end);
             for offset in gone {
                 self.env.storage.remove_file(&self.dir.join(name::snapshot(offset)))?;
             }
-            // If a removed snapshot came back after a crash, it would be used for other records.
-            self.env.storage.sync_dir(&self.dir)?;
+            if is_beyond {
+                // If such a snapshot came back after a crash, it would be used for other records.
+                self.env.storage.sync_dir(&self.dir)?;
+            }
         }
         // Done after a clean stop too: a roll does not sync its snapshot, and the power may fail soon after
         // the stop.

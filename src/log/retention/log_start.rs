@@ -1,8 +1,9 @@
 //! Moves the start of a log forward, for retention and delete-records.
 //!
 //! Invariants:
-//! - A new start is durable, in all files that contain it, before readers see it. They see it before any file
-//!   is removed.
+//! - A new start is durable before readers see it, and they see it before any file is removed.
+//! - If no segment is removed, `logstead-start` is enough for that, because recovery prefers it to Kafka's two files.
+//!   These follow within a second, and before the store is closed. Otherwise all files come first.
 //! - Before that, a snapshot of the producers at the first remaining segment is durable, if it may still be
 //!   needed.
 //! - Only closed, synced and committed segments are removed. The name of the active segment that remains is
@@ -47,6 +48,8 @@ pub(crate) struct LogStartMove {
     records_end: Offset,
     /// Segments that begin below this offset are closed and synced, and no sync uses them any more.
     settled: Offset,
+    /// The new start is inside the first segment of a log of this crate, so Kafka's files are written later.
+    pub(crate) is_inside: bool,
     /// The position of the group that holds records and is furthest behind.
     held_at: Option<Offset>,
 }
@@ -158,7 +161,10 @@ impl<'l> Retention<'l> {
             self.log.sync_all()?;
         }
         let records_end = records_end(self.log, to, IsolationLevel::ReadCommitted);
-        Ok(LogStartMove { to, records_end, settled: self.sync_closed()?, held_at: None })
+        let settled = self.sync_closed()?;
+        let base = self.log.segments.of(to).map(|chosen| chosen.segment.base()).filter(|base| *base < to);
+        let is_inside = self.log.contiguous && base.is_some() && base == self.log.segments.first_base();
+        Ok(LogStartMove { to, records_end, settled, is_inside, held_at: None })
     }
 
     /// Checks the argument of delete-records. Returns the new start, or `None` if nothing changes.
@@ -227,6 +233,9 @@ impl<'l> Retention<'l> {
 
     /// Returns the segments that a move removes.
     fn segments_to_remove(&self, plan: LogStartMove) -> Vec<Arc<Segment>> {
+        if plan.is_inside {
+            return Vec::new();
+        }
         let mut segments = self.log.segments.all();
         segments.truncate(below(plan.to, segments.iter().map(|segment| segment.base())));
         segments.retain(|segment| segment.base() < plan.settled);
@@ -241,8 +250,12 @@ impl<'l> Retention<'l> {
         if let Some(first) = last_going.and_then(|last| self.log.segments.next_base(last)) {
             self.log.producers.keep(first)?;
         }
-        let begins_segment =
-            self.log.segments.of(plan.to).is_some_and(|chosen| chosen.segment.base() == plan.to);
+        if plan.is_inside && plan.to <= self.log.log_start() {
+            // Another thread has moved the start further meanwhile.
+            return Ok(());
+        }
+        let begins_segment = !plan.is_inside
+            && self.log.segments.of(plan.to).is_some_and(|chosen| chosen.segment.base() == plan.to);
         if !begins_segment || plan.records_end < plan.to {
             match write_start(self.log.env.storage.as_ref(), &self.log.dir, plan.records_end..plan.to) {
                 // Deleting must work on a full disk. Readers then take all deleted offsets for records.
@@ -250,7 +263,29 @@ impl<'l> Retention<'l> {
                 written => written?,
             }
         }
-        self.move_epochs(plan.to)
+        if plan.is_inside { Ok(()) } else { self.move_epochs(plan.to) }
+    }
+
+    /// Writes the start to the leader epochs if they are behind. The log must be closed, or `file_names` locked.
+    pub(in crate::log) fn write_epochs(&self) -> Result<()> {
+        if self.log.epochs_are_due.load(Ordering::SeqCst) {
+            self.move_epochs(self.log.log_start())?;
+            self.log.epochs_are_due.store(false, Ordering::SeqCst);
+        }
+        Ok(())
+    }
+
+    /// Does the same for a log that is in use.
+    pub(crate) fn update_epochs(&self) -> Result<()> {
+        if self.log.epochs_are_due.load(Ordering::SeqCst) {
+            match self.log.lock_file_names(false) {
+                Ok(Some(_names)) => self.write_epochs()?,
+                Ok(None) => self.log.env.ask_for_offset_files(),
+                // The next open of the log writes them.
+                Err(_) => {}
+            }
+        }
+        Ok(())
     }
 
     /// Moves the start in the leader epochs, durably. This is the first of Kafka's two files that contain it.
@@ -284,7 +319,10 @@ impl<'l> Retention<'l> {
     }
 
     /// Lets readers see the new start, which is durable.
-    pub(crate) fn publish_start(&self, LogStartMove { to, records_end, held_at, .. }: LogStartMove) {
+    pub(crate) fn publish_start(
+        &self,
+        LogStartMove { to, records_end, held_at, is_inside, .. }: LogStartMove,
+    ) {
         let before = self.log.ends.log_start.fetch_max(to, Ordering::AcqRel);
         let (failures, place) = (&self.log.env.failures, &self.log.core);
         failures.end_damage_before(place, to);
@@ -294,8 +332,9 @@ impl<'l> Retention<'l> {
             ));
         }
         self.log.counters.deleted.add(u64::try_from(to - before).unwrap_or(0), 0);
+        self.log.epochs_are_due.fetch_or(is_inside, Ordering::SeqCst);
         // There is nothing to recover below the start.
-        if self.log.ends.recovery_point.fetch_max(to, Ordering::AcqRel) < to {
+        if self.log.ends.recovery_point.fetch_max(to, Ordering::AcqRel) < to || is_inside {
             self.log.env.ask_for_offset_files();
         }
     }

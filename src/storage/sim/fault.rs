@@ -65,6 +65,10 @@ pub struct OpCounts {
     pub opens: u64,
     /// Reads of files.
     pub reads: u64,
+    /// Bytes read.
+    pub bytes_read: u64,
+    /// Listings of directories.
+    pub lists: u64,
     /// Writes to files.
     pub writes: u64,
     /// Bytes written.

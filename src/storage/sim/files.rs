@@ -32,7 +32,8 @@ impl RawStorage for SimDisk {
 
 impl Storage for SimDisk {
     fn list(&self, dir: &Path) -> Result<Vec<Entry>> {
-        let inner = self.0.lock();
+        let mut inner = self.0.lock();
+        inner.counts.lists += 1;
         let id = inner.state.find_dir(dir, "list")?;
         let names = inner.state.dirs.get(&id).map(|dir| &dir.now);
         let entry = |(name, child): (&Arc<str>, &Child)| {
@@ -248,7 +249,9 @@ impl File for SimFile {
         if inner.state.files.get(&self.id).is_some_and(|file| file.unreadable) {
             return Err(Error::io(&self.path, "read", &FaultKind::Io.error()));
         }
-        Ok(inner.image(self.id).map_or(0, |image| image.read(into, position)))
+        let read = inner.image(self.id).map_or(0, |image| image.read(into, position));
+        inner.counts.bytes_read += read as u64;
+        Ok(read)
     }
 
     fn write_all_at(&self, parts: &[&[u8]], position: u64) -> Result<()> {
@@ -325,6 +328,11 @@ impl File for SimFile {
             None => Ok(()),
             Some(struck) => Err(sync_error(&self.path, "sync", &struck.kind.error())),
         }
+    }
+
+    fn release(&self, _range: std::ops::Range<u64>) {
+        // This cannot fail.
+        let _ = self.drop_cache();
     }
 
     fn drop_cache(&self) -> Result<()> {

@@ -418,6 +418,10 @@ impl Cleaner {
     /// Saves the new starts in the store's file, and then makes them visible to readers.
     fn move_log_starts(&self, moves: &[(&Arc<Log>, LogStartMove, MutexGuard<'_, ()>)]) -> Result<()> {
         let publish = || moves.iter().for_each(|(log, plan, _)| log.retention().publish_start(*plan));
+        if moves.iter().all(|(_, plan, _)| plan.is_inside) {
+            publish();
+            return Ok(());
+        }
         self.offset_files.raise_log_starts(moves.iter().map(|(log, plan, _)| (log.key(), plan.to)), publish)
     }
 

@@ -1,0 +1,193 @@
+//! Leaves the mark of a clean stop in place until the store is first changed. So a run that only reads writes nothing.
+//!
+//! Invariant: the removal of the mark is durable before any other file of the store is changed. A writable store
+//! reaches its disk only through [`MarkedDisk`], so no change can miss this.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use crate::error::Result;
+use crate::log::flush::committed_file::CLEAN_MARK;
+use crate::storage::{
+    Entry, File, LockGuard, Map, Open, SendTarget, Storage, Watch, forward, remove_if_there,
+};
+use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
+
+#[derive(Debug)]
+pub(crate) struct CleanMark {
+    disk: Arc<dyn Storage>,
+    root: PathBuf,
+    is_kept: AtomicBool,
+    /// Locked during the removal. True if its sync has failed.
+    sync_failed: Mutex<bool>,
+}
+
+impl CleanMark {
+    pub(super) fn new(disk: &Arc<dyn Storage>, root: &Path) -> Arc<CleanMark> {
+        let (is_kept, sync_failed) = Default::default();
+        Arc::new(CleanMark { disk: Arc::clone(disk), root: root.to_owned(), is_kept, sync_failed })
+    }
+
+    /// Returns the disk through which the store has to reach its files.
+    pub(super) fn disk(self: &Arc<Self>) -> Arc<dyn Storage> {
+        Arc::new(MarkedDisk { disk: Arc::clone(&self.disk), mark: Arc::clone(self) })
+    }
+
+    /// Notes that the store, which is locked now, has the mark.
+    pub(crate) fn keep(&self) {
+        self.is_kept.store(true, Ordering::Release);
+    }
+
+    /// Returns true if the store was closed cleanly, and nothing has changed since.
+    #[inline]
+    pub(crate) fn is_kept(&self) -> bool {
+        self.is_kept.load(Ordering::Acquire)
+    }
+
+    #[inline]
+    pub(crate) fn remove(&self) -> Result<()> {
+        if self.is_kept() { self.remove_once() } else { Ok(()) }
+    }
+
+    #[cold]
+    fn remove_once(&self) -> Result<()> {
+        self.disk.check_process()?;
+        // Only the locks of the disk are taken under this one.
+        let (mut sync_failed, path) = (self.sync_failed.lock_apart(), self.root.join(CLEAN_MARK));
+        if self.is_kept() {
+            if *sync_failed {
+                // Another sync alone would prove nothing, so the directory is changed again.
+                self.disk.open(&path, Open::Truncate)?;
+            }
+            remove_if_there(self.disk.as_ref(), &path)?;
+            self.disk.sync_dir(&self.root).inspect_err(|error| *sync_failed |= !error.is_transient())?;
+            self.is_kept.store(false, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    fn covers(&self, path: &Path) -> bool {
+        self.is_kept() && path.starts_with(&self.root)
+    }
+}
+
+#[derive(Debug)]
+struct MarkedDisk {
+    disk: Arc<dyn Storage>,
+    mark: Arc<CleanMark>,
+}
+
+impl MarkedDisk {
+    fn to_change(&self, path: &Path) -> Result<&dyn Storage> {
+        if self.mark.covers(path) {
+            self.mark.remove()?;
+        }
+        Ok(self.disk.as_ref())
+    }
+}
+
+impl Storage for MarkedDisk {
+    fn open(&self, path: &Path, how: Open) -> Result<Arc<dyn File>> {
+        match how {
+            Open::Write if self.mark.covers(path) => {
+                Ok(Arc::new(MarkedFile { file: self.disk.open(path, how)?, mark: Arc::clone(&self.mark) }))
+            }
+            Open::Read | Open::Write => self.disk.open(path, how),
+            Open::Truncate | Open::New => self.to_change(path)?.open(path, how),
+        }
+    }
+
+    fn create_dir(&self, dir: &Path) -> Result<()> {
+        self.to_change(dir)?.create_dir(dir)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> Result<()> {
+        self.to_change(from)?;
+        self.to_change(to)?.rename(from, to)
+    }
+
+    fn hard_link(&self, from: &Path, to: &Path) -> Result<bool> {
+        self.to_change(to)?.hard_link(from, to)
+    }
+
+    fn remove_file(&self, path: &Path) -> Result<()> {
+        // A file that does not exist is no change.
+        match self.mark.covers(path).then(|| self.disk.open(path, Open::Read).map(drop)) {
+            Some(Err(missing)) if missing.is_not_found() => Err(missing),
+            _ => self.to_change(path)?.remove_file(path),
+        }
+    }
+
+    fn remove_dir(&self, dir: &Path) -> Result<()> {
+        self.to_change(dir)?.remove_dir(dir)
+    }
+
+    forward! { disk:
+        fn list(dir: &Path) -> Result<Vec<Entry>>;
+        fn canonical(path: &Path) -> Result<PathBuf>;
+        fn empty_trash() -> u64;
+        fn sync_dir(dir: &Path) -> Result<()>;
+        fn lock(path: &Path) -> Result<Box<dyn LockGuard>>;
+        fn follow_access(dir: &Path) -> Result<()>;
+        fn may_be_locked(path: &Path) -> bool;
+        fn has_restarted_since(written_ms: i64) -> bool;
+        fn has_windows_rules() -> bool;
+        fn foreign_owner(dir: &Path) -> Result<Option<(u32, u32)>>;
+        fn use_for_copy(dir: &Path);
+        fn check_process() -> Result<()>;
+        fn free_bytes(dir: &Path) -> Option<u64>;
+        fn open_files() -> usize;
+        fn max_open_files() -> usize;
+        fn watch() -> Box<dyn Watch>;
+    }
+}
+
+/// A file that was opened for writing while the store had the mark.
+#[derive(Debug)]
+struct MarkedFile {
+    file: Arc<dyn File>,
+    mark: Arc<CleanMark>,
+}
+
+impl MarkedFile {
+    fn to_change(&self) -> Result<&dyn File> {
+        self.mark.remove().map(|()| self.file.as_ref())
+    }
+}
+
+impl File for MarkedFile {
+    fn write_at(&self, bytes: &[u8], position: u64) -> Result<()> {
+        self.to_change()?.write_at(bytes, position)
+    }
+
+    fn write_all_at(&self, parts: &[&[u8]], position: u64) -> Result<()> {
+        self.to_change()?.write_all_at(parts, position)
+    }
+
+    fn write_hint(&self, bytes: &[u8], position: u64) -> Result<()> {
+        self.to_change()?.write_hint(bytes, position)
+    }
+
+    fn set_len(&self, len: u64) -> Result<()> {
+        self.to_change()?.set_len(len)
+    }
+
+    forward! { file:
+        fn len() -> Result<u64>;
+        fn id() -> (u64, u64);
+        fn stay_open() -> Result<()>;
+        fn check_name() -> Result<()>;
+        fn is_unlinked() -> Result<bool>;
+        fn read_at(into: &mut [u8], position: u64) -> Result<usize>;
+        fn sync_data() -> Result<()>;
+        fn drop_cache() -> Result<()>;
+        fn read_ahead(range: Range<u64>);
+        fn uncached(range: Range<u64>) -> Vec<Range<u64>>;
+        fn release(range: Range<u64>);
+        fn send(range: Range<u64>, to: &dyn SendTarget) -> u64;
+        fn modified_ms() -> Result<i64>;
+        fn set_modified_ms(ms: i64) -> Result<()>;
+        fn map(there: u64, len: u64) -> Result<Option<Arc<Map>>>;
+        fn is_mapped() -> bool;
+    }
+}

@@ -1,0 +1,161 @@
+//! The file `logstead-restart`: the producers and the aborted transactions at a recent offset of the active segment.
+//! Without it, these are found by reading the segment from its beginning.
+//!
+//! | bytes | content |
+//! |---|---|
+//! | 4 | CRC-32 of the rest |
+//! | 8 | the offset |
+//! | 8 | from which offset on the aborted transactions were compared with the log |
+//! | 4 | CRC-32 of the segment's base, the place and checksum of the last batch, and the entries of `.txnindex` |
+//! | rest | a [snapshot] of the producers |
+//!
+//! Invariants:
+//! - The file is a hint and is not synced. It is used only if the log and the `.txnindex` give the same checksum.
+//! - It is written after the records before its offset are durable, so no recovery replaces these by others.
+
+use super::state::ProducerState;
+use super::{ProducerCache, Producers, snapshot};
+use crate::error::Result;
+use crate::record::Input;
+use crate::segment::{AbortedTxn, Fault, Segment, txn_index};
+use crate::storage::{Open, read_small};
+use crate::sync::Ordering;
+use crate::types::Offset;
+
+const FILE_NAME: &str = "logstead-restart";
+
+/// How many bytes of a segment lie between two restart points.
+const INTERVAL_BYTES: u64 = 4 << 20;
+
+/// The same for the small segments of the simulations.
+const TEST_INTERVAL_BYTES: u64 = 512;
+
+#[derive(Debug, Default)]
+pub(super) struct RestartPoints {
+    /// The base of the segment with the last point, and its position there.
+    last: (Offset, u64),
+    /// The state for the next point, until its records are synced.
+    waiting: Option<Box<ProducerState>>,
+}
+
+impl Producers {
+    fn interval_bytes(&self) -> u64 {
+        if self.env.journal.is_eager() { TEST_INTERVAL_BYTES } else { INTERVAL_BYTES }
+    }
+
+    /// Keeps the state at `position`, the end of an append, if the last point is far enough behind.
+    #[inline]
+    pub(super) fn note_restart_point(&self, known: &mut ProducerCache, active: &Segment, position: u64) {
+        let RestartPoints { last, waiting } = &mut known.restart;
+        let is_same_segment = last.0 == active.base();
+        let is_due = position >= if is_same_segment { last.1 } else { 0 } + self.interval_bytes();
+        if is_due && self.contiguous && !(is_same_segment && waiting.is_some()) {
+            (*last, *waiting) = ((active.base(), position), known.state.clone().map(Box::new));
+            self.has_restart_point.store(true, Ordering::Release);
+        }
+    }
+
+    /// Writes the point that has waited for a sync of the log's files. The caller has its turn of `file_sync`.
+    pub(in crate::log) fn write_restart_point(&self) {
+        if !self.has_restart_point.load(Ordering::Acquire) {
+            return;
+        }
+        let synced = self.ends.recovery_point().min(self.ends.high_watermark());
+        let state = {
+            let waiting = &mut self.known.lock().restart.waiting;
+            let state = waiting.take_if(|state| state.end() <= synced);
+            self.has_restart_point.store(waiting.is_some(), Ordering::Release);
+            state
+        };
+        if let (Some(state), Some(active)) = (state, self.segments.last()) {
+            // Recovery reads from the last entry of the index on. After an error here it only reads more.
+            let _ = active.flush_index(true).and_then(|()| self.store_point(&active, &state));
+        }
+    }
+
+    pub(in crate::log) fn has_restart_point(&self) -> bool {
+        self.has_restart_point.load(Ordering::Acquire)
+    }
+
+    /// Writes a point at the end of a log that is being closed, unless its active segment is small.
+    pub(in crate::log) fn write_last_restart_point(&self, active: &Segment) -> Result<()> {
+        if !self.contiguous || active.written() < self.interval_bytes() {
+            return Ok(());
+        }
+        let state = self.known.lock().state.clone();
+        state.map_or(Ok(()), |state| self.store_point(active, &state))
+    }
+
+    fn store_point(&self, active: &Segment, state: &ProducerState) -> Result<()> {
+        // Damage has to be found again after a restart.
+        if active.findings().is_some_and(|findings| !findings.doubts.is_empty()) {
+            return Ok(());
+        }
+        let compared_from = active.compared_from();
+        let Some(Proof { sum, .. }) = proof(active, state.end())? else { return Ok(()) };
+        let fields = [
+            &state.end().to_be_bytes()[..],
+            &compared_from.to_be_bytes(),
+            &sum.to_be_bytes(),
+            &snapshot::encode(state),
+        ]
+        .concat();
+        let bytes = [&crc32fast::hash(&fields).to_be_bytes()[..], &fields].concat();
+        self.env.storage.open(&self.dir.join(FILE_NAME), Open::Truncate)?.write_hint(&bytes, 0)
+    }
+
+    /// Returns the state at the restart point, if that is in the segment with the offset `from` and not after `end`.
+    pub(super) fn resume(
+        &self,
+        known: &mut ProducerCache,
+        from: Offset,
+        end: Offset,
+    ) -> Result<Option<ProducerState>> {
+        let segment = self.segments.of(from).map(|chosen| chosen.segment);
+        let Some(segment) = segment.filter(|it| it.is_contiguous() && it.written() >= self.interval_bytes())
+        else {
+            return Ok(None);
+        };
+        let bytes = match read_small(self.env.storage.as_ref(), &self.dir.join(FILE_NAME)) {
+            Err(error) if error.is_corrupt() || error.is_unreadable() => None,
+            bytes => bytes?,
+        };
+        let point = bytes.as_deref().and_then(decode).filter(|(state, ..)| state.end() <= end);
+        let Some((state, compared_from, sum)) = point else { return Ok(None) };
+        let Some(proof) = proof(&segment, state.end())?.filter(|proof| proof.sum == sum) else {
+            return Ok(None);
+        };
+        segment.set_aborted(&proof.aborted)?;
+        segment.set_compared(compared_from, None);
+        known.restart.last = (segment.base(), proof.position);
+        Ok(Some(state))
+    }
+}
+
+fn decode(bytes: &[u8]) -> Option<(ProducerState, Offset, u32)> {
+    let mut fields = Input(bytes);
+    fields.number::<u32>().filter(|sum| *sum == crc32fast::hash(fields.0))?;
+    let (end, compared_from, sum) = (fields.number()?, fields.number()?, fields.number()?);
+    Some((snapshot::decode(fields.0, end).ok()?, compared_from, sum))
+}
+
+/// What a segment has before an offset.
+struct Proof {
+    sum: u32,
+    position: u64,
+    aborted: Vec<AbortedTxn>,
+}
+
+/// Returns `None` if no batch of the segment ends at this offset.
+fn proof(segment: &Segment, end: Offset) -> Result<Option<Proof>> {
+    let last = match (end > segment.base()).then(|| segment.find(end - 1)) {
+        Some(Ok(Some(last))) if last.header.next_offset() == end => last,
+        Some(Err(Fault::Disk(error))) => return Err(error),
+        _ => return Ok(None),
+    };
+    let mut aborted = segment.aborted()?;
+    aborted.retain(|txn| txn.last_offset < end);
+    let place = [segment.base().cast_unsigned(), last.position, last.header.crc.into()].map(u64::to_be_bytes);
+    let sum = crc32fast::hash(&[place.as_flattened(), &txn_index::encoded(&aborted)].concat());
+    Ok(Some(Proof { sum, position: last.position + last.header.size() as u64, aborted }))
+}

@@ -1,0 +1,54 @@
+//! Tells after a crash whether a partition is still as it was when it was last closed. Then it needs no recovery.
+//!
+//! The last step of closing a log writes a checksum of the listing of its directory to `logstead-committed`.
+//!
+//! Invariants:
+//! - The checksum is written when all else is durable, and only if no transaction is open. It is not synced.
+//! - Every change, by any program, gives another listing, and so does a copy. The partition is then recovered.
+
+use std::path::Path;
+
+use crate::error::Result;
+use crate::log::flush::committed_file::{FILE_NAME, LISTING_AT};
+use crate::log::{LogCore, OpenHints, first_segment_files};
+use crate::sorted::sort_by;
+use crate::storage::{Entry, Open, Storage};
+use crate::types::Offset;
+
+/// A store with up to this many partitions checks all after a crash. That is quick, and finds damage early.
+pub(crate) const CHECKED_PARTITIONS_MAX: usize = 64;
+
+/// The checksum includes what the store's offset files have to say, because these are written later.
+fn listing_sum(mut files: Vec<Entry>, offsets: [Option<Offset>; 2]) -> [u8; 4] {
+    sort_by(&mut files, |one, other| one.name.cmp(&other.name));
+    let mut sum = crc32fast::Hasher::new();
+    sum.update(offsets.map(|offset| offset.unwrap_or(-1).to_be_bytes()).as_flattened());
+    for file in files.iter().filter(|file| file.name != FILE_NAME) {
+        sum.update(file.name.as_bytes());
+        sum.update(
+            [file.len, file.file.1, file.modified_ms.cast_unsigned()].map(u64::to_be_bytes).as_flattened(),
+        );
+    }
+    sum.finalize().to_be_bytes()
+}
+
+pub(in crate::log) fn note_listing(log: &LogCore) -> Result<()> {
+    let sum =
+        listing_sum(log.env.storage.list(&log.dir)?, [Some(log.log_end()), log.log_start_to_remember()]);
+    let (file, mut noted) = (log.env.storage.open(&log.dir.join(FILE_NAME), Open::Write)?, [0; 4]);
+    file.read_at(&mut noted, LISTING_AT)?;
+    if noted == sum { Ok(()) } else { file.write_hint(&sum, LISTING_AT) }
+}
+
+pub(crate) fn is_unchanged(storage: &dyn Storage, dir: &Path, hints: &OpenHints) -> Result<bool> {
+    let files = storage.list(dir)?;
+    let is_empty = |name: &String| files.iter().any(|file| file.name == *name && file.len == 0);
+    // A partition that was never written has these, its id, its leader epochs, and perhaps a committed end.
+    if hints.recovery_point.is_none_or(|end| end == 0) {
+        return Ok(files.iter().filter(|file| file.name != FILE_NAME).count() == 5
+            && first_segment_files().iter().all(is_empty));
+    }
+    let mut noted = [0; 4];
+    let read = storage.open(&dir.join(FILE_NAME), Open::Read)?.read_at(&mut noted, LISTING_AT)?;
+    Ok(read == noted.len() && noted == listing_sum(files, [hints.recovery_point, hints.log_start]))
+}

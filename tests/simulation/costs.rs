@@ -1,0 +1,261 @@
+//! What the everyday steps cost on the simulated disk. Each stays within its budget, and costs at most twice as much in
+//! a store with ten times the records, segments or partitions. `docs/limits.md` lists the exceptions.
+
+use std::time::Duration;
+
+use logstead::admin::Maintenance;
+use logstead::events::{Event, Events};
+use logstead::testing::{OpCounts, SimDisk};
+use logstead::{
+    Acks, ConsumerConfig, IsolationLevel, ManualClock, ProducerConfig, Record, Result, Store, StoreOptions,
+    TopicConfig,
+};
+
+const DIR: &str = "/data";
+
+fn options(disk: &SimDisk) -> StoreOptions {
+    Store::options().maintenance(Maintenance::Manual).clock(ManualClock::new(1_700_000_000_000)).disk(disk)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Axis {
+    Records,
+    Segments,
+    Partitions,
+}
+
+/// Returns the disks of a store with the topic `t`: after a close, and after a kill.
+fn stored(axis: Axis, times: u32) -> Result<(SimDisk, SimDisk)> {
+    let disk = SimDisk::new(1);
+    let store = options(&disk).open(DIR)?;
+    let (config, batches, bytes) = match axis {
+        // Both sizes end at about the same distance from a restart point.
+        Axis::Records => (TopicConfig::keep_all(), 32 * times + 1, 128 << 10),
+        Axis::Segments => (TopicConfig::keep_all().segment_bytes(8_192), 10 * times, 5_000),
+        Axis::Partitions => (TopicConfig::keep_all(), 1, 100),
+    };
+    store.create_topic("t", config)?;
+    let idle = store.create_topic(
+        "idle",
+        TopicConfig::keep_all().partitions(if axis == Axis::Partitions { 70 * times } else { 1 }),
+    )?;
+    for partition in (0..idle.partitions().cast_signed()).step_by(2) {
+        idle.partition(partition)?.append([Record::to(&idle).value("v")], None, Acks::Leader)?;
+    }
+    event(&store)?;
+    readme(&store)?;
+    store.close()?;
+    let store = options(&disk).open(DIR)?;
+    let (partition, value) = (store.topic("t")?.partition(0)?, vec![7; bytes]);
+    for _ in 0..batches {
+        partition.append([Record::to("t").value(&value)], None, Acks::All)?;
+    }
+    transaction(&store)?;
+    store.group("g").commit_offsets([("t", 0, partition.try_log_end_offset()?)])?;
+    let killed = disk.kill();
+    store.close()?;
+    Ok((disk, killed))
+}
+
+fn send(store: &Store, topic: &str) -> Result<()> {
+    store.producer()?.send_all([Record::to(topic).value("v")]).map(drop)
+}
+
+fn transaction(store: &Store) -> Result<()> {
+    let producer = store.producer()?;
+    let txn = producer.begin()?;
+    txn.send(Record::to("t").value("v"))?;
+    txn.commit()
+}
+
+fn readme(store: &Store) -> Result<()> {
+    store.open_topic("t", TopicConfig::keep_all())?;
+    let mut consumer = store.group("g").from_beginning().consumer()?;
+    consumer.subscribe(["t"])?;
+    send(store, "t")?;
+    assert_eq!(consumer.poll(Duration::ZERO)?.len(), 1);
+    consumer.commit()
+}
+
+fn event(store: &Store) -> Result<()> {
+    let events = Events::open(store, "e")?;
+    events.append("s", events.version("s")?, [Event::new("k", "v")]).map(drop)
+}
+
+/// Returns the committed values among the last offsets.
+fn read_last(store: &Store, offsets: i64) -> Result<Vec<Vec<u8>>> {
+    let mut consumer =
+        store.consumer_with(ConsumerConfig::default().isolation_level(IsolationLevel::ReadCommitted))?;
+    consumer.assign([("t", 0)])?;
+    consumer.seek("t", 0, store.topic("t")?.partition(0)?.try_high_watermark()? - offsets)?;
+    Ok(consumer.poll(Duration::ZERO)?.iter().map(|record| record.value().unwrap().to_vec()).collect())
+}
+
+fn read(store: &Store) -> Result<()> {
+    read_last(store, 2).map(|values| assert_eq!(values, [b"v"]))
+}
+
+fn brief_topic(store: &Store) -> Result<()> {
+    store.create_topic("brief", TopicConfig::keep_all())?;
+    send(store, "brief")?;
+    store.delete_topic("brief")
+}
+
+fn trim(store: &Store) -> Result<()> {
+    send(store, "t")?;
+    store.delete_records("t", 0, -1).map(drop)
+}
+
+/// What is counted besides the work.
+#[derive(Clone, Copy, PartialEq)]
+enum With {
+    OpenAndClose,
+    OpenAfterKill,
+    /// The store is open, and has done the same work before.
+    Nothing,
+}
+
+struct Step {
+    name: &'static str,
+    with: With,
+    work: fn(&Store) -> Result<()>,
+    /// The syncs, other calls, and KiB that are read or written.
+    budget: [u64; 3],
+    /// The calls and bytes may grow with these. The syncs never do.
+    grows_with: &'static [Axis],
+}
+
+const OPENING: &[Axis] = &[Axis::Segments, Axis::Partitions];
+
+#[rustfmt::skip]
+const STEPS: &[Step] = &[
+    Step { name: "read", with: With::OpenAndClose, work: read, budget: [0, 170, 24], grows_with: OPENING },
+    Step { name: "README", with: With::OpenAndClose, work: readme, budget: [12, 240, 24], grows_with: OPENING },
+    Step { name: "event", with: With::OpenAndClose, work: event, budget: [7, 260, 24], grows_with: &[Axis::Partitions] },
+    Step { name: "first send", with: With::OpenAfterKill, work: |s| send(s, "t"), budget: [23, 450, 600], grows_with: OPENING },
+    // 8 of the syncs are for the second copy of the settings, which the event store needs.
+    Step { name: "brief topic", with: With::Nothing, work: brief_topic, budget: [24, 70, 40], grows_with: &[] },
+    Step { name: "trim", with: With::Nothing, work: trim, budget: [3, 10, 1], grows_with: &[] },
+    Step { name: "send", with: With::Nothing, work: |s| send(s, "t"), budget: [1, 2, 1], grows_with: &[] },
+    Step { name: "idle", with: With::Nothing, work: |s| s.maintain().map(drop), budget: [0, 0, 0], grows_with: &[] },
+];
+
+fn totals(it: OpCounts) -> [u64; 3] {
+    let calls =
+        it.creates + it.opens + it.reads + it.writes + it.set_lens + it.renames + it.removes + it.lists;
+    [it.syncs + it.dir_syncs, calls, it.bytes_read + it.bytes_written]
+}
+
+fn cost(step: &Step, (closed, killed): &(SimDisk, SimDisk)) -> Result<[u64; 3]> {
+    let disk = if step.with == With::OpenAfterKill { killed } else { closed }.kill();
+    let mut before = totals(disk.counts());
+    let store = options(&disk).clock(ManualClock::new(1_700_000_001_000)).open(DIR)?;
+    if step.with == With::Nothing {
+        (0..12).try_for_each(|_| (step.work)(&store))?;
+        before = totals(disk.counts());
+    }
+    (step.work)(&store)?;
+    if step.with == With::OpenAndClose {
+        store.clone().close()?;
+    }
+    let [syncs, calls, bytes] = totals(disk.counts());
+    Ok([syncs - before[0], calls - before[1], (bytes - before[2]).div_ceil(1_024)])
+}
+
+#[test]
+fn each_step_stays_within_its_budget_in_a_store_of_any_size() {
+    let mut faults = Vec::new();
+    for axis in [Axis::Records, Axis::Segments, Axis::Partitions] {
+        let stores = [1, 10].map(|times| stored(axis, times).unwrap());
+        for step in STEPS {
+            let [small, large] = stores.each_ref().map(|store| cost(step, store).unwrap());
+            let line = format!("{} by {axis:?}: {small:?}, then {large:?}", step.name);
+            println!("{line}");
+            let flat = if step.grows_with.contains(&axis) { 1 } else { 3 };
+            if (0..3).any(|i| small[i] > step.budget[i])
+                || (0..flat).any(|i| large[i] > step.budget[i].min(2 * small[i]))
+            {
+                faults.push(line);
+            }
+        }
+    }
+    assert!(faults.is_empty(), "{faults:#?}");
+}
+
+#[test]
+fn the_first_run_of_the_readme_stays_within_its_budget() {
+    let (first, empty) = (Step { budget: [31, 130, 12], ..STEPS[1] }, SimDisk::new(1));
+    let cost = cost(&first, &(empty.clone(), empty)).unwrap();
+    assert!((0..3).all(|i| cost[i] <= first.budget[i]), "{cost:?}");
+}
+
+#[test]
+fn a_run_that_only_reads_changes_no_file_and_needs_no_recovery() -> Result<()> {
+    let (disk, _) = stored(Axis::Segments, 1)?;
+    let changes = |it: OpCounts| [it.writes, it.set_lens, it.renames, it.removes, it.syncs, it.dir_syncs];
+    let before = (changes(disk.counts()), disk.content_hash());
+    let store = options(&disk).maintenance(Maintenance::Threads).open(DIR)?;
+    read(&store)?;
+    assert_eq!((Events::open(&store, "e")?.version("s")?, store.group("g").committed()?.len()), (1, 1));
+    assert!(options(&disk.kill()).open(DIR)?.recovery_report().clean);
+    store.close()?;
+    assert_eq!((changes(disk.counts()), disk.content_hash()), before);
+    Ok(())
+}
+
+#[test]
+fn a_large_store_recovers_exactly_the_partitions_that_have_changed() -> Result<()> {
+    let (disk, _) = stored(Axis::Partitions, 1)?;
+    let store = options(&disk).open(DIR)?;
+    let producer = store.producer()?;
+    let txn = producer.begin()?;
+    for partition in [0, 1] {
+        txn.send(Record::to("idle").partition(partition).value("open"))?.wait()?;
+    }
+    store.delete_records("idle", 2, 1)?;
+    store.topic("idle")?.partition(4)?.read(0, 100)?;
+    for (seed, disk) in [disk.kill(), disk.crash(1), disk.crash(2)].into_iter().enumerate() {
+        let store = options(&disk).open(DIR)?;
+        let stats = store.stats();
+        let idle = &stats.topic("idle").unwrap().partitions;
+        let opened = Vec::from_iter(idle.iter().filter(|it| it.opened).map(|it| it.partition));
+        // A power cut can take the checksums of the others.
+        assert!(opened.starts_with(&[0, 1, 2]) && (seed > 0 || opened.len() == 3), "{opened:?}");
+        assert!(
+            idle.iter().all(|it| it.last_stable_offset == it.log_end) && idle[2].log_start == 1,
+            "{stats}"
+        );
+        store.close()?;
+        assert!(options(&disk).verify(DIR)?.is_sound());
+    }
+    Ok(())
+}
+
+#[test]
+fn a_restart_point_gives_the_answers_of_the_log_also_if_files_are_damaged() -> Result<()> {
+    let (disk, _) = stored(Axis::Records, 1)?;
+    let named = || ProducerConfig::default().producer_name("p");
+    let store = options(&disk).open(DIR)?;
+    let producer = store.producer_with(named())?;
+    let last = producer.send(Record::to("t").value("kept"))?.wait()?.offset;
+    let txn = producer.begin()?;
+    txn.send(Record::to("t").value("aborted"))?.wait()?;
+    txn.abort()?;
+    store.close()?;
+    let (point, aborted) = ("/data/t-0/logstead-restart", "/data/t-0/00000000000000000000.txnindex");
+    for (file, position) in
+        [(None, 0), (Some(point), 11), (Some(point), 40), (Some(aborted), 9), (Some(aborted), 17)]
+    {
+        for has_crashed in [false, true] {
+            let disk = disk.kill();
+            file.map_or(Ok(()), |file| disk.rot(file, position, 1))?;
+            if has_crashed {
+                disk.delete_file("/data/.kafka_cleanshutdown")?;
+            }
+            let store = options(&disk).open(DIR)?;
+            assert_eq!(read_last(&store, 3)?, [b"kept"], "{file:?} at {position}");
+            assert_eq!(store.producer_with(named())?.last_offset("t", 0)?, Some(last));
+        }
+    }
+    Ok(())
+}
