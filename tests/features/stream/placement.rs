@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use logstead::stream::{AppConfig, Builder, Every, Output, Processor, Tumbling, Windowed};
-use logstead::{Record, Store, TopicConfig};
+use logstead::{FaultKind, FaultOp, Record, SimDisk, Store, TopicConfig};
 
-use super::{caught_up, count, old, once, run, send, store, values};
+use super::{DIR, PATIENCE, caught_up, count, old, once, run, send, store, values, with_topics};
+use crate::common::{cases, seed};
 
 fn grow(store: &Store, topic: &str, partitions: u32) {
     store.update_topic(topic, TopicConfig::default().partitions(partitions)).unwrap();
@@ -167,4 +168,41 @@ fn rows_that_were_placed_by_the_bytes_of_the_sender_continue() {
     caught_up(&running);
     let lagging = running.table::<Windowed<Id>, u64>("sites").unwrap().windows(..10).unwrap();
     assert_eq!(Vec::from_iter(lagging.iter().map(|row| row.value)), [4; 4]);
+}
+
+#[test]
+fn rows_are_moved_once_whichever_write_fails_before_a_power_cut() {
+    let app = |joins: bool| {
+        let app = Builder::new("app");
+        let [narrow, wide] =
+            ["in", "wide"].map(|topic| app.stream::<String, ()>(topic).group_by_key().count().named(topic));
+        if joins {
+            narrow.join(&wide, |a, b| a + b).named("both");
+        }
+        app
+    };
+    let open = |disk: &SimDisk| Store::options().disk(disk).open(DIR).unwrap();
+    let before = SimDisk::new(seed());
+    let store = with_topics(open(&before), &[("in", 2), ("wide", 3)]);
+    send_to_each_key(&store, "", 1);
+    send(&store, "wide", &[("k0", "", 1)]);
+    run(app(false), &store, once()).stop().unwrap();
+    store.delete_records("in", 0, 1).unwrap();
+    store.close().unwrap();
+    for nth in (1..).step_by(cases(5, 1)) {
+        let disk = before.kill();
+        let store = open(&disk);
+        disk.fail_nth(FaultOp::Write, nth, FaultKind::Io, true);
+        let release = app(true).start(&store).and_then(|running| running.wait_caught_up(PATIENCE));
+        let store = open(&disk.crash(nth));
+        send_to_each_key(&store, "", 2);
+        let running = run(app(true), &store, once());
+        let rows = running.table::<String, u64>("in").unwrap().rows().unwrap();
+        assert_eq!(Vec::from_iter(rows.iter().map(|row| row.value)), [2; 20], "write {nth}");
+        assert_eq!(count(&running, "both", "k0"), Some(3), "write {nth}");
+        if release.is_ok() {
+            assert!(nth > 1);
+            break;
+        }
+    }
 }
