@@ -66,6 +66,13 @@ impl Claim {
         Ok(is_taken.then_some(claim))
     }
 
+    /// Returns true if a store has reserved this directory as its root. It does not disturb that store.
+    pub(crate) fn is_taken_by_store(dir: &Path) -> bool {
+        // Where directories are locked with `flock`, this call reports those locks too.
+        super::fs::open_dir(dir)
+            .is_ok_and(|dir| record_lock::is_locked(&dir, DirUse::Store as u8).unwrap_or(false))
+    }
+
     /// Releases the directory, even if a forked process has a copy of the descriptor.
     pub(crate) fn release(&self) {
         variant::unlock_dir(&self.0);

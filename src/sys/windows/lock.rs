@@ -110,6 +110,13 @@ impl Claim {
         }
     }
 
+    /// Returns true if a store has reserved this directory as its root. It does not disturb that store.
+    pub(crate) fn is_taken_by_store(dir: &Path) -> bool {
+        super::fs::info_of_target(dir).is_ok_and(|info| {
+            exists(&event_name(info.id, DirUse::Store as u8)) && !exists(&event_name(info.id, NO_USE))
+        })
+    }
+
     /// Does nothing: the directory is released when this is dropped, and no other process has a copy of it.
     pub(crate) fn release(&self) {}
 }
