@@ -8,9 +8,9 @@ use super::slots::PartitionRef;
 use super::{GroupCell, Groups, OFFSETS_TOPIC};
 use crate::config::IsolationLevel;
 use crate::error::Result;
+use crate::log::state::may_continue;
 use crate::log::{Log, read_up_to};
 use crate::sorted::{SortedMap, SortedSet, sort};
-use crate::storage::LOCK_FILE;
 use crate::sync::{Arc, Ordering};
 use crate::topic::TopicInner;
 use crate::types::{Offset, TopicPartition};
@@ -215,7 +215,7 @@ impl Groups {
         if described.members.is_empty() {
             self.with_replay(cell, |replay| replay.check_anything_of(&cell.id))?.transpose()?;
         }
-        let has_writer = || self.env.storage.may_be_locked(&self.env.root.join(LOCK_FILE));
+        let has_writer = || may_continue(self.env.storage.as_ref(), &self.env.root);
         if self.env.is_read_only() && has_writer() {
             described.state = GroupState::Unknown;
         }

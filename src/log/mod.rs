@@ -44,6 +44,7 @@ mod roll;
 mod segments;
 mod settings;
 mod sizes;
+pub(crate) mod state;
 mod stats;
 mod stored;
 #[cfg(test)]

@@ -13,6 +13,7 @@ use super::{Maintenance, Store, StoreOptions};
 use crate::error::{ErrorKind, Result};
 use crate::log::VerifyReport;
 use crate::log::journal::{self, JournalView};
+use crate::log::state::is_marked_clean;
 use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{EntryKind, LockGuard, Storage, write_new};
 use crate::sync::{Arc, OpenStore};
@@ -100,7 +101,7 @@ impl ClosedStore {
 
     /// Returns true if the store was closed in order.
     pub(crate) fn is_clean(&self) -> Result<bool> {
-        self.has(CLEAN_SHUTDOWN)
+        is_marked_clean(self.storage.as_ref(), &self.root)
     }
 
     pub(crate) fn is_checkpoint(&self) -> Result<bool> {

@@ -18,26 +18,12 @@ use crate::sync::OnceLock;
 use crate::topic::catalog::{Catalog, TopicId, TopicState};
 use crate::types::TopicName;
 
+pub(super) use crate::log::state::is_neutral;
+
 pub(crate) const METADATA: &str = "partition.metadata";
 
 /// The partitions of topics whose directories were found.
 pub(super) type PartitionDirs = SortedMap<TopicName, SortedSet<u32>>;
-
-/// What file systems and file managers put into any directory, besides names that begin with a dot.
-const SYSTEM_NAMES: [&str; 7] = [
-    "lost+found",
-    "desktop.ini",
-    "Thumbs.db",
-    "$RECYCLE.BIN",
-    "System Volume Information",
-    "@eaDir",
-    "#recycle",
-];
-
-/// Returns `true` for names that leave a directory empty in the eyes of its user.
-pub(super) fn is_neutral(name: &str) -> bool {
-    name.starts_with('.') || name.ends_with(".tmp") || SYSTEM_NAMES.contains(&name)
-}
 
 /// Returns `true` for a directory of the user that is no reason to refuse a new store in `root`. A directory that is a
 /// store is one, because then the path is most likely a mistake.

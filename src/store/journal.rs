@@ -10,7 +10,8 @@ use super::{RecoveryReport, StoreInner};
 use crate::error::{ErrorKind, Result};
 use crate::failures::Work;
 use crate::log::LogEnv;
-use crate::log::journal::{DIR_NAME, JournalWork, NOTE_NAME, damage, is_named, may_have_writer, replay_all};
+use crate::log::journal::{DIR_NAME, JournalWork, NOTE_NAME, damage, is_named, replay_all};
+use crate::log::state::is_in_use;
 use crate::storage::Entry;
 use crate::sync::{Mutex, Rank};
 
@@ -54,7 +55,7 @@ pub(super) fn is_reported(env: &LogEnv, report: &RecoveryReport) -> bool {
 /// A writer has the damage in its own report.
 pub(super) fn check_for_backup(env: &LogEnv, report: &RecoveryReport) -> Result<()> {
     let storage = env.storage.as_ref();
-    if !is_reported(env, report) || may_have_writer(storage, &env.root)? {
+    if !is_reported(env, report) || is_in_use(storage, &env.root) {
         return Ok(());
     }
     let Some(file) = damage(storage, &env.root)?.pop() else { return Ok(()) };

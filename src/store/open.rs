@@ -33,7 +33,7 @@ use crate::txn::STATE_TOPIC;
 use crate::types::TopicName;
 
 pub(super) const LOCK: &str = crate::storage::LOCK_FILE;
-pub(super) const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
+pub(super) const CLEAN_SHUTDOWN: &str = crate::log::state::CLEAN_MARK;
 pub(super) const CLEAN_MARK: &[u8] = b"{\"version\":0,\"brokerEpoch\":-1}";
 
 pub(super) struct OpenedStore {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::checkpoint::marker::{self, Marker};
 use super::dirs::{METADATA, PartitionDirs, list_root, parse_dir, partition_dirs};
-use super::open::{CLEAN_SHUTDOWN, LOCK, check_not_empty, check_ours, lacks_catalog};
+use super::open::{CLEAN_SHUTDOWN, check_not_empty, check_ours, lacks_catalog};
 use super::{SMALL_FILES, Store, StoreOptions, meta};
 use crate::error::{ErrorKind, Result};
 use crate::log::journal::{self, JournalView};
@@ -15,6 +15,7 @@ use crate::log::offset_files::{
 use crate::log::producers::names::{self, ProducerNames};
 use crate::log::recovery::compacted::{WITHOUT_LOG, without_log};
 use crate::log::recovery::start::{StartSources, read_start};
+use crate::log::state::is_in_use;
 use crate::log::{Claims, VerifyReport, compact, readable, verify};
 use crate::segment::name::{self, SegmentFile};
 use crate::storage::{Storage, read_small};
@@ -104,10 +105,7 @@ impl Root<'_> {
         if let Some(marker) = marker.as_ref().filter(|marker| !marker.complete) {
             return Err(marker.unfinished(root));
         }
-        // A refresh removes its lock file, also after an error.
-        let is_refreshed =
-            || entries.iter().any(|entry| entry.name == LOCK) && storage.may_be_locked(&root.join(LOCK));
-        if marker.as_ref().is_some_and(|marker| marker.is_mixed) && !is_refreshed() {
+        if marker.as_ref().is_some_and(|marker| marker.is_mixed) && !is_in_use(storage, root) {
             let why = "the last refresh did not finish, so a transaction can be here in part; refresh the checkpoint";
             self.report.damage(&root.join(marker::FILE_NAME), 0, why);
         }

@@ -14,9 +14,10 @@ use std::time::Duration;
 use super::states::read_states;
 use super::{Coordinator, STATE_TOPIC, StateValue};
 use crate::error::Result;
+use crate::log::state::may_continue;
 use crate::log::{Cursor, Decided, Decision, Log, open_written};
 use crate::sorted::sort_by;
-use crate::storage::{Entry, LOCK_FILE};
+use crate::storage::Entry;
 use crate::sync::{Arc, Mutex, Rank};
 use crate::types::{Offset, TopicName};
 
@@ -83,7 +84,7 @@ impl Coordinator {
     }
 
     fn has_writer(&self) -> bool {
-        self.env.storage.may_be_locked(&self.env.root.join(LOCK_FILE))
+        may_continue(self.env.storage.as_ref(), &self.env.root)
     }
 
     /// Returns the outcomes that a recovery will find. `None`: a program has opened the store for writing meanwhile, or

@@ -15,22 +15,19 @@ use std::path::Path;
 use crate::error::Result;
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::LogCore;
+use crate::log::state::StoreState;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Fault, Segment};
-use crate::storage::{EntryKind, File, LOCK_FILE, Open, Storage, read_small};
+use crate::storage::{EntryKind, File, Open, Storage, read_small};
 use crate::sync::{Arc, AtomicBool, Mutex, OnceLock, Ordering};
 use crate::types::Offset;
+
+pub(crate) use crate::log::state::{CHECKPOINT_MARK, CLEAN_MARK};
 
 pub(crate) const FILE_NAME: &str = "logstead-committed";
 
 /// Where the file has the checksum of `recovery::unchanged`.
 pub(in crate::log) const LISTING_AT: u64 = (Committed::BYTES + Stop::BYTES) as u64;
-
-/// The file in the root of a store that marks an orderly stop.
-pub(in crate::log) const CLEAN_MARK: &str = ".kafka_cleanshutdown";
-
-/// The file in the root of a store that marks it as a checkpoint of another one.
-pub(crate) const CHECKPOINT_MARK: &str = "logstead-checkpoint";
 
 /// The end of the committed part: a segment, a position in it, and the next offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,11 +120,12 @@ impl Committed {
 /// Returns true if the file may lack the last commits, because it was not synced and its writer has not ended in order.
 /// The file system can have lost it without a restart of the machine. The log then ends where a recovery would end it.
 pub(in crate::log) fn is_outlived(storage: &dyn Storage, dir: &Path) -> Result<bool> {
-    let root = dir.parent().unwrap_or(dir);
-    let lacks = |name| storage.open(&root.join(name), Open::Read).is_err_and(|error| error.is_not_found());
-    let has_crashed =
-        || !storage.may_be_locked(&root.join(LOCK_FILE)) && lacks(CLEAN_MARK) && lacks(CHECKPOINT_MARK);
-    Ok(is_from_before_restart(storage, dir)? || has_crashed())
+    match StoreState::of(storage, dir.parent().unwrap_or(dir))? {
+        StoreState::Crashed => Ok(true),
+        // The writer may not have recovered this partition yet.
+        StoreState::InUse => is_from_before_restart(storage, dir),
+        StoreState::Closed | StoreState::NoStore => Ok(false),
+    }
 }
 
 /// Returns true if the machine has restarted since the file was last written.

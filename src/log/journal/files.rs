@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use super::format::{self, ALIGNMENT, BEING_EMPTIED, Entry, FIRST_FRAME, Frame, FrameBuilder, Header, Mark};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::JOURNAL_FILE_BYTES_MAX;
-use crate::storage::{Buffer, File, LOCK_FILE, Open, Storage, cut, detach, replace};
+use crate::log::state::is_in_use;
+use crate::storage::{Buffer, File, Open, Storage, cut, detach, replace};
 use crate::sync::Arc;
 
 /// The directory in the root of a store. A broker does not start while it exists, because no partition has this name.
@@ -138,7 +139,7 @@ pub(crate) fn damage(storage: &dyn Storage, root: &Path) -> Result<Vec<PathBuf>>
     // A writer names the journal in the catalog after it has made the files, and no longer when it removes them.
     let can_be_judged = || -> Result<bool> {
         let is_missing = || Ok::<_, Error>(!has(storage, root, DIR_NAME)? && is_named(storage, root)?);
-        Ok(is_named(storage, root)? && (!may_have_writer(storage, root)? || is_missing()?))
+        Ok(is_named(storage, root)? && (!is_in_use(storage, root) || is_missing()?))
     };
     if can_be_judged()? {
         let damaged = Content::read(storage, root, |file| file.drop_cache())?.judge(storage, root)?;
@@ -173,11 +174,6 @@ pub(crate) fn is_named(storage: &dyn Storage, root: &Path) -> Result<bool> {
         Err(error) if error.is_moved() || error.is_unreadable() => Ok(false),
         read => read.map(|_| line == CATALOG_LINE.as_bytes()),
     }
-}
-
-/// A copy of a store can lack the file of the lock.
-pub(crate) fn may_have_writer(storage: &dyn Storage, root: &Path) -> Result<bool> {
-    Ok(storage.may_be_locked(&root.join(LOCK_FILE)) && has(storage, root, LOCK_FILE)?)
 }
 
 fn has(storage: &dyn Storage, root: &Path, name: &str) -> Result<bool> {

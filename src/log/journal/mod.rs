@@ -40,9 +40,7 @@ use crate::types::Offset;
 use format::{FIRST_FRAME, FrameBuilder, Mark};
 
 pub(super) use copies::Copies;
-pub(crate) use files::{
-    CATALOG_LINE, CATALOG_NAME, DIR_NAME, NOTE_NAME, damage, has_entries, is_named, may_have_writer,
-};
+pub(crate) use files::{CATALOG_LINE, CATALOG_NAME, DIR_NAME, NOTE_NAME, damage, has_entries, is_named};
 pub(crate) use replay::replay_all;
 pub(crate) use view::JournalView;
 

@@ -16,9 +16,10 @@ use super::format::{self, Entry, FrameHeader};
 use super::replay::{later_end, target};
 use crate::error::Result;
 use crate::log::flush::committed_file::{self, Committed};
+use crate::log::state::is_in_use;
 use crate::segment::name::LOG_SUFFIX;
 use crate::sorted::SortedMap;
-use crate::storage::{self, File, LOCK_FILE, LockGuard, Map, Open, SendTarget, Storage, Watch, forward};
+use crate::storage::{self, File, LockGuard, Map, Open, SendTarget, Storage, Watch, forward};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
 
 /// A disk on which the partitions of one store have what its journal has.
@@ -69,15 +70,14 @@ impl JournalView {
     /// Compares the journal with the files again, because a writer has ended.
     pub(crate) fn load(&self) -> Result<()> {
         let disk = self.disk.as_ref();
-        let may_have_writer = || disk.may_be_locked(&self.root.join(LOCK_FILE));
+        let may_have_writer = || is_in_use(disk, &self.root);
         // An error about the root is returned by the caller's next step.
         let Ok(listed) = disk.list(&self.root) else { return Ok(()) };
-        let is_there = |name: &str| listed.iter().any(|entry| entry.name == name);
-        if !is_there(DIR_NAME) {
+        if listed.iter().all(|entry| entry.name != DIR_NAME) {
             return Ok(());
         }
         let had_writer = may_have_writer();
-        if had_writer && is_there(LOCK_FILE) && !self.may_be_needed() {
+        if had_writer && !self.may_be_needed() {
             // The files of a running writer are complete.
             return Ok(());
         }

@@ -16,11 +16,12 @@ use std::path::{Path, PathBuf};
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::compact::{self, Cleaned};
-use crate::log::flush::committed_file::{self, CLEAN_MARK, Committed, Stop, is_outlived, sync_unproven};
+use crate::log::flush::committed_file::{self, Committed, Stop, is_outlived, sync_unproven};
 use crate::log::offset_files::{LEADER_EPOCHS, read_epochs};
 use crate::log::recovery::classify::{
     RecoveryEvent, ValidBatches, Verdict, classify, crash_window, is_whole, whole_behind,
 };
+use crate::log::state::is_marked_clean;
 use crate::log::{LogCore, LogEnv};
 use crate::metrics::Pins;
 use crate::record::Invalid;
@@ -138,7 +139,8 @@ impl<'c> Opening<'c> {
             slot => slot?.filter(|_| hints.contiguous),
         };
         let point = hints.recovery_point;
-        let is_closed = hints.clean || (env.is_read_only() && is_marked_clean(env)?);
+        let is_closed =
+            hints.clean || (env.is_read_only() && is_marked_clean(env.storage.as_ref(), &env.root)?);
         let stop = match is_closed && hints.contiguous {
             true => Stop::read(env.storage.as_ref(), &dir, slot, point)?,
             false => None,
@@ -648,14 +650,5 @@ impl<'c> Opening<'c> {
 
     pub(in crate::log) fn damaged(&self, why: String) -> Error {
         ErrorKind::Damaged { topic: self.topic.to_string(), partition: self.partition, why }.into()
-    }
-}
-
-/// Returns true if the store is marked as closed in order. Opening it for writing removes the mark first.
-fn is_marked_clean(env: &LogEnv) -> Result<bool> {
-    match env.storage.open(&env.root.join(CLEAN_MARK), Open::Read) {
-        Ok(_) => Ok(true),
-        Err(error) if error.is_not_found() => Ok(false),
-        Err(error) => Err(error),
     }
 }

@@ -101,8 +101,7 @@ impl Storage for SimDisk {
     fn may_be_locked(&self, path: &Path) -> bool {
         let inner = self.0.lock();
         let key = parts(path, "lock").map(|names| names.into_iter().map(str::to_owned).collect::<Vec<_>>());
-        let is_there = matches!(inner.state.find(path, "lock"), Ok(Some(Child::File(_))));
-        !is_there || key.map_or(true, |key| inner.locks.contains_key(&key))
+        key.map_or(true, |key| inner.locks.contains_key(&key))
     }
 
     fn has_restarted_since(&self, written_ms: i64) -> bool {

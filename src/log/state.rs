@@ -1,0 +1,92 @@
+//! Tells in which state a store is. Readers, checks, backups, the inbox and recovery all ask here.
+//!
+//! The answer follows from the locks that are held, and from the files that mark a store as complete. It depends
+//! neither on the time of a file nor on whether the lock file exists, because a copy may keep neither.
+
+use std::path::Path;
+
+use super::origin;
+use crate::error::Result;
+use crate::storage::{LOCK_FILE, Open, Storage};
+
+/// The file in the root of a store that marks an orderly stop. The next writer removes it before its first change.
+pub(crate) const CLEAN_MARK: &str = ".kafka_cleanshutdown";
+
+/// The file in the root of a store that marks it as a checkpoint of another one.
+pub(crate) const CHECKPOINT_MARK: &str = "logstead-checkpoint";
+
+/// What file systems and file managers put into any directory, besides names that begin with a dot.
+const SYSTEM_NAMES: [&str; 7] = [
+    "lost+found",
+    "desktop.ini",
+    "Thumbs.db",
+    "$RECYCLE.BIN",
+    "System Volume Information",
+    "@eaDir",
+    "#recycle",
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StoreState {
+    /// The directory is missing or empty. Whether other files are those of a store is checked when it is opened.
+    NoStore,
+    /// It was closed in order, or it is a checkpoint. Its files say where its logs end.
+    Closed,
+    /// A process has its lock, or that cannot be ruled out. It can still have the mark of a clean stop.
+    InUse,
+    /// Its last writer is not known to have closed it. Its logs end where a recovery ends them.
+    Crashed,
+}
+
+impl StoreState {
+    /// Returns the state at this moment. It takes no lock and changes nothing.
+    pub(crate) fn of(storage: &dyn Storage, root: &Path) -> Result<StoreState> {
+        if is_in_use(storage, root) {
+            return Ok(StoreState::InUse);
+        }
+        if !has(storage, root, origin::FILE_NAME)? && is_empty(storage, root)? {
+            return Ok(StoreState::NoStore);
+        }
+        if is_marked_clean(storage, root)? || has(storage, root, CHECKPOINT_MARK)? {
+            return Ok(StoreState::Closed);
+        }
+        // A writer may have come and removed the mark since the lock was tested.
+        Ok(if is_in_use(storage, root) { StoreState::InUse } else { StoreState::Crashed })
+    }
+}
+
+/// Returns true if the state is [`StoreState::InUse`].
+pub(crate) fn is_in_use(storage: &dyn Storage, root: &Path) -> bool {
+    storage.may_be_locked(&root.join(LOCK_FILE))
+}
+
+/// Returns true if the transactions and groups of a store can go on without a recovery: it is in use, or it is a
+/// checkpoint, which gets more from its source with each refresh.
+pub(crate) fn may_continue(storage: &dyn Storage, root: &Path) -> bool {
+    is_in_use(storage, root) || has(storage, root, CHECKPOINT_MARK).unwrap_or(true)
+}
+
+/// Returns true if nothing has changed since an orderly stop. Only the holder of the lock knows that this lasts.
+pub(crate) fn is_marked_clean(storage: &dyn Storage, root: &Path) -> Result<bool> {
+    has(storage, root, CLEAN_MARK)
+}
+
+/// Returns `true` for names that leave a directory empty in the eyes of its user.
+pub(crate) fn is_neutral(name: &str) -> bool {
+    name.starts_with('.') || name.ends_with(".tmp") || SYSTEM_NAMES.contains(&name)
+}
+
+fn is_empty(storage: &dyn Storage, root: &Path) -> Result<bool> {
+    match storage.list(root) {
+        Err(error) if error.is_not_found() => Ok(true),
+        entries => Ok(entries?.iter().all(|entry| is_neutral(&entry.name))),
+    }
+}
+
+fn has(storage: &dyn Storage, root: &Path, name: &str) -> Result<bool> {
+    match storage.open(&root.join(name), Open::Read) {
+        Err(error) if error.is_not_found() => Ok(false),
+        Err(error) if !error.is_corrupt() && !error.is_not_permitted() => Err(error),
+        _ => Ok(true),
+    }
+}
