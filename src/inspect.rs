@@ -16,6 +16,8 @@ use crate::record::{
 };
 use crate::{Headers, Partition, TopicConfig};
 
+pub use crate::types::TopicRole;
+
 /// The calls that differ between operating systems, for the files of the user.
 pub mod files {
     pub use crate::sys::FileInfo;

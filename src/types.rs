@@ -1,6 +1,7 @@
 //! Small types that all modules use.
 
 mod partition;
+mod role;
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,6 +11,8 @@ use crate::limits::TOPIC_NAME_CHARS_MAX;
 use crate::sync::Arc;
 
 pub use partition::TopicPartition;
+#[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "it is public for the command"))]
+pub use role::TopicRole;
 
 /// The position of a record in its partition. As in Kafka, offsets start at 0.
 pub type Offset = i64;

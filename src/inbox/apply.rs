@@ -11,6 +11,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::limits::REQUEST_ITEMS_MAX;
 use crate::sync::Arc;
 use crate::topic::TopicInner;
+use crate::types::TopicRole;
 use crate::{Group, OffsetAndMetadata, ProducerConfig, Store, TopicConfig};
 
 pub(super) fn carry_out(store: &Store, request: &Request) -> Outcome {
@@ -117,7 +118,7 @@ fn commit(
     offsets: &[((Target, i32), OffsetAndMetadata)],
 ) -> Result<()> {
     let store = group.store();
-    if by_force && store.topic(&format!("{}-stream-progress", group.id())).is_ok() {
+    if by_force && store.topic(&format!("{}{}", group.id(), TopicRole::StreamProgress.text())).is_ok() {
         return Err(refused(format!(
             "the offsets of group {:?} belong to the state of a stream application; stop it, and reset the application",
             group.id()

@@ -11,6 +11,7 @@ use std::time::Duration;
 use super::LogCore;
 use crate::config::TopicConfig;
 use crate::log::env::cleaner::CHECK_PAUSE;
+use crate::types::TopicRole;
 
 /// A limit is divided into this many segments, so it is exceeded by at most one such part.
 const PARTS: u64 = 4;
@@ -35,9 +36,9 @@ pub(super) const WORTH_CLOSING: u64 = 1024 * 1024;
 pub(super) fn is_automatic(topic: &str, config: &TopicConfig) -> bool {
     match config.segment_bytes {
         TopicConfig::SEGMENT_BYTES => true,
-        104_857_600 => topic == "__consumer_offsets",
-        16_777_216 => topic == "__transaction_state",
-        67_108_864 => config.cleanup.compact && topic.contains(".view."),
+        104_857_600 => TopicRole::Offsets.fits(topic),
+        16_777_216 => TopicRole::Transactions.fits(topic),
+        67_108_864 => config.cleanup.compact && TopicRole::View.fits(topic),
         _ => false,
     }
 }

@@ -5,9 +5,10 @@
 //! whatever resets or deletes an offset needs to know nothing of this topic.
 
 use super::done_ahead::StoredWord;
+use crate::types::TopicRole;
 use crate::{Acks, CleanupPolicy, ErrorKind, Group, Record, Result, TopicConfig, TopicPartition};
 
-const TOPIC: &str = "__logstead_done";
+const TOPIC: &str = TopicRole::DoneRecords.text();
 
 /// More than a batch takes besides the key and the value of its record.
 const OVERHEAD_BYTES: usize = 128;

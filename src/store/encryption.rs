@@ -8,9 +8,7 @@ use crate::error::{ErrorKind, Result, each};
 use crate::log::encryption::topic_keys;
 use crate::sync::{Arc, callback};
 use crate::topic::TopicInner;
-
-/// How the names of the internal topics of stream applications end. They do not tell which topics these read.
-const OF_APPLICATIONS: [&str; 3] = ["-changelog", "-repartition", "-stream-progress"];
+use crate::types::TopicRole;
 
 impl Store {
     /// Encrypts all records of a topic with the keys that new records get, so that older keys are no longer needed.
@@ -50,10 +48,10 @@ impl Store {
             return Ok(());
         }
         self.reencrypt_where(|name| {
-            let is_own =
-                |rest: &str| rest.is_empty() || rest.starts_with(".view.") || rest.starts_with(".snapshots.");
-            name.strip_prefix(topic).is_some_and(is_own)
-                || OF_APPLICATIONS.iter().any(|end| name.ends_with(end))
+            // The topics of an application do not tell which topics it reads.
+            name == topic
+                || TopicRole::OF_EVENT_STORES.iter().any(|role| role.fits_for(name, topic))
+                || TopicRole::OF_APPLICATIONS.iter().any(|role| role.fits(name))
         })
     }
 

@@ -20,6 +20,7 @@ use std::time::Duration;
 use crate::producer::check_storable;
 use crate::sorted::sort;
 use crate::sync::{Arc, callback};
+use crate::types::TopicRole;
 use crate::{Acks, CleanupPolicy, Error, ErrorKind, Offset, Record, Result, Store, TopicConfig, Transaction};
 pub use due::DueTime;
 use shared::{Hold, SharedTimers};
@@ -32,7 +33,7 @@ pub use transaction::TransactionTimers;
 const COMPACTION_LAG_MS: u64 = 24 * 60 * 60 * 1_000;
 
 /// The end of the name of a topic with timers.
-pub(crate) const SUFFIX: &str = ".timers";
+pub(crate) const SUFFIX: &str = TopicRole::Timers.text();
 
 impl Store {
     /// Opens the timers with this name, and creates their topic `<name>.timers` if it does not exist. They fire from

@@ -5,13 +5,13 @@ use super::{Record, TopicInner};
 use crate::config::{ProducerConfig, TopicConfig};
 use crate::error::{Error, ErrorKind, Result};
 use crate::sync::Ordering;
-use crate::types::Compression;
+use crate::types::{Compression, TopicRole};
 
 /// The topic that stores the committed offsets of groups.
-pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
+pub(crate) const OFFSETS_TOPIC: &str = TopicRole::Offsets.text();
 
 /// The topic that stores the states of transactions.
-pub(crate) const STATE_TOPIC: &str = "__transaction_state";
+pub(crate) const STATE_TOPIC: &str = TopicRole::Transactions.text();
 
 impl TopicInner {
     /// Rejects the topics that only the store writes to.

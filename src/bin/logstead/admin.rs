@@ -2,6 +2,7 @@
 
 use logstead::admin::Maintenance;
 use logstead::inbox::command::Stay;
+use logstead::inspect::TopicRole;
 use logstead::{ErrorKind, TopicConfig, inspect};
 use serde_json::json;
 
@@ -140,7 +141,7 @@ pub(crate) struct Delete {
 }
 
 /// The topics of `PassphraseKey` and `SubjectKeys`.
-const KEY_TOPICS: [&str; 2] = ["passphrase-key", "subject-keys"];
+const KEY_TOPICS: [&str; 2] = [TopicRole::PassphraseKey.text(), TopicRole::SubjectKeys.text()];
 
 impl Delete {
     pub(crate) fn run(&self, common: &Common) -> Done {

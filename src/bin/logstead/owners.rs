@@ -2,15 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use logstead::inspect::TopicRole;
 use logstead::{IsolationLevel, Store, Topic};
 use serde_json::Value;
 
 use crate::settings::Settings;
-use crate::write::POSITION;
 
-const PROGRESS: &str = "-stream-progress";
-/// The topic with this end says which records of a dead-letter topic were sent back.
-const JOURNAL: &str = ".sent-back";
+const OF_THE_STORE: [TopicRole; 4] =
+    [TopicRole::Offsets, TopicRole::Transactions, TopicRole::DoneRecords, TopicRole::PassphraseKey];
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Owner {
@@ -35,7 +34,7 @@ impl Owners {
     pub(crate) fn of(topics: &[Topic]) -> Owners {
         let name = |topic: &Topic| topic.name().to_owned();
         let event_stores = topics.iter().filter(|topic| Settings::of(&topic.config()).is_event_store());
-        let applications = topics.iter().filter_map(|topic| topic.name().strip_suffix(PROGRESS));
+        let applications = topics.iter().filter_map(|topic| TopicRole::StreamProgress.stem(topic.name()));
         Owners {
             topics: topics.iter().map(name).collect(),
             event_stores: event_stores.map(name).collect(),
@@ -45,24 +44,16 @@ impl Owners {
 
     pub(crate) fn owner(&self, topic: &str) -> Owner {
         // Of the names `shop` and `shop-eu`, the longer one owns `shop-eu-totals-changelog`.
-        let longest = |names: &[String], owns: fn(&str) -> bool| {
-            let owners = names.iter().filter(|name| topic.strip_prefix(name.as_str()).is_some_and(owns));
+        let longest = |names: &[String], roles: &[TopicRole]| {
+            let owners = names.iter().filter(|name| roles.iter().any(|role| role.fits_for(topic, name)));
             owners.max_by_key(|name| name.len()).cloned()
         };
-        let events = longest(&self.event_stores, |rest| {
-            rest.is_empty() || rest.starts_with(".view.") || rest.starts_with(".snapshots")
-        });
-        let application = longest(&self.applications, |rest| {
-            rest == PROGRESS
-                || rest.starts_with('-') && ["-changelog", "-repartition"].iter().any(|e| rest.ends_with(e))
-        });
-        let served = [POSITION, JOURNAL].iter().find_map(|part| Some(topic.rsplit_once(part)?.0));
+        let events = self.event_stores.iter().find(|name| *name == topic).cloned();
+        let events = events.or_else(|| longest(&self.event_stores, &TopicRole::OF_EVENT_STORES));
+        let application = longest(&self.applications, &TopicRole::OF_APPLICATIONS);
+        let served = [TopicRole::Position, TopicRole::SentBack].iter().find_map(|role| role.stem(topic));
         match (events, application, served.filter(|served| self.topics.contains(*served))) {
-            _ if ["__consumer_offsets", "__transaction_state", "__logstead_done", "passphrase-key"]
-                .contains(&topic) =>
-            {
-                Owner::Store
-            }
+            _ if OF_THE_STORE.iter().any(|role| role.fits(topic)) => Owner::Store,
             (Some(name), ..) => Owner::EventStore(name),
             (_, Some(name), _) => Owner::Application(name),
             (.., Some(name)) if self.owner(name) == Owner::User => Owner::Topic(name.to_owned()),
@@ -73,7 +64,7 @@ impl Owners {
 
 /// Returns how the rows of a table are computed, if the topic is its changelog and the description can be read.
 pub(crate) fn meaning_of_changelog(store: &Store, topic: &str) -> Option<String> {
-    let name = topic.strip_suffix("-changelog")?;
+    let name = TopicRole::Changelog.stem(topic)?;
     name.rmatch_indices('-').find_map(|(at, _)| {
         let description = description(store, &name[..at])?;
         let state = description["states"].as_array()?.iter().find(|state| state["name"] == name[at + 1..])?;
@@ -82,7 +73,8 @@ pub(crate) fn meaning_of_changelog(store: &Store, topic: &str) -> Option<String>
 }
 
 fn description(store: &Store, application: &str) -> Option<Value> {
-    let partition = store.topic(&format!("{application}{PROGRESS}")).ok()?.partition(0).ok()?;
+    let partition =
+        store.topic(&format!("{application}{}", TopicRole::StreamProgress.text())).ok()?.partition(0).ok()?;
     let partition = partition.isolation_level(IsolationLevel::ReadCommitted);
     let mut last = None;
     for records in partition.scan(partition.try_log_start_offset().ok()?) {

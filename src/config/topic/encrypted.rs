@@ -4,14 +4,15 @@ use super::TopicConfig;
 use crate::config::check;
 use crate::error::{ErrorKind, Result};
 use crate::types::Durability;
+use crate::types::TopicRole;
 
 pub(super) const ENCRYPTED: &str = "logstead.encrypted";
 
 impl TopicConfig {
     /// The topic of `PassphraseKey`.
-    pub(crate) const PASSPHRASE_TOPIC: &str = "passphrase-key";
+    pub(crate) const PASSPHRASE_TOPIC: &str = TopicRole::PassphraseKey.text();
     /// The topic of `SubjectKeys`, which is encrypted.
-    pub(crate) const SUBJECTS_TOPIC: &str = "subject-keys";
+    pub(crate) const SUBJECTS_TOPIC: &str = TopicRole::SubjectKeys.text();
 
     /// `logstead.encrypted`: the topic stores the values and the headers of its records encrypted, with keys from
     /// [`StoreOptions::keyring`](crate::StoreOptions::keyring). Keys of records, offsets and timestamps stay readable.

@@ -3,6 +3,7 @@
 use super::NameGuard;
 use super::progress::{self, Description, Progress};
 use super::topics::{changelog_name, find_topic};
+use crate::types::TopicRole;
 use crate::{ErrorKind, Result, Store, Topic};
 
 /// Deletes the tables, clocks, timers and committed offsets of an application. At its next start it processes its
@@ -56,12 +57,8 @@ pub fn reset(store: &Store, name: &str) -> Result<()> {
 
     // These topics can also belong to the user or to another application. An empty description tells the next start
     // not to continue with those that it finds to be its own.
-    let may_be_own = |topic: &Topic| {
-        let rest = topic.name().strip_prefix(name).filter(|rest| rest.starts_with('-'));
-        rest.is_some_and(|rest| {
-            ["-changelog", "-repartition", "-topic"].iter().any(|end| rest.ends_with(end))
-        })
-    };
+    let roles = [TopicRole::Changelog, TopicRole::Repartition, TopicRole::ForeignKeyJoin];
+    let may_be_own = |topic: &Topic| roles.iter().any(|role| role.fits_for(topic.name(), name));
     let others: Vec<Topic> = store.topics().into_iter().filter(may_be_own).collect();
     if others.is_empty() {
         return Ok(());

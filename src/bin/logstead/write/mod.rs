@@ -25,7 +25,7 @@ use crate::output::{self, count};
 use crate::rows::{Dialect, Format, Notes, Reading};
 use crate::settings::{ENCRYPTED, Limits, Settings};
 
-pub(crate) use position::{POSITION, restore_positions};
+pub(crate) use position::restore_positions;
 
 /// Store lines, CSV rows, JSON lines or exported records
 ///

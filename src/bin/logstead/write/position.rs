@@ -6,6 +6,7 @@
 //! with the default settings also read aborted records, and would get rows twice.
 
 use logstead::inbox::Inbox;
+use logstead::inspect::TopicRole;
 use logstead::{Acks, Cleanup, Compression, Partition, Record, Store, Topic, TopicConfig};
 use serde_json::{Value, json};
 
@@ -16,7 +17,7 @@ use crate::settings::{ENCRYPTED, Settings};
 use crate::topics::partitions;
 
 /// The topic with a position is named after that of the rows, with this text and a number behind it.
-pub(crate) const POSITION: &str = ".position.";
+const POSITION: &str = TopicRole::Position.text();
 /// A longer name is cut, so that the rest fits.
 const NAME_BYTES_MAX: usize = 200;
 
@@ -219,7 +220,7 @@ fn record<'r>(saved_in: &'r Partition, saved: &'r str) -> Record<'r> {
 /// After a topic was restored from another store, replaces its positions by those that it had there.
 pub(crate) fn restore_positions(store: &Store, topic: &str, from: &Store) -> logstead::Result<()> {
     let (old_id, new_id) = (json!(from.topic(topic)?.id()), store.topic(topic)?.id());
-    let is_position = |name: &String| name.rsplit_once(POSITION).is_some_and(|(served, _)| served == topic);
+    let is_position = |name: &String| TopicRole::Position.stem(name) == Some(topic);
     for name in from.topic_names().into_iter().filter(is_position) {
         if store.topic(&name).is_ok() {
             store.delete_topic(&name)?;

@@ -1,0 +1,110 @@
+//! What the name of a topic says about its purpose.
+//!
+//! A name can fit several roles, as `bank.view.audit-changelog` does, and a program can give such a name to a topic of
+//! its own. So a caller asks for the roles that it is interested in.
+
+/// The purpose of a topic that the library or the command makes for itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(
+    not(feature = "cli"),
+    allow(dead_code, unreachable_pub, reason = "only the command knows all roles")
+)]
+pub enum TopicRole {
+    /// The committed offsets of groups.
+    Offsets,
+    /// The states of transactions.
+    Transactions,
+    /// The records that worker pools have done ahead of their offsets.
+    DoneRecords,
+    /// The key of the store, encrypted with a passphrase.
+    PassphraseKey,
+    /// The keys of subjects.
+    SubjectKeys,
+    /// A table of a stream application.
+    Changelog,
+    /// The records of a stream application that have got new keys.
+    Repartition,
+    /// The requests or the responses of a stream application's join by a foreign key.
+    ForeignKeyJoin,
+    /// The clocks and the description of a stream application.
+    StreamProgress,
+    /// A view of an event store.
+    View,
+    /// Snapshots of an event store.
+    Snapshots,
+    /// The timers with one name.
+    Timers,
+    /// Which letters of a dead-letter topic were sent back.
+    SentBack,
+    /// How far the command has written an input to a topic.
+    Position,
+}
+
+/// How a name is made of the text of its role, the name of its owner, and any other text.
+enum Form {
+    Text,
+    OwnerText,
+    OwnerTextAny,
+    /// A dash follows the owner.
+    OwnerAnyText,
+}
+
+#[cfg_attr(
+    not(feature = "cli"),
+    allow(dead_code, unreachable_pub, reason = "only the command asks everything")
+)]
+impl TopicRole {
+    /// The roles of the topics that a stream application writes.
+    pub const OF_APPLICATIONS: [Self; 3] = [Self::Changelog, Self::Repartition, Self::StreamProgress];
+
+    /// The roles of the topics that an event store has besides its own.
+    pub const OF_EVENT_STORES: [Self; 2] = [Self::View, Self::Snapshots];
+
+    const fn pattern(self) -> (Form, &'static str) {
+        match self {
+            Self::Offsets => (Form::Text, "__consumer_offsets"),
+            Self::Transactions => (Form::Text, "__transaction_state"),
+            Self::DoneRecords => (Form::Text, "__logstead_done"),
+            Self::PassphraseKey => (Form::Text, "passphrase-key"),
+            Self::SubjectKeys => (Form::Text, "subject-keys"),
+            Self::Changelog => (Form::OwnerAnyText, "-changelog"),
+            Self::Repartition => (Form::OwnerAnyText, "-repartition"),
+            Self::ForeignKeyJoin => (Form::OwnerAnyText, "-topic"),
+            Self::StreamProgress => (Form::OwnerText, "-stream-progress"),
+            Self::View => (Form::OwnerTextAny, ".view."),
+            Self::Snapshots => (Form::OwnerTextAny, ".snapshots"),
+            Self::Timers => (Form::OwnerText, ".timers"),
+            Self::SentBack => (Form::OwnerText, ".sent-back"),
+            Self::Position => (Form::OwnerTextAny, ".position."),
+        }
+    }
+
+    /// Returns the text that all names of this role have.
+    pub const fn text(self) -> &'static str {
+        self.pattern().1
+    }
+
+    /// Returns what a name has before the text of this role, or `None` if it does not fit the role.
+    pub fn stem(self, topic: &str) -> Option<&str> {
+        match self.pattern() {
+            (Form::Text, text) => (topic == text).then_some(""),
+            (Form::OwnerText | Form::OwnerAnyText, text) => topic.strip_suffix(text),
+            (Form::OwnerTextAny, text) => topic.rsplit_once(text).map(|(stem, _)| stem),
+        }
+    }
+
+    /// Returns true if a topic with this name can have this role.
+    pub fn fits(self, topic: &str) -> bool {
+        self.stem(topic).is_some()
+    }
+
+    /// Returns true if a topic with this name can have this role for an application, an event store or another topic.
+    pub fn fits_for(self, topic: &str, owner: &str) -> bool {
+        topic.strip_prefix(owner).is_some_and(|rest| match self.pattern() {
+            (Form::Text, _) => false,
+            (Form::OwnerText, text) => rest == text,
+            (Form::OwnerTextAny, text) => rest.starts_with(text),
+            (Form::OwnerAnyText, text) => rest.starts_with('-') && rest.ends_with(text),
+        })
+    }
+}
