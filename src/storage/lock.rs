@@ -189,16 +189,19 @@ pub(super) fn lock(path: &Path) -> Result<DirLock> {
     Ok(DirLock { path: path.to_owned(), root, process, file: Mutex::new(file), id, claims, access })
 }
 
-/// Returns false only if it is certain that nobody has taken the lock whose file is `path`. Without the file this is
-/// not known, because its holder may be about to create it again.
+/// Returns false only if it is certain that nobody has taken the lock whose file is `path`. If that file was removed
+/// or replaced, its holder still has the lock on the directory.
 pub(super) fn may_be_locked(path: &Path) -> bool {
     let held = held().lock();
-    let (Ok(root), Ok(info)) = (info_of_target(parent(path)), info_of_name(path)) else { return true };
+    let is_unknown = |error: io::Error| error.kind() != io::ErrorKind::NotFound;
     // Closing another descriptor of a file could release the lock that this process holds.
-    if !info.is_file || is_held(&held, root.id) || is_held(&held, info.id) {
-        return true;
-    }
-    sys::fs::open(path, OpenMode::Read).and_then(|file| sys::lock::is_locked(&file)).unwrap_or(true)
+    let is_file_locked = |info: FileInfo| match !info.is_file || is_held(&held, info.id) {
+        true => Ok(true),
+        false => sys::fs::open(path, OpenMode::Read).and_then(|file| sys::lock::is_locked(&file)),
+    };
+    info_of_target(parent(path)).map_or_else(is_unknown, |root| is_held(&held, root.id))
+        || info_of_name(path).and_then(is_file_locked).unwrap_or_else(is_unknown)
+        || Claim::is_taken_by_store(parent(path))
 }
 
 /// Locks the directory itself, and its partitions that are elsewhere, behind symbolic links. A copy of the
@@ -442,6 +445,8 @@ mod tests {
         assert_eq!(said, "held");
         assert!(holder(&path).starts_with(&format!("pid {}", child.id())));
         assert!(may_be_locked(&path));
+        std::fs::rename(&path, dir.path().join("moved")).unwrap();
+        assert!(may_be_locked(&path), "the directory is still locked");
         child.kill().unwrap();
         child.wait().unwrap();
         assert!(!may_be_locked(&path), "readers learn that the writer is dead");
