@@ -22,7 +22,8 @@ const FINE_PARTS: u64 = 16;
 /// However low a limit is, segments are not smaller than this.
 const BYTES_MIN: u64 = 16 * 1024;
 
-/// A compaction rewrites a segment in one piece. One of this size fits into the time that closing a store may take.
+/// A compaction, or an erasure of events, rewrites a segment in one piece. One of this size fits into the time that
+/// closing a store may take.
 const COMPACTED_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// However short `retention.ms` is, a segment is written for this long.
@@ -57,7 +58,7 @@ fn within_limits(config: &TopicConfig, max_store_bytes: Option<u64>, closed_byte
     of_topic
         .into_iter()
         .chain(of_store)
-        .chain(config.cleanup.compact.then_some(COMPACTED_BYTES_MAX))
+        .chain((config.cleanup.compact || config.append_only).then_some(COMPACTED_BYTES_MAX))
         .map(|bytes| bytes.max(BYTES_MIN))
         .fold(config.segment_bytes, u64::min)
 }
@@ -162,7 +163,7 @@ mod tests {
         assert_eq!(roll_bytes(&plain().retention_bytes(8 * MIB), Some(16 * MIB), 0), MIB);
         assert_eq!(roll_bytes(&plain().hold_max_bytes(8 * MIB), None, 0), 2 * MIB);
         assert_eq!(roll_bytes(&plain().retention_bytes(0), None, 0), BYTES_MIN);
-        assert_eq!(roll_bytes(&plain().append_only(), Some(MIB), 0), 1 << 30);
+        assert_eq!(roll_bytes(&plain().append_only(), Some(MIB), 0), 64 * MIB);
     }
 
     #[test]
