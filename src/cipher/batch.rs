@@ -13,7 +13,7 @@ use crate::record::{
     BatchBuilder, BatchFields, BatchHeader, Compression, Fill, Invalid, RawRecord, RecordIter, Sealed,
     check_records, compression, decompress, unpacked,
 };
-use crate::types::{Offset, TopicName};
+use crate::types::{Offset, TopicName, TopicRole};
 
 /// The header that has the envelope of a record without a value.
 const SEALED: &str = "logstead-sealed";
@@ -92,7 +92,7 @@ impl LogCipher {
 
     /// Returns true if records can name their subject in the header [`SUBJECT`].
     fn has_subjects(&self) -> bool {
-        self.topic.as_str().ends_with("-changelog")
+        TopicRole::Changelog.fits(self.topic.as_str())
     }
 
     /// Returns what a plain or a stored record names in place of its key, for the keyring.
