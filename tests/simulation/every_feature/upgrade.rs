@@ -1,5 +1,5 @@
-//! The stores that the commits 0cedbfd, 54085a6 and 6b012e2 have left of [`program`](super::program), and the answers
-//! that they gave about them. The archives are never replaced: if a format changes, another one is added.
+//! The stores that the commits 0cedbfd, 54085a6, 6b012e2 and 3196f112 have left of [`program`](super::program), and
+//! the answers that they gave about them. The archives are never replaced: if a format changes, another one is added.
 
 use std::io::Read;
 use std::time::Duration;
@@ -14,6 +14,7 @@ const OF_0CEDBFD: &[u8] = include_bytes!("../../fixtures/every-feature-0cedbfd.t
 const OF_54085A6: &[u8] = include_bytes!("../../fixtures/every-feature-54085a6.tar.zst");
 /// Its stores have a journal.
 const OF_6B012E2: &[u8] = include_bytes!("../../fixtures/every-feature-6b012e2.tar.zst");
+const OF_3196F112: &[u8] = include_bytes!("../../fixtures/every-feature-3196f112.tar.zst");
 
 /// Returns the files below a folder of an archive.
 fn unpacked(archive: &[u8], folder: &str) -> Files {
@@ -44,10 +45,19 @@ fn stores_of_6b012e2_give_the_same_answers() {
     check_answers(OF_6B012E2);
 }
 
-/// Each of four partitions has got the values 0 to 9. After a power cut, only the journal has the later ones.
 #[test]
-fn the_journal_of_6b012e2_is_replayed() {
-    let disk = disk_of(&unpacked(OF_6B012E2, "cut/"));
+fn stores_of_3196f112_give_the_same_answers() {
+    check_answers(OF_3196F112);
+}
+
+#[test]
+fn the_journals_of_6b012e2_and_3196f112_are_replayed() {
+    [OF_6B012E2, OF_3196F112].into_iter().for_each(check_replay);
+}
+
+/// Each of four partitions has got the values 0 to 9. After a power cut, only the journal has the later ones.
+fn check_replay(archive: &[u8]) {
+    let disk = disk_of(&unpacked(archive, "cut/"));
     for store in [options(&disk).open_read_only("/home/data"), options(&disk.kill()).open("/home/data")] {
         assert!(store.as_ref().unwrap().recovery_report().unreadable_files.is_empty());
         let topic = store.as_ref().unwrap().topic("t").unwrap();
