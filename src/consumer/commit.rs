@@ -242,6 +242,13 @@ impl Consumer {
                 position: one.valid_position()?,
             })
         }));
+        for advance in advances.iter().filter(|advance| advance.committed != Some(advance.position)) {
+            advance
+                .topic
+                .log(advance.partition)?
+                .follower()
+                .map_or(Ok(()), |follower| follower.check_not_replaced())?;
+        }
         commit(&member.cell.id, &advances)?;
         let offsets =
             self.committed(self.assigned.iter().map(|one| (one.topic.name.as_str(), one.partition)))?;

@@ -15,14 +15,20 @@ use crate::log::env::cleaner::CleanerWork;
 use crate::metrics::span;
 use crate::record::{BatchHeader, Sealed};
 use crate::segment::{Fill, Segment, WriteFailed};
-use crate::sync::{Arc, Condvar, Mutex, MutexGuard, Ordering, Rank, callback};
+use crate::storage::Open;
+use crate::sync::{Arc, AtomicI64, Condvar, Mutex, MutexGuard, Ordering, Rank, callback};
 use crate::types::Offset;
+
+/// How long appends go on before they check again that the active segment still has its name.
+const NAME_AGE_MS: u64 = 1_000;
 
 /// The end of a log, and the lock under which records are appended.
 #[derive(Debug)]
 pub(super) struct LogWriter {
     tail: Mutex<Tail>,
     rolled: Condvar,
+    /// When the active segment was last found under its name, on the wall clock.
+    found_at_ms: AtomicI64,
 }
 
 /// The end of the log, where records are appended.
@@ -54,7 +60,11 @@ impl LogWriter {
             is_trimmed: false,
             copies: Copies::default(),
         };
-        LogWriter { tail: Mutex::ranked(Rank::LogEnd, tail), rolled: Condvar::new() }
+        LogWriter {
+            tail: Mutex::ranked(Rank::LogEnd, tail),
+            rolled: Condvar::new(),
+            found_at_ms: AtomicI64::new(i64::MIN),
+        }
     }
 
     /// Calls `read` with the active segment and the next offset, while no append runs.
@@ -160,6 +170,22 @@ impl Log {
         Ok(())
     }
 
+    /// Returns an error if another program has moved the active segment, so that the next start would lack new records.
+    #[cold]
+    fn check_not_moved(&self) -> Result<()> {
+        let Some(moved) = self.segments.last().filter(|active| active.check_name().is_err()) else {
+            return Ok(());
+        };
+        self.check_writable()?;
+        // The sync of a deleted file fails, and poisons the log.
+        if self.settings.on_disk() && moved.file(Open::Write)?.is_unlinked()? {
+            return Ok(());
+        }
+        let why = "the directory or its last segment was moved, deleted or replaced while it was open; restore it, or \
+                   close the store and open it again";
+        Err(ErrorKind::LockLost { path: self.dir.to_path_buf(), why: why.to_owned() }.into())
+    }
+
     /// Stamps and encrypts batches if the topic asks for that, and appends them.
     fn store(&self, batches: &mut [Sealed], expected_end: Option<Offset>) -> Result<usize> {
         self.prepare_change()?;
@@ -167,6 +193,10 @@ impl Log {
         // Done before the tail is locked, because the clock is the user's, and new timestamps need a new
         // checksum.
         let now_ms = self.env.clock.now_ms();
+        if now_ms.abs_diff(self.writer.found_at_ms.load(Ordering::Relaxed)) >= NAME_AGE_MS {
+            self.check_not_moved()?;
+            self.writer.found_at_ms.store(now_ms, Ordering::Relaxed);
+        }
         if self.settings.gives_timestamps() {
             batches.iter_mut().for_each(|batch| batch.stamp_append_time(now_ms));
         }

@@ -3,17 +3,20 @@
 //! The answer follows from the locks that are held, and from the files that mark a store as complete. It depends
 //! neither on the time of a file nor on whether the lock file exists, because a copy may keep neither.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::origin;
 use crate::error::Result;
-use crate::storage::{LOCK_FILE, Open, Storage};
+use crate::storage::{LOCK_FILE, Open, Storage, remove_if_there};
 
 /// The file in the root of a store that marks an orderly stop. The next writer removes it before its first change.
 pub(crate) const CLEAN_MARK: &str = ".kafka_cleanshutdown";
 
 /// The file in the root of a store that marks it as a checkpoint of another one.
 pub(crate) const CHECKPOINT_MARK: &str = "logstead-checkpoint";
+
+/// An empty file in the root, which says that the holder of the lock has not recovered the store yet.
+const RECOVERY_MARK: &str = ".logstead-recovering";
 
 /// What file systems and file managers put into any directory, besides names that begin with a dot.
 const SYSTEM_NAMES: [&str; 7] = [
@@ -52,6 +55,48 @@ impl StoreState {
         }
         // A writer may have come and removed the mark since the lock was tested.
         Ok(if is_in_use(storage, root) { StoreState::InUse } else { StoreState::Crashed })
+    }
+}
+
+/// Returns true if a store that is in use still has to be read like a crashed one.
+pub(crate) fn is_being_recovered(storage: &dyn Storage, root: &Path) -> Result<bool> {
+    has(storage, root, RECOVERY_MARK)
+}
+
+/// Keeps [`RECOVERY_MARK`] in a crashed store. Without it, the logs would seem to get shorter when the lock is taken,
+/// and stay so until their ends are published again. It is not synced, because it counts only with a held lock.
+pub(crate) struct RecoveryMark<'s> {
+    storage: &'s dyn Storage,
+    path: Option<PathBuf>,
+}
+
+impl<'s> RecoveryMark<'s> {
+    /// Called just before the lock is taken. Errors are ignored, because a store must open on a full disk.
+    pub(crate) fn set_if_crashed(storage: &'s dyn Storage, root: &Path) -> Self {
+        let has_crashed = matches!(StoreState::of(storage, root), Ok(StoreState::Crashed));
+        let path = has_crashed.then(|| root.join(RECOVERY_MARK));
+        if let Some(path) = &path {
+            let _ = storage.open(path, Open::New);
+        }
+        RecoveryMark { storage, path }
+    }
+
+    /// Removes the file, also if another process has left it. This must succeed before anything is appended.
+    pub(crate) fn remove(mut self, root: &Path) -> Result<()> {
+        if is_being_recovered(self.storage, root)? {
+            remove_if_there(self.storage, &root.join(RECOVERY_MARK))?;
+        }
+        self.path = None;
+        Ok(())
+    }
+}
+
+impl Drop for RecoveryMark<'_> {
+    fn drop(&mut self) {
+        if let Some(path) = &self.path {
+            // If this fails, the next writer removes it.
+            let _ = self.storage.remove_file(path);
+        }
     }
 }
 

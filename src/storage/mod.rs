@@ -20,6 +20,7 @@ mod atomic;
 mod buffer;
 mod contents;
 mod disk;
+mod dry_run;
 mod ledger;
 mod lock;
 mod mmap;
@@ -53,6 +54,7 @@ pub(crate) use atomic::{
 pub(crate) use buffer::Buffer;
 pub(crate) use contents::Contents;
 pub(crate) use disk::Disk;
+pub(crate) use dry_run::DryRun;
 pub(crate) use ledger::Ledger;
 pub(crate) use mmap::{Map, prefetch};
 pub(crate) use read_once::ReadOnce;

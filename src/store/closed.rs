@@ -13,9 +13,9 @@ use super::{Maintenance, Store, StoreOptions};
 use crate::error::{ErrorKind, Result};
 use crate::log::VerifyReport;
 use crate::log::journal::{self, JournalView};
-use crate::log::state::is_marked_clean;
+use crate::log::state::{RecoveryMark, is_marked_clean};
 use crate::sorted::{SortedMap, SortedSet};
-use crate::storage::{EntryKind, LockGuard, Storage, write_new};
+use crate::storage::{DryRun, EntryKind, LockGuard, Storage, write_new};
 use crate::sync::{Arc, OpenStore};
 use crate::topic::catalog::Catalog;
 use crate::types::{Offset, TopicName};
@@ -55,16 +55,19 @@ impl ClosedStore {
         self.options.clone().maintenance(Maintenance::Manual).inbox(false).open(&self.root)
     }
 
-    /// Returns the store as a replay of its journal would leave it, for a caller that writes nothing.
+    /// Returns the store as a replay of its journal would leave it, for a dry run. Changes stay in memory.
     pub(crate) fn viewed(self) -> Result<ClosedStore> {
-        Ok(ClosedStore { storage: JournalView::open(self.storage, &self.root)?, ..self })
+        Ok(ClosedStore {
+            storage: Arc::new(DryRun::new(JournalView::open(self.storage, &self.root)?)),
+            ..self
+        })
     }
 
     /// Takes the lock of a store that exists, and replays its journal.
-    pub(crate) fn lock(&self) -> Result<Box<dyn LockGuard>> {
+    pub(crate) fn lock(&self) -> Result<(RecoveryMark<'_>, Box<dyn LockGuard>)> {
         self.check_exists()?;
         let storage = self.storage.as_ref();
-        let lock = super::open::lock_within(storage, &self.root.join(LOCK), self.options.lock_timeout)?;
+        let (lock, recovering) = super::open::lock_within(storage, &self.root, self.options.lock_timeout)?;
         if self.has(journal::DIR_NAME)? {
             let failed = journal::replay_all(storage, &self.root, self.options.flush_threads)?.failed;
             // The entries of a partition without a directory stay for the one that a repair makes.
@@ -72,11 +75,11 @@ impl ClosedStore {
                 return Err(error);
             }
         }
-        Ok(lock)
+        Ok((recovering, lock))
     }
 
     /// Completes the renames of a checkpoint's refresh that was interrupted, and returns the directory of their
-    /// partition. The store must be locked.
+    /// partition. The store must be locked or [viewed](Self::viewed).
     pub(crate) fn complete_renames(&self) -> Result<Option<PathBuf>> {
         let storage = self.storage.as_ref();
         // Verification reports a marker that cannot be read.

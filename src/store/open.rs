@@ -1,8 +1,8 @@
 //! Opening a store: check whose directory it is, take the lock, find out how it was closed, and find the
 //! topics.
 //!
-//! The order matters. Nothing is written before the lock is held. The marker of a clean shutdown is durably
-//! removed before anything else is changed, so that a crash from then on is detected.
+//! The order matters. Only the [`RecoveryMark`] is written before the lock is held. The marker of a clean shutdown is
+//! durably removed before anything else is changed, so that a crash from then on is detected.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -22,6 +22,7 @@ use crate::log::offset_files::{
 };
 use crate::log::producers::names;
 use crate::log::recovery::unchanged::{CHECKED_PARTITIONS_MAX, is_unchanged};
+use crate::log::state::RecoveryMark;
 use crate::log::{LogEnv, OpenHints, PartitionReport, RecoveryEvent};
 use crate::segment::name::SegmentFile;
 use crate::sorted::{SortedMap, SortedSet};
@@ -68,7 +69,7 @@ pub(super) fn open(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedSt
 fn open_files(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedStore> {
     let storage = env.storage.as_ref();
     let root = &env.root;
-    let (lock, entries) = if env.is_read_only() {
+    let (lock, recovering, entries) = if env.is_read_only() {
         let entries = list_root(storage, root).map_err(|error| match error.is_not_found() {
             true => {
                 let why = "it does not exist; Store::open creates it".to_owned();
@@ -77,7 +78,7 @@ fn open_files(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedStore> 
             false => error,
         })?;
         check_ours(&entries, storage, root)?;
-        (None, entries)
+        (None, None, entries)
     } else {
         match list_root(storage, root) {
             Ok(mut entries) => {
@@ -87,8 +88,8 @@ fn open_files(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedStore> 
             Err(error) if error.is_not_found() => storage.create_dir(root)?,
             Err(error) => return Err(error),
         }
-        let lock = lock_within(storage, &root.join(LOCK), lock_timeout)?;
-        (Some(lock), list_root(storage, root)?)
+        let (lock, recovering) = lock_within(storage, root, lock_timeout)?;
+        (Some(lock), Some(recovering), list_root(storage, root)?)
     };
     let mut report = RecoveryReport::default();
     let marker = read_marker(env, &mut report)?;
@@ -166,20 +167,22 @@ fn open_files(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedStore> 
     if looks && !env.is_read_only() {
         recover_all(env, &mut opened)?;
     }
+    recovering.map_or(Ok(()), |mark| mark.remove(root))?;
     Ok(opened)
 }
 
 /// Takes the lock of the directory. The system's locks cannot wait with a timeout, so this tries again and again.
-pub(super) fn lock_within(
-    storage: &dyn Storage,
-    path: &Path,
+pub(super) fn lock_within<'s>(
+    storage: &'s dyn Storage,
+    root: &Path,
     timeout: Duration,
-) -> Result<Box<dyn LockGuard>> {
+) -> Result<(Box<dyn LockGuard>, RecoveryMark<'s>)> {
     const PAUSE: Duration = Duration::from_millis(10);
     let began = Instant::now();
     loop {
         let left = timeout.saturating_sub(began.elapsed());
-        match storage.lock(path) {
+        let recovering = RecoveryMark::set_if_crashed(storage, root);
+        match storage.lock(&root.join(LOCK)).map(|lock| (lock, recovering)) {
             Err(error) if matches!(error.kind(), ErrorKind::Locked { .. }) && !left.is_zero() => {
                 std::thread::sleep(left.min(PAUSE));
             }

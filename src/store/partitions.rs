@@ -36,6 +36,7 @@ pub(super) fn make_partitions(
     if partitions.is_empty() {
         return Ok(());
     }
+    env.journal.release_names(env, name.as_str(), &partitions)?;
     let (partitions, dirs): (Vec<u32>, _) = (partitions.collect(), Dirs::new(env, name, id));
     in_parallel(env.pool.threads_max(), &partitions, |partition| {
         match dirs.belongs_to_other_topic(*partition)? {

@@ -18,7 +18,8 @@ use crate::log::recovery::start::{StartSources, read_start};
 use crate::log::state::is_in_use;
 use crate::log::{Claims, VerifyReport, compact, readable, verify};
 use crate::segment::name::{self, SegmentFile};
-use crate::storage::{Storage, read_small};
+use crate::storage::{File, Open, Storage, read_small};
+use crate::sync::Arc;
 use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicState};
 use crate::types::{Offset, TopicName};
 
@@ -81,12 +82,22 @@ struct Root<'v> {
 
 /// The contents of the files in the root directory.
 struct RootFiles {
-    clean: bool,
+    /// The mark of a clean stop, which was opened before the other files were read.
+    clean_mark: Option<Arc<dyn File>>,
     /// Set if the directory is a checkpoint.
     marker: Option<Marker>,
     catalog: Option<Catalog>,
     recovery_points: Offsets,
     log_starts: Offsets,
+}
+
+impl RootFiles {
+    /// Returns true if nothing has changed since an orderly stop. A writer removes the mark before its first change,
+    /// and makes another file when it stops. That has another id, because this one is still open.
+    fn is_clean(&self, storage: &dyn Storage, root: &Path) -> bool {
+        let now = || storage.open(&root.join(CLEAN_SHUTDOWN), Open::Read);
+        self.clean_mark.as_ref().is_some_and(|mark| now().is_ok_and(|now| now.id() == mark.id()))
+    }
 }
 
 impl Root<'_> {
@@ -109,12 +120,11 @@ impl Root<'_> {
             let why = "the last refresh did not finish, so a transaction can be here in part; refresh the checkpoint";
             self.report.damage(&root.join(marker::FILE_NAME), 0, why);
         }
-        let clean = entries.iter().any(|entry| entry.name == CLEAN_SHUTDOWN);
         if lacks_catalog(storage, root, &entries) {
             let why = "it is missing; the topics are found by their directories, but their settings are lost";
             self.report.damage(&root.join(catalog::FILE_NAME), 0, why);
         }
-        let said = self.root_files(clean, marker)?;
+        let said = self.root_files(marker)?;
         let none = Catalog::empty(root);
         let mut found =
             partition_dirs(storage, root, &list_root(storage, root)?, said.catalog.as_ref().unwrap_or(&none));
@@ -145,8 +155,15 @@ impl Root<'_> {
         Ok(())
     }
 
-    fn root_files(&mut self, clean: bool, marker: Option<Marker>) -> Result<RootFiles> {
+    fn root_files(&mut self, marker: Option<Marker>) -> Result<RootFiles> {
         let (storage, root) = (self.storage, self.root);
+        let clean_mark = match storage
+            .open(&root.join(CLEAN_SHUTDOWN), Open::Read)
+            .and_then(|mark| mark.stay_open().map(|()| mark))
+        {
+            Err(error) if error.is_moved() => None,
+            mark => Some(mark?),
+        };
         let topics = Catalog::read(storage, root);
         let topics = readable(topics, &root.join(catalog::FILE_NAME), self.report)?;
         if let Some((file, why)) = topics.as_ref().and_then(|catalog| catalog.damage.clone()) {
@@ -169,7 +186,7 @@ impl Root<'_> {
         {
             self.report.damage(&path, 0, "it has no line with \"version=\"");
         }
-        Ok(RootFiles { clean, marker, catalog: topics, recovery_points, log_starts })
+        Ok(RootFiles { clean_mark, marker, catalog: topics, recovery_points, log_starts })
     }
 
     /// `entry` is set if this crate created the topic.
@@ -183,8 +200,10 @@ impl Root<'_> {
         let dir = self.root.join(format!("{name}-{partition}"));
         let key = (name.to_string(), i32::try_from(partition).unwrap_or(i32::MAX));
         let log_start = said.log_starts.get(&key).copied();
+        let clean = said.is_clean(self.storage, self.root);
+        let report_before = clean.then(|| self.report.clone());
         let claims = Claims {
-            clean: said.clean,
+            clean,
             contiguous: entry.is_some(),
             unsynced_window: entry.and_then(|entry| entry.config.unsynced_window()),
             recovery_point: said.recovery_points.get(&key).copied(),
@@ -195,7 +214,12 @@ impl Root<'_> {
         let looked = verify(self.storage, &dir, claims, self.report)
             .and_then(|()| self.small_files(&dir))
             .and_then(|()| self.metadata(&dir, entry))
-            .and_then(|()| self.starts(&dir, entry.is_some(), said, log_start));
+            .and_then(|()| self.starts(&dir, entry.is_some(), clean, log_start));
+        if let Some(report) = report_before.filter(|_| !said.is_clean(self.storage, self.root)) {
+            // A writer has begun meanwhile, so the rules for a closed store did not apply.
+            *self.report = report;
+            return self.partition(name, partition, entry, said);
+        }
         match looked {
             Err(error) if error.is_not_found() => self.report.damage(&dir, 0, "the directory is missing"),
             other => other?,
@@ -222,22 +246,17 @@ impl Root<'_> {
 
     /// Compares the files that contain the start of the log. They can differ while a writer changes it, and
     /// after a crash.
-    fn starts(
-        &mut self,
-        dir: &Path,
-        ours: bool,
-        said: &RootFiles,
-        offset_file: Option<Offset>,
-    ) -> Result<()> {
+    fn starts(&mut self, dir: &Path, ours: bool, clean: bool, offset_file: Option<Offset>) -> Result<()> {
         if !ours {
             return Ok(());
         }
+        // A writer changes these two files in the opposite order.
+        let epochs =
+            read_epochs(self.storage, &dir.join(LEADER_EPOCHS)).ok().filter(|epochs| !epochs.is_empty());
         let own = match read_start(self.storage, dir) {
             Err(error) if error.is_corrupt() => None,
             own => own?,
         };
-        let epochs =
-            read_epochs(self.storage, &dir.join(LEADER_EPOCHS)).ok().filter(|epochs| !epochs.is_empty());
         let entries = self.storage.list(dir)?;
         let mut bases = Vec::new();
         for entry in &entries {
@@ -263,7 +282,7 @@ impl Root<'_> {
         for base in lost {
             self.report.damage(&dir.join(name::log(base)), 0, WITHOUT_LOG);
         }
-        let found = if said.clean { told.difference(&bases) } else { told.unconfirmed(&bases) };
+        let found = if clean { told.difference(&bases) } else { told.unconfirmed(&bases) };
         if let Some((file, why)) = found {
             let dir = if file == LOG_STARTS { self.root } else { dir };
             self.report.damage(&dir.join(file), 0, why);

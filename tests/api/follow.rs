@@ -453,13 +453,14 @@ fn lost_records_are_not_mixed_with_those_that_replaced_them() {
     writer.append(3, Acks::Leader);
     let image = writer.home.path().join("image");
     common::copy_dir(&writer.dir(), &image);
-    // Without this file, readers must assume that the writer is still running.
-    fs::remove_file(image.join(".lock")).unwrap();
+    // If the lock cannot be tested, readers must assume that the writer is still running.
+    fs::remove_file(image.join(".lock")).and_then(|()| fs::create_dir(image.join(".lock"))).unwrap();
     let reader = Store::options().read_only(ReadOnly::Written).open_read_only(&image).unwrap();
     let careful = Store::open_read_only(&image).unwrap();
     let mut consumers = [consumer(&reader), consumer(&careful)];
     expect(&mut consumers[0], 0, 5);
     expect(&mut consumers[1], 0, 2);
+    fs::remove_dir(image.join(".lock")).unwrap();
     // A power cut loses two records, and the writer then writes three others.
     let log = image.join("t-0/00000000000000000000.log");
     let len = fs::metadata(&log).unwrap().len();

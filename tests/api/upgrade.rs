@@ -132,11 +132,10 @@ fn codecs(files: &[(PathBuf, Vec<u8>)], topic: &str) -> BTreeSet<u8> {
 
 /// Checks a store in `dir`: opens it read-only and for writing, appends to it, and opens it again.
 fn opens(dir: &Path, clean: bool) {
-    let holds = |store: &Store, read_only: bool, more: i64| {
+    let holds = |store: &Store, more: i64| {
         for (topic, p, sent) in SENT {
             let torn = if p == 0 { UNSYNCED / 2 } else { UNSYNCED };
-            // A read-only store shows only the committed records of a `Disk` topic.
-            let uncommitted = if clean || read_only && topic == "orders" { 0 } else { torn };
+            let uncommitted = if clean { 0 } else { torn };
             let found = check(&store.topic(topic).unwrap().partition(p).unwrap());
             assert_eq!(found, sent + uncommitted + more, "{topic}-{p}");
         }
@@ -144,7 +143,7 @@ fn opens(dir: &Path, clean: bool) {
     let report = Store::verify(dir).unwrap();
     assert!(report.is_sound() && report.unchecked.is_empty(), "{report}");
     let reader = Store::open_read_only(dir).unwrap();
-    holds(&reader, true, 0);
+    holds(&reader, 0);
     reader.close().unwrap();
 
     let store = Store::open(dir).unwrap();
@@ -159,7 +158,7 @@ fn opens(dir: &Path, clean: bool) {
     assert!(settings("orders").contains(&("logstead.durability", Durability::Disk.to_string())));
     assert!(settings("clicks").contains(&("logstead.durability", Durability::PageCache.to_string())));
     assert!(settings("clicks").contains(&("segment.bytes", "2500".to_owned())));
-    holds(&store, false, 0);
+    holds(&store, 0);
     for (topic, p, _) in SENT {
         let partition = store.topic(topic).unwrap().partition(p).unwrap();
         let end = partition.try_high_watermark().unwrap();
@@ -173,7 +172,7 @@ fn opens(dir: &Path, clean: bool) {
     store.close().unwrap();
     let store = Store::open(dir).unwrap();
     assert!(store.recovery_report().clean);
-    holds(&store, false, 1);
+    holds(&store, 1);
 }
 
 #[test]

@@ -30,6 +30,7 @@ mod inbox;
 mod journal;
 mod lost_files;
 mod model;
+mod outside;
 mod positions_model;
 mod reading_model;
 mod resume_model;

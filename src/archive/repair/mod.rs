@@ -29,14 +29,14 @@ use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
 use crate::log::offset_files::{LOG_STARTS, RECOVERY_POINTS, read_offsets};
 use crate::log::producers::names::{self, ProducerNames};
-use crate::log::{Finding, VerifyReport, journal, origin};
+use crate::log::{Finding, VerifyReport, compact, journal, origin};
 use crate::sorted::SortedSet;
 use crate::storage::{read_small, replace};
 use crate::store::{ClosedStore, METADATA, StoreOptions};
 use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicId, TopicState};
 use crate::types::Offset;
 use backup::Backup;
-use partition::PartitionRepair;
+use partition::{PartitionRepair, is_exchanging};
 use survey::Facts;
 
 /// Repairs a store that is not open: puts damaged bytes back from an archive or a checkpoint, and builds damaged
@@ -196,11 +196,7 @@ impl Repair {
     pub fn execute(&self, dir: impl AsRef<Path>) -> Result<RepairReport> {
         let store = ClosedStore::new(&self.options, dir.as_ref())?;
         let lock = store.lock()?;
-        let renamed = store.complete_renames()?;
         let mut report = self.run(&store, true)?;
-        renamed
-            .into_iter()
-            .for_each(|dir| report.note(dir, 0, "the renames of an interrupted refresh are completed"));
         drop(lock);
         if report == RepairReport::default() && !store.is_mixed() {
             return Ok(report);
@@ -255,13 +251,20 @@ impl Repair {
             let why = "it is a backup of another store; name one of this store, or none".to_owned();
             return Err(ErrorKind::ArchiveRefused { archive, why }.into());
         }
-        let (verified, report) = (self.verify(store)?, RepairReport::default());
+        let mut report = RepairReport::default();
+        if let Some(dir) = store.complete_renames()? {
+            report.note(dir, 0, "the renames of an interrupted refresh are completed");
+        }
+        let mut verified = self.verify(store)?;
         let mut root = RootRepair { store, backup: &backup, verified: &verified, writes, report };
         let (catalog, names) = (root.catalog()?, root.names()?);
         let is_same_store = root.meta()?;
         let (storage, mut report) = (store.storage.as_ref(), root.finish(self.accept_loss));
         let offsets = |name| read_offsets(storage, &store.root.join(name)).unwrap_or_default();
         let (starts, ends, is_clean) = (offsets(LOG_STARTS), offsets(RECOVERY_POINTS), store.is_clean()?);
+        if end_compactions(store, &catalog, &verified, &mut report)? {
+            verified = self.verify(store)?;
+        }
         let of_broker = TopicConfig::default();
         for id in partitions(store, &catalog)? {
             let (entry, dir) = (catalog.topics.get(&id.topic), store.root.join(id.to_string()));
@@ -291,6 +294,29 @@ impl Repair {
         }
         Ok(report)
     }
+}
+
+/// Completes or reverts the interrupted compactions of damaged partitions, as a recovery does. Returns true if there
+/// were any. What was found in these partitions is then of other files.
+fn end_compactions(
+    store: &ClosedStore,
+    catalog: &Catalog,
+    verified: &VerifyReport,
+    report: &mut RepairReport,
+) -> Result<bool> {
+    let (storage, before) = (store.storage.as_ref(), report.repaired.len());
+    for id in partitions(store, catalog)? {
+        let dir = store.root.join(id.to_string());
+        let is_ours = catalog.topics.get(&id.topic).is_some_and(|entry| entry.state == TopicState::Ready);
+        // If it cannot be ended, the damage is reported as remaining.
+        if verified.damaged.iter().any(|finding| finding.file.starts_with(&dir))
+            && is_exchanging(storage, &dir)
+            && compact::settle(storage, &dir, is_ours, &mut Vec::new()).is_ok()
+        {
+            report.note(dir, 0, "its interrupted compaction is completed or reverted");
+        }
+    }
+    Ok(report.repaired.len() > before)
 }
 
 /// Returns the partitions of the catalog, and those of a broker.

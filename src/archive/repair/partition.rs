@@ -74,12 +74,8 @@ impl PartitionRepair<'_> {
     /// Returns `None` if the partition is in a state that only its recovery can handle.
     fn survey<'f>(&mut self, facts: Facts<'f>) -> Result<Option<Survey<'f>>> {
         let Facts { storage, dir, .. } = facts;
-        let is_swap = |name: &str| SegmentFile::parse(name) == Some(SegmentFile::Swap);
-        let is_exchanging = Cleaned::read(storage, dir).is_ok_and(|cleaned| cleaned.swap.is_some())
-            || storage.list(dir).is_ok_and(|files| files.iter().any(|file| is_swap(&file.name)));
-        if is_exchanging
-            && (!self.writes
-                || compact::settle(storage, dir, facts.topic_id.is_some(), &mut Vec::new()).is_err())
+        if is_exchanging(storage, dir)
+            && compact::settle(storage, dir, facts.topic_id.is_some(), &mut Vec::new()).is_err()
         {
             return Ok(None);
         }
@@ -309,6 +305,13 @@ impl PartitionRepair<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns true if a compaction was replacing segments when the store stopped.
+pub(super) fn is_exchanging(storage: &dyn Storage, dir: &Path) -> bool {
+    let is_swap = |name: &str| SegmentFile::parse(name) == Some(SegmentFile::Swap);
+    Cleaned::read(storage, dir).is_ok_and(|cleaned| cleaned.swap.is_some())
+        || storage.list(dir).is_ok_and(|files| files.iter().any(|file| is_swap(&file.name)))
 }
 
 /// Returns the name under which a file is written. If a crash leaves it, the next open removes it.

@@ -15,7 +15,7 @@ use std::path::Path;
 use crate::error::Result;
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::LogCore;
-use crate::log::state::StoreState;
+use crate::log::state::{StoreState, is_being_recovered};
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Fault, Segment};
 use crate::storage::{EntryKind, File, Open, Storage, read_small};
@@ -120,16 +120,17 @@ impl Committed {
 /// Returns true if the file may lack the last commits, because it was not synced and its writer has not ended in order.
 /// The file system can have lost it without a restart of the machine. The log then ends where a recovery would end it.
 pub(in crate::log) fn is_outlived(storage: &dyn Storage, dir: &Path) -> Result<bool> {
-    match StoreState::of(storage, dir.parent().unwrap_or(dir))? {
+    let root = dir.parent().unwrap_or(dir);
+    match StoreState::of(storage, root)? {
         StoreState::Crashed => Ok(true),
-        // The writer may not have recovered this partition yet.
-        StoreState::InUse => is_from_before_restart(storage, dir),
+        // The writer may also have failed to recover this partition, or be of a version that marks no recovery.
+        StoreState::InUse => Ok(is_being_recovered(storage, root)? || is_from_before_restart(storage, dir)?),
         StoreState::Closed | StoreState::NoStore => Ok(false),
     }
 }
 
 /// Returns true if the machine has restarted since the file was last written.
-pub(in crate::log) fn is_from_before_restart(storage: &dyn Storage, dir: &Path) -> Result<bool> {
+fn is_from_before_restart(storage: &dyn Storage, dir: &Path) -> Result<bool> {
     match storage.open(&dir.join(FILE_NAME), Open::Read) {
         Ok(file) => Ok(storage.has_restarted_since(file.modified_ms()?)),
         Err(error) if error.is_not_found() => Ok(false),

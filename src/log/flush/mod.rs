@@ -7,7 +7,9 @@ pub(super) mod group_commit;
 pub(super) mod multi_log;
 pub(super) mod unsynced;
 
+use super::journal::TopicTag;
 use crate::metrics::SyncCounter;
+use crate::sync::OnceLock;
 use committed_file::CommittedFile;
 use completions::Completions;
 use group_commit::SyncLeader;
@@ -23,6 +25,8 @@ pub(super) struct LogFlush {
     completions: Completions,
     pub(super) unsynced: Unsynced,
     pub(super) committed_file: CommittedFile,
+    /// Read when the log first takes part in a frame of the journal.
+    pub(super) topic_tag: OnceLock<Option<TopicTag>>,
     pub(super) times: SyncCounter,
 }
 

@@ -11,12 +11,14 @@
 //! - Records of a later topic with the same name are never taken for those of this one.
 //! - If a committed end is published, the high watermark never passes it and never moves back.
 //! - If not, a writer may cut its log after a crash, and then the high watermark moves back with the log.
+//! - If the files are replaced by a copy that lacks the last known batch, every later check returns an error.
 //! - Only files that no recovery can cut are mapped: closed ones below a published committed end.
 //! - While there are readers, the names in the directory and the log's start are checked at least once a
 //!   second.
 //! - In a checkpoint, files are replaced under their names, so each check opens them by name. While a refresh
 //!   replaces segments by compacted ones, a reader keeps the segments that it has.
 
+mod last_batch;
 pub(super) mod snapshot;
 pub(super) mod watcher;
 
@@ -30,13 +32,13 @@ use super::recovery::open::Opening;
 use super::recovery::start::{self, confirmed};
 use super::{Log, LogEnv, OpenHints, checkpoint, compact};
 use crate::error::{Error, ErrorKind, Result};
-use crate::limits::BATCH_HEADER_BYTES;
 use crate::record::BatchHeader;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Fault, Segment, Step};
 use crate::storage::{File, Open, read_small};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
 use crate::types::{Durability, Offset, ReadVisibility};
+use last_batch::LastBatch;
 
 /// How long the names in a directory are not checked again while a reader is active.
 pub(super) const NAMES_AGE: Duration = Duration::from_secs(1);
@@ -80,18 +82,21 @@ struct FollowerProgress {
     has_committed_end: bool,
     /// Whether there are records but no committed end, although there should be one.
     lacks_committed_end: bool,
-    /// The position and the header of the last batch, if no committed end is published.
-    last: Option<(u64, [u8; BATCH_HEADER_BYTES])>,
+    last: Option<LastBatch>,
     /// When the names in the directory were last compared, on the monotonic clock.
     compared_at: Duration,
     /// The content of `partition.metadata`. It is different for a later topic with the same name.
     identity: Option<Vec<u8>>,
+    /// That file and the time of its last write. They are different in a copy.
+    identity_file: Option<((u64, u64), i64)>,
     /// The leader epoch file (file and time of its last write) from which the log's start was read.
     start_of: Option<((u64, u64), i64)>,
     /// Whether the store is a checkpoint, whose files are replaced under their names.
     is_copy: bool,
     /// Whether the directory no longer belongs to this topic.
     gone: bool,
+    /// Whether the directory was replaced by one that lacks known records.
+    is_replaced: bool,
     /// How often the files were opened again.
     reloads: u64,
 }
@@ -100,8 +105,7 @@ struct FollowerProgress {
 struct NewBatches {
     end: u64,
     next_offset: Offset,
-    /// The position of the last new batch.
-    last: Option<u64>,
+    last: Option<LastBatch>,
 }
 
 /// Why the files must be opened again.
@@ -134,6 +138,7 @@ impl<'l> Follower<'l> {
         state.compared_at = env.clock.monotonic();
         state.is_copy = checkpoint::is_finished(env.storage.as_ref(), &env.root)?.is_some();
         state.identity = self.identity()?;
+        state.identity_file = self.identity_file();
         // The start that the store read when it was opened may be outdated.
         self.take_start()?;
         self.remember_last(&mut state)
@@ -171,6 +176,11 @@ impl<'l> Follower<'l> {
     /// Takes over what the writer has done since the last check.
     pub(super) fn refresh(&self) -> Result<()> {
         self.refresh_within(NAMES_AGE)
+    }
+
+    /// Returns an error if the files no longer have the records that were read, so that no position may be committed.
+    pub(crate) fn check_not_replaced(&self) -> Result<()> {
+        self.refresh_within(Duration::ZERO)
     }
 
     /// Like [`Follower::refresh`]. Compares the names in the directory if the last comparison is `names_age` old.
@@ -211,6 +221,9 @@ impl<'l> Follower<'l> {
         if state.gone {
             return Err(self.deleted());
         }
+        if state.is_replaced {
+            return Err(self.replaced());
+        }
         let compares = self.log.env.clock.monotonic().saturating_sub(state.compared_at) >= names_age;
         if compares || state.is_copy {
             // The name may now lead to another file.
@@ -234,9 +247,12 @@ impl<'l> Follower<'l> {
         if !self.log.contiguous || self.log.env.shows(ReadVisibility::Written) {
             return self.take_written(state);
         }
+        let is_by_name = state.slot.is_none() && !state.is_copy;
         let slot = self.read_slot(state)?;
         state.has_committed_end = matches!(slot, FileContent::At(_));
         match slot {
+            // This end may be that of another directory than the one with the open segment.
+            FileContent::At(_) if is_by_name && self.has_lost_active() => Ok(Some(Reload::Moved)),
             FileContent::At(committed) => self.take_committed(state, committed),
             FileContent::Absent if self.log.config().durability == Durability::Disk => {
                 // The writer creates this file before the first record, unless that failed.
@@ -248,6 +264,18 @@ impl<'l> Follower<'l> {
             FileContent::Unreadable => Ok(None),
             FileContent::Absent | FileContent::Empty => self.take_written(state),
         }
+    }
+
+    fn has_lost_active(&self) -> bool {
+        self.log.segments.last().is_some_and(|active| active.check_name().is_err())
+    }
+
+    /// Returns true if the open file of the active segment has other bytes in the place of the last known batch.
+    fn is_overwritten(&self, state: &FollowerProgress) -> Result<bool> {
+        state
+            .last
+            .zip(self.log.segments.last())
+            .map_or(Ok(false), |(last, active)| last.is_overwritten(&active))
     }
 
     fn read_slot(&self, state: &mut FollowerProgress) -> Result<FileContent> {
@@ -276,6 +304,9 @@ impl<'l> Follower<'l> {
         if committed.segment_base != active.base() || to <= from || active.file(Open::Read)?.len()? < to {
             return Ok(Some(Reload::Names));
         }
+        if self.is_overwritten(state)? {
+            return Ok(Some(Reload::Moved));
+        }
         if from == 0 {
             // The file may have been opened only now.
             self.check_identity(state)?;
@@ -286,6 +317,7 @@ impl<'l> Follower<'l> {
             // These batches are committed but damaged. Reads report them and continue after them.
             active.set_damaged();
         }
+        state.last = noted.last.or(state.last);
         active.set_end(to);
         active.ends_before(committed.end_offset);
         self.publish(committed.end_offset);
@@ -300,7 +332,7 @@ impl<'l> Follower<'l> {
             file => file?,
         };
         let (from, len) = (active.written(), file.len()?);
-        if len < from || (len > from && !has_last_batch(file.as_ref(), state.last)?) {
+        if len < from || (len > from && self.is_overwritten(state)?) {
             return Ok(Some(Reload::Cut));
         }
         if len > from {
@@ -310,7 +342,7 @@ impl<'l> Follower<'l> {
             }
             let noted = self.add_batches(&active, from..len, true)?;
             if let Some(last) = noted.last {
-                state.last = header_at(file.as_ref(), last)?;
+                state.last = Some(last);
                 active.set_end(noted.end);
                 self.publish(noted.next_offset);
             }
@@ -347,7 +379,7 @@ impl<'l> Follower<'l> {
                     noted = NewBatches {
                         end: scan.position(),
                         next_offset: header.next_offset(),
-                        last: Some(position),
+                        last: Some(LastBatch::new(active, position, &header)),
                     };
                 }
                 _ => return Ok(noted),
@@ -362,14 +394,16 @@ impl<'l> Follower<'l> {
         in_reach && behind
     }
 
-    /// Remembers the last batch, to detect later if the log was cut.
+    /// Remembers the last batch, to detect later if the log was cut or replaced.
     fn remember_last(&self, state: &mut FollowerProgress) -> Result<()> {
-        let Some(active) = self.log.segments.last().filter(|active| active.written() > 0) else {
+        let Some(segment) = self.log.segments.all().into_iter().rfind(|segment| segment.written() > 0) else {
             state.last = None;
             return Ok(());
         };
-        state.last = match active.find(self.log.high_watermark() - 1) {
-            Ok(Some(found)) => header_at(active.file(Open::Read)?.as_ref(), found.position)?,
+        state.last = match segment.find(self.log.high_watermark() - 1) {
+            Ok(Some(found)) => Some(LastBatch::new(&segment, found.position, &found.header)),
+            // The writer may have deleted or compacted it. Other errors are returned to its readers.
+            Err(_) if segment.is_sealed() => None,
             Err(Fault::Disk(error)) => return Err(error),
             Ok(None) | Err(Fault::Bytes { .. }) => None,
         };
@@ -398,6 +432,12 @@ impl<'l> Follower<'l> {
             }
             entries => entries?,
         };
+        if self.has_lost_active() {
+            return Ok(Some(Reload::Moved));
+        }
+        if self.is_overwritten(state)? {
+            return Ok(Some(if state.has_committed_end { Reload::Moved } else { Reload::Cut }));
+        }
         if entries.iter().any(|entry| entry.name == start::FILE_NAME) {
             let own = unreadable_is_none(start::read_start(self.log.env.storage.as_ref(), &self.log.dir))?;
             self.log
@@ -484,6 +524,29 @@ impl<'l> Follower<'l> {
         Err(self.deleted())
     }
 
+    fn identity_file(&self) -> Option<((u64, u64), i64)> {
+        let file = self.log.env.storage.open(&self.log.dir.join("partition.metadata"), Open::Read).ok()?;
+        Some((file.id(), file.modified_ms().ok()?))
+    }
+
+    /// Returns true if a recovery or a broker may have cut off known records: they need not have been durable, and the
+    /// directory is still the same.
+    fn may_be_cut(&self, state: &FollowerProgress) -> bool {
+        let log = self.log;
+        let shows_durable =
+            log.config().durability == Durability::Disk && log.env.shows(ReadVisibility::Committed);
+        !log.contiguous || (!shows_durable || state.is_copy) && state.identity_file == self.identity_file()
+    }
+
+    #[cold]
+    fn replaced(&self) -> Error {
+        let why = format!(
+            "{}-{} was replaced by an older copy, which lacks records that this reader has seen; open the store again",
+            self.log.topic, self.log.partition
+        );
+        ErrorKind::NotAStore { path: self.log.env.root.clone(), why }.into()
+    }
+
     fn deleted(&self) -> Error {
         ErrorKind::TopicDeleted { topic: self.log.topic.to_string() }.into()
     }
@@ -524,18 +587,25 @@ impl<'l> Follower<'l> {
                 Err(error) if error.is_moved() => break,
                 Err(error) => return Err(error),
             };
-            if opening.is_limited() && next < self.log.high_watermark() {
-                return Ok(());
-            }
+            let is_shorter = next < self.log.high_watermark();
+            let has_lost =
+                state.last.map_or(Ok(false), |last| last.is_lost(&opening, &segments, is_shorter))?;
             if state.is_copy && checkpoint::is_unfinished(&self.log.env) {
                 // A refresh has started meanwhile, so the segments that were found may be incomplete.
                 return Ok(());
             }
             self.check_identity(state)?;
+            state.is_replaced |= has_lost && !self.may_be_cut(state);
+            if state.is_replaced {
+                return Err(self.replaced());
+            }
+            if opening.is_limited() && is_shorter {
+                return Ok(());
+            }
             let log_start = opening.log_start(&segments);
             // The old state of the producers refers to segments that may be gone.
             self.log.producers.replace(opening.producers(&segments, log_start, next)?);
-            if why == Reload::Cut {
+            if why == Reload::Cut || has_lost {
                 self.log.key_index.distrust();
             }
             // A segment may have the same length as the one that it has replaced.
@@ -626,19 +696,5 @@ fn unreadable_is_none<T>(result: Result<Option<T>>) -> Result<Option<T>> {
     match result {
         Err(error) if error.is_corrupt() => Ok(None),
         other => other,
-    }
-}
-
-fn header_at(file: &dyn File, position: u64) -> Result<Option<(u64, [u8; BATCH_HEADER_BYTES])>> {
-    let mut header = [0; BATCH_HEADER_BYTES];
-    let read = file.read_at(&mut header, position)?;
-    Ok((read == BATCH_HEADER_BYTES).then_some((position, header)))
-}
-
-/// Returns true if the file still contains the last batch that was read.
-fn has_last_batch(file: &dyn File, last: Option<(u64, [u8; BATCH_HEADER_BYTES])>) -> Result<bool> {
-    match last {
-        None => Ok(true),
-        Some((position, _)) => Ok(header_at(file, position)? == last),
     }
 }

@@ -55,6 +55,7 @@ pub(crate) fn open_snapshot(
         if attempt >= QUICK_ATTEMPTS {
             std::thread::sleep(PAUSE);
         }
+        let is_outlived = committed_file::is_outlived(storage.as_ref(), &dir)?;
         let files = match directory.take() {
             Ok(Some(files)) => files,
             Ok(None) => continue,
@@ -64,9 +65,13 @@ pub(crate) fn open_snapshot(
             }
             Err(error) => return Err(error),
         };
-        let env_of_snapshot = Arc::new(
-            env.with_storage(Arc::new(SnapshotStorage::new(storage, &dir, files)), ReadVisibility::Committed),
-        );
+        if is_outlived && !committed_file::is_outlived(storage.as_ref(), &dir)? {
+            // A new writer may have appended records that are not committed.
+            continue;
+        }
+        let visibility = if is_outlived { ReadVisibility::Written } else { ReadVisibility::Committed };
+        let env_of_snapshot =
+            Arc::new(env.with_storage(Arc::new(SnapshotStorage::new(storage, &dir, files)), visibility));
         let hints = OpenHints { clean: false, ..hints.clone() };
         let opened =
             Log::open_once(&env_of_snapshot, topic, partition, &config, hints.clone(), Arc::default());
@@ -128,9 +133,6 @@ impl DirectorySnapshot<'_> {
         let cleaned = compact::readable(self.storage.as_ref(), self.dir)?;
         // Read before the files are listed, so that these contain everything below the committed end.
         let committed = committed_file::read_settled(self.storage.as_ref(), self.dir)?;
-        // After a kill, a copy stays at the published end. The next writer shows that end until it has recovered, and
-        // would seem to lack records of a copy that went further.
-        let is_outlived = committed_file::is_from_before_restart(self.storage.as_ref(), self.dir)?;
         let Some(mut listed) = self.list(&cleaned)? else { return Ok(None) };
         let mut files = Vec::with_capacity(listed.len());
         // The newest segments come first, because the oldest ones are opened only if there is room.
@@ -161,8 +163,7 @@ impl DirectorySnapshot<'_> {
         let is_compacted = cleaned != Cleaned::default();
         let cleaned = Cleaned { swap: None, ..cleaned }.encode();
         files.extend(is_compacted.then(|| small_file(compact::FILE_NAME, cleaned, 0)));
-        let written_ms = if is_outlived { 0 } else { i64::MAX };
-        files.extend(committed.map(|bytes| small_file(committed_file::FILE_NAME, bytes, written_ms)));
+        files.extend(committed.map(|bytes| small_file(committed_file::FILE_NAME, bytes, i64::MAX)));
         Ok(Some(files))
     }
 

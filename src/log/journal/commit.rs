@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use super::format::{Entry, FIRST_FRAME, FrameBuilder};
+use super::replay::read_tag;
 use super::{FRAME_AGE, Journal, Journaled, Member, Place};
 use crate::error::{Result, each};
 use crate::failures::Work;
@@ -114,10 +115,14 @@ impl<'c> Commit<'c> {
         if log.segments.last()?.file(Open::Write).and_then(|file| file.is_unlinked()).ok()? {
             return None;
         }
+        if log.flush.topic_tag.get().is_none() {
+            let _ = log.flush.topic_tag.set(read_tag(self.env.storage.as_ref(), &log.dir).ok()?);
+        }
+        let tag = *log.flush.topic_tag.get()?;
         let mut tail = log.writer.lock_end();
         let (segment, next_offset) = (Arc::clone(tail.active()), tail.next_offset());
         let (position, bytes) = tail.copies().not_durable(&segment)?;
-        let entry = Entry { topic, partition, base: segment.base(), position, next_offset, bytes };
+        let entry = Entry { tag, topic, partition, base: segment.base(), position, next_offset, bytes };
         let last_len: usize =
             last.iter().map(|batch| Entry { bytes: batch.bytes(), ..entry }.encoded_len()).sum();
         if !can_be_journaled(log, &segment, self.place.device)
@@ -128,7 +133,7 @@ impl<'c> Commit<'c> {
         self.frame.push(&entry);
         let last_at = entry.end();
         let mut entry =
-            Entry { topic, partition, base: segment.base(), position: last_at, next_offset, bytes: &[] };
+            Entry { tag, topic, partition, base: segment.base(), position: last_at, next_offset, bytes: &[] };
         // If this fails, the frame is not used.
         log.reserve(&mut tail, last)?;
         for batch in &*last {

@@ -4,12 +4,13 @@
 //! header, at 0      "logstead-journal", version (4), mark (8), checksum (4),
 //!                   length of the file (4), checksum of all before (4)
 //! frame             mark (8), length of the entries (4), their checksum (4), checksum of these 16 bytes (4), entries
-//! entry             length of the topic (1), topic, partition (4), base of the segment (8), position (4),
-//!                   next offset (8), length (4), bytes
+//! entry             zero (1), tag of the topic (8), length of the topic (1), topic, partition (4),
+//!                   base of the segment (8), position (4), next offset (8), length (4), bytes
 //! ```
 //! The first frame begins at 4096, and each further one at the next multiple of 512. The rest of the file is zeros.
 //! The mark is a random number, so a record cannot contain anything that looks like a frame. A header of
-//! version 1 ends after its first checksum.
+//! version 1 ends after its first checksum. An entry lacks its first two fields before version 3, and if its
+//! partition has no id.
 
 use std::ops::Range;
 
@@ -18,7 +19,7 @@ use crate::record::Input;
 use crate::types::{Offset, TopicName};
 
 const NAME: &[u8; 16] = b"logstead-journal";
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 
 /// The header has a block of its own, so no write of a frame can damage it.
 pub(super) const FIRST_FRAME: usize = 4096;
@@ -26,7 +27,7 @@ pub(super) const FIRST_FRAME: usize = 4096;
 pub(super) const ALIGNMENT: usize = 512;
 const FRAME_HEADER_BYTES: usize = 20;
 
-/// The size of an entry without its topic and its bytes.
+/// The size of an entry without its tag, its topic and its bytes.
 const ENTRY_FIELDS_BYTES: usize = 29;
 
 /// Takes the place of the first frame while a file is being emptied. No mark begins with an even byte.
@@ -34,6 +35,9 @@ pub(super) const BEING_EMPTIED: &[u8] = b"being emptied";
 
 /// The random number with which the frames of a file begin.
 pub(super) type Mark = [u8; 8];
+
+/// The first characters of the id of a topic, which tell it from others with the same name.
+pub(in crate::log) type TopicTag = [u8; 8];
 
 /// The beginning of a frame, by which it can be recognized.
 pub(super) type FrameHeader = [u8; FRAME_HEADER_BYTES];
@@ -73,7 +77,7 @@ impl Header {
             check_sum(&mut rest).filter(|()| name == *NAME)?;
             match version {
                 1 => Some(Header::Valid { mark, len: None }),
-                VERSION => {
+                2..=VERSION => {
                     let len = usize::try_from(rest.number::<u32>()?).ok()?;
                     check_sum(&mut rest).map(|()| Header::Valid { mark, len: Some(len) })
                 }
@@ -87,6 +91,7 @@ impl Header {
 /// Whole batches, and their place in the `.log` file of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Entry<'b> {
+    pub(super) tag: Option<TopicTag>,
     pub(super) topic: &'b str,
     pub(super) partition: i32,
     pub(super) base: Offset,
@@ -108,14 +113,18 @@ impl<'b> Entry<'b> {
     }
 
     pub(super) fn encoded_len(&self) -> usize {
-        ENTRY_FIELDS_BYTES + self.topic.len() + self.bytes.len()
+        ENTRY_FIELDS_BYTES + self.tag.map_or(0, |tag| 1 + tag.len()) + self.topic.len() + self.bytes.len()
     }
 
     fn decode(rest: &mut Input<'b>) -> Option<Entry<'b>> {
+        let tag = match rest.0.first()? {
+            0 => Some(rest.number::<u8>().and_then(|_| rest.array())?),
+            _ => None,
+        };
         let topic = std::str::from_utf8(rest.counted::<u8>()?).ok()?;
         let (partition, base, position) = (rest.number()?, rest.number()?, rest.number::<u32>()?.into());
         let (next_offset, bytes) = (rest.number()?, rest.counted::<u32>()?);
-        let entry = Entry { topic, partition, base, position, next_offset, bytes };
+        let entry = Entry { tag, topic, partition, base, position, next_offset, bytes };
         let is_valid =
             partition >= 0 && (0..=next_offset).contains(&base) && entry.end() <= SEGMENT_BYTES_MAX;
         // The name becomes a part of a path.
@@ -139,6 +148,10 @@ impl FrameBuilder {
     }
 
     pub(super) fn push(&mut self, entry: &Entry<'_>) {
+        if let Some(tag) = entry.tag {
+            self.0.push(0);
+            self.0.extend(tag);
+        }
         // The limits of names and segments keep these numbers in their fields.
         self.0.push(entry.topic.len() as u8);
         self.0.extend_from_slice(entry.topic.as_bytes());
@@ -246,7 +259,15 @@ mod tests {
     const MARK: Mark = *b"12345678";
 
     fn entry(position: u64, bytes: &[u8]) -> Entry<'_> {
-        Entry { topic: "orders", partition: 3, base: 40, position, next_offset: 47, bytes }
+        Entry {
+            tag: (position == 0).then_some(*b"topic id"),
+            topic: "orders",
+            partition: 3,
+            base: 40,
+            position,
+            next_offset: 47,
+            bytes,
+        }
     }
 
     fn file(frames: &[&[Entry<'_>]]) -> Vec<u8> {
@@ -300,7 +321,7 @@ mod tests {
     #[test]
     fn the_header_of_a_later_version_is_told_from_a_damaged_one() {
         let mut header = Header::encode(MARK, FIRST_FRAME);
-        header[19] = 3;
+        header[19] = 4;
         assert_eq!(Header::decode(&header), Header::Damaged);
         let sum = crc32fast::hash(&header[..28]);
         header[28..32].copy_from_slice(&sum.to_be_bytes());

@@ -14,6 +14,7 @@
 //! - After a failed write or sync the journal takes no more frames, and the files are synced instead. This process
 //!   never uses the failed frame.
 //! - The entries of a partition whose file cannot be synced stay until they are written to it again and synced.
+//! - An entry is never written to another topic with the same name.
 //! - Damage to the files is noted durably before they are changed.
 
 mod commit;
@@ -41,6 +42,7 @@ use format::{FIRST_FRAME, FrameBuilder, Mark};
 
 pub(super) use copies::Copies;
 pub(crate) use files::{CATALOG_LINE, CATALOG_NAME, DIR_NAME, NOTE_NAME, damage, has_entries, is_named};
+pub(super) use format::TopicTag;
 pub(crate) use replay::replay_all;
 pub(crate) use view::JournalView;
 

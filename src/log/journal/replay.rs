@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use super::files::{self, Content};
-use super::format::{self, Entry};
-use crate::error::{Error, Result};
+use super::files::{self, Content, DIR_NAME};
+use super::format::{self, Entry, TopicTag};
+use crate::error::{Error, ErrorKind, Result};
 use crate::log::flush::committed_file::{self, Committed};
 use crate::segment::name::{self, SegmentFile};
-use crate::storage::{self, File, Open, Storage, detach};
+use crate::storage::{self, File, Open, Storage, detach, read_small};
 use crate::sync::{Mutex, in_parallel};
 
 /// The result of [`replay_all`].
@@ -25,6 +25,11 @@ pub(crate) fn replay_all(storage: &dyn Storage, root: &Path, threads: usize) -> 
     // A frame must not be used before it is durable, because a later replay has to find it again.
     let content = Content::read(storage, root, |file| file.sync_data().and_then(|()| file.drop_cache()))?;
     let (damaged, entries) = (content.judge(storage, root)?, content.entries());
+    // If an id cannot be read, its partition fails below.
+    let is_foreign = |entries: &&[Entry<'_>]| is_of_other_topic(storage, root, entries).unwrap_or(false);
+    if let Some(entries) = format::by_partition(&entries).find(is_foreign) {
+        return Err(other_topic(root, &entries[0]));
+    }
     let noted = files::note_damage(storage, root, &damaged);
     let partitions: Vec<_> = format::by_partition(&entries).collect();
     let write_all = || {
@@ -48,6 +53,34 @@ pub(crate) fn replay_all(storage: &dyn Storage, root: &Path, threads: usize) -> 
     let key = |entries: &[Entry<'_>]| entries.first().map(|first| (first.topic.to_owned(), first.partition));
     let failed = failed.into_iter().filter_map(|(entries, error)| Some((key(entries)?, error))).collect();
     Ok(Replayed { damaged, failed })
+}
+
+/// Returns the tag of the topic to which a directory belongs, or `None` if its id is missing or damaged.
+pub(super) fn read_tag(storage: &dyn Storage, dir: &Path) -> Result<Option<TopicTag>> {
+    let text = match read_small(storage, &dir.join("partition.metadata")) {
+        Err(error) if error.is_corrupt() || error.is_unreadable() => return Ok(None),
+        text => text?.unwrap_or_default(),
+    };
+    let tag = text.strip_prefix(b"version: 0\ntopic_id: ").and_then(|id| id.first_chunk().copied());
+    Ok(tag.filter(|tag: &TopicTag| tag.iter().all(u8::is_ascii_graphic)))
+}
+
+/// Returns true if the directory for the entries of a partition has another id. The file of the id has no checksum, so
+/// one that differs in up to two characters counts as damaged.
+pub(super) fn is_of_other_topic(storage: &dyn Storage, root: &Path, entries: &[Entry<'_>]) -> Result<bool> {
+    let Some(found) = read_tag(storage, &root.join(entries[0].dir_name()))? else { return Ok(false) };
+    let differs = |tag: TopicTag| tag.into_iter().zip(found).filter(|(one, other)| one != other).count() > 2;
+    Ok(entries.iter().filter_map(|entry| entry.tag).any(differs))
+}
+
+#[cold]
+pub(super) fn other_topic(root: &Path, entry: &Entry<'_>) -> Error {
+    let why = format!(
+        "its {DIR_NAME} has records for {}, but that directory is now of another topic; put the original directory \
+         back, or remove {DIR_NAME} if it is left from another store",
+        entry.dir_name()
+    );
+    ErrorKind::NotAStore { path: root.to_owned(), why }.into()
 }
 
 /// Returns the listed `.log` of a segment if entries belong into it. Retention may have removed it. A segment with a
@@ -81,6 +114,9 @@ pub(super) fn write_partition(
     let Some(first) = entries.first() else { return Ok(()) };
     let dir = root.join(first.dir_name());
     let listed = storage.list(&dir)?;
+    if is_of_other_topic(storage, root, entries)? {
+        return Err(other_topic(root, first));
+    }
     for entries in format::by_segment(entries) {
         let path = dir.join(name::log(entries[0].base));
         match target(&listed, &entries[0]) {

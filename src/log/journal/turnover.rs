@@ -1,6 +1,7 @@
 //! Removes frames from the journal, after the files of their logs are synced. This calls no code of the user, so the
 //! caller may hold locks, and it leads no sync, so commits go on meanwhile.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use super::files::{self, Content};
@@ -78,16 +79,29 @@ impl Journal {
     /// Removes the entries of a topic that is deleted. Its logs are abandoned.
     pub(crate) fn release_topic(&self, env: &LogEnv, topic: &str) -> Result<()> {
         self.release(env, |member| member.log.topic() == topic)?;
-        if self.has_kept(|kept| kept.topic == topic) {
+        self.discard_kept(env, &|kept| kept.topic == topic)
+    }
+
+    /// Removes the entries for partitions that are going to be created. They are of an earlier topic with this name,
+    /// whose files another program has removed.
+    pub(crate) fn release_names(&self, env: &LogEnv, topic: &str, partitions: &Range<u32>) -> Result<()> {
+        let is_meant =
+            |kept: &Kept| kept.topic == topic && partitions.contains(&kept.partition.cast_unsigned());
+        if self.has_kept(is_meant) {
+            env.failures.warn(format_args!(
+                "the journal discards the records of an earlier topic {topic}, whose files are gone"
+            ));
+        }
+        self.discard_kept(env, &is_meant)
+    }
+
+    fn discard_kept(&self, env: &LogEnv, is_meant: &dyn Fn(&Kept) -> bool) -> Result<()> {
+        if self.has_kept(is_meant) {
             let _turnover = self.begin_turnover(env);
             let mut state = self.state.lock();
-            state
-                .kept
-                .iter_mut()
-                .filter(|kept| kept.topic == topic)
-                .for_each(|kept| kept.written_to = Some(0));
+            state.kept.iter_mut().filter(|kept| is_meant(kept)).for_each(|kept| kept.written_to = Some(0));
         }
-        self.release_kept(env, |kept| kept.topic == topic)
+        self.release_kept(env, is_meant)
     }
 
     /// Calls `open` when the files of a partition have got its entries, and these are removed.

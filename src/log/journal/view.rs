@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 
 use super::files::{self, Content, DIR_NAME};
 use super::format::{self, Entry, FrameHeader};
-use super::replay::{later_end, target};
+use super::replay::{is_of_other_topic, later_end, other_topic, target};
 use crate::error::Result;
 use crate::log::flush::committed_file::{self, Committed};
-use crate::log::state::is_in_use;
+use crate::log::state::{is_being_recovered, is_in_use};
 use crate::segment::name::LOG_SUFFIX;
 use crate::sorted::SortedMap;
 use crate::storage::{self, File, LockGuard, Map, Open, SendTarget, Storage, Watch, forward};
@@ -77,7 +77,7 @@ impl JournalView {
             return Ok(());
         }
         let had_writer = may_have_writer();
-        if had_writer && !self.may_be_needed() {
+        if had_writer && !is_being_recovered(disk, &self.root)? && !self.may_be_needed() {
             // The files of a running writer are complete.
             return Ok(());
         }
@@ -89,6 +89,13 @@ impl JournalView {
         let (entries, witnesses) = (content.entries(), witnesses(&content));
         let mut patches = SortedMap::new();
         for entries in format::by_partition(&entries) {
+            if is_of_other_topic(disk, &self.root, entries)? {
+                // A writer may have deleted the topic and created it again since the journal was read.
+                if had_writer || may_have_writer() {
+                    continue;
+                }
+                return Err(other_topic(&self.root, &entries[0]));
+            }
             match self.compare(entries, &witnesses, &mut patches) {
                 // Whoever reads the partition gets the error, or finds that it is gone.
                 Err(error) if error.is_moved() || error.is_unreadable() => {}

@@ -130,6 +130,8 @@ impl<'c> Opening<'c> {
         pins: &Arc<Pins>,
     ) -> Result<Self> {
         let dir: Arc<Path> = env.root.join(format!("{topic}-{partition}")).into();
+        // Asked first, because a recovery that ends meanwhile publishes a later end.
+        let was_outlived = env.shows(ReadVisibility::Committed) && is_outlived(env.storage.as_ref(), &dir)?;
         let slot = match Committed::read(env.storage.as_ref(), &dir) {
             Err(error) if error.is_unreadable() && !env.is_read_only() => {
                 // A block that cannot be read cannot be changed in place either.
@@ -153,7 +155,7 @@ impl<'c> Opening<'c> {
             (point, told) => point.max(told).unwrap_or(0),
         };
         let is_told = slot.is_some() && env.shows(ReadVisibility::Committed);
-        let is_outlived = is_told && is_outlived(env.storage.as_ref(), &dir)?;
+        let is_outlived = is_told && was_outlived;
         let limit = slot.filter(|_| is_told && !is_outlived);
         Ok(Opening {
             env,

@@ -255,7 +255,7 @@ impl Verifying<'_> {
                 // The first records of a transaction may be gone, and only the index says where it began.
                 self.transactions = None;
             }
-            let goes_on = self.segment(piece, &file)?;
+            let goes_on = self.segment(piece, &file)? && !self.ends_before_gap(piece, file.as_ref())?;
             if !goes_on {
                 self.report.uncommitted_bytes += later.iter().map(|later| later.1).sum::<u64>();
                 return Ok(());
@@ -316,6 +316,20 @@ impl Verifying<'_> {
         let now = compact::readable(self.storage, self.dir)?;
         self.slot = self.slot.filter(|slot| is_of_these_bytes(*slot, now, logs));
         Ok(std::mem::replace(&mut self.cleaned, now) != now)
+    }
+
+    /// Returns true if a power cut can have taken any part of the file that was not synced, whatever follows it.
+    fn may_lack_any_page(&self, file: &dyn File) -> Result<bool> {
+        let Claims { clean, contiguous, unsynced_window, .. } = self.claims;
+        Ok(contiguous && !clean && crash_window(self.storage, unsynced_window, file.modified_ms()?).is_none())
+    }
+
+    /// Returns true if a recovery ends the log with this segment, because a power cut has taken its last records.
+    fn ends_before_gap(&self, piece: Piece, file: &dyn File) -> Result<bool> {
+        let is_unsynced_gap = |(next, expected)| (self.proven..next).contains(&expected);
+        Ok(piece.contiguous
+            && piece.next_base.zip(self.expected).is_some_and(is_unsynced_gap)
+            && self.may_lack_any_page(file)?)
     }
 
     /// Checks that the next segment begins where this one ended.
@@ -412,7 +426,8 @@ impl Verifying<'_> {
                 || slot.is_some()
                 || self.was_exchanged(piece.base)
                 || self.expected.is_none_or(|next| next < self.proven);
-            if !surely && !piece.more_behind && self.is_residue(piece, file.as_ref(), position..end)? {
+            let can_end_here = !piece.more_behind || self.may_lack_any_page(file.as_ref())?;
+            if !surely && can_end_here && self.is_residue(piece, file.as_ref(), position..end)? {
                 self.report.uncommitted_bytes += end - position;
                 return Ok(false);
             }

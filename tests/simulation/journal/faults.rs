@@ -127,7 +127,7 @@ fn on_a_full_disk_only_the_partitions_that_need_space_wait_for_it() {
     site.store.create_topic("big", TopicConfig::keep_all().partitions(4)).unwrap();
     let count = 9;
     for number in 0..count {
-        let value = format!("{number} {:1300}", "");
+        let value = format!("{number} {:1270}", "");
         site.producer.send_all((0..4).map(|to| Record::to("big").partition(to).value(&value))).unwrap();
     }
     site.transact().unwrap();
@@ -172,7 +172,7 @@ fn on_a_full_disk_only_the_partitions_that_need_space_wait_for_it() {
 fn a_topic_that_waits_for_space_can_be_deleted() {
     let mut site = Site::new(eager());
     for number in 0..8 {
-        let value = format!("{number} secret {:1300}", "");
+        let value = format!("{number} secret {:1270}", "");
         site.producer.send_all(Site::records(&value)).unwrap();
     }
     site.disk = after_power_cut(&site.disk);

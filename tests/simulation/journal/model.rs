@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use logstead::admin::Finding;
 use logstead::{
     CleanupPolicy, Durability, Error, ErrorKind, FaultKind, FaultOp, ManualClock, Producer, Record, Result,
     SimDisk, Store, StoreOptions, TopicConfig,
@@ -193,9 +192,7 @@ impl Run {
     fn check_without_writer(&self, is_power_cut: bool) {
         let (disk, recovered) = (self.disk.kill(), self.disk.kill());
         let report = self.options(&disk).verify(DIR).unwrap();
-        // It cannot tell a hole that a power cut has left in a `PageCache` topic from damage.
-        let is_hole = |finding: &Finding| finding.file.to_string_lossy().contains("cached-0");
-        assert!(report.damaged.iter().all(is_hole), "{report}");
+        assert!(report.is_sound(), "{report}");
         let reader = self.options(&disk).open_read_only(DIR).unwrap();
         let seen = self.check(&reader);
         reader.checkpoint("/copy").unwrap();

@@ -1,0 +1,67 @@
+//! The last batch that a reader knows. It shows whether the files still have the log that was read.
+
+use crate::error::Result;
+use crate::log::compact;
+use crate::log::recovery::open::Opening;
+use crate::record::BatchHeader;
+use crate::segment::{Fault, Segment, name};
+use crate::storage::{File, Open};
+use crate::sync::Arc;
+use crate::types::Offset;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LastBatch {
+    segment_base: Offset,
+    last_offset: Offset,
+    /// Its checksum, and where the file has it.
+    crc: u32,
+    crc_at: u64,
+}
+
+impl LastBatch {
+    pub(super) fn new(segment: &Segment, position: u64, header: &BatchHeader) -> LastBatch {
+        let crc_at = position + if header.is_legacy() { 12 } else { 17 };
+        LastBatch { segment_base: segment.base(), last_offset: header.last_offset(), crc: header.crc, crc_at }
+    }
+
+    fn is_in(&self, file: &dyn File) -> Result<bool> {
+        let mut crc = [0; 4];
+        Ok(file.read_at(&mut crc, self.crc_at)? == crc.len() && crc == self.crc.to_be_bytes())
+    }
+
+    /// Returns true if it was in this segment, whose open file no longer has it.
+    pub(super) fn is_overwritten(&self, segment: &Segment) -> Result<bool> {
+        Ok(segment.base() == self.segment_base && !self.is_in(segment.file(Open::Read)?.as_ref())?)
+    }
+
+    /// Returns true if the segments that were just found end before it, or have another batch at its offset. One that
+    /// was deleted, compacted or damaged is not lost. `is_shorter` says that they end before the known end.
+    pub(super) fn is_lost(
+        &self,
+        opening: &Opening<'_>,
+        segments: &[Arc<Segment>],
+        is_shorter: bool,
+    ) -> Result<bool> {
+        let storage = opening.env.storage.as_ref();
+        let Some(segment) = segments.iter().rfind(|segment| segment.base() <= self.last_offset) else {
+            return Ok(false);
+        };
+        let differs = match is_shorter {
+            // The published end can be behind the file.
+            true => match storage.open(&opening.dir.join(name::log(self.segment_base)), Open::Read) {
+                Err(error) if error.is_not_found() => true,
+                file => !self.is_in(file?.as_ref())?,
+            },
+            false if segment.base() < opening.cleaned.sparse_below => false,
+            false => match segment.find(self.last_offset) {
+                Ok(found) => found.is_some_and(|found| {
+                    found.header.base_offset <= self.last_offset && found.header.crc != self.crc
+                }),
+                Err(Fault::Disk(error)) if !error.is_moved() => return Err(error),
+                Err(_) => false,
+            },
+        };
+        // A compaction may have replaced the file since the segments were found.
+        Ok(differs && compact::readable(storage, &opening.dir)?.exchanges == opening.cleaned.exchanges)
+    }
+}
