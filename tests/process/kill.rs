@@ -130,7 +130,7 @@ fn kills(count: u64, file: &Path, durability: Durability) {
     let rows = rows(file);
     let words = rows.len() as u64 / 40;
     let mut dir = tempfile::tempdir().unwrap();
-    let (mut acked, mut before) = (0, 0);
+    let (mut acked, mut before, mut stored) = (0, 0, 0);
     for kill in 0..count {
         // Chosen so that all runs together reach about the end of the rows.
         let acks = 1 + random.below(2 * words.saturating_sub(before) / (count - kill).max(1));
@@ -138,11 +138,12 @@ fn kills(count: u64, file: &Path, durability: Durability) {
         let (now, ended) = write_and_kill(dir.path(), file, durability, acks as usize, more);
         acked = now.max(acked);
         let store = Store::open(dir.path()).unwrap();
-        assert!(ended || !store.recovery_report().clean);
         let topic = store.topic("flights").unwrap();
-        for p in 0..PARTITIONS as i32 {
-            check(&topic.partition(p).unwrap(), &rows, acked);
-        }
+        let found: usize =
+            (0..PARTITIONS as i32).map(|p| check(&topic.partition(p).unwrap(), &rows, acked)).sum();
+        // A writer that is killed before its first change leaves the store closed.
+        assert!(ended || found == stored || !store.recovery_report().clean);
+        stored = found;
         store.close().unwrap();
         before = acked / 40;
         if ended {
