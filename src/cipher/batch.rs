@@ -68,16 +68,35 @@ impl LogCipher {
     pub(crate) fn choose_keys(&self, batches: &[Sealed]) -> Result<Chosen> {
         let mut keys = Vec::new();
         for batch in batches {
-            for record in RecordIter::new(&plain(batch.header(), batch.bytes())?) {
-                #[cfg(feature = "events")]
-                if let Some(key) = super::prepared::key_of(record.key) {
-                    keys.push(key);
-                    continue;
-                }
-                keys.push(self.key_of(&record)?);
+            let records = plain(batch.header(), batch.bytes())?;
+            let is_together = |record: &RawRecord<'_>| {
+                batch.header().count > 1 && record.value.is_some() && prepared_key(record).is_none()
+            };
+            let together = RecordIter::new(&records).filter(is_together);
+            let subjects = Vec::from_iter(together.map(|record| self.named_subject(&record).or(record.key)));
+            let mut together = self.keys_for(&subjects)?.into_iter();
+            if i32::try_from(subjects.len()) == Ok(batch.header().count) {
+                keys.extend(together);
+                continue;
+            }
+            for record in RecordIter::new(&records) {
+                let known = if is_together(&record) { together.next() } else { prepared_key(&record) };
+                keys.push(known.map_or_else(|| self.key_of(&record), Ok)?);
             }
         }
         Ok(Chosen(keys))
+    }
+
+    /// Asks the keyring for the keys of several new records at once.
+    fn keys_for(&self, record_keys: &[Option<&[u8]>]) -> Result<Vec<Key>> {
+        if record_keys.is_empty() {
+            return Ok(Vec::new());
+        }
+        let keyring = self.keyring.get(self.topic.as_str())?;
+        ask(|| match keyring.keys_for(self.topic.as_str(), record_keys)? {
+            keys if keys.len() == record_keys.len() => Ok(keys),
+            _ => Err("Keyring::keys_for must return one key for each record".into()),
+        })
     }
 
     /// Asks the keyring for the key of a plain record.
@@ -294,8 +313,9 @@ impl LogCipher {
         &self,
         record_keys: impl IntoIterator<Item = &'k [u8]>,
     ) -> Result<Prepared> {
-        let keys = record_keys.into_iter().map(|name| Ok((name.to_owned(), self.key_for(Some(name))?)));
-        Ok(Prepared::new(keys.collect::<Result<_>>()?))
+        let names = Vec::from_iter(record_keys.into_iter().map(Some));
+        let keys = self.keys_for(&names)?;
+        Ok(Prepared::new(names.into_iter().flatten().map(<[u8]>::to_vec).zip(keys).collect()))
     }
 
     /// Returns true if one of the keys was deleted since they were prepared.
@@ -308,6 +328,16 @@ impl LogCipher {
         }
         Ok(false)
     }
+}
+
+/// Returns the key that was chosen for a record before its append.
+#[cfg_attr(not(feature = "events"), allow(unused_variables))]
+fn prepared_key(record: &RawRecord<'_>) -> Option<Key> {
+    #[cfg(feature = "events")]
+    if let Some(key) = super::prepared::key_of(record.key) {
+        return Some(key);
+    }
+    None
 }
 
 /// Decrypts one record after the other, and remembers the last key.

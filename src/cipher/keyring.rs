@@ -59,6 +59,12 @@ pub trait Keyring: Send + Sync + 'static {
     /// Returns the key for a new record.
     fn key_for(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError>;
 
+    /// Returns the keys for several new records, in their order. By default it calls [`Keyring::key_for`] for each. A
+    /// keyring that makes keys can store them together here.
+    fn keys_for(&self, topic: &str, record_keys: &[Option<&[u8]>]) -> Result<Vec<Key>, KeyringError> {
+        record_keys.iter().map(|record_key| self.key_for(topic, *record_key)).collect()
+    }
+
     /// Returns the key for a new record that has neither a value nor headers. By default that is [`Keyring::key_for`].
     /// Such a record has nothing secret, so a keyring need not make a key for a subject that has none.
     fn key_for_tombstone(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {
@@ -124,6 +130,10 @@ impl Keyring for Vec<Key> {
 impl<K: Keyring + ?Sized> Keyring for std::sync::Arc<K> {
     fn key_for(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {
         (**self).key_for(topic, record_key)
+    }
+
+    fn keys_for(&self, topic: &str, record_keys: &[Option<&[u8]>]) -> Result<Vec<Key>, KeyringError> {
+        (**self).keys_for(topic, record_keys)
     }
 
     fn key_for_tombstone(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {

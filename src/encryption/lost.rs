@@ -39,6 +39,10 @@ impl<K: Keyring> Keyring for LostKeys<K> {
         self.keyring.key_for(topic, record_key)
     }
 
+    fn keys_for(&self, topic: &str, record_keys: &[Option<&[u8]>]) -> Result<Vec<Key>, KeyringError> {
+        self.keyring.keys_for(topic, record_keys)
+    }
+
     fn key_for_tombstone(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {
         self.keyring.key_for_tombstone(topic, record_key)
     }

@@ -34,6 +34,10 @@ const SEGMENT_BYTES: u64 = 256 * 1024;
 /// How many bytes of subjects and keys are moved out of a large segment with one batch.
 const MOVED_BYTES: usize = 64 * 1024;
 
+/// How many bytes of new keys are stored with one batch, and about how many a key takes besides its subject.
+const NEW_BYTES: usize = 128 * 1024;
+const KEY_BYTES: usize = 100;
+
 /// The subject whose key is used for the tombstones of subjects without a key.
 const TOMBSTONES: &[u8] = b"\xfftombstones";
 
@@ -398,23 +402,40 @@ impl SubjectKeysInner {
     }
 
     fn key_or_new(self: &Arc<Self>, subject: &[u8]) -> Result<Key, KeyringError> {
-        let make = |subject: Vec<u8>| on_own_thread(self, move |keys| keys.make_key(&subject));
+        let make =
+            |subject: Vec<u8>| on_own_thread(self, move |keys| Ok(keys.make_keys(&[subject])?.remove(0)));
         self.key_of(subject).map_or_else(|| make(subject.to_owned()), Ok)
     }
 
-    /// Returns the key of a subject, and makes it if there is none.
-    fn make_key(&self, subject: &[u8]) -> Result<Key> {
+    /// Returns the keys of these subjects, and makes those that are missing.
+    fn make_keys(&self, subjects: &[Vec<u8>]) -> Result<Vec<Key>> {
         let _changing = self.changing.lock();
-        let (name, key) = (named(b's', subject), Key::random()?);
+        let (topic, mut keys) = (self.partition.topic(), Vec::with_capacity(subjects.len()));
+        let limit = NEW_BYTES.min(topic.settings().get_segment_bytes() as usize / 2);
         loop {
             self.catch_up()?;
-            if let Some(key) = self.key_of(subject) {
-                return Ok(key);
-            }
             let end = self.known.read().next;
-            let record = Record::to(self.partition.topic()).key(&name).value(key.secret());
-            // The key must be durable before a record that needs it.
-            self.append_at(end, [record])?;
+            keys.extend(subjects.iter().skip(keys.len()).map_while(|subject| self.key_of(subject)));
+            if keys.len() == subjects.len() {
+                return Ok(keys);
+            }
+            let (mut new, mut seen, mut bytes) = (Vec::new(), HashSet::new(), 0);
+            for subject in subjects.iter().skip(keys.len()) {
+                if self.key_of(subject).is_none() && seen.insert(subject) {
+                    bytes += subject.len() + KEY_BYTES;
+                    if bytes > limit && !new.is_empty() {
+                        break;
+                    }
+                    new.push((named(b's', subject), Key::random()?));
+                }
+            }
+            if !new.is_empty() {
+                // A key must be durable before a record that needs it.
+                self.append_at(
+                    end,
+                    new.iter().map(|(name, key)| Record::to(topic).key(name).value(key.secret())),
+                )?;
+            }
         }
     }
 }
@@ -442,6 +463,13 @@ impl Keyring for SubjectKeys {
         let subject = self.inner.subject(topic, record_key);
         self.inner.refresh_if_stale()?;
         self.inner.key_or_new(&subject)
+    }
+
+    fn keys_for(&self, topic: &str, record_keys: &[Option<&[u8]>]) -> Result<Vec<Key>, KeyringError> {
+        let subjects = Vec::from_iter(record_keys.iter().map(|key| self.inner.subject(topic, *key)));
+        self.inner.refresh_if_stale()?;
+        let known: Option<Vec<Key>> = subjects.iter().map(|subject| self.inner.key_of(subject)).collect();
+        known.map_or_else(|| on_own_thread(&self.inner, move |keys| keys.make_keys(&subjects)), Ok)
     }
 
     fn key_for_tombstone(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {

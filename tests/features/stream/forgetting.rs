@@ -1,6 +1,6 @@
 //! An application keeps running while a subject is forgotten.
 
-use logstead::encryption::{Key, SubjectKeys};
+use logstead::encryption::{Key, Keyring, SubjectKeys};
 use logstead::events::{Event, Events};
 use logstead::stream::{self, AppConfig, Builder};
 use logstead::{ManualClock, Record, SimDisk, TopicConfig};
@@ -75,14 +75,28 @@ fn a_subject_is_found_in_each_encoding_of_a_key() {
         send(&store, "in", &OTHERS.map(|key| (key, "8", 1)));
         assert_eq!(rows(&store), [10, 2, 2]);
         assert_eq!(first.contains(r#"["7",1]"#).unwrap(), was_stored_before);
+        if was_stored_before {
+            // The subject had a key for other records, and was forgotten while these rows stayed readable.
+            first.key_for("other", Some(b"7")).unwrap();
+            assert!(first.forget("7").unwrap());
+            assert_eq!(rows(&store), [10, 2, 2]);
+            store.checkpoint("/backup").unwrap();
+        }
         store.close().unwrap();
 
-        let store = options.keyring(keys.clone()).open("/data").unwrap();
+        let store = options.clone().keyring(keys.clone()).open("/data").unwrap();
         if was_stored_before {
             store.reencrypt_all().unwrap();
         }
         assert!(keys.forget("7").unwrap());
         assert_eq!(rows(&store), [4, 1, 1]);
+        if was_stored_before {
+            // A backup from before still has the rows with the keys of their JSON texts.
+            let backup = options.keyring(keys.clone()).open("/backup").unwrap();
+            assert_eq!(rows(&backup)[1..], [2, 2]);
+            assert!(keys.forget(r#"["7",1]"#).unwrap());
+            assert_eq!(rows(&backup)[1..], [1, 1]);
+        }
     }
 }
 
