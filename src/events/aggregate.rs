@@ -3,6 +3,8 @@
 //! Invariants:
 //! - A state follows from decoded events only, so it is the same after a restart.
 //! - A state is used only in the [`Epoch`] in which its first event or its snapshot was read.
+//! - The last state never changes, because readers use it while a command waits for its commit. A large state is not
+//!   copied for that: the state before it gets the events between them, and then the new ones.
 
 use std::any::type_name;
 use std::collections::HashSet;
@@ -16,7 +18,7 @@ use super::kinds::{Changes, Selector};
 use super::query::WithKind;
 use super::snapshot::{self, Snapshot, Snapshots};
 use super::snapshot_form::{self, Encoded, SnapshotCodec, WithCodec};
-use super::{Event, Events, Query, RecordedEvent};
+use super::{Event, Events, Query, RecordedEvent, snapshot_erasure};
 use crate::codec::{self, Codec, CodecError};
 use crate::sync::{Arc, Mutex};
 use crate::{ErrorKind, Offset, Result};
@@ -26,6 +28,12 @@ const STATES: usize = 1 << 10;
 
 /// The earlier states that are remembered for repeated requests are at least this many events apart.
 const EARLIER_EVENTS: u64 = 32;
+
+/// From this version on, a state with memory on the heap counts as large.
+const LARGE_VERSION: u64 = 256;
+
+/// Copying a large state is taken to cost as much as reading this part of its events.
+const COPY_SHARE: u64 = 32;
 
 /// The beginning of the tag with the id of a request over a query. The hash of the query and the id follow.
 pub(super) const ONCE_OVER: &str = "once-over:";
@@ -128,6 +136,7 @@ pub trait Aggregate: Clone + Default {
             name: type_name::<Self::Event>(),
             renamed: Self::RENAMED,
             kinds: Vec::new,
+            converted: None,
             converter: || None,
         }
     }
@@ -153,7 +162,9 @@ pub fn given<A: Aggregate>(events: impl IntoIterator<Item = A::Event>) -> A {
 
 /// Loads aggregates of one type and executes commands on them. Created by [`Events::aggregates`].
 ///
-/// It remembers the states that were used last, so that only new events have to be read. Clones share them.
+/// It remembers the states that were used last, so that only new events have to be read. Clones share them. From 256
+/// events on it keeps two states of a stream, and applies each event to both instead of cloning one. A command still
+/// clones the state if the program holds on to earlier results, or if the aggregate has its own `decode`.
 pub struct Aggregates<A> {
     pub(super) events: Events,
     states: Arc<Mutex<TwoGenerationCache<Scope, Remembered<A>>>>,
@@ -279,6 +290,18 @@ impl<A> Clone for CachedAggregate<A> {
     }
 }
 
+impl<A> CachedAggregate<A> {
+    /// Returns how many events can be read in the time of one copy, or `None` if the state is small.
+    fn copy_cost(&self) -> Option<u64> {
+        let version = self.state.version;
+        (std::mem::needs_drop::<A>() && version >= LARGE_VERSION).then_some(version / COPY_SHARE)
+    }
+
+    fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.state.state) > 1
+    }
+}
+
 impl<A: Aggregate> CachedAggregate<A> {
     fn empty(epoch: Option<Epoch>) -> Self {
         let state = Loaded { state: Arc::default(), version: 0 };
@@ -336,6 +359,8 @@ impl<A: Aggregate> CachedAggregate<A> {
 /// The last state of a stream or a query, and some earlier ones.
 struct Remembered<A> {
     last: CachedAggregate<A>,
+    /// The state that was the last one before, if it is large.
+    spare: Option<CachedAggregate<A>>,
     /// In the order of their versions.
     earlier: Option<Arc<[CachedAggregate<A>]>>,
 }
@@ -351,7 +376,8 @@ impl<A> Remembered<A> {
         let (version, now) = (known.state.version, self.last.state.version);
         let at = self.earlier().partition_point(|other| other.state.version <= version);
         let before = self.earlier()[..at].last().map_or(0, |before| before.state.version);
-        if version < before + EARLIER_EVENTS {
+        // Each state that is kept costs a copy.
+        if version < before + EARLIER_EVENTS.max(known.copy_cost().unwrap_or(0)) {
             return;
         }
         let mut all = self.earlier().to_vec();
@@ -544,6 +570,7 @@ impl<A: Aggregate> Aggregates<A> {
             if event.version() > limit.version {
                 break;
             }
+            self.unshare(scope, &mut known);
             known.apply(scope, &event, &mut parts)?;
             if by_kind.as_ref().is_some_and(|selector| !selector.query().matches(&event)) {
                 known.note_converted(&event);
@@ -553,6 +580,24 @@ impl<A: Aggregate> Aggregates<A> {
             known.next = known.next.max(end);
         }
         Ok(Some(known))
+    }
+
+    /// Gives `known` an equal state that nothing else uses, if the spare one can become that. Otherwise its next change
+    /// makes a copy.
+    pub(super) fn unshare(&self, scope: &Scope, known: &mut CachedAggregate<A>) {
+        let Some(cost) = known.copy_cost().filter(|_| known.is_shared()) else { return };
+        let fits = |spare: &mut CachedAggregate<A>| {
+            let is_near =
+                spare.next <= known.next && known.state.version.abs_diff(spare.state.version) <= cost;
+            spare.epoch == known.epoch && is_near && !spare.is_shared()
+        };
+        let spare = self.states.lock().get_mut(scope).and_then(|remembered| remembered.spare.take_if(fits));
+        if let Some(Ok(Some(equal))) = spare.map(|spare| self.follow(scope, spare, Limit::end(known.next)))
+            && equal.state.version == known.state.version
+            && self.epoch(scope).is_ok_and(|now| now == known.epoch)
+        {
+            known.state = equal.state;
+        }
     }
 
     fn snapshot_key(&self, scope: &Scope) -> Option<(&Snapshots, String)> {
@@ -595,7 +640,12 @@ impl<A: Aggregate> Aggregates<A> {
         // Another thread may have loaded a newer state.
         let last =
             other.map(|other| &other.last).filter(|last| last.next > known.next).unwrap_or(&known).clone();
-        let mut remembered = Remembered { last, earlier: other.and_then(|other| other.earlier.clone()) };
+        let spare = other.and_then(|other| match other.last.state.version < last.state.version {
+            true => other.last.copy_cost().map(|_| other.last.clone()),
+            false => other.spare.clone(),
+        });
+        let mut remembered =
+            Remembered { last, spare, earlier: other.and_then(|other| other.earlier.clone()) };
         if for_repeats {
             remembered.keep(&known);
         }
@@ -628,7 +678,7 @@ impl<A: Aggregate> Aggregates<A> {
             known.saved = known.state.version;
             if !is_current(known.epoch) {
                 // An erasure has run meanwhile, and may have missed this snapshot.
-                self.events.report(snapshot::ERASING, &snapshot::erase(&self.events, &[&key]));
+                self.events.report(snapshot::ERASING, &snapshot_erasure::erase(&self.events, &[&key], &[]));
             }
         }
     }

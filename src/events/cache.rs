@@ -25,6 +25,10 @@ impl<K: Hash + Eq, V> TwoGenerationCache<K, V> {
         self.young.get(key).or_else(|| self.old.get(key))
     }
 
+    pub(super) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
+        self.young.get_mut(key).or_else(|| self.old.get_mut(key))
+    }
+
     /// Adds an entry, or replaces its value. Only [`TwoGenerationCache::evict`] removes entries.
     pub(super) fn insert(&mut self, key: K, value: V) {
         self.young.insert(key, value);

@@ -541,6 +541,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
         let (store, stream, tag) = (&self.aggregates.events, self.scope.stream_name(), self.own_tag());
         let selector = stream.is_none().then(|| Selector::new(store, (*self.scope.query).clone()));
         let (mut after, mut encoded, mut is_exact) = (known.clone(), Vec::with_capacity(events.len()), true);
+        self.aggregates.unshare(&self.scope, &mut after);
         for event in events {
             let (mut event, decoded) = A::encode_and_decode(event);
             self.complete(&mut event, tag.as_ref());

@@ -1,6 +1,7 @@
 //! Erasing events, and the copies that a program has made of them, for good.
 
 use super::event::TAG;
+use super::snapshot_erasure::{self, Surveys};
 use super::{Events, RecordedEvent, snapshot};
 use crate::sorted::SortedSet;
 use crate::store::Attachment;
@@ -14,6 +15,7 @@ pub(super) struct Erasures {
     calls: AtomicU64,
     /// The calls that have found events.
     removals: AtomicU64,
+    pub(super) surveys: Surveys,
 }
 
 impl Attachment for Erasures {}
@@ -51,6 +53,7 @@ impl Events {
     /// This writes the segments again that contain such events, so it takes as long as copying them. Erase many
     /// streams with one call. If a crash interrupts it, the next call erases the rest. Events that are appended to the
     /// streams at the same time remain, with their versions. Events whose encryption key is lost are erased too.
+    /// The first erasure after the event store was opened also reads all snapshots.
     ///
     /// [`guide::events`](crate::guide::events) has the steps for the other places that can have the data, such as
     /// views, timers, dead letters and backups.
@@ -151,14 +154,15 @@ impl Events {
         positions.sort_unstable();
         positions.dedup();
         // After a crash, the next call could no longer tell from the events which snapshots have their data.
-        snapshot::erase(self, streams)?;
+        snapshot_erasure::erase(self, streams, &[])?;
         let erased = self.inner.partition.erase("Events::erase", &positions);
         self.inner.erasures.calls.fetch_add(1, Ordering::SeqCst);
         self.inner.erasures.removals.fetch_add((!positions.is_empty()).into(), Ordering::SeqCst);
         // An empty record moves the end of the log. So every handle forgets what it remembers of the streams.
         let moved = self.inner.partition.append([Record::to(&self.inner.topic)], None, Acks::All);
         // Commands may have stored snapshots meanwhile. Those that do it later notice the new count.
-        erased.and(moved).and_then(|_| snapshot::erase(self, streams))?;
+        let erased = erased.and(moved).and_then(|_| snapshot_erasure::erase(self, streams, &positions));
+        erased.inspect_err(|_| self.inner.erasures.surveys.clear())?;
         self.report(snapshot::ERASING, &Ok(()));
         self.remove_unused_view_files()?;
         self.inner.store.remove_deleted_topics()

@@ -34,6 +34,8 @@ pub(super) type Convert = fn(&str, &[u8]) -> Vec<String>;
 pub struct Changes {
     pub(super) name: &'static str,
     pub(super) renamed: Renamed,
+    /// The stored kinds that its code can change, if it tells.
+    pub(super) converted: Option<&'static [&'static str]>,
     /// Returns the kinds that the type has today, as far as it tells. This runs code of the user.
     pub(super) kinds: fn() -> Vec<&'static str>,
     /// Returns `None` if the type has no code that can change a kind. This runs code of the user.
@@ -43,7 +45,7 @@ pub struct Changes {
 impl Changes {
     fn is(&self, other: &Changes) -> bool {
         std::ptr::fn_addr_eq(self.converter, other.converter)
-            && (self.name, self.renamed) == (other.name, other.renamed)
+            && (self.name, self.renamed, self.converted) == (other.name, other.renamed, other.converted)
     }
 
     /// Returns the kind that a stored one has today, by the list of renamed kinds.
@@ -127,13 +129,27 @@ impl Types {
     /// Returns the other kinds that an event is read as. This runs code of the user.
     pub(super) fn later_kinds(&self, kind: &str, data: &[u8]) -> Vec<String> {
         let mut all = Vec::new();
-        for known in self.0.iter() {
+        for known in
+            self.0.iter().filter(|known| known.changes.converted.is_none_or(|all| all.contains(&kind)))
+        {
             for later in known.convert().into_iter().flat_map(|convert| convert(kind, data)) {
                 known.seen.lock().insert((kind.to_owned(), later.clone()));
                 all.push(later);
             }
         }
         all
+    }
+
+    /// Returns a query that also means each event which a type may convert to one of its kinds.
+    fn candidates(&self, query: &Query) -> Query {
+        let mut wider = query.clone();
+        for known in self.0.iter().filter(|known| known.convert().is_some()) {
+            let Some(converted) = known.changes.converted else { return query.without_kinds() };
+            for item in wider.items.iter_mut().filter(|item| !item.kinds.is_empty()) {
+                item.kinds.extend(converted.iter().map(|kind| (*kind).to_owned()));
+            }
+        }
+        wider
     }
 
     /// Returns a kind and all earlier ones that were renamed to it.
@@ -203,7 +219,7 @@ pub(super) enum Selector {
 pub(super) struct KindFilter {
     /// It includes the earlier names of its kinds.
     query: Query,
-    /// The query without its kinds, if a type converts events.
+    /// See [`Types::candidates`]. `None` if no type converts events.
     candidates: Option<Query>,
     types: Types,
     #[cfg_attr(not(feature = "serde"), allow(dead_code, reason = "only decoding a typed event needs it"))]
@@ -229,7 +245,7 @@ impl Selector {
         }
         let types = events.inner.types.now();
         types.widen(&mut query);
-        let candidates = types.converts().then(|| query.without_kinds());
+        let candidates = types.converts().then(|| types.candidates(&query));
         let (events, read) = (Arc::downgrade(&events.inner), Read { positions: 0..0, checked: types.len() });
         Selector::ByKind(Arc::new(KindFilter { query, candidates, types, events, read: Mutex::new(read) }))
     }

@@ -43,6 +43,7 @@ mod read;
 #[cfg(feature = "serde")]
 mod serde_form;
 mod snapshot;
+mod snapshot_erasure;
 mod snapshot_form;
 mod streams;
 mod subscription;

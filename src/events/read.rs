@@ -119,6 +119,11 @@ impl Events {
         Ok(Some(searches.swap_remove(best.1)))
     }
 
+    /// Returns whether the index finds all events of a query.
+    pub(super) fn is_indexed(&self, query: &Query) -> bool {
+        query.items.iter().all(|item| !self.searches(item).is_empty())
+    }
+
     /// Returns the position of the last committed event, or `None` if there is none.
     ///
     /// # Errors

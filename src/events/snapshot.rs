@@ -24,9 +24,9 @@ use crate::{
     TopicConfig, header,
 };
 
-const VERSION: &str = "version";
-const NEXT: &str = "next";
-const SUM: &str = "sum";
+pub(super) const VERSION: &str = "version";
+pub(super) const NEXT: &str = "next";
+pub(super) const SUM: &str = "sum";
 const TYPE: &str = "aggregate";
 const OMITTED: &str = "omitted";
 
@@ -201,7 +201,7 @@ impl Snapshots {
     }
 }
 
-fn number<T: FromStr>(snapshot: &RecordRef<'_>, name: &str) -> Option<T> {
+pub(super) fn number<T: FromStr>(snapshot: &RecordRef<'_>, name: &str) -> Option<T> {
     std::str::from_utf8(snapshot.headers().get(name)?).ok()?.parse().ok()
 }
 
@@ -210,66 +210,10 @@ fn sum_before(events: &Events, next: Offset) -> Result<Option<u32>> {
 }
 
 /// Returns whether the event store still has the event before `next` as it was when the snapshot was saved.
-fn has_last_event(events: &Events, snapshot: &RecordRef<'_>, next: Offset) -> Result<bool> {
+pub(super) fn has_last_event(events: &Events, snapshot: &RecordRef<'_>, next: Offset) -> Result<bool> {
     if next > events.inner.partition.try_high_watermark()? {
         return Ok(false);
     }
     Ok(snapshot.headers().get(SUM).is_none()
         || sum_before(events, next)?.is_some_and(|sum| number(snapshot, SUM) == Some(sum)))
-}
-
-/// Erases all snapshots of these streams, and those of queries. Also erases those whose last event is gone: a power cut
-/// can have taken events that they include, and nothing tells any more whose these were.
-pub(super) fn erase(events: &Events, streams: &[&str]) -> Result<()> {
-    let all = format!("{}.snapshots", events.name());
-    let is_erased = |key: &[u8]| {
-        let mut behind = streams.iter().filter_map(|stream| key.strip_prefix(stream.as_bytes()));
-        key.first() == Some(&0) || behind.any(|behind| behind.first().is_none_or(|byte| *byte == 0))
-    };
-    for topic in events.inner.store.topics() {
-        let has_snapshots =
-            topic.name().strip_prefix(&all).is_some_and(|name| name.is_empty() || name.starts_with('.'));
-        if !has_snapshots || topic.config().get_cleanup_policy() != CleanupPolicy::COMPACT {
-            continue;
-        }
-        let partition = topic.partition(0)?;
-        let mut offsets: Vec<Offset> = Vec::new();
-        for records in partition.keys_only().scan(partition.try_log_start_offset()?) {
-            for record in &records? {
-                let (offset, is_named) = (record.offset(), record.key().is_some_and(is_erased));
-                let goes = match must_go(events, &partition, offset, is_named) {
-                    Err(error)
-                        if matches!(
-                            error.kind(),
-                            ErrorKind::KeyNotFound { .. } | ErrorKind::Forged { .. }
-                        ) =>
-                    {
-                        is_named
-                    }
-                    goes => goes?,
-                };
-                offsets.extend(goes.then_some(offset));
-            }
-        }
-        partition.erase("Events::erase", &offsets)?;
-    }
-    Ok(())
-}
-
-/// Returns `true` if the record at this offset is a snapshot that an erasure names, or whose last event is gone.
-fn must_go(events: &Events, snapshots: &Partition, offset: Offset, is_named: bool) -> Result<bool> {
-    let Some(found) = snapshots.get(offset)? else { return Ok(false) };
-    let record = found.record();
-    // A topic of the program can have such a name too.
-    if is_named {
-        return Ok(record.is_erased() || record.headers().get(NEXT).is_some());
-    }
-    let [Some(_), Some(_), Some(next @ 0..)] = [VERSION, SUM, NEXT].map(|name| number(&record, name)) else {
-        return Ok(false);
-    };
-    match has_last_event(events, &record, next) {
-        // Damage to the events of others must not stop an erasure.
-        Err(error) if error.is_corrupt() => Ok(true),
-        has => Ok(!has?),
-    }
 }

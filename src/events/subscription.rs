@@ -3,7 +3,8 @@
 //! Invariants:
 //! - An event counts as handled when the caller asks for the next one. Only handled events are committed, and only
 //!   they are reported by [`Progress`].
-//! - No event is left out: the consumer reads the log in order, up to the high watermark.
+//! - No event is left out: the consumer reads the log in order, up to the high watermark. It skips only positions
+//!   that were searched in the index.
 //! - Nothing is committed before the subscription has read its position from the group.
 //! - While the outcome of a transaction is not known, no event is returned and no position is stored.
 
@@ -30,6 +31,14 @@ const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// After so many events in a row, an awaited subscription lets the other tasks of its thread run.
 const EVENTS_PER_TURN: u32 = 32;
+
+/// The index is used if more positions than this are left to read, and the query means less than one event in
+/// [`SPARSE`].
+const BACKLOG: Offset = 1_024;
+const SPARSE: usize = 16;
+
+/// How many events are taken from the index after one poll.
+const SEARCHED_EVENTS: usize = 256;
 
 /// Follows the events that a query means: first those that exist, then new ones as they are committed. Created by
 /// [`Events::subscribe`] and [`Events::follow`].
@@ -375,7 +384,31 @@ impl Subscription {
         self.read_to = read_to;
         let events = shared(records).filter_map(RecordedEvent::new);
         self.ready.extend(events.filter_map(|event| event.chosen(&self.selector)));
+        if let Some(from) = read_to.filter(|_| self.ready.len() * SPARSE < records.len()) {
+            // After an error the polls go on. They return it at its position, if it concerns more than the index.
+            let _ = self.search_backlog(from);
+        }
         self.mark_handled();
+        Ok(())
+    }
+
+    /// Takes the next events from the index, and moves the consumer behind them.
+    fn search_backlog(&mut self, from: Offset) -> Result<()> {
+        let end = self.events.inner.partition.try_high_watermark()?;
+        if end - from <= BACKLOG || !self.events.is_indexed(self.selector.candidates()) {
+            return Ok(());
+        }
+        let query = self.selector.candidates().clone();
+        let found = self.events.read_with(Selector::Plain(query.clone()), from..end)?;
+        let found: Vec<RecordedEvent> = found.take(SEARCHED_EVENTS).collect::<Result<_>>()?;
+        let end = found.get(SEARCHED_EVENTS - 1).map_or(end, |last| last.position() + 1);
+        self.selector.begin(&self.events, &(from..end))?;
+        // A type may have become known meanwhile, with which the query means more.
+        if *self.selector.candidates() == query {
+            self.consumer.seek(self.events.name(), 0, end)?;
+            self.read_to = Some(end);
+            self.ready.extend(found.into_iter().filter_map(|event| event.chosen(&self.selector)));
+        }
         Ok(())
     }
 

@@ -54,6 +54,11 @@ pub trait EventType: Serialize + DeserializeOwned {
     /// decoded with the new kind, queries for it find them, and the ids of their requests still count.
     const RENAMED: &'static [(&'static str, &'static str)] = &[];
 
+    /// All stored kinds that `upgrade`, `split`, an alias or an untagged variant can turn into another kind. It is
+    /// `Some(&[])` if `upgrade` changes only data. Queries by kind then convert only events of these kinds, so they can
+    /// use the index of kinds. With `None`, any kind can change.
+    const CONVERTED_KINDS: Option<&'static [&'static str]> = None;
+
     /// Returns the tags of this event. By default it has none.
     fn tags(&self) -> Vec<String> {
         Vec::new()
@@ -139,8 +144,9 @@ impl Events {
     ///
     /// With only `RENAMED`, a query also looks for the earlier names, at no extra cost. With `upgrade`, `split`, an
     /// alias or an untagged variant, it converts each event that matches in everything but its kind, and uses no index
-    /// of kinds. A command over a query applies only those parts of a split event whose kinds are in the query. All
-    /// parts have the stored tags. Of an aggregate with its own encoding, queries know only `Aggregate::RENAMED`.
+    /// of kinds, unless the type lists its [`EventType::CONVERTED_KINDS`]. A command over a query applies only those
+    /// parts of a split event whose kinds are in the query. All parts have the stored tags. Of an aggregate with its
+    /// own encoding, queries know only `Aggregate::RENAMED`.
     ///
     /// All types of an event store share one set of kinds. So never reuse the old name of a kind. If another known type
     /// has a kind that `RENAMED` lists, a query for the old or the new name returns `ErrorKind::InvalidConfig`, unless
@@ -275,6 +281,7 @@ fn changes<T: EventType>() -> Changes {
     Changes {
         name: type_name::<T>(),
         renamed: T::RENAMED,
+        converted: T::CONVERTED_KINDS,
         kinds: Form::kinds::<T>,
         converter: converter::<T>,
     }

@@ -1,5 +1,6 @@
 //! Writes runs: from entries in memory, and from neighbouring runs.
 
+use std::ops::Range;
 use std::path::Path;
 
 use super::run::{BLOCK_BYTES, BUCKETS, ENTRY_BYTES, HEAD_BYTES};
@@ -7,6 +8,7 @@ use super::{Entry, Head, Mark, Run};
 use crate::error::{ErrorKind, Result};
 use crate::storage::{File, Open, Storage};
 use crate::sync::Arc;
+use crate::types::Offset;
 
 /// How many bytes a merge writes at once. A multiple of the size of a block.
 const BUFFER_BYTES: usize = 256 * 1024;
@@ -129,13 +131,47 @@ impl Run {
         let (Some(first), Some(last)) = (runs.first(), runs.last()) else {
             return Err(ErrorKind::Closed.into());
         };
-        let counts = runs.iter().map(|run| u64::from(run.head.count)).sum::<u64>();
-        let count = u32::try_from(counts).map_err(|_| last.damaged())?;
         let marks = runs.iter().rev().map(|run| run.head.last);
         let mark = marks.into_iter().find(|mark| *mark != Mark::NONE).unwrap_or(Mark::NONE);
-        let head = Head { from: first.head.from, count, last: mark, ..last.head };
+        let head = Head { from: first.head.from, last: mark, ..last.head };
+        let inputs = runs.iter().map(|run| Input::new(run, head.from)).collect::<Result<_>>()?;
+        Run::of_inputs(storage, dir, head, inputs, sync, stop)
+    }
+
+    /// Like [`Run::merge`], but returns this run with the entries of `parts` in place of its own for `offsets`. The new
+    /// file takes the name of the old one.
+    pub(crate) fn patched(
+        &self,
+        storage: &dyn Storage,
+        dir: &Path,
+        offsets: &Range<Offset>,
+        parts: &[Arc<Run>],
+        stop: &dyn Fn() -> bool,
+    ) -> Result<Run> {
+        let mut head = self.head;
+        let mut inputs = vec![Input::new(self, head.from)?.without(offsets)?];
+        for part in parts {
+            inputs.push(Input::new(part, head.from)?);
+            if offsets.end == head.to && part.head.last != Mark::NONE {
+                head.last = part.head.last;
+            }
+        }
+        Run::of_inputs(storage, dir, head, inputs, true, stop)
+    }
+
+    fn of_inputs(
+        storage: &dyn Storage,
+        dir: &Path,
+        mut head: Head,
+        inputs: Vec<Input<'_>>,
+        sync: bool,
+        stop: &dyn Fn() -> bool,
+    ) -> Result<Run> {
+        let last = inputs.last().ok_or(ErrorKind::Closed)?.run;
+        let counts = inputs.iter().map(|input| u64::from(input.kept()[BUCKETS])).sum::<u64>();
+        head.count = u32::try_from(counts).map_err(|_| last.damaged())?;
         let file = create(storage, dir, &head)?;
-        let merged = merge_into(&file, &head, runs, stop).and_then(|()| {
+        let merged = merge_into(&file, &head, inputs, stop).and_then(|()| {
             if sync {
                 file.sync_data()?;
             }
@@ -206,9 +242,41 @@ struct Input<'r> {
     piece: Vec<u8>,
     /// The first entry in `piece`.
     piece_at: usize,
+    /// The offsets whose entries are left out, and what `starts` would be without them.
+    left_out: Option<(Range<Offset>, Vec<u32>)>,
 }
 
-impl Input<'_> {
+impl<'r> Input<'r> {
+    /// `from` is the first offset of the merged run.
+    fn new(run: &'r Run, from: Offset) -> Result<Self> {
+        let (starts, shift) = (run.directory()?, (run.head.from - from) as u64);
+        Ok(Input { run, starts, shift, next: 0, piece: Vec::new(), piece_at: 0, left_out: None })
+    }
+
+    /// Leaves out the entries of these offsets. The merged run must begin where this one does.
+    fn without(mut self, offsets: &Range<Offset>) -> Result<Self> {
+        self.left_out = Some((offsets.clone(), Vec::new()));
+        let mut kept = vec![0; BUCKETS + 1];
+        for bucket in 0..BUCKETS {
+            kept[bucket + 1] = kept[bucket];
+            while let Some((number, _)) = self.peek(bucket)? {
+                kept[bucket + 1] += u32::from(self.keeps(number));
+                self.next += 1;
+            }
+        }
+        Ok(Input { next: 0, piece: Vec::new(), piece_at: 0, left_out: Some((offsets.clone(), kept)), ..self })
+    }
+
+    /// Returns how many entries it adds before each bucket.
+    fn kept(&self) -> &[u32] {
+        self.left_out.as_ref().map_or(&self.starts, |(_, kept)| kept)
+    }
+
+    fn keeps(&self, number: u64) -> bool {
+        let offset = self.run.head.from.saturating_add(Offset::from(number as u32));
+        self.left_out.as_ref().is_none_or(|(offsets, _)| !offsets.contains(&offset))
+    }
+
     /// Returns the next entry if it belongs to the bucket.
     fn peek(&mut self, bucket: usize) -> Result<Option<(u64, u32)>> {
         if self.next >= self.starts[bucket + 1] as usize {
@@ -226,14 +294,15 @@ impl Input<'_> {
 }
 
 /// Merges in a fixed amount of memory, whatever the number of entries.
-fn merge_into(file: &Arc<dyn File>, head: &Head, runs: &[Arc<Run>], stop: &dyn Fn() -> bool) -> Result<()> {
-    let mut inputs = Vec::new();
+fn merge_into(
+    file: &Arc<dyn File>,
+    head: &Head,
+    mut inputs: Vec<Input<'_>>,
+    stop: &dyn Fn() -> bool,
+) -> Result<()> {
     let mut starts = vec![0; BUCKETS + 1];
-    for run in runs {
-        let own = run.directory()?;
-        starts.iter_mut().zip(&own).for_each(|(all, own)| *all += own);
-        let shift = (run.head.from - head.from) as u64;
-        inputs.push(Input { run, starts: own, shift, next: 0, piece: Vec::new(), piece_at: 0 });
+    for input in &inputs {
+        starts.iter_mut().zip(input.kept()).for_each(|(all, own)| *all += own);
     }
     let mut output = Output::new(file, head, &starts);
     for bucket in 0..BUCKETS {
@@ -250,7 +319,9 @@ fn merge_into(file: &Arc<dyn File>, head: &Head, runs: &[Arc<Run>], stop: &dyn F
                 }
             }
             let Some(((number, position), i)) = least else { break };
-            output.put(&entry(number, position))?;
+            if inputs[i].keeps(number) {
+                output.put(&entry(number, position))?;
+            }
             inputs[i].next += 1;
         }
     }

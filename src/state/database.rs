@@ -3,6 +3,9 @@
 //! Changes collect in memory. If they become too many before the commit, they are written without a sync, and that
 //! transaction removes the position. So after a crash the file has the last commit, or no position.
 //!
+//! A file is *clean* while its free pages have nothing but copies of current rows. An interrupted write can leave any
+//! row there. So the file says that it is clean only from its close until before the next write of rows.
+//!
 //! redb reaches its file through `storage`, starts no threads, and keeps to its memory.
 
 use std::cell::Cell;
@@ -18,6 +21,9 @@ use crate::{Error, ErrorKind, Offset, Partition, Result};
 
 const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 const STAMP: TableDefinition<'_, (), &str> = TableDefinition::new("stamp");
+
+/// Stands before the stamp of a clean file.
+const CLEAN: &str = "clean ";
 
 /// The memory of a change besides its key and value, about.
 const CHANGE_BYTES: usize = 112;
@@ -35,6 +41,9 @@ pub(super) struct Database {
     half_bytes: usize,
     /// The position in the file.
     position: Option<Offset>,
+    /// The stamp in the file, and whether [`CLEAN`] stands before it.
+    stamp: Option<(String, bool)>,
+    is_clean: bool,
     is_damaged: Cell<bool>,
     usage: Usage,
     claim: Claim,
@@ -49,12 +58,19 @@ impl Database {
             changed_bytes: 0,
             half_bytes: (memory_bytes / usage.shares.max(1)).max(MEMORY_MIN) / 2,
             position: None,
+            stamp: None,
+            is_clean: false,
             is_damaged: Cell::new(false),
             usage,
             claim: Claim::take(partition, usage.patience)?,
         };
         match new.open_file(Open::Write).and_then(|()| new.read_stamp()) {
-            Ok(Some(stamp)) => new.position = stamp::check(partition, usage.generation, &stamp)?,
+            Ok(Some(stamp)) => {
+                new.is_clean = stamp.starts_with(CLEAN);
+                let stamp = stamp.trim_start_matches(CLEAN);
+                new.position = stamp::check(partition, usage.generation.unwrap_or(0), stamp)?;
+                new.stamp = Some((stamp.to_owned(), new.is_clean));
+            }
             // A new file would need more space.
             Err(error) if error.is_full() => return Err(error),
             Ok(None) | Err(_) => {}
@@ -108,19 +124,36 @@ impl Database {
         Err(error)
     }
 
+    /// Stores whether the file is clean, unless it says so already. This writes no rows.
+    fn mark(&mut self, is_clean: bool) -> Result<()> {
+        let Some((stamp, _)) = self.stamp.take_if(|(_, is_marked)| *is_marked != is_clean) else {
+            return Ok(());
+        };
+        let stamp = if is_clean { format!("{CLEAN}{stamp}") } else { stamp };
+        self.guarded(|| {
+            let transaction = self.database()?.begin_write()?;
+            transaction.open_table(STAMP)?.insert((), stamp.as_str())?;
+            Ok(transaction.commit()?)
+        })
+    }
+
     /// Writes the changes, and replaces the stamp.
     fn write(&mut self, stamp: Option<&str>, durability: Durability) -> Result<()> {
         // An open snapshot would keep the old pages from being used again.
         (self.rows, self.position) = (None, None);
+        self.mark(false)?;
+        self.stamp = None;
+        let mut is_clean = std::mem::take(&mut self.is_clean);
         self.guarded(|| {
             let mut transaction = self.database()?.begin_write()?;
             transaction.set_durability(durability)?;
             let (mut rows, mut stamps) = (transaction.open_table(ROWS)?, transaction.open_table(STAMP)?);
             for (key, value) in &self.changes.0 {
-                match value {
+                let old = match value {
                     Some(value) => rows.insert(&key[..], &value[..])?,
                     None => rows.remove(&key[..])?,
                 };
+                is_clean = is_clean && old.is_none_or(|old| Some(old.value()) == value.as_deref());
             }
             match stamp {
                 Some(stamp) => stamps.insert((), stamp)?,
@@ -129,6 +162,7 @@ impl Database {
             drop((rows, stamps));
             Ok(transaction.commit()?)
         })?;
+        (self.stamp, self.is_clean) = (stamp.map(|stamp| (stamp.to_owned(), false)), is_clean);
         (self.changes, self.changed_bytes) = (Overlay::default(), 0);
         self.open_rows()
     }
@@ -171,6 +205,8 @@ impl OrderedStore for Database {
     fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
         let bytes = |value: Option<&[u8]>| key.len() + value.map_or(0, <[u8]>::len) + CHANGE_BYTES;
         let old = self.changes.0.insert(key.to_owned(), value.map(<[u8]>::to_vec));
+        // The topic still has the old value, and is compacted when the database is built again.
+        self.is_clean &= old.as_ref().is_none_or(|old| old.is_none() || old.as_deref() == value);
         self.changed_bytes = self.changed_bytes + bytes(value) - old.map_or(0, |old| bytes(old.as_deref()));
         if self.changed_bytes > self.half_bytes { self.write(None, Durability::None) } else { Ok(()) }
     }
@@ -182,6 +218,7 @@ impl OrderedStore for Database {
     /// Begins a new file, so that no free page has an old value.
     fn clear(&mut self) -> Result<()> {
         self.close();
+        (self.stamp, self.is_clean) = (None, self.usage.generation.is_some());
         self.claim.remove()?;
         self.is_damaged.set(false);
         self.changes = Overlay::default();
@@ -193,13 +230,26 @@ impl OrderedStore for Database {
         self.position
     }
 
+    #[cfg(feature = "events")]
+    fn renew(&mut self, position: Offset, generation: u64) -> Result<bool> {
+        // Only writing the changes shows whether they replace rows.
+        if self.is_clean {
+            self.commit(position)?;
+        }
+        if self.is_clean {
+            (self.usage.generation, self.position) = (Some(generation), None);
+            self.commit(position)?;
+        }
+        Ok(self.is_clean)
+    }
+
     fn commit(&mut self, position: Offset) -> Result<()> {
         if self.position == Some(position) && self.changes.0.is_empty() {
             return Ok(());
         }
         let stamp = match self.usage.is_temporary {
             true => None,
-            false => stamp::write(&self.claim.partition, self.usage.generation, position)?,
+            false => stamp::write(&self.claim.partition, self.usage.generation.unwrap_or(0), position)?,
         };
         self.write(stamp.as_deref(), Durability::Immediate)?;
         self.position = stamp.map(|_| position);
@@ -209,6 +259,11 @@ impl OrderedStore for Database {
 
 impl Drop for Database {
     fn drop(&mut self) {
+        if self.is_clean && !self.is_damaged.get() {
+            // Without the mark the file is as good as before, but the next erasure builds it again.
+            let _ = self.mark(true);
+            self.is_damaged.set(false);
+        }
         self.close();
         if self.is_damaged.get() || self.usage.is_temporary {
             // If this fails, the next open checks the file.

@@ -4,7 +4,7 @@
 
 // Invariants:
 // - A database stores its position in the same transaction as its rows.
-// - A database is used only if it passes its checksums, and the topic still has the record before its position.
+// - A database is used only if it passes its checksums, and its position belongs to the topic (`stamp`).
 
 mod block;
 #[cfg(feature = "database")]
@@ -51,8 +51,9 @@ impl StateStorage {
     /// changes back to memory. It is checked when it is opened, and not again. Backups leave it out, and a read-only
     /// store keeps the rows in memory. That of an encrypted view has keys and offsets, but no values.
     ///
-    /// After `Events::erase`, the next read builds a new file without a trace of deleted rows. On a full disk, a read
-    /// that needs to build or commit it returns `ErrorKind::Full`. The handles of a view share its database.
+    /// After `Events::erase`, the next read builds a new file without a trace of old rows. Only an open database is
+    /// kept in which no row was deleted or replaced, and that no crash has interrupted. On a full disk, a read that
+    /// needs to build or commit it returns `ErrorKind::Full`. The handles of a view share its database.
     #[cfg(feature = "database")]
     pub fn database(memory_bytes: usize) -> Self {
         StateStorage { database_bytes: Some(memory_bytes.max(1 << 20)), allows_plain_values: false }
@@ -102,8 +103,8 @@ impl StateStorage {
 pub(crate) struct Usage {
     /// How many databases share the memory.
     pub(crate) shares: usize,
-    /// A database of another generation is built again.
-    pub(crate) generation: u64,
+    /// A database of another generation is built again. `None` if the owner has no generations.
+    pub(crate) generation: Option<u64>,
     /// Whether the file is deleted when the database is closed.
     pub(crate) is_temporary: bool,
     /// How long to wait for an earlier user of the file.
@@ -139,6 +140,13 @@ pub(crate) trait OrderedStore: Send {
     /// Returns the position of the last commit, if the store keeps its rows when it is closed.
     fn position(&self) -> Option<Offset> {
         None
+    }
+
+    /// Commits the rows, and takes them into another generation. Returns `false` and stays in its generation if the
+    /// store can have traces of rows that were deleted or replaced.
+    #[cfg(feature = "events")]
+    fn renew(&mut self, _position: Offset, _generation: u64) -> Result<bool> {
+        Ok(true)
     }
 
     /// Stores the rows together with the offset up to which they follow their topic.

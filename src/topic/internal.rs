@@ -119,6 +119,19 @@ impl Partition {
         Ok(self.log()?.compaction.exchanges() > 0)
     }
 
+    /// Returns the offset from which no compaction or erasure has removed a record.
+    #[cfg(any(feature = "stream", all(feature = "database", feature = "events")))]
+    pub(crate) fn rewritten_to(&self) -> Result<Offset> {
+        let log = self.log()?;
+        Ok(log.compaction.cleaned().sparse_below.max(log.compaction.cleaned_to().unwrap_or(0)))
+    }
+
+    /// Makes the records below a position durable, so that no power cut gives their offsets to others.
+    #[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
+    pub(crate) fn sync_below(&self, position: Offset) -> Result<()> {
+        crate::log::sync_below(&self.log()?, position)
+    }
+
     /// Returns the log as it is open now. Opens it if necessary.
     pub(crate) fn opened(&self) -> Result<OpenedPartition> {
         self.log().map(OpenedPartition)
@@ -165,6 +178,11 @@ impl Partition {
     pub(crate) fn generation(&self) -> Result<Generation> {
         let log = self.log()?;
         Ok(Generation { instance: log.instance(), exchanges: log.compaction.exchanges() })
+    }
+
+    /// Returns the size of all segments but the active one.
+    pub(crate) fn closed_bytes(&self) -> Result<u64> {
+        Ok(self.log()?.compactor().closed_bytes())
     }
 
     /// See [`still_has`].

@@ -43,7 +43,7 @@ use crate::{
 };
 use codecs::Codecs;
 use page::Page;
-use position::{POSITION, Position, VERSION};
+use position::{DELETED_TO, POSITION, Position, VERSION, deleted_to};
 use replica::{Replica, SharedReplica};
 use rows::value_of;
 
@@ -149,6 +149,8 @@ struct Cursor {
     stored: Offset,
     /// The end of the view's topic.
     end: Offset,
+    /// See [`DELETED_TO`]. `None` if the view has no database.
+    deleted_to: Option<Offset>,
 }
 
 impl Events {
@@ -420,8 +422,10 @@ impl ViewInner {
     /// Calls `work` with the sorted copy of the rows. After an error the next call opens the copy again.
     fn with_replica<T>(&self, work: impl FnOnce(&mut Replica) -> Result<T>) -> Result<T> {
         let mut slot = self.replica.slot.lock();
-        let mut replica = match slot.take() {
-            Some(replica) if replica.is_current(&self.events)? => replica,
+        let mut known = slot.take();
+        let is_current = known.as_mut().map_or(Ok(false), |known| known.renew(&self.events))?;
+        let mut replica = match known {
+            Some(replica) if is_current => replica,
             outdated => {
                 drop(outdated);
                 Replica::open(&self.events, &self.partition, &self.settings.storage)?
@@ -438,7 +442,7 @@ impl ViewInner {
     fn feed_replica(&self) {
         let Some(mut slot) = self.replica.slot.try_lock() else { return };
         let Some(mut replica) = slot.take() else { return };
-        if matches!(replica.is_current(&self.events), Ok(true)) && replica.follow().is_ok() {
+        if matches!(replica.has_same_log(), Ok(true)) && replica.follow().is_ok() {
             *slot = Some(replica);
         }
     }
@@ -552,7 +556,11 @@ impl Projector {
         if writes(cursor) {
             let version = view.settings.version;
             let position = Position { seen, last: view.events.sum_before(seen)?, version }.to_string();
+            if self.rows.changed.values().any(Option::is_none) {
+                cursor.deleted_to = cursor.deleted_to.map(|_| cursor.end + self.rows.changed.len() as Offset);
+            }
             let texts = [
+                (DELETED_TO, cursor.deleted_to.map(|offset| offset.to_string())),
                 (VERSION, (version > 0).then(|| version.to_string())),
                 (LOST_KEYS, view.events.lost_keys()?),
             ];
@@ -596,7 +604,11 @@ impl Cursor {
         let end = view.partition.opened()?.log_end();
         view.partition.wait_committed(end, None)?;
         let seen = stored_position(&view.partition, view.settings.version)?;
-        Ok(Cursor { seen, stored: seen, end })
+        let deleted_to = match view.settings.storage.is_database() {
+            true => Some(deleted_to(&view.partition)?.unwrap_or(end)),
+            false => None,
+        };
+        Ok(Cursor { seen, stored: seen, end, deleted_to })
     }
 }
 

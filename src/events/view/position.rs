@@ -1,6 +1,7 @@
 //! The record in the topic of a view that says how far it has applied the events, and with which version.
 //!
 //! Its value is the position and a checksum, as text. A version other than 0 is in a header, and so are lost keys.
+//! A view with a database also notes there where its last deletion is.
 
 use std::fmt;
 
@@ -12,6 +13,15 @@ use crate::{ErrorKind, Offset, Partition, RecordRef, Result, SharedRecord};
 pub(super) const POSITION: &[u8] = b"\xffposition";
 
 pub(super) const VERSION: &str = "version";
+
+/// The header with an offset from which the topic has no deletion of a row.
+pub(super) const DELETED_TO: &str = "deleted-to";
+
+/// Returns the latest value of [`DELETED_TO`], if it is known.
+pub(super) fn deleted_to(view: &Partition) -> Result<Option<Offset>> {
+    let found = view.last_of(POSITION)?;
+    Ok(found.and_then(|found| str::from_utf8(found.record().headers().get(DELETED_TO)?).ok()?.parse().ok()))
+}
 
 /// The position that a view stores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

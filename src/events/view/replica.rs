@@ -2,13 +2,14 @@
 //!
 //! Invariants:
 //! - The copy has the topic up to `next`. Only compaction leaves gaps in that topic, and it can remove the deletion of
-//!   a row that the copy has. So the copy starts again at a gap that is newer than its own start.
+//!   a row that the copy has. So the copy starts again at a gap that is newer than its own start, unless the topic
+//!   says that its last deletion is before the gap.
 //! - For an encrypted topic it has the offsets of the values, not the values. So a row is gone as soon as its key is
 //!   forgotten, and a database has no secret.
 
 use std::time::Duration;
 
-use super::position::POSITION;
+use super::position::{POSITION, deleted_to};
 use crate::events::Events;
 use crate::state::{KeyRange, OrderedStore, StateStorage, Usage, Visit};
 use crate::store::Attachment;
@@ -73,6 +74,9 @@ pub(super) struct Replica {
     /// The number of erasures in the event store, if the rows are in a database.
     erasures: Option<u64>,
     uncommitted_bytes: usize,
+    /// The size of the closed segments when the topic was last read.
+    closed_bytes: u64,
+    has_uncommitted_deletion: bool,
 }
 
 /// Only erasing and encrypting again replace the segments of an event store.
@@ -86,7 +90,7 @@ impl Replica {
         let erasures = has_file.then(|| erasures(events)).transpose()?;
         let generation = erasures.unwrap_or(0);
         let instance = partition.opened()?.instance();
-        let usage = Usage { shares: 1, generation, is_temporary: false, patience: CLOSE_WAIT_MAX };
+        let usage = Usage { shares: 1, generation: erasures, is_temporary: false, patience: CLOSE_WAIT_MAX };
         let rows = storage.open(partition, usage)?;
         let position = rows.position();
         if position.is_none() && generation > 0 {
@@ -102,13 +106,32 @@ impl Replica {
             instance,
             erasures,
             uncommitted_bytes: 0,
+            closed_bytes: partition.closed_bytes()?,
+            has_uncommitted_deletion: false,
         })
     }
 
-    /// Returns `false` if the copy has to be opened again.
-    pub(super) fn is_current(&self, events: &Events) -> Result<bool> {
-        let is_erased = self.erasures.is_some() && self.erasures != Some(erasures(events)?);
-        Ok(!is_erased && self.instance == self.partition.opened()?.instance())
+    pub(super) fn has_same_log(&self) -> Result<bool> {
+        Ok(self.instance == self.partition.opened()?.instance())
+    }
+
+    /// Takes note of erasures. Returns `false` if the copy has to be opened again.
+    pub(super) fn renew(&mut self, events: &Events) -> Result<bool> {
+        if !self.has_same_log()? {
+            return Ok(false);
+        }
+        let now = self.erasures.map(|_| erasures(events)).transpose()?;
+        let Some(now) = now.filter(|_| now != self.erasures) else { return Ok(true) };
+        self.erasures = Some(now);
+        let end = self.follow()?;
+        self.rows.renew(end, now)
+    }
+
+    /// Returns whether a gap after `next` can have had the deletion of a row that the copy has.
+    fn may_miss_deletion(&self) -> Result<bool> {
+        Ok(self.exchanges != Some(self.partition.generation()?.exchanges)
+            && (self.next < self.partition.try_log_start_offset()?
+                || deleted_to(&self.partition)?.is_none_or(|end| end > self.next)))
     }
 
     /// Reads the topic up to its end, and returns that end.
@@ -126,7 +149,7 @@ impl Replica {
                 Found::Gap(_) | Found::Reopened => Records::default(),
             };
             let has_gap = usize::try_from(cursor.next - self.next) != Ok(records.len());
-            if has_gap && self.exchanges != Some(self.partition.generation()?.exchanges) {
+            if has_gap && self.may_miss_deletion()? {
                 self.restart()?;
                 (cursor, is_new) = (Cursor::default(), true);
                 continue;
@@ -135,6 +158,7 @@ impl Replica {
                 let key = record.key().unwrap_or(POSITION);
                 self.uncommitted_bytes += key.len() + record.value().map_or(0, <[u8]>::len);
                 if key != POSITION {
+                    self.has_uncommitted_deletion |= record.value().is_none();
                     let offset = record.offset().to_be_bytes();
                     self.rows.set(
                         key,
@@ -144,7 +168,10 @@ impl Replica {
             }
             self.next = cursor.next;
         }
-        if is_new || self.uncommitted_bytes >= COMMIT_BYTES {
+        // A compaction follows when a segment is closed, and a deletion could not be read again after that.
+        let before = std::mem::replace(&mut self.closed_bytes, self.partition.closed_bytes()?);
+        let is_urgent = self.has_uncommitted_deletion && before != self.closed_bytes;
+        if is_new || is_urgent || self.uncommitted_bytes >= COMMIT_BYTES {
             self.commit()?;
         }
         Ok(self.next)
@@ -157,6 +184,7 @@ impl Replica {
     }
 
     fn commit(&mut self) -> Result<()> {
+        self.has_uncommitted_deletion = false;
         if std::mem::take(&mut self.uncommitted_bytes) == 0 { Ok(()) } else { self.rows.commit(self.next) }
     }
 

@@ -19,6 +19,7 @@ use super::{CompactOptions, Compactor};
 #[cfg(feature = "encryption")]
 use crate::cipher::LogCipher;
 use crate::error::Result;
+use crate::log::sizes::WORTH_CLOSING;
 use crate::record::RecordIter;
 use crate::segment::name::QUARANTINE_PREFIX;
 use crate::storage::EntryKind;
@@ -27,7 +28,7 @@ use crate::types::Offset;
 
 impl Compactor<'_> {
     /// Erases the records at these offsets, which must be sorted, and those before the start of the log. Begins a new
-    /// segment if some of them are in the active one. Neighbouring segments that fit into one are merged.
+    /// segment if some of them are in the active one. Only small neighbours are merged with the segments that change.
     ///
     /// After an error or a crash, some of the records are erased and others not. A repeated call erases the rest.
     /// `call` is the name of the user's call.
@@ -99,7 +100,9 @@ impl Compactor<'_> {
         let producers = self.log.producers.last_of_each()?;
         let options = CompactOptions { map_bytes: 0, bytes_per_second: None, wait: true, stop: &|| false };
         let mut pass = CompactionPass::new(self.log, &options, config, closed, now.now_ms);
-        let groups = pass.groups(0..pass.closed.pieces.len(), pass.closed.active_base);
+        // Each erasure can close a tiny segment, so these must not add up.
+        let bytes_max = if matches!(change, Change::Erase(_)) { WORTH_CLOSING } else { u64::MAX };
+        let groups = pass.groups(0..pass.closed.pieces.len(), pass.closed.active_base, bytes_max);
         let no_keys = OffsetMap::new(0, 0);
         let mut filter = Filter::new(FilterRules {
             map: &no_keys,
@@ -115,7 +118,8 @@ impl Compactor<'_> {
             let bases = base..pass.closed.next_base(group.end - 1);
             let concerns = match change {
                 Change::Erase(Erased { before, offsets }) => {
-                    offsets.iter().any(|offset| bases.contains(offset))
+                    let first = offsets.get(offsets.partition_point(|offset| *offset < base));
+                    first.is_some_and(|offset| bases.contains(offset))
                         || pass.has_records_before(group.clone(), before)?
                 }
                 #[cfg(feature = "encryption")]

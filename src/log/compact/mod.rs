@@ -205,6 +205,12 @@ impl<'l> Compactor<'l> {
         Compactor { is_elsewhere, ..self }
     }
 
+    /// Returns the size of the segments that a compaction can reach.
+    #[cfg(feature = "events")]
+    pub(crate) fn closed_bytes(&self) -> u64 {
+        self.log.segments.closed_bytes()
+    }
+
     /// Returns what can be compacted, or `None` if the topic is not compacted or the log has failed.
     pub(crate) fn cleanable(&self) -> Result<Option<Cleanable>> {
         let config = self.log.config();

@@ -129,9 +129,9 @@ impl<'p> CompactionPass<'p> {
     }
 
     /// Returns which of these closed segments are merged. `end` is the offset after the last one.
-    pub(super) fn groups(&self, segments: Range<usize>, end: Offset) -> Vec<Range<usize>> {
+    pub(super) fn groups(&self, segments: Range<usize>, end: Offset, bytes_max: u64) -> Vec<Range<usize>> {
         let limits = Limits {
-            segment_bytes: self.log.merged_bytes(&self.config),
+            segment_bytes: self.log.merged_bytes(&self.config).min(bytes_max),
             index_bytes: self.config.segment_index_bytes,
             segments: (self.log.env.max_open_files() / 4).max(2),
         };
@@ -282,7 +282,7 @@ impl<'p> CompactionPass<'p> {
         } else {
             TransactionTracker::continuing(aborted)
         };
-        for group in self.groups(first..count, what.first_uncleanable) {
+        for group in self.groups(first..count, what.first_uncleanable, u64::MAX) {
             let base = self.closed.pieces.get(group.start).map_or(0, |piece| piece.base);
             let made = self.rewrite_group(group.clone(), &mut filter, &mut walked, old_horizon);
             let exchanged = made.and_then(|made| self.exchange(group.clone(), made, end));
@@ -470,6 +470,7 @@ impl<'p> CompactionPass<'p> {
             log.producers.forget_snapshot(gone.base());
         }
         log.segments.replace(old, &new);
+        log.key_index.note_exchange(swap.base..end);
         let (before, quota) = (old.iter().map(|old| old.written()).sum::<u64>(), &log.env.quota);
         match before.checked_sub(made.bytes) {
             Some(less) => quota.subtract(less),

@@ -6,6 +6,8 @@
 //!   used only if the runs that it replaces are still in use.
 //! - The file of a merged run is synced before its parts are removed. Others can be indexed again quickly.
 
+use std::ops::Range;
+
 use super::files::{may_write_index, merge_runs, remove_runs};
 use super::{KeyIndex, LoadedIndex};
 use crate::error::Result;
@@ -111,24 +113,62 @@ impl LoadedIndex {
         self.count();
     }
 
-    /// Indexes compacted records again, so that searches do not look for those that were removed. Returns `false`
-    /// if there is nothing to do.
+    pub(super) fn note_exchange(&self, mut offsets: Range<Offset>) {
+        let mut exchanged = self.exchanged.lock();
+        exchanged.retain(|other| {
+            let is_apart = other.end < offsets.start || offsets.end < other.start;
+            if !is_apart {
+                offsets = offsets.start.min(other.start)..offsets.end.max(other.end);
+            }
+            is_apart
+        });
+        exchanged.push(offsets);
+    }
+
+    /// Indexes the records of replaced segments again, so that searches do not look for those that were removed.
+    /// Returns `false` if there is nothing to do.
     fn rebuild_compacted(&self, log: &Arc<Log>) -> Result<bool> {
-        let cleaned = log.compaction.cleaned();
-        if self.exchanges.load(Ordering::Relaxed) == cleaned.exchanges {
-            return Ok(false);
-        }
         let runs = Arc::clone(&self.state.read().runs);
-        let end = runs.partition_point(|run| run.head.from < cleaned.sparse_below);
-        let old = runs.get(..end.min(self.settled(&runs))).unwrap_or_default();
-        if let (Some(first), Some(last)) = (old.first(), old.last()) {
-            let offsets = first.head.from.max(log.log_start())..last.head.to;
-            let spec = self.spec()?;
-            let new = self.build(log, &spec, offsets)?;
-            self.replace(log, old, new);
+        let runs = runs.get(..self.settled(&runs)).unwrap_or_default();
+        let Some(end) = runs.last().map(|run| run.head.to) else { return Ok(false) };
+        let offsets = {
+            let mut exchanged = self.exchanged.lock();
+            let Some(at) = exchanged.iter().position(|offsets| offsets.start < end) else { return Ok(false) };
+            let offsets = exchanged.swap_remove(at);
+            // The rest waits until its entries are in a full run.
+            exchanged.extend((offsets.end > end).then_some(end..offsets.end));
+            offsets.start..offsets.end.min(end)
+        };
+        let first = runs.partition_point(|run| run.head.to <= offsets.start);
+        let old =
+            runs.get(first..runs.partition_point(|run| run.head.from < offsets.end)).unwrap_or_default();
+        // Reading a run takes much less time than reading its records.
+        let part = |run: &Run| {
+            let part = offsets.start.max(run.head.from)..offsets.end.min(run.head.to);
+            (part.end - part.start < (run.head.to - run.head.from) / 2).then_some(part)
+        };
+        for runs in old.chunk_by(|one, next| part(one).is_none() && part(next).is_none()) {
+            self.rebuild(log, runs, part(&runs[0])).inspect_err(|_| self.note_exchange(offsets.clone()))?;
         }
-        self.exchanges.store(cleaned.exchanges, Ordering::Relaxed);
         Ok(true)
+    }
+
+    /// Replaces neighbouring runs by new ones. Of a single run, it can be enough to index a `part` again.
+    fn rebuild(&self, log: &Arc<Log>, old: &[Arc<Run>], part: Option<Range<Offset>>) -> Result<()> {
+        let (Some(first), Some(last)) = (old.first(), old.last()) else { return Ok(()) };
+        let (spec, offsets) = (self.spec()?, first.head.from.max(log.log_start())..last.head.to);
+        let mut patched = None;
+        if let Some(part) = part.filter(|_| spec.unread.within(&offsets).is_empty()) {
+            let parts = self.build(log, &spec, part.clone())?;
+            if may_write_index(log) && parts.iter().all(|new| new.head.secret == first.head.secret) {
+                let stop = || !log.is_in_use();
+                patched = first.patched(log.env.storage.as_ref(), &log.dir, &part, &parts, &stop).ok();
+            }
+            remove_runs(log, &parts);
+        }
+        let new = patched.map_or_else(|| self.build(log, &spec, offsets), |run| Ok(vec![Arc::new(run)]))?;
+        self.replace(log, old, new);
+        Ok(())
     }
 
     /// Merges the first neighbours that have become many. Returns `false` if there are none, or if they cannot be

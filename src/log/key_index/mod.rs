@@ -67,8 +67,8 @@ struct LoadedIndex {
     counted: AtomicUsize,
     entries: AtomicU64,
     file_bytes: AtomicU64,
-    /// How many exchanges of compacted segments the index has followed.
-    exchanges: AtomicU64,
+    /// The offsets whose segments were replaced since they were indexed. The ranges do not touch each other.
+    exchanged: Mutex<Vec<Range<Offset>>>,
     /// The high watermark when a maintenance thread last looked, or -1 if none did.
     maintained_to: AtomicI64,
     /// Set if the files were removed because the index was switched off.
@@ -102,7 +102,7 @@ impl LoadedIndex {
             counted: AtomicUsize::new(0),
             entries: AtomicU64::new(0),
             file_bytes: AtomicU64::new(0),
-            exchanges: AtomicU64::new(0),
+            exchanged: Mutex::default(),
             maintained_to: AtomicI64::new(-1),
             is_discarded: AtomicBool::new(false),
             listed_to: AtomicI64::new(0),
@@ -269,7 +269,7 @@ impl LoadedIndex {
     /// Uses the files that are there and still right. None of their entries are read yet.
     fn load(&self, log: &Log, by: &IndexedBy) -> Result<()> {
         self.is_discarded.store(false, Ordering::Relaxed);
-        self.exchanges.store(log.compaction.cleaned().exchanges, Ordering::Relaxed);
+        self.exchanged.lock().clear();
         let (storage, log_start) = (log.env.storage.as_ref(), log.log_start());
         let checksum = by.checksum();
         let entries = storage.list(&log.dir)?;
@@ -529,6 +529,13 @@ impl LazyKeyIndex {
         if let Some(keys) = self.loaded.get() {
             drop(keys.merging.lock());
             drop(keys.work.lock());
+        }
+    }
+
+    /// Notes that the segments with these offsets were replaced, so that some of their entries have no record.
+    pub(super) fn note_exchange(&self, offsets: Range<Offset>) {
+        if let Some(keys) = self.loaded.get() {
+            keys.note_exchange(offsets);
         }
     }
 

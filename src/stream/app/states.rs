@@ -242,7 +242,7 @@ fn open_store(
     if is_temporary {
         context.config.storage.check_plain_values()?;
     }
-    let usage = Usage { shares, generation: 0, is_temporary, patience: READERS_END };
+    let usage = Usage { shares, generation: None, is_temporary, patience: READERS_END };
     Ok(Box::new(Builtin(context.config.storage.open(changelog, usage)?)))
 }
 
@@ -251,10 +251,17 @@ impl RestoredState {
     fn restore(&mut self, context: &AppContext, plan: &Plan) -> StepResult<bool> {
         let layout = plan.topology.states[self.id.0].layout;
         let mut state = self.state.lock();
-        // A store that has missed the deletion of a row cannot catch up, because compaction removes deletions.
+        // A store that has missed the deletion of a row cannot catch up once a compaction may have removed it.
         let after = self.meta.and_then(|meta| meta.deleted).unwrap_or(0);
         let end = self.changelog.last_stable_offset()?;
-        let mut position: Option<Offset> = state.position()?.filter(|at| after < *at && *at <= end);
+        let can_continue = |at: Offset| -> StepResult<bool> {
+            let is_checked = context.config.open_state.is_none();
+            Ok(at <= end && (after < at || is_checked && self.changelog.rewritten_to()? <= at))
+        };
+        let mut position = match state.position()? {
+            Some(at) if can_continue(at)? => Some(at),
+            _ => None,
+        };
         loop {
             let size = self.changelog.size_bytes();
             if position.is_none() {
@@ -273,7 +280,11 @@ impl RestoredState {
             }
             // For the same reason the rows are read again if a compaction ran meanwhile.
             let has_deletions = self.meta.is_none_or(|meta| meta.deleted.is_some());
-            if position.take().is_some() || !has_deletions || self.changelog.size_bytes() == size {
+            let is_whole = match position.take() {
+                Some(at) => can_continue(at)?,
+                None => !has_deletions || self.changelog.size_bytes() == size,
+            };
+            if is_whole {
                 break;
             }
         }

@@ -3,6 +3,7 @@
 mod awaited;
 mod changes;
 mod commands;
+mod costs;
 mod deciding;
 mod erasing;
 mod following;
