@@ -1,6 +1,6 @@
 //! The owner and the mode of new files and directories, which decide who may read them.
 //!
-//! New files get the owner and mode that the existing files have, so that a store or a broker's directory
+//! New files get the owner, mode and ACL that the existing files have, so that a store or a broker's directory
 //! stays readable for the account that it belongs to, whoever opens it. A new store is readable only for the
 //! account of the process, unless a mode is set.
 //!
@@ -14,19 +14,22 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Gid, Mode, Uid};
 use rustix::io::Errno;
 
+use super::acl::Acl;
 use crate::error::{Error, Result};
 use crate::sorted::SortedMap;
 use crate::sync::{OnceLock, RwLock};
 use crate::sys::{Copies, OpenMode, uninterrupted};
 
 /// The mode of a file, and its owner if known.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Access {
     owner: Option<(u32, u32)>,
+    /// It opens nothing to the group that `acl` does not.
     mode: u32,
+    acl: Option<Acl>,
 }
 
-const PRIVATE: Access = Access { owner: None, mode: 0o600 };
+const PRIVATE: Access = Access { owner: None, mode: 0o600, acl: None };
 
 /// The owner and mode of new files and directories, for each locked directory.
 #[derive(Debug, Default)]
@@ -49,11 +52,12 @@ impl AccessRules {
         let place = {
             let places = self.places.read();
             let place = places.iter().rev().find(|(dir, _)| path.starts_with(dir)).or(places.first());
-            place.map(|(_, access)| *access)
+            place.map(|(_, access)| access.clone())
         };
         place.unwrap_or_else(|| Access {
             owner: path.parent().filter(|_| self.copies.is_near(path)).and_then(owner_for_root),
             mode: self.mode.get().copied().unwrap_or(PRIVATE.mode),
+            acl: None,
         })
     }
 
@@ -70,12 +74,12 @@ impl AccessRules {
     pub(crate) fn learn(&self, dir: &Path) -> Result<Access> {
         let files = files_of(dir)?;
         let is_own = self.places.read().iter().all(|(place, _)| place == dir);
-        let mut access = most_common(&files).unwrap_or_else(|| {
+        let mut access = most_common(&files)?.unwrap_or_else(|| {
             let access = self.of(dir);
             Access { owner: owner_for_root(dir).or(access.owner), ..access }
         });
         if let (Some(&mode), true) = (self.mode.get(), is_own) {
-            access.mode = mode;
+            (access.mode, access.acl) = (mode, None);
             // `spread` changes these files last, so if all have the mode, the partitions have it too.
             if files.iter().any(|(_, meta)| meta.mode() & 0o777 != mode) {
                 access.spread(dir, &files)?;
@@ -84,13 +88,13 @@ impl AccessRules {
         }
         let mut places = self.places.write();
         places.retain(|(place, _)| place != dir);
-        places.push((dir.to_owned(), access));
+        places.push((dir.to_owned(), access.clone()));
         Ok(access)
     }
 
     /// Takes over the owner and mode of the files in a directory that another process may have locked.
     pub(crate) fn follow(&self, dir: &Path) -> Result<()> {
-        let access = most_common(&files_of(dir)?);
+        let access = most_common(&files_of(dir)?)?;
         let mut places = self.places.write();
         places.retain(|(place, _)| place != dir);
         places.extend(access.map(|access| (dir.to_owned(), access)));
@@ -123,7 +127,7 @@ impl AccessRules {
 impl Access {
     /// Sets the owner and mode of a file or directory. If the process has no permission to set the owner, or,
     /// unless `strict` is set, the mode, they stay as they are.
-    pub(crate) fn give(self, path: &Path, file: &File, strict: bool) -> Result<()> {
+    pub(crate) fn give(&self, path: &Path, file: &File, strict: bool) -> Result<()> {
         let failed = |op, errno: Errno| Error::io(path, op, &errno.into());
         let meta = file.metadata().map_err(|error| Error::io(path, "stat", &error))?;
         if let Some((uid, gid)) = self.owner.filter(|owner| *owner != (meta.uid(), meta.gid())) {
@@ -134,6 +138,17 @@ impl Access {
             match given {
                 Ok(()) | Err(Errno::PERM | Errno::INVAL | Errno::OPNOTSUPP) => {}
                 Err(errno) => return Err(failed("set owner", errno)),
+            }
+        }
+        if let Some(acl) = &self.acl {
+            // The owner of the store must be able to use the files that the other accounts of the list make.
+            let owner = self
+                .owner
+                .map(|(uid, _)| uid)
+                .filter(|uid| file.metadata().is_ok_and(|now| now.uid() != *uid));
+            // A copy can be on a file system without such lists. It then gets only the mode.
+            if acl.give(file, meta.is_dir(), owner).is_ok() {
+                return Ok(());
             }
         }
         let mode = match meta.is_dir() {
@@ -150,8 +165,8 @@ impl Access {
     }
 
     /// Sets the mode of all partitions of a store, and then of the files directly in its root.
-    fn spread(self, root: &Path, files: &[(PathBuf, Metadata)]) -> Result<()> {
-        let mode_only = Access { owner: None, ..self };
+    fn spread(&self, root: &Path, files: &[(PathBuf, Metadata)]) -> Result<()> {
+        let mode_only = Access { owner: None, ..self.clone() };
         let failed = |error| Error::io(root, "list", &error);
         for entry in super::fs::read_dir(root).map_err(failed)? {
             let entry = entry.map_err(failed)?;
@@ -168,7 +183,7 @@ impl Access {
         files.iter().try_for_each(|(path, _)| mode_only.give_path(path))
     }
 
-    fn give_path(self, path: &Path) -> Result<()> {
+    fn give_path(&self, path: &Path) -> Result<()> {
         match super::fs::open(path, OpenMode::Read) {
             Ok(file) => self.give(path, &file, true),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
@@ -178,10 +193,10 @@ impl Access {
 
     /// Lets everyone who may read the files also list and search the store's own directory, which another
     /// account may have created.
-    fn widen(self, dir: &Path) -> Result<()> {
+    fn widen(&self, dir: &Path) -> Result<()> {
         let file = open_dir(dir)?;
         let now = file.metadata().map_err(|error| Error::io(dir, "stat", &error))?.mode() & 0o777;
-        Access { owner: None, mode: self.mode | now }.give(dir, &file, true)
+        Access { mode: self.mode | now, ..PRIVATE }.give(dir, &file, true)
     }
 }
 
@@ -218,13 +233,19 @@ fn files_of(dir: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
 }
 
 /// Returns the most common owner and mode. Other accounts may have written some of the files.
-fn most_common(files: &[(PathBuf, Metadata)]) -> Option<Access> {
+fn most_common(files: &[(PathBuf, Metadata)]) -> Result<Option<Access>> {
     let mut counts = SortedMap::new();
-    for (_, meta) in files {
+    for (path, meta) in files {
         // The owner must be able to write the files, and none of them is executable.
         let mode = meta.mode() & 0o666 | PRIVATE.mode;
-        *counts.entry((meta.uid(), meta.gid(), mode)).or_insert(0_u32) += 1;
+        // Without group bits a list gives nobody any rights.
+        let acl = match if mode & 0o070 == 0 { Ok(None) } else { Acl::of(path) } {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+            acl => acl.map_err(|error| Error::io(path, "read the ACL of", &error))?,
+        };
+        let mode = acl.as_ref().map_or(mode, |acl| acl.narrow(mode));
+        *counts.entry((meta.uid(), meta.gid(), mode, acl)).or_insert(0_u32) += 1;
     }
-    let ((uid, gid, mode), _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
-    Some(Access { owner: Some((uid, gid)), mode })
+    let most = counts.into_iter().max_by_key(|(_, count)| *count);
+    Ok(most.map(|((uid, gid, mode, acl), _)| Access { owner: Some((uid, gid)), mode, acl }))
 }

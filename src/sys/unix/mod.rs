@@ -1,6 +1,7 @@
 //! Linux, Android, macOS, iOS and FreeBSD. `linux` and `portable` have the calls in which they differ.
 
 pub(crate) mod access;
+mod acl;
 pub(crate) mod fs;
 pub(super) mod host;
 #[cfg(all(any(target_os = "linux", target_os = "android"), not(logstead_portable)))]
