@@ -152,6 +152,8 @@ impl DirLock {
                 Ok(new) => {
                     let access = self.access.get();
                     let _ = access.map(|access| access.give(&self.path, &new.file, false));
+                    let note = held.get(&self.root).map_or("", |(_, note)| note);
+                    let _ = sys::fs::write_at(&new.file, holder_line(note).as_bytes(), 0);
                     held.insert(new.id, (self.process, ""));
                     self.id.0.store(new.id.0, Ordering::Release);
                     self.id.1.store(new.id.1, Ordering::Release);
@@ -180,8 +182,15 @@ pub(super) fn lock(path: &Path) -> Result<DirLock> {
     if is_held(&held, root) {
         return Err(locked(path, &format!("this process{}", held[&root].1)));
     }
+    let is_new = info_of_name(path).is_err();
     let file = take_file(path, &held)?;
-    let claims = claim(path).inspect_err(|_| file.release())?;
+    let claims = claim(path).inspect_err(|_| {
+        // The file belongs to the account of this process, so the owner of the store might be unable to open it.
+        if is_new {
+            let _ = std::fs::remove_file(path);
+        }
+        file.release();
+    })?;
     let process = Process::current();
     held.extend([(root, (process, "")), (file.id, (process, ""))]);
     let access = OnceLock::new();
