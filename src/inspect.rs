@@ -39,12 +39,9 @@ pub fn topic_changes(properties: &[(&str, &str)]) -> crate::Result<TopicConfig> 
     TopicConfig::from_changes(properties.iter().copied())
 }
 
-/// Checks the settings of a new topic.
-///
-/// # Errors
-/// Returns the [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig) that creating the topic would return.
-pub fn check_topic_config(config: &TopicConfig) -> crate::Result<()> {
-    config.validate()
+/// Returns an error if no topic can have this name or these settings.
+pub fn check_new_topic(name: &str, config: &TopicConfig) -> crate::Result<()> {
+    crate::types::TopicName::new(name).and_then(|_| config.validate())
 }
 
 /// Encodes headers for [`decode_headers`], as a record without a key and a value. A [`Header`](crate::Header) cannot

@@ -19,7 +19,7 @@ pub(crate) use duration::{duration_setters, to_ms};
 pub use group::AssignmentStrategy;
 pub use producer::{Partitioner, ProducerConfig};
 pub use topic::TopicConfig;
-pub(crate) use topic::{Hold, IndexedBy};
+pub(crate) use topic::{Hold, IndexedBy, Setting};
 
 use std::str::FromStr;
 

@@ -6,14 +6,15 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::format::{self, ANSWER, Answer, Op, Outcome, REQUEST, Request, refused};
+use super::format::{self, ANSWER, Answer, Op, Outcome, REQUEST, Request, Ticket, refused};
 use super::{apply, records};
 use crate::admin::Maintenance;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::{INBOX_FILES_MAX, REQUEST_BYTES_MAX};
-use crate::storage::{LOCK_FILE, Open, Watch};
+use crate::log::{origin, state};
+use crate::storage::{Open, Watch};
 use crate::store::ClosedStore;
-use crate::store::inbox::{InboxDir, InboxRole, Stage, if_there};
+use crate::store::inbox::{InboxDir, InboxRole, Opener, Stage, if_there};
 use crate::sync::{Mutex, callback};
 use crate::sys::now_ms;
 use crate::{Store, StoreOptions};
@@ -23,6 +24,9 @@ const NOTE_TIME: Duration = Duration::from_millis(250);
 
 /// How often a waiting caller checks that the writer is still there.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
+
+/// After this time a command says what it waits for.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// A request is at least this long, so that its file has room for an error.
 const FILE_BYTES_MIN: usize = 1_024;
@@ -41,8 +45,11 @@ pub(super) struct Caller {
     pub(super) options: StoreOptions,
     /// How long to wait for a program without an inbox.
     pub(super) lock_timeout: Duration,
-    /// Whether a call waits beyond its timeout for a request that is being carried out.
-    pub(super) is_patient: bool,
+    /// Tells the user of a command what it waits for. With this, a call waits beyond its timeout for a request that is
+    /// being carried out.
+    pub(super) tell: Option<fn(String)>,
+    /// See [`Caller::check_not_replaced`].
+    store_id: Mutex<Option<(u64, u64)>>,
     /// The watches that no call uses. `None` is one that was not needed yet.
     watches: Mutex<Vec<Option<Box<dyn Watch>>>>,
 }
@@ -84,13 +91,16 @@ impl Caller {
         let lock_timeout = closed.lock_timeout().max(NOTE_TIME);
         let mut options = options.maintenance(Maintenance::Manual).lock_timeout(Duration::ZERO);
         options.inbox = InboxRole::Visitor;
+        options.opener = Opener::Tool { may_create: false };
         let dir = InboxDir::new(&closed.storage, &closed.root);
+        let store_id = store_id(&dir).ok().flatten();
         Ok(Caller {
             dir,
             root: closed.root,
             options,
             lock_timeout,
-            is_patient: false,
+            tell: None,
+            store_id: Mutex::new(store_id),
             watches: Mutex::new((0..WATCHES_MAX).map(|_| None).collect()),
         })
     }
@@ -118,7 +128,7 @@ impl Caller {
                 {
                     (error, false)
                 }
-                Ok(Attempt::Running) if self.is_patient => {
+                Ok(Attempt::Running) if self.tell.is_some() => {
                     deadline = Deadline::after(timeout);
                     continue;
                 }
@@ -138,20 +148,20 @@ impl Caller {
                 _ => error.to_string(),
             };
             request.is_repeat = true;
-            let id = running.filter(|_| is_running).map(|id| ((id >> 64) as u64, id as u64));
-            let ticket = format::encode(REQUEST, &(id, request));
+            let ticket =
+                format::encode(REQUEST, &Ticket { running: running.filter(|_| is_running), request });
             return Err(Error::with_request(ErrorKind::RequestInDoubt { why, is_running }, ticket));
         }
     }
 
     pub(super) fn call_again(&self, ticket: &[u8], timeout: Duration) -> Result<Answer> {
-        let (id, request): (Option<(u64, u64)>, _) = format::decode(REQUEST, ticket, &self.dir.path)?;
-        self.call(request, id.map(|(high, low)| u128::from(high) << 64 | u128::from(low)), timeout)
+        let Ticket { running, request } = format::decode(REQUEST, ticket, &self.dir.path)?;
+        self.call(request, running, timeout)
     }
 
     /// After an error nothing was carried out.
     fn attempt(&self, request: &Request, deadline: &Deadline, posted: &mut Option<u128>) -> Result<Attempt> {
-        if let Some(store) = self.reach(&self.options, deadline)? {
+        if let Some(store) = self.reach(&self.options, deadline, true)? {
             // What is done is durable, so an error of closing does not concern the caller.
             return Ok(Attempt::Answered(apply::carry_out(&store, request)));
         }
@@ -175,25 +185,58 @@ impl Caller {
     /// Returns the number of requests in the inbox, if a writer serves it.
     fn served(&self) -> Result<Option<usize>> {
         let listing = self.dir.list()?;
-        Ok((listing.is_open && self.dir.storage.may_be_locked(&self.root.join(LOCK_FILE)))
+        Ok((listing.is_open && state::is_in_use(self.dir.storage.as_ref(), &self.root))
             .then_some(listing.files.len()))
     }
 
-    /// Waits until a writer takes requests, and returns `None`, or opens the store.
-    pub(super) fn reach(&self, options: &StoreOptions, deadline: &Deadline) -> Result<Option<Store>> {
-        let mut noted = Instant::now();
+    /// Returns an error if another store has taken the place of the one that this caller knows. It may be a copy that
+    /// is not complete yet, which a recovery would cut.
+    fn check_not_replaced(&self) -> Result<()> {
+        let known = *self.store_id.lock();
+        if known.is_none()
+            || known == store_id(&self.dir)?
+            || state::is_in_use(self.dir.storage.as_ref(), &self.root)
+        {
+            return Ok(());
+        }
+        let why = "it was removed or replaced since the inbox was opened; start its program, or open the inbox again";
+        Err(ErrorKind::NotAStore { path: self.root.clone(), why: why.to_owned() }.into())
+    }
+
+    /// Waits until a writer takes requests, and returns `None`, or opens the store. With `may_ask`, a command that
+    /// would keep the store is asked to close it.
+    pub(super) fn reach(
+        &self,
+        options: &StoreOptions,
+        deadline: &Deadline,
+        may_ask: bool,
+    ) -> Result<Option<Store>> {
+        let (began, mut noted) = (Instant::now(), Instant::now());
+        let (mut asking, mut tell) = (self.dir.asking(), self.tell);
         while !deadline.is_over() {
             match self.served() {
                 Ok(Some(INBOX_FILES_MAX..)) => {}
-                Ok(Some(_)) => return Ok(None),
+                Ok(Some(_)) => {
+                    if let Ok(id) = store_id(&self.dir) {
+                        *self.store_id.lock() = id;
+                    }
+                    return Ok(None);
+                }
                 // Opening says better what is wrong with the directory of the store.
                 served => {
+                    self.check_not_replaced()?;
                     let opened = options.clone().open(&self.root);
                     let Err(ErrorKind::Locked { path, holder }) = opened.as_ref().map_err(Error::kind) else {
                         return opened.map(Some);
                     };
                     served?;
-                    if InboxRole::is_server(holder) || InboxRole::is_visitor(holder) {
+                    if let Some(tell) = tell.take_if(|_| began.elapsed() >= SILENCE_MAX) {
+                        tell(format!("waiting for {}, which is in use by {holder}", self.root.display()));
+                    }
+                    if may_ask && InboxRole::is_stand_in(holder) {
+                        asking.ask()?;
+                        noted = Instant::now();
+                    } else if InboxRole::is_server(holder) || InboxRole::is_visitor(holder) {
                         noted = Instant::now();
                     } else if noted.elapsed() >= self.lock_timeout {
                         let (path, holder) = (path.clone(), holder.clone());
@@ -210,7 +253,11 @@ impl Caller {
         let idle = self.watches.lock().pop();
         let watch = idle.map(|idle| idle.unwrap_or_else(|| self.dir.storage.watch()));
         let (began, mut checked) = (Instant::now(), Instant::now());
+        let mut tell = self.tell;
         let attempt = loop {
+            if let Some(tell) = tell.take_if(|_| began.elapsed() >= SILENCE_MAX) {
+                tell(format!("waiting for the answer of the program that has {}", self.root.display()));
+            }
             let watching = watch.as_ref().filter(|watch| watch.watch_renames(&self.dir.path).is_some());
             let is_due = checked.elapsed() >= PAUSE_MAX;
             let is_gone = is_due && matches!(self.served(), Ok(None));
@@ -243,7 +290,7 @@ impl Caller {
         }
         if open(Stage::Claimed)?.is_some() {
             // A writer that closes its store still answers. Only the next one removes the files of a dead one.
-            let is_dead = is_writer_gone && !self.dir.storage.may_be_locked(&self.root.join(LOCK_FILE));
+            let is_dead = is_writer_gone && !state::is_in_use(self.dir.storage.as_ref(), &self.root);
             return Ok(if is_dead { Some(Attempt::Lost) } else { is_over.then_some(Attempt::Running) });
         }
         Ok(Some(self.take_answer(id)?.unwrap_or(Attempt::Lost)))
@@ -258,6 +305,12 @@ impl Caller {
         let _ = self.dir.remove(id, Stage::Answer);
         Ok(Some(format::decode(ANSWER, &bytes, &path).map_or(Attempt::Lost, Attempt::Answered)))
     }
+}
+
+/// Returns the id of a file that a store never replaces.
+fn store_id(dir: &InboxDir) -> Result<Option<(u64, u64)>> {
+    Ok(if_there(dir.storage.open(&dir.path.with_file_name(origin::FILE_NAME), Open::Read))?
+        .map(|file| file.id()))
 }
 
 fn random() -> Result<[u8; 16]> {

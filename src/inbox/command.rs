@@ -4,13 +4,13 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use super::caller::{Caller, Deadline};
-use super::format::{Answer, Op, Send, Target};
+use super::format::{Answer, Batches, Op, Target};
 use super::records::Outgoing;
 use super::{Inbox, TIMEOUT, unexpected};
 use crate::admin::Maintenance;
 use crate::error::{Error, Result};
 use crate::limits::REQUEST_ITEMS_MAX;
-use crate::store::inbox::InboxRole;
+use crate::store::inbox::{InboxRole, Opener};
 use crate::sys::now_ms;
 use crate::topic::partitioner::partition_of;
 use crate::{Compression, Offset, Record, Store, StoreOptions, Topic};
@@ -25,30 +25,49 @@ pub enum Stay {
     Short,
     /// Until [`Inbox::is_wanted`].
     UntilWanted,
+    /// The same, but it takes the store from no other command. Two that never end would take it in turn for ever.
+    UntilWantedIfFree,
     /// As long as it likes.
     Long,
 }
 
 #[doc(hidden)]
+impl StoreOptions {
+    /// Keeps what a recovery finds for the program of the store.
+    #[must_use]
+    pub fn for_command(mut self, may_create: bool) -> Self {
+        self.opener = Opener::Tool { may_create };
+        self
+    }
+}
+
+#[doc(hidden)]
 impl Inbox {
     /// Opens or creates the store, unless a program with an inbox has it. The calls wait as long as that program works
-    /// on them.
+    /// on them, and `tell` gets a text about each long wait.
     pub fn for_command(
         options: StoreOptions,
         dir: &Path,
         maintenance: Maintenance,
         stay: Stay,
+        tell: fn(String),
     ) -> Result<Inbox> {
+        let opener = options.opener;
         let mut caller = Caller::new(options, dir)?;
-        caller.is_patient = true;
+        caller.tell = Some(tell);
         let mut options = caller.options.clone().maintenance(maintenance);
+        options.opener = opener;
         options.inbox = match stay {
             Stay::Short => InboxRole::Visitor,
-            Stay::UntilWanted => InboxRole::StandIn,
+            Stay::UntilWanted | Stay::UntilWantedIfFree => InboxRole::StandIn,
             Stay::Long => InboxRole::None,
         };
         let timeout = TIMEOUT.saturating_add(caller.lock_timeout);
-        let store = caller.reach(&options, &Deadline::after(timeout))?;
+        let store = caller.reach(
+            &options,
+            &Deadline::after(timeout),
+            !matches!(stay, Stay::UntilWantedIfFree | Stay::Long),
+        )?;
         Ok(Inbox::new(caller, dir, store)?.timeout(timeout))
     }
 
@@ -57,7 +76,7 @@ impl Inbox {
         self.store().is_read_only()
     }
 
-    /// Returns true if a program with an inbox waits for the store.
+    /// Returns true if another process waits for the store.
     pub fn is_wanted(&self) -> bool {
         !self.is_beside() && self.shared.caller.dir.list().is_ok_and(|listing| listing.is_wanted)
     }
@@ -93,6 +112,7 @@ impl Inbox {
             id,
             epoch,
             among,
+            is_named: name.is_some(),
             last,
             compression,
             outgoing,
@@ -110,6 +130,8 @@ pub struct Feed {
     id: i64,
     epoch: i16,
     among: u32,
+    /// Only a producer with a name keeps its number of partitions when the topic grows.
+    is_named: bool,
     last: Vec<Option<(Offset, i32)>>,
     compression: Compression,
     outgoing: Outgoing,
@@ -150,7 +172,9 @@ impl Feed {
         {
             self.flush()?;
         }
-        record.partition = record.partition.or_else(|| record.key.map(|key| self.partition_for_key(key)));
+        if self.is_named {
+            record.partition = record.partition.or_else(|| record.key.map(|key| self.partition_for_key(key)));
+        }
         self.outgoing.push(self.inbox.store(), &record, now_ms(), self.stored as u32)
     }
 
@@ -173,7 +197,7 @@ impl Feed {
                 first
             },
         )?;
-        let send = Send { producer_id: self.id, epoch: self.epoch, compression: self.compression, parts };
+        let send = Batches { producer_id: self.id, epoch: self.epoch, compression: self.compression, parts };
         let Answer::Sent { receipts } = self.inbox.call(Op::Send { send })? else { return Err(unexpected()) };
         self.stored += receipts.len() as u64;
         for (partition, next) in ends {

@@ -4,14 +4,17 @@
 //! kind: "LSRQ" or "LSAN" | version: i32 | length of the body: u32 | CRC-32C of the body: u32 | body | any bytes
 //! ```
 //! Numbers are big-endian. In the body, a text or a list follows its length, and a variant follows its number. A new
-//! variant needs no new version, because a reader refuses numbers that it does not know.
+//! variant needs no new version, because a reader refuses numbers that it does not know. Nor does a field at the end
+//! of the body, because a reader ignores what follows the fields that it knows.
 //!
 //! Invariant: decoding allocates by the bytes that it has read, never by a length that they claim.
 
+use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::config::Setting;
 use crate::error::{Error, ErrorKind, HeldSpace, Result};
 use crate::limits::{REQUEST_BYTES_MAX, REQUEST_ITEMS_MAX};
 use crate::pool::{RefusedLetter, SendBackReport};
@@ -21,7 +24,7 @@ use crate::retention::{CompactionReport, RetentionRun};
 use crate::storage::File;
 use crate::sync::{Arc, Mutex};
 use crate::topic::TopicInner;
-use crate::{Compression, Durability, Offset, OffsetAndMetadata, Receipt, Store, Topic};
+use crate::{Compression, Durability, Offset, OffsetAndMetadata, Receipt, Store, Topic, TopicPartition};
 
 const VERSION: i32 = 1;
 const HEADER_BYTES: usize = 16;
@@ -62,6 +65,29 @@ pub(super) struct Request {
     pub(super) begun_ms: i64,
     pub(super) expires_ms: i64,
     pub(super) op: Op,
+    pub(super) seen: Seen,
+}
+
+/// What the caller has found in the store before its first attempt. Earlier versions do not send it.
+#[derive(Debug, Default)]
+pub(super) struct Seen {
+    /// The topics in which it has chosen partitions by keys.
+    pub(super) keyed: Vec<SeenTopic>,
+    /// For the creation of a topic.
+    pub(super) catalog: Option<SeenCatalog>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct SeenTopic {
+    pub(super) name: String,
+    pub(super) partitions: u32,
+}
+
+#[derive(Debug)]
+pub(super) struct SeenCatalog {
+    pub(super) has_topic: bool,
+    /// See [`Store::deletions_checksum`].
+    pub(super) deletions: u32,
 }
 
 /// A topic, and no later one with the same name.
@@ -89,13 +115,10 @@ impl Target {
     }
 }
 
-/// The name and the value of a setting, whether the program has named it, and whether it has set it.
-pub(super) type Setting = ((String, String), (bool, bool));
-
 #[derive(Debug)]
 pub(super) enum Op {
-    Send { send: Send },
-    Commit { group: String, by_force: bool, offsets: Vec<((Target, i32), OffsetAndMetadata)> },
+    Send { send: Batches },
+    Commit { group: String, by_force: bool, offsets: Vec<NewOffset> },
     DeleteGroup { group: String },
     CreateTopic { name: String, settings: Vec<Setting> },
     UpdateTopic { topic: Target, settings: Vec<Setting> },
@@ -111,11 +134,43 @@ pub(super) enum Op {
     Advance { group: String, moves: Vec<Move> },
 }
 
-/// A partition with the committed offset that a consumer has seen there, and the one that is to replace it.
-pub(super) type Move = ((Target, i32), (Option<Offset>, Offset));
+/// A partition of a [`Target`].
+#[derive(Debug)]
+pub(super) struct Place {
+    pub(super) topic: Target,
+    pub(super) partition: i32,
+}
+
+impl Place {
+    pub(super) fn is(&self, topic: &str, partition: i32) -> bool {
+        self.topic.name == topic && self.partition == partition
+    }
+}
 
 #[derive(Debug)]
-pub(super) struct Send {
+pub(super) struct NewOffset {
+    pub(super) place: Place,
+    pub(super) offset: OffsetAndMetadata,
+}
+
+/// The position of a consumer, which is to replace the committed offset that it has seen.
+#[derive(Debug)]
+pub(super) struct Move {
+    pub(super) place: Place,
+    pub(super) seen: Option<Offset>,
+    pub(super) position: Offset,
+}
+
+/// What an error keeps for [`Inbox::ask_again`](super::Inbox::ask_again).
+pub(super) struct Ticket {
+    /// The id of an attempt that may still be running.
+    pub(super) running: Option<u128>,
+    pub(super) request: Request,
+}
+
+/// The records of a request.
+#[derive(Debug)]
+pub(super) struct Batches {
     pub(super) producer_id: i64,
     pub(super) epoch: i16,
     pub(super) compression: Compression,
@@ -196,11 +251,11 @@ pub(super) fn decode<T: Wire>(kind: [u8; 4], bytes: &[u8], path: &Path) -> Resul
     })
 }
 
-type Got<T> = std::result::Result<T, Malformed>;
+type Decoded<T> = std::result::Result<T, Malformed>;
 
 pub(super) trait Wire: Sized {
     fn put(&self, out: &mut Writer);
-    fn get(from: &mut Reader<'_>) -> Got<Self>;
+    fn get(from: &mut Reader<'_>) -> Decoded<Self>;
 }
 
 /// Each line has a type, how it is written, and how it is read.
@@ -212,7 +267,7 @@ macro_rules! values {
                 $put;
             }
 
-            fn get($from: &mut Reader<'_>) -> Got<Self> {
+            fn get($from: &mut Reader<'_>) -> Decoded<Self> {
                 Ok($get)
             }
         }
@@ -221,11 +276,14 @@ macro_rules! values {
 
 values! {
     bool: |value, out| out.i8((*value).into()), |from| from.number::<i8>()? != 0;
+    i8: |value, out| out.i8(*value), |from| from.number()?;
     i16: |value, out| out.i16(*value), |from| from.number()?;
     i32: |value, out| out.i32(*value), |from| from.number()?;
     i64: |value, out| out.i64(*value), |from| from.number()?;
     u32: |value, out| out.i32(value.cast_signed()), |from| from.number()?;
     u64: |value, out| out.i64(value.cast_signed()), |from| from.number()?;
+    u128: |value, out| ((*value >> 64) as u64, *value as u64).put(out),
+        |from| u128::from(u64::get(from)?) << 64 | u128::from(u64::get(from)?);
     usize: |value, out| (*value as u64).put(out), |from| u64::get(from)?.try_into().unwrap_or(usize::MAX);
     Bytes: |value, out| out.bytes(&value.0), |from| Bytes(from.bytes()?);
     String: |value, out| out.bytes(value.as_bytes()), |from| from.bytes()?.try_into().or(Err(Malformed::Text))?;
@@ -238,7 +296,52 @@ values! {
         |from| Compression::from_id(from.number()?).ok_or(Malformed::Version(0))?;
     Durability: |value, out| (*value == Durability::Disk).put(out),
         |from| if bool::get(from)? { Durability::Disk } else { Durability::PageCache };
-    Error: |value, out| value.kind().put(out), |from| ErrorKind::get(from)?.into();
+    io::ErrorKind: |value, out| format!("{value:?}").put(out), |from| io_kind(&String::get(from)?);
+    TopicPartition: |value, out| (value.topic.to_string(), value.partition).put(out),
+        |from| TopicPartition::new(String::get(from)?.as_str(), from.number()?);
+    Seen: |value, out| { value.keyed.put(out); value.catalog.put(out) },
+        |from| Wire::get(from).map(|(keyed, catalog)| Seen { keyed, catalog }).unwrap_or_default();
+    RefusedLetter: |value, out| { (value.partition, value.offset).put(out); put_early_kind(&value.error, out) },
+        |from| RefusedLetter { partition: from.number()?, offset: from.number()?, error: ErrorKind::get(from)?.into() };
+}
+
+/// The kinds of errors with numbers up to this one are known to all versions.
+const EARLY_KINDS: i16 = 24;
+
+/// Writes a kind that all versions know. Returns false if it only has the text of the error.
+fn put_early_kind(error: &Error, out: &mut Writer) -> bool {
+    let start = out.0.len();
+    error.kind().put(out);
+    let is_early = i16::get(&mut Reader::new(&out.0[start..])).is_ok_and(|number| number <= EARLY_KINDS);
+    if !is_early {
+        out.0.truncate(start);
+        refused(error.to_string()).kind().put(out);
+    }
+    is_early
+}
+
+/// An error must be the last field of a body: a later kind follows one that earlier versions can read.
+impl Wire for Error {
+    fn put(&self, out: &mut Writer) {
+        if !put_early_kind(self, out) {
+            self.kind().put(out);
+            self.resume_at().map(|(partition, _)| partition).put(out);
+        }
+    }
+
+    fn get(from: &mut Reader<'_>) -> Decoded<Self> {
+        let early = ErrorKind::get(from)?;
+        let (kind, partition): (_, Option<TopicPartition>) = Wire::get(from).unwrap_or((early, None));
+        Ok(partition.into_iter().fold(kind.into(), Error::in_partition))
+    }
+}
+
+/// The standard library has no list of its kinds, but most of them have a code of the system.
+fn io_kind(name: &str) -> io::ErrorKind {
+    use io::ErrorKind::{InvalidData, Other, UnexpectedEof, WriteZero};
+    let of_codes = (1..2_000).map(|code| io::Error::from_raw_os_error(code).kind());
+    let mut kinds = [InvalidData, Other, UnexpectedEof, WriteZero].into_iter().chain(of_codes);
+    kinds.find(|kind| format!("{kind:?}") == name).unwrap_or(Other)
 }
 
 /// Some fields of errors are static texts. These are kept for ever, up to a limit.
@@ -262,7 +365,7 @@ impl<T: Wire> Wire for Vec<T> {
         self.iter().for_each(|item| item.put(out));
     }
 
-    fn get(from: &mut Reader<'_>) -> Got<Self> {
+    fn get(from: &mut Reader<'_>) -> Decoded<Self> {
         let count =
             Some(from.count()?).filter(|count| *count <= REQUEST_ITEMS_MAX).ok_or(Malformed::Short)?;
         (0..count).map(|_| T::get(from)).collect()
@@ -275,7 +378,7 @@ impl<T: Wire> Wire for Option<T> {
         self.iter().for_each(|value| value.put(out));
     }
 
-    fn get(from: &mut Reader<'_>) -> Got<Self> {
+    fn get(from: &mut Reader<'_>) -> Decoded<Self> {
         bool::get(from)?.then(|| T::get(from)).transpose()
     }
 }
@@ -286,7 +389,7 @@ impl<A: Wire, B: Wire> Wire for (A, B) {
         self.1.put(out);
     }
 
-    fn get(from: &mut Reader<'_>) -> Got<Self> {
+    fn get(from: &mut Reader<'_>) -> Decoded<Self> {
         Ok((A::get(from)?, B::get(from)?))
     }
 }
@@ -301,14 +404,20 @@ macro_rules! structs {
 }
 
 structs! {
-    Request { is_repeat, begun_ms, expires_ms, op }
+    Request { is_repeat, begun_ms, expires_ms, op, seen }
+    Ticket { running, request }
+    SeenTopic { name, partitions }
+    SeenCatalog { has_topic, deletions }
+    Setting { name, value, is_named, is_set }
+    Place { topic, partition }
+    NewOffset { place, offset }
+    Move { place, seen, position }
     Target { name, id }
-    Send { producer_id, epoch, compression, parts }
+    Batches { producer_id, epoch, compression, parts }
     Part { topic, partition, since, sequence, batch }
     OffsetAndMetadata { offset, metadata, leader_epoch }
     Receipt { partition, offset, timestamp_ms, durability }
     SendBackReport { sent, sent_before, refused, unreadable }
-    RefusedLetter { partition, offset, error }
     RetentionRun { partitions, segments, bytes, clock_ahead }
     HeldSpace { topic, partition, bytes, why, is_deletable }
     CompactionReport {
@@ -366,6 +475,7 @@ variants!(Answer {
     8 Producer { id, epoch, among, last }
 });
 
+// No request returns the other kinds, such as those of archives and streams.
 variants!(ErrorKind {
     1 RequestRefused { why }
     2 UnknownTopic { topic }
@@ -391,4 +501,40 @@ variants!(ErrorKind {
     22 OffsetMetadataTooLarge { group, topic, partition, bytes }
     23 Closed {}
     24 RequestTimedOut { path }
+    25 Corrupt { file, position, offsets, resume_at, why }
+    26 OffsetsDamaged { group, topic, partition, file, position, why }
+    27 Forged { topic, partition, offset }
+    28 UnsupportedMagic { file, position, magic }
+    29 CodecMissing { codec }
+    30 UnpackedTooLarge { file, position, needed, limit }
+    31 Io { path, op, kind, code }
+    32 TooManyOpenFiles { path }
+    33 ReadOnly { path }
+    34 Panicked { work }
+    35 Locked { path, holder }
+    36 LockLost { path, why }
+    37 NotAStore { path, why }
+    38 TimedOut { waited }
+    39 WouldWaitForItself { call }
+    40 TopicDiffers { topic, settings }
+    41 OffsetMismatch { topic, partition, expected, actual }
+    42 NotIndexed { topic, by }
+    43 IndexBehind { topic, partition, indexed_to, end }
+    44 OutOfOrderSequence { topic, partition, producer_id, expected, actual }
+    45 InvalidProducerEpoch { topic, partition, producer_id, epoch, current }
+    46 InvalidTxnState { topic, partition, producer_id }
+    47 TransactionAborted { transactional_id, why }
+    48 TransactionInDoubt { transactional_id, why }
+    49 TransactionsInCopy { path }
+    50 TimersUnknown { topic, offset }
+    51 ProducerStopped { producer, topic, partition, last_offset, why }
+    52 KeysMoved { producer, topic, before, partitions }
+    53 BufferFull { waited }
+    54 KeyNotFound { topic, partition, offset, key }
+    55 WrongKey { topic, key }
+    56 WrongPassphrase { path }
+    57 KeyringFailed { why }
+    58 NotOwner { group, topic, partition }
+    59 RemovedFromGroup { group, member }
+    60 Undecodable { topic, partition, offset, why }
 } else |other| ErrorKind::RequestRefused { why: other.to_string() });

@@ -4,7 +4,7 @@
 //! [`guide::inbox`](crate::guide::inbox).
 
 // A request is a file whose name says how far it is (`store/inbox.rs`). `caller` writes it, `server` claims and answers
-// it, and `apply` and `records` carry it out.
+// it, and `apply` and `records` carry it out. `repeat` has the rules for a second attempt.
 
 mod apply;
 mod caller;
@@ -15,6 +15,7 @@ mod format;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
 mod records;
+mod repeat;
 mod server;
 
 use std::path::Path;
@@ -30,7 +31,7 @@ use crate::sys::now_ms;
 use crate::{Compression, Consumer, Offset, Receipt, Record, Store, StoreOptions, TopicConfig};
 use caller::Caller;
 pub use format::Answer;
-use format::{Op, Outcome, Request, Send, Target, refused};
+use format::{Batches, Move, NewOffset, Op, Outcome, Place, Request, Seen, SeenCatalog, Target, refused};
 use records::{Outgoing, too_large};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -74,8 +75,8 @@ fn unexpected() -> Error {
 /// finds out. After any other error it was not, and never will be. Only a compaction, retention and the sending back of
 /// dead letters can have done a part of their work. Each call can return:
 ///
-/// - the errors of the call of [`Store`] that it names. Rare kinds arrive as [`ErrorKind::RequestRefused`], with their
-///   text
+/// - the errors of the call of [`Store`] that it names
+/// - [`ErrorKind::NotAStore`] if the store is gone, or was replaced and its program is not running. No call creates one
 /// - [`ErrorKind::TopicDeleted`] if the topic was deleted while the request waited
 /// - [`ErrorKind::Locked`] if a program without an inbox has the store open
 /// - [`ErrorKind::RequestTimedOut`] if nobody has taken the request within the [timeout](Inbox::timeout)
@@ -134,7 +135,11 @@ impl Inbox {
     }
 
     fn call(&self, op: Op) -> Result<Answer> {
-        let request = Request { is_repeat: false, begun_ms: now_ms(), expires_ms: 0, op };
+        self.call_with(op, Seen::default())
+    }
+
+    fn call_with(&self, op: Op, seen: Seen) -> Result<Answer> {
+        let request = Request { is_repeat: false, begun_ms: now_ms(), expires_ms: 0, op, seen };
         if self.shared.store.is_read_only() {
             return self.shared.caller.call(request, None, self.timeout);
         }
@@ -152,7 +157,9 @@ impl Inbox {
     /// returns the result. Otherwise it is carried out now, or its missing part is.
     ///
     /// A request stays in doubt if repeating it could undo what the program has done since: a reset or deletion of a
-    /// group that has committed again, the cancelling of a timer, and the abort of a transaction.
+    /// group that has committed again, a change of settings that the topic does not have now, the creation of a topic
+    /// that may have been deleted, the cancelling of a timer, and the abort of a transaction. Look at the store then,
+    /// and make a new call if it is needed. Records keep the partitions of the first attempt.
     ///
     /// # Errors
     /// Returns the errors of that call. For an error of another kind it returns that error.
@@ -174,15 +181,24 @@ impl Inbox {
         let idle = producers.lock().pop();
         let new = || store.env().producers.names.unnamed().map(|new| (new.id, new.epoch));
         let (producer_id, epoch) = idle.map_or_else(new, Ok)?;
-        let (mut outgoing, now_ms) = (Outgoing::default(), now_ms());
+        let (records, now_ms) = (limited(records.into_iter().map(Ok))?, now_ms());
         let turn = (producer_id as u32).wrapping_add(epoch as u32);
-        records.into_iter().try_for_each(|record| outgoing.push(store, &record, now_ms, turn))?;
-        let parts = outgoing.into_parts(store, |_, _, _| 0)?;
-        let send = Send { producer_id, epoch, compression: Compression::None, parts };
-        let answer = if send.parts.is_empty() {
-            Answer::Sent { receipts: Vec::new() }
-        } else {
-            self.call(Op::Send { send })?
+        let mut outdated = Vec::new();
+        let answer = loop {
+            let mut outgoing = Outgoing::default();
+            records.iter().try_for_each(|record| outgoing.push(store, record, now_ms, turn))?;
+            let (keyed, parts) = (outgoing.keyed.clone(), outgoing.into_parts(store, |_, _, _| 0)?);
+            if parts.is_empty() {
+                break Answer::Sent { receipts: Vec::new() };
+            }
+            let send = Batches { producer_id, epoch, compression: Compression::None, parts };
+            match self.call_with(Op::Send { send }, Seen { keyed: keyed.clone(), catalog: None }) {
+                // A topic has got more partitions while the request waited.
+                Err(error) if matches!(error.kind(), ErrorKind::KeysMoved { .. }) && keyed != outdated => {
+                    outdated = keyed
+                }
+                answer => break answer?,
+            }
         };
         // After an error the producer is not used again, because a later epoch would fence the repeat.
         producers.lock().extend(epoch.checked_add(1).map(|next| (producer_id, next)));
@@ -199,9 +215,10 @@ impl Inbox {
     /// one with its name, and [`ErrorKind::NoGroup`] if the consumer belongs to no group. See also [`Inbox`].
     pub fn commit(&self, consumer: &mut Consumer) -> Result<()> {
         consumer.commit_through(|group, advances| {
-            let moves = advances
-                .iter()
-                .map(|one| Ok(((Target::of_inner(one.topic), one.partition), (one.committed, one.position))));
+            let moves = advances.iter().map(|one| {
+                let place = Place { topic: Target::of_inner(one.topic), partition: one.partition };
+                Ok(Move { place, seen: one.committed, position: one.position })
+            });
             self.call(Op::Advance { group: group.to_owned(), moves: limited(moves)? }).map(drop)
         })
     }
@@ -219,7 +236,10 @@ impl Inbox {
         let mut last: Option<Target> = None;
         let offsets = offsets.into_iter().map(|(name, partition, offset)| {
             let topic = last.take().filter(|last| last.name == name).map_or_else(|| self.target(name), Ok)?;
-            Ok(((last.insert(topic).clone(), partition), offset.into()))
+            Ok(NewOffset {
+                place: Place { topic: last.insert(topic).clone(), partition },
+                offset: offset.into(),
+            })
         });
         self.call(Op::Commit { group: group.to_owned(), by_force: false, offsets: limited(offsets)? })
             .map(drop)
@@ -246,9 +266,13 @@ impl Inbox {
     fn apply(&self, plan: &ResetPlan, by_force: bool) -> Result<()> {
         let (group, topic) = plan.subject();
         let topic = Target::of(&topic);
-        let offsets = plan.moves.iter().map(|one| match *one.partition.topic == *topic.name {
-            true => Ok(((topic.clone(), one.partition.partition), one.to.into())),
-            false => Ok(((self.target(&one.partition.topic)?, one.partition.partition), one.to.into())),
+        let offsets = plan.moves.iter().map(|one| {
+            let name = &*one.partition.topic;
+            let topic = if name == topic.name { topic.clone() } else { self.target(name)? };
+            Ok(NewOffset {
+                place: Place { topic, partition: one.partition.partition },
+                offset: one.to.into(),
+            })
         });
         self.call(Op::Commit { group: group.to_owned(), by_force, offsets: limited(offsets)? }).map(drop)
     }
@@ -266,7 +290,14 @@ impl Inbox {
     /// # Errors
     /// See [`Inbox`].
     pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<()> {
-        self.call(Op::CreateTopic { name: name.to_owned(), settings: config.to_settings()? }).map(drop)
+        let (store, op) =
+            (&self.shared.store, Op::CreateTopic { name: name.to_owned(), settings: config.to_settings()? });
+        // Without this, a repeat stays in doubt.
+        let catalog = store
+            .deletions_checksum()
+            .ok()
+            .map(|deletions| SeenCatalog { has_topic: store.topic(name).is_ok(), deletions });
+        self.call_with(op, Seen { keyed: Vec::new(), catalog }).map(drop)
     }
 
     /// Changes the settings that `config` names, like [`Store::update_topic`].

@@ -4,7 +4,7 @@
 //! only the last batches of a limited number of producers. So for a repeat the writer searches the log itself, from an
 //! offset that the caller has noted before its first attempt.
 
-use super::format::{Answer, Bytes, Outcome, Part, Request, Send, Target, refused};
+use super::format::{Answer, Batches, Bytes, Outcome, Part, Request, SeenTopic, Target, refused};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::{BATCH_HEADER_BYTES, GATHER_BYTES, REQUEST_BYTES_MAX, REQUEST_ITEMS_MAX};
 use crate::log::offset_files::{RECOVERY_POINTS, read_offsets};
@@ -35,6 +35,8 @@ pub(super) fn check_topic(topic: &Topic) -> Result<()> {
 #[derive(Default)]
 pub(super) struct Outgoing {
     topics: SortedMap<String, (Topic, SortedMap<i32, BatchBuilder>)>,
+    /// The topics in which keys have chosen partitions.
+    pub(super) keyed: Vec<SeenTopic>,
     pub(super) count: usize,
     pub(super) bytes: usize,
 }
@@ -62,6 +64,9 @@ impl Outgoing {
                 self.topics.entry(name.to_owned()).or_insert((topic, SortedMap::new()))
             }
         };
+        if record.partition.is_none() && key.is_some() && self.keyed.iter().all(|seen| seen.name != name) {
+            self.keyed.push(SeenTopic { name: name.to_owned(), partitions: topic.partitions() });
+        }
         let partition =
             record.partition.or_else(|| key.map(|key| partition_of(key, topic.partitions()) as i32));
         let partition = partition.unwrap_or_else(|| (turn % topic.partitions().max(1)) as i32);
@@ -120,7 +125,7 @@ pub(super) struct Incoming {
 }
 
 /// Appends the records that no earlier attempt has stored. All are checked before the first is appended.
-pub(super) fn append(store: &Store, request: &Request, send: &Send) -> Result<Vec<Incoming>, Outcome> {
+pub(super) fn append(store: &Store, request: &Request, send: &Batches) -> Result<Vec<Incoming>, Outcome> {
     let find = |part| Incoming::find(store, request, send, part);
     let mut parts =
         send.parts.iter().map(find).collect::<Result<Vec<_>>>().map_err(|error| match request.is_repeat {
@@ -132,6 +137,7 @@ pub(super) fn append(store: &Store, request: &Request, send: &Send) -> Result<Ve
         .iter_mut()
         .zip(&send.parts)
         .try_for_each(|(incoming, part)| incoming.build(send, part, &mut room));
+    let built = built.and_then(|()| check_not_grown(store, request));
     let is_begun = built.is_ok();
     let Err(error) = built.and_then(|()| parts.iter_mut().try_for_each(Incoming::append)) else {
         return Ok(parts);
@@ -142,6 +148,22 @@ pub(super) fn append(store: &Store, request: &Request, send: &Send) -> Result<Ve
         true => Err(Outcome::InDoubt { error }),
         false => Err(Outcome::Refused { error }),
     }
+}
+
+/// Refuses a first attempt whose keys belong to other partitions now, so that its caller places them again. A repeat
+/// keeps its partitions, because only there can it find the records of other attempts.
+fn check_not_grown(store: &Store, request: &Request) -> Result<()> {
+    for seen in request.seen.keyed.iter().filter(|_| !request.is_repeat) {
+        let topic = store.topic(&seen.name)?;
+        // This waits for a growth that has begun.
+        topic.inner.ticket();
+        let (before, partitions) = (seen.partitions, topic.partitions());
+        if before != partitions {
+            let (producer, topic) = ("inbox".to_owned(), seen.name.clone());
+            return Err(ErrorKind::KeysMoved { producer, topic, before, partitions }.into());
+        }
+    }
+    Ok(())
 }
 
 /// Commits the records of several requests with one round of syncs. [`answer`] returns the errors.
@@ -178,7 +200,7 @@ pub(super) fn answer(parts: &[Incoming]) -> Outcome {
 }
 
 impl Incoming {
-    fn find(store: &Store, request: &Request, send: &Send, part: &Part) -> Result<Incoming> {
+    fn find(store: &Store, request: &Request, send: &Batches, part: &Part) -> Result<Incoming> {
         if send.producer_id < 0 || send.epoch < 0 || part.sequence < 0 {
             return Err(refused("its producer is invalid"));
         }
@@ -201,7 +223,7 @@ impl Incoming {
     }
 
     /// Finds the batches of earlier attempts. Returns an error if some may have been stored and deleted since.
-    fn search(&mut self, send: &Send, part: &Part, age_ms: u64) -> Result<()> {
+    fn search(&mut self, send: &Batches, part: &Part, age_ms: u64) -> Result<()> {
         let (log, id) = (&self.log, send.producer_id);
         let remembered = match log.producers.last_offset_of(&[id])? {
             Some(_) => Some(log.producers.next_sequence(id, send.epoch)?),
@@ -242,7 +264,7 @@ impl Incoming {
 
     /// Checks the records as a producer does, and makes batches of those that are not stored. `room` is how many more
     /// records the request may have.
-    fn build(&mut self, send: &Send, part: &Part, room: &mut usize) -> Result<()> {
+    fn build(&mut self, send: &Batches, part: &Part, room: &mut usize) -> Result<()> {
         let topic = self.partition.topic();
         check_topic(topic)?;
         let header = BatchHeader::parse(&part.batch.0)?;

@@ -18,7 +18,7 @@ use crate::failures::Work;
 use crate::limits::{INBOX_KEEP_TIME, REQUEST_BYTES_MAX};
 use crate::storage::{Open, Watch};
 use crate::store::Attachment;
-use crate::store::inbox::{InboxDir, InboxRole, InboxServer, Stage};
+use crate::store::inbox::{InboxDir, InboxRole, InboxServer, Listing, Stage};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering, spawn};
 use crate::{Store, StoreOptions};
 
@@ -80,6 +80,10 @@ fn start(store: &Store) -> Result<Arc<dyn InboxServer>> {
         is_stopped: AtomicBool::new(false),
         state: Mutex::new(Some(State { is_open, ..State::default() })),
     });
+    // After an error the first round tries again.
+    if is_open && let Ok(listing) = server.dir.list() {
+        server.keep_spare(&listing);
+    }
     if server.watch.is_some() {
         let own = Arc::clone(&server);
         let thread = spawn("logstead-inbox", move || own.run());
@@ -114,6 +118,12 @@ impl Server {
         }
     }
 
+    fn keep_spare(&self, listing: &Listing) {
+        if let Some(kept) = self.dir.keep_spare(listing) {
+            self.report("spare file", &kept);
+        }
+    }
+
     /// Does one round. Returns true if it has claimed a request.
     fn serve(self: &Arc<Self>) -> Result<bool> {
         let now = self.store.env().clock.monotonic();
@@ -137,7 +147,7 @@ impl Server {
             state.is_open = true;
             return Ok(Vec::new());
         }
-        self.dir.keep_spare(&listing);
+        self.keep_spare(&listing);
         let (mut requests, before) = (Vec::new(), std::mem::take(&mut state.waiting));
         let mut removed = Ok(true);
         for (id, stage) in listing.files {

@@ -12,8 +12,10 @@ use std::time::{Duration, Instant};
 use super::{OpenState, Store, StoreHandle};
 use crate::error::{Error, ErrorKind, Result, each};
 use crate::log::LogEnv;
+use crate::log::state::StoreState;
+use crate::record::crc32c;
 use crate::sorted::sort_by_key;
-use crate::storage::{EntryKind, Open, Storage};
+use crate::storage::{EntryKind, Open, Storage, read_small};
 use crate::sync::{Arc, Mutex};
 
 pub(crate) const DIR_NAME: &str = "logstead-inbox";
@@ -21,13 +23,16 @@ pub(crate) const DIR_NAME: &str = "logstead-inbox";
 /// An empty file that exists while the writer takes requests.
 const MARKER: &str = "open";
 
-/// An empty file with which a program asks a stand-in to leave.
+/// An empty file with which a process asks a command to close the store.
 const WANTED: &str = "wanted";
 
 /// A file of zeros that becomes a request if the disk is full. It is then cut, so that a deletion has room for the
 /// files that it writes first.
 const SPARE: &str = "spare";
 const SPARE_BYTES: usize = 64 * 1024;
+
+/// The name of that file in the root while the store has no inbox. Its space would be lost to other programs otherwise.
+const KEPT_SPARE: &str = "logstead-spare";
 
 /// The texts that follow the name of the process in the lock file.
 const SERVER_NOTE: &str = " with an inbox";
@@ -36,6 +41,24 @@ const STAND_IN_NOTE: &str = " until its program starts";
 
 /// How long a program with an inbox waits for an unknown holder of the lock, which may not have written its note yet.
 const NOTE_TIME: Duration = Duration::from_secs(1);
+
+/// How long a program waits at least for a command or a call that has the store. It may be suspended.
+const VISIT_TIME: Duration = Duration::from_secs(30);
+
+/// Most visits end within this time, so a visitor is not asked to leave before.
+const ASK_TIME: Duration = Duration::from_millis(50);
+
+/// How often a process that waits for another program looks who has the store now.
+const LOOK_TIME: Duration = Duration::from_millis(200);
+
+/// Who opens a store for writing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Opener {
+    #[default]
+    Program,
+    /// A command or a call of an inbox. What its recovery finds is kept for the program.
+    Tool { may_create: bool },
+}
 
 /// What a process that opens a store has to do with the inbox.
 #[derive(Clone, Copy, Debug, Default)]
@@ -46,7 +69,7 @@ pub(crate) enum InboxRole {
     Server(fn(&Store) -> Result<Arc<dyn InboxServer>>),
     /// It has the store for one call.
     Visitor,
-    /// It has the store until a program with an inbox wants it, and then uses that inbox.
+    /// It has the store until a program with an inbox, a command or a call asks for it.
     #[cfg_attr(not(feature = "cli"), allow(dead_code))]
     StandIn,
 }
@@ -77,28 +100,91 @@ impl InboxRole {
         holder.contains(VISITOR_NOTE)
     }
 
-    /// Repeats `open` while the holder of the lock is going to leave.
-    pub(super) fn after_visitors<T>(self, dir: &InboxDir, open: impl Fn() -> Result<T>) -> Result<T> {
-        let mut seen = Instant::now();
+    pub(crate) fn is_stand_in(holder: &str) -> bool {
+        holder.contains(STAND_IN_NOTE)
+    }
+
+    /// Repeats `open` for the lock timeout, and longer while the holder of the lock is going to leave. `open` gets the
+    /// time for which it may wait itself.
+    pub(super) fn open_in_turn<T>(
+        self,
+        env: &LogEnv,
+        opener: Opener,
+        lock_timeout: Duration,
+        open: impl Fn(Duration) -> Result<T>,
+    ) -> Result<T> {
+        let must_exist = opener == Opener::Tool { may_create: false } && !env.is_read_only();
+        let (dir, is_server) = (InboxDir::new(&env.storage, &env.root), matches!(self, InboxRole::Server(_)));
+        let (began, mut visited) = (Instant::now(), Duration::ZERO);
+        let (mut asking, mut has_warned, mut timeout) = (dir.asking(), false, Duration::ZERO);
         loop {
-            let opened = open();
-            let Err(ErrorKind::Locked { holder, .. }) = opened.as_ref().map_err(Error::kind) else {
+            if must_exist && StoreState::of(env.storage.as_ref(), &env.root)? == StoreState::NoStore {
+                let why = "it does not exist, or is empty".to_owned();
+                return Err(ErrorKind::NotAStore { path: env.root.clone(), why }.into());
+            }
+            let (opened, waited) = (open(timeout), began.elapsed());
+            let Err(ErrorKind::Locked { path, holder }) = opened.as_ref().map_err(Error::kind) else {
                 return opened;
             };
-            match self {
-                InboxRole::None | InboxRole::Server(_) if InboxRole::is_visitor(holder) => {
-                    seen = Instant::now()
+            let is_leaving = match self {
+                InboxRole::None => InboxRole::is_visitor(holder),
+                InboxRole::Server(_) => InboxRole::is_visitor(holder) || InboxRole::is_stand_in(holder),
+                // These wait by their own rules.
+                InboxRole::Visitor | InboxRole::StandIn => false,
+            };
+            if !is_leaving {
+                let limit = if is_server { visited + NOTE_TIME } else { Duration::ZERO };
+                timeout = limit.max(lock_timeout).saturating_sub(waited).min(LOOK_TIME);
+                if timeout.is_zero() {
+                    return opened;
                 }
-                InboxRole::Server(_) if holder.contains(STAND_IN_NOTE) => {
-                    // The stand-in must be able to remove the file, whoever has started this program.
-                    dir.path.parent().map_or(Ok(()), |root| dir.storage.follow_access(root))?;
-                    dir.create(WANTED)?;
-                    seen = Instant::now();
-                }
-                InboxRole::Server(_) if seen.elapsed() < NOTE_TIME => {}
-                _ => return opened,
+                continue;
             }
-            std::thread::sleep(Duration::from_millis(1));
+            if waited >= lock_timeout.max(VISIT_TIME) {
+                let advice = "it has not closed the store in time, so end that process if it is suspended, or \
+                              raise StoreOptions::lock_timeout";
+                return Err(Error::with_advice(
+                    ErrorKind::Locked { path: path.clone(), holder: holder.clone() },
+                    advice,
+                ));
+            }
+            let asked = if is_server && waited >= ASK_TIME { asking.ask() } else { Ok(()) };
+            if waited >= NOTE_TIME && !std::mem::replace(&mut has_warned, true) {
+                let failure = asked.err().map(|error| format!(" ({error})")).unwrap_or_default();
+                env.failures
+                    .warn(format_args!("waiting for the store, which is in use by {holder}{failure}"));
+                env.failures.log_waiting();
+            }
+            (visited, timeout) = (waited, Duration::ZERO);
+            std::thread::sleep((waited / 100).clamp(Duration::from_millis(1), Duration::from_millis(20)));
+        }
+    }
+}
+
+/// Asks the command that has a store to close it. Dropping this withdraws the question.
+pub(crate) struct Asking<'d> {
+    dir: &'d InboxDir,
+    has_asked: bool,
+}
+
+impl Asking<'_> {
+    /// Each new holder of the lock removes the file, so this has to be repeated.
+    pub(crate) fn ask(&mut self) -> Result<()> {
+        if !self.has_asked {
+            // The owner of the store must be able to remove the file, whoever has started this process.
+            self.dir.path.parent().map_or(Ok(()), |root| self.dir.storage.follow_access(root))?;
+            self.has_asked = true;
+        }
+        self.dir.create(WANTED)
+    }
+}
+
+impl Drop for Asking<'_> {
+    fn drop(&mut self) {
+        let InboxDir { storage, path } = self.dir;
+        // A folder with other files stays. After an error the next holder of the lock removes it.
+        if self.has_asked && storage.remove_file(&path.join(WANTED)).is_ok() {
+            let _ = storage.remove_dir(path);
         }
     }
 }
@@ -141,6 +227,10 @@ impl InboxDir {
         InboxDir { storage: Arc::clone(storage), path: root.join(DIR_NAME) }
     }
 
+    pub(crate) fn asking(&self) -> Asking<'_> {
+        Asking { dir: self, has_asked: false }
+    }
+
     pub(crate) fn file(&self, id: u128, stage: Stage) -> PathBuf {
         self.path.join(format!("{id:032x}.{}", STAGES[stage as usize].1))
     }
@@ -173,21 +263,48 @@ impl InboxDir {
     /// Makes the folder, without the requests of earlier writers, and tells callers that it is served.
     pub(crate) fn open(&self) -> Result<()> {
         self.clear()?;
-        self.create(MARKER)?;
-        self.keep_spare(&Listing::default());
-        Ok(())
+        let kept = self.path.with_file_name(KEPT_SPARE);
+        match self.storage.create_dir(&self.path) {
+            // A directory needs space too.
+            Err(full) if full.is_full() => {
+                let file = self.storage.open(&kept, Open::Write).map_err(|_| full)?;
+                file.set_len(file.len()? / 2)?;
+                self.storage.create_dir(&self.path)?;
+            }
+            created => created?,
+        }
+        // If there is none, `keep_spare` makes one.
+        let _ = self.storage.rename(&kept, &self.path.join(SPARE));
+        self.create(MARKER)
     }
 
-    /// Makes the spare file again, unless a request may need its space. After an error the next call tries again.
-    pub(crate) fn keep_spare(&self, listing: &Listing) {
-        // A listing can lack a request that was renamed meanwhile. The next one has it.
-        let is_idle = || listing.files.is_empty() && self.list().is_ok_and(|next| next.files.is_empty());
-        if listing.spare_bytes == SPARE_BYTES as u64 || !is_idle() {
-            return;
+    /// Gives the spare file its size. Returns `None` if a request may need that space.
+    pub(crate) fn keep_spare(&self, listing: &Listing) -> Option<Result<()>> {
+        let missing = (SPARE_BYTES as u64).saturating_sub(listing.spare_bytes) as usize;
+        if missing == 0 {
+            return Some(Ok(()));
         }
+        // A listing can lack a request that was renamed meanwhile. The next one has it.
+        let is_idle = listing.files.is_empty() && self.list().is_ok_and(|next| next.files.is_empty());
         let path = self.path.join(SPARE);
-        let _ = self.storage.remove_file(&path);
-        let _ = self.storage.open(&path, Open::New).and_then(|file| file.write_at(&vec![0; SPARE_BYTES], 0));
+        is_idle.then(|| {
+            // A part of the file is kept, because another program could take its space.
+            let file = match listing.spare_bytes {
+                0 => if_there(self.storage.remove_file(&path))
+                    .and_then(|_| self.storage.open(&path, Open::New))?,
+                _ => self.storage.open(&path, Open::Write)?,
+            };
+            file.write_at(&vec![0; missing], listing.spare_bytes)
+        })
+    }
+
+    /// Makes room for a deletion on a full disk, in a store whose program has an inbox and is not running.
+    pub(crate) fn use_kept_spare(&self) {
+        let free = self.path.parent().and_then(|root| self.storage.free_bytes(root));
+        if free.is_some_and(|free| free < SPARE_BYTES as u64) {
+            // If this fails, the deletion returns its own error.
+            let _ = self.storage.remove_file(&self.path.with_file_name(KEPT_SPARE));
+        }
     }
 
     /// Writes a new request. With `may_use_spare`, a small one needs no free space.
@@ -219,9 +336,15 @@ impl InboxDir {
         let listing = self.list()?;
         // A link or a pipe with the name of the marker would keep it from being made.
         self.shut()?;
-        let _ = self.storage.remove_file(&self.path.join(SPARE));
+        let spare = self.path.join(SPARE);
+        if listing.spare_bytes == 0
+            || self.storage.rename(&spare, &self.path.with_file_name(KEPT_SPARE)).is_err()
+        {
+            // If this fails too, `keep_spare` or the removal of the folder reports it.
+            let _ = self.storage.remove_file(&spare);
+        }
         if listing.is_wanted {
-            self.storage.remove_file(&self.path.join(WANTED))?;
+            if_there(self.storage.remove_file(&self.path.join(WANTED)))?;
         }
         each(listing.files.into_iter().map(|(id, stage)| self.remove(id, stage).map(drop)))
     }
@@ -259,6 +382,12 @@ impl Store {
 
     pub(crate) fn env(&self) -> &Arc<LogEnv> {
         &self.shared().env
+    }
+
+    /// Returns a checksum of the list of deleted topics (`checkpoint/deleted.rs`), which each deletion changes.
+    pub(crate) fn deletions_checksum(&self) -> Result<u32> {
+        let list = read_small(self.env().storage.as_ref(), &self.env().root.join("logstead-removed"))?;
+        Ok(crc32c(&list.unwrap_or_default()))
     }
 
     /// Starts the inbox of a store that was just opened for writing, or removes the one that a crash has left.

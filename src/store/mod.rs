@@ -18,6 +18,7 @@ mod groups;
 mod hooks;
 pub(crate) mod inbox;
 mod journal;
+mod kept_report;
 mod maintenance;
 mod meta;
 #[cfg(feature = "metrics")]
@@ -156,6 +157,8 @@ struct StoreInner {
     attached: attached::Attachments,
     archivers: archivers::Archivers,
     report: RecoveryReport,
+    /// The report is meant for the program, and could not be written for it.
+    owes_report: bool,
     /// On the monotonic clock.
     opened_at: Duration,
     #[cfg(feature = "metrics")]
@@ -180,6 +183,7 @@ struct OwnedResources {
     lock: Option<Box<dyn LockGuard>>,
     counted: OpenStore,
     inbox: Option<Arc<dyn inbox::InboxServer>>,
+    is_visit: bool,
 }
 
 /// A directory of topics.
@@ -302,8 +306,10 @@ impl Store {
         }));
         span!("open", dir = %env.root.display(), read_only);
         let opened_at = env.clock.monotonic();
-        let inbox = inbox::InboxDir::new(&env.storage, &env.root);
-        let mut opened = options.inbox.after_visitors(&inbox, || open::open(&env, options.lock_timeout))?;
+        let mut opened =
+            options.inbox.open_in_turn(&env, options.opener, options.lock_timeout, |timeout| {
+                open::open(&env, timeout)
+            })?;
         let topics = Arc::new(opened.topics);
         let coordinator = Coordinator::new(&env, &topics);
         if opened.may_have_transactions {
@@ -315,6 +321,9 @@ impl Store {
         let moved_back = groups.begin();
         warn_of(&env, &moved_back);
         opened.report.add(moved_back);
+        let is_visit = !read_only && options.opener != inbox::Opener::Program;
+        let owes_report = is_visit && !kept_report::keep(&env, &opened.report);
+        let has_kept_report = !read_only && !is_visit && kept_report::add_to(&env, &mut opened.report);
         for file in &opened.report.unreadable_files {
             env.failures.warn(format_args!("{} is missing or unreadable, so it was ignored", file.display()));
         }
@@ -335,6 +344,7 @@ impl Store {
             attached: attached::Attachments::new(&options),
             archivers: Default::default(),
             report: opened.report,
+            owes_report,
             opened_at,
 
             #[cfg(feature = "metrics")]
@@ -358,18 +368,22 @@ impl Store {
             false => None,
         };
         let open = OpenState {
-            parts: Some(OwnedResources { threads, lock: opened.lock, counted, inbox: None }),
+            parts: Some(OwnedResources { threads, lock: opened.lock, counted, inbox: None, is_visit }),
             outcome: Ok(()),
         };
         let store = Store(Arc::new(StoreHandle { shared, open: Mutex::new(open) }));
         if !read_only {
             store.begin_inbox(options.inbox)?;
         }
+        if has_kept_report {
+            kept_report::remove(store.env());
+        }
         store.failures().log_waiting();
         Ok(store)
     }
 
-    /// Returns what was found when the store was opened.
+    /// Returns what was found when the store was opened. In a store that is open for writing, this includes what
+    /// commands and calls of an [`Inbox`](crate::inbox::Inbox) have found since a program last opened it.
     ///
     /// Damage to the journal is in the report of each start, until a store that is open for writing has returned it.
     pub fn recovery_report(&self) -> &RecoveryReport {
@@ -568,6 +582,10 @@ impl OwnedResources {
             std::mem::forget((self.threads, self.inbox, Arc::clone(shared)));
             return Err(error);
         }
+        if self.is_visit {
+            // A process that has asked for the store may have died since.
+            inbox::InboxDir::new(&shared.env.storage, &shared.env.root).delete();
+        }
         // A program without threads decides itself when records are deleted.
         let clean_until = self.threads.map(|threads| {
             let end = Instant::now() + CLOSING_TIME;
@@ -671,6 +689,10 @@ impl StoreInner {
         let served = self.topics.sorted().iter().all(|topic| topic.is_sound());
         // The next open must check a damaged partition again.
         if !closed || !served || self.env.journal.exists() || !self.may_count_as_clean() {
+            return self.env.clean_mark.remove();
+        }
+        // Without the mark, the program learns at least that there was a recovery.
+        if self.owes_report && !kept_report::keep(&self.env, &self.report) {
             return self.env.clean_mark.remove();
         }
         if self.env.clean_mark.is_kept() {

@@ -59,6 +59,7 @@ pub struct StoreOptions {
     disk: Option<MakeDisk>,
     pub(super) in_memory: bool,
     pub(crate) inbox: super::inbox::InboxRole,
+    pub(crate) opener: super::inbox::Opener,
 }
 
 impl Default for StoreOptions {
@@ -87,6 +88,7 @@ impl Default for StoreOptions {
             disk: None,
             in_memory: false,
             inbox: Default::default(),
+            opener: Default::default(),
         }
     }
 }
@@ -121,8 +123,8 @@ impl StoreOptions {
     /// How long [`StoreOptions::open`] waits while another store or a broker has the directory open. After that it
     /// returns [`ErrorKind::Locked`]. Default: it does not wait.
     ///
-    /// Set this if a new process can start before the old one has closed the store. Nothing is written while it
-    /// waits. If several processes wait, any of them can be next.
+    /// Set this if a new process can start before the old one has closed the store. If several processes wait, any of
+    /// them can be next. For a command or a call of an [inbox](crate::guide::inbox) it waits at least 30 seconds.
     #[must_use]
     pub fn lock_timeout(mut self, timeout: Duration) -> Self {
         self.lock_timeout = timeout;

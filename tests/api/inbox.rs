@@ -492,3 +492,67 @@ fn a_transaction_of_the_program_is_aborted() {
     assert!(inbox.abort_transaction(&store.transactions().unwrap()[0].transactional_id).unwrap());
     assert!(transaction.commit().is_err());
 }
+
+#[cfg(unix)]
+#[test]
+fn a_call_neither_creates_a_store_nor_opens_a_copy_that_takes_its_place() {
+    let ((dir, store, inbox), away) = (start(Store::options()), tempfile::tempdir().unwrap());
+    let is_refused =
+        |inbox: &Inbox| matches!(inbox.run_retention_now().unwrap_err().kind(), ErrorKind::NotAStore { .. });
+    store.close().unwrap();
+    std::fs::rename(&dir, &away).unwrap();
+    assert!(is_refused(&inbox) && !dir.path().exists());
+    std::fs::create_dir(&dir).unwrap();
+    assert!(is_refused(&inbox) && is_refused(&Inbox::open(&dir).unwrap()));
+    assert_eq!(dir.path().read_dir().unwrap().count(), 0);
+    copy_dir(away.path(), dir.path());
+    assert!(is_refused(&inbox));
+
+    let store = Store::options().inbox(true).open(&dir).unwrap();
+    send(&inbox, &["beside"]).unwrap();
+    store.close().unwrap();
+    send(&inbox, &["alone"]).unwrap();
+}
+
+#[test]
+fn what_the_recovery_of_a_call_finds_is_reported_to_the_program_once() {
+    let (dir, store, inbox) = start(Store::options());
+    send(&inbox, &["v"]).unwrap();
+    store.close().unwrap();
+    let crash = || {
+        let log = dir.path().join("t-0/00000000000000000000.log");
+        std::fs::write(&log, [std::fs::read(&log).unwrap(), vec![7; 30]].concat()).unwrap();
+        std::fs::remove_file(dir.path().join(".kafka_cleanshutdown")).unwrap();
+    };
+    let report = || Store::open(&dir).unwrap().recovery_report().clone();
+    crash();
+    let alone = report();
+    assert_eq!((alone.clean, alone.partitions.len()), (false, 1));
+    crash();
+    (0..2).for_each(|_| send(&inbox, &["v"]).unwrap());
+    assert_eq!(report(), alone);
+    assert!(report().clean);
+
+    for _ in 0..2 {
+        crash();
+        send(&inbox, &["v"]).unwrap();
+    }
+    assert_eq!(report().partitions[0].events.len(), 2);
+
+    let file = dir.path().join("logstead-recovery");
+    std::fs::write(&file, "damaged").unwrap();
+    let damaged = report();
+    assert_eq!((damaged.clean, damaged.unreadable_files), (false, vec![file]));
+}
+
+#[test]
+fn keys_are_placed_again_if_the_topic_grows_while_their_request_waits() {
+    let (dir, store, inbox) = start(manual(&ManualClock::new(1)));
+    let keys = ["a", "b", "c", "d", "e"];
+    let send = || inbox.send_all(keys.map(|key| Record::to("t").key(key).timestamp_ms(1))).unwrap();
+    let receipts = delayed(&dir, &store, send, |_| {
+        store.update_topic("t", TopicConfig::default().partitions(7)).unwrap()
+    });
+    let expected = keys.map(|key| store.topic("t").unwrap().partition_for_key(key));
+    assert_eq!(Vec::from_iter(receipts.iter().map(|receipt| receipt.partition)), expected);
+}

@@ -137,3 +137,118 @@ fn a_file_that_a_full_store_has_interrupted_is_continued_between_the_records_of_
         assert!(shell.values("t").iter().filter(|value| *value != "own").eq(&rows));
     }
 }
+
+#[test]
+fn a_write_from_standard_input_hands_the_store_to_other_commands_and_to_the_program() {
+    let shell = Shell::new();
+    shell.good(&words("create t"));
+    let mut writing = shell.start(&words("write t"));
+    let mut input = writing.child.stdin.take().unwrap();
+    input.write_all(b"a\n").unwrap();
+    shell.wait_for("t", 1);
+    assert_eq!(shell.fed(&words("write t"), b"b\n").code, 0);
+    input.write_all(b"c\n").unwrap();
+    shell.wait_for("t", 3);
+    let _store = Store::options().inbox(true).lock_timeout(Duration::MAX).open(shell.store()).unwrap();
+    input.write_all(b"d\n").unwrap();
+    drop(input);
+    assert_has(&writing.wait().out, &["stored 3 records"]);
+    assert_eq!(shell.values("t"), ["a", "b", "c", "d"]);
+}
+
+#[test]
+fn a_followed_file_does_not_keep_other_commands_out() {
+    let shell = Shell::new();
+    shell.file("log", "a\n");
+    let mut following = shell.start(&words("write t --follow log --create"));
+    following.line();
+    shell.wait_for("t", 1);
+    assert_eq!(shell.fed(&words("write t"), b"b\n").code, 0);
+    std::fs::File::options().append(true).open(shell.path("log")).unwrap().write_all(b"c\n").unwrap();
+    shell.wait_for("t", 3);
+    assert_eq!(shell.values("t"), ["a", "b", "c"]);
+}
+
+#[test]
+fn each_row_of_a_file_is_stored_once_although_the_store_is_asked_for_again_and_again() {
+    let (shell, rows) = (Shell::new(), Vec::from_iter((0..2_500).map(|row| format!("{row:01000}"))));
+    shell.good(&words("create other"));
+    shell.file("input", rows.join("\n"));
+    for (topic, format) in [("t", "lines"), ("copy", "records")] {
+        let mut writing = shell.start(&["write", topic, "input", "--create", "--format", format]);
+        while writing.child.try_wait().unwrap().is_none() {
+            // The command removes the folder each time it opens or closes the store.
+            let _ = std::fs::create_dir(shell.path("data/logstead-inbox"));
+            let _ = std::fs::write(shell.path("data/logstead-inbox/wanted"), "");
+            std::thread::park_timeout(Duration::from_millis(1));
+        }
+        assert_has(&writing.wait().out, &[&format!("stored 2,500 records in {topic}\n")]);
+        assert!(shell.values(topic) == rows);
+        shell.file("input", shell.good(&words("read t --format json")));
+    }
+}
+
+#[test]
+fn a_refused_command_leaves_no_file() {
+    let shell = Shell::new();
+    std::fs::create_dir(shell.store()).unwrap();
+    for line in
+        ["create a/b", "write a/b --create", "write t --create=0", "delete t", "alter t -p 2", "to-kafka t k"]
+    {
+        shell.bad(2, &words(line));
+        assert_eq!(shell.store().read_dir().unwrap().count(), 0, "{line}");
+    }
+    if cfg!(unix) {
+        let _store = Store::options().maintenance(logstead::Maintenance::Manual).open(shell.store()).unwrap();
+        std::fs::remove_file(shell.path("data/.lock")).unwrap();
+        assert_has(&shell.bad(2, &words("create t")), &["is in use by"]);
+        assert!(!shell.path("data/.lock").exists());
+    }
+}
+
+#[test]
+fn the_program_learns_of_a_crash_that_a_command_has_found() {
+    let shell = Shell::new();
+    shell.good(&words("create t"));
+    std::fs::remove_file(shell.path("data/.kafka_cleanshutdown")).unwrap();
+    shell.good(&words("retention"));
+    assert_eq!([(); 2].map(|()| service(&shell).recovery_report().clean), [false, true]);
+}
+
+#[cfg(unix)]
+#[test]
+#[ignore = "it waits for 30 seconds"]
+fn nobody_waits_for_ever_for_a_suspended_command() {
+    let shell = Shell::new();
+    shell.file("log", "a\n");
+    let mut following = shell.start(&words("write t --follow log --create"));
+    following.line();
+    shell.script(&format!("kill -STOP {}", following.child.id()));
+    let (mut second, holder) = (shell.start(&["retention"]), format!("pid {}", following.child.id()));
+    let error = Store::options().inbox(true).open(shell.store()).unwrap_err();
+    assert_has(&error.to_string(), &[&holder, "suspended"]);
+    assert_has(&second.wait().err, &["waiting for", &holder, "not carried out"]);
+    assert!(!shell.path("data/logstead-inbox").exists());
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+#[ignore = "it needs setfacl, and a file system with ACLs"]
+fn an_acl_for_one_account_passes_to_new_files_and_opens_nothing_to_the_group() {
+    for list in ["u:41007:rwX", "u:41007:rwX,d:u:41007:rwX"] {
+        let shell = Shell::new();
+        assert_eq!(
+            shell.script(&format!("mkdir -m 755 data && $L create t && setfacl -R -m {list} data")).code,
+            0
+        );
+        let _store = service(&shell);
+        shell.good(&words("create pay"));
+        for (name, rights) in
+            [("pay-0", "rwx"), ("pay-0/partition.metadata", "rw-"), ("logstead-inbox", "rwx")]
+        {
+            let expected =
+                format!("user::{rights}\nuser:41007:{rights}\ngroup::---\nmask::{rights}\nother::---");
+            assert_eq!(shell.script(&format!("getfacl -acn data/{name}")).out.trim(), expected);
+        }
+    }
+}

@@ -24,6 +24,7 @@ mod read;
 mod shell;
 mod tables;
 mod texts;
+mod three_ways;
 mod timers;
 mod usage;
 mod write;

@@ -201,6 +201,40 @@ fn space_can_be_freed_on_a_full_disk() {
 }
 
 #[test]
+fn a_topic_is_deleted_after_a_restart_on_a_disk_that_another_program_keeps_full() {
+    for (is_killed, is_started) in [(false, true), (true, true), (false, false), (true, false)] {
+        let site = Site::on(crash_disk(seed()));
+        site.fill(10);
+        site.disk.set_capacity(Some(used(&site.disk)));
+        let disk = if is_killed { site.disk.kill() } else { site.disk.clone() };
+        drop(site);
+        disk.set_capacity(Some(used(&disk)));
+        if is_started {
+            let site = Site::on(disk);
+            site.disk.set_capacity(Some(used(&site.disk)));
+            site.ask(|inbox| inbox.delete_topic("t")).unwrap();
+        } else {
+            options().disk(&disk).open_inbox(DIR).unwrap().delete_topic("t").unwrap();
+            assert!(!is_killed || !Site::on(disk).store.recovery_report().clean);
+        }
+    }
+}
+
+#[test]
+fn a_spare_file_that_cannot_be_made_is_a_failure_until_it_can() {
+    let disk = crash_disk(seed());
+    let config = TopicConfig::keep_all().partitions(2).max_message_bytes(100);
+    options().disk(&disk).open(DIR).unwrap().create_topic("t", config).unwrap();
+    disk.set_capacity(Some(used(&disk) + 10_000));
+    let site = Site::on(disk);
+    let fails = || site.store.stats().failures.iter().any(|failure| failure.place == "spare file");
+    assert!(fails());
+    site.disk.set_capacity(None);
+    site.store.maintain().unwrap();
+    assert!(!fails());
+}
+
+#[test]
 fn four_senders_are_told_the_truth_on_a_disk_that_fails_and_fills_up() {
     const OPS: [FaultOp; 6] =
         [FaultOp::Write, FaultOp::SyncData, FaultOp::Rename, FaultOp::Create, FaultOp::Remove, FaultOp::Open];

@@ -41,8 +41,8 @@ impl Create {
             config = config.partitions(self.partitions);
         }
         // A refusal must not leave a new store.
-        inspect::check_topic_config(&config)?;
-        let inbox = common.inbox_with(Maintenance::Manual, Stay::Short)?;
+        inspect::check_new_topic(&self.topic, &config)?;
+        let inbox = common.inbox_with(Maintenance::Manual, Stay::Short, true)?;
         inbox.create_topic(&self.topic, config)?;
         inbox.close()?;
         said(common.json, format!("created {}", self.topic), &json!({ "created": self.topic }))
@@ -71,7 +71,6 @@ pub(crate) struct Alter {
 
 impl Alter {
     pub(crate) fn run(&self, common: &Common) -> Done {
-        let inbox = common.inbox()?;
         let mut config = parse(&self.settings)?;
         if let Some(partitions) = self.partitions.filter(|_| !config.is_set("num.partitions")) {
             config = config.partitions(partitions);
@@ -84,6 +83,7 @@ impl Alter {
             }
             config = config.unset(name)?;
         }
+        let inbox = common.inbox()?;
         inbox.update_topic(&self.topic, config)?;
         inbox.close()?;
         said(common.json, format!("changed {}", self.topic), &json!({ "changed": self.topic }))

@@ -171,7 +171,7 @@ fn take<T>(
     topic: &str,
     copy: impl FnOnce(&Store) -> logstead::Result<T>,
 ) -> Result<T, Failure> {
-    let store = common.open()?;
+    let store = common.open(true)?;
     let copied = copy(&store)?;
     let expires =
         |it: &PartitionRetention| it.segments.iter().any(|seg| seg.fate.goes() && seg.end > it.log_start);

@@ -103,7 +103,7 @@ struct Common {
 
 impl Common {
     fn options(&self) -> Result<StoreOptions, Failure> {
-        let options = Store::options().lock_timeout(self.wait.unwrap_or_default());
+        let options = Store::options().for_command(false).lock_timeout(self.wait.unwrap_or_default());
         Ok(match &self.key_file {
             Some(file) => options.keyring(keys::read(file)?),
             None => options,
@@ -157,23 +157,29 @@ impl Common {
     /// an empty store.
     fn open_existing(&self) -> Result<Store, Failure> {
         drop(self.open_read_only()?);
-        self.open()
+        self.open(false)
     }
 
     /// Opens or creates the store, and applies neither retention nor compaction to it.
-    fn open(&self) -> Result<Store, Failure> {
-        Ok(self.options()?.maintenance(Maintenance::Manual).open(&self.dir).inspect(warn_of_recovery)?)
+    fn open(&self, may_create: bool) -> Result<Store, Failure> {
+        Ok(self
+            .options()?
+            .for_command(may_create)
+            .maintenance(Maintenance::Manual)
+            .open(&self.dir)
+            .inspect(warn_of_recovery)?)
     }
 
     /// Like `open_existing`, or uses the inbox of the program that has the store.
     fn inbox(&self) -> Result<Inbox, Failure> {
         drop(self.open_read_only()?);
-        self.inbox_with(Maintenance::Manual, Stay::Short)
+        self.inbox_with(Maintenance::Manual, Stay::Short, false)
     }
 
-    /// Like `inbox`, and creates the store if it does not exist.
-    fn inbox_with(&self, maintenance: Maintenance, stay: Stay) -> Result<Inbox, Failure> {
-        let inbox = Inbox::for_command(self.options()?, &self.dir, maintenance, stay);
+    /// Like `inbox`, for a command that may stay longer or create the store.
+    fn inbox_with(&self, maintenance: Maintenance, stay: Stay, may_create: bool) -> Result<Inbox, Failure> {
+        let options = self.options()?.for_command(may_create);
+        let inbox = Inbox::for_command(options, &self.dir, maintenance, stay, failure::warn);
         let inbox = inbox.map_err(|error| match error.kind() {
             ErrorKind::Locked { holder, .. } => Failure::Usage(format!(
                 "{} is in use by {holder}, which takes no requests; let it open the store with the setting \

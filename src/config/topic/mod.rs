@@ -7,6 +7,8 @@ mod index;
 mod retention;
 mod update;
 
+pub(crate) use update::Setting;
+
 use super::{CleanupPolicy, check, duration_setters, invalid, parse, parse_bool, unknown};
 use crate::error::Result;
 use crate::limits::{
@@ -260,6 +262,7 @@ impl TopicConfig {
     ///   hold, segments grow with the unread records, up to a sixteenth of the hold's limit.
     /// - With `max_store_bytes`, a sixteenth of that, and at least 16 KiB, unless the topic is append-only.
     /// - With compaction, a quarter of the closed segments, at least 1 MiB and at most 64 MiB.
+    /// - In an append-only topic, such as an event store, 64 MiB.
     ///
     /// A segment takes at least one batch, so these sizes do not limit a record. It is also closed `segment.ms` after
     /// its first write, or when its timestamps would span more than that. With the default `segment.ms`, the topic's

@@ -5,7 +5,15 @@ use crate::config::{check, each_once, unknown};
 use crate::error::Result;
 use crate::sorted::sort;
 
-type Setting = ((String, String), (bool, bool));
+/// One setting of a configuration, for another process.
+#[derive(Debug)]
+pub(crate) struct Setting {
+    pub(crate) name: String,
+    pub(crate) value: String,
+    /// The program has set or unset it.
+    pub(crate) is_named: bool,
+    pub(crate) is_set: bool,
+}
 
 impl TopicConfig {
     /// Returns the setting with this name to its default, so that [`TopicConfig::is_set`] is false for it.
@@ -80,22 +88,26 @@ impl TopicConfig {
         Ok(new)
     }
 
-    /// Returns what [`TopicConfig::from_settings`] needs to make this configuration in another process: each name and
-    /// value, whether it is named, and whether it is set.
+    /// Returns what [`TopicConfig::from_settings`] needs to make this configuration in another process.
     pub(crate) fn to_settings(&self) -> Result<Vec<Setting>> {
         self.retention.validate_groups()?;
         self.index.validate()?;
         let defaults = TopicConfig::default().every_property();
         let mut all = self.every_property();
         all.retain(|one| self.named.compared.contains(one.0) || !defaults.contains(one));
-        let flags = |name| (self.named.compared.contains(name), self.named.set.contains(name));
-        Ok(all.into_iter().map(|(name, value)| ((name.to_owned(), value), flags(name))).collect())
+        let setting = |(name, value): (&'static str, String)| Setting {
+            name: name.to_owned(),
+            value,
+            is_named: self.named.compared.contains(name),
+            is_set: self.named.set.contains(name),
+        };
+        Ok(all.into_iter().map(setting).collect())
     }
 
     pub(crate) fn from_settings(settings: &[Setting]) -> Result<TopicConfig> {
         let mut config = TopicConfig::default();
         let known = config.every_property();
-        for ((name, value), (is_named, is_set)) in settings {
+        for Setting { name, value, is_named, is_set } in settings {
             let (name, _) = known.iter().find(|(known, _)| known == name).ok_or_else(|| unknown(name))?;
             config.set(name, value)?;
             config.named.compared.extend(is_named.then_some(*name));

@@ -10,16 +10,16 @@ use std::hash::{Hash as _, Hasher as _};
 use std::io::{self, Read as _, Seek as _};
 use std::path::Path;
 
-use logstead::Topic;
 use logstead::inbox::Inbox;
 use logstead::inbox::command::Stay;
+use logstead::{ErrorKind, Topic};
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
 
 use super::kept::Kept;
 use super::outlet::Outlet;
 use super::position::Position;
 use super::sender::{ROW_HEADER_BYTES, Sender};
-use super::{Write, Written};
+use super::{HANDOVER_TIME, Write, Written, can_hand_over};
 use crate::Common;
 use crate::failure::{Done, Failure, warn};
 use crate::output::progress;
@@ -32,6 +32,24 @@ const KEPT_BYTES: usize = if cfg!(debug_assertions) { 256 << 10 } else { PIPE_BY
 const PIPE_BYTES: usize = 192 << 20;
 const PIPE_IS_TOO_LARGE: &str = "the rows of this pipe need more than 192 MiB, so they cannot be checked first; pass them \
                                  as standard input, which is stored as it arrives, or save them in a file";
+
+/// The command looks whether a program wants the store each time it has sent about this many bytes.
+const LOOK_BYTES: usize = 1 << 20;
+
+/// How far this run has come. It closes the store for a program with an inbox, and continues beside that program.
+#[derive(Default)]
+struct Run {
+    can_hand_over: bool,
+    stored: u64,
+    /// Where it has stopped for a handover.
+    stop: Option<Stop>,
+}
+
+struct Stop {
+    topic_id: Option<String>,
+    /// For each partition, the number of the first row that is not stored there.
+    done: Vec<u64>,
+}
 
 /// Fails when its limit is used up. Empty lines need no memory, so without this they could go on for ever.
 struct Pipe<R>(io::Take<R>);
@@ -87,8 +105,17 @@ pub(super) fn write(
         command.warn_of_retention();
     }
     let partitions = checked.last_partition.map_or(1, |last| last.unsigned_abs() + 1);
-    let stored = command
-        .with_topic(common, partitions, Stay::Short, |inbox, topic| input.store(inbox, topic, &checked))?;
+    let mut run = Run { can_hand_over: can_hand_over(&settings), ..Run::default() };
+    let stored = loop {
+        let partitions = run.stop.is_none().then_some(partitions);
+        command.with_topic(common, partitions, Stay::Short, |inbox, topic| {
+            input.store(inbox, topic, &checked, &mut run)
+        })?;
+        if run.stop.is_none() {
+            break run.stored;
+        }
+        std::thread::sleep(HANDOVER_TIME);
+    };
     Ok(Written { stored, stored_before: checked.rows.saturating_sub(stored), notes: checked.notes })
 }
 
@@ -143,27 +170,49 @@ impl Input<'_> {
         Ok(Checked { hash, notes, doubts, ..checked })
     }
 
-    /// Returns how many rows this run has stored.
-    fn store(&self, inbox: &Inbox, topic: &Topic, checked: &Checked) -> Result<u64, Failure> {
-        let compression = self.command.compression;
+    /// Stores the rows, or those up to a handover.
+    fn store(&self, inbox: &Inbox, topic: &Topic, checked: &Checked, run: &mut Run) -> Done {
+        let (compression, stop) = (self.command.compression, run.stop.take());
+        if stop.as_ref().is_some_and(|stop| stop.topic_id != topic.id()) {
+            return Err(Failure::Store(ErrorKind::TopicDeleted { topic: topic.name().to_owned() }.into()));
+        }
         // Exported records get no further header, so they do not tell how far a run has come.
         if self.reading.format == Format::Records {
             let mut position = Position::open(inbox, topic, checked.hash as u64, String::new(), compression)?;
-            let stored = self.send(checked, &mut position.sender)?;
-            position.finish(inbox)?;
-            return Ok(stored);
+            self.send(inbox, checked, &mut position.sender, run)?;
+            return if run.stop.is_some() { Ok(()) } else { position.finish(inbox) };
         }
         let name = format!("write-{:032x}", checked.hash);
         let producer = Outlet::open(inbox, topic, Some(&name), compression)?;
-        let stored = self.send(checked, &mut Sender::numbering(producer, topic)?)?;
-        inbox.forget_producer(&name)?;
-        Ok(stored)
+        self.send(
+            inbox,
+            checked,
+            &mut Sender::numbering(producer, topic, &stop.map(|stop| stop.done).unwrap_or_default())?,
+            run,
+        )?;
+        if run.stop.is_none() {
+            inbox.forget_producer(&name)?;
+        }
+        Ok(())
     }
 
-    fn send(&self, checked: &Checked, sender: &mut Sender) -> Result<u64, Failure> {
+    fn send(&self, inbox: &Inbox, checked: &Checked, sender: &mut Sender, run: &mut Run) -> Done {
+        let (mut bytes, mut is_wanted) = (0, false);
+        let mut send = |row: &Row<'_>| {
+            sender.send(row)?;
+            bytes += ROW_HEADER_BYTES + row.value.map_or(0, <[u8]>::len);
+            // Rows that were stored before are no progress.
+            if sender.sent == 0 {
+                bytes = 0;
+            } else if bytes >= LOOK_BYTES {
+                (bytes, is_wanted) = (0, run.can_hand_over && inbox.is_wanted());
+            }
+            // This error only ends the pass.
+            if is_wanted { Err(Failure::Told) } else { Ok(()) }
+        };
         let sent = match &checked.kept {
-            Some(kept) => send_kept(kept, checked.rows, sender),
-            None => match self.pass::<Failure>("storing", |_, row| Ok(sender.send(row)?)) {
+            Some(kept) => send_kept(kept, checked.rows, send),
+            None => match self.pass("storing", |_, row| send(row)) {
                 Ok((hash, ..)) if hash != checked.hash => {
                     let why = "it was changed after the check, and what it has now was stored";
                     return Err(Failure::Data(format!("{}: {why}", self.path.display())));
@@ -171,22 +220,26 @@ impl Input<'_> {
                 passed => passed.map(drop),
             },
         };
+        let sent = if is_wanted { Ok(()) } else { sent };
         let flushed = sender.producer.flush();
         sent.and(flushed.map_err(Failure::from)).map_err(|failure| {
             let next = "fix the cause and repeat the command, which continues where it stopped";
             Failure::Data(format!("{}: {failure}; {next}", self.path.display()))
         })?;
-        Ok(sender.sent)
+        run.stored += sender.sent;
+        let done = sender.done.iter().map(|next| sender.number.max(*next));
+        run.stop = is_wanted.then(|| Stop { topic_id: sender.topic.id(), done: done.collect() });
+        Ok(())
     }
 }
 
-fn send_kept(kept: &Kept, rows: u64, sender: &mut Sender) -> Done {
+fn send_kept(kept: &Kept, rows: u64, mut send: impl FnMut(&Row<'_>) -> Done) -> Done {
     let bar = progress(rows, "storing");
     for (number, row) in (0..).zip(kept.rows()) {
         if number % 10_000 == 0 {
             bar.set_position(number);
         }
-        sender.send(&row)?;
+        send(&row)?;
     }
     Ok(())
 }

@@ -15,14 +15,14 @@ use logstead::inspect::files::info_of;
 use serde_json::{Value, json};
 use siphasher::sip::SipHasher13;
 
-use super::Write;
 use super::position::{Position, unknown_format};
 use super::rotation::{Found, Log, Next, Place, is_quiet, modified};
+use super::{HANDOVER_TIME, Write, can_hand_over};
 use crate::Common;
 use crate::failure::{Done, Failure, warn};
 use crate::output::{self, short};
 use crate::rows::{Doubts, Format, Layout, ROW_BYTES_MAX, Reading, Refused, Rows, refused};
-use crate::settings::{ENCRYPTED, Limits, Settings};
+use crate::settings::{Limits, Settings};
 
 const POLL: Duration = Duration::from_millis(100);
 /// This much is read at once, unless a row is longer.
@@ -93,15 +93,15 @@ struct Follower<'a> {
 }
 
 pub(super) fn write(command: &Write, common: &Common, path: &Path, reading: &Reading) -> Done {
+    follow(command, common, path, reading, true)?;
     loop {
-        follow(command, common, path, reading)?;
-        // The program that wants the store takes it meanwhile.
-        std::thread::sleep(POLL);
+        std::thread::sleep(HANDOVER_TIME);
+        follow(command, common, path, reading, false)?;
     }
 }
 
-/// Follows the file until a program with an inbox wants the store.
-fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading) -> Done {
+/// Follows the file until another process wants the store.
+fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading, is_first: bool) -> Done {
     let unusable = |why: &dyn std::fmt::Display| Failure::Usage(format!("{}: {why}", path.display()));
     let log = Log::new(path).map_err(|error| unusable(&error))?;
     let found = fs::metadata(&log.path);
@@ -114,9 +114,12 @@ fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading) -> D
         return Err(unusable(&error));
     }
     let (settings, _) = command.look(common)?;
-    let stay =
-        if settings.is_on(ENCRYPTED) || settings.is_event_store() { Stay::Long } else { Stay::UntilWanted };
-    command.with_topic(common, 1, stay, |inbox, topic| {
+    let stay = match can_hand_over(&settings) {
+        true if is_first => Stay::UntilWantedIfFree,
+        true => Stay::UntilWanted,
+        false => Stay::Long,
+    };
+    command.with_topic(common, is_first.then_some(1), stay, |inbox, topic| {
         let limits = Limits::of(&topic.config(), command.compression);
         let mut hasher = SipHasher13::new();
         hasher.write(topic.name().as_bytes());

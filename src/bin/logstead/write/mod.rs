@@ -13,11 +13,12 @@ mod sender;
 mod stream;
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use logstead::admin::Maintenance;
 use logstead::inbox::Inbox;
 use logstead::inbox::command::Stay;
-use logstead::{Compression, Error, ErrorKind, Topic, TopicConfig};
+use logstead::{Compression, Error, ErrorKind, Topic, TopicConfig, inspect};
 
 use crate::Common;
 use crate::failure::{Done, Failure, warn};
@@ -133,6 +134,14 @@ struct Written {
 /// The most partitions that a topic can have.
 const PARTITIONS_MAX: u32 = 10_000;
 
+/// How long the command leaves the store to the process that has asked for it, before it looks for the store again.
+const HANDOVER_TIME: Duration = Duration::from_millis(100);
+
+/// Returns true if the command can continue through an inbox, so that it can hand the store over.
+fn can_hand_over(settings: &Settings) -> bool {
+    !settings.is_on(ENCRYPTED) && !settings.is_event_store()
+}
+
 impl Write {
     pub(crate) fn run(&self, common: &Common) -> Done {
         let file = self.file.as_deref().filter(|file| *file != Path::new("-"));
@@ -232,23 +241,36 @@ impl Write {
         if common.key_file.is_some() { config.encrypted() } else { config }
     }
 
+    /// Opens the store and the topic. `partitions` is for a new topic. It is `None` after a handover, so nothing is
+    /// created again that was deleted meanwhile.
+    fn open(&self, common: &Common, partitions: Option<u32>, stay: Stay) -> Result<(Inbox, Topic), Failure> {
+        let new = self.create.and(partitions).map(|partitions| self.new_config(common, partitions));
+        // A refusal must not leave a new store.
+        new.iter().try_for_each(|config| inspect::check_new_topic(&self.topic, config))?;
+        let inbox = common.inbox_with(Maintenance::Threads, stay, new.is_some())?;
+        if let Some(config) = new
+            && inbox.store().topic(&self.topic).is_err_and(|error| is_missing(&error))
+        {
+            match inbox.create_topic(&self.topic, config) {
+                // Beside a program, another command can be faster.
+                Err(error) if matches!(error.kind(), ErrorKind::TopicExists { .. }) => {}
+                created => created?,
+            }
+        }
+        let topic = inbox.store().topic(&self.topic)?;
+        Ok((inbox, topic))
+    }
+
     /// Opens the store and the topic for `work`. The store is closed after an error too, because the records before it
     /// are stored.
     fn with_topic<T>(
         &self,
         common: &Common,
-        partitions: u32,
+        partitions: Option<u32>,
         stay: Stay,
         work: impl FnOnce(&Inbox, &Topic) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let inbox = common.inbox_with(Maintenance::Threads, stay)?;
-        let topic = match inbox.store().topic(&self.topic) {
-            Err(error) if self.create.is_some() && is_missing(&error) => {
-                inbox.create_topic(&self.topic, self.new_config(common, partitions))?;
-                inbox.store().topic(&self.topic)?
-            }
-            topic => topic?,
-        };
+        let (inbox, topic) = self.open(common, partitions, stay)?;
         let done = work(&inbox, &topic);
         drop(topic);
         let closed = inbox.close();

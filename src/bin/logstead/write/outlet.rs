@@ -13,8 +13,8 @@ pub(super) enum Outlet {
     Beside(Box<Mutex<Feed>>),
 }
 
-pub(super) fn lock(feed: &Mutex<Feed>) -> MutexGuard<'_, Feed> {
-    feed.lock().unwrap_or_else(PoisonError::into_inner)
+pub(super) fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Outlet {

@@ -50,15 +50,16 @@ impl Sender {
         Sender { producer, topic: topic.clone(), done, number, digits: None, keyless: None, sent: 0 }
     }
 
-    /// Returns a sender that gives each record the number of its row, and continues after the last ones.
-    pub(super) fn numbering(producer: Outlet, topic: &Topic) -> Result<Sender, Failure> {
+    /// Returns a sender that gives each record the number of its row, and continues after the last ones. If
+    /// retention has deleted these, it goes by `known`, which is how far this run had come before a handover.
+    pub(super) fn numbering(producer: Outlet, topic: &Topic, known: &[u64]) -> Result<Sender, Failure> {
         let next = |partition: i32| {
             let Some(last) = producer.last_offset(topic, partition)? else { return Ok(0) };
             let stored = topic.partition(partition)?;
             let record = if last < stored.try_log_start_offset()? { None } else { stored.get(last)? };
             let row = record.as_ref().and_then(|record| record.record().headers().get(ROW));
             let row = row.and_then(|row| str::from_utf8(row).ok()?.parse::<u64>().ok());
-            row.map(|row| row + 1).ok_or_else(|| {
+            row.map(|row| row + 1).or(known.get(partition as usize).copied()).ok_or_else(|| {
                 Failure::Data(format!(
                     "an earlier run of this command was interrupted, and it is unknown how far it came, because \
                      record {last} of {}-{partition} was deleted since; to store all rows again, pass the file as \

@@ -1,10 +1,11 @@
-//! Stores the rows of standard input as they arrive.
+//! Stores the rows of standard input as they arrive. If another process wants the store, the command closes it, and
+//! looks for it again when the next row comes.
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
 
 use logstead::inbox::Inbox;
 use logstead::inbox::command::Stay;
@@ -12,14 +13,15 @@ use logstead::{Error, Topic, TopicConfig};
 
 use super::outlet::{Outlet, lock};
 use super::sender::record;
-use super::{Write, Written};
+use super::{HANDOVER_TIME, Write, Written, can_hand_over};
 use crate::Common;
-use crate::failure::{Failure, warn};
+use crate::failure::{Done, Failure, warn};
 use crate::output::count;
-use crate::rows::{Notes, Reading, Rows, refused};
+use crate::rows::{Notes, Reading, Row, Rows, refused};
 use crate::settings::{Limits, Settings};
 
-/// How long a row waits for others before it goes to an inbox.
+/// How long a row waits for others before it goes to an inbox, and how often the command looks whether the store is
+/// wanted.
 const LINGER: Duration = Duration::from_millis(20);
 
 /// What has become of the records that were sent.
@@ -30,95 +32,143 @@ struct Delivered {
     error: OnceLock<Error>,
 }
 
+/// The store, from its opening to a handover or to the end of the input.
+struct Session {
+    inbox: Inbox,
+    topic: Topic,
+    outlet: Outlet,
+}
+
+/// What the thread that reads shares with the one that flushes and hands over.
 struct Stream<'a> {
     command: &'a Write,
-    settings: Settings,
-    limits: Limits,
+    common: &'a Common,
+    stay: Stay,
+    session: Option<Session>,
+    closed_at: Option<Instant>,
     delivered: Arc<Delivered>,
     sent: u64,
 }
 
 pub(super) fn write(command: &Write, common: &Common, reading: &Reading) -> Result<Written, Failure> {
     let (settings, limits) = command.look(common)?;
-    let mut stream = Stream { command, settings, limits, delivered: Arc::default(), sent: 0 };
-    command.with_topic(common, 1, Stay::Long, |inbox, topic| {
-        let outlet = Outlet::open(inbox, topic, None, command.compression)?;
-        let delivered = Arc::clone(&stream.delivered);
-        let (notes, closed) = match &outlet {
-            Outlet::Own(producer) => {
-                producer.on_delivery(move |batch| match batch {
-                    Ok(batch) => drop(
-                        delivered
-                            .stored
-                            .fetch_add(batch.offsets.end.abs_diff(batch.offsets.start), Ordering::SeqCst),
-                    ),
-                    Err(error) => drop(delivered.error.set(error.clone())),
-                })?;
-                (stream.send(inbox, topic, &outlet, reading), producer.clone().close())
+    let stay = if can_hand_over(&settings) { Stay::UntilWanted } else { Stay::Long };
+    let mut stream =
+        Stream { command, common, stay, session: None, closed_at: None, delivered: Arc::default(), sent: 0 };
+    stream.session = Some(stream.open()?);
+    let stream = &Mutex::new(stream);
+    let notes = std::thread::scope(|scope| {
+        let (_reading, ended) = channel::<()>();
+        let tick = move || {
+            while ended.recv_timeout(LINGER) == Err(RecvTimeoutError::Timeout) {
+                lock(stream).tick();
             }
-            Outlet::Beside(feed) => std::thread::scope(|scope| {
-                let (_reading, ended) = channel::<()>();
-                // The next send returns the error.
-                scope.spawn(move || {
-                    while ended.recv_timeout(LINGER) == Err(RecvTimeoutError::Timeout)
-                        && lock(feed).flush().is_ok()
-                    {}
-                });
-                let done = (stream.send(inbox, topic, &outlet, reading), outlet.flush());
-                delivered.stored.store(lock(feed).stored, Ordering::SeqCst);
-                done
-            }),
         };
-        if let Err(error) = closed {
-            let stored = count(stream.delivered.stored.load(Ordering::SeqCst));
-            let (why, read) = (Failure::from(error), count(stream.sent));
-            return Err(Failure::Data(format!(
-                "standard input: {why}; {stored} of the first {read} rows were stored"
-            )));
+        let started = std::thread::Builder::new().spawn_scoped(scope, tick);
+        started.map_err(|error| Failure::Data(format!("could not start a thread: {error}")))?;
+        send_rows(stream, reading, &settings, &limits)
+    });
+    let mut stream = lock(stream);
+    stream.close();
+    let read = count(stream.sent);
+    if let Some(error) = stream.delivered.error.get() {
+        let (why, stored) =
+            (Failure::from(error.clone()), count(stream.delivered.stored.load(Ordering::SeqCst)));
+        return Err(Failure::Data(format!(
+            "standard input: {why}; {stored} of the first {read} rows were stored"
+        )));
+    }
+    let notes = notes.map_err(|why| {
+        Failure::Data(format!("standard input, {why}; the {read} records before it were stored"))
+    })?;
+    Ok(Written { stored: stream.sent, stored_before: 0, notes })
+}
+
+fn send_rows(
+    stream: &Mutex<Stream<'_>>,
+    reading: &Reading,
+    settings: &Settings,
+    limits: &Limits,
+) -> Result<Notes, Failure> {
+    let mut rows = Rows::of_stream(io::stdin(), reading)?;
+    let mut has_warned = false;
+    while let Some((line, row)) = rows.next()? {
+        limits.check(&row).map_err(|why| refused(line, why))?;
+        if !has_warned && row.time_ms.is_some_and(|ms| settings.has_expired(ms)) {
+            lock(stream).command.warn_of_retention();
+            has_warned = true;
         }
-        let notes = notes.map_err(|why| {
-            Failure::Data(format!(
-                "standard input, {why}; the {} records before it were stored",
-                count(stream.sent)
-            ))
-        })?;
-        Ok(Written { stored: stream.sent, stored_before: 0, notes })
-    })
+        lock(stream).send(&row).map_err(|why| refused(line, why.to_string()))?;
+        rows.doubts.take_units().into_iter().for_each(warn);
+    }
+    rows.doubts.take_all().for_each(warn);
+    Ok(rows.notes().clone())
 }
 
 impl Stream<'_> {
-    fn send(
-        &mut self,
-        inbox: &Inbox,
-        topic: &Topic,
-        producer: &Outlet,
-        reading: &Reading,
-    ) -> Result<Notes, Failure> {
-        let mut rows = Rows::of_stream(io::stdin(), reading)?;
-        let mut has_warned = false;
-        while let Some((line, row)) = rows.next()? {
-            if let Some(error) = self.delivered.error.get() {
-                return Err(error.clone().into());
-            }
-            self.limits.check(&row).map_err(|why| refused(line, why))?;
-            // The limits allow this only in a topic that was just created without a number of partitions.
-            if let Some(partition) = row.partition.map(i32::unsigned_abs).filter(|p| *p >= topic.partitions())
-            {
-                inbox.update_topic(topic.name(), TopicConfig::default().partitions(partition + 1))?;
-                // A read-only store learns of the change here.
-                inbox.store().topic(topic.name())?;
-            }
-            if !has_warned && row.time_ms.is_some_and(|ms| self.settings.has_expired(ms)) {
-                self.command.warn_of_retention();
-                has_warned = true;
-            }
-            producer
-                .send(record(topic, &row))
-                .map_err(|error| refused(line, Failure::from(error).to_string()))?;
-            self.sent += 1;
-            rows.doubts.take_units().into_iter().for_each(warn);
+    fn open(&self) -> Result<Session, Failure> {
+        if let Some(closed_at) = self.closed_at {
+            std::thread::sleep(HANDOVER_TIME.saturating_sub(closed_at.elapsed()));
         }
-        rows.doubts.take_all().for_each(warn);
-        Ok(rows.notes().clone())
+        let (inbox, topic) =
+            self.command.open(self.common, self.closed_at.is_none().then_some(1), self.stay)?;
+        let outlet = Outlet::open(&inbox, &topic, None, self.command.compression)?;
+        if let Outlet::Own(producer) = &outlet {
+            let delivered = Arc::clone(&self.delivered);
+            producer.on_delivery(move |batch| match batch {
+                Ok(batch) => drop(
+                    delivered
+                        .stored
+                        .fetch_add(batch.offsets.end.abs_diff(batch.offsets.start), Ordering::SeqCst),
+                ),
+                Err(error) => drop(delivered.error.set(error.clone())),
+            })?;
+        }
+        Ok(Session { inbox, topic, outlet })
+    }
+
+    fn send(&mut self, row: &Row<'_>) -> Done {
+        if let Some(error) = self.delivered.error.get() {
+            return Err(error.clone().into());
+        }
+        let Session { inbox, topic, outlet } = match &self.session {
+            Some(session) => session,
+            None => self.session.insert(self.open()?),
+        };
+        // The limits allow this only in a topic that was just created without a number of partitions.
+        if let Some(partition) = row.partition.map(i32::unsigned_abs).filter(|p| *p >= topic.partitions()) {
+            inbox.update_topic(topic.name(), TopicConfig::default().partitions(partition + 1))?;
+            // A read-only store learns of the change here.
+            inbox.store().topic(topic.name())?;
+        }
+        outlet.send(record(topic, row))?;
+        self.sent += 1;
+        Ok(())
+    }
+
+    fn tick(&mut self) {
+        match &self.session {
+            // The next send returns the error.
+            Some(Session { outlet: outlet @ Outlet::Beside(_), .. }) => drop(outlet.flush()),
+            Some(session) if self.stay != Stay::Long && session.inbox.is_wanted() => self.close(),
+            _ => {}
+        }
+    }
+
+    /// Commits the rows that were sent, and closes the store. `delivered` gets the error.
+    fn close(&mut self) {
+        let Some(Session { inbox, outlet, .. }) = self.session.take() else { return };
+        let committed = match outlet {
+            Outlet::Own(producer) => producer.close(),
+            Outlet::Beside(feed) => {
+                let flushed = lock(&feed).flush();
+                self.delivered.stored.fetch_add(lock(&feed).stored, Ordering::SeqCst);
+                flushed
+            }
+        };
+        if let Err(error) = committed.and(inbox.close()) {
+            self.delivered.error.get_or_init(|| error);
+        }
+        self.closed_at = Some(Instant::now());
     }
 }

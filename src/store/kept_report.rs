@@ -1,0 +1,195 @@
+//! `logstead-recovery`: what the recoveries of commands and of calls of an inbox have found. The next program that
+//! opens the store gets it in its own report, and removes the file.
+//!
+//! ```text
+//! CRC-32C of the rest: u32 | version: i16 | clean: i8 | unreadable files | partitions, each with its events
+//! ```
+//! Numbers are big-endian, and a text or a list follows its length. Paths are relative to the store, which can move.
+
+use std::path::{Path, PathBuf};
+
+use super::{RecoveryReport, warn_of};
+use crate::error::Result;
+use crate::failures::Work;
+use crate::log::{LogEnv, PartitionReport, RecoveryEvent};
+use crate::record::crc32c;
+use crate::record::fields::{Malformed, Reader, Writer};
+use crate::storage::{read_small, remove_if_there, replace};
+
+const FILE_NAME: &str = "logstead-recovery";
+const VERSION: i16 = 1;
+
+/// The file stops growing at this size, because a store that only commands use has no program to remove it.
+const BYTES_MAX: usize = 8 << 20;
+
+/// Adds a report to the file, durably, if it has any finding. Returns false if that fails.
+pub(super) fn keep(env: &LogEnv, report: &RecoveryReport) -> bool {
+    if report.clean && report.partitions.is_empty() && report.unreadable_files.is_empty() {
+        return true;
+    }
+    let written = read(env).and_then(|earlier| {
+        let all = earlier.clone().map_or_else(|| report.clone(), |earlier| merged(earlier, report));
+        let bytes = encode(&all, &env.root);
+        match earlier.is_some_and(|earlier| bytes.len() > BYTES_MAX || encode(&earlier, &env.root) == bytes) {
+            true => Ok(()),
+            false => replace(env.storage.as_ref(), &env.root.join(FILE_NAME), &bytes),
+        }
+    });
+    env.failures.report(Work::Files, FILE_NAME, &written);
+    written.is_ok()
+}
+
+/// Adds the file to the report of a program. Returns true if there is one. After an error it stays for the next start.
+pub(super) fn add_to(env: &LogEnv, report: &mut RecoveryReport) -> bool {
+    let kept = read(env).inspect_err(|error| env.failures.warn(format_args!("{error}")));
+    let Ok(Some(mut kept)) = kept else { return false };
+    *report = merged(kept.clone(), report);
+    kept.partitions.iter_mut().for_each(|partition| partition.events.retain(RecoveryEvent::is_loss));
+    warn_of(env, &kept.partitions);
+    true
+}
+
+/// If this fails, or a power cut undoes it, the next start reports the same again.
+pub(super) fn remove(env: &LogEnv) {
+    env.failures.report(
+        Work::Files,
+        FILE_NAME,
+        &remove_if_there(env.storage.as_ref(), &env.root.join(FILE_NAME)),
+    );
+}
+
+fn merged(mut earlier: RecoveryReport, later: &RecoveryReport) -> RecoveryReport {
+    fn remove_repeats<T: PartialEq>(items: &mut Vec<T>) {
+        for item in std::mem::take(items) {
+            if !items.contains(&item) {
+                items.push(item);
+            }
+        }
+    }
+    earlier.clean &= later.clean;
+    earlier.unreadable_files.extend_from_slice(&later.unreadable_files);
+    earlier.add(later.partitions.clone());
+    remove_repeats(&mut earlier.unreadable_files);
+    earlier.partitions.iter_mut().for_each(|partition| remove_repeats(&mut partition.events));
+    earlier
+}
+
+/// A damaged file still tells that there was a recovery.
+fn read(env: &LogEnv) -> Result<Option<RecoveryReport>> {
+    let path = env.root.join(FILE_NAME);
+    let bytes = match read_small(env.storage.as_ref(), &path) {
+        Err(error) if error.is_corrupt() => Some(Vec::new()),
+        read => read?,
+    };
+    let damaged = RecoveryReport { clean: false, partitions: Vec::new(), unreadable_files: vec![path] };
+    Ok(bytes.map(|bytes| decode(&bytes, &env.root).unwrap_or(damaged)))
+}
+
+/// The form in which each event is stored.
+#[derive(Default)]
+struct Row {
+    kind: i8,
+    file: PathBuf,
+    quarantine: Option<PathBuf>,
+    text: String,
+    numbers: [i64; 2],
+}
+
+impl Row {
+    fn of(event: &RecoveryEvent) -> Option<Row> {
+        let empty = Row::default();
+        Some(match event.clone() {
+            RecoveryEvent::TailCut { file, position, bytes, why, quarantine } => {
+                Row { kind: 1, file, quarantine, text: why, numbers: [position, bytes].map(u64::cast_signed) }
+            }
+            RecoveryEvent::SegmentSetAside { file, quarantine } => Row { kind: 2, file, quarantine, ..empty },
+            RecoveryEvent::Rot { file, position, why } => {
+                Row { kind: 3, file, text: why, numbers: [position.cast_signed(), 0], ..empty }
+            }
+            RecoveryEvent::LeftoverRemoved { file } => Row { kind: 4, file, ..empty },
+            RecoveryEvent::SwapFinished { file } => Row { kind: 5, file, ..empty },
+            RecoveryEvent::SwapUndone { file, why } => Row { kind: 6, file, text: why, ..empty },
+            RecoveryEvent::OffsetMovedBack { group, from, to } => {
+                Row { kind: 7, text: group, numbers: [from, to], ..empty }
+            }
+            RecoveryEvent::OpenTransaction { producer_id, first_offset } => {
+                Row { kind: 8, numbers: [producer_id, first_offset], ..empty }
+            }
+            RecoveryEvent::RefreshUnfinished => Row { kind: 9, ..empty },
+            // Each start finds this again, until it is repaired.
+            RecoveryEvent::Damaged { .. } => return None,
+        })
+    }
+
+    fn into_event(self) -> Result<RecoveryEvent, Malformed> {
+        let Row { kind, file, quarantine, text, numbers } = self;
+        let [position, bytes] = numbers.map(i64::cast_unsigned);
+        Ok(match kind {
+            1 => RecoveryEvent::TailCut { file, position, bytes, why: text, quarantine },
+            2 => RecoveryEvent::SegmentSetAside { file, quarantine },
+            3 => RecoveryEvent::Rot { file, position, why: text },
+            4 => RecoveryEvent::LeftoverRemoved { file },
+            5 => RecoveryEvent::SwapFinished { file },
+            6 => RecoveryEvent::SwapUndone { file, why: text },
+            7 => RecoveryEvent::OffsetMovedBack { group: text, from: numbers[0], to: numbers[1] },
+            8 => RecoveryEvent::OpenTransaction { producer_id: numbers[0], first_offset: numbers[1] },
+            9 => RecoveryEvent::RefreshUnfinished,
+            unknown => return Err(Malformed::Version(unknown.into())),
+        })
+    }
+}
+
+fn encode(report: &RecoveryReport, root: &Path) -> Vec<u8> {
+    let path = |out: &mut Writer, path: &Path| {
+        out.bytes(path.strip_prefix(root).unwrap_or(path).to_string_lossy().as_bytes())
+    };
+    let mut out = Writer(Vec::new());
+    out.i16(VERSION);
+    out.i8(report.clean.into());
+    out.count(report.unreadable_files.len());
+    report.unreadable_files.iter().for_each(|file| path(&mut out, file));
+    out.count(report.partitions.len());
+    for PartitionReport { topic, partition, events } in &report.partitions {
+        let rows = Vec::from_iter(events.iter().filter_map(Row::of));
+        out.bytes(topic.as_bytes());
+        out.i32(*partition);
+        out.count(rows.len());
+        for row in rows {
+            out.i8(row.kind);
+            path(&mut out, &row.file);
+            out.i8(row.quarantine.is_some().into());
+            row.quarantine.iter().for_each(|file| path(&mut out, file));
+            out.bytes(row.text.as_bytes());
+            row.numbers.into_iter().for_each(|number| out.i64(number));
+        }
+    }
+    [&crc32c(&out.0).to_be_bytes(), out.0.as_slice()].concat()
+}
+
+fn decode(bytes: &[u8], root: &Path) -> Result<RecoveryReport, Malformed> {
+    let checked = bytes.split_first_chunk().filter(|(sum, body)| u32::from_be_bytes(**sum) == crc32c(body));
+    let from = &mut Reader::new(checked.ok_or(Malformed::Short)?.1);
+    let text = |from: &mut Reader<'_>| String::from_utf8(from.bytes()?).or(Err(Malformed::Text));
+    let path = |from: &mut Reader<'_>| text(from).map(|path| root.join(path));
+    from.version(VERSION, i16::MAX)?;
+    let mut report = RecoveryReport { clean: from.number::<i8>()? != 0, ..RecoveryReport::default() };
+    for _ in 0..from.count()? {
+        report.unreadable_files.push(path(from)?);
+    }
+    for _ in 0..from.count()? {
+        let (topic, partition, mut events) = (text(from)?, from.number()?, Vec::new());
+        for _ in 0..from.count()? {
+            let (kind, file) = (from.number()?, path(from)?);
+            let quarantine = (from.number::<i8>()? != 0).then(|| path(from)).transpose()?;
+            let row =
+                Row { kind, file, quarantine, text: text(from)?, numbers: [from.number()?, from.number()?] };
+            events.push(row.into_event()?);
+        }
+        report.partitions.extend((!events.is_empty()).then_some(PartitionReport {
+            topic,
+            partition,
+            events,
+        }));
+    }
+    Ok(report)
+}
