@@ -47,7 +47,7 @@ struct Setup {
 impl Setup {
     fn new(config: TopicConfig) -> Setup {
         let (disk, clock) = (SimDisk::new(1), ManualClock::new(1_800_000_000_000));
-        let store = manual(&clock).disk(&disk).open("/data").unwrap();
+        let store = manual(&clock).index_run_entries(4).disk(&disk).open("/data").unwrap();
         let partition = store.create_topic("t", config.segment_bytes(1_024)).unwrap().partition(0).unwrap();
         for _ in 0..20 {
             partition
