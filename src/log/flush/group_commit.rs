@@ -247,7 +247,7 @@ impl Log {
         let (before, bytes) = self.publish_durable(&self.ends.recovery_point, proven, committed);
         if self.producers.has_restart_point() {
             let _one_at_a_time = self.flush.file_sync.take_turn();
-            self.producers.write_restart_point();
+            self.producers.write_restart_point(bytes);
         }
         // The first recovery point shows that a partition is not empty, also if its directory is lost.
         let can_wait = commits && before > 0 && covered.sealed.is_empty();

@@ -337,6 +337,7 @@ fn sync_journaled(log: &Log, end: &Journaled) -> Result<()> {
     // The index of the active segment is only a hint, and that of a closed one is written with its next sync.
     let _ = end.segment.flush_index(false);
     log.ends.recovery_point.fetch_max(end.offset, Ordering::AcqRel);
-    log.producers.write_restart_point();
+    // The frames have covered the bytes.
+    log.producers.write_restart_point(0);
     Ok(())
 }

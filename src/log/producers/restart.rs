@@ -30,12 +30,17 @@ const INTERVAL_BYTES: u64 = 4 << 20;
 /// The same for the small segments of the simulations.
 const TEST_INTERVAL_BYTES: u64 = 512;
 
+/// How many bytes a bulk load writes before a point syncs the index. Doing so at each point would double its syncs.
+const UNINDEXED_BYTES_MAX: u64 = 16 << 20;
+
 #[derive(Debug, Default)]
 pub(super) struct RestartPoints {
     /// The base of the segment with the last point, and its position there.
     last: (Offset, u64),
     /// The state for the next point, until its records are synced.
     waiting: Option<Box<ProducerState>>,
+    /// The bytes of the syncs since the last point that has written the index.
+    unindexed_bytes: u64,
 }
 
 impl Producers {
@@ -46,7 +51,7 @@ impl Producers {
     /// Keeps the state at `position`, the end of an append, if the last point is far enough behind.
     #[inline]
     pub(super) fn note_restart_point(&self, known: &mut ProducerCache, active: &Segment, position: u64) {
-        let RestartPoints { last, waiting } = &mut known.restart;
+        let RestartPoints { last, waiting, .. } = &mut known.restart;
         let is_same_segment = last.0 == active.base();
         let is_due = position >= if is_same_segment { last.1 } else { 0 } + self.interval_bytes();
         if is_due && self.contiguous && !(is_same_segment && waiting.is_some()) {
@@ -55,21 +60,26 @@ impl Producers {
         }
     }
 
-    /// Writes the point that has waited for a sync of the log's files. The caller has its turn of `file_sync`.
-    pub(in crate::log) fn write_restart_point(&self) {
+    /// Writes the point that has waited for a sync, which covered `bytes`. The caller has its turn of `file_sync`.
+    pub(in crate::log) fn write_restart_point(&self, bytes: u64) {
         if !self.has_restart_point.load(Ordering::Acquire) {
             return;
         }
         let synced = self.ends.recovery_point().min(self.ends.high_watermark());
-        let state = {
-            let waiting = &mut self.known.lock().restart.waiting;
+        let (state, with_index) = {
+            let RestartPoints { waiting, unindexed_bytes, .. } = &mut self.known.lock().restart;
             let state = waiting.take_if(|state| state.end() <= synced);
             self.has_restart_point.store(waiting.is_some(), Ordering::Release);
-            state
+            *unindexed_bytes += bytes;
+            let with_index = bytes < INTERVAL_BYTES || *unindexed_bytes >= UNINDEXED_BYTES_MAX;
+            if with_index && state.is_some() {
+                *unindexed_bytes = 0;
+            }
+            (state, with_index)
         };
         if let (Some(state), Some(active)) = (state, self.segments.last()) {
             // Recovery reads from the last entry of the index on. After an error here it only reads more.
-            let _ = active.flush_index(true).and_then(|()| self.store_point(&active, &state));
+            let _ = active.flush_index(with_index).and_then(|()| self.store_point(&active, &state));
         }
     }
 
