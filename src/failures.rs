@@ -91,7 +91,7 @@ impl Display for Work {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Failure {
-    /// What fails.
+    /// Names the kind of work that fails.
     pub work: Work,
     /// Where it fails, such as `orders-0` for a partition. It is empty if the work concerns the whole store.
     pub place: String,

@@ -211,7 +211,7 @@ fn checked(part: &str) -> io::Result<&str> {
 }
 
 fn to_io(error: Error) -> io::Error {
-    // The texts of these errors give advice for a store.
+    // The first three lose their messages, whose advice is for a store and would be wrong for an archive.
     match error.kind() {
         ErrorKind::Full { .. } => io::ErrorKind::StorageFull.into(),
         ErrorKind::ReadOnly { .. } => io::ErrorKind::ReadOnlyFilesystem.into(),

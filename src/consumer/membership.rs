@@ -276,6 +276,19 @@ impl Consumer {
     /// `poll` ignores them, as in Kafka. [`Consumer::is_caught_up`] returns an error that names such a topic.
     /// Partitions that were assigned with [`Consumer::assign`] are removed.
     ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.open_topic("orders", TopicConfig::keep_all())?;
+    /// # store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// let mut consumer = store.group("billing").from_beginning().consumer()?;
+    /// consumer.subscribe(["orders", "refunds"])?; // "refunds" need not exist yet
+    /// let records = consumer.poll(Duration::from_secs(1))?; // joins the group
+    /// assert_eq!(records.len(), 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns [`ErrorKind::NoGroup`] if the consumer belongs to no group, and [`ErrorKind::InvalidTopic`] if
     /// a name is not a valid topic name. Nothing is changed in these cases.

@@ -70,7 +70,7 @@ impl Part {
     }
 }
 
-/// The append fails if the query means an event at `from` or after it.
+/// The append fails if an event at the position `from` or later matches the query.
 #[derive(Clone, Debug)]
 pub(super) struct Condition {
     pub(super) query: Query,

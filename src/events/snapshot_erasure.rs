@@ -33,14 +33,14 @@ impl Surveys {
     }
 }
 
-/// What earlier erasures have learned about a topic of snapshots.
+/// Describes the snapshots that earlier erasures have checked, so that later ones need not read them all.
 #[derive(Debug, Default)]
 struct Survey {
     /// The instances of the logs of the events and of the snapshots.
     instances: [u64; 2],
     /// The records before this offset were checked.
     next: Offset,
-    /// What can follow the name of a stream in their keys.
+    /// In the key of a snapshot, one of these suffixes follows the name of the stream.
     suffixes: SortedSet<Vec<u8>>,
     blocks: Vec<Block>,
 }

@@ -18,7 +18,7 @@ use crate::sync::{Arc, Mutex, Oneshot};
 /// How long a command can have its first turn before a waiting thread takes it.
 const FIRST_TURN: Duration = Duration::from_secs(1);
 
-/// What a command asks of its turns.
+/// Describes how a command wants to take its turns.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Claim {
     wait: Wait,

@@ -62,7 +62,7 @@ impl Losses {
 }
 
 impl Groups {
-    /// Returns a moment that is not before any earlier one, and before every later [`Groups::next_moment`].
+    /// Reads the logical clock without advancing it. Each later [`Groups::next_moment`] returns a greater value.
     pub(crate) fn moment(&self) -> Moment {
         Moment(self.moments.load(Ordering::SeqCst))
     }

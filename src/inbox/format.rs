@@ -68,7 +68,7 @@ pub(super) struct Request {
     pub(super) seen: Seen,
 }
 
-/// What the caller has found in the store before its first attempt. Earlier versions do not send it.
+/// Holds the state that the caller read from the store before its first attempt. Earlier versions do not send it.
 #[derive(Debug, Default)]
 pub(super) struct Seen {
     /// The topics in which it has chosen partitions by keys.
@@ -161,7 +161,7 @@ pub(super) struct Move {
     pub(super) position: Offset,
 }
 
-/// What an error keeps for [`Inbox::ask_again`](super::Inbox::ask_again).
+/// An error keeps this data for [`Inbox::ask_again`](super::Inbox::ask_again).
 pub(super) struct Ticket {
     /// The id of an attempt that may still be running.
     pub(super) running: Option<u128>,

@@ -506,7 +506,8 @@ impl Log {
         if base > old.base() {
             let _ = self.producers.take_snapshot(false);
             old.flush_aborted(false)?;
-            // This comes before the check, because another thread's sync can move the recovery point after it.
+            // Register the segment before reading the recovery point below. Otherwise another thread could move
+            // that point past the segment in between, and neither thread would sync its files.
             self.flush.unsynced.add_unfinished(old.base()..base, &self.env.flush.unsynced);
             // The offset file may already say that this segment needs no repair after a crash.
             if self.recovery_point() >= base {

@@ -18,7 +18,7 @@ pub(crate) const CHECKPOINT_MARK: &str = "logstead-checkpoint";
 /// An empty file in the root, which says that the holder of the lock has not recovered the store yet.
 const RECOVERY_MARK: &str = ".logstead-recovering";
 
-/// What file systems and file managers put into any directory, besides names that begin with a dot.
+/// File systems and file managers create these names in any directory, besides names that begin with a dot.
 const SYSTEM_NAMES: [&str; 7] = [
     "lost+found",
     "desktop.ini",

@@ -48,7 +48,7 @@ pub(super) struct StoredWord {
 
 const MORE: &str = " logstead-more=";
 
-/// The size of the metadata that leaves room for a reference.
+/// A reference can still be added to metadata of this size.
 const NOTE_BYTES_MAX: usize = OFFSET_METADATA_BYTES_MAX - MORE.len() - 30;
 
 impl StoredWord {

@@ -15,7 +15,7 @@ use crate::topic::TopicInner;
 use crate::topic::partitioner::partition_of;
 use crate::types::Offset;
 
-/// What a producer knows of the growth of one topic.
+/// Tracks the number of partitions of one topic for a producer.
 #[derive(Debug)]
 pub(super) struct PartitionCounts {
     /// The program has called `last_offset` for this topic, so it resumes.

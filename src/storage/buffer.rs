@@ -20,7 +20,7 @@ pub(crate) struct Buffer {
 }
 
 impl Buffer {
-    /// Returns the room that a growing buffer begins with, and up to which an archive fills its objects. It is smaller
+    /// Returns the initial capacity of a growing buffer, up to which an archive fills its objects. It is smaller
     /// under a memory limit, and does not change while the process runs.
     pub(crate) fn usual_bytes() -> usize {
         static BYTES: LazyLock<usize> =

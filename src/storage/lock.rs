@@ -198,7 +198,7 @@ pub(super) fn lock(path: &Path) -> Result<DirLock> {
     Ok(DirLock { path: path.to_owned(), root, process, file: Mutex::new(file), id, claims, access })
 }
 
-/// Returns false only if it is certain that nobody has taken the lock whose file is `path`. If that file was removed
+/// Returns false only if it is certain that no process holds the lock whose file is `path`. If that file was removed
 /// or replaced, its holder still has the lock on the directory.
 pub(super) fn may_be_locked(path: &Path) -> bool {
     let held = held().lock();

@@ -51,7 +51,7 @@ const ASK_TIME: Duration = Duration::from_millis(50);
 /// How often a process that waits for another program looks who has the store now.
 const LOOK_TIME: Duration = Duration::from_millis(200);
 
-/// Who opens a store for writing.
+/// Says which kind of caller opens a store for writing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Opener {
     #[default]
@@ -298,7 +298,7 @@ impl InboxDir {
         })
     }
 
-    /// Makes room for a deletion on a full disk, in a store whose program has an inbox and is not running.
+    /// Frees space for a deletion on a full disk, in a store whose program has an inbox and is not running.
     pub(crate) fn use_kept_spare(&self) {
         let free = self.path.parent().and_then(|root| self.storage.free_bytes(root));
         if free.is_some_and(|free| free < SPARE_BYTES as u64) {

@@ -240,6 +240,21 @@ impl Store {
     /// reported, and their offsets are not used again. If that happens while it is open, the next sync, new segment or
     /// close returns an error that names the file.
     ///
+    /// ```
+    /// use logstead::{Store, TopicConfig};
+    /// # let home = tempfile::tempdir().unwrap();
+    /// # let dir = home.path().join("data");
+    ///
+    /// let store = Store::open(&dir)?; // the first run creates the store
+    /// store.open_topic("orders", TopicConfig::keep_all())?;
+    /// store.close()?;
+    ///
+    /// let store = Store::open(&dir)?; // later runs find its topics
+    /// assert_eq!(store.topic("orders")?.partitions(), 1);
+    /// store.close()?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns [`ErrorKind::Locked`] if the store is already open for writing, [`ErrorKind::NotAStore`] if
     /// the directory contains something else, or an error if it cannot be read or written.

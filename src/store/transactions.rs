@@ -408,7 +408,7 @@ impl AwaitedCommit for QueuedCommit {
 
     fn end(self: Box<Self>, outcome: Result<()>) {
         let QueuedCommit { session, transaction, mut reply, .. } = *self;
-        // If its future was dropped, nobody else learns that the commit has failed.
+        // If its future was dropped, no caller learns that the commit has failed.
         if outcome.is_ok() || Arc::strong_count(&reply.to) == 1 {
             transaction.store.env.failures.report(
                 Work::Transactions,

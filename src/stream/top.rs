@@ -121,7 +121,7 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         let (changed, all) = (Arc::clone(&ranker), Arc::clone(&ranker));
         self.app.graph().states[state.0].compute = Some(Box::new(move |task| all.rank_all(task)));
         changes.out.add(Box::new(move |task, (), change, time| {
-            // A join after this step removes its old windows by these clocks.
+            // Advance the stream time of these states, because a later join uses it to expire its windows.
             for state in states {
                 task.clock(state).now = task.clock(state).now.max(change.mark);
             }

@@ -47,7 +47,7 @@ pub(crate) fn spawn_for_handler(
     Builder::new().name(name.to_owned()).spawn(counted(Box::new(work)))
 }
 
-/// Starts a thread that only adds speed. Returns false if there is no room for it, or the system refuses it.
+/// Starts a thread that only adds speed. Returns false if the memory limit is too near, or the system refuses it.
 pub(super) fn try_spawn_in<'s>(
     scope: &'s Scope<'s, '_>,
     name: &str,

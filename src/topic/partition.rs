@@ -112,6 +112,19 @@ impl Partition {
     /// If it ends elsewhere, everything that others have appended is committed before the error is returned,
     /// so that you can read it and try again. The topic and the partition that the records name are ignored.
     ///
+    /// ```
+    /// # use logstead::{Acks, ErrorKind, Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// let partition = store.open_topic("ledger", TopicConfig::keep_all())?.partition(0)?;
+    /// let transfer = || ["alice -5", "bob +5"].map(|entry| Record::to("ledger").value(entry));
+    /// partition.append(transfer(), Some(0), Acks::All)?;
+    ///
+    /// // The log ends at 2 now, so a repeat stores nothing.
+    /// let error = partition.append(transfer(), Some(0), Acks::All).unwrap_err();
+    /// assert!(matches!(error.kind(), ErrorKind::OffsetMismatch { .. }));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// With these errors nothing was appended:
     ///

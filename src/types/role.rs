@@ -1,4 +1,4 @@
-//! What the name of a topic says about its purpose.
+//! Derives the purpose of a topic from its name.
 //!
 //! A name can fit several roles, as `bank.view.audit-changelog` does, and a program can give such a name to a topic of
 //! its own. So a caller asks for the roles that it is interested in.

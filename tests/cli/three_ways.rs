@@ -22,7 +22,7 @@ enum Way {
     Repeated,
 }
 
-/// What the program does after the first request.
+/// Describes the change that the program makes after the first request.
 #[derive(Clone, Copy)]
 struct Later {
     change: fn(&Store),

@@ -1,4 +1,4 @@
-//! What the everyday steps cost on the simulated disk. Each stays within its budget, and costs at most twice as much in
+//! Measures everyday steps on the simulated disk. Each stays within its budget, and costs at most twice as much in
 //! a store with ten times the records, segments or partitions. `docs/limits.md` lists the exceptions.
 
 use std::time::Duration;
@@ -106,7 +106,7 @@ fn trim(store: &Store) -> Result<()> {
     store.delete_records("t", 0, -1).map(drop)
 }
 
-/// What is counted besides the work.
+/// Chooses the steps that are counted besides the work.
 #[derive(Clone, Copy, PartialEq)]
 enum With {
     OpenAndClose,

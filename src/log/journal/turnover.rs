@@ -173,7 +173,7 @@ impl Kept {
         self.topic == topic && self.partition == partition
     }
 
-    /// Returns its part of these sorted entries.
+    /// Returns the entries of this partition. `entries` must be sorted by topic and partition.
     fn part<'e, 'b>(&self, entries: &'e [Entry<'b>]) -> &'e [Entry<'b>] {
         let rest =
             &entries[entries.partition_point(|e| (e.topic, e.partition) < (&self.topic, self.partition))..];

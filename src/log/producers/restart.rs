@@ -149,7 +149,7 @@ fn decode(bytes: &[u8]) -> Option<(ProducerState, Offset, u32)> {
     Some((snapshot::decode(fields.0, end).ok()?, compared_from, sum))
 }
 
-/// What a segment has before an offset.
+/// Identifies the content of a segment before an offset.
 struct Proof {
     sum: u32,
     position: u64,

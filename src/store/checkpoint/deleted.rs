@@ -46,7 +46,7 @@ impl DeletedTopics {
     }
 
     /// Returns `true` if the topic is not among those that were deleted since the count was `earlier`. After more
-    /// deletions than the file has room for, that is not known.
+    /// deletions than the file can list, that is not known.
     pub(super) fn excludes(&self, id: TopicId, earlier: i64) -> bool {
         self.count.saturating_sub(earlier) < IDS_MAX as i64 && !self.ids.contains(&id)
     }

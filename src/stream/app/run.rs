@@ -61,7 +61,7 @@ impl PreparedRun {
     }
 }
 
-/// What is kept from one run to the next.
+/// These values are kept from one run to the next.
 #[derive(Default)]
 struct Committed {
     /// The counts at the last commit. What was dropped after it is counted again by the next run.

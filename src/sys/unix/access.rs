@@ -238,7 +238,7 @@ fn most_common(files: &[(PathBuf, Metadata)]) -> Result<Option<Access>> {
     for (path, meta) in files {
         // The owner must be able to write the files, and none of them is executable.
         let mode = meta.mode() & 0o666 | PRIVATE.mode;
-        // Without group bits a list gives nobody any rights.
+        // Without group bits a list grants no rights.
         let acl = match if mode & 0o070 == 0 { Ok(None) } else { Acl::of(path) } {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             acl => acl.map_err(|error| Error::io(path, "read the ACL of", &error))?,

@@ -23,7 +23,7 @@ struct Entry {
     rights: u16,
 }
 
-/// A list in which the owner may read and write, and nobody may execute.
+/// In this list the owner may read and write, and no account may execute.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Acl(Vec<Entry>);
 

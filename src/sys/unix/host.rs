@@ -1,4 +1,4 @@
-//! What the library shares with the program around it: resource limits, the standard descriptors, and signals.
+//! Handles the state that belongs to the whole process: resource limits, the standard descriptors, and signals.
 #![allow(unsafe_code)]
 
 use std::io;

@@ -1,4 +1,4 @@
-//! What the library shares with the program around it. Windows has no `setrlimit`, `mlockall` or signal masks.
+//! Handles the state that belongs to the whole process. Windows has no `setrlimit`, `mlockall` or signal masks.
 
 use crate::sys::MemoryLimits;
 

@@ -1,4 +1,4 @@
-//! When a topic has got more partitions, and so where the records of a key can be, and in which order.
+//! Records when a topic has got more partitions. This tells where the records of a key can be, and in which order.
 //!
 //! The id of a topic says how many partitions it had first, and `file` has each growth since. Where these numbers do
 //! not follow each other, a broker or an earlier version has added partitions, or the file was lost. Then the topic may
@@ -25,7 +25,7 @@ use crate::sync::{Arc, Mutex};
 use crate::types::Offset;
 use file::{Growth, GrowthFile};
 
-/// What an open topic keeps for this module.
+/// Each open topic keeps this state about its growth.
 #[derive(Default)]
 pub(super) struct GrowthState {
     /// With the number of partitions for which it was read.

@@ -1,4 +1,4 @@
-//! Which tombstones a compaction has to keep, because another partition can still have a value of their key.
+//! Finds the tombstones that a compaction has to keep, because another partition can still have a value of their key.
 //!
 //! A topic that may have grown has a Bloom filter of the keys of each partition in memory. A partition is read for it
 //! once, and again after it was compacted. If no growth is known, the filters get only the keys that are not in the

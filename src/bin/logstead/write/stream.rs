@@ -39,7 +39,7 @@ struct Session {
     outlet: Outlet,
 }
 
-/// What the thread that reads shares with the one that flushes and hands over.
+/// The reading thread shares this state with the thread that flushes and hands the store over.
 struct Stream<'a> {
     command: &'a Write,
     common: &'a Common,

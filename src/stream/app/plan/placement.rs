@@ -21,7 +21,7 @@ use crate::stream::keys::SourceKey;
 use crate::stream::serde::Serde;
 use crate::{Result, Store, Topic};
 
-/// What the store has of a state.
+/// Describes a state as an earlier run has stored it.
 pub(super) struct StoredState {
     id: StateId,
     placement: Placement,
