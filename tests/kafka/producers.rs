@@ -343,7 +343,8 @@ fn snapshots_are_those_that_kafka_writes_for_the_same_batches() {
             }
             spec.push(operation(batch).to_string());
         }
-        spec.push(json!({"op": "close"}).to_string());
+        // The snapshot of the close before the last is removed by logstead's close, and by Kafka's next open.
+        spec.extend([json!({"op": "close"}).to_string(), open, json!({"op": "close"}).to_string()]);
         let file = home.path().join(format!("{seed}.jsonl"));
         std::fs::write(&file, spec.join("\n")).unwrap();
         oracle.ask(["write".as_ref(), file.as_os_str()], std::slice::from_ref(&theirs));

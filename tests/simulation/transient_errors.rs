@@ -216,7 +216,7 @@ fn a_power_cut_brings_back_no_batch_of_a_write_that_was_refused() {
     run.send().unwrap();
     run.store.update_topic("all", TopicConfig::default().segment_bytes(1 << 20)).unwrap();
     // The first of the two batches is written whole, also by further attempts.
-    (1..=3).for_each(|nth| run.disk.fail_write_short(nth, FaultKind::NoSpace, 500));
+    (1..=20).for_each(|nth| run.disk.fail_write_short(nth, FaultKind::NoSpace, 500));
     assert!(matches!(run.send().unwrap_err().kind(), ErrorKind::Full { .. }));
     (0..40).for_each(|seed| run.cut_power(seed));
 }

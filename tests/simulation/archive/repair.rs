@@ -179,8 +179,10 @@ fn each_small_file_of_a_partition_is_verified_and_repaired() {
     store.archive_to(directory(&sound.disk), on_request()).unwrap().stop().unwrap();
     store.close().unwrap();
     // The others belong to a segment, or are hints.
-    let is_small =
-        |name: &str| !name.contains("00000") && !["logstead-committed", "logstead-progress"].contains(&name);
+    let is_small = |name: &str| {
+        !name.contains("00000")
+            && !["logstead-committed", "logstead-progress", "logstead-restart"].contains(&name)
+    };
     let mut files = sound.files("/data/t-0", "");
     files.retain(|file| is_small(file.file_name().unwrap().to_str().unwrap()));
     assert_eq!(files.len(), 6, "{files:?}");
