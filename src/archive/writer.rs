@@ -101,6 +101,10 @@ pub(super) struct Writer {
     confirmed_at: Instant,
     /// Whether the current round has put off that check until it has something to put.
     is_unconfirmed: bool,
+    /// Whether nobody waits for the current round.
+    has_no_caller: bool,
+    /// The round that has all that the store had when it was last asked for changes.
+    up_to_date: Option<Header>,
     has_read_index: bool,
     /// Whether the archive has had the state of this store.
     has_succeeded: bool,
@@ -127,6 +131,8 @@ impl Writer {
             audited: None,
             confirmed_at: Instant::now(),
             is_unconfirmed: false,
+            has_no_caller: false,
+            up_to_date: None,
             has_read_index: false,
             has_succeeded: false,
             basis: None,
@@ -150,9 +156,10 @@ impl Writer {
         self.audited = None;
     }
 
-    /// Notes that nobody waits for the next round. So it makes no request if the store has not changed.
+    /// Notes that nobody waits for the next round. In an idle store it takes no cut and makes no request.
     pub(super) fn expect_no_caller(&mut self) {
         self.is_unconfirmed = self.confirmed_at.elapsed() < IDLE_CHECK_INTERVAL;
+        self.has_no_caller = true;
     }
 
     /// Returns a round that has everything that was committed before the call. Returns `None` if `pace` has
@@ -163,7 +170,17 @@ impl Writer {
         if self.common.config.interval.is_none() && self.audited.is_some_and(is_old) {
             self.request_check();
         }
-        let outcome = self.repeat(|writer, end| writer.try_round(end, wanted, pace));
+        let is_idle = std::mem::take(&mut self.has_no_caller) && !self.store.may_have_changed();
+        let known = self.up_to_date.take().filter(|_| is_idle);
+        let outcome = self.repeat(|writer, end| {
+            let last = end.last().filter(|_| end.is_compared && end.lost.is_empty()).map(|last| last.header);
+            if known.is_some() && known == last {
+                Ok(Attempt::Done(known))
+            } else {
+                writer.try_round(end, wanted, pace)
+            }
+        });
+        self.up_to_date = outcome.as_ref().ok().copied().flatten();
         self.is_unconfirmed = false;
         match &outcome {
             Ok(None) => {}

@@ -550,10 +550,15 @@ impl Consumer {
     /// Reads from each partition once, starting with the one whose turn it is. A partition keeps its turn
     /// until everything that was fetched from it is returned or discarded, so at most one fetch is buffered.
     fn gather(&mut self, records: &mut Records) -> Result<Found> {
+        self.note_quiet();
         let partitions = self.assigned.len();
         let is_at_one_moment =
             self.config.get_isolation_level() == IsolationLevel::ReadCommitted && partitions > 1;
-        if is_at_one_moment {
+        if is_at_one_moment && self.assigned.iter().all(|assigned| assigned.is_quiet) {
+            return Ok(Found::Nothing);
+        } else if is_at_one_moment {
+            // The ends are noted later than the watcher was asked.
+            self.assigned.iter_mut().for_each(|assigned| assigned.is_quiet = false);
             self.record_ends();
         } else if let [alone] = self.assigned.as_mut_slice() {
             alone.up_to = None;
@@ -574,7 +579,7 @@ impl Consumer {
             self.turn %= partitions;
             let Some(assigned) = self.assigned.get_mut(self.turn) else { break };
             visits_left -= 1;
-            let is_at_end = assigned.is_at_end();
+            let is_at_end = assigned.is_at_end() || assigned.is_quiet;
             if !is_at_end {
                 found = Found::Something;
             }
@@ -677,7 +682,29 @@ impl Consumer {
         if self.member.is_some() || !self.whole.is_empty() {
             self.topics.changes().begin_wait();
         }
-        self.assigned.iter().try_for_each(|a| a.topic.sleep(a.partition))
+        self.assigned.iter().try_for_each(|a| a.topic.waiters(a.partition).map(|it| it.begin_wait()))?;
+        self.note_quiet();
+        if let Some(watcher) = self.topics.env.watcher() {
+            self.assigned
+                .iter()
+                .filter(|a| !a.is_quiet)
+                .flat_map(Assigned::log)
+                .for_each(|log| watcher.announce(&log));
+        }
+        Ok(())
+    }
+
+    /// In a read-only store, finds the partitions whose files need not be read.
+    fn note_quiet(&mut self) {
+        let Some(watcher) = self.topics.env.watcher() else { return };
+        let quiet = watcher.quiet_logs();
+        for assigned in &mut self.assigned {
+            let log = quiet.as_ref().and_then(|quiet| {
+                assigned.topic.opened_log(assigned.partition).filter(|log| quiet.contains(log))
+            });
+            assigned.is_quiet = assigned.is_drained()
+                && log.is_some_and(|log| assigned.known_position() == Some(log.log_end()));
+        }
     }
 
     fn disarm(&mut self) {
@@ -701,7 +728,7 @@ impl Consumer {
     }
 
     fn has_news(&self) -> bool {
-        self.assigned.iter().any(|assigned| assigned.has_more(&self.config))
+        self.assigned.iter().any(|assigned| !assigned.is_quiet && assigned.has_more(&self.config))
             || self.woken.load(Ordering::SeqCst)
             || self.member.as_ref().is_some_and(|member| member.has_news(&self.topics))
             || self.topics.is_closed()

@@ -16,6 +16,8 @@ pub(super) struct Assigned {
     pub(super) topic: Arc<TopicInner>,
     pub(super) partition: i32,
     pub(super) paused: bool,
+    /// In a read-only store: there was nothing to read when the consumer last asked the watcher.
+    pub(super) is_quiet: bool,
     /// See `start.rs`.
     pub(super) is_started: bool,
     /// The partition was added to a topic that the consumer was reading as a whole.
@@ -50,6 +52,7 @@ impl Assigned {
             topic,
             partition,
             paused: false,
+            is_quiet: false,
             is_started: false,
             was_added: false,
             position: None,

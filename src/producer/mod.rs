@@ -33,7 +33,8 @@ use crate::error::{Error, ErrorKind, Result, each};
 use crate::limits::GATHER_BYTES;
 use crate::log::{Identity, Log, SyncRequest};
 use crate::record::{BatchBuilder, Sealed};
-use crate::sync::{Arc, AtomicBool, AtomicUsize, Condvar, Mutex, Ordering, Rank, callback};
+use crate::sorted::SortedMap;
+use crate::sync::{Arc, AtomicBool, AtomicUsize, Condvar, Mutex, Ordering, Rank, Weak, callback};
 use crate::time::Clock;
 use crate::topic::partitioner::partition_of;
 use crate::topic::weak_list::WeakList;
@@ -83,6 +84,8 @@ pub(crate) struct ProducerShared {
     gather_bytes: usize,
     /// All queues of the producer. Closing it uses this list.
     queues: Mutex<WeakList<PartitionQueue>>,
+    /// The queues that have had a batch since a flush last found nothing to do in them, by topic and partition.
+    unflushed: Mutex<SortedMap<(usize, i32), Weak<PartitionQueue>>>,
     /// Empty buffers for the next batches, as many as one combined write releases. So idle queues need no
     /// memory.
     spare: (Sender<Vec<u8>>, Receiver<Vec<u8>>),
@@ -161,6 +164,7 @@ impl Producer {
             fenced: AtomicBool::new(false),
             gather_bytes,
             queues: Mutex::default(),
+            unflushed: Mutex::default(),
             spare: bounded(SPARE_MAX),
         });
         let core = ProducerInner {
@@ -258,7 +262,8 @@ impl Producer {
     /// Returns the first error since the last flush, even if a delivery has already returned it. All other
     /// records are committed nevertheless. If threads share the producer, the error goes to each thread that has
     /// sent to that partition since its own last flush, and to each clone that has sent anything since then. So give
-    /// each async task its own clone.
+    /// each async task its own clone, or let it wait for its deliveries. Tasks that share one clone on one thread count
+    /// as one sender.
     pub fn flush(&self) -> Result<()> {
         self.flush_until(None)
     }
@@ -267,8 +272,8 @@ impl Producer {
         callback::check_outside("Producer::flush")?;
         self.0.shared.env.check_process()?;
         let start = Instant::now();
-        let mut queues = self.0.by_topic.queues();
-        queues.retain(|queue| queue.begin_flush());
+        let mut queues = self.0.shared.unflushed_queues();
+        queues.retain(|queue| queue.needs_flush());
         let FlushOutcome { written, appended, request } = self.commit(&queues, deadline);
         let flushed = each(queues.iter().zip(written).zip(appended).map(|((queue, written), appended)| {
             if !written? {
@@ -307,7 +312,7 @@ impl Producer {
     /// their deliveries would sync one partition after the other. Errors are left to the deliveries.
     fn commit_together(&self) {
         let shared = &self.0.shared;
-        let mut queues = self.0.by_topic.queues();
+        let mut queues = shared.unflushed_queues();
         queues.retain(|queue| queue.needs_flush());
         if queues.len() < 2 || shared.config.acks != Acks::All {
             return;
@@ -526,6 +531,10 @@ impl ProducerShared {
                 return Err(ErrorKind::BufferFull { waited: start.elapsed() }.into());
             }
         }
+    }
+
+    fn unflushed_queues(&self) -> Vec<Arc<PartitionQueue>> {
+        self.unflushed.lock().values().filter_map(Weak::upgrade).collect()
     }
 
     fn all_queues(&self) -> Vec<Arc<PartitionQueue>> {

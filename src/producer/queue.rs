@@ -66,6 +66,8 @@ pub(super) struct QueueState {
     pub(super) open_wanted: bool,
     /// The queue is in the list of queues with waiting batches.
     pub(super) listed: bool,
+    /// The queue is among the unflushed ones of its producer.
+    is_unflushed: bool,
     pub(super) appended: Appended,
     pub(super) failure: Failure,
     senders: Senders,
@@ -311,6 +313,9 @@ impl PartitionQueue {
         let due = now + Duration::from_millis(self.shared.config.linger_ms);
         state.open = Some(OpenBatch { builder, owner, codec, limit, batch_size, due });
         self.has_open.store(true, Ordering::Relaxed);
+        if !std::mem::replace(&mut state.is_unflushed, true) {
+            self.shared.unflushed.lock().insert((self.topic.index, self.partition), Arc::downgrade(self));
+        }
         if !std::mem::replace(&mut state.listed, true) {
             self.shared.list(self, now, due);
         }
@@ -406,17 +411,14 @@ impl PartitionQueue {
         state.full_bytes + state.open.as_ref().map_or(0, |open| open.builder.bytes())
     }
 
-    /// Returns `true` if a flush would have something to do.
+    /// Returns `true` if a flush would have something to do. Otherwise all that was sent is committed, and flushes skip
+    /// the queue until its next batch.
     pub(super) fn needs_flush(&self) -> bool {
-        self.state.lock().needs_flush()
-    }
-
-    /// Like [`PartitionQueue::needs_flush`]. If there is nothing to do, this counts as the flush of the current thread.
-    pub(super) fn begin_flush(&self) -> bool {
         let mut state = self.state.lock();
         let is_needed = state.needs_flush();
-        if !is_needed {
-            state.senders.remove_current();
+        if !is_needed && std::mem::take(&mut state.is_unflushed) {
+            state.senders.clear();
+            self.shared.unflushed.lock().remove(&(self.topic.index, self.partition));
         }
         is_needed
     }

@@ -89,6 +89,10 @@ impl Senders {
         }
     }
 
+    pub(super) fn clear(&mut self) {
+        self.0.clear();
+    }
+
     pub(super) fn has_error(&self) -> bool {
         self.0.iter().any(|sender| sender.error.is_some() && sender.thread.strong_count() > 0)
     }

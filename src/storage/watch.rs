@@ -36,6 +36,16 @@ pub(crate) trait Watch: fmt::Debug + Send + Sync {
     fn wait(&self, timeout: Option<Duration>) -> Changes;
     /// Ends the current wait, or the next one if no thread is waiting.
     fn wake(&self);
+    /// Returns true if it is certain that the file system of this directory reports every change.
+    fn reports_all(&self, _dir: &Path) -> bool {
+        false
+    }
+    /// Says that the result of the last wait was handled.
+    fn set_handled(&self) {}
+    /// Returns false if each change before this call was returned by a wait, and handled.
+    fn has_reports(&self) -> bool {
+        true
+    }
 }
 
 /// The implementation for systems where no directory can be watched: a wait that `wake` or a timeout ends.
@@ -83,6 +93,18 @@ impl Watch for Notifier {
 
     fn wake(&self) {
         Notifier::wake(self);
+    }
+
+    fn reports_all(&self, dir: &Path) -> bool {
+        Notifier::reports_all(dir)
+    }
+
+    fn set_handled(&self) {
+        Notifier::set_handled(self);
+    }
+
+    fn has_reports(&self) -> bool {
+        Notifier::has_reports(self)
     }
 }
 

@@ -62,6 +62,8 @@ impl StoreInner {
     /// Closes the files that the writer has deleted, so that their space is freed although nobody reads here.
     pub(super) fn release_deleted_files(&self) {
         let logs = self.topics.sorted().into_iter().flat_map(|topic| topic.opened_logs());
+        let quiet = self.env.watcher().and_then(|watcher| watcher.known_quiet()).unwrap_or_default();
+        let logs = logs.filter(|(_, log)| !quiet.contains(log));
         let released =
             each(logs.map(|(_, log)| log.follower().map_or(Ok(()), |follower| follower.release_deleted())));
         if released.is_err() {

@@ -24,6 +24,18 @@ impl Notifier {
         match *self {}
     }
 
+    pub(crate) fn set_handled(&self) {
+        match *self {}
+    }
+
+    pub(crate) fn has_reports(&self) -> bool {
+        match *self {}
+    }
+
+    pub(crate) fn reports_all(_dir: &Path) -> bool {
+        false
+    }
+
     pub(crate) fn wake(&self) {
         match *self {}
     }

@@ -422,16 +422,6 @@ impl TopicInner {
         }
     }
 
-    /// Tells the writers of a partition that a reader is about to sleep. The reader must check the partition
-    /// once more before it sleeps.
-    pub(crate) fn sleep(&self, partition: i32) -> Result<()> {
-        self.waiters(partition)?.begin_wait();
-        if let (Some(watcher), Ok(log)) = (self.env.watcher(), self.log(partition)) {
-            watcher.announce(&log);
-        }
-        Ok(())
-    }
-
     /// Returns `true` if another process may add records without a notification, so that readers have to
     /// check regularly.
     pub(crate) fn needs_regular_checks(&self) -> bool {

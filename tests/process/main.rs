@@ -16,6 +16,8 @@ mod backup_beside;
 mod follow_kill;
 mod fork;
 mod host;
+#[cfg(all(target_os = "linux", not(logstead_portable)))]
+mod idle;
 mod in_use;
 mod inbox;
 mod jobs;

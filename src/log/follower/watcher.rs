@@ -10,17 +10,22 @@
 //! (overlay, FUSE), and Windows drives in WSL. So watched logs are also checked every
 //! [`UNREPORTED_INTERVAL`].
 //!
+//! With many logs on a file system that reports every change, a log becomes *quiet* with such a check. Until its next
+//! report, readers and archivers skip it, and only a few quiet logs are checked each time.
+//!
 //! Invariants:
+//! - A quiet log was checked after its watch began, and has had no report since.
 //! - A reader announces the log before it checks it for the last time. So a later change is either reported
 //!   or found by the next regular check.
-//! - While no reader waits, no log is checked. No change is reported twice.
+//! - Soon after the last reader has stopped waiting and asking, no log is checked. No change is reported twice.
 //! - No lock is held while a log is checked.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use crate::error::Result;
 use crate::limits::FOLLOW_INTERVAL;
 use crate::log::Log;
 use crate::log::follower::{Follower, NAMES_AGE, NAMES_AGE_ASLEEP};
@@ -30,6 +35,12 @@ use crate::sync::{Arc, AtomicBool, Mutex, Notify, OnceLock, Ordering, Rank, Weak
 /// How often a log is checked although its changes should be reported. If nothing has changed, this takes one
 /// or two system calls.
 const UNREPORTED_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long many logs stay watched without a reader that waits or asks for the quiet ones.
+const QUIET_TIME: Duration = Duration::from_secs(10);
+
+/// Up to this many logs are all checked. Of more, this many quiet ones are.
+const CHECKED_MAX: usize = 32;
 
 /// Shared by the logs of a read-only store and the readers that wait for them.
 #[derive(Debug)]
@@ -46,6 +57,12 @@ pub(crate) struct Watcher {
 struct WatchedLogs {
     /// The watched logs, by the number of their watch.
     watched: HashMap<i32, Weak<Log>>,
+    /// The watched logs that are quiet.
+    quiet: Arc<QuietLogs>,
+    /// When a reader last asked for them.
+    asked_at: Option<Instant>,
+    /// How many checks of quiet logs there were. They take turns.
+    quiet_checks: usize,
     /// The logs that are checked regularly.
     others: Vec<Weak<Log>>,
     /// Tasks that wait for new partitions, too. They are woken at the next regular check, and look for themselves.
@@ -57,7 +74,23 @@ struct WatchedLogs {
     stopped: bool,
 }
 
+/// The addresses of logs. The watcher has a weak reference to each, so no other log gets the same one.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct QuietLogs(HashSet<usize>);
+
+impl QuietLogs {
+    pub(crate) fn contains(&self, log: &Arc<Log>) -> bool {
+        self.0.contains(&Arc::as_ptr(log).addr())
+    }
+}
+
 impl WatchedLogs {
+    fn end_quiet(&mut self, log: &Weak<Log>) {
+        if self.quiet.0.contains(&log.as_ptr().addr()) {
+            Arc::make_mut(&mut self.quiet).0.remove(&log.as_ptr().addr());
+        }
+    }
+
     /// Returns how long the thread may wait for a report.
     fn timeout(&self) -> Option<Duration> {
         match (self.others.is_empty(), self.is_idle) {
@@ -135,7 +168,7 @@ impl Watcher {
         let number = if self.has_no_thread() { None } else { self.watch().watch(dir) };
         match number {
             Some(number) => {
-                state.watched.insert(number, Arc::downgrade(log));
+                state.watched.insert(number, Arc::downgrade(log)).inspect(|before| state.end_quiet(before));
                 if std::mem::take(&mut state.is_idle) {
                     self.watch().wake();
                 }
@@ -149,6 +182,33 @@ impl Watcher {
                 false
             }
         }
+    }
+
+    /// Returns true if so many logs in this directory can become quiet.
+    pub(crate) fn finds_quiet_logs(&self, dir: &Path, logs: usize) -> bool {
+        logs > CHECKED_MAX && !self.has_no_thread() && self.watch().reports_all(dir)
+    }
+
+    /// Returns logs that have taken over all that their writer did before this call. They stay watched while this is
+    /// called from time to time.
+    pub(crate) fn quiet_logs(&self) -> Option<Arc<QuietLogs>> {
+        self.state.lock().asked_at = Some(Instant::now());
+        self.known_quiet()
+    }
+
+    /// Like [`Watcher::quiet_logs`], but keeps nothing watched.
+    pub(crate) fn known_quiet(&self) -> Option<Arc<QuietLogs>> {
+        let has_any = !self.state.lock().quiet.0.is_empty();
+        (has_any && !self.watch().has_reports()).then(|| Arc::clone(&self.state.lock().quiet))
+    }
+
+    /// Refreshes the logs that are not quiet, and watches them.
+    pub(crate) fn refresh_changed(self: &Arc<Self>, logs: &[Arc<Log>]) -> Result<()> {
+        let quiet = self.quiet_logs().unwrap_or_default();
+        logs.iter().filter(|log| !quiet.contains(log)).try_for_each(|log| {
+            self.announce(log);
+            log.follower().map_or(Ok(()), |follower| follower.refresh_within(Duration::ZERO))
+        })
     }
 
     fn start(self: &Arc<Self>) {
@@ -174,8 +234,11 @@ impl Watcher {
                 if state.stopped {
                     return;
                 }
-                state.take(changes)
+                let reported = state.take(changes);
+                reported.iter().for_each(|(log, _)| state.end_quiet(log));
+                reported
             };
+            self.watch().set_handled();
             for (log, names) in reported.iter().filter_map(|(log, names)| Some((log.upgrade()?, *names))) {
                 self.check_reported(&log, names);
             }
@@ -201,7 +264,7 @@ impl Watcher {
     pub(crate) fn check_unwatched(&self) {
         let mut awaited = Vec::new();
         self.state.lock().others.retain(|log| keep_if_awaited(log, &mut awaited));
-        awaited.iter().for_each(|log| check_for_waiters(log, NAMES_AGE));
+        awaited.iter().for_each(|log| _ = check_for_waiters(log, NAMES_AGE));
         if self.has_no_thread()
             && self.state.lock().reminded_at.is_none_or(|at| at.elapsed() >= UNREPORTED_INTERVAL)
         {
@@ -211,13 +274,50 @@ impl Watcher {
 
     /// Checks the watched logs that have waiting readers.
     fn check_watched(&self) {
+        if self.check_many() {
+            return;
+        }
         let mut awaited = Vec::new();
         {
             let mut state = self.state.lock();
+            state.quiet = Arc::default();
             state.watched.retain(|_, log| keep_if_awaited(log, &mut awaited));
             state.is_idle = state.watched.is_empty();
         }
-        awaited.iter().for_each(|log| check_for_waiters(log, NAMES_AGE_ASLEEP));
+        awaited.iter().for_each(|log| _ = check_for_waiters(log, NAMES_AGE_ASLEEP));
+    }
+
+    /// Checks the watched logs that are not quiet, and a few others. Returns false if no logs can be quiet now.
+    fn check_many(&self) -> bool {
+        let (logs, quiet, is_asked, turn) = {
+            let mut state = self.state.lock();
+            state.quiet_checks = state.quiet_checks.wrapping_add(CHECKED_MAX);
+            let logs = Vec::from_iter(state.watched.values().filter_map(Weak::upgrade));
+            (
+                logs,
+                Arc::clone(&state.quiet),
+                state.asked_at.is_some_and(|at| at.elapsed() < QUIET_TIME),
+                state.quiet_checks,
+            )
+        };
+        let is_wanted = is_asked || logs.iter().any(|log| log.waiters.are_waiting());
+        if !is_wanted || !logs.first().is_some_and(|log| self.finds_quiet_logs(&log.env.root, logs.len())) {
+            return false;
+        }
+        let (mut now_quiet, turn) = (QuietLogs::clone(&quiet), turn % logs.len());
+        for (i, log) in logs.iter().cycle().skip(turn).take(logs.len()).enumerate() {
+            if i < CHECKED_MAX || !quiet.contains(log) {
+                if check_for_waiters(log, Duration::ZERO) && self.watch().reports_all(&log.dir) {
+                    now_quiet.0.insert(Arc::as_ptr(log).addr());
+                } else if quiet.contains(log) {
+                    // Nothing is reported if the whole store is moved.
+                    return false;
+                }
+            }
+        }
+        // Only this thread handles reports, so all of these are still watched.
+        self.state.lock().quiet = Arc::new(now_quiet);
+        true
     }
 
     pub(crate) fn stop(&self) {
@@ -259,11 +359,13 @@ fn keep_if_awaited(log: &Weak<Log>, awaited: &mut Vec<Arc<Log>>) -> bool {
 
 /// Checks a log for its waiting readers. They are also woken after an error or if settings may have changed,
 /// so that they find out themselves. This must not wake readers that check for themselves, or they would
-/// never sleep.
-fn check_for_waiters(log: &Log, names_age: Duration) {
-    let Some(follower) = log.follower() else { return };
-    let _ = follower.refresh_within(names_age);
+/// never sleep. Returns true if the log is up to date.
+fn check_for_waiters(log: &Log, names_age: Duration) -> bool {
+    let Some(follower) = log.follower() else { return false };
+    let refreshed = follower.refresh_within(names_age);
     if follower.lacks_committed_end() {
         log.waiters.notify();
+        return false;
     }
+    refreshed.is_ok()
 }

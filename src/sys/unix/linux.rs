@@ -111,6 +111,8 @@ pub(crate) struct Notifier {
     /// Directories whose change was read, but not yet the event that ends their watch, and whether names
     /// changed. Before that event, adding a watch would only return the old one, which is about to end.
     ending: Mutex<HashMap<i32, bool>>,
+    /// Reports may have been read that the caller of `wait` has not handled yet.
+    is_reporting: std::sync::atomic::AtomicBool,
 }
 
 impl Drop for Notifier {
@@ -126,7 +128,7 @@ impl Notifier {
         let events = new_descriptor(|| inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)).ok()?;
         let wakes = new_descriptor(|| eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)).ok()?;
         NOTIFIERS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
-        Some(Notifier { events, wakes, ending: Mutex::default() })
+        Some(Notifier { events, wakes, ending: Mutex::default(), is_reporting: false.into() })
     }
 
     fn drain(&self) -> Option<Vec<(i32, bool)>> {
@@ -175,7 +177,24 @@ impl Notifier {
         // If this fails, for example by a signal, the caller checks for itself and waits again.
         let _ = poll(&mut both, timeout.as_ref());
         let _ = rustix::io::read(&self.wakes, &mut [0; 8]);
+        self.is_reporting.store(true, Ordering::SeqCst);
         self.drain()
+    }
+
+    pub(crate) fn set_handled(&self) {
+        self.is_reporting.store(false, Ordering::SeqCst);
+    }
+
+    pub(crate) fn has_reports(&self) -> bool {
+        // In this order, because a report first leaves the queue and is then handled.
+        let queued = poll(&mut [PollFd::new(&self.events, PollFlags::IN)], Some(&Timespec::default()));
+        queued != Ok(0) || self.is_reporting.load(Ordering::SeqCst)
+    }
+
+    /// Returns true for ext4, XFS, Btrfs, F2FS, ZFS and tmpfs. Others can be changed without this kernel seeing it.
+    pub(crate) fn reports_all(dir: &Path) -> bool {
+        const LOCAL: [u32; 6] = [0xEF53, 0x5846_5342, 0x9123_683E, 0xF2F5_2010, 0x2FC1_2FC1, 0x0102_1994];
+        rustix::fs::statfs(dir).is_ok_and(|found| LOCAL.contains(&(i128::from(found.f_type) as u32)))
     }
 
     pub(crate) fn wake(&self) {

@@ -5,6 +5,8 @@
 //! - Closing the store stops its archivers after the last append and the last compaction, and before the partitions are
 //!   closed.
 
+mod revision;
+
 use std::path::Path;
 use std::time::Duration;
 
@@ -49,13 +51,13 @@ impl Archivers {
     }
 }
 
-/// A store, as an archiver sees it.
+/// A store, as an archiver sees it, with its revision at the last [`ArchivedStore::may_have_changed`].
 #[derive(Clone)]
-pub(crate) struct ArchivedStore(Arc<StoreInner>);
+pub(crate) struct ArchivedStore(Arc<StoreInner>, Option<Arc<revision::Revision>>);
 
 impl ArchivedStore {
     pub(crate) fn of(store: &Store) -> ArchivedStore {
-        ArchivedStore(Arc::clone(store.shared()))
+        ArchivedStore(Arc::clone(store.shared()), None)
     }
 
     pub(crate) fn env(&self) -> &LogEnv {
@@ -68,6 +70,13 @@ impl ArchivedStore {
         let found = || path.ancestors().find_map(|there| storage.canonical(there).ok());
         path.is_absolute()
             && storage.canonical(root).is_ok_and(|root| found().is_some_and(|it| it.starts_with(root)))
+    }
+
+    /// Returns false if the store is as it was at the last call on this value.
+    pub(crate) fn may_have_changed(&mut self) -> bool {
+        let now = self.0.revision(self.1.as_deref()).map(Arc::new);
+        let before = std::mem::replace(&mut self.1, now);
+        before.is_none() || before != self.1
     }
 
     pub(crate) fn cut(&self, busy: &mut ChangingPartitions) -> Result<Cut> {
