@@ -40,6 +40,53 @@ use crate::types::TopicPartition;
 /// consumer.close()?;
 /// # Ok::<(), logstead::Error>(())
 /// ```
+///
+/// This listener continues at positions that are stored in a database, together with the results:
+///
+/// ```
+/// use std::collections::HashMap;
+/// use std::sync::{Arc, Mutex};
+/// use std::time::Duration;
+/// use logstead::groups::RebalanceListener;
+/// use logstead::{Consumer, Record, Result, Store, TopicConfig, TopicPartition};
+///
+/// /// Stands for a database. One transaction changes the sum and the position.
+/// #[derive(Clone, Default)]
+/// struct Database(Arc<Mutex<(i64, HashMap<TopicPartition, i64>)>>);
+///
+/// impl RebalanceListener for Database {
+///     fn assigned(&mut self, consumer: &mut Consumer, partitions: &[TopicPartition]) -> Result<()> {
+///         for at in partitions {
+///             let next = self.0.lock().unwrap().1.get(at).copied().unwrap_or(0);
+///             consumer.seek(&at.topic, at.partition, next)?;
+///         }
+///         Ok(())
+///     }
+/// }
+///
+/// fn main() -> Result<()> {
+///     let store = Store::in_memory()?;
+///     store.open_topic("orders", TopicConfig::keep_all())?;
+///     store.producer()?.send_all(["1", "2", "3"].map(|amount| Record::to("orders").value(amount)))?;
+///
+///     let database = Database::default();
+///     for _crash in 0..2 {
+///         let mut consumer = store.group("billing").consumer()?;
+///         consumer.on_rebalance(database.clone());
+///         consumer.subscribe(["orders"])?;
+///         for record in &consumer.poll(Duration::ZERO)? {
+///             let amount: i64 = std::str::from_utf8(record.value().unwrap()).unwrap().parse().unwrap();
+///             let at = TopicPartition::new(record.topic(), record.partition());
+///             let mut transaction = database.0.lock().unwrap();
+///             transaction.0 += amount;
+///             transaction.1.insert(at, record.offset() + 1);
+///         }
+///         // The consumer is dropped without a commit. The next one continues at the position in the database.
+///     }
+///     assert_eq!(database.0.lock().unwrap().0, 6);
+///     Ok(())
+/// }
+/// ```
 pub trait RebalanceListener: Send {
     /// Called before these partitions move to other members. The consumer still owns them, so it can commit
     /// their offsets here. Other threads that process their records must finish before this returns.

@@ -413,6 +413,23 @@ impl Consumer {
     /// A consumer that has subscribed to topics first does what its group requires: it joins, gives
     /// partitions back and takes new ones. It informs its [`RebalanceListener`] of these changes.
     ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.open_topic("orders", TopicConfig::keep_all())?;
+    /// # store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// let mut consumer = store.group("billing").from_beginning().consumer()?;
+    /// consumer.subscribe(["orders"])?;
+    /// let records = consumer.poll(Duration::from_secs(1))?;
+    /// # assert_eq!(records.len(), 1);
+    /// for record in &records {
+    ///     assert_eq!(record.value(), Some(b"2 apples".as_slice()));
+    /// }
+    /// assert!(consumer.poll(Duration::ZERO)?.is_empty()); // the position has moved past the record
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// - [`ErrorKind::RemovedFromGroup`] if the consumer did not poll in time. The next poll joins the group
     ///   again and starts from the committed offsets.

@@ -188,6 +188,17 @@ impl Producer {
     /// Records without a key go to one partition until it has got `batch.size` bytes, and then to another. Records
     /// that one thread sends to the same partition keep their order.
     ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.open_topic("orders", TopicConfig::keep_all())?;
+    /// let producer = store.producer()?;
+    /// let delivery = producer.send(Record::to("orders").key("alice").value("2 apples"))?;
+    /// let receipt = delivery.wait()?; // now the record is committed
+    /// assert_eq!((receipt.partition, receipt.offset), (0, 0));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// The record was not added to a batch:
     ///
