@@ -264,13 +264,19 @@ fn each_row_of_a_random_table_is_stored_or_the_table_is_refused() {
 }
 
 #[test]
-fn rows_of_units_and_totals_are_stored_with_a_warning_that_names_their_lines() {
+fn rows_of_units_dashes_and_totals_are_stored_with_a_warning_that_names_their_lines() {
     let shell = Shell::new();
     shell.good(&["create", "t"]);
     for (text, lines) in [
         ("item;weight\n;kg\nnuts;2\nfigs;3\nTotal:;5\n", &[2, 5][..]),
         ("item,weight\nnuts,2\nfigs,3\n,5\n\n", &[4]),
         ("item,weight\nnuts,NA\nsum,2\n,1\nsalt,3\n,4\n", &[]),
+        ("item,weight,price\n-,,-\nnuts,2,1\nfigs,3,1\n", &[2]),
+        ("item;weight\n;–\nnuts;2\nsum;2\n", &[2, 4]),
+        ("item,colour\n----, :--\nnuts,brown\n", &[2]),
+        ("item,weight\n----,------\nnuts,2\n", &[2]),
+        ("item,weight\n-,-\n", &[2]),
+        ("item,weight\n-,-2\n-,-\nnuts,3\n", &[]),
         ("item,colour\nnuts,brown\ntotally,red\n", &[]),
     ] {
         shell.file("rows.csv", text);

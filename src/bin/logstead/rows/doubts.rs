@@ -1,5 +1,5 @@
-//! Finds rows of a table that are probably no data: units below the header, and totals at the end. They are stored like
-//! all others, because only the user can know.
+//! Finds rows of a table that are probably no data: units or dashes below the header, and totals at the end. They are
+//! stored like all others, because only the user can know.
 
 use super::header::is_figure;
 
@@ -10,8 +10,9 @@ const MISSING: [&str; 8] = ["", "-", "?", "na", "n/a", "nan", "null", "none"];
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Doubts {
-    /// The lines of the two rows.
-    units: Option<u64>,
+    /// The line of the row below the header, and what it looks like.
+    below_header: Option<(u64, &'static str)>,
+    /// The line of the row of totals.
     totals: Option<u64>,
     /// The row below the header and its line, until the next row has come.
     first: Option<(u64, String)>,
@@ -36,6 +37,10 @@ impl Doubts {
     fn examine(&mut self, line: u64, row: &str, may_be_units: bool) {
         if !std::mem::replace(&mut self.has_rows, true) {
             self.has_unnamed_rows = row.starts_with(',');
+            if may_be_units && is_dashes(row) {
+                self.below_header = Some((line, "a row of dashes"));
+                return;
+            }
             self.first = (may_be_units && !row.split(',').any(is_figure)).then(|| (line, row.to_owned()));
             if may_be_units {
                 return;
@@ -44,7 +49,7 @@ impl Doubts {
             let is_unit = |field: &str| !MISSING.iter().any(|missing| field.eq_ignore_ascii_case(missing));
             let has_units =
                 first.split(',').zip(row.split(',')).any(|(it, below)| is_unit(it) && is_figure(below));
-            self.units = has_units.then_some(line);
+            self.below_header = has_units.then_some((line, "the units of the columns"));
         }
         let mut fields = row.split(',').filter(|field| !field.is_empty());
         let name = fields.next().unwrap_or_default().trim_end_matches(':');
@@ -54,15 +59,23 @@ impl Doubts {
         self.totals = is_totals.then_some(line);
     }
 
-    /// Returns the warning for a row of units, once.
-    pub(crate) fn take_units(&mut self) -> Option<String> {
-        self.units.take().map(|line| warning(line, "the units of the columns"))
+    /// Returns the warning for the row below the header, once.
+    pub(crate) fn take_below_header(&mut self) -> Option<String> {
+        self.below_header.take().map(|(line, what)| warning(line, what))
     }
 
     /// Returns the warnings that are left at the end of the input.
     pub(crate) fn take_all(&mut self) -> impl Iterator<Item = String> + use<> {
-        self.take_units().into_iter().chain(self.totals.take().map(|line| warning(line, "a row of totals")))
+        self.take_below_header()
+            .into_iter()
+            .chain(self.totals.take().map(|line| warning(line, "a row of totals")))
     }
+}
+
+/// Returns `true` if the row has only dashes and empty fields. In Markdown, colons around the dashes align a column.
+fn is_dashes(row: &str) -> bool {
+    const DASHES: [char; 3] = ['-', '–', '—'];
+    row.contains(DASHES) && row.chars().all(|c| DASHES.contains(&c) || ",: \t\"".contains(c))
 }
 
 /// The quotes are those around a number with a decimal comma.

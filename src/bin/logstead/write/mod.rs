@@ -57,7 +57,7 @@ field, and either an empty line follows them or a column of the table has only n
 the separator, the command tries comma, semicolon, tab and |, and takes the one with which the first
 100 lines have the same number of fields. If either is not certain, the input is refused. A first
 row that has only words cannot be told from a header, so check the summary, or use --no-header. The
-command warns of a row of units below the header and of a last row of totals, and stores them.
+command warns of units or dashes below the header and of a last row of totals, and stores them.
 
 A pipe that is named as the file can have 192 MiB of rows, because it cannot be read twice. An
 export's records that were not committed or are erased are left out and counted.

@@ -99,7 +99,7 @@ fn send_rows(
             has_warned = true;
         }
         lock(stream).send(&row).map_err(|why| refused(line, why.to_string()))?;
-        rows.doubts.take_units().into_iter().for_each(warn);
+        rows.doubts.take_below_header().into_iter().for_each(warn);
     }
     rows.doubts.take_all().for_each(warn);
     Ok(rows.notes().clone())
