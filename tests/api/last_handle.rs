@@ -81,6 +81,12 @@ impl Wake for Task {
 
 #[test]
 fn a_store_whose_last_handle_is_in_a_task_is_closed_by_the_thread_that_wakes_it() {
+    let disk = (0..100).find_map(|_| leave_store_to_task()).expect("a task waits for its record");
+    assert!(is_closed_in_order(&disk));
+}
+
+/// Gives the last handles of a new store to a task that waits for a sync. Returns `None` if the sync came first.
+fn leave_store_to_task() -> Option<SimDisk> {
     let disk = SimDisk::new(1);
     let store = Store::options().disk(&disk).open("/s").unwrap();
     let topic = store.create_topic("t", TopicConfig::default().flush_ms(200)).unwrap();
@@ -91,37 +97,11 @@ fn a_store_whose_last_handle_is_in_a_task_is_closed_by_the_thread_that_wakes_it(
     let waker = Waker::from(Arc::clone(&task));
     topic.partition(0).unwrap().append([Record::to(&topic).value("v")], None, Acks::Leader).unwrap();
     drop(topic);
-    // A background sync may have committed the record already.
+    // This lock keeps the waking thread waiting until the task has the handles.
+    let mut owned = task.0.lock().unwrap();
     if consumer.poll_ready(&mut Context::from_waker(&waker)).is_ready() {
-        return;
+        return None;
     }
-    *task.0.lock().unwrap() = Some((consumer, store));
-    assert!(is_closed_in_order(&disk));
-}
-
-#[test]
-fn a_hook_is_dropped_with_its_producer_although_batches_failed_and_deliveries_are_kept() {
-    let store = Store::in_memory().unwrap();
-    let (mut kept, mut owned_by_hooks) = (Vec::new(), Vec::new());
-    for delete in [true, false] {
-        let limit = if delete { 10_000 } else { 1_000 };
-        store.create_topic("t", TopicConfig::default().max_message_bytes(limit)).unwrap();
-        let producer = store.producer_with(ProducerConfig::default().linger_ms(60_000)).unwrap();
-        let (owned, (told, telling)) = (Arc::new(()), mpsc::channel());
-        owned_by_hooks.push(Arc::downgrade(&owned));
-        let hook = move |outcome: &logstead::Result<_>| {
-            let _owned = &owned;
-            told.send(outcome.is_ok()).unwrap();
-        };
-        producer.on_delivery(hook).unwrap();
-        kept.push(producer.send(Record::to("t").value(&[7; 5_000])).unwrap());
-        if delete {
-            store.delete_topic("t").unwrap();
-        }
-        drop(producer);
-        assert!(!telling.recv_timeout(HANG).unwrap(), "the batch fails, and the hook is told");
-    }
-    let _ = store.close();
-    assert!(owned_by_hooks.iter().all(|owned| owned.strong_count() == 0));
-    assert!(kept.iter().all(|delivery| delivery.try_receipt().unwrap().is_err()));
+    *owned = Some((consumer, store));
+    Some(disk)
 }

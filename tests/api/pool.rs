@@ -344,6 +344,29 @@ fn a_pool_stops_at_a_record_that_keeps_failing_and_the_next_pool_starts_there() 
 }
 
 #[test]
+fn by_default_a_pool_commits_within_five_seconds_and_ends_at_the_fourth_failure() {
+    let world = World::new(1);
+    world.fill(1, 3, 5);
+    let pool = world.start(PoolConfig::default());
+    // Just after its start a pool commits more often.
+    for (offset, seconds) in [(0, 60), (1, 5)] {
+        world.gate.pass((0, offset), Answer::Fine);
+        world.gate.waits((0, offset + 1));
+        world.clock.advance(Duration::from_secs(seconds));
+        until("committed", || world.committed().get(&0) == Some(&(offset + 1)));
+    }
+    // Each pause varies by a fifth.
+    for (failures, pause_ms) in [(1, 121), (2, 241), (3, 481)] {
+        world.gate.pass((0, 2), Answer::Fails);
+        until("its time is set", || pool.progress().failures == failures);
+        world.clock.advance(Duration::from_millis(pause_ms));
+    }
+    world.gate.pass((0, 2), Answer::Fails);
+    let error = pool.join().unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::HandlerFailed { offset: 2, attempts: 4, .. }), "{error:?}");
+}
+
+#[test]
 fn a_panic_counts_as_a_failure_and_the_thread_continues() {
     let world = World::new(1);
     world.fill(1, 2, 5);

@@ -165,6 +165,28 @@ fn old_segments_are_deleted_with_the_active_one_and_offsets_continue() {
 }
 
 #[test]
+fn a_record_outlives_retention_ms_by_the_span_of_one_segment() {
+    const HOUR: i64 = DAY / 24;
+    let daily = || TopicConfig::default().retention_ms(DAY as u64);
+    for (config, hours) in
+        [(daily(), 24 + 6), (daily().segment_ms(3 * DAY as u64), 24 + 72), (TopicConfig::default(), 168 + 42)]
+    {
+        let bench = Bench::new();
+        let partition = bench.store.create_topic("t", config).unwrap().partition(0).unwrap();
+        let deleted_after = (1..=hours).find(|_| {
+            partition.append([Record::to("t").value("v")], None, Acks::All).unwrap();
+            bench.advance(HOUR + 1);
+            bench.store.maintain().unwrap();
+            partition.try_log_start_offset().unwrap() > 0
+        });
+        assert!(
+            deleted_after.is_some_and(|after| after >= hours - 1),
+            "{deleted_after:?}, not {hours} hours"
+        );
+    }
+}
+
+#[test]
 fn records_with_old_timestamps_are_deleted_soon() {
     let bench = Bench::new();
     let topic = bench.topic(TopicConfig::default().retention_ms(10_000));
