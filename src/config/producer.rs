@@ -37,6 +37,8 @@ pub struct ProducerConfig {
     pub(crate) partitioner_ignore_keys: bool,
     /// Whether `send` refuses a record that is too large for its topic, instead of failing its batch later.
     pub(crate) checks_sizes: bool,
+    /// The wait for room in a queue, if it is not `max.block.ms`.
+    pub(crate) room_wait_ms: Option<u64>,
     pub(crate) partitioner: Option<SharedPartitioner>,
 }
 
@@ -93,6 +95,7 @@ impl Default for ProducerConfig {
             transaction_timeout_ms: 60_000,
             partitioner_ignore_keys: false,
             checks_sizes: false,
+            room_wait_ms: None,
             partitioner: None,
         }
     }
@@ -226,7 +229,8 @@ impl ProducerConfig {
         self
     }
 
-    /// `max.block.ms`: how long `send` may wait for the disk when the buffer is full. Default 60,000.
+    /// `max.block.ms`: how long `send` may wait for the disk when the buffer is full, and for room in a
+    /// [queue](crate::TopicConfig::queue_for). Default 60,000.
     #[doc(alias = "max.block.ms")]
     #[must_use]
     pub fn max_block_ms(mut self, ms: u64) -> Self {
@@ -268,9 +272,14 @@ impl ProducerConfig {
     /// lost because a function is slow or the process was frozen, and only the topic limits their size.
     pub(crate) fn driven(self) -> Self {
         const CENTURY_MS: u64 = 100 * 365 * 86_400_000;
-        let checked = ProducerConfig { checks_sizes: true, ..self };
+        // Room in a queue depends on its readers, which may never come.
+        let checked = ProducerConfig { checks_sizes: true, room_wait_ms: Some(self.max_block_ms), ..self };
         let waits = checked.max_block_ms(CENTURY_MS).delivery_timeout_ms(CENTURY_MS);
         waits.transaction_timeout_ms(i32::MAX as u64).max_request_size(BATCH_BYTES_MAX)
+    }
+
+    pub(crate) fn room_wait(&self) -> std::time::Duration {
+        std::time::Duration::from_millis(self.room_wait_ms.unwrap_or(self.max_block_ms))
     }
 
     /// `partitioner.ignore.keys`: whether records with a key are distributed like records without one.

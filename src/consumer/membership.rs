@@ -57,8 +57,8 @@ pub(super) struct Membership {
     listening: bool,
     /// The version of the topic registry at the last check.
     topics_seen: u64,
-    /// When the next automatic commit is due.
-    auto_commit_at: Option<Duration>,
+    /// When the time until the next automatic commit has begun.
+    auto_commit_from: Option<Duration>,
     /// Records were returned since the last automatic commit.
     has_returned: bool,
 }
@@ -94,7 +94,7 @@ impl Membership {
             listener: None,
             listening: false,
             topics_seen: topics.version(),
-            auto_commit_at: None,
+            auto_commit_from: None,
             has_returned: false,
         })))
     }
@@ -634,7 +634,8 @@ impl Consumer {
     /// Returns the time until the automatic commit of records that earlier polls have returned, if there are any.
     pub(super) fn until_auto_commit(&self) -> Option<Duration> {
         let member = self.member.as_ref().filter(|member| member.has_returned)?;
-        Some(member.auto_commit_at?.saturating_sub(member.groups.now()))
+        let interval = member.groups.commit_interval(&member.cell.id, self.config.auto_commit_interval_ms);
+        Some((member.auto_commit_from? + interval).saturating_sub(member.groups.now()))
     }
 
     /// Makes the automatic commit if it is due, or `at_once`. The current poll must not have taken records.
@@ -643,11 +644,11 @@ impl Consumer {
             return Ok(());
         };
         let now = member.groups.now();
-        let next = now + Duration::from_millis(self.config.auto_commit_interval_ms);
-        match member.auto_commit_at.replace(next) {
-            Some(at) if at <= now || at_once => member.has_returned = false,
+        let interval = member.groups.commit_interval(&member.cell.id, self.config.auto_commit_interval_ms);
+        match member.auto_commit_from.replace(now) {
+            Some(at) if at + interval <= now || at_once => member.has_returned = false,
             at => {
-                member.auto_commit_at = at.or(Some(next));
+                member.auto_commit_from = at.or(Some(now));
                 return Ok(());
             }
         }

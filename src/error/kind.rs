@@ -319,6 +319,22 @@ pub enum ErrorKind {
         /// How long the call waited.
         waited: Duration,
     },
+    /// A [queue](crate::TopicConfig::queue_for) has no room. The record was not accepted.
+    #[error(
+        "the queue {topic}-{partition} is full: its limit is {max_bytes} bytes (logstead.queue.max.bytes); send again when the group {} has committed more records, or raise the limit",
+        groups.join(" and the group ")
+    )]
+    #[non_exhaustive]
+    QueueFull {
+        /// The topic.
+        topic: String,
+        /// The partition.
+        partition: i32,
+        /// The limit of each partition.
+        max_bytes: u64,
+        /// The groups for which the records are kept.
+        groups: Vec<String>,
+    },
 
     // ───────── Encrypted topics
     /// The topic is encrypted, and the store has no keys.
@@ -985,7 +1001,7 @@ pub struct HeldSpace {
     pub bytes: u64,
     /// The reason why its oldest segment is kept.
     pub why: String,
-    /// Whether the topic allows `Store::delete_records`.
+    /// Whether the topic allows `Store::delete_records`, and holds no unread records for a group.
     pub(crate) is_deletable: bool,
 }
 

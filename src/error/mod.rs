@@ -137,6 +137,7 @@ impl Error {
             self.kind(),
             ErrorKind::Full { .. }
                 | ErrorKind::StoreFull { .. }
+                | ErrorKind::QueueFull { .. }
                 | ErrorKind::BufferFull { .. }
                 | ErrorKind::TimedOut { .. }
                 | ErrorKind::RequestTimedOut { .. }
@@ -170,9 +171,13 @@ impl Error {
         Error::caused_by(ErrorKind::Io { path: path.clone(), op: "write", kind, code: None }, &self)
     }
 
-    /// Returns true if the disk or the store is full, so that deleting records would help.
-    pub(crate) fn is_full(&self) -> bool {
-        matches!(self.kind(), ErrorKind::Full { .. } | ErrorKind::StoreFull { .. })
+    /// Returns true if the disk, the store or a [queue](crate::TopicConfig::queue_for) is full. The same call can
+    /// succeed when there is room again.
+    pub fn is_full(&self) -> bool {
+        matches!(
+            self.kind(),
+            ErrorKind::Full { .. } | ErrorKind::QueueFull { .. } | ErrorKind::StoreFull { .. }
+        )
     }
 
     /// Returns true if an append was refused because of records or events that the caller did not know. Read them and

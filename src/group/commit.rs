@@ -169,6 +169,9 @@ impl Groups {
         }
         self.env.check_process()?;
         cell.wait_for_queued();
+        if self.env.quota.take_excess() {
+            self.env.prepare_room(1);
+        }
         self.env.with_room(|| {
             let Appended { end, refused } = self.append_commit(cell, by, offsets, None)?;
             if let Some((log, end)) = end {

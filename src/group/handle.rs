@@ -4,10 +4,11 @@ use std::any::Any;
 use std::cell::Cell;
 use std::fmt;
 
-use super::offsets::Change;
+use super::offsets::{Change, Positions};
 use super::replay::GroupOffsets;
 use super::{Assignor, Committer, GroupCell, GroupDescription, GroupLag, Groups, OffsetAndMetadata};
 use crate::error::{ErrorKind, Result};
+use crate::log::{GroupPositions, bytes_from, handle_records_of};
 use crate::sync::Arc;
 use crate::types::TopicPartition;
 
@@ -121,6 +122,16 @@ impl Group {
         self
     }
 
+    /// See [`Groups::commit_interval`].
+    pub(crate) fn commit_interval(&self, interval_ms: u64) -> std::time::Duration {
+        self.groups.commit_interval(&self.id, interval_ms)
+    }
+
+    /// Notes that this thread runs a handler of the group, which may use the reserves of its queues.
+    pub(crate) fn begin_handling(&self) {
+        handle_records_of(&self.id);
+    }
+
     pub(super) fn cell(&self) -> Result<Arc<GroupCell>> {
         let cell = self.groups.cell(&self.id)?;
         if self.is_driven {
@@ -183,6 +194,20 @@ impl Group {
         let topics: Vec<_> =
             topics.into_iter().map(|topic| self.groups.topics.get(topic)).collect::<Result<_>>()?;
         self.groups.lag(&*self.cell()?, Some(&topics), self.from_beginning)
+    }
+
+    /// Returns how many bytes of a topic follow the durable offsets of the group, in whole batches as they are stored.
+    /// A partition without an offset counts completely. This needs one search in each partition, and no sync.
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::UnknownTopic`], [`ErrorKind::OffsetsDamaged`], or the error of opening a partition.
+    pub fn unread_bytes(&self, topic: &str) -> Result<u64> {
+        let (found, positions) = (self.groups.topics.get(topic)?, Positions(Arc::downgrade(&self.groups)));
+        let unread = |partition| {
+            let log = found.log(partition)?;
+            Ok(bytes_from(&log, positions.position(&self.id, topic, partition)?.unwrap_or(0)))
+        };
+        (0..found.partitions().cast_signed()).map(unread).sum()
     }
 
     /// Returns all committed offsets, by topic and partition. They are durable, and none is beyond the end of

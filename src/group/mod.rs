@@ -139,6 +139,11 @@ impl Groups {
         }
     }
 
+    /// Returns the time between two automatic commits of a group, which is shorter while one of its queues lacks room.
+    pub(crate) fn commit_interval(&self, group: &str, interval_ms: u64) -> Duration {
+        self.env.queues.commit_interval(Duration::from_millis(interval_ms), &|log| log.is_held_for(group))
+    }
+
     pub(crate) fn topics(&self) -> &Arc<Topics> {
         &self.topics
     }

@@ -46,6 +46,7 @@ fn may_have_changed(op: &Op, error: &Error) -> bool {
     use ErrorKind::{Closed, Full, Io, LockLost, Panicked, Poisoned, ReadOnly, TimedOut, TooManyOpenFiles};
     match error.kind() {
         Full { .. } => !matches!(op, Op::UpdateTopic { .. }),
+        ErrorKind::QueueFull { .. } => true,
         Closed | Io { .. } | LockLost { .. } | Panicked { .. } | Poisoned { .. } => true,
         ReadOnly { .. } | TimedOut { .. } | TooManyOpenFiles { .. } => true,
         _ => false,

@@ -110,6 +110,7 @@ impl Caller {
         callback::check_outside("a call of Inbox")?;
         self.dir.storage.check_process()?;
         let (mut running, mut deadline) = (id, Deadline::after(timeout));
+        let (start, mut full) = (Instant::now(), None);
         loop {
             request.expires_ms = deadline.at_ms;
             let attempt = match running {
@@ -118,9 +119,19 @@ impl Caller {
             };
             let (error, is_running) = match attempt {
                 Ok(Attempt::Answered(Outcome::Done { answer })) => return Ok(answer),
+                // Only a running program can have readers that make room.
+                Ok(Attempt::Answered(Outcome::Refused { error }))
+                    if matches!(error.kind(), ErrorKind::QueueFull { .. })
+                        && running.is_some()
+                        && !deadline.is_over() =>
+                {
+                    (running, full) = (None, Some(error));
+                    std::thread::sleep(crate::log::room_pause(start.elapsed()));
+                    continue;
+                }
                 Ok(Attempt::Answered(Outcome::Refused { error })) => return Err(error),
                 Ok(Attempt::Answered(Outcome::Unread { error })) | Err(error) if !request.is_repeat => {
-                    return Err(error);
+                    return Err(full.filter(|_| deadline.is_over()).unwrap_or(error));
                 }
                 Ok(Attempt::Answered(Outcome::Unread { error })) | Err(error) => (error, false),
                 Ok(Attempt::Answered(Outcome::InDoubt { error }))

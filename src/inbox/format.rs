@@ -537,4 +537,5 @@ variants!(ErrorKind {
     58 NotOwner { group, topic, partition }
     59 RemovedFromGroup { group, member }
     60 Undecodable { topic, partition, offset, why }
+    61 QueueFull { topic, partition, max_bytes, groups }
 } else |other| ErrorKind::RequestRefused { why: other.to_string() });

@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::limits::{BATCH_HEADER_BYTES, GATHER_BYTES, REQUEST_BYTES_MAX, REQUEST_ITEMS_MAX};
 use crate::log::offset_files::{RECOVERY_POINTS, read_offsets};
 use crate::log::producers::state::CLOSED_MAX;
-use crate::log::{Log, SyncRequest};
+use crate::log::{Log, Room, SyncRequest};
 use crate::record::{
     BatchBuilder, BatchHeader, RecordIter, Sealed, TimestampType, check_records, increment_sequence,
 };
@@ -138,8 +138,10 @@ pub(super) fn append(store: &Store, request: &Request, send: &Batches) -> Result
         .zip(&send.parts)
         .try_for_each(|(incoming, part)| incoming.build(send, part, &mut room));
     let built = built.and_then(|()| check_not_grown(store, request));
-    let is_begun = built.is_ok();
-    let Err(error) = built.and_then(|()| parts.iter_mut().try_for_each(Incoming::append)) else {
+    // This thread also serves the commits that make room, so it is the caller that waits.
+    let rooms = built.and_then(|()| parts.iter_mut().map(Incoming::take_room).collect::<Result<Vec<_>>>());
+    let is_begun = rooms.is_ok();
+    let Err(error) = rooms.and_then(|_rooms| parts.iter_mut().try_for_each(Incoming::append)) else {
         return Ok(parts);
     };
     // Until a sync, a power cut can bring back the batches of a write that was undone.
@@ -301,6 +303,12 @@ impl Incoming {
             builder.push(timestamp, raw.key, raw.value, headers)?;
         }
         if builder.is_empty() { Ok(()) } else { close(&mut builder) }
+    }
+
+    fn take_room(&mut self) -> Result<Option<Room>> {
+        let room = self.log.space().take_room_for(&self.missing)?;
+        self.missing.iter_mut().for_each(|batch| batch.has_room = true);
+        Ok(room)
     }
 
     fn append(&mut self) -> Result<()> {

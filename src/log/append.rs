@@ -7,6 +7,7 @@ use super::journal::Copies;
 use super::producers::state::goes_on;
 use super::producers::{FirstBatch, refusal};
 use super::roll::{RollCheck, should_roll, time_left};
+use super::room::store_takes;
 use super::sizes::{RollLimits, is_overfull_buffer, span_ms};
 use super::{Log, LogCore};
 use crate::config::TopicConfig;
@@ -139,14 +140,21 @@ impl Log {
     }
 
     /// Like [`Log::append`], but appends at least one batch. If necessary it waits for a sync, or makes room
-    /// on a full disk or in a full store.
+    /// on a full disk, in a full store or in a full queue.
     pub(crate) fn append_making_room(
         self: &Arc<Self>,
         batches: &mut [Sealed],
         expected_end: Option<Offset>,
     ) -> Result<usize> {
         self.env.measure_if_due();
-        self.env.with_room(|| self.after_syncs(|| self.append(batches, expected_end)))
+        let room = if self.queue_bytes().is_some() { self.space().take_room_for(batches)? } else { None };
+        let set_has_room = |batches: &mut [Sealed], has_room| {
+            batches.iter_mut().filter(|_| room.is_some()).for_each(|batch| batch.has_room = has_room);
+        };
+        set_has_room(batches, true);
+        let count = self.env.with_room(|| self.after_syncs(|| self.append(batches, expected_end)));
+        set_has_room(batches, false);
+        count
     }
 
     /// Calls `append` until it has appended a batch, and waits for a sync each time that it returns 0.
@@ -215,9 +223,10 @@ impl Log {
         expected_end: Option<Offset>,
         now_ms: i64,
     ) -> Result<usize> {
-        let bytes: u64 = batches.iter().map(|batch| batch.bytes().len() as u64).sum();
+        let bytes: u64 = batches.iter().filter(|it| !it.has_room).map(|it| it.bytes().len() as u64).sum();
         // Readers of a full store must not wait for transactions that cannot be ended.
-        let admitted = if is_marker(batches) { Ok(()) } else { self.env.quota.admit_to(self.topic(), bytes) };
+        let fits = bytes == 0 || is_marker(batches) || store_takes(self, bytes);
+        let admitted = if fits { Ok(()) } else { Err(self.env.quota.full()) };
         let appended = admitted.and_then(|()| self.append_to_tail(batches, expected_end, now_ms));
         if appended.as_ref().is_err_and(Error::is_full) {
             self.env.cleaner.request(CleanerWork::FreeSpace);
@@ -380,7 +389,7 @@ impl Log {
             && tail.active.written() > 0
             && !tail.is_full_for(&[], first, limits, now_ms)
             && fitting(&tail.config, batches).is_ok_and(|count| count == batches.len())
-            && self.env.quota.admit_to(self.topic(), len as u64).is_ok()
+            && self.env.quota.has_room(len as u64)
             && self.place(tail, batches, limits, now_ms) == batches.len();
         let (written, mut producers) =
             (fits.then(|| tail.active.write(&[&vec![0; len]]))?, self.producers.begin_append());

@@ -17,7 +17,7 @@ use crate::segment::name::SegmentFile;
 use crate::segment::{Origin, SegmentConfig};
 use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, MutexGuard, OnceLock, Ordering};
 use crate::time::ClockFreeze;
-use crate::types::{Durability, Offset, TopicName};
+use crate::types::{Durability, Offset, TopicName, TopicRole};
 
 #[derive(Debug)]
 pub(crate) struct LogCore {
@@ -125,6 +125,21 @@ impl LogCore {
 
     pub(crate) fn config(&self) -> Arc<TopicConfig> {
         self.settings.all()
+    }
+
+    /// Returns the limit of a queue, or `None` for other topics.
+    #[inline]
+    pub(crate) fn queue_bytes(&self) -> Option<u64> {
+        self.settings.queue_bytes()
+    }
+
+    pub(crate) fn is_held_for(&self, group: &str) -> bool {
+        self.config().get_hold_for().iter().any(|held| held == group)
+    }
+
+    /// Returns true for the logs of offsets and of the states of transactions.
+    pub(crate) fn has_commits(&self) -> bool {
+        TopicRole::Offsets.fits(self.topic()) || TopicRole::Transactions.fits(self.topic())
     }
 
     /// Returns the durability of committed records below `end`. If the topic was changed to `Disk`, older

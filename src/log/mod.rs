@@ -41,6 +41,7 @@ mod records;
 pub(crate) mod recovery;
 pub(crate) mod retention;
 mod roll;
+mod room;
 mod segments;
 mod settings;
 mod sizes;
@@ -80,7 +81,7 @@ pub(crate) use flush::multi_log::SyncRequest;
 pub(crate) use follower::snapshot::{open_snapshot, open_written};
 pub(crate) use follower::watcher::Watcher;
 pub(crate) use key_index::{IndexMemory, SearchTerm};
-pub(crate) use position::{read_up_to, record_sum, records_end, still_has, sync_below};
+pub(crate) use position::{bytes_from, read_up_to, record_sum, records_end, still_has, sync_below};
 pub(crate) use producers::markers::{Markers, marker, show_commits};
 pub(crate) use producers::names::Identity;
 pub(crate) use producers::outcomes::{Decided, Decision};
@@ -91,6 +92,7 @@ pub use recovery::classify::{PartitionReport, RecoveryEvent};
 pub(crate) use recovery::open::OpenHints;
 pub(crate) use retention::log_start::{LogStartMove, RemovedSegments};
 pub use retention::{GroupPositions, RetentionDecision};
+pub(crate) use room::{Room, Waiter, handle_records_of, room_pause};
 pub(crate) use stats::LogStats;
 pub use stored::{StoredBatch, StoredBatches};
 pub(crate) use unopened::UnopenedStats;
@@ -104,11 +106,12 @@ pub(crate) fn first_segment_files() -> [String; 3] {
 }
 
 /// The log of a partition. It appends, syncs and reads. Its other features have types of their own, which
-/// [`Log::retention`], [`Log::compactor`], [`Log::key_index`] and [`Log::follower`] return.
+/// [`Log::retention`], [`Log::space`], [`Log::compactor`], [`Log::key_index`] and [`Log::follower`] return.
 pub(crate) struct Log {
     core: LogCore,
     writer: LogWriter,
     flush: LogFlush,
+    demand: room::Demand,
     pub(crate) producers: Producers,
     pub(crate) waiters: Arc<Waiters>,
     pub(crate) compaction: compact::CompactionState,
@@ -137,6 +140,11 @@ impl Deref for Log {
 impl Log {
     pub(crate) fn retention(self: &Arc<Self>) -> Retention<'_> {
         Retention::of(self)
+    }
+
+    #[inline]
+    pub(crate) fn space(self: &Arc<Self>) -> room::Space<'_> {
+        room::Space { log: self }
     }
 
     pub(crate) fn compactor(self: &Arc<Self>) -> Compactor<'_> {

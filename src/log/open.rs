@@ -45,6 +45,7 @@ impl Log {
         for event in opened.iter().flat_map(|(_, events)| events).filter(|event| event.is_loss()) {
             env.failures.warn(format_args!("recovery of {topic}-{partition}: {event}"));
         }
+        opened.iter().for_each(|(log, _)| log.space().list_if_tight());
         if opened.as_ref().is_err_and(|error| error.is_transient()) {
             env.reopening.add((topic.to_string(), partition));
             env.flush.timer.wake();
@@ -98,6 +99,7 @@ impl Log {
             },
             writer: LogWriter::new(Arc::clone(&active), next_offset, config),
             flush: LogFlush::default(),
+            demand: Default::default(),
             producers,
             waiters,
             compaction,

@@ -8,6 +8,7 @@ use super::{Log, RecordRef};
 use crate::config::IsolationLevel;
 use crate::error::Result;
 use crate::record::BatchHeader;
+use crate::segment::Segment;
 use crate::sync::Arc;
 use crate::types::Offset;
 
@@ -38,6 +39,20 @@ pub(crate) fn read_up_to(log: &Log, position: Offset, level: IsolationLevel) -> 
     // A search steps over records that are deleted meanwhile.
     let next = log.position_from(from, i64::MIN, level).ok().filter(|_| log.log_start() <= from);
     next.map_or(from, |next| next.max(from))
+}
+
+/// Returns the size of the batches that a reader at `position` has not read to their end.
+pub(crate) fn bytes_from(log: &Log, position: Offset) -> u64 {
+    let from = read_up_to(log, position.max(log.log_start()), IsolationLevel::ReadCommitted);
+    let unread = |segment: &Segment| match (segment.base() < from).then(|| segment.find(from)) {
+        Some(Ok(found)) => {
+            let read = found.map_or(segment.visible(), |batch| batch.position);
+            segment.written().saturating_sub(read)
+        }
+        // What cannot be read counts as unread.
+        Some(Err(_)) | None => segment.written(),
+    };
+    log.segments.overlapping(from..Offset::MAX, |_| true).iter().map(|it| unread(&it.segment)).sum()
 }
 
 /// Returns the lowest position that has read everything up to `end`.

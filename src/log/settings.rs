@@ -13,6 +13,8 @@ pub(super) struct Settings {
     gives_timestamps: AtomicBool,
     flush_ms: AtomicU64,
     flush_bytes: AtomicU64,
+    /// 0 unless the topic is a queue.
+    queue_bytes: AtomicU64,
 }
 
 impl Settings {
@@ -23,6 +25,7 @@ impl Settings {
             gives_timestamps: AtomicBool::new(false),
             flush_ms: AtomicU64::new(0),
             flush_bytes: AtomicU64::new(0),
+            queue_bytes: AtomicU64::new(0),
         };
         settings.replace(config);
         settings
@@ -34,6 +37,7 @@ impl Settings {
         self.gives_timestamps.store(config.timestamp_type == TimestampType::LogAppendTime, Ordering::Release);
         self.flush_ms.store(if on_disk { config.flush_ms } else { 0 }, Ordering::Release);
         self.flush_bytes.store(config.flush_bytes, Ordering::Release);
+        self.queue_bytes.store(config.retention.queue_bytes.unwrap_or(0), Ordering::Release);
         *self.config.write() = Arc::clone(config);
     }
 
@@ -56,6 +60,10 @@ impl Settings {
     /// `PageCache` topic.
     pub(super) fn flush_ms(&self) -> u64 {
         self.flush_ms.load(Ordering::Acquire)
+    }
+
+    pub(super) fn queue_bytes(&self) -> Option<u64> {
+        Some(self.queue_bytes.load(Ordering::Acquire)).filter(|bytes| *bytes > 0)
     }
 
     /// Returns how many bytes may stay unsynced.

@@ -19,6 +19,9 @@ const PARTS: u64 = 4;
 /// The size limit of a store, or of a buffer, is divided into this many segments.
 const FINE_PARTS: u64 = 16;
 
+/// A queue is divided into this many segments. Its readers may exceed it by a little more than one.
+const QUEUE_PARTS: u64 = 20;
+
 /// However low a limit is, segments are not smaller than this.
 const BYTES_MIN: u64 = 16 * 1024;
 
@@ -84,6 +87,11 @@ pub(super) fn is_overfull_buffer(config: &TopicConfig, bytes: u64) -> bool {
     is_buffer && config.retention.hold.max_bytes.is_some_and(|held| bytes > held + 2 * (held / FINE_PARTS))
 }
 
+/// Returns the largest segment of a queue with this limit, whatever `segment.bytes` is.
+pub(super) fn queue_segment_bytes(limit: u64) -> u64 {
+    (limit / QUEUE_PARTS).max(BYTES_MIN.min(limit / PARTS))
+}
+
 /// Returns the part of `retention.ms` by which the records of one segment may differ in age.
 pub(super) fn retention_span_ms(config: &TopicConfig) -> Option<u64> {
     config.retention.ms.filter(|_| config.cleanup.delete).map(|ms| (ms / PARTS).max(SPAN_MS_MIN))
@@ -118,14 +126,14 @@ impl LogCore {
     }
 
     pub(super) fn roll_limits(&self, config: &TopicConfig) -> RollLimits {
-        let span_ms = span_ms(config);
-        if !self.has_automatic_sizes(config) {
-            return RollLimits { bytes: config.segment_bytes, span_ms };
-        }
-        RollLimits {
-            bytes: roll_bytes(config, self.env.quota.limit(), self.segments.closed_bytes()),
-            span_ms,
-        }
+        let bytes = match self.has_automatic_sizes(config) {
+            true => roll_bytes(config, self.env.quota.limit(), self.segments.closed_bytes()),
+            false => config.segment_bytes,
+        };
+        // The reserve of a store is smaller than that of a queue of its size.
+        let of_store = self.env.quota.limit().map_or(u64::MAX, |limit| limit / 2);
+        let of_queue = config.retention.queue_bytes.map(|limit| queue_segment_bytes(limit.min(of_store)));
+        RollLimits { bytes: bytes.min(of_queue.unwrap_or(bytes)), span_ms: span_ms(config) }
     }
 
     /// Returns up to which size closed segments are merged.

@@ -184,8 +184,10 @@ impl PartitionQueue {
                 Ok((_, 0)) => return Ok(Drained::NeedsSync),
                 Ok((log, count)) => {
                     log.report(Work::Delivery, &Ok(()));
-                    for (batch, owner) in work.appender.take(count) {
+                    for (batch, mut owner) in work.appender.take(count) {
                         let end = batch.header().next_offset();
+                        owner.room = None;
+                        self.count_for_transaction(log, batch.header());
                         owner.cell.appended(log, batch.header());
                         self.complete(log, &owner.cell, end);
                         self.release(batch, &owner);
@@ -284,8 +286,9 @@ impl PartitionQueue {
                     if self.shared.slot.is_some() {
                         batch.builder.transactional();
                     }
+                    let has_room = batch.owner.room.is_some();
                     let sealed = work.appender.seal(&mut batch.builder, batch.codec, identity, batch.owner);
-                    sealed.map(|()| work.appender.accept_last(batch.limit)).err()
+                    sealed.map(|()| work.appender.accept_last(batch.limit, has_room)).err()
                 }
             };
             if let Some((owner, error)) = refused {

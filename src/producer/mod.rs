@@ -12,6 +12,7 @@ mod hook;
 mod lingering;
 mod queue;
 mod resume;
+mod room;
 #[cfg(all(test, logstead_shuttle))]
 mod schedules;
 mod senders;
@@ -43,7 +44,7 @@ use crate::txn::TxnSlot;
 use crate::types::{Acks, Offset};
 use by_topic::ByTopic;
 use hook::HookSlot;
-use queue::{Incoming, PartitionQueue};
+use queue::{Incoming, PartitionQueue, TaskWaiter};
 
 pub use delivery::{Delivery, Receipt};
 pub(crate) use lingering::Lingering;
@@ -177,8 +178,9 @@ impl Producer {
         (Producer(Arc::new(core), Default::default()), shared)
     }
 
-    /// Adds a record to a batch. If the buffer is full, this waits for up to `max.block.ms`. If another thread appends
-    /// more slowly than the records are sent, this can wait up to a millisecond for it.
+    /// Adds a record to a batch. If the buffer or the [queue](crate::TopicConfig::queue_for) is full, this waits for up
+    /// to `max.block.ms`. If another thread appends more slowly than the records are sent, this can wait up to a
+    /// millisecond for it.
     ///
     /// The call may also do work that is due: write a full batch, open a partition that is used for the first
     /// time, sync a `Disk` partition that has 8 MiB of unsynced data, or delete old segments to stay within
@@ -207,7 +209,7 @@ impl Producer {
     /// - [`ErrorKind::InvalidRecord`] if the record has too many headers, or has no key in a topic with
     ///   compaction
     /// - [`ErrorKind::InvalidTimestamp`] or [`ErrorKind::RecordTooLarge`]
-    /// - [`ErrorKind::BufferFull`] if the buffer was still full after `max.block.ms`
+    /// - [`ErrorKind::BufferFull`] or [`ErrorKind::QueueFull`] if there was still no room after `max.block.ms`
     /// - [`ErrorKind::StoreFull`], [`ErrorKind::Poisoned`], [`ErrorKind::Damaged`] or [`ErrorKind::Closed`]
     /// - [`ErrorKind::ProducerFenced`] if another producer was opened with the same name
     /// - [`ErrorKind::ProducerStopped`] if the producer has a name and an earlier record of the partition
@@ -215,11 +217,16 @@ impl Producer {
     /// - [`ErrorKind::KeysMoved`] if the producer has a name, continues after a restart, and the topic got
     ///   more partitions since
     pub fn send(&self, record: Record<'_>) -> Result<Delivery> {
+        self.send_as(record, None)
+    }
+
+    #[inline(always)]
+    fn send_as(&self, record: Record<'_>, task: Option<&TaskWaiter>) -> Result<Delivery> {
         self.0.shared.env.check_process()?;
         self.0.shared.taken.note_send(&self.1);
         match record.to {
-            TopicRef::Handle(topic) => self.0.send(&topic.inner, record),
-            TopicRef::Name(name) => self.0.send(&self.0.topics.get(name)?, record),
+            TopicRef::Handle(topic) => self.0.send(&topic.inner, record, task),
+            TopicRef::Name(name) => self.0.send(&self.0.topics.get(name)?, record, task),
         }
     }
 
@@ -369,7 +376,12 @@ impl fmt::Debug for Producer {
 
 impl ProducerInner {
     #[inline]
-    fn send(&self, topic: &Arc<TopicInner>, record: Record<'_>) -> Result<Delivery> {
+    fn send(
+        &self,
+        topic: &Arc<TopicInner>,
+        record: Record<'_>,
+        task: Option<&TaskWaiter>,
+    ) -> Result<Delivery> {
         let shared = &self.shared;
         if shared.closed.load(Ordering::Relaxed) {
             return Err(shared.closed_error());
@@ -389,7 +401,7 @@ impl ProducerInner {
         let timestamp = record.timestamp_ms.unwrap_or_else(|| shared.clock.now_ms());
         topic.check_record(&record)?;
         let (key, value, headers) = (record.key, record.value, record.all_headers());
-        let mut incoming = Incoming { timestamp, key, value, headers, bytes, ticket: None };
+        let mut incoming = Incoming { timestamp, key, value, headers, bytes, ticket: None, task };
         loop {
             let partition = match (record.partition, record.key) {
                 (Some(partition), _) => partition,
@@ -561,6 +573,7 @@ impl ProducerShared {
     /// Rejects further records, appends everything that was sent, and drops the user's hook.
     pub(crate) fn shut(&self) {
         self.close();
+        self.env.queues.wake_tasks();
         self.all_queues().iter().for_each(PartitionQueue::drain_for_good);
         self.lingering.lock().clear();
         self.hook.forget();

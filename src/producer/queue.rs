@@ -15,7 +15,7 @@ use super::delivery::{BatchCell, BatchQueue, Delivery, Refused};
 use super::senders::Senders;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
-use crate::log::Log;
+use crate::log::{Log, Room, Waiter};
 use crate::record::{BatchBuilder, HeadersIn};
 use crate::sync::{Arc, AtomicBool, AtomicU64, Condvar, Mutex, MutexGuard, Ordering, Rank, Task, callback};
 use crate::topic::TopicInner;
@@ -35,6 +35,8 @@ pub(super) struct PartitionQueue {
     /// The number of the sync during which a waiting thread last appended the batches of this queue.
     appended_during: AtomicU64,
     pub(super) drained: Condvar,
+    /// What the last transaction has appended, if the topic is a queue.
+    pub(super) transaction_bytes: AtomicU64,
 }
 
 impl std::fmt::Debug for PartitionQueue {
@@ -102,6 +104,8 @@ pub(super) enum Drained {
 pub(super) struct BatchOwner {
     pub(super) cell: Arc<BatchCell>,
     pub(super) reserved_bytes: usize,
+    /// Its space, if the topic or the store has a limit.
+    pub(super) room: Option<Room>,
 }
 
 /// When this much is queued, a sender waits for a moment for the thread that appends. If no thread has begun to append,
@@ -124,8 +128,14 @@ pub(super) struct OpenBatch {
 
 impl OpenBatch {
     #[inline]
-    fn fits(&self, record: Incoming<'_>) -> bool {
-        self.builder.bytes() + record.bytes <= self.batch_size
+    fn fits(&mut self, record: Incoming<'_>) -> bool {
+        let bytes = self.builder.bytes() + record.bytes;
+        match &mut self.owner.room {
+            None => bytes <= self.batch_size,
+            // A large record must not wait for its room a second time.
+            Some(room) if self.builder.is_empty() => room.holds(bytes, 1),
+            Some(room) => bytes <= self.batch_size && room.grow_to(bytes, self.builder.count() + 1),
+        }
     }
 }
 
@@ -139,7 +149,12 @@ pub(super) struct Incoming<'a> {
     pub(super) bytes: usize,
     /// Set if the partition was chosen by the number of partitions.
     pub(super) ticket: Option<Ticket>,
+    /// Set if the sender is an async task.
+    pub(super) task: Option<&'a TaskWaiter>,
 }
+
+/// The place of an async task among the senders that wait for room, between its attempts.
+pub(super) type TaskWaiter = Mutex<Option<Waiter>>;
 
 impl PartitionQueue {
     pub(super) fn new(shared: &Arc<ProducerShared>, topic: &Arc<TopicInner>, partition: i32) -> Self {
@@ -151,6 +166,7 @@ impl PartitionQueue {
             has_open: AtomicBool::new(false),
             appended_during: AtomicU64::new(0),
             drained: Condvar::new(),
+            transaction_bytes: AtomicU64::new(0),
         }
     }
 
@@ -183,7 +199,7 @@ impl PartitionQueue {
         if self.shared.is_closed() {
             return Err(self.shared.closed_error());
         }
-        if !state.open.as_ref().is_some_and(|open| open.fits(record)) {
+        if !state.open.as_mut().is_some_and(|open| open.fits(record)) {
             if let (Some(sticky), true) = (sticky, state.open.is_some()) {
                 sticky.leave(self.partition.unsigned_abs(), self.topic.partitions());
                 self.close_batch(state);
@@ -280,7 +296,8 @@ impl PartitionQueue {
         if with_header > largest && (self.is_named() || self.shared.config.checks_sizes) {
             self.check_storable(&log, record, codec)?;
         }
-        self.shared.env.check_room()?;
+        let room =
+            log.space().is_limited().then(|| self.take_room(&log, with_header, record.task)).transpose()?;
         let (mut state, now) = loop {
             let reserved = self.shared.reserve(reserved_bytes);
             // The clock may be the user's code, so the queue must not be locked.
@@ -288,7 +305,7 @@ impl PartitionQueue {
             let mut state = self.state.lock();
             let (is_closed, is_outdated) = (self.shared.is_closed(), self.topic.is_outdated(record.ticket));
             // Another sender may have opened a batch in the meantime.
-            if is_closed || is_outdated || state.open.as_ref().is_some_and(|open| open.fits(record)) {
+            if is_closed || is_outdated || state.open.as_mut().is_some_and(|open| open.fits(record)) {
                 if reserved {
                     self.shared.release(reserved_bytes);
                 }
@@ -309,7 +326,7 @@ impl PartitionQueue {
         let builder = self.shared.builder(batch_size.min(2 * state.last_batch_bytes));
         let cell =
             Arc::new(BatchCell::new(Arc::clone(self) as Arc<dyn BatchQueue>, log, hook, record.timestamp));
-        let owner = BatchOwner { cell, reserved_bytes };
+        let owner = BatchOwner { cell, reserved_bytes, room };
         let due = now + Duration::from_millis(self.shared.config.linger_ms);
         state.open = Some(OpenBatch { builder, owner, codec, limit, batch_size, due });
         self.has_open.store(true, Ordering::Relaxed);

@@ -1,6 +1,7 @@
 //! Finds out whether a partition would accept a record, without sending it.
 
 use crate::error::{Error, Result};
+use crate::limits::BATCH_HEADER_BYTES;
 use crate::record::BatchBuilder;
 use crate::topic::appender::seal;
 use crate::topic::{Record, Topic};
@@ -14,7 +15,9 @@ pub(crate) fn check_storable(topic: &Topic, partition: i32, record: &Record<'_>)
     topic.check_record(record)?;
     let log = topic.log(partition)?;
     let (key, value, headers) = (record.key, record.value, record.all_headers());
-    let mut builder = BatchBuilder::new(BatchBuilder::size_bound(key, value, headers));
+    let bytes = BatchBuilder::size_bound(key, value, headers);
+    log.space().check_fits_queue(log.space().stored_bound(bytes + BATCH_HEADER_BYTES, 1))?;
+    let mut builder = BatchBuilder::new(bytes);
     builder.push(0, key, value, headers).map_err(Error::from)?;
     // Only a large record has to be compressed to know its size.
     if builder.bytes() <= topic.config().largest_batch() / 2 {

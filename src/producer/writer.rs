@@ -5,8 +5,8 @@ use std::fmt;
 use super::appended::Appended;
 use crate::config::ProducerConfig;
 use crate::error::{Error, ErrorKind, Result};
-use crate::limits::GATHER_BYTES;
-use crate::log::Identity;
+use crate::limits::{BATCH_HEADER_BYTES, GATHER_BYTES};
+use crate::log::{Identity, Log, Room};
 use crate::record::BatchBuilder;
 use crate::sync::{Arc, Ordering, callback};
 use crate::time::Clock;
@@ -46,7 +46,9 @@ pub struct Writer {
     codec: Codec,
     builder: BatchBuilder,
     /// Full batches that are being collected for one write, or that could not be written yet.
-    appender: Appender<()>,
+    appender: Appender<Option<Room>>,
+    /// The space of the open batch, if the topic or the store has a limit.
+    room: Option<Room>,
     /// One past the last record that was appended.
     end: Offset,
     appended: Appended,
@@ -60,7 +62,7 @@ pub struct Writer {
 
 impl Partition {
     /// Creates a writer for this partition. It uses the settings `acks`, `enable.idempotence`, `batch.size`,
-    /// `compression` and `max.request.size`. A writer cannot have a name.
+    /// `compression`, `max.block.ms` and `max.request.size`. A writer cannot have a name.
     ///
     /// # Errors
     /// Returns [`ErrorKind::InvalidConfig`] if the settings are invalid or contain a name,
@@ -90,6 +92,7 @@ impl Partition {
             is_unflushed: false,
             builder: BatchBuilder::new(config.batch_size),
             appender: Appender::default(),
+            room: None,
             end,
             appended: Appended::default(),
             identity,
@@ -104,7 +107,7 @@ impl Writer {
     /// # Errors
     /// The record was not added, and no earlier record is lost. A batch that could not be appended is kept,
     /// and the next call tries again. The errors are [`ErrorKind::Full`], [`ErrorKind::Poisoned`],
-    /// [`ErrorKind::Closed`] and others of an append.
+    /// [`ErrorKind::Closed`] and others of an append. In a full queue this waits for up to `max.block.ms`.
     ///
     /// A record that exceeds the topic's `max.message.bytes` even in a batch of its own is accepted and discarded, as
     /// by a producer. The next [`Writer::flush`] stores the others and returns [`ErrorKind::RecordTooLarge`].
@@ -116,7 +119,10 @@ impl Writer {
             return Err(ErrorKind::RecordTooLarge { bytes, limit, setting: "max.request.size" }.into());
         }
         self.partition.topic().inner.check_record(&record)?;
-        if self.builder.bytes() + bytes > self.batch_size && !self.builder.is_empty() {
+        let (total, count) = (self.builder.bytes() + bytes, self.builder.count() + 1);
+        let fits =
+            total <= self.batch_size && self.room.as_mut().is_none_or(|room| room.grow_to(total, count));
+        if !fits && !self.builder.is_empty() {
             self.close_batch()?;
         }
         if self.builder.is_empty() {
@@ -124,7 +130,7 @@ impl Writer {
             self.partition.topic().inner.env.check_process()?;
             // First, so that a store that is being closed either sees the record or refuses it.
             self.set_unflushed(true);
-            if let Err(error) = self.partition.log() {
+            if let Err(error) = self.partition.log().and_then(|log| self.take_room(&log, bytes)) {
                 self.note_flushed();
                 return Err(error);
             }
@@ -136,6 +142,21 @@ impl Writer {
         if let Err(error) = self.builder.push(timestamp, record.key, record.value, record.all_headers()) {
             self.note_flushed();
             return Err(error.into());
+        }
+        Ok(())
+    }
+
+    /// Reserves space for a batch that begins with a record of this size.
+    fn take_room(&mut self, log: &Arc<Log>, bytes: usize) -> Result<()> {
+        self.room = None;
+        if log.space().is_limited() {
+            let bytes = log.space().stored_bound(bytes + BATCH_HEADER_BYTES, 1);
+            self.room = log.space().try_room(bytes, None);
+            if self.room.is_none() {
+                // Readers can only make room for records that they get.
+                self.append()?;
+                self.room = Some(log.space().take_room(bytes, self.config.room_wait(), &|| Ok(()))?);
+            }
         }
         Ok(())
     }
@@ -201,8 +222,9 @@ impl Writer {
         if self.builder.is_empty() {
             return Ok(());
         }
-        let sealed = self.appender.seal(&mut self.builder, self.codec, self.identity.as_ref(), ());
-        sealed.map(|()| self.appender.accept_last(self.limit)).map_err(|((), error)| error)
+        let (has_room, room) = (self.room.is_some(), self.room.take());
+        let sealed = self.appender.seal(&mut self.builder, self.codec, self.identity.as_ref(), room);
+        sealed.map(|()| self.appender.accept_last(self.limit, has_room)).map_err(|(_, error)| error)
     }
 
     /// Appends the sealed batches. After an error the remaining ones are kept.
@@ -221,7 +243,7 @@ impl Writer {
                 }
                 appended => appended?,
             };
-            for (batch, ()) in self.appender.take(count) {
+            for (batch, _) in self.appender.take(count) {
                 self.end = batch.header().next_offset();
                 self.appender.recycle(batch);
             }

@@ -6,6 +6,12 @@ use crate::group::Group;
 use crate::sync::Arc;
 
 impl Store {
+    /// Returns the time between two commits of a group, which is shorter while one of its queues lacks room.
+    #[cfg(feature = "stream")]
+    pub(crate) fn commit_interval(&self, group: &str, interval: std::time::Duration) -> std::time::Duration {
+        self.shared().groups.commit_interval(group, crate::config::to_ms(interval))
+    }
+
     /// Returns a consumer group by name, whether it exists or not. See [`Group`].
     pub fn group(&self, id: &str) -> Group {
         Group::new(&self.shared().groups, id, self.keep())

@@ -3,6 +3,7 @@
 use super::{StoreInner, space};
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
+use crate::group::OFFSETS_TOPIC;
 use crate::log::env::hooks::{Need, StoreHooks};
 use crate::log::{Decided, Decision};
 use crate::sync::Arc;
@@ -30,6 +31,18 @@ impl StoreHooks for StoreInner {
 
     fn apply_retention(&self, topic: &str, partition: i32) {
         self.scheduler.apply_retention(topic, partition);
+    }
+
+    fn trim_queue(&self, topic: &str, partition: i32, sync: bool) {
+        if sync {
+            let queue = self.topics.known(topic).ok().and_then(|topic| topic.opened_log(partition));
+            let offsets = self.topics.known(OFFSETS_TOPIC).into_iter().flat_map(|topic| topic.opened_logs());
+            for log in offsets.map(|(_, log)| log).chain(queue) {
+                // The users of a partition get the error of its sync.
+                let _ = log.wait_committed(log.log_end(), None);
+            }
+        }
+        self.scheduler.cleaner.clean_one(topic, partition);
     }
 
     fn measure_space(&self) {

@@ -229,12 +229,14 @@ impl StoreOptions {
     /// When little space is left, everything that may be deleted is deleted at once, without waiting for the
     /// next retention check, and topics with compaction are compacted, including their active segments. If that is
     /// not enough, appends and sends return [`ErrorKind::StoreFull`], which names the largest partitions and why
-    /// their data is kept. Records that were accepted earlier and not written yet can fail with it too. A store that
-    /// is above its limit opens, and can be read.
+    /// their data is kept. A send to a [queue](crate::TopicConfig::queue_for) first waits for room. `send` reserves the
+    /// uncompressed size of its record, so the limit refuses no record later. A store that is above its limit opens,
+    /// and can be read.
     ///
     /// Records count until their files are removed, and so do indexes and the databases of views and tables. The
     /// directory exceeds the limit by at most 10 % and a fixed part: 600 KiB, 100 KiB for each partition, and 4 MiB for
-    /// each database. Commits of groups may use 16 KiB of that, so that a hold can release its records.
+    /// each database. The handlers of queues and the cancelling of timers may use half of the 10 %. Commits of groups
+    /// and transactions are never refused, so the offsets of new groups come on top.
     ///
     /// Files that are being replaced do not count: the copy of a segment that is being compacted, the copy of an index
     /// by keys that is being merged, and its entries of deleted records.

@@ -142,6 +142,14 @@ impl Transaction {
         self.session()?.producer().send(record)
     }
 
+    /// Like [`Transaction::send`], but awaits room in a full queue, as [`Producer::send_async`] does.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Transaction::send`].
+    pub async fn send_async(&self, record: Record<'_>) -> Result<Delivery> {
+        self.session()?.producer().send_async(record).await
+    }
+
     /// Appends the records that were sent so far.
     #[cfg(feature = "stream")]
     pub(crate) fn append_sent(&self) -> Result<()> {

@@ -102,6 +102,7 @@ impl SharedTimers {
         match error.kind() {
             ErrorKind::TransactionInDoubt { .. } | ErrorKind::Closed | ErrorKind::LockLost { .. } => true,
             ErrorKind::Poisoned { topic, .. } | ErrorKind::TopicDeleted { topic } => is_own(topic),
+            ErrorKind::QueueFull { .. } => false,
             _ => error.is_retriable(),
         }
     }

@@ -137,14 +137,13 @@ fn check_has_timers(topic: &crate::Topic) -> Result<()> {
 ///
 /// | what has happened | the timers |
 /// |---|---|
-/// | Their record's topic is gone, refuses it, or has a failed partition. | These are tried again within a minute. |
+/// | Their record's topic is gone or full, refuses it, or has failed. | These are tried again within a minute. |
 /// | A transaction in their topic cannot be ended. | Calls wait up to a second, and then return the cause. |
 /// | A sync of their topic or of `__transaction_state` has failed. | All wait for `Store::recover` or the next start. |
 /// | The store is restored from a backup. | Those that were waiting at the backup fire again. |
 ///
 /// With `max_store_bytes`, setting a timer fails with `ErrorKind::StoreFull` if less than a sixteenth of the limit
-/// would stay free. If other records take that space and no retention deletes them, the timers wait for ever and cannot
-/// be cancelled. Then delete records or topics, or open the store with a higher limit.
+/// would stay free. If other records take that space, the timers wait for room. They can still be cancelled.
 ///
 /// If records in the topic of [timers](crate::guide::timers) are damaged, the timers in these records are lost. Timers
 /// that were set before them count as failing, because the damaged records may have cancelled or fired them. Set these

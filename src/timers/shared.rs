@@ -64,7 +64,8 @@ impl SharedTimers {
             store: store.clone(),
             topic: topic.clone(),
             partition: topic.partition(0)?,
-            producer: store.producer_with(ProducerConfig::default().driven()),
+            // A full queue must not delay the timers of other topics.
+            producer: store.producer_with(ProducerConfig::default().max_block_ms(0).driven()),
             clock: store.clock(),
             firing: Turn::default(),
             hasher: SipHasher13::new_with_keys(random.hash_one(0), random.hash_one(1)),

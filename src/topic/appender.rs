@@ -64,9 +64,13 @@ impl<O> Appender<O> {
         }
     }
 
-    /// Notes the size limit under which the records of the batch that was sealed last were accepted.
-    pub(crate) fn accept_last(&mut self, limit: usize) {
-        self.batches.last_mut().into_iter().for_each(|batch| batch.accepted_bytes = limit);
+    /// Notes the size limit under which the records of the batch that was sealed last were accepted, and whether
+    /// space is reserved for them.
+    pub(crate) fn accept_last(&mut self, limit: usize, has_room: bool) {
+        self.batches
+            .last_mut()
+            .into_iter()
+            .for_each(|batch| (batch.accepted_bytes, batch.has_room) = (limit, has_room));
     }
 
     fn next_to_seal(&self) -> i32 {

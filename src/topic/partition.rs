@@ -135,6 +135,7 @@ impl Partition {
     /// - [`ErrorKind::InvalidTimestamp`] or [`ErrorKind::RecordTooLarge`]
     /// - [`ErrorKind::Full`] or [`ErrorKind::StoreFull`] if there is no space even after everything was
     ///   deleted that may be
+    /// - [`ErrorKind::QueueFull`], without waiting for room
     /// - [`ErrorKind::TopicDeleted`], [`ErrorKind::Closed`] or [`ErrorKind::ReadOnly`]
     /// - [`ErrorKind::WouldWaitForItself`] if a delivery hook calls this with [`Acks::All`]
     ///

@@ -240,10 +240,9 @@ fn a_full_store_is_told_to_delete_records_only_where_that_works() {
         let (disk, clock) = (site.disk.kill(), site.clock.clone());
         let store = manual(&clock).disk(&disk).max_store_bytes(64 << 10).open("/s").unwrap();
         let copy = Site { kind: site.kind, disk, clock, store };
-        assert_eq!(
-            copy.store.delete_records("t", 0, -1).and_then(|_| copy.write(10_000)).is_ok(),
-            is_advised
-        );
+        let works = copy.store.delete_records("t", 0, -1).and_then(|_| copy.write(10_000)).is_ok();
+        // The group of the buffer has not read its records.
+        assert_eq!(works && site.kind != Kind::Buffer, is_advised);
         site.reopen(site.options().max_store_bytes(1 << 20));
         site.write(10_000).unwrap();
     });

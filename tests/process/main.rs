@@ -26,4 +26,5 @@ mod many_stores;
 mod memory;
 mod open_files;
 mod power_cut;
+mod queue;
 mod settings;

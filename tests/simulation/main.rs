@@ -32,6 +32,7 @@ mod lost_files;
 mod model;
 mod outside;
 mod positions_model;
+mod queue;
 mod reading_model;
 mod resume_model;
 mod retention_crash;

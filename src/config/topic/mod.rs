@@ -4,6 +4,7 @@ mod append_only;
 mod encrypted;
 mod getters;
 mod index;
+mod queue;
 mod retention;
 mod update;
 
@@ -182,8 +183,8 @@ impl TopicConfig {
     pub fn buffer_for(group: &str, max_bytes: u64) -> Self {
         let mut config =
             TopicConfig::keep_all().retention_bytes(0).hold_for([group]).hold_max_bytes(max_bytes / 5 * 4);
-        // An update must remove a limit of the age that the topic had before.
-        config.named.compared.insert(retention::HOLD_MAX_MS);
+        // An update must remove the other limits that the topic had before.
+        config.named.compared.extend([retention::HOLD_MAX_MS, Self::QUEUE_MAX_BYTES]);
         config
     }
 
@@ -468,6 +469,7 @@ impl TopicConfig {
             "it must be at most max.compaction.lag.ms",
         )?;
         self.retention.validate()?;
+        self.validate_queue()?;
         self.validate_append_only()?;
         self.index.validate()?;
         self.compression.unwrap_or_default().available()
@@ -500,6 +502,7 @@ impl TopicConfig {
         properties.extend(self.index.properties());
         properties.extend(self.append_only_property());
         properties.extend(self.encrypted_property());
+        properties.extend(self.retention.queue_bytes.map(|bytes| (Self::QUEUE_MAX_BYTES, bytes.to_string())));
         properties
     }
 

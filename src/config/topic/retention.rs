@@ -15,6 +15,8 @@ pub(crate) struct Retention {
     pub(crate) bytes: Option<u64>,
     pub(crate) file_delete_delay_ms: u64,
     pub(crate) hold: Hold,
+    /// The size at which a queue refuses records.
+    pub(crate) queue_bytes: Option<u64>,
 }
 
 /// The groups for which unread records are kept longer, and the limits of that.
@@ -33,6 +35,7 @@ impl Default for Retention {
             // Kafka waits 60 s so that readers can finish with a file. Here readers keep deleted files open.
             file_delete_delay_ms: 0,
             hold: Hold::default(),
+            queue_bytes: None,
         }
     }
 }
@@ -41,7 +44,7 @@ const MS: &str = "retention.ms";
 const BYTES: &str = "retention.bytes";
 const FILE_DELETE_DELAY_MS: &str = "file.delete.delay.ms";
 const HOLD_GROUPS: &str = "logstead.hold.groups";
-const HOLD_MAX_BYTES: &str = "logstead.hold.max.bytes";
+pub(super) const HOLD_MAX_BYTES: &str = "logstead.hold.max.bytes";
 pub(super) const HOLD_MAX_MS: &str = "logstead.hold.max.ms";
 
 impl TopicConfig {
@@ -97,7 +100,7 @@ impl TopicConfig {
 
     /// `logstead.hold.groups`: retention keeps records that one of these groups has not read, beyond the
     /// other limits. This needs a limit of its own: [`TopicConfig::hold_max_bytes`],
-    /// [`TopicConfig::hold_max_ms`] or both. Default: none.
+    /// [`TopicConfig::hold_max_ms`] or both, or that of [`TopicConfig::queue_for`]. Default: none.
     ///
     /// A group that has never committed an offset has read nothing. The offsets of these groups in the topic do not
     /// expire.
@@ -163,6 +166,9 @@ impl Retention {
             }
             HOLD_MAX_BYTES => self.hold.max_bytes = parse_limit(HOLD_MAX_BYTES, value)?,
             HOLD_MAX_MS => self.hold.max_ms = parse_limit(HOLD_MAX_MS, value)?,
+            TopicConfig::QUEUE_MAX_BYTES => {
+                self.queue_bytes = parse_limit(TopicConfig::QUEUE_MAX_BYTES, value)?
+            }
             _ => return Ok(false),
         }
         Ok(true)
@@ -180,7 +186,8 @@ impl Retention {
     pub(super) fn validate(&self) -> Result<()> {
         self.validate_groups()?;
         let Hold { groups, max_bytes, max_ms } = &self.hold;
-        let bounded = groups.is_empty() || max_bytes.is_some() || max_ms.is_some();
+        let bounded =
+            groups.is_empty() || max_bytes.is_some() || max_ms.is_some() || self.queue_bytes.is_some();
         check(
             bounded,
             HOLD_GROUPS,
@@ -203,7 +210,7 @@ fn parse_limit(name: &'static str, value: &str) -> Result<Option<u64>> {
 }
 
 /// Lowers a limit to the largest that Kafka can read. No topic reaches either.
-fn within_range(limit: u64) -> u64 {
+pub(super) fn within_range(limit: u64) -> u64 {
     limit.min(i64::MAX.unsigned_abs())
 }
 

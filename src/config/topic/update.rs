@@ -124,6 +124,9 @@ impl TopicConfig {
                 properties.push((name, false.to_string()));
             }
         }
+        if self.retention.queue_bytes.is_none() {
+            properties.push((Self::QUEUE_MAX_BYTES, "-1".to_owned()));
+        }
         properties
     }
 }

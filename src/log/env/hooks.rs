@@ -21,6 +21,9 @@ pub(crate) trait StoreHooks: Send + Sync {
     /// Deletes what retention allows in a partition, unless the program decides when that is done.
     fn apply_retention(&self, topic: &str, partition: i32);
 
+    /// Deletes what the groups of a queue have committed. With `sync`, its records and all offsets are committed first.
+    fn trim_queue(&self, topic: &str, partition: i32, sync: bool);
+
     /// Measures the files that count for the limit of the store besides its records.
     fn measure_space(&self);
 

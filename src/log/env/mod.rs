@@ -4,6 +4,7 @@ mod clean_mark;
 pub(crate) mod cleaner;
 pub(crate) mod hooks;
 pub(super) mod opened;
+mod queues;
 mod quota;
 mod reopening;
 
@@ -61,6 +62,7 @@ pub(crate) struct LogEnv {
     pub(crate) cleaner: CleanerQueue,
     pub(crate) reopening: reopening::Reopening,
     pub(crate) quota: Quota,
+    pub(crate) queues: queues::Queues,
     pub(crate) producers: ProducerRegistry,
     pub(crate) opened: OpenedLogs,
     pub(crate) pins: AllPins,
@@ -161,6 +163,7 @@ impl LogEnv {
             cleaner: CleanerQueue::default(),
             reopening: Default::default(),
             quota: Quota::default(),
+            queues: Default::default(),
             producers: ProducerRegistry { names, expiration_ms, ..Default::default() },
             opened: OpenedLogs::default(),
             pins: AllPins::default(),
@@ -284,25 +287,12 @@ impl LogEnv {
         }
     }
 
-    /// Makes room if the store is nearly full, and returns an error if it is still full afterwards. For callers that
-    /// may wait.
-    #[inline]
-    pub(crate) fn check_room(&self) -> Result<()> {
-        self.measure_if_due();
-        if !self.quota.is_tight() {
-            return Ok(());
-        }
-        self.prepare_room(1);
-        self.quota.admit(1)
-    }
-
-    /// Makes room if the store is nearly full, before a caller that may wait writes about this much under a lock.
-    pub(crate) fn prepare_room(&self, bytes: u64) {
+    /// Makes room if the store is nearly full, before a caller that may wait writes about this much. Returns true if
+    /// that has freed space.
+    pub(crate) fn prepare_room(&self, bytes: u64) -> bool {
         self.measure_if_due();
         let need = if self.quota.has_room(bytes) { Need::Soon } else { Need::Now };
-        if self.quota.is_tight() || need == Need::Now {
-            self.free_space(need);
-        }
+        (self.quota.is_tight() || need == Need::Now) && self.free_space(need)
     }
 
     /// Keeps the size of the store up to date. For callers that may wait.

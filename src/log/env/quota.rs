@@ -4,9 +4,12 @@
 use crate::error::{Error, ErrorKind, HeldSpace, Result};
 use crate::sync::{Arc, AtomicBool, AtomicI64, AtomicU64, Mutex, OnceLock, Ordering};
 
-/// How much the commits of groups may exceed the limit of a store. Without a commit, a hold would never release its
-/// records.
-const COMMITS_RESERVE: u64 = 16 * 1024;
+/// Commits are never refused, because without them a hold would never release its records. Their logs are compacted
+/// each time that they have added this much to a full store.
+const EXCESS_BYTES: u64 = 16 * 1024;
+
+/// The reserve for the other writes that lead to free space is the limit divided by this.
+const RESERVE_PARTS: u64 = 20;
 
 /// Files besides the records count as far as they exceed the limit divided by this. So in most stores the records can
 /// use all of it.
@@ -21,6 +24,12 @@ pub(crate) struct Quota {
     limit: OnceLock<u64>,
     /// The bytes of records.
     used: AtomicU64,
+    /// The bytes of records that are accepted and not written yet.
+    reserved: AtomicU64,
+    /// Where the reserve begins: at the limit, or at the size of a store that was opened above it.
+    reserve_start: AtomicU64,
+    /// See [`EXCESS_BYTES`].
+    excess: AtomicU64,
     /// What counts of the other files.
     other_files: AtomicU64,
     /// How much may still be written before they are measured again.
@@ -38,6 +47,7 @@ impl Quota {
     pub(crate) fn begin(&self, limit: u64, used: u64) {
         // This is called only once, when the store is opened.
         let _ = self.limit.set(limit);
+        self.reserve_start.store(limit.max(used), Ordering::Relaxed);
         self.add(used);
     }
 
@@ -129,36 +139,54 @@ impl Quota {
     /// Returns an error if the store has no room for this many more bytes.
     #[inline]
     pub(crate) fn admit(&self, bytes: u64) -> Result<()> {
-        match self.limit() {
-            Some(limit) if !self.has_room(bytes) => Err(self.full(limit)),
-            _ => Ok(()),
-        }
+        if self.has_room(bytes) { Ok(()) } else { Err(self.full()) }
     }
 
     #[inline]
-    pub(super) fn has_room(&self, bytes: u64) -> bool {
-        self.limit().is_none_or(|limit| self.used().saturating_add(bytes) <= limit)
+    pub(in crate::log) fn has_room(&self, bytes: u64) -> bool {
+        self.limit().is_none_or(|limit| self.taken().saturating_add(bytes) <= limit)
+    }
+
+    /// Returns true if these bytes exceed the reserve by at most `extra`.
+    pub(in crate::log) fn has_reserve(&self, bytes: u64, extra: u64) -> bool {
+        let over = (self.taken() + bytes).saturating_sub(self.reserve_start.load(Ordering::Relaxed));
+        self.limit().is_none_or(|limit| over <= limit / RESERVE_PARTS + extra)
+    }
+
+    fn taken(&self) -> u64 {
+        self.reserved.load(Ordering::SeqCst) + self.used()
+    }
+
+    pub(in crate::log) fn reserve(&self, bytes: u64) {
+        self.reserved.fetch_add(bytes, Ordering::SeqCst);
+    }
+
+    pub(in crate::log) fn unreserve(&self, bytes: u64) {
+        self.reserved.fetch_sub(bytes, Ordering::SeqCst);
+    }
+
+    pub(in crate::log) fn add_excess(&self, bytes: u64) {
+        self.excess.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns true once for every [`EXCESS_BYTES`].
+    pub(crate) fn take_excess(&self) -> bool {
+        self.excess.load(Ordering::Relaxed) >= EXCESS_BYTES && self.excess.swap(0, Ordering::Relaxed) > 0
+    }
+
+    /// Returns how many new bytes a log of commits may have without being compacted for room.
+    pub(crate) fn few_commits_bytes(&self) -> u64 {
+        self.limit().map_or(0, |limit| limit / 16).min(EXCESS_BYTES / 2)
     }
 
     #[cold]
-    fn full(&self, max_store_bytes: u64) -> Error {
-        let held = Arc::clone(&self.held.lock());
-        ErrorKind::StoreFull { max_store_bytes, used_bytes: self.used(), held }.into()
+    pub(in crate::log) fn full(&self) -> Error {
+        let (max_store_bytes, held) = (self.limit().unwrap_or(u64::MAX), Arc::clone(&self.held.lock()));
+        ErrorKind::StoreFull { max_store_bytes, used_bytes: self.taken(), held }.into()
     }
 
     pub(crate) fn set_held(&self, held: Vec<HeldSpace>) {
         *self.held.lock() = held.into();
-    }
-
-    /// Like [`Quota::admit`], for an append to this topic.
-    #[inline]
-    pub(crate) fn admit_to(&self, topic: &str, bytes: u64) -> Result<()> {
-        let may_exceed = |limit: u64| {
-            topic == "__consumer_offsets"
-                && self.used().saturating_add(bytes) <= limit.saturating_add(COMMITS_RESERVE)
-        };
-        self.admit(bytes)
-            .or_else(|full| if self.limit().is_some_and(may_exceed) { Ok(()) } else { Err(full) })
     }
 }
 

@@ -16,7 +16,7 @@
 use std::time::Duration;
 
 use crate::config::IsolationLevel;
-use crate::error::{ErrorKind, Result, each};
+use crate::error::{Error, ErrorKind, Result, each};
 use crate::log::Log;
 use crate::log::age::{Ages, Stamp};
 use crate::log::env::cleaner::PendingDelete;
@@ -95,8 +95,10 @@ impl<'l> Retention<'l> {
     }
 
     pub(crate) fn input(&self, now: CheckedTime, held: Option<Held>) -> RetentionInput {
+        // Aborted records must not fill a queue whose group has had no reason to commit.
+        let lowest = self.log.queue_bytes().map_or(Offset::MIN, |_| self.log.log_start());
         let held = held.map(|held| Held {
-            position: read_up_to(self.log, held.position, IsolationLevel::ReadCommitted),
+            position: read_up_to(self.log, held.position.max(lowest), IsolationLevel::ReadCommitted),
             ..held
         });
         // Read in this order, so that the committed end is not beyond the log's end.
@@ -185,6 +187,13 @@ impl<'l> Retention<'l> {
             // The high watermark, as in Kafka.
             -1 => Ok(Some(end).filter(|end| *end > start)),
             before if (0..=end).contains(&before) => Ok(Some(before).filter(|before| *before > start)),
+            requested if (end..=self.log.log_end()).contains(&requested) => {
+                let (topic, partition) = self.log.key();
+                let kind = ErrorKind::OffsetOutOfRange { topic, partition, requested, valid: start..end };
+                let advice =
+                    "records before it are not committed yet, so call Partition::wait_committed first";
+                Err(Error::with_advice(kind, advice))
+            }
             before => Err(self.log.out_of_range(before, start..end)),
         }
     }

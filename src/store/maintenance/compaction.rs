@@ -252,9 +252,12 @@ impl CompactionScheduler {
         let shrink = |log: Arc<Log>| -> Result<bool> {
             let Some(what) = log.compactor().cleanable()? else { return Ok(false) };
             let new_bytes = log.size_bytes().saturating_sub(what.clean_bytes);
-            if new_bytes <= if need == Need::Now { 0 } else { what.clean_bytes / TIGHT_PARTS } {
+            // Otherwise each commit would make the next refusal compact again.
+            let few = if log.has_commits() { self.env.quota.few_commits_bytes() } else { 0 };
+            if new_bytes <= few.max(if need == Need::Now { 0 } else { what.clean_bytes / TIGHT_PARTS }) {
                 return Ok(false);
             }
+            log.wait_committed(log.log_end(), None)?;
             let _reserved = log.compaction.reserve();
             log.roll_active()?;
             let report = self.compact(&log, true, &|| false)?;

@@ -51,6 +51,8 @@ enum Job {
     SyncTogether(Vec<Arc<Log>>),
     Journal,
     Reopen,
+    /// Makes room in queues for async tasks.
+    Room,
     OffsetFiles,
     ExpireProducers,
     Groups,
@@ -72,6 +74,7 @@ impl Job {
             Job::SyncTogether(_) => 5,
             Job::Journal => 6,
             Job::Reopen => 7,
+            Job::Room => 8,
             #[cfg(feature = "metrics")]
             Job::Export => 3,
         }
@@ -95,6 +98,7 @@ impl Job {
                 done?;
             }
             Job::Reopen => store.reopen_partitions()?,
+            Job::Room => store.env.queues.serve_tasks(),
             Job::Transactions => store.coordinator.tick()?,
             #[cfg(feature = "metrics")]
             Job::Export => store.exporter.export(store),
@@ -204,6 +208,7 @@ impl Scheduler {
         };
         store.lingering.due().into_iter().for_each(|(producer, due)| add(Job::Drain(producer), Some(due)));
         add(Job::Reopen, store.env.reopening.due());
+        add(Job::Room, store.env.queues.due_in().map(|left| now + left));
         add(Job::OffsetFiles, store.offset_files.due());
         add(Job::Groups, at(store.groups.due(now)));
         add(Job::Transactions, at(store.coordinator.due(now)));
@@ -259,6 +264,8 @@ impl Scheduler {
             }
             return Ok(MaintenanceReport { next_due: watcher.next_due() });
         }
+        // These are due by real time, on which the result of this call should not depend.
+        store.env.queues.serve_tasks();
         let (jobs, _) = self.due(store);
         let done = each(jobs.iter().map(|job| job.run(store)));
         done.and(each(SlowWork::ALL.iter().map(|work| work.run_slice(self, &|| false))))?;

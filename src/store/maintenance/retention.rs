@@ -18,6 +18,7 @@ use super::compaction::CompactionScheduler;
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, HeldSpace, Result, each};
 use crate::failures::Work;
+use crate::group::OFFSETS_TOPIC;
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::env::hooks::Need;
 use crate::log::retention::Held;
@@ -180,7 +181,7 @@ impl Cleaner {
     }
 
     /// Checks one partition now. Its next regular check reports what fails.
-    pub(super) fn clean_one(&self, topic: &str, partition: i32) {
+    pub(in crate::store) fn clean_one(&self, topic: &str, partition: i32) {
         let _frozen = self.env.freeze_clock();
         let _turn = self.turn.take();
         let _ = self.topics.known(topic).map(|topic| self.retain(&[(topic, partition)]));
@@ -198,7 +199,7 @@ impl Cleaner {
         let has_shrunk = || quota.used() < attempt.used;
         let free = || self.clean_all(true).is_ok_and(|run| run.bytes > 0) || has_shrunk();
         // Records that are not committed yet cannot be deleted.
-        let mut freed = free() || self.commit_all() && free();
+        let mut freed = free() || self.commit_deletable() && free();
         // On a full disk there is no space for new segments, so this is only for the limit of the store.
         if !freed && quota.limit().is_some() {
             freed = self.close_deleted() && free() || compactor.compact_for_room(need) || has_shrunk();
@@ -223,15 +224,25 @@ impl Cleaner {
         deleted.fold(false, |any, (_, log)| log.roll_active().is_ok() | any)
     }
 
-    /// Commits everything that was written. Returns `true` if there was anything to commit. If the sync of a
-    /// partition fails, its users get the error.
-    fn commit_all(&self) -> bool {
-        let logs = self.topics.sorted().into_iter().flat_map(|topic| topic.opened_logs());
-        logs.fold(false, |any, (_, log)| {
-            let end = log.log_end();
-            let has_news = log.high_watermark() < end && log.wait_committed(end, None).is_ok();
-            any | has_news
-        })
+    /// Commits the logs of offsets, and those in which retention can then delete something. Returns `true` if there
+    /// were any. If the sync of a partition fails, its users get the error.
+    fn commit_deletable(&self) -> bool {
+        let mut any = false;
+        for topic in self.topics.sorted() {
+            for (partition, log) in topic.opened_logs() {
+                let end = log.log_end();
+                let frees_space = || {
+                    let held = self.held(&topic, partition, &topic.config());
+                    let mut input = log.retention().input(self.env.checked_now(), held);
+                    input.rules.high_watermark = end;
+                    log.retention().decide(&input, false).is_ok_and(|all| all.iter().any(|it| it.fate.goes()))
+                };
+                any |= log.high_watermark() < end
+                    && (log.topic() == OFFSETS_TOPIC || frees_space())
+                    && log.wait_committed(end, None).is_ok();
+            }
+        }
+        any
     }
 
     /// Removes the files whose delay has passed, or all waiting files. The first result is the size of their
@@ -438,6 +449,8 @@ impl Cleaner {
         all.truncate(NAMED_MAX);
         let named = all.into_iter().map(|(bytes, topic, partition, log)| {
             let held = self.held(&topic, partition, &topic.config());
+            let is_unread = |held: &Held| log.as_ref().is_none_or(|log| held.position < log.log_end());
+            let has_unread = held.as_ref().is_some_and(is_unread);
             let decisions = log.map(|log| log.retention().decide(&log.retention().input(now, held), false));
             let why = match decisions {
                 Some(Ok(decisions)) => decisions.last().map(|oldest| oldest.fate.to_string()),
@@ -447,13 +460,32 @@ impl Cleaner {
             let (name, config) = (topic.name.as_str(), topic.config());
             let is_deletable =
                 config.cleanup.delete && !config.append_only && config.check_has_no_keys(name).is_ok();
-            HeldSpace::new(name, partition, bytes, why.unwrap_or_default(), is_deletable)
+            HeldSpace::new(name, partition, bytes, why.unwrap_or_default(), is_deletable && !has_unread)
         });
         named.filter(|held| held.bytes > 0).collect()
     }
 }
 
 impl Store {
+    /// Returns how many bytes the store uses. With
+    /// [`StoreOptions::max_store_bytes`](crate::StoreOptions::max_store_bytes) this is what counts for that limit, read
+    /// from a counter. Otherwise it is the size of all records, for which each partition that is not open is listed.
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::Closed`], or the error of listing a directory.
+    pub fn used_bytes(&self) -> Result<u64> {
+        let shared = self.shared();
+        shared.check_open()?;
+        if shared.env.quota.limit().is_some() {
+            return Ok(shared.env.quota.used());
+        }
+        let bytes = |(topic, partition): &(Arc<TopicInner>, i32)| match topic.opened_log(*partition) {
+            Some(log) => log.refresh().map(|()| log.size_bytes()),
+            None => bytes_in_directory(topic, *partition),
+        };
+        partitions(&shared.topics).iter().map(bytes).sum()
+    }
+
     /// Runs retention for all topics now, without waiting for their deadlines. [`Store::explain_retention`]
     /// tells what is kept and why.
     ///
@@ -561,16 +593,21 @@ fn partitions(topics: &Topics) -> Vec<(Arc<TopicInner>, i32)> {
 
 /// Returns the size of the records of a partition, whether it is open or not.
 pub(in crate::store) fn partition_bytes(topic: &TopicInner, partition: i32) -> u64 {
-    topic.opened_log(partition).map_or_else(|| bytes_in_directory(topic, partition), |log| log.size_bytes())
+    topic
+        .opened_log(partition)
+        .map_or_else(|| bytes_in_directory(topic, partition).unwrap_or(0), |log| log.size_bytes())
 }
 
 /// Returns the size of all records, including those whose files are about to be removed.
 pub(in crate::store) fn stored_bytes(topics: &Topics) -> u64 {
-    partitions(topics).iter().map(|(topic, partition)| bytes_in_directory(topic, *partition)).sum()
+    partitions(topics).iter().flat_map(|(topic, partition)| bytes_in_directory(topic, *partition)).sum()
 }
 
-fn bytes_in_directory(topic: &TopicInner, partition: i32) -> u64 {
+fn bytes_in_directory(topic: &TopicInner, partition: i32) -> Result<u64> {
     let dir = topic.env.root.join(format!("{}-{partition}", topic.name));
-    let entries = topic.env.storage.list(&dir).unwrap_or_default();
-    entries.iter().filter(|entry| holds_log(&entry.name)).map(|entry| entry.len).sum()
+    match topic.env.storage.list(&dir) {
+        // The directory of a broker need not have all partitions.
+        Err(error) if error.is_not_found() => Ok(0),
+        entries => Ok(entries?.iter().filter(|entry| holds_log(&entry.name)).map(|entry| entry.len).sum()),
+    }
 }

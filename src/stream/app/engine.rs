@@ -141,6 +141,10 @@ impl<'a> Engine<'a> {
         Ok(())
     }
 
+    pub(super) fn needs_commit(&self) -> bool {
+        self.outbox.as_ref().is_some_and(Outbox::is_full)
+    }
+
     /// Processes records for a short time. Returns `false` if there were none.
     pub(super) fn work(&mut self, inputs: &mut Inputs<'_>) -> Result<bool> {
         let context = self.context;
@@ -154,7 +158,7 @@ impl<'a> Engine<'a> {
                 if self.round(inputs, 1)? == 0 {
                     return Ok(done > 0);
                 }
-                if context.is_stopping() || elapsed() >= slice {
+                if context.is_stopping() || elapsed() >= slice || self.needs_commit() {
                     break;
                 }
             }
@@ -165,7 +169,8 @@ impl<'a> Engine<'a> {
         if taken > 0 {
             let took = elapsed().max(real_start.elapsed());
             let in_time = SLICE.as_nanos() * taken as u128 / took.as_nanos().max(1);
-            let most = (2 * taken).min(threads * RECORDS_PER_THREAD_MAX).min(RECORDS_MAX);
+            let next = if self.needs_commit() { taken / 2 } else { 2 * taken };
+            let most = next.min(threads * RECORDS_PER_THREAD_MAX).min(RECORDS_MAX);
             self.round_size = usize::try_from(in_time).unwrap_or(usize::MAX).min(most);
         }
         Ok(taken > 0)

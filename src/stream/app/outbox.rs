@@ -4,6 +4,7 @@ use super::inputs::PASSED_ON;
 use super::plan::Plan;
 use super::progress::RECORD_OVERHEAD;
 use crate::producer::check_storable;
+use crate::record::BatchBuilder;
 use crate::stream::messages::Message;
 use crate::{
     Consumer, Error, ErrorKind, Header, Offset, Producer, ProducerConfig, Record, Result, Store, Transaction,
@@ -15,12 +16,22 @@ pub(super) struct Outbox {
     exactly_once: bool,
     /// The transaction of the next commit. It begins with its first record, and is aborted if it is dropped.
     transaction: Option<Transaction>,
+    /// How many bytes of results a transaction should have, and has. It must fit into each queue that gets them.
+    bytes_max: Option<u64>,
+    bytes: u64,
 }
 
 impl Outbox {
-    pub(super) fn new(store: &Store, exactly_once: bool) -> Result<Self> {
+    pub(super) fn new(store: &Store, plan: &Plan, exactly_once: bool) -> Result<Self> {
         let producer = store.producer_with(ProducerConfig::default().driven())?;
-        Ok(Outbox { producer, exactly_once, transaction: None })
+        let queues = plan.topics.iter().filter_map(|it| it.stored.as_ref()?.settings().get_queue_max_bytes());
+        let bytes_max = queues.min().filter(|_| exactly_once).map(|limit| limit / 4);
+        Ok(Outbox { producer, exactly_once, transaction: None, bytes_max, bytes: 0 })
+    }
+
+    /// Returns true if the transaction has to be committed before it gets more results.
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes_max.is_some_and(|max| self.bytes > max)
     }
 
     pub(super) fn transaction(&mut self) -> Result<&Transaction> {
@@ -36,6 +47,9 @@ impl Outbox {
     }
 
     pub(super) fn send_result(&mut self, record: Record<'_>) -> Result<()> {
+        if self.bytes_max.is_some() {
+            self.bytes += BatchBuilder::size_bound(record.key, record.value, record.all_headers()) as u64;
+        }
         match self.for_results()? {
             Some(transaction) => transaction.send(record).map(drop),
             None => self.producer.send(record).map(drop),
@@ -60,6 +74,7 @@ impl Outbox {
         offsets: &[(&str, i32, Offset)],
     ) -> Result<bool> {
         self.flush()?;
+        self.bytes = 0;
         match self.transaction.take() {
             None if offsets.is_empty() => return Ok(false),
             None => consumer.commit_offsets(offsets.iter().copied())?,
@@ -113,6 +128,7 @@ pub(super) fn refusal(plan: &Plan, message: &Message<'_>) -> Option<Error> {
     let bytes = length(message.key) + length(message.value) + headers.sum::<usize>() + plan.name().len();
     // The exact check copies the record.
     if bytes + RECORD_OVERHEAD <= config.largest_batch()
+        && config.get_queue_max_bytes().is_none_or(|limit| (bytes as u64) < limit / 2)
         && (message.key.is_some() || !config.cleanup.compact)
         && message.time >= 0
         && config.takes_timestamp(message.time, || topic.clock().now_ms())

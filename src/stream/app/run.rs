@@ -53,7 +53,7 @@ impl PreparedRun {
         if !plan.topology.states.is_empty() && plan.is_encrypted() {
             context.config.storage.check_plain_values()?;
         }
-        let outbox = Outbox::new(&context.store, context.config.exactly_once)?;
+        let outbox = Outbox::new(&context.store, &plan, context.config.exactly_once)?;
         let resume = Resume::new(&plan, stored, &context.store)?;
         let consumer = inputs::subscribe(context, &plan, &resume)?;
         context.wake_with(consumer.waker());
@@ -228,7 +228,7 @@ impl Run<'_> {
                 self.engine.release()?;
                 released_at = time;
             }
-            let is_due = time >= self.commit_at();
+            let is_due = time >= self.commit_at() || self.engine.needs_commit();
             // The results of a transaction need a commit to become visible. Uncommitted work is dropped when a key is
             // deleted, and cannot be repeated for the records of that key.
             let commits_when_idle = context.config.exactly_once || context.is_encrypted;
@@ -269,7 +269,8 @@ impl Run<'_> {
     }
 
     fn commit_at(&self) -> Duration {
-        let interval = self.context.config.get_commit_interval();
+        let AppContext { store, topology, config, .. } = self.context;
+        let interval = store.commit_interval(&topology.name, config.get_commit_interval());
         self.committed_at.saturating_add(commit_pause(interval, self.started_at, self.committed_at))
     }
 

@@ -1,0 +1,85 @@
+//! The setting that makes a topic a bounded queue.
+
+use super::TopicConfig;
+use super::retention::{HOLD_MAX_BYTES, HOLD_MAX_MS, within_range};
+use crate::config::{CleanupPolicy, check};
+use crate::error::Result;
+
+impl TopicConfig {
+    pub(crate) const QUEUE_MAX_BYTES: &str = "logstead.queue.max.bytes";
+
+    /// Returns settings with which a topic is a queue: it keeps records until `group` has committed them, in at most
+    /// `max_bytes` for each partition. Unlike [`TopicConfig::buffer_for`], it never drops unread records.
+    ///
+    /// A record is accepted only if there is room for it, before compression. Otherwise its sender waits, and then gets
+    /// an error for which [`Error::is_full`](crate::Error::is_full) is true:
+    ///
+    /// | sender | waits for up to |
+    /// |---|---|
+    /// | `send` and `send_async` of a producer or a transaction, `Writer::send` | `max.block.ms` |
+    /// | transactions of pools, stream applications, dead letters and their sending back | 60 seconds |
+    /// | the inbox, while a program has the store open | its timeout |
+    /// | `Partition::append`, and a delivery hook | no time |
+    /// | a timer | no time; it stays, and is tried again |
+    ///
+    /// A record that can never fit is refused at once. So is one of a transaction that would wait for itself, because
+    /// readers stop at its first record.
+    ///
+    /// Room becomes free in segments of up to a twentieth of the limit. While the queue is more than half full, pools,
+    /// stream applications and `enable.auto.commit` commit their progress within 10 ms. The handler threads of the
+    /// group's pools may exceed the limit by a sixteenth, so that jobs can send further jobs to a full queue.
+    /// If these need more space than the jobs free, the handlers wait and fail like other senders.
+    ///
+    /// The files stay within the limit plus 10 %, without an index by keys. A queue of less than 10 MB can exceed that
+    /// by 400 KiB of small files.
+    ///
+    /// This sets `logstead.queue.max.bytes` (at least 1,024), `retention.ms` to -1, `retention.bytes` to 0, and
+    /// [`TopicConfig::hold_for`], with which you can name several groups.
+    ///
+    /// ```
+    /// use logstead::{ProducerConfig, Record, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// store.open_topic("jobs", TopicConfig::queue_for("workers", 100_000))?;
+    /// let producer = store.producer_with(ProducerConfig::default().max_block_ms(0))?;
+    /// let job = Record::to("jobs").value(&[0; 60_000]);
+    /// producer.send(job)?.wait()?;
+    /// assert!(producer.send(job).unwrap_err().is_full());
+    ///
+    /// store.group("workers").commit_offsets([("jobs", 0, 1)])?;
+    /// producer.send(job)?.wait()?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    #[doc(alias = "logstead.queue.max.bytes")]
+    pub fn queue_for(group: &str, max_bytes: u64) -> Self {
+        let mut config = TopicConfig::keep_all().retention_bytes(0).hold_for([group]);
+        config.retention.queue_bytes = Some(within_range(max_bytes));
+        // An update must remove the limits that the hold had before.
+        config.named.compared.extend([HOLD_MAX_BYTES, HOLD_MAX_MS]);
+        config.name(Self::QUEUE_MAX_BYTES)
+    }
+
+    /// Returns the limit of [`TopicConfig::queue_for`], or `None` if the topic is no queue.
+    pub fn get_queue_max_bytes(&self) -> Option<u64> {
+        self.retention.queue_bytes
+    }
+
+    /// Refuses settings with which a queue would drop unread records, or keep those that were read.
+    pub(super) fn validate_queue(&self) -> Result<()> {
+        let (retention, hold) = (&self.retention, &self.retention.hold);
+        let Some(bytes) = retention.queue_bytes else { return Ok(()) };
+        let needs = |is_met, why| check(is_met, Self::QUEUE_MAX_BYTES, bytes, why);
+        needs(bytes >= 1_024, "it must be at least 1024, or -1 for a topic that is no queue")?;
+        needs(!hold.groups.is_empty(), "a queue needs its readers in logstead.hold.groups")?;
+        needs(
+            hold.max_bytes.or(hold.max_ms).is_none(),
+            "a queue drops no unread records, so logstead.hold.max.bytes and logstead.hold.max.ms must be -1",
+        )?;
+        needs(
+            (self.cleanup, retention.bytes, retention.file_delete_delay_ms)
+                == (CleanupPolicy::DELETE, Some(0), 0),
+            "a queue needs cleanup.policy=delete, retention.bytes=0 and file.delete.delay.ms=0; set these, or set \
+             this to -1 for a topic that is no queue",
+        )
+    }
+}

@@ -1,0 +1,67 @@
+//! Bounded queues and full stores: what each kind of sender gets, and that readers can always make room.
+
+mod model;
+mod readers;
+mod senders;
+
+use std::time::Duration;
+
+use logstead::{
+    Acks, Error, IsolationLevel, ManualClock, Partition, Producer, ProducerConfig, Record, SimDisk, Store,
+    StoreOptions, TopicConfig,
+};
+
+use crate::common::{manual, options};
+
+const LIMIT: u64 = 100_000;
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A store with the queue `q` for the group `g`, and the ordinary topic `t`.
+struct Site {
+    disk: SimDisk,
+    clock: ManualClock,
+    store: Store,
+}
+
+impl Site {
+    fn with(set: impl Fn(StoreOptions) -> StoreOptions) -> Site {
+        let (disk, clock) = (SimDisk::new(1), ManualClock::new(1_800_000_000_000));
+        let store = set(manual(&clock)).disk(&disk).open("/s").unwrap();
+        store.create_topic("q", TopicConfig::queue_for("g", LIMIT)).unwrap();
+        store.create_topic("t", TopicConfig::keep_all()).unwrap();
+        Site { disk, clock, store }
+    }
+
+    fn manual() -> Site {
+        Site::with(|options| options)
+    }
+
+    fn with_threads() -> Site {
+        Site::with(|_| options())
+    }
+
+    fn partition(&self, topic: &str) -> Partition {
+        self.store.topic(topic).unwrap().partition(0).unwrap().isolation_level(IsolationLevel::ReadCommitted)
+    }
+
+    fn end(&self, topic: &str) -> i64 {
+        self.partition(topic).try_log_end_offset().unwrap()
+    }
+
+    fn producer(&self, max_block_ms: u64) -> Producer {
+        self.store.producer_with(ProducerConfig::default().max_block_ms(max_block_ms)).unwrap()
+    }
+
+    /// Appends jobs until one is refused.
+    fn fill(&self, topic: &str) -> Error {
+        (0..1_000).find_map(|_| self.partition(topic).append([job(topic)], None, Acks::All).err()).unwrap()
+    }
+
+    fn commit_all(&self) {
+        self.store.group("g").commit_offsets([("q", 0, self.end("q"))]).unwrap();
+    }
+}
+
+fn job(topic: &str) -> Record<'_> {
+    Record::to(topic).value(&[b'j'; 1_000])
+}
