@@ -5,7 +5,8 @@
 //! - Senders that wait for a queue keep their order: room is left for all earlier ones.
 //! - Every wait has a time limit. Positions can come from the program, which does not say when they move, so a sender
 //!   looks again at growing intervals.
-//! - A sender that does not wait causes syncs only by deleting or compacting.
+//! - A sender that does not wait causes syncs only by deleting or compacting, and in a full store for offsets that
+//!   were committed without a sync.
 
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
