@@ -18,9 +18,26 @@ import confluent_kafka as kafka
 from confluent_kafka import KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewPartitions, NewTopic, OffsetSpec
 
-COMMON = {"bootstrap.servers": sys.argv[1], "log_level": 0}
+from allowed import checked
+
+own_brokers = set()
+
+
+def own(address):
+    """Allows the address of a broker that this run has started. The stand-in opens no socket, whatever it is."""
+    if "logstead" not in kafka.libversion()[0] and not re.fullmatch(r"127\.0\.0\.1:\d+", address):
+        raise PermissionError(f"{address} is not on the loopback interface")
+    own_brokers.add(address)
+    return address
+
+
+def create(kind, settings):
+    return kind(checked(settings, own_brokers))
+
+
+COMMON = {"bootstrap.servers": own(sys.argv[1]), "log_level": 0}
 print("librdkafka", kafka.libversion()[0], file=sys.stderr)
-admin = AdminClient({**COMMON, "allow.auto.create.topics": False})
+admin = create(AdminClient, {**COMMON, "allow.auto.create.topics": False})
 numbers, cases = itertools.count(), []
 case = cases.append
 
@@ -53,7 +70,7 @@ def only(futures):
 
 def is_served(name, partitions):
     """Asks with a new client, because librdkafka remembers for minutes that a topic was missing."""
-    client = AdminClient({**COMMON, "allow.auto.create.topics": False})
+    client = create(AdminClient, {**COMMON, "allow.auto.create.topics": False})
     ends = client.list_offsets({TopicPartition(name, number): OffsetSpec.latest() for number in range(partitions)})
     return all([outcome(lambda: end.result().offset) == 0 for end in ends.values()])
 
@@ -68,12 +85,12 @@ def topic(partitions=1, records=0, config={}):
 
 
 def producer(settings={}):
-    return kafka.Producer({**COMMON, **settings})
+    return create(kafka.Producer, {**COMMON, **settings})
 
 
 def consumer(settings={}):
     defaults = {"group.id": fresh(), "auto.offset.reset": "earliest", "fetch.wait.max.ms": 10}
-    return kafka.Consumer({**COMMON, **defaults, **settings})
+    return create(kafka.Consumer, {**COMMON, **defaults, **settings})
 
 
 def send(client, to, records, show=lambda sent: sent.offset()):
@@ -233,7 +250,7 @@ def reports():
     to = topic()
     client = producer({"delivery.report.only.error": True, "topic.metadata.propagation.max.ms": 100})
     yield "delivery.report.only.error", send(client, to, [{}, {"partition": 9}])[0]
-    client = kafka.Producer({"message.timeout.ms": 100, "log_level": 0})
+    client = create(kafka.Producer, {"message.timeout.ms": 100, "log_level": 0})
     yield "message.timeout.ms without an address", send(client, to, [{}])
     yield "enable.idempotence", send(producer({"enable.idempotence": True}), to, [{}] * 3)
 
@@ -370,7 +387,7 @@ def members():
     client.close()
     client = consumer({"test.mock.num.brokers": 1, "session.timeout.ms": 5000})
     [broker] = client.list_topics(timeout=90).brokers.values()
-    mock = {"bootstrap.servers": f"{broker.host}:{broker.port}"}
+    mock = {"bootstrap.servers": own(f"{broker.host}:{broker.port}")}
     send_one("t", mock)
     client.subscribe(["t"])
     yield "session.timeout.ms=5000 on a mock cluster", take(client)
@@ -458,7 +475,7 @@ def observing():
     [address] = {f"{node.host}:{node.port}" for node in nodes}
     yield (
         "the address in the metadata",
-        of in AdminClient({**COMMON, "bootstrap.servers": address}).list_topics(timeout=90).topics,
+        of in create(AdminClient, {**COMMON, "bootstrap.servers": own(address)}).list_topics(timeout=90).topics,
     )
 
 

@@ -2,7 +2,8 @@
 
 usage: settings.py CONFIGURATION.md
 
-The argument is librdkafka's own list of settings. No client gets an address, so none connects anywhere.
+The argument is librdkafka's own list of settings. Clients get only the settings in allowed.py, and no address. The
+others are only set on a configuration, which is then destroyed.
 """
 
 import ctypes
@@ -10,9 +11,7 @@ import re
 import sys
 from ctypes import c_char_p, c_int, c_size_t, c_void_p
 
-# With these a client of librdkafka could fill the log, send a signal, look for Kerberos, or ask a cloud for a token.
-WITHOUT_A_CLIENT = """debug log_level internal.termination.signal security.protocol
-    sasl.oauthbearer.metadata.authentication.type""".split()
+from allowed import ANY_VALUE, checked
 
 library = ctypes.CDLL(None)
 text = ctypes.create_string_buffer(512)
@@ -42,9 +41,10 @@ def set_one(scope, name, value, reads_back=False):
 
 def create(settings):
     for kind, more in enumerate([{}, {}, {"group.id": "g"}]):
+        chosen = checked({"log_level": "0", **more, **settings})
         conf = c_void_p(call("conf_new", c_void_p))
         client = None
-        if all(put("conf", conf, *pair) == "accepted" for pair in {"log_level": "0", **more, **settings}.items()):
+        if all(put("conf", conf, *pair) == "accepted" for pair in chosen.items()):
             client = call("new", c_void_p, min(kind, 1), conf, text, c_size_t(512))
         call("destroy" if client else "conf_destroy", None, c_void_p(client) if client else conf)
         pairs = " ".join(f"{name}={value}" for name, value in settings.items())
@@ -69,7 +69,7 @@ for name, _, allowed, default, *description in rows:
     for value in (value if value is None else str(value) for value in valid + odd):
         for scope, prefix in (("conf", ""), ("conf", "topic."), ("topic_conf", "")):
             set_one(scope, prefix + name, value)
-    for value in valid if name not in WITHOUT_A_CLIENT else []:
+    for value in valid if name in ANY_VALUE else []:
         create({name: str(value)})
 
 for name, values in {
@@ -104,7 +104,6 @@ for name, value in [
 
 SASL = "security.protocol=sasl_plaintext sasl.mechanisms="
 USER = " sasl.username=u sasl.password=p"
-OIDC = SASL + "OAUTHBEARER sasl.oauthbearer.method=oidc"
 for line in [
     *(
         SASL + name + user
@@ -113,10 +112,6 @@ for line in [
     ),
     "sasl.mechanisms=NOPE",
     "security.protocol=sasl_ssl sasl.mechanisms=NOPE",
-    SASL + "OAUTHBEARER",
-    # librdkafka refuses these before it asks for a token.
-    OIDC,
-    OIDC + " sasl.oauthbearer.client.id=i sasl.oauthbearer.client.secret=s",
     "ssl.keystore.location=missing",
     "security.protocol=ssl",
     "security.protocol=ssl ssl.ca.location=missing",

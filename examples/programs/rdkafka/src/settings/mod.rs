@@ -189,6 +189,22 @@ mod tests {
         assert!(ALIASES.iter().all(|(alias, name)| find(alias).is_some_and(|row| row.0 == *name)));
     }
 
+    /// The comparison with librdkafka creates no client with these settings.
+    #[test]
+    fn oauth_needs_the_url_of_its_tokens_only_with_oidc() {
+        let mut settings = Settings::default();
+        settings.set("security.protocol", Some("sasl_plaintext")).unwrap();
+        for (name, value, is_valid) in [
+            ("sasl.mechanisms", "OAUTHBEARER", true),
+            ("sasl.oauthbearer.method", "oidc", false),
+            ("sasl.oauthbearer.client.id", "i", false),
+            ("sasl.oauthbearer.client.secret", "s", false),
+        ] {
+            settings.set(name, Some(value)).unwrap();
+            assert_eq!(settings.check(crate::base::Kind::Producer).is_ok(), is_valid, "{name}");
+        }
+    }
+
     #[test]
     fn a_refused_value_is_named_and_changes_nothing() {
         let mut settings = Settings::default();
