@@ -78,17 +78,16 @@ pub fn describe(home: &Path) -> String {
     let home = home.canonicalize().unwrap_or_default();
     let point =
         |line: &&str| line.split(' ').nth(1).filter(|point| home.starts_with(point)).map_or(0, str::len);
-    let disk = mounts
-        .lines()
-        .filter(|line| point(line) > 0)
-        .max_by_key(point)
-        .map_or(String::new(), |line| line.split(' ').step_by(2).take(2).collect::<Vec<_>>().join(" "));
+    let mount = mounts.lines().filter(|line| point(line) > 0).max_by_key(point).unwrap_or_default();
+    let [device, kind, options] = [0, 2, 3].map(|at| mount.split(' ').nth(at).unwrap_or("unknown"));
     // The length of a file that grows is synced through the journal, which takes as long as syncing the data.
-    let device = disk.split(' ').next().and_then(|device| device.rsplit('/').next()).unwrap_or_default();
+    // The journal has the kernel's name of the device, to which a name in /dev/mapper is a link.
+    let device = Path::new(device).canonicalize().unwrap_or_else(|_| device.into());
+    let device = device.file_name().unwrap_or_default().to_string_lossy();
     let has_journal = std::fs::read_dir("/proc/fs/jbd2").into_iter().flatten().flatten().any(|entry| {
         entry.file_name().to_string_lossy().rsplit_once('-').is_some_and(|(journal, _)| journal == device)
     });
-    let journal = match disk.ends_with("ext4") {
+    let journal = match kind == "ext4" {
         true if has_journal => " with a journal",
         true => " without a journal",
         false => "",
@@ -96,11 +95,11 @@ pub fn describe(home: &Path) -> String {
     let has_vaes = field(&cpu, "flags").split(' ').any(|flag| flag == "vaes");
     let memory_kib: u64 = field(&read("/proc/meminfo"), "MemTotal").trim_end_matches(" kB").parse().unwrap();
     format!(
-        "The machine has {cores} cores of an {} ({family}, {} VAES), {} GiB of memory, Linux {}, and {}{journal}.",
+        "The machine has {cores} cores of an {} ({family}, {} VAES), {} GiB of memory, Linux {}, and \
+         {kind}{journal}, mounted with `{options}`.",
         field(&cpu, "model name"),
         if has_vaes { "with" } else { "without" },
         memory_kib.div_ceil(1 << 20),
         read("/proc/sys/kernel/osrelease").split('-').next().unwrap_or_default().trim(),
-        disk.rsplit(' ').next().unwrap_or_default(),
     )
 }
