@@ -1,5 +1,5 @@
 # Runs all checks on Linux, and the tests on real Windows and macOS machines, which .ci/platforms can only imitate.
-name: platforms
+name: ci
 
 on:
   push:
@@ -18,6 +18,11 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
+        with:
+          # .ci/old-programs needs the commits of earlier versions.
+          fetch-depth: 0
+      - run: git config --global --add safe.directory "$PWD"
+      - run: cargo install --locked cargo-deny@0.19.0
       - run: .ci/run
 
   test:
