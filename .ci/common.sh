@@ -167,6 +167,12 @@ python_with() {
   realpath -s "$venv/bin/python"
 }
 
+# Installs the Python for the test that decrypts records of logstead.
+need_cipher() {
+  LOGSTEAD_PYTHON=$(python_with cipher cryptography==48.0.0)
+  export LOGSTEAD_PYTHON
+}
+
 # Prints the path of a Python with Confluent's client. Fails if it cannot be installed.
 confluent_python() {
   local venv=$target/confluent

@@ -137,8 +137,9 @@ fn kept(spec: &GroupSpec, shares: &Shares) -> usize {
 }
 
 #[test]
+#[ignore = "needs Kafka; .ci/run runs it"]
 fn assignments_match_kafkas_or_are_as_good() {
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     let mut random = Random(seed());
     let groups: Vec<GroupSpec> = (0..GROUPS).map(|_| random_group(&mut random)).collect();
     let (mut fresh, mut moved, mut same, mut more) = (0, 0, 0, 0);

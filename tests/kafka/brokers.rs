@@ -2,7 +2,7 @@
 //! a consumer and appends to them. Then they move back, logstead appends to them, and a broker of another
 //! Kafka version takes them over. Half of the topics are moved with the command line tool.
 //!
-//! The test needs Kafka's classes, see `tests/kafka/support/oracle.rs`, and prints a message when it skips.
+//! The tests need Kafka's classes: see `tests/kafka/support/oracle.rs`.
 //! `LOGSTEAD_SEED=n` repeats a run.
 
 use std::io::Write;
@@ -35,9 +35,6 @@ const TOLD: [Kind; 8] = [
 #[ignore = "starts real brokers, which takes half a minute for each Kafka version; .ci/run runs it"]
 fn topics_move_to_brokers_and_back() {
     let oracles = Oracle::all();
-    if oracles.is_empty() {
-        return;
-    }
     let seed = common::seed() / KINDS.len() as u64 * KINDS.len() as u64;
     let home = workplace();
     let mut topics: Vec<Grown> = TOLD.iter().map(|kind| Grown::told(seed, *kind, home.path())).collect();
@@ -52,6 +49,21 @@ fn topics_move_to_brokers_and_back() {
     }
     let records: usize = topics.iter().map(|topic| topic.lines().len()).sum();
     println!("{} topics, {records} records, through {} brokers and back", topics.len(), oracles.len());
+}
+
+/// A broker that started there would lack the commits that only the journal has.
+#[test]
+#[ignore = "starts a real broker twice; .ci/soak runs it"]
+fn a_broker_refuses_a_directory_with_a_journal() {
+    let (oracle, home) = (Oracle::find(), workplace());
+    let run =
+        |action| oracle.script("broker.sh").arg(action).arg(home.path()).output().unwrap().status.success();
+    assert!(run("start") && run("stop"));
+    std::fs::create_dir(home.path().join("data/logstead-journal")).unwrap();
+    let has_started = run("start");
+    run("kill9");
+    let log = std::fs::read_to_string(home.path().join("server.log")).unwrap();
+    assert!(!has_started && log.contains("logstead-journal"), "{log}");
 }
 
 /// A topic and the directory of its store.

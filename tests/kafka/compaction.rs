@@ -220,8 +220,9 @@ fn random(oracle: &Oracle, count: usize, home: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
+#[ignore = "needs Kafka; .ci/run runs it"]
 fn compaction_keeps_the_same_records_as_kafkas_cleaner() {
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     let home = tempfile::tempdir().unwrap();
     compare(&oracle, &random(&oracle, 20, home.path()), home.path());
 }
@@ -251,8 +252,9 @@ fn write_round(store: &Store, random: &mut Random) {
 }
 
 #[test]
+#[ignore = "needs Kafka; .ci/run runs it"]
 fn both_cleaners_agree_in_each_of_several_rounds_of_appends_aborts_and_compactions() {
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     let (home, mut random) = (tempfile::tempdir().unwrap(), Random(seed()));
     let (ours, clock) = (home.path().join("ours"), ManualClock::new(1_790_000_000_000));
     let properties = [
@@ -297,19 +299,15 @@ const MANY: usize = 212;
 #[test]
 #[ignore = "takes up to a minute; .ci/soak runs it"]
 fn compaction_keeps_the_same_records_as_kafkas_cleaner_in_two_hundred_directories() {
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     let home = tempfile::tempdir().unwrap();
     compare(&oracle, &random(&oracle, MANY, home.path()), home.path());
 }
 
 #[test]
 #[ignore = "takes up to a minute; .ci/soak runs it"]
-fn compaction_keeps_the_same_records_as_the_cleaner_of_kafka_3_9() {
-    if std::env::var_os("LOGSTEAD_SOAK").is_none() {
-        println!("skipped: takes a minute more; .ci/soak asks for it");
-        return;
-    }
-    let Some(oracle) = Oracle::of_line("3.9") else { return };
+fn compaction_keeps_the_same_records_as_the_cleaner_of_kafka_3_9_in_two_hundred_directories() {
+    let oracle = Oracle::of_line("3.9");
     let home = tempfile::tempdir().unwrap();
     compare(&oracle, &random(&oracle, MANY, home.path()), home.path());
 }

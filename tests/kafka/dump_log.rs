@@ -16,7 +16,7 @@ use crate::support::oracle::{Oracle, Seen, compare, problems, unpacked, workplac
 #[test]
 #[ignore = "takes up to a minute; .ci/run runs it"]
 fn random_directories_are_dumped_as_kafka_dumps_them() {
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     let home = workplace();
     let (_, cases) = oracle.random(common::cases(25, 100), common::seed() & 0xff_ffff, home.path());
     let files: Vec<PathBuf> = cases.iter().flat_map(|case| segments(&case.join("log"))).collect();
@@ -24,8 +24,9 @@ fn random_directories_are_dumped_as_kafka_dumps_them() {
 }
 
 #[test]
+#[ignore = "needs Kafka; .ci/run runs it"]
 fn a_batch_that_is_torn_at_any_byte_is_dumped_as_kafka_dumps_it() {
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     let home = workplace();
     // With this seed, the generator writes small batches with each codec, and markers of transactions.
     let (_, cases) = oracle.random(5, 77, home.path());
@@ -80,10 +81,11 @@ fn compare_dumps(oracle: &Oracle, files: &[PathBuf]) {
 }
 
 #[test]
+#[ignore = "needs Kafka; .ci/run runs it"]
 fn topics_move_between_a_store_and_the_directory_of_a_broker() {
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     let home = workplace();
-    let Some(broker) = unpacked("broker-4.x-clean.tar.zst", home.path()) else { return };
+    let broker = unpacked("broker-4.x-clean.tar.zst", home.path());
     let logstead = |line: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_logstead"));
         let output = command.args(["--dir", "store"]).args(line).current_dir(&broker).output().unwrap();

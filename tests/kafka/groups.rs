@@ -81,10 +81,11 @@ fn ours(store: &Store) -> Committed {
 const BROKERS: [&str; 4] = ["broker-3.9-clean", "broker-3.9-kill9", "broker-4.x-clean", "broker-4.x-kill9"];
 
 #[test]
+#[ignore = "needs Kafka; .ci/run runs it"]
 fn groups_of_a_real_broker_continue_at_their_committed_offsets() {
     for broker in BROKERS {
         let home = tempfile::tempdir().unwrap();
-        let Some(home) = unpacked(&format!("{broker}.tar.zst"), home.path()) else { return };
+        let home = unpacked(&format!("{broker}.tar.zst"), home.path());
         let expected = std::fs::read_to_string(home.join("expected.jsonl")).unwrap();
         let expected: Vec<Value> = expected.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         let theirs = committed(expected.iter().filter(|line| line["type"] == "committed"));
@@ -116,15 +117,16 @@ fn groups_of_a_real_broker_continue_at_their_committed_offsets() {
         assert!(!names.iter().any(|name| name == "g-deleted"), "{names:?}");
         store.close().unwrap();
         // This starts Kafka's classes, so it is done for one broker only.
-        let Some(oracle) = (broker == "broker-4.x-clean").then(Oracle::find).flatten() else { continue };
+        let Some(oracle) = (broker == "broker-4.x-clean").then(Oracle::find) else { continue };
         let decoded = committed(&offsets(&oracle, &home.join("data"), "committed"));
         assert_eq!(decoded, all, "{broker}: Kafka reads on in what we wrote behind it");
     }
 }
 
 #[test]
+#[ignore = "needs Kafka; .ci/run runs it"]
 fn kafkas_schemas_decode_what_our_groups_wrote() {
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
     let store = Store::open(&dir).unwrap();
@@ -184,8 +186,9 @@ fn kafkas_schemas_decode_what_our_groups_wrote() {
 }
 
 #[test]
+#[ignore = "needs Kafka; .ci/run runs it"]
 fn kafkas_schemas_decode_offsets_that_never_expire() {
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
     let store = Store::open(&dir).unwrap();

@@ -1,5 +1,4 @@
-//! Compares logstead with Kafka. Tests that need Kafka's classes print a message and pass where these are not
-//! installed: see `support/oracle.rs`.
+//! Compares logstead with Kafka. Tests that need Kafka's classes are ignored by default: see `README.md`.
 
 #![allow(
     clippy::unwrap_used,

@@ -20,9 +20,10 @@ fn record_lines(text: &str) -> Vec<&str> {
 }
 
 #[test]
+#[ignore = "needs Kafka; .ci/run runs it"]
 fn every_random_directory_of_kafkas_reads_as_kafka_reads_it() {
     let home = tempfile::tempdir().unwrap();
-    let Some(home) = unpacked("random-40.tar.zst", home.path()) else { return };
+    let home = unpacked("random-40.tar.zst", home.path());
     let logs = named(&home, "log");
     assert!(logs.len() > 30, "{}", logs.len());
     for log in &logs {
@@ -43,9 +44,9 @@ fn every_random_directory_of_kafkas_reads_as_kafka_reads_it() {
 #[test]
 #[ignore = "takes up to a minute; .ci/run runs it"]
 fn times_are_found_where_kafka_finds_them() {
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     let home = tempfile::tempdir().unwrap();
-    let Some(random) = unpacked("random-40.tar.zst", home.path()) else { return };
+    let random = unpacked("random-40.tar.zst", home.path());
     let mut dirs = sample(named(&random, "log"), 3);
     dirs.extend(sample(0..16, 3).into_iter().map(|seed| stories::tell(seed).put(home.path())));
     let mut random = Random(7);
@@ -114,15 +115,15 @@ fn continue_directory(dir: &Path) -> Vec<String> {
 #[test]
 #[ignore = "takes up to a minute; .ci/run runs it"]
 fn kafka_finds_nothing_wrong_in_its_own_directories_that_we_continued() {
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     let home = tempfile::tempdir().unwrap();
-    let Some(random) = unpacked("random-40.tar.zst", home.path()) else { return };
+    let random = unpacked("random-40.tar.zst", home.path());
     let mut dirs = sample(named(&random, "log"), 3);
     // This topic allows only three index entries per segment. The directory does not contain that setting, so
     // logstead adds more, and Kafka cannot close such a segment.
     dirs.retain(|dir| !dir.to_str().unwrap().contains("index-full"));
     for broker in ["broker-3.9-clean", "broker-3.9-kill9", "broker-4.x-clean", "broker-4.x-kill9"] {
-        let Some(home) = unpacked(&format!("{broker}.tar.zst"), home.path()) else { return };
+        let home = unpacked(&format!("{broker}.tar.zst"), home.path());
         dirs.extend(named(&home, "data"));
     }
     let ours: Vec<Vec<String>> = dirs.iter().map(|dir| continue_directory(dir)).collect();
@@ -172,8 +173,9 @@ fn old_segments() -> Vec<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "needs Kafka; .ci/run runs it"]
 fn kafka_finds_nothing_wrong_in_old_segments_that_we_recovered_and_continued() {
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     let home = tempfile::tempdir().unwrap();
     let mut dirs = Vec::new();
     for (i, segment) in old_segments().iter().enumerate() {
@@ -208,10 +210,10 @@ fn kafka_finds_nothing_wrong_in_old_segments_that_we_recovered_and_continued() {
 #[ignore = "takes up to a minute; .ci/run runs it"]
 fn verify_finds_nothing_wrong_in_kafkas_directories_and_checkpoints_of_them_hold_the_same() {
     let home = tempfile::tempdir().unwrap();
-    let Some(random) = unpacked("random-40.tar.zst", home.path()) else { return };
+    let random = unpacked("random-40.tar.zst", home.path());
     let mut dirs = named(&random, "log");
     for broker in ["broker-3.9-clean", "broker-3.9-kill9", "broker-4.x-clean", "broker-4.x-kill9"] {
-        let Some(home) = unpacked(&format!("{broker}.tar.zst"), home.path()) else { return };
+        let home = unpacked(&format!("{broker}.tar.zst"), home.path());
         dirs.extend(named(&home, "data"));
     }
     let mut batches = 0;

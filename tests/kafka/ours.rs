@@ -20,20 +20,15 @@ use crate::support::stories::{KINDS, State, Story, tell};
 const CHECKSUM_POSITION: usize = 17;
 
 #[test]
+#[ignore = "needs Kafka; .ci/run runs it"]
 fn kafka_accepts_a_few_random_directories_and_reads_the_same() {
-    let oracles = Oracle::all();
-    if !oracles.is_empty() {
-        judge(&oracles, KINDS.len() as u64);
-    }
+    judge(&Oracle::all(), KINDS.len() as u64);
 }
 
 #[test]
 #[ignore = "takes up to a minute; .ci/soak runs it"]
 fn kafka_accepts_two_hundred_random_directories_and_reads_the_same() {
-    let oracles = Oracle::all();
-    if !oracles.is_empty() {
-        judge(&oracles, if common::soak() { 2_000 } else { 200 });
-    }
+    judge(&Oracle::all(), if common::soak() { 2_000 } else { 200 });
 }
 
 #[test]

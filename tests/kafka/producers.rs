@@ -168,9 +168,10 @@ fn kafka_and_we_agree(goldens: &[Golden], home: &Path) -> (usize, usize) {
 }
 
 #[test]
+#[ignore = "needs Kafka; .ci/run runs it"]
 fn random_directories_of_kafkas_have_the_same_producers_and_committed_records() {
     let home = tempfile::tempdir().unwrap();
-    let Some(random) = unpacked("random-40.tar.zst", home.path()) else { return };
+    let random = unpacked("random-40.tar.zst", home.path());
     let (aborted, producers) = kafka_and_we_agree(&goldens(&random, "log"), home.path());
     println!("{aborted} records are not committed, {producers} producers known");
     assert!(aborted > 10 && producers > 10, "{aborted} {producers}");
@@ -182,7 +183,7 @@ fn directories_of_brokers_have_the_same_producers_and_committed_records() {
     let home = tempfile::tempdir().unwrap();
     let mut all = (0, 0);
     for broker in ["broker-3.9-clean", "broker-3.9-kill9", "broker-4.x-clean", "broker-4.x-kill9"] {
-        let Some(dir) = unpacked(&format!("{broker}.tar.zst"), home.path()) else { return };
+        let dir = unpacked(&format!("{broker}.tar.zst"), home.path());
         let found = kafka_and_we_agree(&goldens(&dir, "data"), home.path());
         all = (all.0 + found.0, all.1 + found.1);
     }
@@ -321,8 +322,9 @@ fn write_store(seed: u64, dir: &Path) -> Vec<usize> {
 }
 
 #[test]
+#[ignore = "needs Kafka; .ci/run runs it"]
 fn snapshots_are_those_that_kafka_writes_for_the_same_batches() {
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     let home = tempfile::tempdir().unwrap();
     let mut compared = 0;
     for seed in 0..6 {

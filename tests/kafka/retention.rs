@@ -11,6 +11,7 @@ use crate::dump;
 use crate::support::oracle::{Oracle, compare, problems};
 
 #[test]
+#[ignore = "needs Kafka; .ci/run runs it"]
 fn kafka_retains_what_we_retain_in_a_few_stores() {
     retain_and_compare(0..4);
 }
@@ -26,7 +27,7 @@ fn kafka_retains_what_we_retain_in_thirty_stores() {
 /// checks the files of logstead.
 fn retain_and_compare(seeds: std::ops::Range<u64>) {
     const NOW: u64 = 1_700_000_000_000;
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     let home = tempfile::tempdir().unwrap();
     let mut ours = Vec::new();
     let mut went = 0;

@@ -20,6 +20,7 @@ const ROOT: &str = "/s/data";
 const TOPICS: usize = 60;
 
 #[test]
+#[ignore = "needs Kafka; .ci/run runs it"]
 fn the_same_input_gives_the_same_bytes() {
     let seed = seed();
     for oracle in Oracle::all() {

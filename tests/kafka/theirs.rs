@@ -15,8 +15,9 @@ use crate::support::oracle::{Oracle, Seen, compare, keep, problems, workplace};
 use crate::support::reading::{as_kafka_saw_it, read};
 
 #[test]
+#[ignore = "needs Kafka; .ci/run runs it"]
 fn we_read_a_few_random_directories_as_kafka_does() {
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     read_random(&oracle, 20);
 }
 

@@ -14,6 +14,7 @@ use crate::dump;
 use crate::support::oracle::{Oracle, compare, keep, problems, workplace};
 
 #[test]
+#[ignore = "needs Kafka; .ci/run runs it"]
 fn kafka_accepts_a_few_random_directories_with_transactions() {
     judge(common::cases(3, 6));
 }
@@ -32,9 +33,6 @@ struct Dir {
 
 fn judge(count: u64) {
     let oracles = Oracle::all();
-    if oracles.is_empty() {
-        return;
-    }
     let first = common::seed();
     let home = workplace();
     in_parallel(count as usize, |i| {

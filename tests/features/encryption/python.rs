@@ -1,7 +1,6 @@
 //! A second implementation, in Python, reads what logstead has encrypted, and logstead reads what it has encrypted.
 //!
-//! `LOGSTEAD_PYTHON` names a Python that must have the package `cryptography`. Without it `python3` is used, and the
-//! test is skipped if the package is missing.
+//! `LOGSTEAD_PYTHON` names a Python that must have the package `cryptography`. Without it `python3` is used.
 
 use std::io::Write;
 use std::path::Path;
@@ -13,15 +12,6 @@ use serde_json::{Value, json};
 
 const PASSPHRASE: &str = "correct horse battery staple";
 const SALT: &str = "notes of ada";
-
-fn python() -> Option<String> {
-    let required = std::env::var("LOGSTEAD_PYTHON").ok();
-    let python = required.clone().unwrap_or_else(|| "python3".to_owned());
-    let found = Command::new(&python).args(["-c", "import cryptography"]).stderr(Stdio::null()).status();
-    let has_package = found.is_ok_and(|status| status.success());
-    assert!(has_package || required.is_none(), "{python} does not have the package cryptography");
-    has_package.then_some(python)
-}
 
 /// Runs `encryption_python.py` on the file of partition 1 of the topic `notes`.
 fn run(python: &str, command: &str, store: &Path, input: &str) -> String {
@@ -59,11 +49,9 @@ fn records(store: &Store) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "needs Python with the package cryptography; .ci/run runs it"]
 fn a_second_implementation_reads_and_writes_the_same_records() {
-    let Some(python) = python() else {
-        println!("skipped: python3 does not have the package cryptography");
-        return;
-    };
+    let python = std::env::var("LOGSTEAD_PYTHON").unwrap_or_else(|_| "python3".to_owned());
     let dir = tempfile::tempdir().unwrap();
     let key = Key::from_passphrase(PASSPHRASE, SALT.as_bytes());
     let open = || Store::options().keyring(key.clone()).open(dir.path()).unwrap();

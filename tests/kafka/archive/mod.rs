@@ -9,8 +9,9 @@ use crate::common::{copy_dir, manual};
 use crate::support::oracle::{Oracle, problems, workplace};
 
 #[test]
+#[ignore = "needs Kafka; .ci/run runs it"]
 fn kafka_accepts_restored_and_repaired_stores() {
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     let (home, clock) = (workplace(), ManualClock::new(1_700_000_000_000));
     let (path, options) = (|name: &str| home.path().join(name), manual(&clock));
     let (store, place) = (options.clone().open(path("data")).unwrap(), Directory::new(path("archive")));

@@ -56,7 +56,7 @@ fn assert_same(scripts: &[Value]) {
 }
 
 fn compare_random(count: u64) {
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     let first = seed();
     let scripts = ask_kafka(&oracle, (0..count).map(|i| random::script(first.wrapping_add(i))).collect());
     if let Some(file) = std::env::var_os("LOGSTEAD_RECORD") {
@@ -105,7 +105,7 @@ fn each_intended_difference_is_in_the_guide() {
 #[test]
 #[ignore = "starts a broker; .ci/soak runs it"]
 fn kafka_still_differs_as_recorded() {
-    let Some(oracle) = Oracle::find() else { return };
+    let oracle = Oracle::find();
     for (now, recorded) in ask_kafka(&oracle, differences()).iter().zip(differences()) {
         assert_eq!(now["answers"], recorded["answers"], "{}", recorded["name"]);
     }

@@ -1,8 +1,6 @@
-//! Runs Kafka's own classes with `tests/kafka/oracle/oracle.sh`, if everything that it needs is installed.
+//! Runs Kafka's own classes with `tests/kafka/oracle/oracle.sh`.
 //!
-//! If something is missing, the test prints that and passes. With the environment variable
-//! `LOGSTEAD_ORACLE=required` it fails instead, and with `LOGSTEAD_ORACLE=never` Kafka's classes are not
-//! used.
+//! A test that uses them is marked `#[ignore]`. If it is run where they are not installed, it fails.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -26,37 +24,28 @@ fn cache() -> Option<PathBuf> {
     std::env::var_os("KAFKA_ORACLE_HOME").map(PathBuf::from).or_else(default)
 }
 
-/// Says why a test is skipped, or fails if that is not allowed.
-fn skip(why: &str) {
-    assert!(std::env::var("LOGSTEAD_ORACLE").as_deref() != Ok("required"), "required, but {why}");
-    eprintln!("skipped: {why}");
+/// The checks set `LOGSTEAD_ORACLE=never` for a plain `cargo test`, which must pass without Kafka.
+fn check_allowed() {
+    let is_forbidden = std::env::var("LOGSTEAD_ORACLE").as_deref() == Ok("never");
+    assert!(!is_forbidden, "LOGSTEAD_ORACLE is never, but this test needs Kafka: mark it with #[ignore]");
 }
 
 impl Oracle {
-    /// The newest version, if it is installed.
-    pub(crate) fn find() -> Option<Oracle> {
+    /// Returns the newest version.
+    pub(crate) fn find() -> Oracle {
         Oracle::of_line(LINES[0])
     }
 
-    /// All versions that are installed.
     pub(crate) fn all() -> Vec<Oracle> {
-        LINES.into_iter().filter_map(Oracle::of_line).collect()
+        LINES.into_iter().map(Oracle::of_line).collect()
     }
 
-    pub(crate) fn of_line(line: &'static str) -> Option<Oracle> {
-        let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/kafka/oracle");
-        let wanted = std::env::var("LOGSTEAD_ORACLE").unwrap_or_default();
-        let why = if wanted == "never" {
-            "LOGSTEAD_ORACLE=never".to_owned()
-        } else if !has_jars(line) {
-            format!("Kafka {line} is not here: run tests/kafka/oracle/setup.sh")
-        } else if Command::new("java").arg("-version").stderr(Stdio::null()).status().is_err() {
-            "there is no java".to_owned()
-        } else {
-            return Some(Oracle { tools, line });
-        };
-        skip(&why);
-        None
+    pub(crate) fn of_line(line: &'static str) -> Oracle {
+        check_allowed();
+        assert!(has_jars(line), "Kafka {line} is not here: run tests/kafka/oracle/setup.sh");
+        let java = Command::new("java").arg("-version").stderr(Stdio::null()).status();
+        assert!(java.is_ok(), "java is not installed");
+        Oracle { tools: Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/kafka/oracle"), line }
     }
 
     pub(crate) fn line(&self) -> &'static str {
@@ -260,19 +249,17 @@ pub(crate) fn keep(dir: &Path, name: &str) -> PathBuf {
     kept
 }
 
-/// Unpacks one of the archives that `data.sh` makes. Prints a message and returns `None` if it is missing.
-pub(crate) fn unpacked(name: &str, into: &Path) -> Option<PathBuf> {
-    let Some(archive) = cache().map(|cache| cache.join("data").join(name)).filter(|file| file.exists())
-    else {
-        skip(&format!("{name} is not here: run tests/kafka/oracle/data.sh"));
-        return None;
-    };
+/// Unpacks one of the archives that `data.sh` makes.
+pub(crate) fn unpacked(name: &str, into: &Path) -> PathBuf {
+    check_allowed();
+    let archive = cache().map(|cache| cache.join("data").join(name)).filter(|file| file.exists());
+    let archive = archive.unwrap_or_else(|| panic!("{name} is not here: run tests/kafka/oracle/data.sh"));
     let home = into.join(name.trim_end_matches(".tar.zst"));
     std::fs::create_dir(&home).unwrap();
     let tar =
         Command::new("tar").arg("-C").arg(&home).args(["--zstd", "-xSf"]).arg(&archive).status().unwrap();
     assert!(tar.success(), "{}", archive.display());
-    Some(home)
+    home
 }
 
 /// All directories with this name below `home`, sorted.

@@ -125,10 +125,10 @@ fn values(prometheus: &Prometheus, query: &str) -> Vec<f64> {
 }
 
 #[test]
+#[ignore = "needs Prometheus; .ci/run runs it"]
 fn every_query_of_the_dashboard_and_every_alert_rule_has_data() {
-    if ["prometheus", "promtool"].iter().any(|name| Command::new(name).arg("--version").output().is_err()) {
-        eprintln!("skipped: prometheus is not installed (Debian: apt-get install prometheus)");
-        return;
+    for name in ["prometheus", "promtool"] {
+        assert!(Command::new(name).arg("--version").output().is_ok(), "{name} is not installed");
     }
     let dir = tempfile::tempdir().unwrap();
     let (_shop, address) = start_shop();

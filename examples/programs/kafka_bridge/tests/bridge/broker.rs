@@ -16,7 +16,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use crate::common::{ANSWER, in_kafka};
 use crate::secure;
 
-static BROKER: LazyLock<Option<RwLock<Broker>>> = LazyLock::new(|| Broker::start().map(RwLock::new));
+static BROKER: LazyLock<RwLock<Broker>> = LazyLock::new(|| RwLock::new(Broker::start()));
 
 pub(crate) struct Broker {
     script: PathBuf,
@@ -30,26 +30,20 @@ pub(crate) struct Broker {
 }
 
 impl Broker {
-    /// Returns the broker for a test that has topics and a name of its own. Prints why there is none if Kafka's classes
-    /// are not installed. With `LOGSTEAD_ORACLE=required` that is a failure.
-    pub(crate) fn shared() -> Option<RwLockReadGuard<'static, Broker>> {
-        Some(BROKER.as_ref()?.read().unwrap_or_else(PoisonError::into_inner))
+    /// Returns the broker for a test that has topics and a name of its own.
+    pub(crate) fn shared() -> RwLockReadGuard<'static, Broker> {
+        BROKER.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns it for a test that kills it.
-    pub(crate) fn alone() -> Option<RwLockWriteGuard<'static, Broker>> {
-        Some(BROKER.as_ref()?.write().unwrap_or_else(PoisonError::into_inner))
+    pub(crate) fn alone() -> RwLockWriteGuard<'static, Broker> {
+        BROKER.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn start() -> Option<Broker> {
+    fn start() -> Broker {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/kafka/oracle/broker.sh");
-        let wanted = std::env::var("LOGSTEAD_ORACLE").unwrap_or_default();
         let java = Command::new("java").arg("-version").stderr(Stdio::null()).status().is_ok();
-        if wanted == "never" || !script.exists() || !java {
-            assert!(wanted != "required", "required, but java or {} is missing", script.display());
-            eprintln!("skipped: this needs java and tests/kafka/oracle");
-            return None;
-        }
+        assert!(java && script.exists(), "this test needs java and {}", script.display());
         let home = tempfile::tempdir().unwrap().keep();
         // Its input ends with this program.
         let clean = r#"trap '' INT; read -r _; "$0" kill9 "$1"; rm -rf "$1""#;
@@ -62,7 +56,7 @@ impl Broker {
         broker.address =
             broker.run("start", &settings.map(|setting| ["--broker", setting]).concat()).trim().to_owned();
         broker.secure_address = secure::add_listener(&broker.home);
-        Some(broker)
+        broker
     }
 
     pub(crate) fn start_again(&mut self) {

@@ -11,8 +11,9 @@ use crate::broker::Broker;
 use crate::common::{bridge, copy, fail, finish, in_store, mismatch, record, store_with, text, until, write};
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn a_position_counts_only_for_the_topic_of_the_store_that_it_was_saved_for() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     let (first, second) = (store_with("twin", "a b"), store_with("twin", "x y z"));
     let [of_first, of_second] = [&first, &second].map(|store| broker.bridge(store, "twin").to_kafka("twin"));
     let mut running = of_first.start().unwrap();
@@ -37,8 +38,9 @@ fn a_position_counts_only_for_the_topic_of_the_store_that_it_was_saved_for() {
 }
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn a_restored_store_is_noticed_even_after_it_has_grown_past_the_position() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     let home = tempfile::tempdir().unwrap();
     let (data, backup) = (home.path().join("data"), home.path().join("backup"));
     let store = Store::open(&data).unwrap();
@@ -71,8 +73,9 @@ fn a_restored_store_is_noticed_even_after_it_has_grown_past_the_position() {
 }
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn a_target_that_was_created_again_is_noticed() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     let store = store_with("target", "a b");
     let to_kafka = broker.bridge(&store, "target").to_kafka("target");
     let mut running = to_kafka.start().unwrap();
@@ -99,8 +102,9 @@ fn a_target_that_was_created_again_is_noticed() {
 }
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn a_source_that_was_created_again_in_kafka_is_noticed_even_with_more_records() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     broker.create("source", 1, &[]);
     broker.write("source", 0, "a b");
     let store = Store::in_memory().unwrap();
@@ -118,8 +122,9 @@ fn a_source_that_was_created_again_in_kafka_is_noticed_even_with_more_records() 
 }
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn retention_is_an_error_only_where_it_has_deleted_what_was_not_copied() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     let (store, other) = (store_with("retained", "a b"), Store::in_memory().unwrap());
     let to_kafka = broker.bridge(&store, "retained").to_kafka("retained");
     let from_kafka = broker.bridge(&other, "retained").from_kafka("retained");
@@ -145,8 +150,9 @@ fn retention_is_an_error_only_where_it_has_deleted_what_was_not_copied() {
 }
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn new_partitions_and_compaction_do_not_disturb_a_bridge_that_runs() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     let store = Store::in_memory().unwrap();
     let topic =
         store.create_topic("grows", TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
@@ -173,8 +179,9 @@ fn new_partitions_and_compaction_do_not_disturb_a_bridge_that_runs() {
 }
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn positions_of_earlier_versions_are_found_in_every_partition() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     let store = store_with("older", "a b c d");
     broker.create("older-positions", 3, &[("cleanup.policy", "compact")]);
     broker.write("older-positions", 1, "older-0=1");
@@ -197,8 +204,9 @@ fn positions_of_earlier_versions_are_found_in_every_partition() {
 }
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn a_bridge_without_its_positions_does_not_copy_records_again() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     let (store, other) = (store_with("renamed", "a b"), Store::in_memory().unwrap());
     let to_kafka = |name| broker.bridge(&store, name).to_kafka("renamed");
     let from_kafka = |name| broker.bridge(&other, name).from_kafka("renamed");

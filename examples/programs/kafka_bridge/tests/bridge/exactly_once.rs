@@ -18,7 +18,7 @@ use rdkafka::producer::{DefaultProducerContext, Producer, ThreadedProducer};
 /// The bridge is killed this often in each direction. In every eighth of these runs the broker is killed first, and the
 /// bridge has to continue when it is back.
 fn kills(count: usize) {
-    let Some(mut broker) = Broker::alone() else { return };
+    let mut broker = Broker::alone();
     let mut random = Random::new();
     to_kafka(&mut broker, count, &mut random);
     from_kafka(&mut broker, count, &mut random);
@@ -181,6 +181,7 @@ fn from_kafka(broker: &mut Broker, kills: usize, random: &mut Random) {
 }
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn a_few_kills_lose_and_repeat_nothing() {
     kills(3);
 }

@@ -11,8 +11,9 @@ use crate::broker::Broker;
 use crate::common::{ANSWER, bridge, copy, in_store, store_with, text, until, write};
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn the_earlier_of_two_bridges_with_one_name_ends() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     let (store, other) = (store_with("rivals", "a"), Store::in_memory().unwrap());
     let to_kafka = broker.bridge(&store, "rivals").to_kafka("rivals");
     let from_kafka = broker.bridge(&other, "rivals").from_kafka("rivals");
@@ -34,8 +35,9 @@ fn the_earlier_of_two_bridges_with_one_name_ends() {
 }
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn records_as_large_as_their_topic_allows_arrive_and_small_limits_are_kept() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     let store = store_with("large", &"x".repeat(1_040_000));
     store.create_topic("small", TopicConfig::keep_all().max_message_bytes(2_000)).unwrap();
     (0..30).for_each(|_| write(&store, "small", 0, &"y".repeat(500)));
@@ -44,8 +46,9 @@ fn records_as_large_as_their_topic_allows_arrive_and_small_limits_are_kept() {
 }
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn a_record_that_kafka_refuses_ends_the_bridge_with_the_cause() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     let cases = [
         ("refuses-size", ("max.message.bytes", "200"), "max.message.bytes"),
         ("refuses-time", ("message.timestamp.before.max.ms", "1000"), "message.timestamp"),
@@ -77,7 +80,7 @@ fn a_bridge_without_a_cluster_says_so() {
 #[test]
 #[ignore = "waits until the broker aborts a transaction; .ci/soak runs it"]
 fn a_bridge_that_was_paused_for_longer_than_a_transaction_may_take_continues() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
     store.create_topic("paused", TopicConfig::keep_all()).unwrap();
@@ -111,8 +114,9 @@ fn a_bridge_that_was_paused_for_longer_than_a_transaction_may_take_continues() {
 }
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn skipping_a_record_that_the_store_refuses_skips_no_other() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     let store = Store::in_memory().unwrap();
     store.create_topic("narrow", TopicConfig::keep_all().max_message_bytes(1_024)).unwrap();
     broker.create("narrow", 1, &[]);
@@ -125,8 +129,9 @@ fn skipping_a_record_that_the_store_refuses_skips_no_other() {
 }
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn batches_fit_into_a_topic_in_kafka_that_takes_less_than_that_of_the_store() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     broker.create("small-batches", 1, &[("max.message.bytes", "20000")]);
     let store = store_with("small-batches", &vec!["x".repeat(1_000); 100].join(" "));
     assert_eq!(copy(&broker.bridge(&store, "small-batches").to_kafka("small-batches")).unwrap(), 100);

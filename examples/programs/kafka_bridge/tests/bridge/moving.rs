@@ -15,8 +15,9 @@ use crate::common::{
 };
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn the_move_of_the_manual_has_no_gap_and_no_repetition() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
     store.create_topic("shop", TopicConfig::keep_all().partitions(2)).unwrap();
@@ -85,8 +86,9 @@ fn the_move_of_the_manual_has_no_gap_and_no_repetition() {
 }
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn a_group_gets_exactly_its_unread_records_however_the_offsets_differ() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     let (store, mut random) = (Store::in_memory().unwrap(), Random::new());
     // Each partition is another random case.
     let partitions = 6;
@@ -146,8 +148,9 @@ fn a_group_gets_exactly_its_unread_records_however_the_offsets_differ() {
 }
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn a_move_waits_for_the_bridge_and_is_refused_if_unread_records_are_gone() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     let store = store_with("ahead", "a b c d");
     let (bridge, group) = (broker.bridge(&store, "ahead").to_kafka("ahead"), store.group("ahead"));
     let refusal = || bridge.move_group("ahead").unwrap_err().to_string();
@@ -172,7 +175,7 @@ fn a_move_waits_for_the_bridge_and_is_refused_if_unread_records_are_gone() {
 #[test]
 #[ignore = "waits for a minute; .ci/soak runs it"]
 fn a_move_is_refused_if_no_bridge_copies_what_the_group_has_read() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     let store = store_with("alone", "a");
     store.group("alone").commit_offsets([("alone", 0, 1)]).unwrap();
     let why = broker.bridge(&store, "alone").to_kafka("alone").move_group("alone").unwrap_err();
@@ -180,8 +183,9 @@ fn a_move_is_refused_if_no_bridge_copies_what_the_group_has_read() {
 }
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn a_group_moves_although_either_side_was_compacted() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     let store = Store::in_memory().unwrap();
     store.create_topic("compacted", TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
     let eager = [("cleanup.policy", "compact"), ("segment.ms", "1"), ("min.cleanable.dirty.ratio", "0")];
@@ -212,8 +216,9 @@ fn a_group_moves_although_either_side_was_compacted() {
 }
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn encrypted_topics_are_copied_with_their_keys_and_not_without() {
-    let Some(broker) = Broker::shared() else { return };
+    let broker = Broker::shared();
     let home = tempfile::tempdir().unwrap();
     let [data, vault, back, keys] = ["data", "vault", "back", "keys"].map(|name| home.path().join(name));
     std::fs::write(&keys, "2a".repeat(32) + "\n").unwrap();

@@ -47,8 +47,9 @@ pub(crate) fn add_listener(home: &Path) -> String {
 }
 
 #[test]
+#[ignore = "starts a broker; .ci/run runs it"]
 fn tls_and_sasl_work_by_the_names_of_kafkas_settings_and_a_refusal_ends_the_bridge() {
-    let Some(mut broker) = Broker::alone() else { return };
+    let mut broker = Broker::alone();
     if !broker.has_restarted {
         broker.kill();
         broker.start_again();

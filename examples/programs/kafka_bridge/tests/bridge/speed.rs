@@ -25,7 +25,7 @@ const SETTINGS: [(&str, &str); 4] = [
 #[test]
 #[ignore = "measures the speed; run it by hand on an idle machine"]
 fn the_bridge_sends_at_least_four_fifths_of_what_rdkafka_alone_sends() {
-    let Some(broker) = Broker::alone() else { return };
+    let broker = Broker::alone();
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
     let row = |i: usize| {
