@@ -101,7 +101,7 @@ pub(super) struct Writer {
     confirmed_at: Instant,
     /// Whether the current round has put off that check until it has something to put.
     is_unconfirmed: bool,
-    /// Whether nobody waits for the current round.
+    /// Is true if no caller waits for the current round.
     has_no_caller: bool,
     /// The round that has all that the store had when it was last asked for changes.
     up_to_date: Option<Header>,
@@ -156,7 +156,7 @@ impl Writer {
         self.audited = None;
     }
 
-    /// Notes that nobody waits for the next round. In an idle store it takes no cut and makes no request.
+    /// Notes that no caller waits for the next round. In an idle store it takes no cut and makes no request.
     pub(super) fn expect_no_caller(&mut self) {
         self.is_unconfirmed = self.confirmed_at.elapsed() < IDLE_CHECK_INTERVAL;
         self.has_no_caller = true;
