@@ -9,7 +9,8 @@ impl TopicConfig {
     pub(crate) const QUEUE_MAX_BYTES: &str = "logstead.queue.max.bytes";
 
     /// Returns settings with which a topic is a queue: it keeps records until `group` has committed them, in at most
-    /// `max_bytes` for each partition. Unlike [`TopicConfig::buffer_for`], it never drops unread records.
+    /// `max_bytes` for each partition. Unlike [`TopicConfig::buffer_for`], it never drops unread records. The group
+    /// begins at the first record, unless `auto.offset.reset` is set.
     ///
     /// A record is accepted only if there is room for it, before compression. Otherwise its sender waits, and then gets
     /// an error for which [`Error::is_full`](crate::Error::is_full) is true:

@@ -27,6 +27,14 @@ fn read(site: &Site, count: usize) {
 }
 
 #[test]
+fn the_group_of_a_queue_gets_the_jobs_from_before_its_first_start() {
+    let site = Site::manual();
+    site.store.producer().unwrap().send_all([job("q"); 3]).unwrap();
+    assert_eq!(["g", "other"].map(|group| site.store.group(group).lag_of(["q"]).unwrap().total), [3, 0]);
+    read(&site, 3);
+}
+
+#[test]
 fn an_application_moves_more_than_their_size_from_one_queue_to_another() {
     for (exactly_once, threads) in [(false, 1), (true, 1), (true, 2)] {
         let (site, app) = (Site::with_threads(), Builder::new("app"));
