@@ -3,6 +3,7 @@
 //! Each `poll` first does what the group requires, if the consumer belongs to one. Then it visits the
 //! partitions in turn and reads from their logs, up to the high watermark.
 
+mod awaited;
 mod batches;
 mod commit;
 mod gaps;
@@ -27,7 +28,7 @@ use crate::log::{Log, LogEnv, Records, stable_ends};
 use crate::sync::{Arc, AtomicBool, Notify, Ordering};
 use crate::time::sleep_for;
 use crate::topic::{TopicInner, Topics};
-use crate::types::Offset;
+use crate::types::{Offset, TopicPartition};
 pub use batches::Batches;
 pub use gaps::Gap;
 use gaps::Gaps;
@@ -82,9 +83,13 @@ pub struct Consumer {
     gaps: Gaps,
     /// The library drives this consumer, and has to learn at once when a position moves without records.
     is_driven: bool,
+    wants_sync: Option<Box<WantsSync>>,
     /// Keeps the store open.
     _store: Arc<dyn Any + Send + Sync>,
 }
+
+/// Says whether so many records of a partition, which are written and not committed, are worth a sync.
+type WantsSync = dyn Fn(&TopicPartition, u64) -> bool + Send + Sync;
 
 /// Wakes a consumer that waits in [`Consumer::poll`]. It is cheap to clone and can be used from any thread.
 #[derive(Clone, Debug)]
@@ -126,6 +131,7 @@ impl Consumer {
             has_unstarted: false,
             gaps: Gaps::default(),
             is_driven: false,
+            wants_sync: None,
             _store: store,
         })
     }
@@ -381,6 +387,11 @@ impl Consumer {
         partitions.into_iter().map(|(name, partition)| self.topics.get(name)?.log(partition)).collect()
     }
 
+    /// Whoever changes the answer to `true` must wake the consumer.
+    pub(crate) fn sync_only_if(&mut self, wants_sync: Box<WantsSync>) {
+        self.wants_sync = Some(wants_sync);
+    }
+
     /// Has the records that were fetched and not returned read again.
     pub(crate) fn discard_fetched(&mut self) {
         self.assigned.iter_mut().for_each(Assigned::discard_fetched);
@@ -456,8 +467,8 @@ impl Consumer {
     }
 
     /// Polls from a task of an async runtime, like [`Consumer::poll`]. It never waits for records, but wakes
-    /// the task when there are more, and it ignores `fetch.min.bytes`. It does not commit records: they
-    /// become visible when their sender waits for them, or after `flush.ms`. A member of a group may block
+    /// the task when there are more, and it ignores `fetch.min.bytes`. Where `poll` would commit records, this has
+    /// the store's maintenance do it at once. A member of a group may block
     /// for a sync of the committed offsets when it takes partitions, gives them back, or commits
     /// automatically.
     ///
@@ -531,7 +542,7 @@ impl Consumer {
         let look_at = self.whole.look_at.filter(|_| is_empty);
         match until {
             _ if self.has_news() || is_empty && self.whole.have_grown() => {}
-            Some(_) if self.has_pending() => {}
+            Some(_) if self.pending_logs().next().is_some() => {}
             Some(until) => {
                 let by_hand = self.assigned.iter().any(|assigned| assigned.topic.needs_regular_checks());
                 let look_in = self.member.as_ref().and_then(|member| member.next_look());
@@ -544,6 +555,7 @@ impl Consumer {
                 );
             }
             None => {
+                self.pending_logs().for_each(|log| log.ask_for_sync());
                 look_at.and(self.topics.env.watcher()).inspect(|watcher| watcher.remind(&self.notify));
                 return Ok(Next::Park);
             }
@@ -675,9 +687,9 @@ impl Consumer {
     fn commit_pending(&self, deadline: Instant) -> Result<bool> {
         let commit = |assigned: &Assigned| {
             let log = assigned.log()?;
-            let end = log.log_end();
-            let pending = log.high_watermark() < end && log.failure().is_none();
-            if pending { log.wait_committed(end, Some(deadline)).map(Some) } else { Ok(None) }
+            self.is_pending(assigned, &log)
+                .then(|| log.wait_committed(log.log_end(), Some(deadline)))
+                .transpose()
         };
         let is_asked = |a: &&Assigned| !a.paused && !a.is_at_end() && a.is_written_here();
         for assigned in self.assigned.iter().filter(is_asked) {
@@ -737,11 +749,17 @@ impl Consumer {
         }
     }
 
-    /// Returns `true` if an assigned partition has records that are written but not committed.
-    fn has_pending(&self) -> bool {
-        let pending = |log: &Arc<Log>| log.high_watermark() < log.log_end() && log.failure().is_none();
-        let mut own = self.assigned.iter().filter(|assigned| !assigned.paused && assigned.is_written_here());
-        own.any(|assigned| assigned.log().is_ok_and(|log| pending(&log)))
+    /// Returns `true` if a partition has records that are written but not committed, and this consumer wants them now.
+    fn is_pending(&self, assigned: &Assigned, log: &Log) -> bool {
+        let (committed, end) = (log.high_watermark(), log.log_end());
+        committed < end
+            && log.failure().is_none()
+            && self.wants_sync.as_ref().is_none_or(|wants| wants(&assigned.name(), end.abs_diff(committed)))
+    }
+
+    fn pending_logs(&self) -> impl Iterator<Item = Arc<Log>> {
+        let own = self.assigned.iter().filter(|assigned| !assigned.paused && assigned.is_written_here());
+        own.filter_map(|assigned| assigned.log().ok().filter(|log| self.is_pending(assigned, log)))
     }
 
     fn has_news(&self) -> bool {

@@ -15,6 +15,10 @@ pub enum OrderBy {
     Partition,
     /// The records of each key in a partition are handled one after another. Records without a key wait for
     /// no other record. Any number of threads can share a partition.
+    ///
+    /// If a key has moved because the topic got more partitions, its records in the old partition come first. If
+    /// another member has that partition, the key waits until that member has committed all records from before the
+    /// growth. This does not hold for partitions that a broker or an earlier version has added.
     Key,
 }
 
@@ -53,6 +57,9 @@ pub struct PoolConfig {
     pub(super) waiting_bytes: usize,
     pub(super) preferred_topics: Vec<String>,
     crash_limit: Option<u32>,
+    pub(super) skips_damaged: bool,
+    /// The program receives the records as jobs, at most `threads` at a time.
+    pub(super) has_jobs: bool,
 }
 
 /// How many records a batch has at most, unless the settings say it.
@@ -82,6 +89,8 @@ impl Default for PoolConfig {
             waiting_bytes: 64 << 20,
             preferred_topics: Vec::new(),
             crash_limit: None,
+            skips_damaged: false,
+            has_jobs: false,
         }
     }
 }
@@ -288,6 +297,17 @@ impl PoolConfig {
         self
     }
 
+    /// Whether the pool continues after records that are damaged on the disk, at
+    /// [`Error::resume_at`](crate::Error::resume_at). It counts them in
+    /// [`PoolProgress::missed`](super::PoolProgress::missed), and reports the error as its last one, in
+    /// [`Store::stats`](crate::Store::stats) and to the logger. The group does not get these records after a repair.
+    /// Default `false`: the pool ends with the error, and so does the next one.
+    #[must_use]
+    pub fn skip_damaged(mut self, skips: bool) -> Self {
+        self.skips_damaged = skips;
+        self
+    }
+
     duration_setters! {
         retry_backoff => retry_backoff_ms,
         retry_backoff_max => retry_backoff_max_ms,
@@ -323,6 +343,13 @@ impl PoolConfig {
         let why = "it must be at most breaker_pause_max_ms";
         at_most("breaker_pause_ms", self.breaker_pause_ms, self.breaker_pause_max_ms, why)?;
         Ok(())
+    }
+
+    pub(super) fn validate_for_single_records(&self) -> Result<()> {
+        self.validate()?;
+        let Some(records) = self.batch_records.filter(|records| *records > 1) else { return Ok(()) };
+        let why = "this handler takes one record at a time; use Group::run_batches";
+        Err(ErrorKind::InvalidConfig { name: "batch_records", value: records.to_string(), why }.into())
     }
 
     /// Returns how many crashes are allowed for a record, if they are counted.

@@ -6,6 +6,8 @@
 //! - Once the pool stops, no thread takes another record. The reader commits when no record is being handled
 //!   any more.
 
+mod receivers;
+
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,6 +27,7 @@ use crate::sync::{Condvar, Mutex, Turn};
 use crate::time::ClockWatch;
 use crate::workers::{DeadLetters, StopSignal, Stoppable};
 use crate::{Clock, Error, ErrorKind, Gap, Group, Offset, Producer, Result, TopicPartition, Waker};
+use receivers::Receivers;
 
 pub(super) struct PoolContext {
     pub(super) group: Group,
@@ -57,11 +60,14 @@ pub(super) enum Step {
     Keys,
     Commit,
     DoneRecords,
+    Growth,
+    Damage,
 }
 
 struct PoolState {
     scheduler: Scheduler,
     running: Vec<Option<Attempt>>,
+    receivers: Receivers,
     /// Number of threads that wait for `moved`, and a counter that increases with every change they may wait
     /// for.
     watchers: usize,
@@ -86,6 +92,7 @@ impl PoolContext {
         let state = PoolState {
             scheduler: Scheduler::new(&config, clock.now_ms() as u64),
             running: (0..config.threads).map(|_| None).collect(),
+            receivers: Receivers::default(),
             watchers: 0,
             moves: 0,
         };
@@ -136,8 +143,7 @@ impl PoolContext {
             }
             let next = (!self.is_stopping()).then(|| state.scheduler.next(now));
             if let Some(Next::Run(task)) = &next {
-                let partition = state.scheduler.schedule.name_of(task).cloned();
-                state.running[thread] = Some(Attempt { partition, offset: task.first().offset, since: now });
+                state.begin_attempt(thread, task, now);
             }
             let needs_reader = std::mem::take(&mut state.scheduler.schedule.needs_reader);
             if let Some(Next::Wait(due)) = next
@@ -157,7 +163,15 @@ impl PoolContext {
         }
     }
 
-    fn end_attempt(&self, state: &mut PoolState, thread: usize, task: Task, outcome: Outcome, now: Duration) {
+    /// Returns whether more than one record may be able to begin now.
+    fn end_attempt(
+        &self,
+        state: &mut PoolState,
+        thread: usize,
+        task: Task,
+        outcome: Outcome,
+        now: Duration,
+    ) -> bool {
         state.running[thread] = None;
         // Otherwise only one record can follow, which this thread takes.
         let frees_others = matches!(outcome, Outcome::Failed(_))
@@ -171,6 +185,7 @@ impl PoolContext {
             self.work.notify_all();
         }
         state.moved(&self.moved);
+        frees_others
     }
 
     // ───────── for the reader
@@ -197,6 +212,9 @@ impl PoolContext {
     /// To be called after a change of the schedule.
     pub(super) fn wake_workers(&self) {
         self.work.notify_all();
+        if self.config.has_jobs {
+            self.unlock_and_wake(self.state.lock(), usize::MAX);
+        }
     }
 
     /// Remembers an error of a read that can pass by itself, and waits before the next one, unless the pool stops.
@@ -222,13 +240,15 @@ impl PoolContext {
             Step::Keys => "looking up keys",
             Step::Commit => "committing",
             Step::DoneRecords => "list of done records",
+            Step::Growth => "order of moved keys",
+            Step::Damage => "damaged records",
         };
         self.failures.report(Work::Pool, format_args!("{}: {step}", self.group.id()), result);
     }
 
     /// Reports the error with which the pool has ended. It stays until another pool of the group starts.
     pub(super) fn report_end(&self) {
-        for step in [Step::Read, Step::Keys, Step::Commit] {
+        for step in [Step::Read, Step::Keys, Step::Commit, Step::Growth] {
             self.report(step, &Ok(()));
         }
         if let failed @ Err(_) = self.signal.result() {
@@ -236,11 +256,19 @@ impl PoolContext {
         }
     }
 
-    /// Counts records that were deleted before the pool read them.
-    pub(super) fn count_gap(&self, gap: &Gap) {
-        let scheduler = &mut self.state.lock().scheduler;
-        scheduler.counts.missed +=
-            gap.count() - scheduler.schedule.done_earlier(&gap.partition, &gap.offsets);
+    /// See [`Schedule::has_use_for`].
+    pub(super) fn has_use_for(&self, name: &TopicPartition, count: u64) -> bool {
+        let now = self.clock.monotonic();
+        let Scheduler { schedule, breaker, .. } = &mut self.state.lock().scheduler;
+        schedule.has_use_for(name, count, breaker.view() != BreakerState::Closed, now)
+    }
+
+    /// Counts records that were deleted or damaged before the pool read them.
+    pub(super) fn count_gap(&self, gap: &Gap, is_damage: bool) {
+        let Scheduler { counts, schedule, .. } = &mut self.state.lock().scheduler;
+        let missed = gap.count() - schedule.done_earlier(&gap.partition, &gap.offsets);
+        counts.missed += missed;
+        counts.damaged += if is_damage { missed } else { 0 };
     }
 
     /// Stops handing out records of these partitions and waits until none of them is being handled, for at
@@ -275,7 +303,8 @@ impl PoolContext {
             let since = now.saturating_sub(attempt.since);
             Some(InFlight { thread, partition: attempt.partition.clone()?, offset: attempt.offset, since })
         });
-        let Counts { handled, failures, panics, skipped, dead_lettered, missed } = state.scheduler.counts;
+        let Counts { handled, failures, panics, skipped, dead_lettered, missed, damaged } =
+            state.scheduler.counts;
         let (in_hand, views) = (running.collect(), state.scheduler.schedule.view());
         let (breaker, last_error) = (state.scheduler.breaker.view(), state.scheduler.last_error.clone());
         drop(state);
@@ -300,6 +329,7 @@ impl PoolContext {
             skipped,
             dead_lettered,
             missed,
+            damaged,
             breaker,
             in_hand,
             last_error,
@@ -379,6 +409,11 @@ impl Stoppable for PoolContext {
 }
 
 impl PoolState {
+    fn begin_attempt(&mut self, thread: usize, task: &Task, now: Duration) {
+        let partition = self.scheduler.schedule.name_of(task).cloned();
+        self.running[thread] = Some(Attempt { partition, offset: task.first().offset, since: now });
+    }
+
     fn moved(&mut self, moved: &Condvar) {
         self.moves += 1;
         if self.watchers > 0 {

@@ -1,8 +1,8 @@
 //! Worker pools: threads that handle the records of a consumer group in order and commit the offsets of what
 //! is done.
 //!
-//! [`Group::run`] starts a [`WorkerPool`], and [`PoolConfig`] has its settings. See
-//! [`guide::worker_pool`](crate::guide::worker_pool).
+//! [`Group::run`] starts a [`WorkerPool`], and [`PoolConfig`] has its settings. [`Group::jobs`] hands the records to
+//! threads or async tasks of your own. See [`guide::worker_pool`](crate::guide::worker_pool).
 
 // The path of a record: `reader` polls it, `schedule` puts it into a queue, and `worker` takes it and calls the
 // handler. Then the record is done, is retried, or is given up. `reader` commits the lowest offset that is not done.
@@ -18,6 +18,7 @@ mod done_ahead;
 mod done_topic;
 mod exactly_once;
 mod handler;
+mod jobs;
 #[cfg(test)]
 mod model;
 mod outcome;
@@ -48,6 +49,7 @@ pub use config::{OrderBy, PoolConfig};
 use context::PoolContext;
 pub use dead_letters::{DeadLetter, DeadLetterTopic, Origin, RefusedLetter, SendBackReport};
 use handler::Handler;
+pub use jobs::{Job, Jobs};
 pub use progress::{InFlight, PartitionProgress, PoolProgress};
 use reader::Reader;
 
@@ -118,14 +120,8 @@ impl Group {
     where
         H: Fn(RecordRef<'_>) -> Result<(), HandlerError> + Send + Sync + 'static,
     {
-        config.validate()?;
-        if let Some(records) = config.batch_records.filter(|records| *records > 1) {
-            let why = "this handler takes one record at a time; use Group::run_batches";
-            return Err(
-                ErrorKind::InvalidConfig { name: "batch_records", value: records.to_string(), why }.into()
-            );
-        }
-        WorkerPool::start(self, consumer, config, Handler::Record(Box::new(handler)), type_name::<H>())
+        config.validate_for_single_records()?;
+        WorkerPool::start(self, consumer, config, Some(Handler::Record(Box::new(handler))), type_name::<H>())
     }
 
     /// Like [`Group::run_with`], with a handler that gets several records at once, for example to upload them or to
@@ -167,7 +163,7 @@ impl Group {
     {
         config.validate()?;
         config.batch_records.get_or_insert(config::BATCH_RECORDS);
-        WorkerPool::start(self, consumer, config, Handler::Batch(Box::new(handler)), type_name::<H>())
+        WorkerPool::start(self, consumer, config, Some(Handler::Batch(Box::new(handler))), type_name::<H>())
     }
 
     /// Starts a [`WorkerPool`] that processes each record exactly once: the handler also gets a
@@ -245,7 +241,7 @@ impl Group {
         }
         let producer = self.store().producer_with(ProducerConfig::default().driven())?;
         let handler = Handler::Transactional(Box::new(handler), producer);
-        WorkerPool::start(self, consumer, config, handler, type_name::<H>())
+        WorkerPool::start(self, consumer, config, Some(handler), type_name::<H>())
     }
 }
 
@@ -355,11 +351,12 @@ impl StopHandle {
 }
 
 impl WorkerPool {
+    /// Without a handler, the program receives the records as jobs.
     fn start(
         group: &Group,
         mut consumer: Consumer,
         config: PoolConfig,
-        handler: Handler,
+        handler: Option<Handler>,
         name: &'static str,
     ) -> Result<WorkerPool> {
         consumer.check_commits_by_hand(group)?;
@@ -373,12 +370,19 @@ impl WorkerPool {
         };
         consumer.drive_for_handlers();
         let (clock, waker, topics) = (group.store().clock(), consumer.waker(), consumer.subscribed_topics());
-        let (exactly_once, handler) = (handler.producer().cloned(), Arc::new(handler));
+        let exactly_once = handler.as_ref().and_then(Handler::producer).cloned();
         let context = PoolContext::new(group, config, clock, dead_letters, exactly_once, waker)?;
         let reader = Reader::new(&context, consumer).started();
         // From here on, an error stops and joins the threads that were started.
         let mut threads = ThreadGroup::new(&context, "WorkerPool::join");
-        threads.spawn("logstead-pool", move |_| reader.run())?;
+        threads.spawn("logstead-pool", move |context| {
+            let _end = EndOnDrop(context);
+            reader.run();
+        })?;
+        let Some(handler) = handler.map(Arc::new) else {
+            threads.spawn("logstead-pool-0", worker::give_up_jobs)?;
+            return Ok(WorkerPool { context, threads, topics });
+        };
         for thread in 0..context.config.threads {
             let handler = Arc::clone(&handler);
             threads.spawn(&format!("logstead-pool-{thread}"), move |context| {
@@ -436,6 +440,18 @@ impl WorkerPool {
     /// [`ErrorKind::UnknownTopic`] if a topic was deleted.
     pub fn wait_caught_up(&self, timeout: Duration) -> Result<bool> {
         self.context.wait_caught_up(timeout)
+    }
+}
+
+/// Tells the receivers of jobs that the reader has ended, also if it has panicked.
+struct EndOnDrop<'c>(&'c PoolContext);
+
+impl Drop for EndOnDrop<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() && self.0.config.has_jobs {
+            self.0.fail(ErrorKind::Panicked { work: "read for a worker pool" }.into());
+        }
+        self.0.end_receivers();
     }
 }
 

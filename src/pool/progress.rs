@@ -26,7 +26,11 @@ pub struct PoolProgress {
     /// Records that were given up and sent to the dead-letter topic.
     pub dead_lettered: u64,
     /// Offsets that the pool has skipped, because unread records were deleted. See [`Gap`](crate::Gap).
+    /// It includes `damaged`.
     pub missed: u64,
+    /// Offsets that the pool has skipped because of [`PoolConfig::skip_damaged`](super::PoolConfig::skip_damaged).
+    /// After damage at the end of a log, this can include offsets that never had a record.
+    pub damaged: u64,
     /// The state of the circuit breaker.
     pub breaker: BreakerState,
     /// The records that are being handled now, by thread.
@@ -119,8 +123,11 @@ impl fmt::Display for PoolProgress {
             "handled {handled}, failed attempts {failures} (panics {panics}), skipped {skipped}, \
              dead-lettered {dead_lettered}, breaker {breaker:?}"
         )?;
-        if self.missed > 0 {
-            write!(f, "\nmissed {} deleted offsets", self.missed)?;
+        for (count, why) in [(self.missed.saturating_sub(self.damaged), "deleted"), (self.damaged, "damaged")]
+        {
+            if count > 0 {
+                write!(f, "\nmissed {count} {why} offsets")?;
+            }
         }
         for attempt in &self.in_hand {
             write!(

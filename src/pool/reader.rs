@@ -15,18 +15,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::config::OrderBy;
 use super::context::{PoolContext, Step, has_lost_partition, is_topic_gone};
 use super::crashes::CrashNotes;
 use super::done_ahead::{DoneAhead, LastDone, StoredWord};
 use super::done_topic;
-use super::schedule::Commit;
+use super::schedule::{Commit, Schedule};
 use crate::workers::{Stoppable, commit_pause};
 use crate::{
-    Consumer, ErrorKind, OffsetAndMetadata, RebalanceListener, Records, RecordsIter, Result, TopicPartition,
+    Consumer, Error, ErrorKind, Gap, OffsetAndMetadata, RebalanceListener, Records, RecordsIter, Result,
+    TopicPartition,
 };
 
 /// The shortest pause after a commit that has failed.
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(10);
+
+/// How often the reader looks whether the records of keys that have moved may begin.
+const MOVED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Reader {
     context: Arc<PoolContext>,
@@ -39,6 +44,8 @@ pub(super) struct Reader {
 impl Reader {
     pub(super) fn new(context: &Arc<PoolContext>, mut consumer: Consumer) -> Self {
         consumer.on_rebalance(Listener(Arc::clone(context)));
+        let pool = Arc::clone(context);
+        consumer.sync_only_if(Box::new(move |name, count| pool.has_use_for(name, count)));
         let committed_at = context.clock.monotonic();
         let mut reader =
             Reader { context: Arc::clone(context), consumer, started_at: committed_at, committed_at };
@@ -59,7 +66,9 @@ impl Reader {
             self.context.fail(error);
         }
         let all = self.context.schedule(|schedule| schedule.names());
-        self.context.drain(&all, None);
+        // The thread that stops the pool may have a job itself.
+        let config = &self.context.config;
+        self.context.drain(&all, config.has_jobs.then_some(Duration::from_millis(config.revoke_timeout_ms)));
         let committed = match commit(&self.context, &mut self.consumer, None) {
             Err(error) if is_topic_gone(error.kind()) => {
                 let store = self.context.group.store();
@@ -80,10 +89,11 @@ impl Reader {
         while !self.context.is_stopping() {
             let unread = self.context.schedule(|schedule| schedule.unread());
             self.update_positions(unread);
+            let check_in = self.release_moved();
             self.pause_and_resume()?;
-            let timeout = self.commit_if_due()?;
+            let timeout = self.commit_if_due()?.min(check_in);
             let polled = self.consumer.poll(timeout);
-            self.consumer.take_gaps().iter().for_each(|gap| self.context.count_gap(gap));
+            self.consumer.take_gaps().iter().for_each(|gap| self.context.count_gap(gap, false));
             match polled {
                 Ok(records) => {
                     self.context.report(Step::Read, &Ok(()));
@@ -96,11 +106,71 @@ impl Reader {
                     ErrorKind::KeyringFailed { .. } | ErrorKind::TooManyOpenFiles { .. } => {
                         self.context.pause_after(Step::Read, &error)
                     }
-                    _ => return Err(error),
+                    _ => self.skip_damage(error)?,
                 },
             }
         }
         Ok(())
+    }
+
+    /// Continues after damaged records, if the settings allow it. Otherwise returns the error.
+    fn skip_damage(&mut self, error: Error) -> Result<()> {
+        let Some((name, next)) = error.resume_at().filter(|_| self.context.config.skips_damaged) else {
+            return Err(error);
+        };
+        let position = self.consumer.position(&name.topic, name.partition).ok();
+        let Some(position) = position.filter(|position| *position < next) else { return Err(error) };
+        self.consumer.seek(&name.topic, name.partition, next)?;
+        self.context.count_gap(&Gap { partition: name.clone(), offsets: position..next }, true);
+        self.context.report::<()>(Step::Damage, &Err(error));
+        self.update_positions(vec![name]);
+        Ok(())
+    }
+
+    /// Tells the schedule how the topics of these records have grown. Returns `false` if the pool stops first.
+    fn note_growths(&self, records: &Records) -> bool {
+        let mut topics = Vec::from_iter(records.by_partition().map(|(topic, ..)| topic));
+        topics.dedup();
+        while let Some(topic) = topics.last() {
+            match self.context.group.store().topic(topic).and_then(|topic| topic.history()) {
+                Ok(history) => self.context.schedule(|schedule| schedule.set_history(topic, history)),
+                Err(_) if self.context.is_stopping() => return false,
+                Err(error) if error.is_transient() => {
+                    self.context.pause_after(Step::Read, &error);
+                    continue;
+                }
+                // The order within each partition still holds.
+                damaged => self.context.report(Step::Growth, &damaged),
+            }
+            topics.pop();
+        }
+        true
+    }
+
+    /// Lets records of moved keys begin, if those in their old partitions are done. Returns when to look again.
+    fn release_moved(&self) -> Duration {
+        let context = &self.context;
+        let (mut has_released, topics) = context.schedule(Schedule::release_moved);
+        if !topics.is_empty() {
+            let lag = context.group.lag_of(topics.iter().map(|topic| &**topic));
+            context.report(Step::Growth, &lag);
+            has_released |= context.schedule(|schedule| {
+                for lag in lag.into_iter().flat_map(|lag| lag.partitions) {
+                    let done =
+                        lag.committed.map_or(0, |at| if lag.lag == 0 { at.max(lag.end_offset) } else { at });
+                    schedule.set_done_elsewhere(lag.partition, done.max(lag.log_start_offset));
+                }
+                schedule.release_moved().0
+            });
+        }
+        if has_released {
+            context.wake_workers();
+        }
+        if context.schedule(|schedule| schedule.has_withheld()) {
+            MOVED_CHECK_INTERVAL
+        } else {
+            Duration::MAX
+        }
     }
 
     /// Adopts the partitions that were assigned before the listener was installed.
@@ -121,6 +191,9 @@ impl Reader {
         // The earlier membership is dropped after the lock is released.
         let _earlier = self.context.schedule(|schedule| schedule.member.replace(member));
         self.commit_starts(records)?;
+        if self.context.config.order == OrderBy::Key && !self.note_growths(records) {
+            return Ok(());
+        }
         let waits = !self.context.config.batch_wait.is_zero();
         let now = if waits { self.context.clock.monotonic() } else { Duration::ZERO };
         let (config, positions) = (&self.context.config, self.consumer.take_moved_positions());
@@ -155,15 +228,7 @@ impl Reader {
         let mut starts: Vec<_> = records.by_partition().filter_map(first).collect();
         self.context.schedule(|schedule| starts.retain(|(name, _)| schedule.begins(name)));
         let committed = commit_offsets(&self.context, &mut self.consumer, &starts);
-        self.ignore_recoverable(committed)
-    }
-
-    /// Passes on the error of a commit, unless the pool can continue after it. It is reported already.
-    fn ignore_recoverable(&self, committed: Result<()>) -> Result<()> {
-        match committed {
-            Err(error) if has_lost_partition(error.kind()) || error.is_retriable() => Ok(()),
-            other => other,
-        }
+        ignore_recoverable(committed)
     }
 
     fn update_positions(&mut self, partitions: Vec<TopicPartition>) {
@@ -215,8 +280,16 @@ impl Reader {
             return Ok(Duration::MAX);
         }
         self.context.schedule(|schedule| schedule.has_moved = true);
-        self.ignore_recoverable(committed.map(drop))?;
+        ignore_recoverable(committed.map(drop))?;
         Ok(self.context.watch.sleep_time(interval.max(RETRY_PAUSE_MIN)))
+    }
+}
+
+/// Passes on the error of a commit, unless the pool can continue after it. It is reported already.
+fn ignore_recoverable(committed: Result<()>) -> Result<()> {
+    match committed {
+        Err(error) if has_lost_partition(error.kind()) || error.is_retriable() => Ok(()),
+        other => other,
     }
 }
 

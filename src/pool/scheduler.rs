@@ -29,6 +29,7 @@ pub(super) struct Counts {
     pub(super) skipped: u64,
     pub(super) dead_lettered: u64,
     pub(super) missed: u64,
+    pub(super) damaged: u64,
 }
 
 /// What a thread without records does.
@@ -59,6 +60,7 @@ impl Scheduler {
             return Next::Wait(Some(due));
         }
         let Some(mut task) = self.schedule.take(now, choice) else {
+            self.schedule.want_more();
             return Next::Wait(self.schedule.next_due(now).into_iter().chain(self.breaker.due(now)).min());
         };
         self.rate.count(&mut task, now);

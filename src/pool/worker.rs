@@ -19,18 +19,35 @@ use crate::workers::{FailureReport, HandlerError, OnError, Stoppable};
 use crate::{Error, ErrorKind, Result};
 
 /// How long a suspect of a crash waits for that of another pool, whose handler may hang or wait for this pool.
-const SUSPECT_WAIT_MAX: Duration = Duration::from_secs(60);
+pub(super) const SUSPECT_WAIT_MAX: Duration = Duration::from_secs(60);
 /// How often it looks meanwhile whether its own pool stops.
-const SUSPECT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const SUSPECT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) fn run(context: &PoolContext, thread: usize, handler: &Handler) {
     let mut last = None;
     while let Some(mut task) = context.next(thread, last.take()) {
-        // The user's error types may panic too, in `Display` or in `Drop`.
-        let work = AssertUnwindSafe(|| handle(context, thread, &mut task, handler));
-        let outcome = catch_unwind(work).unwrap_or_else(|payload| stop(context, &task, payload));
+        let outcome = guarded(context, &mut task, |task| handle(context, thread, task, handler));
         last = Some((task, outcome));
     }
+}
+
+/// The only worker thread of a pool that hands out jobs.
+pub(super) fn give_up_jobs(context: &PoolContext) {
+    while let Some((slot, mut task, error)) = context.next_to_give_up() {
+        let outcome = guarded(context, &mut task, move |task| {
+            Outcome::Failed(Failure::new(&error, erase_and_give_up(context, slot, task, &error)))
+        });
+        context.end_job(slot, task, outcome);
+    }
+}
+
+/// Returns an outcome even if the user's error type panics, in `Display` or in `Drop`.
+pub(super) fn guarded(
+    context: &PoolContext,
+    task: &mut Task,
+    work: impl FnOnce(&mut Task) -> Outcome,
+) -> Outcome {
+    catch_unwind(AssertUnwindSafe(|| work(task))).unwrap_or_else(|payload| stop(context, task, payload))
 }
 
 /// The outcome of a record whose error value panicked. It is not known whether the record was given up
@@ -48,57 +65,75 @@ fn handle(context: &PoolContext, thread: usize, task: &mut Task, handler: &Handl
     if !erase_forgotten(context, task) {
         return Outcome::Handled(0);
     }
-    let crashes = task.first().crashes;
-    let (Failed { error, record }, kind) =
-        if context.config.crashes_max().is_some_and(|limit| crashes >= limit) {
-            if context.config.on_error == OnError::Stop {
-                // The next pool tries the record again, as after any other failure.
-                context.schedule(|schedule| schedule.note_begin(thread, task));
-                commit_notes(context, |schedule| schedule.note_end(thread, task));
-            }
-            (Failed { error: HandlerError::crashed(crashes), record: None }, FailureKind::Failed)
-        } else {
-            let _turn = task.is_suspect.then(|| wait_for_other_suspects(context));
-            let failed = match handler.call(context, thread, task) {
-                Ok(count) => return Outcome::Handled(count),
-                Err(failed) => failed,
-            };
-            let kind =
-                handler.producer().map_or(FailureKind::Failed, |_| exactly_once::classify(&failed.error));
-            (failed, kind)
+    let (Failed { error, record }, kind) = if let Some(error) = check_crashes(context, thread, task) {
+        (Failed { error, record: None }, FailureKind::Failed)
+    } else {
+        let _turn = task.is_suspect.then(|| wait_for_other_suspects(context));
+        let failed = match handler.call(context, thread, task) {
+            Ok(count) => return Outcome::Handled(count),
+            Err(failed) => failed,
         };
+        let kind = handler.producer().map_or(FailureKind::Failed, |_| exactly_once::classify(&failed.error));
+        (failed, kind)
+    };
     let next = match kind {
         FailureKind::Lost => NextAction::Retry(None),
         FailureKind::Full if tries_again(&error, task, &context.config) => NextAction::Retry(None),
         FailureKind::InDoubt | FailureKind::Full => {
             NextAction::Stop(Error::caused_by(failed(context, task, error.to_string()), error.inner()))
         }
-        FailureKind::Failed => match NextAction::after(&error, record, task, &context.config) {
-            Some(next) => next,
-            // A dead letter would store the value of a forgotten subject with a new key.
-            None if erase_forgotten(context, task) => give_up(context, thread, task, &error),
-            None => NextAction::Retry(None),
-        },
+        FailureKind::Failed => NextAction::after(&error, record, task, &context.config)
+            .unwrap_or_else(|| erase_and_give_up(context, thread, task, &error)),
     };
     Outcome::Failed(Failure::new(&error, next))
 }
 
-/// Takes the values and headers from the records whose keys were deleted since they were read. Waits while the keyring
-/// fails, and returns `false` if the pool stops meanwhile.
-fn erase_forgotten(context: &PoolContext, task: &mut Task) -> bool {
-    task.items.iter_mut().all(|item| {
-        loop {
-            match item.record.forgotten(&context.keyring) {
-                Ok(None) => {
-                    context.report(Step::Keys, &Ok(()));
-                    return true;
-                }
-                Ok(Some(erased)) => item.record = erased,
-                Err(_) if context.is_stopping() => return false,
-                Err(error) => context.pause_after(Step::Keys, &error),
-            }
+/// Returns the error of a record that is given up because it has ended the process too often.
+pub(super) fn check_crashes(context: &PoolContext, thread: usize, task: &Task) -> Option<HandlerError> {
+    let crashes = task.first().crashes;
+    context.config.crashes_max().filter(|limit| crashes >= *limit)?;
+    if context.config.on_error == OnError::Stop {
+        // The next pool tries the record again, as after any other failure.
+        context.schedule(|schedule| schedule.note_begin(thread, task));
+        commit_notes(context, |schedule| schedule.note_end(thread, task));
+    }
+    Some(HandlerError::crashed(crashes))
+}
+
+/// Takes the values and headers from the records whose keys were deleted since they were read.
+pub(super) fn try_erase_forgotten(context: &PoolContext, task: &mut Task) -> Result<()> {
+    for item in &mut task.items {
+        if let Some(erased) = item.record.forgotten(&context.keyring)? {
+            item.record = erased;
         }
-    })
+    }
+    Ok(())
+}
+
+/// Like [`try_erase_forgotten`]. Waits while the keyring fails, and returns `false` if the pool stops meanwhile.
+fn erase_forgotten(context: &PoolContext, task: &mut Task) -> bool {
+    while let Err(error) = try_erase_forgotten(context, task) {
+        if context.is_stopping() {
+            return false;
+        }
+        context.pause_after(Step::Keys, &error);
+    }
+    context.report(Step::Keys, &Ok(()));
+    true
+}
+
+/// A dead letter would otherwise store the value of a forgotten subject with a new key.
+fn erase_and_give_up(
+    context: &PoolContext,
+    worker: usize,
+    task: &mut Task,
+    error: &HandlerError,
+) -> NextAction {
+    if erase_forgotten(context, task) {
+        give_up(context, worker, task, error)
+    } else {
+        NextAction::Retry(None)
+    }
 }
 
 /// Otherwise a slow record of one pool could be blamed for each crash that a record of another pool causes.
@@ -112,7 +147,7 @@ fn wait_for_other_suspects(context: &PoolContext) -> Option<TurnGuard<'_>> {
     }
 }
 
-fn give_up(context: &PoolContext, worker: usize, task: &Task, error: &HandlerError) -> NextAction {
+pub(super) fn give_up(context: &PoolContext, worker: usize, task: &Task, error: &HandlerError) -> NextAction {
     let record = task.first().record.record();
     match (&context.config.on_error, &context.dead_letters) {
         (OnError::Skip, _) => match skip(context, task) {

@@ -33,7 +33,7 @@ pub(crate) use spawn::{spawn, spawn_for_handler};
 pub(crate) use std::sync::{Arc, Weak};
 pub(crate) use thread_pool::{Call, Task, ThreadPool};
 pub(crate) use timer::TaskWaker;
-pub(crate) use turn::{Turn, TurnGuard};
+pub(crate) use turn::{OwnedTurn, Turn, TurnGuard};
 pub(crate) use user_clock::UserClock;
 
 #[cfg(not(logstead_shuttle))]

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::{Condvar, Mutex};
+use super::{Arc, Condvar, Mutex};
 
 #[derive(Default)]
 pub(crate) struct Turn {
@@ -13,7 +13,16 @@ pub(crate) struct Turn {
 /// Ends the turn when it is dropped.
 pub(crate) struct TurnGuard<'t>(&'t Turn);
 
+/// Like [`TurnGuard`], without a lifetime.
+pub(crate) struct OwnedTurn(Arc<Turn>);
+
 impl Turn {
+    /// Returns `None` if the turn is taken.
+    pub(crate) fn try_take_owned(self: &Arc<Self>) -> Option<OwnedTurn> {
+        let was_taken = std::mem::replace(&mut *self.is_taken.lock(), true);
+        (!was_taken).then(|| OwnedTurn(Arc::clone(self)))
+    }
+
     pub(crate) fn take(&self) -> TurnGuard<'_> {
         let mut is_taken = self.is_taken.lock();
         while std::mem::replace(&mut *is_taken, true) {
@@ -38,5 +47,11 @@ impl Drop for TurnGuard<'_> {
     fn drop(&mut self) {
         *self.0.is_taken.lock() = false;
         self.0.freed.notify_all();
+    }
+}
+
+impl Drop for OwnedTurn {
+    fn drop(&mut self) {
+        drop(TurnGuard(&self.0));
     }
 }

@@ -38,7 +38,6 @@ impl Topic {
     }
 
     /// Returns when the topic has got more partitions.
-    #[cfg(feature = "stream")]
     pub(crate) fn history(&self) -> Result<Arc<super::growth::History>> {
         self.inner.history()
     }

@@ -12,11 +12,8 @@ use logstead::{
     ManualClock, ProducerConfig, Record, SimDisk, Store, TopicConfig,
 };
 
-#[path = "../common/tasks.rs"]
-mod tasks;
-
 use crate::common::{Random, cases, seed, telling};
-use tasks::{block_on, drop_after, poll_and_drop, run_all};
+use crate::tasks::{block_on, drop_after, poll_and_drop, run_all};
 
 #[derive(Default)]
 struct Count(AtomicUsize);

@@ -11,6 +11,8 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+#[path = "../common/tasks.rs"]
+mod tasks;
 
 mod advice;
 mod advice_of_features;

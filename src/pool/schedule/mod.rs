@@ -12,6 +12,8 @@
 //!   longer count once the partition is forgotten.
 //! - While a suspect of a crash is being handled, no other record is.
 
+mod demand;
+mod moved;
 mod offsets;
 mod take;
 
@@ -27,6 +29,7 @@ use super::crashes::CrashNotes;
 use super::partition::{PartitionSnapshot, PartitionState};
 use super::task::{Item, NO_PART, QueueId, Task};
 use crate::{GroupMetadata, Offset, SharedRecord, TopicPartition};
+use moved::MovedKeys;
 pub(super) use offsets::Commit;
 pub(super) use take::Choice;
 
@@ -60,12 +63,17 @@ pub(super) struct Schedule {
     /// The last number that an assignment, a part or a wait has got.
     last_number: u64,
     queues: HashMap<QueueId, RecordQueue>,
+    moved: MovedKeys,
     /// The most urgent first.
     ranks: Vec<Rank>,
     /// The last task was a retry, so new records have the next turn.
     has_retried: bool,
     /// When the ready records have waited long enough for more.
     batch_due: Option<Duration>,
+    /// How many more that batch could have.
+    batch_room: usize,
+    /// The reader was told not to sync for new records, and has not been woken since.
+    has_refused: bool,
     /// The memory of the records that wait and do not count as buffered.
     aside_bytes: usize,
     /// How many tasks are being handled, and whether that is a suspect.
@@ -120,6 +128,7 @@ impl Schedule {
         let Some(&assignment) = self.assigned.get(name) else { return 0 };
         let Some(progress) = self.partitions.get_mut(&assignment) else { return 0 };
         if !std::mem::replace(&mut progress.leaving, true) && progress.open > 0 {
+            self.moved.withheld.retain(|id, _| id.assignment != assignment);
             let removed = self.queues.extract_if(|id, _| id.assignment == assignment);
             self.aside_bytes -=
                 removed.flat_map(|(_, queue)| queue.items).map(|item| item.aside_bytes()).sum::<usize>();
@@ -137,6 +146,8 @@ impl Schedule {
 
     pub(super) fn forget(&mut self, name: &TopicPartition) {
         self.leave(name);
+        // The group may have been reset.
+        self.moved.done_elsewhere = Default::default();
         if let Some(assignment) = self.assigned.remove(name) {
             self.partitions.remove(&assignment);
             self.share = Share::new(&self.config, self.partitions.len());
@@ -156,6 +167,7 @@ impl Schedule {
         let Some(&assignment) = self.assigned.get(name) else { return false };
         let Some(progress) = self.partitions.get_mut(&assignment) else { return false };
         let rank = self.config.rank_of(&name.topic);
+        let history = self.moved.histories.get(&name.topic).cloned();
         let mut last: Option<(QueueId, &mut RecordQueue)> = None;
         for shared in records {
             let record = shared.record();
@@ -170,14 +182,6 @@ impl Schedule {
                 continue;
             }
             let id = QueueId { assignment, key, rank };
-            let queue = match last {
-                Some((same, queue)) if same == id => queue,
-                _ => self.queues.entry(id).or_insert_with(|| {
-                    self.ranks[rank].ready.push_back(id);
-                    let items = self.spare_queues.pop().unwrap_or_else(|| VecDeque::with_capacity(1));
-                    RecordQueue { items, is_held_up: false }
-                }),
-            };
             let crashes = progress.notes.as_ref().map_or(0, |notes| notes.crashes_of(offset));
             self.last_number += u64::from(crashes > 0);
             let bytes = record.key().map_or(0, <[u8]>::len) + record.value().map_or(0, <[u8]>::len);
@@ -198,6 +202,18 @@ impl Schedule {
                 record: shared,
             };
             progress.add(&item);
+            if history.as_ref().is_some_and(|history| self.moved.withholds(history, &item)) {
+                self.moved.withheld.entry(id).or_default().push_back(item);
+                continue;
+            }
+            let queue = match last {
+                Some((same, queue)) if same == id => queue,
+                _ => self.queues.entry(id).or_insert_with(|| {
+                    self.ranks[rank].ready.push_back(id);
+                    let items = self.spare_queues.pop().unwrap_or_else(|| VecDeque::with_capacity(1));
+                    RecordQueue { items, is_held_up: false }
+                }),
+            };
             if queue.is_held_up {
                 set_aside(&mut item, progress, &mut self.aside_bytes, &self.config);
             }
@@ -246,6 +262,9 @@ impl Schedule {
             progress.in_flight -= items.len();
             items.iter().for_each(|item| progress.finish(item));
             self.needs_reader |= !std::mem::replace(&mut self.has_moved, true);
+            if progress.open == 0 {
+                self.want_more();
+            }
         }
         self.end(task);
     }
@@ -362,6 +381,11 @@ impl Schedule {
     }
 
     // ───────── questions
+
+    /// Returns whether there are records that wait neither for another record nor for a retry.
+    pub(super) fn has_ready(&self) -> bool {
+        self.ranks.iter().any(|rank| !rank.ready.is_empty())
+    }
 
     pub(super) fn view(&self) -> Vec<PartitionSnapshot> {
         self.in_order().map(PartitionState::view).collect()

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use super::Schedule;
+use super::demand::FILL_TIME;
 use crate::pool::config::OrderBy;
 use crate::pool::task::{Item, NO_PART, Task};
 
@@ -38,6 +39,7 @@ impl Schedule {
             }
             let mut new = self.batch(rank);
             if new.as_ref().is_some_and(|new| now < new.due) && !self.would_be_overtaken(rank, now) {
+                self.batch_room = self.limits.0 - new.as_ref().map_or(0, |new| new.count);
                 self.batch_due = new.take().map(|new| new.due);
             }
             let retry = (0..=rank).filter_map(|rank| Some((self.due_retry(rank, now)?, rank))).min();
@@ -57,6 +59,9 @@ impl Schedule {
             }
             let (part, time) = (first.part, first.time);
             let items = self.take_ready(rank, count, part);
+            if self.config.order == OrderBy::Key && self.ranks[rank].ready.is_empty() {
+                self.want_more();
+            }
             if part == NO_PART || time <= now {
                 self.has_retried = false;
                 return Some(self.begin(items));
@@ -66,10 +71,11 @@ impl Schedule {
         None
     }
 
-    /// Returns when records can be taken only because time has passed, after [`Schedule::take`] has found none.
+    /// Returns when to call [`Schedule::take`] again only because time has passed, after it has found no records.
     pub(in crate::pool) fn next_due(&self, now: Duration) -> Option<Duration> {
         let retries = self.ranks.iter().filter_map(|rank| Some(rank.waiting.first_key_value()?.0.0));
-        retries.chain(self.batch_due).filter(|due| now < *due).min()
+        let fill_at = self.batch_due.and_then(|due| due.checked_sub(FILL_TIME));
+        retries.chain(self.batch_due).chain(fill_at).filter(|due| now < *due).min()
     }
 
     /// Makes the last ready queue the first. The others follow the records that have failed, and more often fail too.

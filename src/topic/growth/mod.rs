@@ -19,6 +19,7 @@ use std::path::PathBuf;
 use super::TopicInner;
 use super::partitioner::{murmur2, partition_of_hash};
 use crate::error::Result;
+use crate::log::RecordRef;
 use crate::sorted::{SortedMap, sort};
 use crate::storage::read_small;
 use crate::sync::{Arc, Mutex};
@@ -34,6 +35,7 @@ pub(super) struct GrowthState {
     keys: Mutex<SortedMap<i32, Arc<tombstones::KeyFilter>>>,
 }
 
+#[derive(Debug)]
 pub(crate) struct History {
     /// The oldest first. There is at least one.
     pub(crate) periods: Vec<Period>,
@@ -42,7 +44,7 @@ pub(crate) struct History {
 }
 
 /// The time between two growths whose offsets are known.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Period {
     /// The numbers of partitions that the topic may have had, ascending, each with whether that is certain.
     counts: Vec<(u32, bool)>,
@@ -82,6 +84,19 @@ pub(super) type KeyRange = (i32, std::ops::Range<Offset>);
 impl History {
     pub(super) fn may_have_grown(&self) -> bool {
         self.periods.len() > 1 || self.periods.iter().any(Period::may_have_grown)
+    }
+
+    /// Returns the other partitions that had the key of a record before it was written, each with the end that it had
+    /// then. There are none if the key has not chosen the record's partition.
+    pub(crate) fn earlier_ends(&self, record: RecordRef<'_>) -> impl Iterator<Item = (i32, Offset)> {
+        let (hash, partition) = (record.key().map_or(0, murmur2), record.partition());
+        let own = self.periods.iter().position(|period| record.offset() < period.end(partition));
+        let own = own
+            .filter(|own| record.key().is_some() && self.periods[*own].count_for(hash, partition).is_some());
+        self.periods[..own.unwrap_or(0)].iter().flat_map(move |period| {
+            let earlier = period.counts.iter().map(move |(count, _)| partition_of_hash(hash, *count));
+            earlier.filter(move |other| *other != partition).map(|other| (other, period.end(other)))
+        })
     }
 
     /// Returns where the records of a key can be, in groups. Those of a group were written before those of the next

@@ -3,16 +3,20 @@
 mod batches;
 mod crashes;
 mod dead_letters;
+mod device;
+mod growth;
 mod pacing;
 mod progress;
 mod promises;
+mod receivers;
 mod timer_faults;
 mod timers;
 
 use std::time::Duration;
 
 use logstead::{
-    Clock, Consumer, Group, IsolationLevel, ManualClock, Record, RecordRef, SimDisk, Store, TopicConfig,
+    Clock, Consumer, Group, IsolationLevel, Job, Jobs, ManualClock, PoolConfig, Record, RecordRef, SimDisk,
+    Store, TopicConfig,
 };
 
 use crate::waiting::{PATIENCE, until};
@@ -64,6 +68,11 @@ impl World {
         (group, consumer)
     }
 
+    /// Starts a receiver of the group `g` for the topic `t`.
+    fn jobs(&self, config: PoolConfig) -> Jobs {
+        self.store.group("g").from_beginning().jobs(["t"], config).unwrap()
+    }
+
     fn numbers(&self, topic: &str) -> Vec<u32> {
         committed(&self.store, topic, number)
     }
@@ -76,6 +85,21 @@ impl World {
             is_so()
         });
     }
+}
+
+#[track_caller]
+fn next(jobs: &Jobs) -> Job {
+    jobs.recv_timeout(PATIENCE).unwrap().unwrap()
+}
+
+fn ready(jobs: &Jobs) -> Option<Job> {
+    jobs.recv_timeout(Duration::ZERO).unwrap()
+}
+
+/// Waits until the pool holds so many records that are not done.
+#[track_caller]
+fn until_buffered(jobs: &Jobs, count: usize) {
+    until(|| jobs.progress().partitions.iter().map(|partition| partition.buffered).sum::<usize>() == count);
 }
 
 fn number(record: RecordRef<'_>) -> u32 {

@@ -1,0 +1,162 @@
+//! The shared state of a pool whose records the program receives as jobs. A job has a slot, which takes the place of
+//! the number of a thread.
+//!
+//! Invariants:
+//! - A record is taken only by the call that returns it. So a receiver that stops waiting loses none.
+//! - While a record could begin and receivers wait, one of them has been woken. One that stops waiting wakes the next.
+
+use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use super::{PoolContext, PoolState};
+use crate::ErrorKind;
+use crate::pool::outcome::Outcome;
+use crate::pool::scheduler::Next;
+use crate::pool::task::Task;
+use crate::sync::{MutexGuard, Notify};
+use crate::workers::{HandlerError, Stoppable};
+
+#[derive(Default)]
+pub(super) struct Receivers {
+    /// The slots that were used and are free again, and the number of all that were used.
+    free: Vec<usize>,
+    used: usize,
+    waiting: VecDeque<Arc<Notify>>,
+    /// When the waiting receivers are woken, on the store's clock.
+    due: Option<Duration>,
+    paused_until: Duration,
+    to_give_up: VecDeque<(usize, Task, HandlerError)>,
+    /// The reader has made its last commit.
+    has_ended: bool,
+}
+
+impl PoolContext {
+    /// Takes the next record with its slot, or `None` if the pool stops. Otherwise `waiter` is notified later.
+    pub(in crate::pool) fn receive(&self, waiter: Option<&Arc<Notify>>) -> Poll<Option<(usize, Task)>> {
+        let now = self.now_or_fail();
+        let mut state = self.state.lock();
+        if self.is_stopping() {
+            return Poll::Ready(None);
+        }
+        let PoolState { receivers, scheduler, .. } = &mut *state;
+        let next = if now < receivers.paused_until {
+            Next::Wait(Some(receivers.paused_until))
+        } else if receivers.free.is_empty() && receivers.used == self.config.threads {
+            Next::Wait(None)
+        } else {
+            scheduler.next(now)
+        };
+        let received = match next {
+            Next::Run(task) => {
+                let slot = receivers.free.pop().unwrap_or(receivers.used);
+                receivers.used = receivers.used.max(slot + 1);
+                state.begin_attempt(slot, &task, now);
+                Poll::Ready(Some((slot, task)))
+            }
+            Next::Wait(due) => {
+                receivers.add(waiter);
+                if due.is_some_and(|due| receivers.due.is_none_or(|known| due < known)) {
+                    receivers.due = due;
+                    self.work.notify_all();
+                }
+                Poll::Pending
+            }
+        };
+        self.unlock_and_wake(state, 0);
+        received
+    }
+
+    /// Returns whether the pool has ended. Otherwise `waiter` is notified later.
+    pub(in crate::pool) fn poll_end(&self, waiter: Option<&Arc<Notify>>) -> Poll<()> {
+        let receivers = &mut self.state.lock().receivers;
+        receivers.add(waiter);
+        if receivers.has_ended { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    pub(in crate::pool) fn stop_waiting(&self, waiter: &Arc<Notify>) {
+        let mut state = self.state.lock();
+        state.receivers.waiting.retain(|other| !Arc::ptr_eq(other, waiter));
+        let count = usize::from(state.scheduler.schedule.has_ready());
+        self.unlock_and_wake(state, count);
+    }
+
+    pub(in crate::pool) fn end_job(&self, slot: usize, task: Task, outcome: Outcome) {
+        let now = self.now_or_fail();
+        let mut state = self.state.lock();
+        // Receivers that found no slot have not asked when the next retry is due.
+        let was_full = state.receivers.free.is_empty() && state.receivers.used == self.config.threads;
+        state.receivers.free.push(slot);
+        let frees_others = self.end_attempt(&mut state, slot, task, outcome, now) || was_full;
+        let count = if frees_others { usize::MAX } else { usize::from(state.scheduler.schedule.has_ready()) };
+        state.scheduler.schedule.needs_reader |= self.is_stopping();
+        self.unlock_and_wake(state, count);
+    }
+
+    /// Puts back a record that cannot be handed out yet. No record is taken during the pause.
+    pub(in crate::pool) fn put_back(&self, slot: usize, task: Task, pause: Duration) {
+        let until = self.now_or_fail().saturating_add(pause);
+        self.state.lock().receivers.paused_until = until;
+        self.end_job(slot, task, Outcome::Handled(0));
+    }
+
+    /// Leaves a record to the thread of the pool, because storing a dead letter waits for the disk.
+    pub(in crate::pool) fn give_up_later(&self, slot: usize, task: Task, error: HandlerError) {
+        self.state.lock().receivers.to_give_up.push_back((slot, task, error));
+        self.work.notify_all();
+    }
+
+    /// Waits for a record to give up, and meanwhile wakes the receivers when their time has come. Returns `None` when
+    /// the pool has ended.
+    pub(in crate::pool) fn next_to_give_up(&self) -> Option<(usize, Task, HandlerError)> {
+        loop {
+            let (changes, now) = (self.watch.changes(), self.now_or_fail());
+            let mut state = self.state.lock();
+            if state.receivers.has_ended {
+                return None;
+            } else if state.receivers.due.take_if(|due| *due <= now).is_some() {
+                self.unlock_and_wake(state, usize::MAX);
+            } else if let Some(next) = state.receivers.to_give_up.pop_front() {
+                return Some(next);
+            } else if changes == self.watch.changes() {
+                let deadline = state.receivers.due.and_then(|due| self.watch.deadline(due - now));
+                self.work.wait_until(&mut state, deadline);
+            }
+        }
+    }
+
+    /// To be called when the reader has ended.
+    pub(in crate::pool) fn end_receivers(&self) {
+        self.state.lock().receivers.has_ended = true;
+        self.wake_workers();
+    }
+
+    /// Wakes so many receivers, and the reader if it is needed. That runs code of async runtimes.
+    pub(super) fn unlock_and_wake(&self, mut state: MutexGuard<'_, PoolState>, count: usize) {
+        let needs_reader = std::mem::take(&mut state.scheduler.schedule.needs_reader);
+        let count = count.min(state.receivers.waiting.len());
+        let woken = Vec::from_iter(state.receivers.waiting.drain(..count));
+        drop(state);
+        woken.iter().for_each(|waiter| waiter.notify());
+        if needs_reader {
+            self.waker.wake();
+        }
+    }
+
+    /// Reads the clock, which may be the user's. Its panic must not leave a record without an outcome.
+    fn now_or_fail(&self) -> Duration {
+        catch_unwind(AssertUnwindSafe(|| self.clock.monotonic())).unwrap_or_else(|_| {
+            self.fail(ErrorKind::Panicked { work: "read the clock" }.into());
+            Duration::ZERO
+        })
+    }
+}
+
+impl Receivers {
+    fn add(&mut self, waiter: Option<&Arc<Notify>>) {
+        let is_new = |waiter: &&Arc<Notify>| !self.waiting.iter().any(|other| Arc::ptr_eq(other, waiter));
+        self.waiting.extend(waiter.filter(is_new).cloned());
+    }
+}

@@ -1,0 +1,346 @@
+//! A pool without handler threads: the program receives each record as a job, and reports its outcome.
+//!
+//! Invariant: each job gets exactly one outcome, at the latest when it is dropped.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::task::{Poll, ready};
+use std::time::{Duration, Instant};
+
+use super::context::{PoolContext, Step};
+use super::handler::commit_notes;
+use super::outcome::{Failure, NextAction, Outcome};
+use super::task::Task;
+use super::worker::{self, SUSPECT_CHECK_INTERVAL, SUSPECT_WAIT_MAX};
+use super::{PoolConfig, PoolProgress, StopHandle, WorkerPool};
+use crate::sync::{Notify, OwnedTurn, Process, callback};
+use crate::workers::{HandlerError, OnError, Stoppable};
+use crate::{Consumer, Group, RecordRef, Result};
+
+/// The most jobs that a program can have at a time, however many records are buffered.
+const SLOTS_MAX: usize = 1 << 16;
+
+impl Group {
+    /// Returns a receiver of the records of `topics`, for threads or async tasks of your own. It is a [`WorkerPool`]
+    /// without a handler, and has the same order, retries, dead letters and rates.
+    ///
+    /// ```
+    /// use logstead::pool::PoolConfig;
+    /// use logstead::{Record, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// store.open_topic("mails", TopicConfig::keep_all())?;
+    /// store.producer()?.send(Record::to("mails").value("Welcome!"))?.wait()?;
+    ///
+    /// let jobs = store.group("senders").from_beginning().jobs(["mails"], PoolConfig::default())?;
+    /// if let Some(job) = jobs.recv()? { // or recv_async().await
+    ///     assert_eq!(job.record().value(), Some(b"Welcome!".as_slice()));
+    ///     job.ack();
+    /// }
+    /// jobs.stop()?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`Group::run_with`].
+    pub fn jobs<'t>(&self, topics: impl IntoIterator<Item = &'t str>, config: PoolConfig) -> Result<Jobs> {
+        let mut consumer = self.consumer()?;
+        consumer.subscribe(topics)?;
+        self.jobs_with(consumer, config)
+    }
+
+    /// Like [`Group::jobs`], with a consumer that the caller has subscribed: see [`Group::run_with`].
+    ///
+    /// # Errors
+    /// Returns the errors of [`Group::run_with`].
+    pub fn jobs_with(&self, consumer: Consumer, mut config: PoolConfig) -> Result<Jobs> {
+        config.validate_for_single_records()?;
+        (config.threads, config.has_jobs) = (config.buffered_records.min(SLOTS_MAX), true);
+        let pool = WorkerPool::start(self, consumer, config, None, "logstead::pool::Job")?;
+        Ok(Jobs(Arc::new(Shared { pool, process: Process::current(), suspect_checks: AtomicU32::new(0) })))
+    }
+}
+
+/// Hands out the records of a group as [`Job`]s. [`Group::jobs`] returns it. It is cheap to clone, and each job goes to
+/// one of the threads and tasks that receive. It works with any async runtime.
+///
+/// With the default [`OrderBy::Partition`](super::OrderBy::Partition) there is one job of each partition at a time. In
+/// all there are at most [`PoolConfig::buffered_records`], and never more than 65,536. [`PoolConfig::threads`] has no
+/// effect. Do not wait for a job while you keep another one, because the next one may have to follow it.
+///
+/// Threads of the pool read, commit and store dead letters. Only the notes of [`PoolConfig::crash_limit`] are written
+/// by the caller, which can then wait for a commit that is running.
+///
+/// Dropping the last clone and the last job stops the pool, and blocks for its last commit. In async code, call
+/// [`Jobs::stop_async`] before.
+#[derive(Clone, Debug)]
+#[must_use = "a pool that is dropped stops"]
+pub struct Jobs(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    pool: WorkerPool,
+    process: Process,
+    /// How often in a row a suspect of a crash was put back, because another pool had one.
+    suspect_checks: AtomicU32,
+}
+
+impl Jobs {
+    /// Waits for the next job. Returns `None` once the pool was told to stop.
+    ///
+    /// # Errors
+    /// Returns the error that has ended the pool: see [`WorkerPool::join`].
+    pub fn recv(&self) -> Result<Option<Job>> {
+        self.recv_timeout(Duration::MAX)
+    }
+
+    /// Like [`Jobs::recv`], and also returns `None` after `timeout`. [`PoolProgress::ended`] tells the two apart.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Jobs::recv`].
+    pub fn recv_timeout(&self, timeout: Duration) -> Result<Option<Job>> {
+        callback::check_outside("Jobs::recv")?;
+        self.waiter()?.block(timeout, |waiter| self.take(waiter)).unwrap_or(Ok(None))
+    }
+
+    /// Like [`Jobs::recv`], without blocking the thread. A future that is dropped has taken no job.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Jobs::recv`].
+    pub async fn recv_async(&self) -> Result<Option<Job>> {
+        self.waiter()?.wait(|waiter| self.take(waiter)).await
+    }
+
+    /// Stops the pool for all clones. It waits for the jobs that were received, commits what is done, and leaves the
+    /// group. A job that has no outcome after [`PoolConfig::revoke_timeout`] is left to the next pool.
+    ///
+    /// # Errors
+    /// Returns the errors of [`WorkerPool::stop`].
+    pub fn stop(&self) -> Result<()> {
+        callback::check_outside("Jobs::stop")?;
+        let (waiter, context) = (self.waiter()?, self.context());
+        context.stop();
+        waiter.block(Duration::MAX, |waiter| context.poll_end(waiter));
+        context.signal().result()
+    }
+
+    /// Like [`Jobs::stop`], without blocking the thread. After its first poll the pool stops, also if the future is
+    /// dropped.
+    ///
+    /// # Errors
+    /// Returns the errors of [`WorkerPool::stop`].
+    pub async fn stop_async(&self) -> Result<()> {
+        let (waiter, context) = (self.waiter()?, self.context());
+        context.stop();
+        waiter.wait(|waiter| context.poll_end(waiter)).await;
+        context.signal().result()
+    }
+
+    /// Returns a handle that tells the pool to stop, without waiting for it.
+    pub fn stopper(&self) -> StopHandle {
+        self.0.pool.stopper()
+    }
+
+    /// See [`WorkerPool::progress`]. Each job that was received counts as a thread.
+    pub fn progress(&self) -> PoolProgress {
+        self.0.pool.progress()
+    }
+
+    /// Blocks like [`WorkerPool::wait_caught_up`], while other threads receive.
+    ///
+    /// # Errors
+    /// Returns the errors of that call.
+    pub fn wait_caught_up(&self, timeout: Duration) -> Result<bool> {
+        self.0.pool.wait_caught_up(timeout)
+    }
+
+    fn context(&self) -> &PoolContext {
+        &self.0.pool.context
+    }
+
+    fn waiter(&self) -> Result<Waiter<'_>> {
+        match self.0.process.is_current() {
+            true => Ok(Waiter { context: self.context(), notify: None }),
+            false => Err(self.0.process.refusal()),
+        }
+    }
+
+    fn take(&self, waiter: Option<&Arc<Notify>>) -> Poll<Result<Option<Job>>> {
+        loop {
+            let Some((slot, task)) = ready!(self.context().receive(waiter)) else {
+                return Poll::Ready(self.context().signal().result().map(|()| None));
+            };
+            if let Some(job) = self.prepare(slot, task) {
+                return Poll::Ready(Ok(Some(job)));
+            }
+        }
+    }
+
+    /// Does what a worker thread does before it calls the handler. Where that would wait, the record is put back.
+    fn prepare(&self, slot: usize, task: Task) -> Option<Job> {
+        let (context, checks) = (self.context(), &self.0.suspect_checks);
+        // From here on the record gets an outcome even if the user's keyring panics.
+        let mut job = Job { task: Some(task), slot, turn: None, jobs: self.clone() };
+        let task = job.task.as_mut()?;
+        let erased = worker::try_erase_forgotten(context, task);
+        context.report(Step::Keys, &erased);
+        if erased.is_err() {
+            context.put_back(slot, job.task.take()?, Duration::from_secs(1));
+            return None;
+        }
+        if let Some(error) = worker::check_crashes(context, slot, task) {
+            context.give_up_later(slot, job.task.take()?, error);
+            return None;
+        }
+        if task.is_suspect {
+            job.turn = context.suspects.try_take_owned();
+            if job.turn.is_none()
+                && SUSPECT_CHECK_INTERVAL * checks.fetch_add(1, Ordering::Relaxed) < SUSPECT_WAIT_MAX
+            {
+                context.put_back(slot, job.task.take()?, SUSPECT_CHECK_INTERVAL);
+                return None;
+            }
+            checks.store(0, Ordering::Relaxed);
+        }
+        if task.needs_note {
+            commit_notes(context, |schedule| schedule.note_begin(slot, task));
+        }
+        Some(job)
+    }
+}
+
+/// A call that may have to wait for the pool. It allocates only when it does.
+struct Waiter<'c> {
+    context: &'c PoolContext,
+    notify: Option<Arc<Notify>>,
+}
+
+impl Waiter<'_> {
+    fn block<T>(mut self, timeout: Duration, poll: impl Fn(Option<&Arc<Notify>>) -> Poll<T>) -> Option<T> {
+        let began = Instant::now();
+        loop {
+            if let Poll::Ready(value) = poll(self.notify.as_ref()) {
+                return Some(value);
+            }
+            let left = timeout.saturating_sub(began.elapsed()).min(Duration::from_secs(86_400));
+            match &self.notify {
+                _ if left.is_zero() => return None,
+                Some(notify) => notify.wait_until(Instant::now() + left),
+                None => self.notify = Some(Arc::default()),
+            }
+        }
+    }
+
+    async fn wait<T>(mut self, poll: impl Fn(Option<&Arc<Notify>>) -> Poll<T>) -> T {
+        if let Poll::Ready(value) = poll(None) {
+            return value;
+        }
+        let notify = &*self.notify.insert(Arc::default());
+        poll_fn(|cx| {
+            notify.wake_task(cx.waker());
+            poll(Some(notify))
+        })
+        .await
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.notify.iter().for_each(|notify| self.context.stop_waiting(notify));
+    }
+}
+
+/// One attempt for a record. It can be sent to another thread or task. A job that is dropped counts as a failed
+/// attempt, for example after a panic, after a `?`, or when its task is cancelled.
+#[must_use = "a job that is dropped counts as a failed attempt"]
+pub struct Job {
+    /// `None` once it has an outcome.
+    task: Option<Task>,
+    slot: usize,
+    /// Held for a suspect of a crash.
+    turn: Option<OwnedTurn>,
+    jobs: Jobs,
+}
+
+impl Job {
+    /// Returns the record.
+    pub fn record(&self) -> RecordRef<'_> {
+        self.task().first().record.record()
+    }
+
+    /// Returns the number of this attempt, from 1 on, as [`current_attempt`](super::current_attempt) does in a handler.
+    pub fn attempt(&self) -> u32 {
+        self.task().first().attempts.saturating_add(1)
+    }
+
+    /// Marks the record as done. The pool commits that after [`PoolConfig::commit_interval`], or when it stops. After a
+    /// crash before that commit, the record is received again.
+    pub fn ack(mut self) {
+        self.end(None);
+    }
+
+    /// Ends the attempt as a handler does that returns this error. The record is tried again after a pause, or given up
+    /// if it has no retry left.
+    pub fn fail(mut self, error: impl Into<HandlerError>) {
+        self.end(Some(error.into()));
+    }
+
+    /// Fails with [`HandlerError::retry_after`], so that the record is tried again after `wait`. That uses up a retry.
+    pub fn retry_after(self, wait: Duration, error: impl Into<Box<dyn std::error::Error + Send + Sync>>) {
+        self.fail(HandlerError::retry_after(wait, error));
+    }
+
+    /// Gives the record up without retries. [`PoolConfig::on_error`] says what follows; by default the pool stops.
+    pub fn reject(self, error: impl Into<Box<dyn std::error::Error + Send + Sync>>) {
+        self.fail(HandlerError::permanent(error));
+    }
+
+    fn task(&self) -> &Task {
+        self.task.as_ref().expect("the calls that end a job consume it")
+    }
+
+    fn end(&mut self, error: Option<HandlerError>) {
+        let (context, slot) = (self.jobs.context(), self.slot);
+        let Some(mut task) = self.task.take().filter(|_| self.jobs.0.process.is_current()) else {
+            // In a forked process no lock may be taken.
+            return std::mem::forget(self.turn.take());
+        };
+        if task.needs_note {
+            commit_notes(context, |schedule| schedule.note_end(slot, &task));
+        }
+        self.turn = None;
+        let Some(error) = error else { return context.end_job(slot, task, Outcome::Handled(1)) };
+        task.count_call(None);
+        let next = NextAction::after(&error, None, &task, &context.config);
+        if next.is_none() && matches!(context.config.on_error, OnError::DeadLetter(_)) {
+            return context.give_up_later(slot, task, error);
+        }
+        let outcome = worker::guarded(context, &mut task, move |task| {
+            let next = next.unwrap_or_else(|| worker::give_up(context, slot, task, &error));
+            Outcome::Failed(Failure::new(&error, next))
+        });
+        context.end_job(slot, task, outcome);
+    }
+}
+
+impl Drop for Job {
+    fn drop(&mut self) {
+        if self.task.is_some() {
+            let why = "the job was dropped without an outcome; call Job::ack when it is done";
+            let is_panic = std::thread::panicking();
+            self.end(Some(if is_panic {
+                HandlerError::panicked(&"a panic has dropped the job")
+            } else {
+                why.into()
+            }));
+        }
+    }
+}
+
+impl fmt::Debug for Job {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Job").field("record", &self.record()).field("attempt", &self.attempt()).finish()
+    }
+}

@@ -1,0 +1,46 @@
+//! Decides whether records that are written and not committed are worth a sync. Otherwise they wait for `flush.ms`.
+//!
+//! Invariant: after a refusal, the reader is woken whenever the answer may have changed.
+
+use std::time::Duration;
+
+use super::Schedule;
+use crate::TopicPartition;
+use crate::pool::config::OrderBy;
+
+/// For this time before a batch is due, every new record is fetched for it.
+pub(super) const FILL_TIME: Duration = Duration::from_millis(100);
+
+impl Schedule {
+    /// Returns whether `count` more records of a partition could begin, or would complete a batch. `is_failing`: the
+    /// circuit breaker is not closed.
+    pub(in crate::pool) fn has_use_for(
+        &mut self,
+        name: &TopicPartition,
+        count: u64,
+        is_failing: bool,
+        now: Duration,
+    ) -> bool {
+        let Some(&assignment) = self.assigned.get(name) else { return true };
+        let Some(progress) = self.partitions.get(&assignment) else { return true };
+        let (ready, by_key) =
+            (&self.ranks[self.config.rank_of(&name.topic)].ready, self.config.order == OrderBy::Key);
+        let has_use = match self.batch_due.filter(|due| now < *due) {
+            _ if progress.open == 0 => true,
+            _ if is_failing => false,
+            Some(due) if ready.iter().any(|id| by_key || id.assignment == assignment) => {
+                // The other partitions may have as many.
+                due - now <= FILL_TIME
+                    || count.saturating_mul(self.partitions.len() as u64) >= self.batch_room as u64
+            }
+            _ => by_key && ready.is_empty(),
+        };
+        self.has_refused |= !has_use;
+        has_use
+    }
+
+    /// To be called when a thread has found nothing to do, or has taken or finished the last records of their kind.
+    pub(in crate::pool) fn want_more(&mut self) {
+        self.needs_reader |= std::mem::take(&mut self.has_refused);
+    }
+}
