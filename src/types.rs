@@ -37,6 +37,20 @@ impl fmt::Display for Durability {
     }
 }
 
+/// Parses `disk` or `page-cache`.
+impl FromStr for Durability {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let (name, why) = ("logstead.durability", "it must be disk or page-cache");
+        match text {
+            "disk" => Ok(Durability::Disk),
+            "page-cache" => Ok(Durability::PageCache),
+            _ => Err(ErrorKind::InvalidConfig { name, value: text.to_owned(), why }.into()),
+        }
+    }
+}
+
 /// Which records a read-only store returns. See [`StoreOptions::read_only`](crate::StoreOptions::read_only).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum ReadVisibility {
@@ -58,6 +72,21 @@ pub enum Acks {
     /// When the record is committed. The topic's [`Durability`] defines when that is.
     #[default]
     All,
+}
+
+/// Parses Kafka's values: `0`, `1`, and `all` or `-1`.
+impl FromStr for Acks {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let (name, why) = ("acks", "it must be 0, 1 or all");
+        match text.trim() {
+            "0" => Ok(Acks::None),
+            "1" => Ok(Acks::Leader),
+            "all" | "-1" => Ok(Acks::All),
+            _ => Err(ErrorKind::InvalidConfig { name, value: text.to_owned(), why }.into()),
+        }
+    }
 }
 
 /// The meaning of the timestamps in a batch.

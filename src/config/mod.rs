@@ -8,6 +8,8 @@
 
 mod cleanup;
 mod consumer;
+#[cfg(feature = "serde")]
+mod deserialize;
 mod duration;
 mod group;
 mod producer;

@@ -4,7 +4,7 @@ use std::fmt;
 
 use siphasher::sip128::SipHasher24;
 
-use super::{check, duration_setters, each_once, invalid, parse, parse_bool, unknown};
+use super::{check, duration_setters, each_once, parse, parse_bool, unknown};
 use crate::error::Result;
 use crate::limits::BATCH_BYTES_MAX;
 use crate::sync::Arc;
@@ -333,14 +333,7 @@ impl ProducerConfig {
     fn set(&mut self, name: &str, value: &str) -> Result<()> {
         let level = |name| -> Result<Option<i32>> { parse(name, value).map(Some) };
         match name {
-            "acks" => {
-                self.acks = match value.trim() {
-                    "0" => Acks::None,
-                    "1" => Acks::Leader,
-                    "all" | "-1" => Acks::All,
-                    _ => return Err(invalid("acks", value, "it must be 0, 1 or all")),
-                }
-            }
+            "acks" => self.acks = value.parse()?,
             "enable.idempotence" => self.enable_idempotence = Some(parse_bool("enable.idempotence", value)?),
             "producer.name" => self.name = Some(value.trim().into()),
             "transactional.id" => self.name = Some(name_of_transactional_id(value.trim()).into()),

@@ -4,7 +4,7 @@ use super::Consumer;
 use super::position::Assigned;
 use crate::error::{ErrorKind, Result};
 use crate::group::{Group, GroupMetadata, NewOffset, OffsetAndMetadata, TxnOffsets};
-use crate::sync::Arc;
+use crate::sync::{Arc, callback};
 use crate::topic::TopicInner;
 use crate::types::Offset;
 
@@ -50,6 +50,7 @@ impl Consumer {
     }
 
     /// Commits without waiting for the disk, and returns no future: it has the name of Kafka's `commitAsync`.
+    /// The awaited form of `commit` is [`Consumer::commit_durable_async`].
     ///
     /// It commits the same offsets as [`Consumer::commit`]. When it returns, the commit is written to the page cache.
     /// It survives a crash of the process at once, and a power failure after `flush.ms` (1000) or after the next commit
@@ -60,6 +61,21 @@ impl Consumer {
     /// the error.
     pub fn commit_async(&mut self) -> Result<()> {
         self.commit_all(&self.positions(), false)
+    }
+
+    /// Commits like [`Consumer::commit`], and awaits the sync. After its first poll the offsets are committed, also if
+    /// the future is dropped. In a store without threads, that poll blocks: see
+    /// [`Transaction::commit_async`](crate::Transaction::commit_async).
+    ///
+    /// # Errors
+    /// Returns the errors of [`Consumer::commit`].
+    pub async fn commit_durable_async(&mut self) -> Result<()> {
+        callback::check_outside("committing offsets")?;
+        let member = self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
+        let written =
+            member.groups.commit_with_end(&member.cell, &member.committer(), &self.positions(), false)?;
+        let Some((log, end)) = written else { return Ok(()) };
+        self.topics.env.pool.run_async(move || log.wait_committed(end, None).map(drop)).await?
     }
 
     /// Returns the known positions, except those in deleted topics.

@@ -555,7 +555,7 @@ impl Consumer {
                 );
             }
             None => {
-                self.pending_logs().for_each(|log| log.ask_for_sync());
+                self.pending_logs().for_each(|log| log.ask_for_sync_once());
                 look_at.and(self.topics.env.watcher()).inspect(|watcher| watcher.remind(&self.notify));
                 return Ok(Next::Park);
             }

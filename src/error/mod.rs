@@ -1,6 +1,7 @@
 //! The error type of the crate: a pointer to an [`ErrorKind`] that is cheap to clone.
 
 mod cause;
+mod io;
 mod kind;
 
 use std::fmt;

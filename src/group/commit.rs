@@ -164,6 +164,17 @@ impl Groups {
         offsets: &[NewOffset],
         sync: bool,
     ) -> Result<()> {
+        self.commit_with_end(cell, by, offsets, sync).map(drop)
+    }
+
+    /// Like [`Groups::commit`]. Returns the log and the end of the records, if any had to be written.
+    pub(crate) fn commit_with_end(
+        &self,
+        cell: &GroupCell,
+        by: &Committer,
+        offsets: &[NewOffset],
+        sync: bool,
+    ) -> Result<Option<(Arc<Log>, Offset)>> {
         if sync {
             callback::check_outside("committing offsets")?;
         }
@@ -174,13 +185,13 @@ impl Groups {
         }
         self.env.with_room(|| {
             let Appended { end, refused } = self.append_commit(cell, by, offsets, None)?;
-            if let Some((log, end)) = end {
+            if let Some((log, end)) = &end {
                 if sync {
-                    log.wait_committed(end, None)?;
+                    log.wait_committed(*end, None)?;
                 }
                 log.bound_unsynced()?;
             }
-            refused
+            refused.map(|()| end)
         })
     }
 

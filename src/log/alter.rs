@@ -42,6 +42,10 @@ impl Log {
         if becomes == Some(Durability::PageCache) {
             self.clear_committed_file();
         }
+        // Earlier writes may have no time at which their sync is due.
+        if self.settings.syncs_page_cache() && !self.is_durable(self.log_end()) {
+            self.ask_for_sync();
+        }
         // Waits for a compaction that exchanges segments. Its next exchange sees the new settings.
         drop(self.file_names.lock());
         self.key_index().settings_changed(was_indexed);

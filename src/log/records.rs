@@ -364,6 +364,21 @@ impl Records {
         RecordsIter { parts: self.parts.iter(), current: None }
     }
 
+    /// Returns the records as owned values, without copying them. To only look at them, write
+    /// `for record in &consumer.poll(timeout)?`, which is faster.
+    // As `IntoIterator`, this would change what `records.into_iter()` means in existing programs.
+    pub fn into_shared(self) -> impl Iterator<Item = SharedRecord> {
+        self.parts.into_iter().flat_map(|mut part| {
+            (0..part.visible_len()).map(move |_| {
+                let record = part.record_at(part.start);
+                let mut records = RecordIter::new(part.bytes());
+                records.step_over(1);
+                part.start = u32::try_from(part.section.len() - records.rest().len()).unwrap_or(u32::MAX);
+                record
+            })
+        })
+    }
+
     /// Returns the records grouped by partition: topic, partition number, and the records that were read from
     /// it.
     ///
@@ -455,7 +470,15 @@ impl<'a> Iterator for RecordsIter<'a> {
             self.current = Some(part.iter());
         }
     }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        let current = self.current.as_ref().map_or(0, |current| current.left as usize);
+        let len = current + self.parts.clone().map(Part::visible_len).sum::<usize>();
+        (len, Some(len))
+    }
 }
+
+impl ExactSizeIterator for RecordsIter<'_> {}
 
 /// One record of a [`Records`]. It is cheap to copy, and what its methods return can outlive it.
 #[derive(Clone, Copy)]
@@ -614,6 +637,41 @@ impl SharedRecord {
             (record.raw.value, record.raw.headers) = (None, Headers::default());
         }
         record
+    }
+
+    /// See [`RecordRef::topic`].
+    pub fn topic(&self) -> &str {
+        self.record().topic()
+    }
+
+    /// See [`RecordRef::partition`].
+    pub fn partition(&self) -> i32 {
+        self.record().partition()
+    }
+
+    /// See [`RecordRef::offset`].
+    pub fn offset(&self) -> Offset {
+        self.record().offset()
+    }
+
+    /// See [`RecordRef::timestamp_ms`].
+    pub fn timestamp_ms(&self) -> i64 {
+        self.record().timestamp_ms()
+    }
+
+    /// See [`RecordRef::key`].
+    pub fn key(&self) -> Option<&[u8]> {
+        self.record().key()
+    }
+
+    /// See [`RecordRef::value`].
+    pub fn value(&self) -> Option<&[u8]> {
+        self.record().value()
+    }
+
+    /// See [`RecordRef::headers`].
+    pub fn headers(&self) -> Headers<'_> {
+        self.record().headers()
     }
 }
 

@@ -35,7 +35,7 @@ impl Settings {
         let on_disk = config.durability == Durability::Disk;
         self.on_disk.store(on_disk, Ordering::Release);
         self.gives_timestamps.store(config.timestamp_type == TimestampType::LogAppendTime, Ordering::Release);
-        self.flush_ms.store(if on_disk { config.flush_ms } else { 0 }, Ordering::Release);
+        self.flush_ms.store(config.sync_after_ms().unwrap_or(0), Ordering::Release);
         self.flush_bytes.store(config.flush_bytes, Ordering::Release);
         self.queue_bytes.store(config.retention.queue_bytes.unwrap_or(0), Ordering::Release);
         *self.config.write() = Arc::clone(config);
@@ -51,13 +51,18 @@ impl Settings {
         self.on_disk.load(Ordering::Acquire)
     }
 
+    /// Returns true in a `PageCache` topic that has `flush.ms`.
+    pub(super) fn syncs_page_cache(&self) -> bool {
+        !self.on_disk() && self.flush_ms() > 0
+    }
+
     /// Returns true if the log gives records their timestamps (a `LogAppendTime` topic).
     pub(super) fn gives_timestamps(&self) -> bool {
         self.gives_timestamps.load(Ordering::Acquire)
     }
 
-    /// Returns how long data may stay unsynced: `flush.ms` in a `Disk` topic, 0 for sealed segments of a
-    /// `PageCache` topic.
+    /// Returns how long data may stay unsynced: `flush.ms`, or 0 for sealed segments of a `PageCache` topic
+    /// without that setting.
     pub(super) fn flush_ms(&self) -> u64 {
         self.flush_ms.load(Ordering::Acquire)
     }

@@ -261,7 +261,7 @@ impl Reader {
     /// Commits if the interval has passed. Returns how long the next poll may wait. Handlers end that wait when there
     /// is something to commit again.
     fn commit_if_due(&mut self) -> Result<Duration> {
-        let interval = Duration::from_millis(self.context.config.commit_interval_ms);
+        let interval = self.context.group.commit_interval(self.context.config.commit_interval_ms);
         let interval = commit_pause(interval, self.started_at, self.committed_at);
         if !self.context.schedule(|schedule| schedule.has_moved) {
             return Ok(Duration::MAX);

@@ -247,7 +247,27 @@ impl Producer {
     /// record that `send` rejects.
     pub fn send_all<'r>(&self, records: impl IntoIterator<Item = Record<'r>>) -> Result<Vec<Receipt>> {
         callback::check_outside("Producer::send_all")?;
-        let deliveries = records.into_iter().map(|record| self.send(record)).collect::<Result<Vec<_>>>()?;
+        self.wait_all(records.into_iter().map(|record| self.send(record)))
+    }
+
+    /// Like [`Producer::send_all`], for an iterator that sends. So a record can borrow what the iterator computes.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("t", TopicConfig::default())?;
+    /// # let producer = store.producer()?;
+    /// let sent = (0..100).map(|n| producer.send(Record::to("t").value(&format!("order {n}"))));
+    /// assert_eq!(producer.wait_all(sent)?.len(), 100);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`Producer::send_all`].
+    pub fn wait_all(&self, sent: impl IntoIterator<Item = Result<Delivery>>) -> Result<Vec<Receipt>> {
+        callback::check_outside("Producer::wait_all")?;
+        self.0.shared.env.check_process()?;
+        let deliveries = sent.into_iter().collect::<Result<Vec<_>>>()?;
         self.commit_together();
         deliveries.into_iter().map(Delivery::wait).collect()
     }
@@ -286,13 +306,36 @@ impl Producer {
         self.flush_until(None)
     }
 
+    /// Like [`Producer::flush`], without blocking the thread. After its first poll the records are committed, also if
+    /// the future is dropped. Then the next flush returns their errors. In a store without threads, that poll blocks:
+    /// see [`Transaction::commit_async`](crate::Transaction::commit_async).
+    ///
+    /// # Errors
+    /// Returns the errors of [`Producer::flush`].
+    pub async fn flush_async(&self) -> Result<()> {
+        let (start, queues, env) = (Instant::now(), self.begin_flush()?, Arc::clone(&self.0.shared.env));
+        let commit = move || (Producer::commit(&env, &queues, None), queues);
+        let (outcome, queues) = self.0.shared.env.pool.run_async(commit).await?;
+        self.end_flush(&queues, outcome, start)
+    }
+
     fn flush_until(&self, deadline: Option<Instant>) -> Result<()> {
+        let (start, queues) = (Instant::now(), self.begin_flush()?);
+        self.end_flush(&queues, Producer::commit(&self.0.shared.env, &queues, deadline), start)
+    }
+
+    /// Returns the queues that have something to flush.
+    fn begin_flush(&self) -> Result<Vec<Arc<PartitionQueue>>> {
         callback::check_outside("Producer::flush")?;
         self.0.shared.env.check_process()?;
-        let start = Instant::now();
         let mut queues = self.0.shared.unflushed_queues();
         queues.retain(|queue| queue.needs_flush());
-        let FlushOutcome { written, appended, request } = self.commit(&queues, deadline);
+        Ok(queues)
+    }
+
+    /// Takes the errors for the caller of a flush.
+    fn end_flush(&self, queues: &[Arc<PartitionQueue>], outcome: FlushOutcome, start: Instant) -> Result<()> {
+        let FlushOutcome { written, appended, request } = outcome;
         let flushed = each(queues.iter().zip(written).zip(appended).map(|((queue, written), appended)| {
             if !written? {
                 return Err(timed_out(start));
@@ -312,8 +355,11 @@ impl Producer {
     }
 
     /// Appends everything that was sent to these partitions, and waits until it is committed, with one round of syncs.
-    fn commit(&self, queues: &[Arc<PartitionQueue>], deadline: Option<Instant>) -> FlushOutcome {
-        let env = &self.0.shared.env;
+    fn commit(
+        env: &crate::log::LogEnv,
+        queues: &[Arc<PartitionQueue>],
+        deadline: Option<Instant>,
+    ) -> FlushOutcome {
         if queues.iter().map(|queue| queue.unwritten_bytes()).sum::<usize>() > SERIAL_BYTES_MAX {
             // The call below returns errors and timeouts.
             let _ =
@@ -336,7 +382,7 @@ impl Producer {
             return;
         }
         let deadline = Instant::now().checked_add(Duration::from_millis(shared.config.delivery_timeout_ms));
-        self.commit(&queues, deadline);
+        Producer::commit(&shared.env, &queues, deadline);
     }
 
     /// Rejects further records from all clones and from the delivery hook, and then flushes.

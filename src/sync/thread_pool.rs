@@ -13,8 +13,8 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
 
 use super::parallel::{ParallelFor, extra_threads};
 use super::spawn::has_room_for_thread;
-use super::{Arc, Process};
-use crate::error::Result;
+use super::{Arc, Oneshot, Process};
+use crate::error::{ErrorKind, Result};
 
 pub(super) const IDLE: Duration = Duration::from_secs(10);
 
@@ -78,6 +78,19 @@ impl ThreadPool {
         extra_threads(self.threads_max, 2) > 0 && self.send(work, 1)
     }
 
+    /// Awaits a function that blocks. From the first poll on it runs to its end, also if the future is dropped.
+    /// If there is no other thread, that poll calls it.
+    pub(crate) async fn run_async<T: Send + 'static>(
+        &self,
+        function: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T> {
+        let task = Arc::new(Awaited { function: Mutex::new(Some(function)), result: Oneshot::default() });
+        if !self.start(Arc::clone(&task) as Arc<dyn Task>) {
+            Arc::clone(&task).run();
+        }
+        task.result.receive().await.ok_or_else(|| ErrorKind::Panicked { work: "committed for a task" }.into())
+    }
+
     /// Calls `function` at once on a thread that is idle, or else on a new one. So a function that never returns delays
     /// no other. Returns an error if the system refuses the thread. A pool that is used for this has no other use.
     pub(crate) fn call(&self, function: Box<dyn FnOnce() + Send>) -> io::Result<Call> {
@@ -138,6 +151,19 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+struct Awaited<F, T> {
+    function: Mutex<Option<F>>,
+    /// `None` after a panic.
+    result: Oneshot<Option<T>>,
+}
+
+impl<F: FnOnce() -> T + Send, T: Send> Task for Awaited<F, T> {
+    fn run(self: Arc<Self>) {
+        let function = lock(&self.function).take();
+        self.result.set(function.and_then(|function| catch_unwind(AssertUnwindSafe(function)).ok()));
+    }
+}
+
 /// See [`ThreadPool::call`].
 #[derive(Debug)]
 pub(crate) struct Call(Receiver<()>);
@@ -174,7 +200,6 @@ impl Drop for CallTask {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ErrorKind;
     use crate::sync::Mutex;
     use std::sync::Barrier;
 

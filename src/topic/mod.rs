@@ -660,6 +660,37 @@ impl Topic {
         self.inner.log(partition)?;
         Ok(Partition::new(self.clone(), partition))
     }
+
+    /// Returns the partitions that the topic has now, in order. Each is opened when it is first used, and that call
+    /// returns the errors of [`Topic::partition`].
+    ///
+    /// ```
+    /// # let store = logstead::Store::in_memory()?;
+    /// # let topic = store.create_topic("t", logstead::TopicConfig::default().partitions(2))?;
+    /// for partition in topic.iter_partitions() {
+    ///     println!("{} ends at {}", partition.number(), partition.try_high_watermark()?);
+    /// }
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    pub fn iter_partitions(&self) -> impl ExactSizeIterator<Item = Partition> + use<> {
+        let topic = self.clone();
+        (0..self.partitions() as i32).map(move |number| Partition::new(topic.clone(), number))
+    }
+
+    /// Syncs all records that were appended before the call, so that they survive a power failure even in a
+    /// [`PageCache`](crate::Durability::PageCache) topic. Flush your producers first.
+    ///
+    /// # Errors
+    /// Returns an error if the store is closed or read-only, if the topic was deleted, or if a partition cannot be
+    /// opened or synced.
+    pub fn sync(&self) -> Result<()> {
+        callback::check_outside("Topic::sync")?;
+        self.inner.env.check_writable()?;
+        let synced = self.inner.sync_all();
+        synced.and(
+            (0..self.partitions() as i32).try_for_each(|number| self.inner.log(number)?.check_writable()),
+        )
+    }
 }
 
 impl fmt::Debug for Topic {

@@ -266,3 +266,74 @@ fn a_dropped_commit_does_not_undo_a_later_change_of_its_group() {
         assert_eq!(group.committed().unwrap().first().map(|(_, at)| at.offset), expected.unwrap(), "{round}");
     }
 }
+
+fn sendable<F: Future + Send>(future: F) -> F {
+    future
+}
+
+#[test]
+fn a_task_sends_reads_and_commits_durably_while_the_clock_stands_still() {
+    let disk = SimDisk::new(1);
+    let store = Store::options().clock(ManualClock::new(0)).disk(&disk).open("/data").unwrap();
+    let partition = store.create_topic("t", TopicConfig::keep_all()).unwrap().partition(0).unwrap();
+    let (producer, mut consumer) =
+        (store.producer().unwrap(), store.group("g").from_beginning().consumer().unwrap());
+    consumer.subscribe(["t"]).unwrap();
+    for round in 1..=6 {
+        assert!(poll_and_drop(consumer.recv_async()).is_none());
+        partition.append([Record::to("t").value("nobody waits for it")], None, Acks::Leader).unwrap();
+        assert_eq!(block_on(sendable(consumer.recv_async())).unwrap().len(), 1);
+
+        producer.send(Record::to("t").value("it lingers")).unwrap();
+        drop_after(round % 2, producer.flush_async());
+        block_on(sendable(producer.flush_async())).unwrap();
+        assert_eq!(partition.try_high_watermark().unwrap(), 2 * round as i64);
+
+        assert_eq!(block_on(consumer.recv_async()).unwrap().len(), 1);
+        drop_after(round % 2, consumer.commit_durable_async());
+        block_on(sendable(consumer.commit_durable_async())).unwrap();
+        let after = Store::options().disk(&disk.crash(round)).open("/data").unwrap();
+        assert_eq!(after.group("g").committed().unwrap()[0].1.offset, 2 * round as i64);
+    }
+    producer.send(Record::to("t").value("it is read")).unwrap().wait().unwrap();
+    block_on(consumer.recv_async()).unwrap();
+    disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, true);
+    assert!(block_on(consumer.commit_durable_async()).is_err());
+    producer.send(Record::to("t").value("it is lost")).unwrap();
+    assert!(
+        poll_and_drop(producer.flush_async()).unwrap_or_else(|| block_on(producer.flush_async())).is_err()
+    );
+}
+
+#[test]
+fn a_member_that_has_dropped_its_future_must_poll_again_in_time() {
+    let clock = ManualClock::new(0);
+    let store = crate::common::manual(&clock).disk(&SimDisk::new(1)).open("/data").unwrap();
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    let mut consumer = store.group("g").consumer().unwrap();
+    consumer.subscribe(["t"]).unwrap();
+    let members_later = || {
+        clock.advance(Duration::from_secs(3_600));
+        store.maintain().unwrap();
+        store.group("g").describe().unwrap().members.len()
+    };
+    let mut future = Box::pin(consumer.recv_async());
+    assert!(crate::tasks::poll(future.as_mut()).is_none());
+    assert_eq!(members_later(), 1);
+    drop(future);
+    assert_eq!(members_later(), 0);
+}
+
+#[test]
+fn the_stream_of_a_consumer_ends_with_its_store() {
+    use futures_core::Stream;
+    let store = Store::in_memory().unwrap();
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    store.producer().unwrap().send_all([Record::to("t"); 2]).unwrap();
+    let mut consumer = store.group("g").from_beginning().consumer().unwrap();
+    consumer.subscribe(["t"]).unwrap();
+    let mut next = || block_on(std::future::poll_fn(|cx| Pin::new(&mut consumer).poll_next(cx)));
+    assert_eq!(next().unwrap().unwrap().len(), 2);
+    store.close().unwrap();
+    assert!(next().is_none());
+}

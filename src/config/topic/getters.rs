@@ -21,6 +21,13 @@ impl TopicConfig {
         self.named.set.contains(name) || value(self) != value(&TopicConfig::default())
     }
 
+    /// Returns `flush.ms` if it applies to the topic.
+    pub(crate) fn sync_after_ms(&self) -> Option<u64> {
+        let is_set =
+            || self.named.set.contains("flush.ms") || self.flush_ms != TopicConfig::default().flush_ms;
+        (self.durability == Durability::Disk || is_set()).then_some(self.flush_ms)
+    }
+
     /// Returns the setting of [`TopicConfig::partitions`].
     pub fn get_partitions(&self) -> u32 {
         self.partitions

@@ -322,7 +322,7 @@ impl TopicConfig {
     }
 
     /// `flush.ms`: how long records of a `Disk` topic can stay unsynced if no caller waits for them. Default
-    /// 1000.
+    /// 1000. In a `PageCache` topic it applies only if it is set.
     ///
     /// Kafka does not sync by default, because it relies on replication. This crate relies on the disk.
     ///
@@ -599,13 +599,7 @@ impl TopicConfig {
     pub(crate) fn set(&mut self, name: &str, value: &str) -> Result<()> {
         match name {
             "num.partitions" => self.partitions = parse("num.partitions", value)?,
-            "logstead.durability" => {
-                self.durability = match value {
-                    "disk" => Durability::Disk,
-                    "page-cache" => Durability::PageCache,
-                    _ => return Err(invalid("logstead.durability", value, "it must be disk or page-cache")),
-                }
-            }
+            "logstead.durability" => self.durability = value.parse()?,
             "segment.bytes" => self.segment_bytes = parse("segment.bytes", value)?,
             "segment.ms" => self.segment_ms = parse("segment.ms", value)?,
             "segment.jitter.ms" => self.segment_jitter_ms = parse("segment.jitter.ms", value)?,

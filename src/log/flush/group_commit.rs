@@ -176,7 +176,7 @@ impl Log {
         }
     }
 
-    /// Does the sync that is due in a `Disk` topic after `flush.ms`, and in a `PageCache` topic after a
+    /// Does the sync that is due after `flush.ms`, and in a `PageCache` topic after a
     /// segment was sealed. Does nothing if another thread syncs.
     pub(crate) fn sync_due(self: &Arc<Self>) -> Result<()> {
         self.try_lead().map_or(Ok(()), LeaderGuard::commit)
@@ -197,6 +197,8 @@ impl Log {
         if let Some(failure) = self.failure() {
             return Err(failure.clone());
         }
+        // Every sync starts the time of `flush.ms` again.
+        let active_too = active_too || self.settings.syncs_page_cache();
         let ((active, position, end), covered) = self.flush.unsynced.begin(|| {
             let mut tail = self.writer.lock_end();
             if active_too || !self.settings.on_disk() {

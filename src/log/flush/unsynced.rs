@@ -171,13 +171,16 @@ impl Log {
         are_too_many && !callback::is_inside()
     }
 
-    /// Makes sure that a maintenance thread syncs the log in time: after `flush.ms` in a `Disk` topic, and at
+    /// Makes sure that a maintenance thread syncs the log in time: after `flush.ms` where that applies, and at
     /// once if a segment of a `PageCache` topic was sealed.
     pub(in crate::log) fn schedule_sync(self: &Arc<Self>) {
-        let is_due = self.settings.on_disk() || self.flush.unsynced.sealed_len() > 0;
+        let is_due = self.settings.flush_ms() > 0 || self.flush.unsynced.sealed_len() > 0;
         let is_new = !self.flush.unsynced.listed.load(Ordering::SeqCst) && self.env.flush.unsynced.add(self);
         if !is_due {
             return;
+        }
+        if self.settings.syncs_page_cache() && self.flush.unsynced.sealed_len() > 0 {
+            self.ask_for_sync_once();
         }
         let now = self.env.clock.monotonic();
         let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX - 1);
@@ -198,8 +201,7 @@ impl Log {
     }
 
     /// Like [`Log::ask_for_sync`], but wakes no thread if such a sync was asked for and has not begun.
-    #[cfg(feature = "events")]
-    pub(super) fn ask_for_sync_once(&self) {
+    pub(crate) fn ask_for_sync_once(&self) {
         if self.flush.unsynced.since_ms.load(Ordering::SeqCst) != AT_ONCE {
             self.ask_for_sync();
         }

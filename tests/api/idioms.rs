@@ -1,0 +1,70 @@
+//! The conversions and iterators that Rust programs expect.
+
+use std::io;
+
+use logstead::{
+    Acks, ConsumerConfig, Durability, Error, ErrorKind, ProducerConfig, Record, RecordRef, Store, TopicConfig,
+};
+use serde_json::{from_str, from_value, json};
+
+#[test]
+fn an_error_keeps_its_text_and_kind_as_an_io_error() -> io::Result<()> {
+    let ours = Store::in_memory()?.topic("t").unwrap_err();
+    let error = io::Error::from(ours.clone());
+    assert_eq!((error.kind(), error.to_string()), (io::ErrorKind::NotFound, ours.to_string()));
+    assert!(matches!(error.downcast::<Error>()?.kind(), ErrorKind::UnknownTopic { .. }));
+    Ok(())
+}
+
+#[test]
+fn computed_records_are_read_back_borrowed_or_owned() -> logstead::Result<()> {
+    let store = Store::in_memory()?;
+    let (topic, producer) =
+        (store.create_topic("t", TopicConfig::keep_all().partitions(2))?, store.producer()?);
+    let send = |n: i32| producer.send(Record::to("t").partition(n % 2).key("k").value(&n.to_string()));
+    assert_eq!(producer.wait_all((0..6).map(send))?.len(), 6);
+    let txn = producer.begin()?;
+    txn.send(Record::to("t").partition(0).value("a marker follows"))?;
+    txn.commit()?;
+    assert!(producer.wait_all([6, 7, -1, 8].into_iter().map(send)).is_err());
+    producer.flush()?;
+
+    let mut lens = Vec::new();
+    for partition in topic.iter_partitions() {
+        let records = partition.read(1, 1 << 20)?;
+        // Existing programs get borrowed records from this call.
+        let borrowed: Vec<RecordRef<'_>> = records.into_iter().collect();
+        let (owned, mut iter) = (Vec::from_iter(records.clone().into_shared()), records.iter());
+        lens.push((iter.len(), iter.next().map(|_| iter.len()), owned.len()));
+        for (a, b) in borrowed.iter().zip(&owned) {
+            assert_eq!((a.topic(), a.partition(), a.offset()), (b.topic(), b.partition(), b.offset()));
+            assert_eq!((a.key(), a.value(), a.timestamp_ms()), (b.key(), b.value(), b.timestamp_ms()));
+        }
+    }
+    assert_eq!(lens, [(4, Some(3), 4), (3, Some(2), 3)]);
+    Ok(())
+}
+
+#[test]
+fn settings_are_read_from_a_file_under_their_names_in_kafka() {
+    let file = json!({"num.partitions": 4, "retention": {"ms": -1}, "cleanup.policy": ["compact", "delete"]});
+    let properties = [("num.partitions", "4"), ("retention.ms", "-1"), ("cleanup.policy", "compact,delete")];
+    assert_eq!(from_value::<TopicConfig>(file).unwrap(), TopicConfig::from_properties(properties).unwrap());
+    let producer: ProducerConfig = from_value(json!({"acks": 1})).unwrap();
+    assert_eq!(format!("{producer:?}"), format!("{:?}", ProducerConfig::default().acks(Acks::Leader)));
+    let consumer: ConsumerConfig = from_value(json!({"check.crcs": false})).unwrap();
+    assert_eq!(format!("{consumer:?}"), format!("{:?}", ConsumerConfig::default().check_crcs(false)));
+    for (file, reason) in [
+        (r#"{"retension.ms": 1}"#, "retension.ms"),
+        (r#"{"flush.ms": 0}"#, "at least 1"),
+        (r#"{"flush.ms": null}"#, "for flush.ms"),
+        (r#"{"flush.ms": 1, "flush": {"ms": 2}}"#, "twice"),
+        (r#"{"cleanup.policy": ["a,b"]}"#, "comma"),
+        ("7", "a map of settings"),
+    ] {
+        let error = from_str::<TopicConfig>(file).unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+    }
+    assert_eq!(["0", "-1", "2"].map(|text| text.parse().ok()), [Some(Acks::None), Some(Acks::All), None]);
+    assert_eq!(["page-cache", "ssd"].map(|text| text.parse().ok()), [Some(Durability::PageCache), None]);
+}
