@@ -39,6 +39,12 @@ pub fn topic_changes(properties: &[(&str, &str)]) -> crate::Result<TopicConfig> 
     TopicConfig::from_changes(properties.iter().copied())
 }
 
+/// Returns an error if no topic can have these settings.
+#[deprecated(note = "use `check_new_topic`")]
+pub fn check_topic_config(config: &TopicConfig) -> crate::Result<()> {
+    config.validate()
+}
+
 /// Returns an error if no topic can have this name or these settings.
 pub fn check_new_topic(name: &str, config: &TopicConfig) -> crate::Result<()> {
     crate::types::TopicName::new(name).and_then(|_| config.validate())

@@ -44,8 +44,19 @@ impl StoreOptions {
 #[doc(hidden)]
 impl Inbox {
     /// Opens or creates the store, unless a program with an inbox has it. The calls wait as long as that program works
-    /// on them, and `tell` gets a text about each long wait.
+    /// on them.
+    #[deprecated(note = "use `for_command_with`")]
     pub fn for_command(
+        options: StoreOptions,
+        dir: &Path,
+        maintenance: Maintenance,
+        stay: Stay,
+    ) -> Result<Inbox> {
+        Inbox::for_command_with(options, dir, maintenance, stay, drop)
+    }
+
+    /// Like `for_command`, and `tell` gets a text about each long wait.
+    pub fn for_command_with(
         options: StoreOptions,
         dir: &Path,
         maintenance: Maintenance,

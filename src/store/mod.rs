@@ -528,7 +528,6 @@ impl Store {
     }
 }
 
-/// Returns the absolute path of a store's directory.
 fn warn_of(env: &LogEnv, reports: &[PartitionReport]) {
     for PartitionReport { topic, partition, events } in reports {
         events
@@ -537,6 +536,7 @@ fn warn_of(env: &LogEnv, reports: &[PartitionReport]) {
     }
 }
 
+/// Returns the absolute path of a store's directory.
 fn absolute(dir: &Path) -> Result<PathBuf> {
     if dir.as_os_str().is_empty() {
         let why = "the path is empty; \".\" is the current directory".to_owned();

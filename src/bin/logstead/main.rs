@@ -179,7 +179,7 @@ impl Common {
     /// Like `inbox`, for a command that may stay longer or create the store.
     fn inbox_with(&self, maintenance: Maintenance, stay: Stay, may_create: bool) -> Result<Inbox, Failure> {
         let options = self.options()?.for_command(may_create);
-        let inbox = Inbox::for_command(options, &self.dir, maintenance, stay, failure::warn);
+        let inbox = Inbox::for_command_with(options, &self.dir, maintenance, stay, failure::warn);
         let inbox = inbox.map_err(|error| match error.kind() {
             ErrorKind::Locked { holder, .. } => Failure::Usage(format!(
                 "{} is in use by {holder}, which takes no requests; let it open the store with the setting \
