@@ -314,8 +314,10 @@ impl Log {
                         tail.active.set_began(now_ms);
                     }
                     let written = match group {
-                        [one] => tail.active.write(&[one.bytes()]),
-                        many => tail.active.write(&many.iter().map(Sealed::bytes).collect::<Vec<_>>()),
+                        [one] => tail.active.write(&[one.bytes()], limits.bytes),
+                        many => tail
+                            .active
+                            .write(&many.iter().map(Sealed::bytes).collect::<Vec<_>>(), limits.bytes),
                     };
                     return self.publish(&mut tail, written, group, |active| producers.apply(active, group));
                 }
@@ -392,7 +394,7 @@ impl Log {
             && self.env.quota.has_room(len as u64)
             && self.place(tail, batches, limits, now_ms) == batches.len();
         let (written, mut producers) =
-            (fits.then(|| tail.active.write(&[&vec![0; len]]))?, self.producers.begin_append());
+            (fits.then(|| tail.active.write_zeros(len, limits.bytes))?, self.producers.begin_append());
         self.publish(tail, written, batches, |active| producers.apply(active, batches)).ok().map(drop)
     }
 
@@ -496,6 +498,7 @@ impl Log {
     pub(crate) fn remove_index_files(self: &Arc<Self>, offset: Offset) -> Result<()> {
         // Syncs write these files.
         let _lead = self.lead_until(None).ok_or(ErrorKind::Closed)?;
+        self.close_late_index();
         let _frozen = self.env.freeze_clock();
         let _names = self.lock_file_names(true)?;
         self.segments.of(offset).into_iter().for_each(|chosen| chosen.segment.remove_index_files());
@@ -515,11 +518,10 @@ impl Log {
         if base > old.base() {
             let _ = self.producers.take_snapshot(false);
             old.flush_aborted(false)?;
-            // Register the segment before reading the recovery point below. Otherwise another thread could move
-            // that point past the segment in between, and neither thread would sync its files.
-            self.flush.unsynced.add_unfinished(old.base()..base, &self.env.flush.unsynced);
+            let is_remembered =
+                self.flush.unsynced.add_unfinished(old.base()..base, &self.env.flush.unsynced);
             // The offset file may already say that this segment needs no repair after a crash.
-            if self.recovery_point() >= base {
+            if is_remembered || old.is_as_found() {
                 old.flush_aborted(true).and_then(|()| old.sync()).map_err(fail)?;
                 old.settle_index();
             }

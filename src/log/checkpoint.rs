@@ -23,7 +23,7 @@ use crate::storage::{Storage, check_sum, read_small};
 use crate::sync::{Arc, MutexGuard, callback};
 use crate::types::Offset;
 
-pub(crate) use super::flush::committed_file::CHECKPOINT_MARK as MARKER;
+pub(crate) use super::state::CHECKPOINT_MARK as MARKER;
 
 /// The second line of the marker while the directory cannot be used as a store.
 pub(crate) const INCOMPLETE: &str = "incomplete";
@@ -145,7 +145,8 @@ impl PendingSnapshot {
     pub(crate) fn finish(self) -> Result<LogSnapshot> {
         let PendingSnapshot { log, mut segments, position, end, log_start, cleaned, epochs, producers } =
             self;
-        if !log.env.is_read_only() && (log.recovery_point() < end || log.high_watermark() < end) {
+        let is_final = log.is_synced(end) && log.flush.unsynced.first_unfinished().is_none();
+        if !log.env.is_read_only() && (!is_final || log.high_watermark() < end) {
             log.sync_all()?;
         }
         let producer_snapshot = {

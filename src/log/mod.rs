@@ -169,8 +169,7 @@ impl Log {
     /// Returns the recovery point for the offset file. A broker repairs only the segment that contains it and
     /// later ones, so it stays inside a sealed segment until the length and the indexes of that one are durable.
     pub(crate) fn recovery_point_to_remember(&self) -> Offset {
-        let proven = self.recovery_point();
-        proven - Offset::from(self.flush.unsynced.is_unfinished(proven))
+        self.flush.unsynced.remember(self.recovery_point())
     }
 
     /// Stops the log for good after a failed sync, and wakes waiting threads. The first error is kept.
@@ -258,6 +257,7 @@ impl Log {
         // Waits for a running sync, which uses the files.
         drop(self.lead_until(None));
         drop(self.flush.file_sync.take_turn());
+        self.close_late_index();
         self.segments.all().iter().for_each(|segment| segment.unmap());
         // This list would keep the files open.
         self.env.flush.unsynced.forget(self);

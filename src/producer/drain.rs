@@ -125,6 +125,10 @@ impl PartitionQueue {
                 self.stop_after_panic(&mut batches, &mut work)
             });
             state = self.state.lock();
+            if state.full.is_empty() {
+                // The next batch uses its memory.
+                state.full = batches;
+            }
             (state.appender, state.stopped) = (work.appender, work.stopped);
             if let Some((log, end)) = work.end {
                 if let Err(lost) = state.appended.leave_all_but(&log) {

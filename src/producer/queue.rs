@@ -435,6 +435,7 @@ impl PartitionQueue {
         let is_needed = state.needs_flush();
         if !is_needed && std::mem::take(&mut state.is_unflushed) {
             state.senders.clear();
+            state.full = VecDeque::new();
             self.shared.unflushed.lock().remove(&(self.topic.index, self.partition));
         }
         is_needed

@@ -208,6 +208,7 @@ impl Segment {
     pub(crate) fn close_recovered_index(&self) {
         self.end_index();
         if self.sync_equal_index().unwrap_or(false) {
+            self.index.lacks_files.store(false, Ordering::Release);
             *self.index.entries.write() = Index::NotLoaded;
         } else {
             self.close_index();
@@ -488,11 +489,16 @@ impl Segment {
         {
             return Ok(());
         }
+        self.renew_index()
+    }
+
+    /// Builds the indexes of a closed segment from its batches, and makes their files durable.
+    pub(crate) fn renew_index(&self) -> Result<()> {
         let growing = self.made_anew()?;
         // An incomplete index is not written, because the files cannot say that it is incomplete.
         if !self.index.damaged.load(Ordering::Acquire) {
             *self.index.entries.write() = Index::Growing(growing);
-            self.close_index();
+            self.close_recovered_index();
         }
         Ok(())
     }

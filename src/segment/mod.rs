@@ -150,6 +150,8 @@ pub(crate) struct Segment {
     ahead: Preallocation,
     /// Whether the name of the file is durable.
     entry_synced: AtomicBool,
+    /// Whether the last [`Segment::check_name`] has failed. Appends call it once a second.
+    has_lost_name: AtomicBool,
     /// Counts the memory that readers keep alive.
     pins: Arc<Pins>,
 }
@@ -285,6 +287,7 @@ impl Segment {
             sealed: AtomicBool::new(false),
             ahead: Preallocation::default(),
             entry_synced: AtomicBool::new(true),
+            has_lost_name: AtomicBool::new(false),
             pins: Arc::clone(pins),
         }
     }
@@ -355,6 +358,11 @@ impl Segment {
         self.ends.visible.load(Ordering::Acquire)
     }
 
+    /// Returns true if nothing was written since the segment was opened.
+    pub(crate) fn is_as_found(&self) -> bool {
+        self.ends.found.load(Ordering::Acquire) == self.written()
+    }
+
     pub(crate) fn is_sealed(&self) -> bool {
         self.sealed.load(Ordering::Acquire)
     }
@@ -378,6 +386,7 @@ impl Segment {
     /// Returns true if a sync would only have to make new bytes of the `.log` durable.
     pub(crate) fn needs_only_data_sync(&self) -> bool {
         self.entry_synced.load(Ordering::Acquire)
+            && !self.has_lost_name.load(Ordering::Relaxed)
             && !self.ahead.has_unsynced_cut()
             && !self.aborted.is_due.load(Ordering::Acquire)
     }
@@ -485,7 +494,9 @@ impl Segment {
 
     /// Returns an error if another program has deleted the `.log` while it was in use.
     pub(crate) fn check_name(&self) -> Result<()> {
-        self.log.get().map_or(Ok(()), |file| file.check_name())
+        let checked = self.log.get().map_or(Ok(()), |file| file.check_name());
+        self.has_lost_name.store(checked.is_err(), Ordering::Relaxed);
+        checked
     }
 
     pub(crate) fn modified_ms(&self) -> Result<i64> {

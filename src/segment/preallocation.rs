@@ -5,7 +5,7 @@
 //! its data, and the appends that follow write over them. They are written and not only reserved: the first
 //! write into a reserved block changes metadata, too.
 //!
-//! A broker would not remove zeros below the recovery point. So if that point is already at the end of the segment, the
+//! A broker would not remove zeros below the recovery point. So if the offset file has the end of the segment, the
 //! shortened file and its indexes are synced before the next segment is created.
 //!
 //! Invariants:
@@ -14,6 +14,7 @@
 //! - The zeros are cut off before the segment is sealed and before the log is closed, and the next sync covers that.
 //! - An append that does not fit on a full disk together with new zeros is written without them.
 
+use std::ops::Range;
 use std::sync::LazyLock;
 
 use super::{Segment, WriteFailed};
@@ -70,13 +71,16 @@ impl Preallocation {
 
     /// Returns the zeros to write after an append that ends at `end`. They reach to the end of a block, and
     /// beyond that for about a quarter of the data that is there: a small file does not grow by much.
-    fn zeros(&self, end: u64) -> &'static [u8] {
+    ///
+    /// They end a little before the size at which the segment is closed, so that usually none have to be cut off.
+    fn zeros(&self, Range { start, end }: Range<u64>, roll_bytes: u64) -> &'static [u8] {
         let is_wanted = self.small_syncs.load(Ordering::Relaxed) >= SMALL_SYNCS;
         if !is_wanted || end <= self.file_end.load(Ordering::Relaxed) {
             return &[];
         }
+        let margin = (roll_bytes / 64).min(SMALL_SYNC_BYTES).max(end - start);
         let to = (end + (end / 4).min(AHEAD_BYTES_MAX)).next_multiple_of(BLOCK_BYTES);
-        let len = if to <= SEGMENT_BYTES_MAX { to - end } else { 0 };
+        let len = to.min(roll_bytes.min(SEGMENT_BYTES_MAX).saturating_sub(margin)).saturating_sub(end);
         usize::try_from(len).ok().and_then(|len| ZEROS.get(..len)).unwrap_or_default()
     }
 }
@@ -85,11 +89,11 @@ impl Segment {
     /// Writes batches after the last one, in one operation. They are not a part of the segment before
     /// [`Segment::publish`]. After an error the file gets its old length again. If that fails too, the caller
     /// must stop using the segment.
-    pub(crate) fn write(&self, parts: &[&[u8]]) -> Result<u64, WriteFailed> {
+    pub(crate) fn write(&self, parts: &[&[u8]], roll_bytes: u64) -> Result<u64, WriteFailed> {
         let position = self.written();
         let file = self.file(Open::Write).map_err(|error| WriteFailed { error, cut_back: true })?;
         let end = position + parts.iter().map(|part| part.len() as u64).sum::<u64>();
-        let zeros = self.ahead.zeros(end);
+        let zeros = self.ahead.zeros(position..end, roll_bytes);
         let result = match (parts, zeros) {
             ([one], []) => file.write_at(one, position),
             (many, []) => file.write_all_at(many, position),
@@ -118,6 +122,16 @@ impl Segment {
                 Err(WriteFailed { error, cut_back })
             }
         }
+    }
+
+    /// Like [`Segment::write`], for zeros that keep the place of a batch. Usually the file has them already.
+    pub(crate) fn write_zeros(&self, len: usize, roll_bytes: u64) -> Result<u64, WriteFailed> {
+        let position = self.written();
+        if position + len as u64 <= self.ahead.file_end.load(Ordering::Relaxed) {
+            return Ok(position);
+        }
+        self.ahead.small_syncs.fetch_max(SMALL_SYNCS, Ordering::Relaxed);
+        self.write(&[&vec![0; len]], roll_bytes)
     }
 
     fn cut_file(&self, file: &dyn File, end: u64) -> Result<()> {

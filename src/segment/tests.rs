@@ -50,7 +50,7 @@ impl Bench {
 
     fn append(&self, bytes: &[u8]) {
         let header = BatchHeader::parse(bytes).unwrap();
-        let position = self.segment.write(&[bytes]).unwrap();
+        let position = self.segment.write(&[bytes], u64::MAX).unwrap();
         self.segment.publish(position, [&header]);
         self.segment.show(position + bytes.len() as u64);
     }

@@ -13,7 +13,9 @@ use super::mmap::{self, MapPermit};
 use super::pool::{Pool, Slot};
 use super::retry::patiently;
 use super::tolerant::{RawStorage, Tolerant};
-use super::{Entry, EntryKind, File, LockGuard, Map, Open, Storage, Watch, parent, sync_error, trash, watch};
+use super::{
+    Entry, EntryKind, File, HintMap, LockGuard, Map, Open, Storage, Watch, parent, sync_error, trash, watch,
+};
 use crate::error::{Error, Result};
 use crate::sync::{Arc, AtomicI64, Mutex, OnceLock, Ordering, Weak};
 use crate::sys::transfer::{self, SendTarget};
@@ -401,6 +403,13 @@ impl File for DiskFile {
         }
         // This does not count as an unsynced write, so the descriptor may be closed before a sync.
         self.with("write", |file| write_whole(file, bytes, position))
+    }
+
+    fn map_hint(&self, len: usize) -> Option<HintMap> {
+        self.len().ok().filter(|found| *found >= len as u64)?;
+        // Half of the maps are left for segments. A map takes at least a page.
+        let permit = MapPermit::take(&self.pool.maps, MAPS_MAX / 2, self.slot.id(), 4_096)?;
+        self.with("map", |file| Ok(HintMap::new(file, len, permit))).ok()?
     }
 
     fn write_all_at(&self, parts: &[&[u8]], position: u64) -> Result<()> {

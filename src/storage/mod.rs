@@ -21,6 +21,7 @@ mod buffer;
 mod contents;
 mod disk;
 mod dry_run;
+mod hints;
 mod ledger;
 mod lock;
 mod mmap;
@@ -55,6 +56,7 @@ pub(crate) use buffer::Buffer;
 pub(crate) use contents::Contents;
 pub(crate) use disk::Disk;
 pub(crate) use dry_run::DryRun;
+pub(crate) use hints::{HintMap, HintWriter};
 pub(crate) use ledger::Ledger;
 pub(crate) use mmap::{Map, prefetch};
 pub(crate) use read_once::ReadOnce;
@@ -229,6 +231,10 @@ pub(crate) trait File: fmt::Debug + Send + Sync {
     /// Like `write_at`, for bytes that may be lost: they do not count as unsynced.
     fn write_hint(&self, bytes: &[u8], position: u64) -> Result<()> {
         self.write_at(bytes, position)
+    }
+    /// Maps the first `len` bytes for a [`HintWriter`], if they exist and the system allows it.
+    fn map_hint(&self, _len: usize) -> Option<HintMap> {
+        None
     }
     /// Cuts the file, or extends it with zeros.
     fn set_len(&self, len: u64) -> Result<()>;

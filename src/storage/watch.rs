@@ -40,6 +40,8 @@ pub(crate) trait Watch: fmt::Debug + Send + Sync {
     fn reports_all(&self, _dir: &Path) -> bool {
         false
     }
+    /// Asks the writer of this store to change files only in ways that are reported.
+    fn ask_for_reports(&self, _root: &Path) {}
     /// Says that the result of the last wait was handled.
     fn set_handled(&self) {}
     /// Returns false if each change before this call was returned by a wait, and handled.
@@ -97,6 +99,10 @@ impl Watch for Notifier {
 
     fn reports_all(&self, dir: &Path) -> bool {
         Notifier::reports_all(dir)
+    }
+
+    fn ask_for_reports(&self, root: &Path) {
+        Notifier::ask_for_reports(self, root);
     }
 
     fn set_handled(&self) {

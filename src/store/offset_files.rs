@@ -80,6 +80,7 @@ impl OffsetFiles {
         let logs = Vec::from_iter(self.topics.sorted().iter().flat_map(|topic| topic.opened_logs()));
         let epochs = each(logs.iter().map(|(_, log)| log.retention().update_epochs()));
         for (_, log) in &logs {
+            log.close_late_index();
             new.recovery_points.insert(log.key(), log.recovery_point_to_remember());
             new.cleaned.extend(log.compaction.cleaned_to().map(|to| (log.key(), to)));
             match log.log_start_to_remember() {

@@ -24,6 +24,10 @@ impl Notifier {
         match *self {}
     }
 
+    pub(crate) fn ask_for_reports(&self, _root: &Path) {
+        match *self {}
+    }
+
     pub(crate) fn set_handled(&self) {
         match *self {}
     }
@@ -37,6 +41,32 @@ impl Notifier {
     }
 
     pub(crate) fn wake(&self) {
+        match *self {}
+    }
+}
+
+/// A write to the maps of many files.
+#[derive(Debug)]
+pub(crate) enum Scatter {}
+
+impl Scatter {
+    pub(crate) fn works_for(_file: &std::fs::File) -> bool {
+        false
+    }
+
+    pub(crate) fn new(_root: &Path) -> Option<Scatter> {
+        None
+    }
+
+    pub(crate) fn write<const N: usize>(
+        self,
+        _maps: &[&memmap2::MmapRaw],
+        _bytes: &[[u8; N]],
+    ) -> Option<Scatter> {
+        match self {}
+    }
+
+    pub(crate) fn is_watched(&self) -> bool {
         match *self {}
     }
 }

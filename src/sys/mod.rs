@@ -28,7 +28,9 @@ use unix as system;
 use windows as system;
 
 pub(crate) use system::host::{open_files_max, with_signals_blocked};
-pub(crate) use system::{Notifier, WipedPage, access, code, fs, lock, monotonic, now_ms, since_boot};
+pub(crate) use system::{
+    Notifier, Scatter, WipedPage, access, code, fs, lock, monotonic, now_ms, since_boot,
+};
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -454,7 +454,7 @@ impl TopicInner {
             // Another call may have reopened the log in the meantime.
             PartitionState::Open(log) if open.as_ref().is_some_and(|open| Arc::ptr_eq(open, log)) => {
                 let hints = OpenHints {
-                    recovery_point: Some(log.recovery_point()),
+                    recovery_point: Some(log.recovery_point_to_remember()),
                     log_start: log.log_start_to_remember(),
                     clean: false,
                     contiguous: log.is_contiguous(),

@@ -13,6 +13,8 @@ mod common;
 
 mod archive;
 mod backup_beside;
+#[cfg(all(target_os = "linux", not(logstead_portable)))]
+mod commits;
 mod follow_kill;
 mod fork;
 mod host;

@@ -189,6 +189,63 @@ fn the_first_run_of_the_readme_stays_within_its_budget() {
     assert!((0..3).all(|i| cost[i] <= first.budget[i]), "{cost:?}");
 }
 
+/// The simulated disk has no maps for committed ends, so each is a call here. `process::commits` counts the real ones.
+#[test]
+fn a_commit_in_the_journal_has_one_sync_and_stays_within_its_calls() -> Result<()> {
+    // The partitions, whether it is a transaction, whether that has an offset, and the calls.
+    for (partitions, is_transaction, has_offset, budget) in [
+        (16, false, false, 33),
+        (64, false, false, 129),
+        (2, true, false, 11),
+        (1, true, true, 12),
+        (16, true, true, 57),
+    ] {
+        let disk = SimDisk::new(1);
+        let store = options(&disk).eager_journal(1 << 20, true).open(DIR)?;
+        store.create_topic("t", TopicConfig::keep_all().partitions(partitions))?;
+        let (producer, mut consumer) = (store.producer()?, store.group("g").from_beginning().consumer()?);
+        consumer.subscribe(["t"])?;
+        let records = || (0..partitions.cast_signed()).map(|to| Record::to("t").partition(to).value("v"));
+        let mut before = [0; 3];
+        for _ in 0..8 {
+            consumer.poll(Duration::ZERO)?;
+            before = totals(disk.counts());
+            if !is_transaction {
+                producer.send_all(records())?;
+                continue;
+            }
+            let txn = producer.begin()?;
+            records().try_for_each(|record| txn.send(record).map(drop))?;
+            if has_offset {
+                txn.commit_offsets(&consumer)?;
+            }
+            txn.commit()?;
+        }
+        let [syncs, calls, _] = totals(disk.counts());
+        assert_eq!([syncs - before[0], calls - before[1]], [1, budget], "{partitions} partitions");
+    }
+    Ok(())
+}
+
+#[test]
+fn an_append_that_begins_a_segment_has_two_syncs() -> Result<()> {
+    let (disk, clock) = (SimDisk::new(1), ManualClock::new(1_700_000_000_000));
+    let store = options(&disk).clock(clock.clone()).open(DIR)?;
+    let partition = store.create_topic("t", TopicConfig::keep_all().segment_bytes(32 << 10))?.partition(0)?;
+    let mut with_two = 0;
+    for _ in 0..100 {
+        let before = totals(disk.counts())[0];
+        partition.append([Record::to("t").value(&[7; 1_000])], None, Acks::All)?;
+        let syncs = totals(disk.counts())[0] - before;
+        assert!(syncs <= 2, "{syncs}");
+        with_two += syncs - 1;
+        clock.advance(Duration::from_millis(100));
+        store.maintain()?;
+    }
+    assert_eq!(with_two, 3);
+    Ok(())
+}
+
 #[test]
 fn a_run_that_only_reads_changes_no_file_and_needs_no_recovery() -> Result<()> {
     let (disk, _) = stored(Axis::Segments, 1)?;

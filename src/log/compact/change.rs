@@ -95,7 +95,8 @@ impl Compactor<'_> {
         // Checked after the pass has started: from now on, closing the log waits for it.
         self.log.check_writable()?;
         let (config, now) = (self.log.config(), self.log.env.checked_now());
-        let closed = self.closed(&config, now, true)?;
+        let mut closed = self.closed(&config, now, true)?;
+        closed.keep_synced(self.log);
         let aborted = self.log.producers.aborted_in(self.log.log_start()..closed.active_base)?;
         let producers = self.log.producers.last_of_each()?;
         let options = CompactOptions { map_bytes: 0, bytes_per_second: None, wait: true, stop: &|| false };

@@ -43,7 +43,7 @@ use crate::sorted::sort_by;
 use crate::storage::Storage;
 use crate::sync::{Arc, AtomicI64, AtomicUsize, Mutex, Ordering, Rank};
 use crate::time::CheckedTime;
-use crate::types::{Durability, Offset};
+use crate::types::Offset;
 use pass::{ClosedSegments, CompactionPass, Stopped};
 pub(crate) use plan::Cleanable;
 use plan::{CleanerView, SegmentInfo};
@@ -329,7 +329,7 @@ impl<'l> Compactor<'l> {
         if !options.wait && self.log.compaction.reservations.load(Ordering::SeqCst) > 0 {
             return Ok(None);
         }
-        closed.keep_synced();
+        closed.keep_synced(self.log);
         let mut what = plan::cleanable(&self.view(&closed)?, &config, now.now_ms);
         if what.reset {
             self.log.compaction.cleaned_to.store(what.first_dirty, Ordering::Release);
@@ -396,9 +396,8 @@ impl<'l> Compactor<'l> {
     /// them is uncommitted.
     fn sync_closed(&self) -> Result<()> {
         let Some(lead) = self.log.lead_until(None) else { return Ok(()) };
-        match self.log.config().durability {
-            Durability::Disk => lead.commit(),
-            Durability::PageCache => self.log.sync(false).map(drop),
-        }
+        lead.commit()?;
+        self.log.close_late_index();
+        Ok(())
     }
 }

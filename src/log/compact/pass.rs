@@ -69,9 +69,11 @@ impl ClosedSegments {
         names
     }
 
-    /// Leaves out segments that were closed after the last sync.
-    pub(super) fn keep_synced(&mut self) {
-        let mut dirty = self.segments.iter().enumerate().filter(|(_, segment)| segment.is_dirty());
+    /// Leaves out segments whose files are not final and durable yet.
+    pub(super) fn keep_synced(&mut self, log: &Log) {
+        let unfinished = log.flush.unsynced.first_unfinished();
+        let mut dirty =
+            self.segments.iter().enumerate().filter(|(_, it)| it.is_dirty() || unfinished == Some(it.base()));
         let Some((first, base)) = dirty.next().map(|(i, segment)| (i, segment.base())) else { return };
         self.active_base = base;
         self.segments.truncate(first);

@@ -7,9 +7,9 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use crate::error::Result;
-use crate::log::flush::committed_file::CLEAN_MARK;
+use crate::log::state::CLEAN_MARK;
 use crate::storage::{
-    Entry, File, LockGuard, Map, Open, SendTarget, Storage, Watch, forward, remove_if_there,
+    Entry, File, HintMap, LockGuard, Map, Open, SendTarget, Storage, Watch, forward, remove_if_there,
 };
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
 
@@ -166,6 +166,10 @@ impl File for MarkedFile {
 
     fn write_hint(&self, bytes: &[u8], position: u64) -> Result<()> {
         self.to_change()?.write_hint(bytes, position)
+    }
+
+    fn map_hint(&self, len: usize) -> Option<HintMap> {
+        self.to_change().ok()?.map_hint(len)
     }
 
     fn set_len(&self, len: u64) -> Result<()> {

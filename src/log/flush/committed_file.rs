@@ -18,11 +18,9 @@ use crate::log::LogCore;
 use crate::log::state::{StoreState, is_being_recovered};
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Fault, Segment};
-use crate::storage::{EntryKind, File, Open, Storage, read_small};
+use crate::storage::{EntryKind, File, HintMap, Open, Storage, read_small};
 use crate::sync::{Arc, AtomicBool, Mutex, OnceLock, Ordering};
 use crate::types::Offset;
-
-pub(crate) use crate::log::state::{CHECKPOINT_MARK, CLEAN_MARK};
 
 pub(crate) const FILE_NAME: &str = "logstead-committed";
 
@@ -71,6 +69,11 @@ impl FileContent {
 
 impl Committed {
     pub(crate) const BYTES: usize = 24;
+
+    pub(in crate::log) fn at(active: &Segment, position: u64, end_offset: Offset) -> Committed {
+        let position = u32::try_from(position).unwrap_or(u32::MAX);
+        Committed { segment_base: active.base(), position, end_offset }
+    }
 
     pub(crate) fn encode(&self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
@@ -283,6 +286,7 @@ fn header_sum(file: &dyn File, position: u32) -> Result<u32> {
 #[derive(Debug, Default)]
 pub(in crate::log) struct CommittedFile {
     file: OnceLock<Arc<dyn File>>,
+    map: OnceLock<Option<HintMap>>,
     /// Whether the log was closed in order, and neither it nor this file was written since.
     is_untouched: AtomicBool,
     /// The committed end in the file during that time.
@@ -326,8 +330,7 @@ impl CommittedFile {
 
     /// Writes the committed end.
     pub(in crate::log) fn write(&self, active: &Segment, position: u64, end_offset: Offset) {
-        let position = u32::try_from(position).unwrap_or(u32::MAX);
-        let slot = Committed { segment_base: active.base(), position, end_offset };
+        let slot = Committed::at(active, position, end_offset);
         if self.is_untouched() {
             if *self.found.lock() == Some(slot) {
                 return;
@@ -335,6 +338,12 @@ impl CommittedFile {
             self.touch();
         }
         self.write_slot(slot);
+    }
+
+    /// Returns the place of the committed end, for a commit that writes those of many logs.
+    pub(in crate::log) fn map(&self) -> Option<&HintMap> {
+        let file = self.file.get().filter(|_| !self.is_untouched())?;
+        self.map.get_or_init(|| file.map_hint(Committed::BYTES)).as_ref()
     }
 
     fn write_slot(&self, slot: Committed) {

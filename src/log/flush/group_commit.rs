@@ -165,6 +165,7 @@ impl Log {
         callback::check_outside("an append that has to wait for a sync")?;
         self.trim_if_overfull();
         let Some(_lead) = self.try_lead() else { return Ok(self.wait_for_leader(deadline)) };
+        self.close_late_index();
         // Another thread may have synced in the meantime, so that there is room again.
         if self.flush.unsynced.bytes() <= self.config().flush_bytes && !self.must_sync_before_roll() {
             return Ok(true);
@@ -187,6 +188,7 @@ impl Log {
     pub(in crate::log) fn sync_everything(self: &Arc<Self>) -> Result<LeaderGuard<'_>> {
         let lead = self.lead_until(None).ok_or(ErrorKind::Closed)?;
         self.sync(true)?;
+        self.close_late_index();
         Ok(lead)
     }
 
@@ -231,12 +233,8 @@ impl Log {
                 .store(u64::try_from(took.as_micros()).unwrap_or(0), Ordering::Relaxed);
             self.flush.times.add(took);
         }
-        // Errors do not matter here: a missing index is rebuilt, and that of the active segment is only a
-        // hint.
-        for segment in &covered.sealed {
-            segment.close_index();
-            self.flush.unsynced.remove_unfinished(segment);
-        }
+        self.close_indexes(&covered.sealed);
+        // The index of the active segment is only a hint.
         also.into_iter().for_each(|active| drop(active.flush_index(false)));
         drop(one_at_a_time);
         // Without the active segment nothing is committed, even if the topic has just become a `Disk` topic.
@@ -245,6 +243,9 @@ impl Log {
             segment.show(segment.written());
         }
         let proven = if active_too { end } else { active.base() };
+        if commits {
+            self.flush.committed_file.write(&active, position, end);
+        }
         let committed = commits.then_some((active.as_ref(), position));
         let (before, bytes) = self.publish_durable(&self.ends.recovery_point, proven, committed);
         if self.producers.has_restart_point() {
@@ -262,17 +263,15 @@ impl Log {
     /// Ends a sync or a frame of the journal, which has made the log durable below `end`, and raises `point` to that.
     /// With the active segment and the position of `end` in it, this also commits the records. Returns the earlier
     /// value of `point`, and the number of bytes that were covered.
+    ///
+    /// The caller has written `logstead-committed`. So a transaction is decided only when readers in other processes
+    /// know all of its records.
     pub(in crate::log) fn publish_durable(
         &self,
         point: &AtomicI64,
         end: Offset,
         committed: Option<(&Segment, u64)>,
     ) -> (Offset, u64) {
-        if let Some((active, position)) = committed {
-            self.flush.committed_file.write(active, position, end);
-        }
-        // Set after the file was written. So a transaction is decided only when readers in other processes know all
-        // of its records.
         let before = point.fetch_max(end, Ordering::AcqRel);
         let bytes = self.flush.unsynced.end();
         if let Some((active, position)) = committed {

@@ -4,6 +4,7 @@ pub(crate) mod committed_file;
 pub(super) mod completions;
 mod gather;
 pub(super) mod group_commit;
+pub(super) mod late_index;
 pub(super) mod multi_log;
 pub(super) mod unsynced;
 
@@ -22,6 +23,7 @@ pub(super) struct LogFlush {
     /// The right to sync the files, which the leader and a turnover of the journal take in turn. Of two syncs at the
     /// same time, only one would hear of a failed write.
     pub(super) file_sync: SyncLeader,
+    pub(super) late_index: late_index::LateIndex,
     completions: Completions,
     pub(super) unsynced: Unsynced,
     pub(super) committed_file: CommittedFile,

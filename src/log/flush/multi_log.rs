@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::gather::gather;
 use crate::error::{Error, Result};
 use crate::log::Log;
-use crate::sorted::SortedMap;
+use crate::sorted::{SortedMap, sort_by_key};
 use crate::sync::{Arc, Condvar, Mutex, OnceLock};
 use crate::types::Offset;
 
@@ -178,19 +178,21 @@ impl Drop for SyncRound<'_> {
 
 /// Syncs the logs of these requests, each log once: with one frame as far as possible, and the others in their files.
 fn sync_all_of(round: &[Arc<SyncRequest>]) -> SyncErrors {
-    let mut parts: SortedMap<u64, SyncTarget> = SortedMap::new();
-    for part in round.iter().flat_map(|request| &request.parts).filter(|part| !part.is_reached()) {
-        let known = parts.entry(part.log.instance()).or_insert_with(|| part.clone());
-        known.include(part);
+    let all = || round.iter().flat_map(|request| &request.parts).filter(|part| !part.is_reached());
+    let mut logs = Vec::from_iter(all().map(|part| Arc::clone(&part.log)));
+    // One request names each log once.
+    if round.len() > 1 {
+        sort_by_key(&mut logs, |log| log.instance());
+        logs.dedup_by_key(|log| log.instance());
     }
-    let Some(env) = parts.values().next().map(|part| Arc::clone(&part.log.env)) else {
-        return SyncErrors::new();
-    };
-    env.journal.note_extra_syncs(&env, parts.len() - 1);
-    if parts.len() >= 2 && env.journal.takes_frames() {
-        env.commit_in_journal(&Vec::from_iter(parts.values().map(|part| Arc::clone(&part.log))));
+    let Some(env) = logs.first().map(|log| &log.env) else { return SyncErrors::new() };
+    env.journal.note_extra_syncs(env, logs.len() - 1);
+    if logs.len() >= 2 && env.journal.takes_frames() {
+        env.commit_in_journal(&logs);
     }
-    let left = parts.into_values().filter(|part| !part.is_reached()).collect();
+    let mut left: SortedMap<u64, SyncTarget> = SortedMap::new();
+    all().for_each(|part| left.entry(part.log.instance()).or_insert_with(|| part.clone()).include(part));
+    let left = left.into_values().collect();
     let failed: Arc<Mutex<SyncErrors>> = Arc::default();
     let errors = Arc::clone(&failed);
     // The errors are collected by log.

@@ -20,7 +20,7 @@ use crate::config::TopicConfig;
 use crate::error::Result;
 use crate::log::Log;
 use crate::segment::Segment;
-use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, Ordering, Rank, callback};
+use crate::sync::{Arc, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, Ordering, Rank, callback};
 use crate::types::Offset;
 
 #[derive(Debug, Default)]
@@ -39,6 +39,8 @@ pub(in crate::log) struct Unsynced {
     /// The offsets of the segments that are being sealed, or whose sync after that has not ended, each with a
     /// clone of [`UnsyncedLogs::unfinished`].
     unfinished: Mutex<Vec<(Range<Offset>, Arc<()>)>>,
+    /// The highest result of [`Unsynced::remember`]. It changes with `unfinished` locked.
+    remembered: AtomicI64,
     /// Whether the log is in the store's list.
     listed: AtomicBool,
 }
@@ -83,9 +85,12 @@ impl Unsynced {
         self.sealed_len.load(Ordering::SeqCst)
     }
 
-    /// Notes that the active segment, which has these offsets, is going to be sealed.
-    pub(in crate::log) fn add_unfinished(&self, offsets: Range<Offset>, of_store: &UnsyncedLogs) {
-        self.unfinished.lock().push((offsets, Arc::clone(&of_store.unfinished)));
+    /// Notes that the active segment, which has these offsets, is going to be sealed. Returns true if this log has
+    /// given its end to the offset file.
+    pub(in crate::log) fn add_unfinished(&self, offsets: Range<Offset>, of_store: &UnsyncedLogs) -> bool {
+        let (mut unfinished, end) = (self.unfinished.lock(), offsets.end);
+        unfinished.push((offsets, Arc::clone(&of_store.unfinished)));
+        self.remembered.load(Ordering::Relaxed) >= end
     }
 
     /// Notes that this segment is finished, or was not sealed after all.
@@ -93,9 +98,17 @@ impl Unsynced {
         self.unfinished.lock().retain(|(offsets, _)| offsets.start != segment.base());
     }
 
-    /// Returns true if a segment ends at this offset, and its length or its indexes may not be durable.
-    pub(in crate::log) fn is_unfinished(&self, end: Offset) -> bool {
-        self.unfinished.lock().iter().any(|(offsets, _)| offsets.end == end)
+    /// Returns the base of the first sealed segment whose length or indexes may not be durable.
+    pub(in crate::log) fn first_unfinished(&self) -> Option<Offset> {
+        self.unfinished.lock().first().map(|(offsets, _)| offsets.start)
+    }
+
+    /// Returns the recovery point for the offset file, which stays inside that segment.
+    pub(in crate::log) fn remember(&self, proven: Offset) -> Offset {
+        let unfinished = self.unfinished.lock();
+        let point = unfinished.first().map_or(proven, |(offsets, _)| proven.min(offsets.end - 1));
+        self.remembered.fetch_max(point, Ordering::Relaxed);
+        point
     }
 
     /// Begins a sync. Returns the result of `look` and the sealed segments that the sync must cover. Only the

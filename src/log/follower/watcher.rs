@@ -61,6 +61,8 @@ struct WatchedLogs {
     quiet: Arc<QuietLogs>,
     /// When a reader last asked for them.
     asked_at: Option<Instant>,
+    /// When the writer was last asked for changes that are reported.
+    requested_at: Option<Instant>,
     /// How many checks of quiet logs there were. They take turns.
     quiet_checks: usize,
     /// The logs that are checked regularly.
@@ -168,6 +170,11 @@ impl Watcher {
         let number = if self.has_no_thread() { None } else { self.watch().watch(dir) };
         match number {
             Some(number) => {
+                // This is repeated, because another directory can take the place of the store.
+                if state.requested_at.is_none_or(|at| at.elapsed() >= UNREPORTED_INTERVAL) {
+                    self.watch().ask_for_reports(&log.env.root);
+                    state.requested_at = Some(Instant::now());
+                }
                 state.watched.insert(number, Arc::downgrade(log)).inspect(|before| state.end_quiet(before));
                 if std::mem::take(&mut state.is_idle) {
                     self.watch().wake();

@@ -7,22 +7,26 @@ use std::time::{Duration, Instant};
 
 use super::format::{Entry, FIRST_FRAME, FrameBuilder};
 use super::replay::read_tag;
-use super::{FRAME_AGE, Journal, Journaled, Member, Place};
+use super::{FRAME_AGE, FrameState, Journal, Journaled, Member, Place};
 use crate::error::{Result, each};
 use crate::failures::Work;
 use crate::limits::JOURNAL_ENTRY_BYTES_MAX;
+use crate::log::flush::committed_file::Committed;
 use crate::log::flush::group_commit::LeaderGuard;
 use crate::log::flush::unsynced::Covered;
 use crate::log::{Log, LogEnv};
 use crate::record::Sealed;
 use crate::segment::Segment;
-use crate::storage::Open;
+use crate::storage::{HintMap, Open};
 use crate::sync::{Arc, MutexGuard, callback};
+
+/// With fewer logs, one write for each committed end is as cheap.
+const MAPPED_ENDS_MIN: usize = 4;
 
 /// A frame and its logs. If it is dropped before it is published, their batches wait for a sync as before.
 struct Commit<'c> {
     env: &'c LogEnv,
-    frame: MutexGuard<'c, FrameBuilder>,
+    frame: MutexGuard<'c, FrameState>,
     place: Place,
     parts: Vec<Part<'c>>,
 }
@@ -32,17 +36,24 @@ struct Part<'c> {
     log: &'c Arc<Log>,
     end: Journaled,
     covered: Covered,
+    /// Whether the frame commits the batches. In a `PageCache` topic it only makes them durable.
+    commits: bool,
+    /// Where the committed end can be written together with those of other logs.
+    map: Option<&'c HintMap>,
     _lead: LeaderGuard<'c>,
 }
 
 impl Part<'_> {
     /// Commits the batches, after the frame has become durable in this time.
-    fn publish(&self, took: Duration) {
+    fn publish(&self, took: Duration, has_written_maps: bool) {
         let (log, Journaled { segment, position, offset }) = (self.log, &self.end);
         log.flush.times.add(took);
         log.report(Work::Sync, &Ok(()));
         segment.set_journaled(*position);
-        let committed = log.settings.on_disk().then_some((segment.as_ref(), *position));
+        if self.commits && !(has_written_maps && self.map.is_some()) {
+            log.flush.committed_file.write(segment, *position, *offset);
+        }
+        let committed = self.commits.then_some((segment.as_ref(), *position));
         log.publish_durable(&log.ends.journaled, *offset, committed);
     }
 }
@@ -51,7 +62,7 @@ impl LogEnv {
     /// Commits what was written to these logs, as far as the journal can take it.
     pub(crate) fn commit_in_journal(&self, logs: &[Arc<Log>]) {
         let (_later, _frozen) = (callback::DelayedNotifications::begin(), self.freeze_clock());
-        let Some(mut commit) = Commit::begin(self) else { return };
+        let Some(mut commit) = Commit::begin(self, logs.len()) else { return };
         for log in logs {
             log.try_lead().and_then(|lead| commit.add(log, lead, &mut []));
         }
@@ -77,7 +88,7 @@ impl LogEnv {
         let (_later, _frozen) = (callback::DelayedNotifications::begin(), self.freeze_clock());
         log.producers.prepare_to_write().ok()?;
         let lead = log.lead_until(None)?;
-        let mut commit = Commit::begin(self)?;
+        let mut commit = Commit::begin(self, others.len() + 1)?;
         for other in others {
             other.check_writable().ok()?;
             if !other.is_durable(other.log_end()) {
@@ -96,10 +107,10 @@ impl LogEnv {
 }
 
 impl<'c> Commit<'c> {
-    fn begin(env: &'c LogEnv) -> Option<Commit<'c>> {
+    fn begin(env: &'c LogEnv, logs: usize) -> Option<Commit<'c>> {
         let mut frame = env.journal.frame.lock();
-        frame.clear();
-        Some(Commit { env, place: env.journal.place()?, frame, parts: Vec::new() })
+        frame.builder.clear();
+        Some(Commit { env, place: env.journal.place()?, frame, parts: Vec::with_capacity(logs) })
     }
 
     /// Adds what is not durable in a log, and `last` after it. Returns the segment and the position of `last`, or
@@ -111,10 +122,6 @@ impl<'c> Commit<'c> {
         last: &mut [Sealed],
     ) -> Option<(Arc<Segment>, u64)> {
         let (topic, partition) = (log.topic(), log.partition());
-        // If another program has deleted the segment, the sync of its file returns the error.
-        if log.segments.last()?.file(Open::Write).and_then(|file| file.is_unlinked()).ok()? {
-            return None;
-        }
         if log.flush.topic_tag.get().is_none() {
             let _ = log.flush.topic_tag.set(read_tag(self.env.storage.as_ref(), &log.dir).ok()?);
         }
@@ -126,11 +133,11 @@ impl<'c> Commit<'c> {
         let last_len: usize =
             last.iter().map(|batch| Entry { bytes: batch.bytes(), ..entry }.encoded_len()).sum();
         if !can_be_journaled(log, &segment, self.place.device)
-            || self.frame.len_with(entry.encoded_len() + last_len) > self.place.room
+            || self.frame.builder.len_with(entry.encoded_len() + last_len) > self.place.room
         {
             return None;
         }
-        self.frame.push(&entry);
+        self.frame.builder.push(&entry);
         let last_at = entry.end();
         let mut entry =
             Entry { tag, topic, partition, base: segment.base(), position: last_at, next_offset, bytes: &[] };
@@ -139,11 +146,12 @@ impl<'c> Commit<'c> {
         for batch in &*last {
             let next_offset = batch.header().next_offset();
             entry = Entry { position: entry.end(), next_offset, bytes: batch.bytes(), ..entry };
-            self.frame.push(&entry);
+            self.frame.builder.push(&entry);
         }
         let end =
             Journaled { segment: Arc::clone(&segment), position: entry.end(), offset: entry.next_offset };
-        self.parts.push(Part { log, end, covered: log.flush.unsynced.cover_active(), _lead: lead });
+        let (covered, commits) = (log.flush.unsynced.cover_active(), log.settings.on_disk());
+        self.parts.push(Part { log, end, covered, commits, map: None, _lead: lead });
         Some((segment, last_at))
     }
 
@@ -151,13 +159,24 @@ impl<'c> Commit<'c> {
     fn write(&mut self) -> Option<Instant> {
         let began = Instant::now();
         let ends = self.parts.iter().map(|part| (part.log, &part.end));
-        self.env.journal.write(self.env, &mut self.frame, ends).then_some(began)
+        self.env.journal.write(self.env, &mut self.frame.builder, ends).then_some(began)
     }
 
     /// Commits the logs in their order, after the frame has become durable.
     fn publish(&mut self, began: Instant) {
         let took = began.elapsed();
-        self.parts.drain(..).for_each(|part| part.publish(took));
+        let has_written_maps = self.parts.len() >= MAPPED_ENDS_MIN && self.write_maps();
+        self.parts.drain(..).for_each(|part| part.publish(took, has_written_maps));
+    }
+
+    /// Writes the committed ends of the logs that have a map for it. Returns false if that is not enough.
+    fn write_maps(&mut self) -> bool {
+        let ends = self.parts.iter_mut().filter(|part| part.commits).filter_map(|part| {
+            part.map = part.log.flush.committed_file.map();
+            let Journaled { segment, position, offset } = &part.end;
+            Some((part.map?, Committed::at(segment, *position, *offset).encode()))
+        });
+        self.frame.ends.write(&self.env.root, ends)
     }
 
     /// Commits the logs. `fill` writes the end of the last one, when all else is durable.
@@ -168,7 +187,7 @@ impl<'c> Commit<'c> {
             Some(began) => {
                 // Readers in other processes must know all records before they see the end of the last log.
                 self.publish(began);
-                fill().map(|()| last.publish(began.elapsed()))
+                fill().map(|()| last.publish(began.elapsed(), false))
             }
             None => {
                 last.log.flush.unsynced.put_back(last.covered);

@@ -35,7 +35,7 @@ use super::Log;
 use crate::error::Error;
 use crate::segment::Segment;
 use crate::sorted::SortedMap;
-use crate::storage::File;
+use crate::storage::{File, HintWriter};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
 use crate::types::Offset;
 use format::{FIRST_FRAME, FrameBuilder, Mark};
@@ -88,8 +88,15 @@ pub(crate) struct Journal {
     /// Locked while frames are removed.
     turnover: Mutex<()>,
     /// Locked from the beginning of a frame until it is published.
-    frame: Mutex<FrameBuilder>,
+    frame: Mutex<FrameState>,
     state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct FrameState {
+    builder: FrameBuilder,
+    /// Writes `logstead-committed` for the logs of a frame.
+    ends: HintWriter,
 }
 
 #[derive(Debug, Default)]
@@ -185,7 +192,7 @@ impl Journal {
             options,
             is_open: AtomicBool::new(false),
             turnover: Mutex::ranked(Rank::Turnover, ()),
-            frame: Mutex::ranked(Rank::Frame, FrameBuilder::default()),
+            frame: Mutex::ranked(Rank::Frame, FrameState::default()),
             state: Mutex::default(),
         }
     }

@@ -214,7 +214,8 @@ impl Turnover<'_> {
     fn stop(&self) -> Result<()> {
         let (mut members, mut ends) = (Vec::new(), Vec::new());
         {
-            let _no_frame = self.journal.frame.lock();
+            let mut no_frame = self.journal.frame.lock();
+            *no_frame = Default::default();
             let mut state = self.journal.state.lock();
             self.journal.set_phase(&mut state, Phase::Closing);
             if state.files.is_empty() {
@@ -334,8 +335,10 @@ fn sync_journaled(log: &Log, end: &Journaled) -> Result<()> {
         return Ok(());
     }
     log.sync_files(|| end.segment.sync_to(end.position))?;
-    // The index of the active segment is only a hint, and that of a closed one is written with its next sync.
-    let _ = end.segment.flush_index(false);
+    // The index of the active segment is only a hint, and that of a closed one is written after its next sync.
+    if !end.segment.is_sealed() {
+        let _ = end.segment.flush_index(false);
+    }
     log.ends.recovery_point.fetch_max(end.offset, Ordering::AcqRel);
     // The frames have covered the bytes.
     log.producers.write_restart_point(0);

@@ -17,6 +17,7 @@ use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::compact::{self, Cleaned};
 use crate::log::flush::committed_file::{self, Committed, Stop, is_outlived, sync_unproven};
+use crate::log::flush::late_index::LATE_BYTES_MAX;
 use crate::log::offset_files::{LEADER_EPOCHS, read_epochs};
 use crate::log::recovery::classify::{
     RecoveryEvent, ValidBatches, Verdict, classify, crash_window, is_whole, whole_behind,
@@ -247,7 +248,10 @@ impl<'c> Opening<'c> {
                 segment.seal();
                 if self.may_lack_index(base, next_base) {
                     // If this fails, it fails again when the indexes are needed, and is reported then.
-                    let _ = segment.repair_index();
+                    let is_late = i + 1 == first_unproven
+                        && len <= LATE_BYTES_MAX
+                        && next_base > self.hints.recovery_point;
+                    let _ = if is_late { segment.renew_index() } else { segment.repair_index() };
                 }
                 continue;
             }

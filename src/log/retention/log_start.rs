@@ -219,6 +219,7 @@ impl<'l> Retention<'l> {
         // As with every commit, written data is either covered by this sync or still waits for its own.
         let (active, ..) = self.log.sync(self.log.config().durability == Durability::Disk)?;
         drop(lead);
+        self.log.close_late_index();
         match active.sync_name() {
             Ok(()) => Ok(active.base()),
             Err(error) if error.is_transient() => Err(error),

@@ -503,7 +503,7 @@ impl Verifying<'_> {
     /// written.
     fn indexes(&mut self, piece: Piece) -> Result<Option<IndexCheck>> {
         let closed = piece.next_base.is_some_and(|next| next <= self.claims.recovery_point.unwrap_or(0))
-            || self.slot.is_some_and(|slot| piece.base < slot.segment_base);
+            || self.slot.zip(piece.next_base).is_some_and(|(slot, next)| next < slot.segment_base);
         if (!self.claims.clean && !closed) || self.is_in_motion(piece.base) {
             return Ok(None);
         }

@@ -20,6 +20,7 @@ use rustix::time::ClockId;
 
 use super::host::new_descriptor;
 use super::record_lock::{self, ALL, Kind};
+pub(crate) use super::scatter::Scatter;
 use crate::sync::Mutex;
 use crate::sys::{DirInUse, DirUse};
 
@@ -113,6 +114,8 @@ pub(crate) struct Notifier {
     ending: Mutex<HashMap<i32, bool>>,
     /// Reports may have been read that the caller of `wait` has not handled yet.
     is_reporting: std::sync::atomic::AtomicBool,
+    /// The directory of the store, with the lock of [`Scatter::ask_for_reports`].
+    root: Mutex<Option<File>>,
 }
 
 impl Drop for Notifier {
@@ -128,7 +131,13 @@ impl Notifier {
         let events = new_descriptor(|| inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)).ok()?;
         let wakes = new_descriptor(|| eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)).ok()?;
         NOTIFIERS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
-        Some(Notifier { events, wakes, ending: Mutex::default(), is_reporting: false.into() })
+        Some(Notifier {
+            events,
+            wakes,
+            ending: Mutex::default(),
+            is_reporting: false.into(),
+            root: Mutex::default(),
+        })
     }
 
     fn drain(&self) -> Option<Vec<(i32, bool)>> {
@@ -179,6 +188,12 @@ impl Notifier {
         let _ = rustix::io::read(&self.wakes, &mut [0; 8]);
         self.is_reporting.store(true, Ordering::SeqCst);
         self.drain()
+    }
+
+    pub(crate) fn ask_for_reports(&self, root: &Path) {
+        if let Some(locked) = Scatter::ask_for_reports(root) {
+            *self.root.lock() = Some(locked);
+        }
     }
 
     pub(crate) fn set_handled(&self) {

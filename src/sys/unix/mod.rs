@@ -10,13 +10,15 @@ pub(crate) mod lock;
 #[cfg(any(not(any(target_os = "linux", target_os = "android")), logstead_portable))]
 mod portable;
 mod record_lock;
+#[cfg(all(any(target_os = "linux", target_os = "android"), not(logstead_portable)))]
+mod scatter;
 
 #[cfg(all(any(target_os = "linux", target_os = "android"), not(logstead_portable)))]
 use linux as variant;
 #[cfg(any(not(any(target_os = "linux", target_os = "android")), logstead_portable))]
 use portable as variant;
 
-pub(crate) use variant::{Notifier, WipedPage};
+pub(crate) use variant::{Notifier, Scatter, WipedPage};
 
 use std::time::Duration;
 

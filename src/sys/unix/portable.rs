@@ -9,7 +9,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use rustix::time::ClockId;
 
-pub(crate) use crate::sys::missing::{Notifier, WipedPage};
+pub(crate) use crate::sys::missing::{Notifier, Scatter, WipedPage};
 use crate::sys::{DirInUse, DirUse};
 
 pub(super) const REALTIME: ClockId = ClockId::Realtime;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use windows_sys::Win32::System::SystemInformation::GetTickCount64;
 
-pub(crate) use super::missing::{Notifier, WipedPage};
+pub(crate) use super::missing::{Notifier, Scatter, WipedPage};
 
 /// Error codes. The first one of a list is the one that the simulated disk returns.
 pub(crate) mod code {

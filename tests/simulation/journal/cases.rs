@@ -341,7 +341,7 @@ fn the_records_of_the_journal_come_back_if_their_segment_is_lost() {
 }
 
 #[test]
-fn neither_a_flush_nor_a_transaction_is_acknowledged_after_one_of_its_segments_was_deleted() {
+fn neither_a_flush_nor_a_transaction_is_acknowledged_a_second_after_one_of_its_segments_was_deleted() {
     for (dir, commit) in [
         ("t-1", Site::flush as fn(&mut Site) -> _),
         ("t-1", Site::transact),
@@ -349,16 +349,28 @@ fn neither_a_flush_nor_a_transaction_is_acknowledged_after_one_of_its_segments_w
     ] {
         let mut site = Site::journaled();
         site.disk.delete_file(format!("{DIR}/{dir}/{:020}.log", 0)).unwrap();
+        commit(&mut site).unwrap();
+        let crashed = after_power_cut(&site.disk);
+        site.clock.advance(std::time::Duration::from_secs(1));
         let error = commit(&mut site).unwrap_err();
         assert!(error.to_string().contains("0.log"), "{dir}: {error}");
+        // The journal has kept the record that was acknowledged within that second.
+        let _ = site.store.close();
+        for disk in [crashed, site.disk.kill()] {
+            let store = plain().disk(&disk).open(DIR).unwrap();
+            let partition = store.topic("t").unwrap().partition(1).unwrap();
+            let records =
+                partition.isolation_level(logstead::IsolationLevel::ReadCommitted).read(6, 100).unwrap();
+            assert_eq!(records.iter().next().unwrap().value().unwrap(), b"4", "{dir}");
+        }
     }
 }
 
 #[cfg(unix)]
 #[test]
-fn no_commit_succeeds_after_another_program_has_deleted_its_segment() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = eager().open(dir.path()).unwrap();
+fn no_commit_succeeds_a_second_after_another_program_has_deleted_its_segment() {
+    let (dir, clock) = (tempfile::tempdir().unwrap(), logstead::ManualClock::new(1_700_000_000_000));
+    let store = eager().clock(clock.clone()).open(dir.path()).unwrap();
     store.create_topic("t", TopicConfig::keep_all().partitions(2)).unwrap();
     let producer = store.producer().unwrap();
     let write =
@@ -375,6 +387,7 @@ fn no_commit_succeeds_after_another_program_has_deleted_its_segment() {
             .any(|part| part == b"a value"))
     );
     std::fs::remove_file(dir.path().join(format!("t-1/{:020}.log", 0))).unwrap();
+    clock.advance(std::time::Duration::from_secs(1));
     let error = write().unwrap_err();
     assert!(error.to_string().contains("0.log"), "{error}");
 }

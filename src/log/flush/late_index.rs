@@ -1,0 +1,49 @@
+//! The indexes of the segment that was closed last. A commit leaves their two syncs to the maintenance.
+//!
+//! Invariants:
+//! - At most one segment waits, and it is small. Its `.log` is durable and has its final length.
+//! - Its index files have only what they had while it was active. Readers notice that, and build the rest in memory.
+//! - The recovery point in the offset file stays inside it, so a recovery and a broker write the files again.
+//! - It is not deleted, compacted or linked before they are complete.
+
+use super::group_commit::SyncLeader;
+use crate::log::Log;
+use crate::segment::Segment;
+use crate::sync::{Arc, Mutex};
+
+/// The largest segment that waits. A recovery reads all of it.
+pub(in crate::log) const LATE_BYTES_MAX: u64 = 16 << 20;
+
+#[derive(Debug, Default)]
+pub(in crate::log) struct LateIndex {
+    /// The right to write the files. A commit needs it only after a new segment.
+    writing: SyncLeader,
+    segment: Mutex<Option<Arc<Segment>>>,
+}
+
+impl Log {
+    /// Completes the indexes of sealed segments that were just synced, except those of a last one that can wait.
+    pub(super) fn close_indexes(&self, sealed: &[Arc<Segment>]) {
+        for segment in sealed {
+            self.close_late_index();
+            *self.flush.late_index.segment.lock() = Some(Arc::clone(segment));
+            if self.settings.on_disk() && self.contiguous && segment.written() <= LATE_BYTES_MAX {
+                self.env.ask_for_offset_files();
+            } else {
+                self.close_late_index();
+            }
+        }
+    }
+
+    /// Completes the indexes that wait. If that fails they are removed, and a missing index is built again.
+    pub(crate) fn close_late_index(&self) {
+        let late = &self.flush.late_index;
+        let _one_at_a_time = late.writing.take_turn();
+        let segment = late.segment.lock().take();
+        // The files of a log that has failed may belong to the next one.
+        if let Some(segment) = segment.filter(|_| self.failure().is_none()) {
+            segment.close_index();
+            self.flush.unsynced.remove_unfinished(&segment);
+        }
+    }
+}
