@@ -1,9 +1,8 @@
 //! Follows a topic from an async task. The example brings its own runtime of twenty lines.
 //!
-//! `Consumer::poll_ready` returns records, or wakes the task when there are some. So it works with any
+//! `Consumer::recv_async` returns records, or wakes the task when there are some. So it works with any
 //! runtime.
 
-use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake};
@@ -37,7 +36,7 @@ fn block_on<T>(task: impl Future<Output = T>) -> T {
 async fn count(mut consumer: Consumer) -> Result<usize> {
     let mut seen = 0;
     while seen < RECORDS {
-        seen += poll_fn(|cx| consumer.poll_ready(cx)).await?.len();
+        seen += consumer.recv_async().await?.len();
     }
     Ok(seen)
 }

@@ -46,6 +46,7 @@ fn upload(store: &Store, server: Server) -> Result<WorkerPool> {
         .batch_records(100)
         .batch_wait(Duration::from_millis(20))
         .buffered_records(200)
+        .skip_damaged(true)
         .commit_interval(Duration::from_millis(100))
         // An outage of any length gives up no reading, and the backlog does not flood the server afterwards.
         .retries(u32::MAX)

@@ -33,8 +33,8 @@
 //! - `lz4` and `zstd` (enabled by default), `snappy`, `gzip`: compression codecs
 //! - `events`: event stores, with streams, expected versions, subscriptions and aggregates
 //! - `encryption`: topics whose values and headers are encrypted
-//! - `serde`: events, rows and records as JSON, for types with `Serialize` and `Deserialize`
-//! - `futures`: subscriptions as a `futures_core::Stream`
+//! - `serde`: events, rows and records as JSON, for types with `Serialize` and `Deserialize`; settings from files
+//! - `futures`: consumers and subscriptions as a `futures_core::Stream`
 //! - `database`: views and stream tables that are larger than memory
 //! - `bytes`: returns keys and values as `bytes::Bytes`
 //! - `metrics` and `tracing`: exports metrics and spans
@@ -310,6 +310,8 @@ const _: () = {
     shared::<Error>();
     shared::<Records>();
     shared::<WorkerPool>();
+    shared::<Jobs>();
+    shared::<Job>();
     shared::<StopHandle>();
     shared::<SharedRecord>();
     shared::<Group>();

@@ -128,8 +128,10 @@ impl Group {
     }
 
     /// Notes that this thread runs a handler of the group, which may use the reserves of its queues.
-    pub(crate) fn begin_handling(&self) {
-        handle_records_of(&self.id);
+    /// That ends when the result is dropped.
+    #[must_use]
+    pub(crate) fn begin_handling(&self) -> impl Sized + use<> {
+        handle_records_of(Arc::clone(&self.id))
     }
 
     pub(super) fn cell(&self) -> Result<Arc<GroupCell>> {

@@ -27,12 +27,20 @@ const TIMERS_RESERVE: u64 = 64 * 1024;
 
 thread_local! {
     /// The group whose records this thread handles.
-    static GROUP: RefCell<String> = const { RefCell::new(String::new()) };
+    static GROUP: RefCell<Option<Arc<str>>> = const { RefCell::new(None) };
 }
 
-/// Lets this thread use the reserves for the readers of a queue. Their commits, which make room, follow their sends.
-pub(crate) fn handle_records_of(group: &str) {
-    GROUP.with(|own| own.replace(group.to_owned()));
+/// Lets this thread use the reserves for the readers of a queue, until the result is dropped. Their commits, which make
+/// room, follow their sends.
+#[must_use]
+pub(crate) fn handle_records_of(group: Arc<str>) -> impl Sized {
+    struct Before(Option<Arc<str>>);
+    impl Drop for Before {
+        fn drop(&mut self) {
+            let _ = GROUP.try_with(|own| own.replace(self.0.take()));
+        }
+    }
+    Before(GROUP.try_with(|own| own.replace(Some(group))).ok().flatten())
 }
 
 /// Returns when to look again, after waiting this long for room.
@@ -290,7 +298,9 @@ impl Space<'_> {
 }
 
 fn is_read_by_this_thread(log: &Log) -> bool {
-    GROUP.try_with(|group| log.is_held_for(&group.borrow())).unwrap_or(false)
+    GROUP
+        .try_with(|group| group.borrow().as_ref().is_some_and(|group| log.is_held_for(group)))
+        .unwrap_or(false)
 }
 
 /// Returns true if the store has room for this many more bytes in this log.

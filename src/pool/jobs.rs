@@ -17,7 +17,7 @@ use super::worker::{self, SUSPECT_CHECK_INTERVAL, SUSPECT_WAIT_MAX};
 use super::{PoolConfig, PoolProgress, StopHandle, WorkerPool};
 use crate::sync::{Notify, OwnedTurn, Process, callback};
 use crate::workers::{HandlerError, OnError, Stoppable};
-use crate::{Consumer, Group, RecordRef, Result};
+use crate::{Consumer, Delivery, Group, Producer, Record, RecordRef, Result};
 
 /// The most jobs that a program can have at a time, however many records are buffered.
 const SLOTS_MAX: usize = 1 << 16;
@@ -273,6 +273,29 @@ impl Job {
     /// Returns the number of this attempt, from 1 on, as [`current_attempt`](super::current_attempt) does in a handler.
     pub fn attempt(&self) -> u32 {
         self.task().first().attempts.saturating_add(1)
+    }
+
+    /// Like [`Producer::send`], for a record that follows from this job. As a handler does, it may use the reserve of
+    /// a full [queue](crate::TopicConfig::queue_for) of the group, which cannot drain while its jobs wait for room.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Producer::send`].
+    pub fn send(&self, producer: &Producer, record: Record<'_>) -> Result<Delivery> {
+        let _handling = self.jobs.context().group.begin_handling();
+        producer.send(record)
+    }
+
+    /// Like [`Job::send`], with [`Producer::send_async`].
+    ///
+    /// # Errors
+    /// Returns the errors of [`Producer::send`].
+    pub async fn send_async(&self, producer: &Producer, record: Record<'_>) -> Result<Delivery> {
+        let mut sending = std::pin::pin!(producer.send_async(record));
+        poll_fn(|cx| {
+            let _handling = self.jobs.context().group.begin_handling();
+            sending.as_mut().poll(cx)
+        })
+        .await
     }
 
     /// Marks the record as done. The pool commits that after [`PoolConfig::commit_interval`], or when it stops. After a

@@ -1,5 +1,6 @@
 //! Checks the list "What a pool promises" in the guide. A simulated reader and simulated threads drive the
 //! [`Scheduler`] with random settings and records. Time moves only to the deadlines that the scheduler names.
+//! `tests/api/jobs/receivers.rs` has the model of the futures that receive jobs.
 
 use std::time::Duration;
 
@@ -62,6 +63,8 @@ enum Handler {
     Record,
     Batch,
     Transactional,
+    /// Receivers keep their jobs for different times, and some stop waiting for a while.
+    Jobs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,7 +88,7 @@ struct Case {
 }
 
 fn case() -> impl Strategy<Value = Case> {
-    let handler = select(vec![Handler::Record, Handler::Batch, Handler::Transactional]);
+    let handler = select(vec![Handler::Record, Handler::Batch, Handler::Transactional, Handler::Jobs]);
     let batches = (2..12_usize, select(vec![2_500, 1 << 20]), select(vec![0, 300]));
     let rates = (select(vec![None, None, Some(1), Some(50)]), select(vec![None, None, Some(4_000)]));
     let retries = (select(vec![0, 2, u32::MAX]), select(vec![0, 100]), select(vec![0, 3]));
@@ -115,7 +118,7 @@ fn case() -> impl Strategy<Value = Case> {
                 .buffered_records(memory.0)
                 .buffered_bytes(memory.1)
                 .waiting_bytes(memory.2);
-            config.batch_records = (handler != Handler::Record).then_some(batches.0);
+            config.batch_records = (!matches!(handler, Handler::Record | Handler::Jobs)).then_some(batches.0);
             (config.records_per_second, config.bytes_per_second) = rates;
             Case {
                 config,
@@ -208,7 +211,7 @@ impl Run<'_> {
 
     fn check_memory(&self, partition: usize) {
         let config = &self.case.config;
-        let batch = if self.case.handler == Handler::Record { 0 } else { config.batch_bytes };
+        let batch = if config.batch_records.is_none() { 0 } else { config.batch_bytes };
         let share = (config.buffered_bytes / PARTITIONS).max(2 * batch);
         let in_hand = config.threads * batch.max(RECORD_BYTES_MAX);
         let most = share + POLL_RECORDS * RECORD_BYTES_MAX + in_hand + config.waiting_bytes;
@@ -246,7 +249,8 @@ impl Run<'_> {
             self.known[id.0][id.1].is_running = true;
         }
         self.calls.push((self.now, ids.len(), size));
-        self.running.push((self.now + self.case.call_time, self.calls.len() - 1, task));
+        let factor = if self.case.handler == Handler::Jobs { 1 + key(self.calls.len()) as u32 } else { 1 };
+        self.running.push((self.now + self.case.call_time * factor, self.calls.len() - 1, task));
     }
 
     /// Calls the simulated handler for a record.
@@ -267,7 +271,9 @@ impl Run<'_> {
     fn end(&mut self, call: usize, mut task: Task) {
         let ids = ids(&task);
         let failed = match self.case.handler {
-            Handler::Batch => ids.iter().filter_map(|id| self.call(*id)).last().map(|error| (None, error)),
+            Handler::Batch | Handler::Jobs => {
+                ids.iter().filter_map(|id| self.call(*id)).last().map(|error| (None, error))
+            }
             _ => ids.iter().enumerate().find_map(|(number, id)| Some((Some(number), self.call(*id)?))),
         };
         if let Some((Some(last), _)) = failed {
@@ -341,6 +347,11 @@ impl Run<'_> {
             }
             let mut due = None;
             while self.running.len() < self.case.config.threads {
+                if self.case.handler == Handler::Jobs && self.now.as_secs() % 5 == 4 {
+                    // All futures are dropped for this second.
+                    due = Some(Duration::from_secs(self.now.as_secs() + 1));
+                    break;
+                }
                 match self.scheduler.next(self.now) {
                     Next::Run(task) => self.begin(task),
                     Next::Wait(until) => {

@@ -24,7 +24,7 @@ pub(super) const SUSPECT_WAIT_MAX: Duration = Duration::from_secs(60);
 pub(super) const SUSPECT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) fn run(context: &PoolContext, thread: usize, handler: &Handler) {
-    context.group.begin_handling();
+    let _handling = context.group.begin_handling();
     let mut last = None;
     while let Some(mut task) = context.next(thread, last.take()) {
         let outcome = guarded(context, &mut task, |task| handle(context, thread, task, handler));
@@ -34,7 +34,7 @@ pub(super) fn run(context: &PoolContext, thread: usize, handler: &Handler) {
 
 /// The only worker thread of a pool that hands out jobs.
 pub(super) fn give_up_jobs(context: &PoolContext) {
-    context.group.begin_handling();
+    let _handling = context.group.begin_handling();
     while let Some((slot, mut task, error)) = context.next_to_give_up() {
         let outcome = guarded(context, &mut task, move |task| {
             Outcome::Failed(Failure::new(&error, erase_and_give_up(context, slot, task, &error)))

@@ -7,17 +7,18 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use logstead::events::{Event, Events, Expected, Query};
 use logstead::stream::Builder;
 use logstead::{
     AutoOffsetReset, Consumer, ConsumerConfig, Durability, ErrorKind, Gap, IsolationLevel, ManualClock,
-    Partition, Record, Records, RetentionDecision, SimDisk, Store, TopicConfig, Transaction,
+    OrderBy, Partition, PoolConfig, Record, Records, RetentionDecision, SimDisk, Store, TopicConfig,
+    Transaction,
 };
 
 use crate::common::{Random, cases, in_parallel, manual, seed};
+use crate::tasks::{block_on, poll_and_drop};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -39,6 +40,7 @@ enum Route {
     Saved,
     ReadOnly,
     Pool,
+    Jobs,
     Stream,
     Subscription,
     View,
@@ -353,13 +355,13 @@ impl World {
             if is_caught_up == Some(true) {
                 let all = if route == Assign { before } else { self.places(route) };
                 all.iter().try_for_each(|at| reader.skip_to(reference, at, i64::MAX))?;
+                if route == Async {
+                    check(poll_and_drop(consumer.recv_async()).is_none(), || "it was not caught up".into())?;
+                }
                 break;
             }
             let records = match route {
-                Async => match consumer.poll_ready(&mut Context::from_waker(Waker::noop())) {
-                    Poll::Ready(records) => records?,
-                    Poll::Pending => Default::default(),
-                },
+                Async => poll_and_drop(consumer.recv_async()).transpose()?.unwrap_or_default(),
                 _ => consumer.poll(Duration::ZERO)?,
             };
             let has_news =
@@ -377,6 +379,7 @@ impl World {
             choice => {
                 match choice {
                     _ if !has_group => consumer.save_positions(format!("/{route:?}")),
+                    2 | 3 if route == Async => block_on(consumer.commit_durable_async()),
                     2 => consumer.commit(),
                     // These offsets can be those of markers.
                     _ => consumer.commit_offsets(all.iter().map(|at| (&*at.0, at.1, reader.next(at)))),
@@ -403,6 +406,32 @@ impl World {
                 check(pool.wait_caught_up(PATIENCE)?, || format!("it hangs: {:?}", pool.progress()))?;
                 missed = pool.progress().missed;
                 pool.stop()?;
+            }
+            Jobs => {
+                let config =
+                    PoolConfig::default().order_by(OrderBy::Key).retry_backoff_ms(0).breaker_failures(0);
+                let jobs = self.store.group("Jobs").jobs([FIRST], config)?;
+                let receive = || {
+                    let mut done = Vec::new();
+                    while let Ok(Some(job)) =
+                        poll_and_drop(jobs.recv_async()).unwrap_or_else(|| block_on(jobs.recv_async()))
+                    {
+                        // The others are dropped, and come again.
+                        if job.attempt() > 1 || job.record().offset() % 3 > 0 {
+                            done.push(job.record().share());
+                            job.ack();
+                        }
+                    }
+                    done
+                };
+                let (is_caught_up, stopped, mut done) = std::thread::scope(|scope| {
+                    let receiver = scope.spawn(receive);
+                    (jobs.wait_caught_up(PATIENCE), block_on(jobs.stop_async()), receiver.join().unwrap())
+                });
+                check(stopped.and(is_caught_up)?, || format!("it hangs: {:?}", jobs.progress()))?;
+                missed = jobs.progress().missed;
+                done.sort_by_key(|record| record.offset());
+                done.iter().for_each(|record| handle(record.value().unwrap()));
             }
             Stream => {
                 let app = Builder::new("Stream");
@@ -517,7 +546,7 @@ fn run(seed: u64, steps: usize) -> Vec<(Route, String)> {
         Reader { route, consumer: None, next: stored.clone(), stored, told: BTreeMap::new() }
     };
     let mut readers =
-        Vec::from_iter(CONSUMERS.into_iter().chain([Pool, Stream, Subscription, View]).map(reader));
+        Vec::from_iter(CONSUMERS.into_iter().chain([Pool, Jobs, Stream, Subscription, View]).map(reader));
     let (mut faults, mut history) = (Vec::new(), Vec::new());
     for step in 0..=steps {
         readers.retain_mut(|reader| {

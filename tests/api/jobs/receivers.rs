@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use logstead::{Clock, ErrorKind, Job, OnError, OrderBy, PoolConfig, Record};
+use logstead::{Clock, ErrorKind, Job, OnError, OrderBy, PoolConfig, ProducerConfig, Record, TopicConfig};
 
 use super::{PATIENCE, SECOND, World, next, number, ready, until, until_buffered};
 use crate::common::{Random, cases, seed, telling};
@@ -197,4 +197,18 @@ fn a_job_that_ends_the_process_becomes_a_dead_letter_and_suspects_of_two_pools_t
     }
     assert_eq!(number(next(&world.jobs(config)).record()), 1);
     assert_eq!(world.numbers("dead"), [0]);
+}
+
+#[test]
+fn a_job_can_send_to_its_own_full_queue() {
+    let world = World::new();
+    world.store.create_topic("q", TopicConfig::queue_for("g", 1_000_000)).unwrap();
+    let producer = world.store.producer_with(ProducerConfig::default().max_block_ms(0)).unwrap();
+    let record = Record::to("q").value(&[0; 20_000]);
+    while producer.send(record).and_then(|delivery| delivery.wait()).is_ok() {}
+    let job = next(&world.store.group("g").from_beginning().jobs(["q"], by_key()).unwrap());
+    job.send(&producer, record).unwrap().wait().unwrap();
+    assert!(producer.send(record).unwrap_err().is_full());
+    block_on(job.send_async(&producer, record)).unwrap().wait().unwrap();
+    assert!(producer.send(record).unwrap_err().is_full());
 }
