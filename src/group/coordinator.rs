@@ -323,7 +323,10 @@ impl Coordinator {
             // The thread that computes the target wakes the affected members.
             return Ok(if self.is_planned() { Step::Nothing } else { Step::Plan });
         }
-        let Some(member) = self.members.get_mut(&no).filter(|member| member.epoch != self.epoch) else {
+        // A target can name a partition that the member was giving back. Then it got the epoch, and lacks that one now.
+        let is_behind =
+            |member: &&mut Member| member.epoch != self.epoch || member.owned.len() != member.target.len();
+        let Some(member) = self.members.get_mut(&no).filter(is_behind) else {
             return Ok(Step::Nothing);
         };
         let goes = |place: &PartitionRef| !member.target.contains(place) || member.reset.contains(place);

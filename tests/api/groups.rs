@@ -1432,3 +1432,27 @@ fn a_topic_that_was_created_after_a_subscription_is_read_whole_also_after_the_ne
     let records = consumer.poll(Duration::ZERO).unwrap();
     assert_eq!(Vec::from_iter(records.iter().map(|record| record.topic())), ["orders"]);
 }
+
+#[test]
+fn a_member_gets_a_partition_again_that_was_assigned_to_it_while_it_gave_it_back() {
+    /// The member that was to get the partition leaves, and a third one computes the next assignment.
+    struct Meanwhile(Option<Consumer>, Consumer);
+    impl RebalanceListener for Meanwhile {
+        fn revoked(&mut self, _: &mut Consumer, _: &[TopicPartition]) -> Result<()> {
+            self.0 = None;
+            self.1.poll(Duration::ZERO).map(drop)
+        }
+    }
+    let store = Store::in_memory().unwrap();
+    let [mut third, mut first, second] = ["other", "t", "t"].map(|topic| {
+        store.open_topic(topic, TopicConfig::default().partitions(2)).unwrap();
+        let mut consumer = store.group("g").consumer().unwrap();
+        consumer.subscribe([topic]).unwrap();
+        consumer.poll(Duration::ZERO).unwrap();
+        consumer
+    });
+    third.poll(Duration::ZERO).unwrap();
+    first.on_rebalance(Meanwhile(Some(second), third));
+    first.poll(Duration::ZERO).unwrap();
+    assert_eq!(first.assignment().count(), 2);
+}
