@@ -10,6 +10,8 @@ const EXCESS_BYTES: u64 = 16 * 1024;
 
 /// The reserve for the other writes that lead to free space is the limit divided by this.
 const RESERVE_PARTS: u64 = 20;
+/// This is more than the smallest segment.
+const RESERVE_MIN: u64 = 20 * 1024;
 
 /// Files besides the records count as far as they exceed the limit divided by this. So in most stores the records can
 /// use all of it.
@@ -150,7 +152,7 @@ impl Quota {
     /// Returns true if these bytes exceed the reserve by at most `extra`.
     pub(in crate::log) fn has_reserve(&self, bytes: u64, extra: u64) -> bool {
         let over = (self.taken() + bytes).saturating_sub(self.reserve_start.load(Ordering::Relaxed));
-        self.limit().is_none_or(|limit| over <= limit / RESERVE_PARTS + extra)
+        self.limit().is_none_or(|limit| over <= (limit / RESERVE_PARTS).max(RESERVE_MIN) + extra)
     }
 
     fn taken(&self) -> u64 {

@@ -1,10 +1,14 @@
 //! Readers make room in time, whatever their interval of commits is.
 
+use std::sync::mpsc;
+use std::time::Duration;
+
 use logstead::pool::{HandlerError, OnError, PoolConfig};
 use logstead::stream::{AppConfig, Builder};
-use logstead::{Acks, Consumer, ConsumerConfig, Record, TopicConfig};
+use logstead::{Acks, Consumer, ConsumerConfig, Maintenance, Record, TopicConfig};
 
 use super::{LIMIT, PATIENCE, Site, job};
+use crate::common::options;
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -52,6 +56,43 @@ fn an_application_moves_more_than_their_size_from_one_queue_to_another() {
         });
         running.stop().unwrap();
     }
+}
+
+#[test]
+fn handlers_send_further_jobs_to_their_own_queue_although_it_or_the_store_is_full() {
+    for (store_bytes, is_transactional) in
+        [(10 * LIMIT, false), (10 * LIMIT, true), (LIMIT / 2, false), (LIMIT / 2, true)]
+    {
+        let site = Site::with(|_| options().max_store_bytes(store_bytes));
+        site.fill("q");
+        let (group, producer, jobs) = (site.store.group("g"), site.store.producer().unwrap(), site.end("q"));
+        let (consumer, (done, ends)) = (member(&site, ConsumerConfig::default()), mpsc::channel());
+        let config = PoolConfig::default().retries(0).commit_interval_ms(HOUR_MS);
+        let next = Record::to("q").key("next").value(&[0; 600]);
+        let pool = match is_transactional {
+            true => group.run_transactional_with(consumer, config, move |job, txn| match job.key() {
+                None => Ok(txn.send(next).map(drop)?),
+                Some(_) => Ok(done.send(())?),
+            }),
+            false => group.run_with(consumer, config, move |job| match job.key() {
+                None => Ok(producer.send(next)?.wait().map(drop)?),
+                Some(_) => Ok(done.send(())?),
+            }),
+        };
+        (0..jobs).for_each(|_| ends.recv_timeout(PATIENCE).unwrap());
+        pool.unwrap().stop().unwrap();
+    }
+}
+
+#[test]
+fn a_pool_commits_early_for_a_full_queue() {
+    let site = Site::with(|options| options.maintenance(Maintenance::Threads));
+    site.fill("q");
+    let consumer = member(&site, ConsumerConfig::default());
+    let pool = site.store.group("g").run_with(consumer, PoolConfig::default(), |_| Ok(())).unwrap();
+    assert!(pool.wait_caught_up(PATIENCE).unwrap());
+    site.clock.advance(Duration::from_millis(10));
+    site.store.producer().unwrap().send(job("q")).unwrap();
 }
 
 #[test]
