@@ -313,7 +313,15 @@ impl Segment {
     pub(super) fn write_index(&self, name: &str, bytes: &[u8], at: usize) -> Result<Arc<dyn File>> {
         let path = self.dir.join(name);
         // If nothing was written yet, the file can only be left over from an earlier segment with this base.
-        let file = self.storage.open(&path, if at == 0 { Open::Truncate } else { Open::Write })?;
+        let file = match at {
+            // Each run of a small log replaces its one entry. Emptying the file would free its block each time.
+            0 if bytes.len() == time_index::ENTRY_BYTES => match self.storage.open(&path, Open::Write) {
+                Ok(file) if file.len()? <= bytes.len() as u64 => file,
+                _ => self.storage.open(&path, Open::Truncate)?,
+            },
+            0 => self.storage.open(&path, Open::Truncate)?,
+            _ => self.storage.open(&path, Open::Write)?,
+        };
         if !bytes.is_empty() {
             file.write_at(bytes, at as u64)?;
         }

@@ -193,7 +193,8 @@ impl Storage for RawDisk {
         let slot = self.pool.open(path, mode)?;
         let file =
             DiskFile { slot, pool: Arc::clone(&self.pool), map: OnceLock::new(), hint_time: HintTime::new() };
-        if how == Open::Truncate {
+        // ext4 writes a truncated file to the device when it is closed, even if it was empty.
+        if how == Open::Truncate && file.len()? > 0 {
             file.set_len(0)?;
         }
         Ok(Arc::new(file))

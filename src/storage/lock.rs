@@ -278,10 +278,10 @@ fn take_file(path: &Path, held: &Held) -> Result<LockFile> {
             taken = replace(path, &taken)?;
         }
         // The content only names the holder, so errors are ignored: a store must open on a full disk.
-        let _ = taken
-            .file
-            .set_len(0)
-            .and_then(|()| sys::fs::write_at(&taken.file, holder_line("").as_bytes(), 0));
+        // Emptying the file first would make ext4 write it to the device when it is closed.
+        let line = holder_line("");
+        let written = sys::fs::write_at(&taken.file, line.as_bytes(), 0).unwrap_or(0);
+        let _ = taken.file.set_len(written as u64);
         return Ok(taken);
     }
     Err(locked(path, "a process that replaces it again and again"))

@@ -82,7 +82,9 @@ fn open_files(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedStore> 
     } else {
         match list_root(storage, root) {
             Ok(mut entries) => {
-                entries.retain(|entry| !dirs::may_be_beside_new_store(storage, root, entry));
+                if entries.iter().all(|entry| entry.name != meta::FILE_NAME) {
+                    entries.retain(|entry| !dirs::may_be_beside_new_store(storage, root, entry));
+                }
                 check_ours(&entries, storage, root)?;
             }
             Err(error) if error.is_not_found() => storage.create_dir(root)?,

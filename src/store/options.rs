@@ -414,7 +414,7 @@ impl StoreOptions {
         Store::open_with(self, dir.as_ref(), false)
     }
 
-    /// Opens a store, or a directory that a broker created, for reading. This takes no lock and changes no
+    /// Opens a store, or a directory that a broker created, for reading. This blocks no writer and changes no
     /// file.
     ///
     /// **Following a writer.** The store follows a writer in another process, even if that process crashes

@@ -7,7 +7,7 @@
 //! continuation, the files are opened again.
 //!
 //! Invariants:
-//! - No file is written, renamed or locked.
+//! - No file is written or renamed, and no lock makes the writer wait.
 //! - Records of a later topic with the same name are never taken for those of this one.
 //! - If a committed end is published, the high watermark never passes it and never moves back.
 //! - If not, a writer may cut its log after a crash, and then the high watermark moves back with the log.

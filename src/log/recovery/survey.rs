@@ -107,6 +107,16 @@ impl Opening<'_> {
     /// Completes an interrupted exchange of segments, and lists the directory.
     fn settle_and_list(&mut self) -> Result<Vec<Entry>> {
         let storage = self.env.storage.as_ref();
+        let entries = storage.list(&self.dir)?;
+        let is_of_compaction = |entry: &Entry| {
+            entry.name == compact::FILE_NAME
+                || entry.name.ends_with(compact::SWAP)
+                || matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Digest(_)))
+        };
+        if !entries.iter().any(is_of_compaction) {
+            self.cleaned = compact::Cleaned::default();
+            return Ok(entries);
+        }
         self.cleaned = match compact::settle(storage, &self.dir, self.hints.contiguous, &mut self.events) {
             Ok(cleaned) => cleaned,
             Err(Unsettled::Disk(error)) => return Err(error),
