@@ -57,6 +57,9 @@ pub trait EventType: Serialize + DeserializeOwned {
     /// All stored kinds that `upgrade`, `split`, an alias or an untagged variant can turn into another kind. It is
     /// `Some(&[])` if `upgrade` changes only data. Queries by kind then convert only events of these kinds, so they can
     /// use the index of kinds. With `None`, any kind can change.
+    ///
+    /// Queries would miss an event that is converted although its kind is not listed. So decoding such an event returns
+    /// [`ErrorKind::UnknownEvent`](crate::ErrorKind::UnknownEvent).
     const CONVERTED_KINDS: Option<&'static [&'static str]> = None;
 
     /// Returns the tags of this event. By default it has none.
@@ -118,7 +121,7 @@ impl<A: TypedAggregate> Aggregate for A {
         event: &RecordedEvent,
         events: &mut Vec<Self::Event>,
     ) -> Result<(), Box<dyn StdError + Send + Sync>> {
-        match Self::Event::split(event.kind(), event.data())? {
+        match split::<Self::Event>(event.kind(), event.data())? {
             Some(parts) => events.extend(parts),
             None => events.push(decode(event)?),
         }
@@ -187,7 +190,7 @@ impl RecordedEvent {
     /// Returns the errors of [`RecordedEvent::decode`], except for the number of values.
     pub fn decode_all<T: EventType>(&self) -> Result<Vec<T>> {
         self.check_query::<T>()?;
-        let parts = T::split(self.kind(), self.data());
+        let parts = split::<T>(self.kind(), self.data());
         let all = parts.and_then(|parts| parts.map_or_else(|| Ok(vec![decode(self)?]), Ok));
         all.map_err(|why| self.undecodable(&why))
     }
@@ -212,9 +215,9 @@ fn encode<T: EventType>(value: &T) -> Result<(Event, Option<T>), CodecError> {
     let bytes = data.as_ref().map(serde_json::to_vec).transpose()?.unwrap_or_default();
     // Except for its depth, the text of a `Value` is always parsed to the same `Value`.
     json::check_levels(&bytes)?;
-    let read = match T::split(&kind, &bytes).map_err(json::unreadable)? {
+    let read = match split::<T>(&kind, &bytes).map_err(json::unreadable)? {
         Some(_) => None,
-        None => Some(decode_json(&form, &kind, data.unwrap_or_default()).map_err(json::unreadable)?),
+        None => Some(decode_json(&form, &kind, &bytes, data.unwrap_or_default()).map_err(json::unreadable)?),
     };
     let compare = |read: &T| {
         json::compare(value, read)?;
@@ -232,7 +235,7 @@ fn parse(data: &[u8]) -> Result<Value, CodecError> {
 }
 
 fn decode_one<T: EventType>(event: &RecordedEvent) -> Result<T, CodecError> {
-    match T::split(event.kind(), event.data())?.map(<[T; 1]>::try_from) {
+    match split::<T>(event.kind(), event.data())?.map(<[T; 1]>::try_from) {
         None => decode(event),
         Some(Ok([one])) => Ok(one),
         Some(Err(parts)) => Err(Fixed::error(format!(
@@ -244,12 +247,44 @@ fn decode_one<T: EventType>(event: &RecordedEvent) -> Result<T, CodecError> {
 
 /// Decodes an event that is not split.
 fn decode<T: EventType>(event: &RecordedEvent) -> Result<T, CodecError> {
-    decode_json(&Form::of::<T>(), event.kind(), parse(event.data())?)
+    decode_json(&Form::of::<T>(), event.kind(), event.data(), parse(event.data())?)
 }
 
-fn decode_json<T: EventType>(form: &Form, stored: &str, mut data: Value) -> Result<T, CodecError> {
+fn decode_json<T: EventType>(
+    form: &Form,
+    stored: &str,
+    bytes: &[u8],
+    mut data: Value,
+) -> Result<T, CodecError> {
     let kind = upgrade::<T>(form, stored, &mut data);
+    if kind != stored || form.has_aliases || form.is_partly_untagged() {
+        check_listed::<T>(stored, bytes)?;
+    }
     form.value(&kind, data)
+}
+
+fn split<T: EventType>(stored: &str, data: &[u8]) -> Result<Option<Vec<T>>, CodecError> {
+    T::split(stored, data)?.map(|parts| check_listed::<T>(stored, data).map(|()| parts)).transpose()
+}
+
+/// Returns an error if queries by kind miss this event, because [`EventType::CONVERTED_KINDS`] lacks its kind.
+fn check_listed<T: EventType>(stored: &str, data: &[u8]) -> Result<(), CodecError> {
+    if T::CONVERTED_KINDS.is_none_or(|listed| listed.contains(&stored)) {
+        return Ok(());
+    }
+    // Each variant of a partly untagged type also counts as the name of the type, without a conversion.
+    let is_converted = |kind: &String| {
+        kind != Changes::latest(T::RENAMED, stored)
+            && !(Form::of::<T>().is_partly_untagged() && kind == name_of::<T>())
+    };
+    if !later_kinds::<T>(stored, data).iter().any(is_converted) {
+        return Ok(());
+    }
+    Err(Fixed::error(format!(
+        "it is converted to another kind, and queries for that kind miss it; add its stored kind to CONVERTED_KINDS \
+         of {}, and give views of such queries a new version",
+        type_name::<T>()
+    )))
 }
 
 /// Converts the data of an event to the current form, and returns the current kind.
