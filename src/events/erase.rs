@@ -72,7 +72,6 @@ impl Events {
     /// - earlier versions of objects in a bucket with versioning
     /// - the memory of programs, and files that a reader in another process has open
     /// - errors that your program has logged, which can quote a value that is not encrypted
-    /// - the index of the topic, as hashes of the names of streams and tags, until it is written again
     /// - free blocks of the disk
     ///
     /// ```

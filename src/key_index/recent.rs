@@ -90,6 +90,18 @@ impl Recent {
         self.links.push(Link { hash: entry.hash, delta, position: entry.position, before: 0, skip: 0 });
     }
 
+    /// Removes the entries with some offsets. The others can be found afterwards.
+    #[cfg(any(feature = "events", feature = "encryption"))]
+    pub(crate) fn remove(&mut self, is_removed: &dyn Fn(Offset) -> bool) {
+        let before = self.links.len();
+        self.links.retain(|link| !is_removed(self.from + Offset::from(link.delta)));
+        if self.links.len() < before {
+            self.last.fill(0);
+            self.linked = 0;
+            self.link();
+        }
+    }
+
     /// Adds the new entries to the chains.
     pub(crate) fn link(&mut self) {
         if self.links.len() > self.last.len() / 2 {

@@ -40,6 +40,11 @@ impl Compactor<'_> {
         if let Some(last) = offsets.last().copied().max(has_deleted.then_some(before - 1)) {
             self.change(Change::Erase(Erased { before, offsets }), last)?;
         }
+        {
+            let _frozen = self.log.env.freeze_clock();
+            let _running = self.log.compaction.running.lock();
+            self.log.key_index().end_erasure()?;
+        }
         self.remove_quarantined()?;
         self.remove_old_files()
     }
@@ -129,12 +134,21 @@ impl Compactor<'_> {
             if !concerns {
                 continue;
             }
+            let erased = match change {
+                Change::Erase(erased) => self.log.key_index().begin_erasure().map(|()| Some(erased))?,
+                #[cfg(feature = "encryption")]
+                Change::Encrypt(_) => None,
+            };
             // The transaction index of a segment has the transactions whose markers are in it.
             let markers = aborted.iter().filter(|txn| bases.contains(&txn.last_offset));
             let mut walked = TransactionTracker::with_kept(markers.copied().collect());
             let made = pass.rewrite_group(group.clone(), &mut filter, &mut walked, 0);
             // Nothing later replaces what was erased.
             made.and_then(|made| pass.exchange(group, made, 0)).inspect_err(|_| pass.discard(base))?;
+            if let Some(Erased { before, offsets }) = erased {
+                let is_erased = |at| at < before || bases.contains(&at) && offsets.binary_search(&at).is_ok();
+                self.log.key_index().erase_recent(&is_erased);
+            }
             // What is known about compactions holds for the new segment too.
             self.log.compaction.known_progress().into_iter().for_each(|progress| pass.save(progress));
         }

@@ -3,10 +3,13 @@
 use super::IndexSpec;
 use super::tail::RecentEntries;
 use crate::error::{Error, ErrorKind, Result};
-use crate::key_index::{Entry, Head, Mark, Run};
+use crate::key_index::{Entry, Head, Mark, Run, range_of};
 use crate::log::{BatchRef, Log, ReadOptions};
 use crate::sync::Arc;
 use crate::types::Offset;
+
+/// This empty file says that the files of the index can have entries of erased records.
+pub(super) const ERASURE_MARK: &str = "logstead-erasing";
 
 /// Whether files of the index may be written and removed.
 pub(super) fn may_write_index(log: &Log) -> bool {
@@ -59,6 +62,18 @@ pub(super) fn remove_runs(log: &Log, runs: &[Arc<Run>]) {
         // If this fails, the next open removes the file.
         let _ = log.env.storage.remove_file(&log.dir.join(run.head.name()));
     }
+}
+
+/// Removes all files of the index but those of these runs, durably.
+pub(super) fn remove_unused(log: &Log, used: &[Arc<Run>]) -> Result<()> {
+    let storage = log.env.storage.as_ref();
+    let used = Vec::from_iter(used.iter().filter(|run| run.memory_bytes() == 0).map(|run| run.head.name()));
+    for file in storage.list(&log.dir)? {
+        if range_of(&file.name).is_some() && !used.contains(&file.name) {
+            storage.remove_file(&log.dir.join(&file.name))?;
+        }
+    }
+    storage.sync_dir(&log.dir)
 }
 
 fn index_is_behind(log: &Log, indexed_to: Offset) -> Error {

@@ -65,7 +65,9 @@ impl KeyIndex<'_> {
         keys.remove_deleted(self.log);
         let behind = keys.indexed_to(&config.index).map_or(Offset::MAX, |to| self.log.high_watermark() - to);
         let may_merge = behind < behind_min || keys.state.read().runs.len() > RUNS_MAX;
-        let has_worked = keys.rebuild_compacted(self.log)? || may_merge && keys.merge(self.log);
+        let runs = Arc::clone(&keys.state.read().runs);
+        let settled = runs.get(..keys.settled(&runs)).unwrap_or_default();
+        let has_worked = keys.rebuild_compacted(self.log, settled)? || may_merge && keys.merge(self.log);
         Ok(MaintenanceResult { has_grown, has_more: has_worked || is_behind && behind >= behind_min })
     }
 
@@ -98,7 +100,7 @@ impl KeyIndex<'_> {
 
 impl LoadedIndex {
     /// Removes the runs of records that retention has deleted.
-    fn remove_deleted(&self, log: &Log) {
+    pub(super) fn remove_deleted(&self, log: &Log) {
         let start = log.log_start();
         if self.state.read().runs.first().is_none_or(|run| run.head.to > start) {
             return;
@@ -126,10 +128,8 @@ impl LoadedIndex {
     }
 
     /// Indexes the records of replaced segments again, so that searches do not look for those that were removed.
-    /// Returns `false` if there is nothing to do.
-    fn rebuild_compacted(&self, log: &Arc<Log>) -> Result<bool> {
-        let runs = Arc::clone(&self.state.read().runs);
-        let runs = runs.get(..self.settled(&runs)).unwrap_or_default();
+    /// `runs` are the first runs, which no other thread extends. Returns `false` if there is nothing to do in them.
+    pub(super) fn rebuild_compacted(&self, log: &Arc<Log>, runs: &[Arc<Run>]) -> Result<bool> {
         let Some(end) = runs.last().map(|run| run.head.to) else { return Ok(false) };
         let offsets = {
             let mut exchanged = self.exchanged.lock();

@@ -16,6 +16,8 @@
 //! - An index that cannot be read or written is never a reason to refuse a search or an append.
 
 mod build;
+#[cfg(any(feature = "events", feature = "encryption"))]
+mod erasure;
 mod files;
 mod find;
 mod maintenance;
@@ -36,7 +38,10 @@ use crate::sync::{
 };
 use crate::types::Offset;
 use build::index_records;
-use files::{matches_log, may_write_index, merge_runs, remove_runs, write_entries, write_run};
+use files::{
+    ERASURE_MARK, matches_log, may_write_index, merge_runs, remove_runs, remove_unused, write_entries,
+    write_run,
+};
 use memory::BUILDERS;
 use tail::RecentEntries;
 use unread::UnreadRanges;
@@ -69,6 +74,8 @@ struct LoadedIndex {
     file_bytes: AtomicU64,
     /// The offsets whose segments were replaced since they were indexed. The ranges do not touch each other.
     exchanged: Mutex<Vec<Range<Offset>>>,
+    /// Set while [`ERASURE_MARK`] is needed for an erasure of this process. Changed only with `work` locked.
+    is_erasing: AtomicBool,
     /// The high watermark when a maintenance thread last looked, or -1 if none did.
     maintained_to: AtomicI64,
     /// Set if the files were removed because the index was switched off.
@@ -103,6 +110,7 @@ impl LoadedIndex {
             entries: AtomicU64::new(0),
             file_bytes: AtomicU64::new(0),
             exchanged: Mutex::default(),
+            is_erasing: AtomicBool::new(false),
             maintained_to: AtomicI64::new(-1),
             is_discarded: AtomicBool::new(false),
             listed_to: AtomicI64::new(0),
@@ -272,7 +280,15 @@ impl LoadedIndex {
         self.exchanged.lock().clear();
         let (storage, log_start) = (log.env.storage.as_ref(), log.log_start());
         let checksum = by.checksum();
-        let entries = storage.list(&log.dir)?;
+        let mut entries = storage.list(&log.dir)?;
+        if may_write_index(log) && entries.iter().any(|entry| entry.name == ERASURE_MARK) {
+            entries.clear();
+            // After an error the mark stays, and the next erasure tries again and returns it.
+            let is_removed = remove_unused(log, &[]).is_ok()
+                && !self.is_erasing.load(Ordering::Relaxed)
+                && storage.remove_file(&log.dir.join(ERASURE_MARK)).is_ok();
+            self.is_erasing.store(!is_removed, Ordering::Relaxed);
+        }
         let mut files: Vec<_> =
             entries.into_iter().filter_map(|e| Some((range_of(&e.name)?, e.name))).collect();
         // If a merge was interrupted, its result begins where its first part does, and is longer.

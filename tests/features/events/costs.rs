@@ -107,9 +107,11 @@ fn after_an_erasure_only_its_segment_is_indexed_again() {
             files.map(|file| disk.read_file(file).unwrap().len()).sum::<usize>()
         };
         let erased = [3, count / 2];
-        erased.iter().try_for_each(|n| events.erase([&*format!("s{n}")]))?;
         let before = index_bytes();
-        let read = records_read(&store, "e", maintain)?;
+        let read = records_read(&store, "e", || {
+            erased.iter().try_for_each(|n| events.erase([&*format!("s{n}")]))?;
+            maintain()
+        })?;
         assert!(index_bytes() < before);
         store.close()?;
         let (_store, events) = open()?;
@@ -118,6 +120,40 @@ fn after_an_erasure_only_its_segment_is_indexed_again() {
         }
         Ok(read)
     });
+}
+
+#[test]
+fn the_index_has_no_entry_of_an_erased_event_after_a_close_or_a_crash() -> Result<()> {
+    let open = |disk: &SimDisk| {
+        let store = options(disk).index_run_entries(32).open("/s")?;
+        Events::open(&store, "e").map(|events| (store, events))
+    };
+    // Each event has one entry. The head of a file has their number.
+    let close_and_check = |disk: &SimDisk, (store, events): (Store, Events)| {
+        let left = (0..60).map(|n| events.version(&format!("s{n}"))).sum::<Result<u64>>()?;
+        store.close()?;
+        let files = disk.files().into_iter().filter(|file| file.to_string_lossy().contains("keys-"));
+        let count = |file| u32::from_le_bytes(disk.read_file(file).unwrap()[24..28].try_into().unwrap());
+        assert_eq!(u64::from(files.map(count).sum::<u32>()), left);
+        Ok::<_, Error>(left)
+    };
+    let disk = SimDisk::new(seed());
+    let (store, events) = open(&disk)?;
+    fill(&events, 0..50, 1)?;
+    close_and_check(&disk, (store, events))?;
+    let (store, events) = open(&disk)?;
+    fill(&events, 50..60, 1)?;
+    disk.record_states(true);
+    // Their entries are in a full file, in the last file, and in memory.
+    events.erase(["s3", "s35", "s55"])?;
+    let points = disk.crash_points();
+    assert_eq!(close_and_check(&disk, (store, events))?, 57);
+    for point in sample(&points, 3) {
+        for disk in point.states(cases(1, 5), seed()).chain([point.killed(1)]) {
+            telling(|| format!("operation {}", point.op()), || close_and_check(&disk, open(&disk)?))?;
+        }
+    }
+    Ok(())
 }
 
 #[test]
@@ -311,6 +347,50 @@ impl EventType for Booked {
             *kind = "Booked".to_owned();
         }
     }
+}
+
+#[test]
+fn a_conversion_of_a_kind_that_is_not_listed_is_an_error() -> Result<()> {
+    #[derive(Debug, Serialize, Deserialize)]
+    enum Change {
+        #[serde(alias = "aliased")]
+        Closed,
+    }
+
+    impl EventType for Change {
+        const RENAMED: &'static [(&'static str, &'static str)] = &[("renamed", "Closed")];
+        const CONVERTED_KINDS: Option<&'static [&'static str]> = Some(&["listed"]);
+
+        fn upgrade(kind: &mut String, _: &mut serde_json::Value) {
+            if kind == "listed" || kind == "upgraded" {
+                *kind = "Closed".to_owned();
+            }
+        }
+
+        fn split(kind: &str, _: &[u8]) -> Result<Option<Vec<Self>>, logstead::codec::CodecError> {
+            Ok((kind == "split").then(|| vec![Change::Closed]))
+        }
+    }
+
+    #[derive(Clone, Default)]
+    struct Room;
+
+    impl TypedAggregate for Room {
+        type Event = Change;
+
+        fn apply(&mut self, _: &Change) {}
+    }
+
+    let (_store, events) = open(&SimDisk::new(1))?;
+    for (position, kind) in (0..).zip(["Closed", "renamed", "listed", "upgraded", "split", "aliased"]) {
+        events.append(kind, 0, [Event::new(kind, "")])?;
+        let (event, loaded) = (events.get(position)?.unwrap(), events.aggregates::<Room>().load(kind));
+        for error in [event.decode::<Change>().err(), event.decode_all::<Change>().err(), loaded.err()] {
+            let names_list = error.map(|error| error.to_string().contains("CONVERTED_KINDS"));
+            assert_eq!(names_list, (position > 2).then_some(true), "{kind}");
+        }
+    }
+    Ok(())
 }
 
 #[derive(Default)]

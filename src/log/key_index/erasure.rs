@@ -1,0 +1,62 @@
+//! Removes the entries of erased records. Their hashes would let somebody test whether a key was in the log.
+//!
+//! Invariant: while a file of the index can have such an entry, [`ERASURE_MARK`] exists, durably. An index that
+//! is loaded beside it is built again. The callers of these methods keep other erasures and compactions out.
+
+use super::KeyIndex;
+use super::files::{ERASURE_MARK, may_write_index, remove_unused};
+use crate::error::Result;
+use crate::storage::{Open, remove_if_there};
+use crate::sync::{Arc, Ordering};
+use crate::types::Offset;
+
+impl KeyIndex<'_> {
+    /// Called before an erasure replaces a segment.
+    pub(in crate::log) fn begin_erasure(&self) -> Result<()> {
+        if !self.load()? {
+            return Ok(());
+        }
+        let (keys, storage) = (self.keys(), self.log.env.storage.as_ref());
+        let _work = keys.work.lock();
+        if !keys.is_erasing.load(Ordering::Relaxed) {
+            storage.open(&self.log.dir.join(ERASURE_MARK), Open::Truncate)?;
+            storage.sync_dir(&self.log.dir)?;
+            keys.is_erasing.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Writes the files again whose segments were replaced. It also completes an erasure that has failed.
+    pub(in crate::log) fn end_erasure(&self) -> Result<()> {
+        if !self.load()? || !self.keys().is_erasing.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let (log, keys) = (self.log, self.keys());
+        let (_merging, _work) = (keys.merging.lock(), keys.work.lock());
+        keys.remove_deleted(log);
+        let runs = || Arc::clone(&keys.state.read().runs);
+        while keys.rebuild_compacted(log, &runs())? {}
+        log.check_writable()?;
+        remove_unused(log, &runs())?;
+        keys.is_erasing.store(false, Ordering::Relaxed);
+        remove_if_there(log.env.storage.as_ref(), &log.dir.join(ERASURE_MARK)).map(drop)
+    }
+
+    /// Returns `false` if the log has no index that this store writes.
+    fn load(&self) -> Result<bool> {
+        let by = &self.log.config().index;
+        if by.is_on() && may_write_index(self.log) {
+            self.keys().update(self.log, by, 0)?;
+        }
+        Ok(self.exists() && may_write_index(self.log))
+    }
+
+    /// Removes entries that are in no file yet, after the segment with their records was replaced.
+    pub(in crate::log) fn erase_recent(&self, is_erased: &dyn Fn(Offset) -> bool) {
+        let Some(keys) = self.log.key_index.loaded.get() else { return };
+        let mut cursor = keys.work.lock();
+        *cursor = None;
+        keys.state.write().tail.recent.remove(is_erased);
+        keys.count();
+    }
+}
