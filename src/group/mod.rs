@@ -21,6 +21,7 @@ mod describe;
 mod ends;
 mod expiry;
 mod handle;
+mod history;
 mod losses;
 mod maintenance;
 mod offsets;

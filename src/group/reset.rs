@@ -144,15 +144,4 @@ impl Group {
         let by = if by_force { Committer::Forced } else { Committer::Outside };
         self.groups.commit_whole(&*self.cell()?, &by, &self.groups.named(offsets, topics))
     }
-
-    /// Returns the offsets that were committed at this time or later.
-    pub(crate) fn committed_since(&self, since_ms: i64) -> Result<Vec<(TopicPartition, Offset)>> {
-        let found = self.groups.with_replay(&*self.cell()?, |replay| {
-            let offsets = replay.groups.get(self.id()).into_iter().flat_map(|group| group.offsets());
-            let recent = offsets.filter(|(.., value)| value.commit_ms >= since_ms);
-            let named = |topic, partition| TopicPartition { topic: Arc::clone(topic), partition };
-            recent.map(|(topic, partition, value)| (named(topic, partition), value.offset)).collect()
-        })?;
-        Ok(found.unwrap_or_default())
-    }
 }

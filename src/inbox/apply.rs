@@ -128,10 +128,9 @@ fn advance(group: &Group, moves: &[Move]) -> Result<()> {
     let committed = group.committed()?;
     let now: HashMap<_, _> =
         committed.iter().map(|(at, now)| ((&*at.topic, at.partition), now.offset)).collect();
-    let offsets = moves.iter().filter_map(|Move { place: Place { topic, partition }, seen, position }| {
-        let is_due =
-            now.get(&(&*topic.name, *partition)).is_none_or(|now| Some(*now) == *seen && now != position);
-        is_due.then(|| (&*topic.name, *partition, (*position).into()))
+    let offsets = moves.iter().filter_map(|one| {
+        let (topic, partition) = (&*one.place.topic.name, one.place.partition);
+        one.is_due(now.get(&(topic, partition)).copied()).then(|| (topic, partition, one.position.into()))
     });
     group.commit_whole(&topics, offsets, false)
 }

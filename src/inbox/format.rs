@@ -75,6 +75,8 @@ pub(super) struct Seen {
     pub(super) keyed: Vec<SeenTopic>,
     /// For the creation of a topic.
     pub(super) catalog: Option<SeenCatalog>,
+    /// For a change of a group: see [`Group::end_of_commits`](crate::Group::end_of_commits).
+    pub(super) commits: Option<Offset>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -159,6 +161,13 @@ pub(super) struct Move {
     pub(super) place: Place,
     pub(super) seen: Option<Offset>,
     pub(super) position: Offset,
+}
+
+impl Move {
+    /// Returns true if the position replaces the offset that the group has now.
+    pub(super) fn is_due(&self, now: Option<Offset>) -> bool {
+        now.is_none_or(|now| Some(now) == self.seen && now != self.position)
+    }
 }
 
 /// An error keeps this data for [`Inbox::ask_again`](super::Inbox::ask_again).
@@ -299,8 +308,10 @@ values! {
     io::ErrorKind: |value, out| format!("{value:?}").put(out), |from| io_kind(&String::get(from)?);
     TopicPartition: |value, out| (value.topic.to_string(), value.partition).put(out),
         |from| TopicPartition::new(String::get(from)?.as_str(), from.number()?);
-    Seen: |value, out| { value.keyed.put(out); value.catalog.put(out) },
-        |from| Wire::get(from).map(|(keyed, catalog)| Seen { keyed, catalog }).unwrap_or_default();
+    Seen: |value, out| { value.keyed.put(out); value.catalog.put(out); value.commits.put(out) },
+        |from| Wire::get(from)
+            .and_then(|(keyed, catalog)| Ok(Seen { keyed, catalog, commits: Wire::get(from)? }))
+            .unwrap_or_default();
     RefusedLetter: |value, out| { (value.partition, value.offset).put(out); put_early_kind(&value.error, out) },
         |from| RefusedLetter { partition: from.number()?, offset: from.number()?, error: ErrorKind::get(from)?.into() };
 }

@@ -135,7 +135,14 @@ impl Inbox {
     }
 
     fn call(&self, op: Op) -> Result<Answer> {
-        self.call_with(op, Seen::default())
+        let commits = match &op {
+            // Without this, a repeat stays in doubt more often.
+            Op::Commit { group, .. } | Op::Advance { group, .. } | Op::DeleteGroup { group } => {
+                self.shared.store.group(group).end_of_commits().ok()
+            }
+            _ => None,
+        };
+        self.call_with(op, Seen { commits, ..Seen::default() })
     }
 
     fn call_with(&self, op: Op, seen: Seen) -> Result<Answer> {
@@ -192,7 +199,7 @@ impl Inbox {
                 break Answer::Sent { receipts: Vec::new() };
             }
             let send = Batches { producer_id, epoch, compression: Compression::None, parts };
-            match self.call_with(Op::Send { send }, Seen { keyed: keyed.clone(), catalog: None }) {
+            match self.call_with(Op::Send { send }, Seen { keyed: keyed.clone(), ..Seen::default() }) {
                 // A topic has got more partitions while the request waited.
                 Err(error) if matches!(error.kind(), ErrorKind::KeysMoved { .. }) && keyed != outdated => {
                     outdated = keyed
@@ -297,7 +304,7 @@ impl Inbox {
             .deletions_checksum()
             .ok()
             .map(|deletions| SeenCatalog { has_topic: store.topic(name).is_ok(), deletions });
-        self.call_with(op, Seen { keyed: Vec::new(), catalog }).map(drop)
+        self.call_with(op, Seen { catalog, ..Seen::default() }).map(drop)
     }
 
     /// Changes the settings that `config` names, like [`Store::update_topic`].

@@ -3,7 +3,7 @@
 //! Invariant: a repeat replaces nothing that the program has stored since the first attempt. If that cannot be ruled
 //! out, it is not carried out, and stays in doubt.
 
-use super::format::{NewOffset, Op, Request, refused};
+use super::format::{Move, NewOffset, Op, Request, refused};
 use crate::error::{ErrorKind, Result};
 use crate::{Group, Store, TopicConfig};
 
@@ -21,8 +21,17 @@ pub(super) fn decide(store: &Store, request: &Request) -> Result<Repeat> {
     Ok(match &request.op {
         // It leaves out the records that it finds in the log.
         Op::Send { .. } => Repeat::Again,
-        // It replaces only the offsets that its consumer has seen.
-        Op::Advance { .. } => Repeat::Again,
+        Op::Advance { group, moves } => {
+            let group = store.group(group);
+            let now = group.committed()?;
+            let is_due = |one: &&Move| {
+                let found = now.iter().find(|(at, _)| one.place.is(&at.topic, at.partition));
+                one.is_due(found.map(|(_, now)| now.offset))
+            };
+            let due = moves.iter().filter(is_due);
+            check_unchanged(&group, request, due.map(|one| (&*one.place.topic.name, one.place.partition)))?;
+            Repeat::Again
+        }
         Op::Commit { group, offsets, .. } => {
             let group = store.group(group);
             let now = group.committed()?;
@@ -33,14 +42,15 @@ pub(super) fn decide(store: &Store, request: &Request) -> Result<Repeat> {
             if offsets.iter().all(is_committed) {
                 return Ok(Repeat::Done);
             }
-            check_no_commit_since(&group, request, |topic, partition| {
-                offsets.iter().any(|new| new.place.is(topic, partition) && !is_committed(new))
-            })?;
+            let due = offsets.iter().filter(|new| !is_committed(new));
+            check_unchanged(&group, request, due.map(|new| (&*new.place.topic.name, new.place.partition)))?;
             Repeat::Again
         }
         Op::DeleteGroup { group } if !store.group_names()?.contains(group) => Repeat::Done,
         Op::DeleteGroup { group } => {
-            check_no_commit_since(&store.group(group), request, |_, _| true)?;
+            let group = store.group(group);
+            let now = group.committed()?;
+            check_unchanged(&group, request, now.iter().map(|(at, _)| (&*at.topic, at.partition)))?;
             Repeat::Again
         }
         Op::CreateTopic { name, settings } => match (store.topic(name), &request.seen.catalog) {
@@ -85,16 +95,22 @@ pub(super) fn decide(store: &Store, request: &Request) -> Result<Repeat> {
     })
 }
 
-/// Returns an error if the offset of a partition that `would_change` may have been committed after the first attempt.
-fn check_no_commit_since(
+/// Returns an error if an offset of these partitions may have been committed or deleted after the first attempt.
+fn check_unchanged<'t>(
     group: &Group,
     request: &Request,
-    would_change: impl Fn(&str, i32) -> bool,
+    partitions: impl Iterator<Item = (&'t str, i32)>,
 ) -> Result<()> {
-    // The times of another clock cannot be compared with that of the request.
-    let since_ms = if group.store().has_system_clock() { request.begun_ms } else { i64::MIN };
-    match group.committed_since(since_ms)?.iter().any(|(at, _)| would_change(&at.topic, at.partition)) {
-        true => Err(refused(format!("group {:?} has committed since; look at its offsets", group.id()))),
-        false => Ok(()),
-    }
+    let partitions = Vec::from_iter(partitions);
+    let is_unchanged = match request.seen.commits {
+        Some(end) => group.is_unchanged_since(end, &partitions)?,
+        None => {
+            // The times of another clock cannot be compared with that of the request.
+            let begun_ms = if group.store().has_system_clock() { request.begun_ms } else { i64::MIN };
+            group.has_committed_before(begun_ms, &partitions)?
+        }
+    };
+    let why =
+        || format!("group {:?} may have committed or been deleted since; look at its offsets", group.id());
+    if is_unchanged { Ok(()) } else { Err(refused(why())) }
 }

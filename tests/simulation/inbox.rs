@@ -152,11 +152,6 @@ fn a_repeated_reset_or_deletion_undoes_no_later_commit() {
         let site = Site::on(crash_disk(seed()));
         site.fill(9);
         site.store.group("g").commit_offsets([("t", 0, 9)]).unwrap();
-        // A commit in the same millisecond as the request could be a later one.
-        let committed_at = std::time::Instant::now();
-        while committed_at.elapsed() < Duration::from_millis(20) {
-            std::thread::yield_now();
-        }
         let plan = site.store.group("g").plan_reset("t", ResetTo::Offset(2)).unwrap();
         let (error, disks) =
             site.interrupt(|inbox| if deletes { inbox.delete_group("g") } else { inbox.reset(&plan) });
@@ -171,6 +166,43 @@ fn a_repeated_reset_or_deletion_undoes_no_later_commit() {
             group.commit_offsets([("t", 0, 9)]).unwrap();
             assert!(is_in_doubt(&site.ask(|inbox| inbox.ask_again(&error)).unwrap_err()));
             assert_eq!(offset(), Some(9));
+        }
+    }
+}
+
+#[test]
+fn a_repeated_commit_undoes_no_later_reset_or_deletion() {
+    for (is_of_consumer, first) in [(false, None), (false, Some(2)), (true, None), (true, Some(2))] {
+        let site = Site::on(crash_disk(seed()));
+        site.fill(9);
+        site.store.group("g").commit_offsets([("t", 1, 0)]).unwrap();
+        site.store.group("g").commit_offsets(first.map(|offset| ("t", 0, offset))).unwrap();
+        let reader = options().disk(&site.disk).open_read_only(DIR).unwrap();
+        let (error, disks) = site.interrupt(|inbox| {
+            if !is_of_consumer {
+                return inbox.commit_offsets("g", [("t", 0, 9)]);
+            }
+            let mut consumer = reader.group("g").from_beginning().consumer()?;
+            consumer.assign_all(["t"])?;
+            while consumer.poll(Duration::from_secs(60))?.iter().all(|record| record.offset() < 8) {}
+            inbox.commit(&mut consumer)
+        });
+        for disk in sample(disks, 2) {
+            let site = Site::on(disk);
+            let group = site.store.group("g");
+            let offset = || group.committed().unwrap().first().map(|(_, committed)| committed.offset);
+            site.store.group("other").commit_offsets([("t", 0, 1)]).unwrap();
+            site.ask(|inbox| inbox.ask_again(&error)).unwrap();
+            assert_eq!(offset(), Some(9));
+            group.commit_offsets([("t", 0, 2)]).unwrap();
+            assert!(site.ask(|inbox| inbox.ask_again(&error)).err().is_none_or(|error| is_in_doubt(&error)));
+            assert_eq!(offset(), Some(2));
+            group.delete().unwrap();
+            for _ in 0..2 {
+                assert!(is_in_doubt(&site.ask(|inbox| inbox.ask_again(&error)).unwrap_err()));
+                assert_eq!(offset(), None);
+                site.store.compact_now("__consumer_offsets").unwrap();
+            }
         }
     }
 }

@@ -1,0 +1,57 @@
+//! Tells whether offsets of a group have changed since an earlier moment, also if they have the same values again.
+
+use super::Group;
+use super::codec::Key;
+use crate::error::Result;
+use crate::log::{Cursor, Found, ReadOptions};
+use crate::types::Offset;
+
+/// How many bytes are read at once.
+const READ_BYTES: usize = 256 * 1024;
+
+impl Group {
+    /// Returns an offset in the log of the group's commits. All later changes of the group are at or after it.
+    pub(crate) fn end_of_commits(&self) -> Result<Offset> {
+        let Some(log) = self.groups.log_of(self.id())? else { return Ok(0) };
+        log.refresh()?;
+        Ok(log.high_watermark())
+    }
+
+    /// Returns true if it is certain that no offset of these partitions was committed or deleted since
+    /// [`Group::end_of_commits`] returned `end`.
+    pub(crate) fn is_unchanged_since(&self, end: Offset, partitions: &[(&str, i32)]) -> Result<bool> {
+        if partitions.is_empty() {
+            return Ok(true);
+        }
+        // This also waits for what the group has written.
+        let has_offsets = self.has_committed_before(i64::MAX, partitions)?;
+        let Some(log) = self.groups.log_of(self.id())? else { return Ok(end == 0) };
+        let is_change = |key: &[u8]| {
+            matches!(Key::decode(key), Ok(Key::Offset { group, topic, partition })
+                if group == self.id() && partitions.contains(&(&topic, partition)))
+        };
+        let options = ReadOptions { up_to: log.high_watermark(), ..ReadOptions::max_bytes(READ_BYTES) };
+        let mut cursor = Cursor::at(end);
+        while let Some(found) = cursor.advance(&log, options)? {
+            match found {
+                Found::Records(records)
+                    if !records.iter().filter_map(|record| record.key()).any(is_change) => {}
+                Found::Gap(_) => {}
+                Found::Records(_) | Found::Damage(..) | Found::Reopened => return Ok(false),
+            }
+        }
+        // A compaction keeps the last commit of an offset, but not its deletion. A restored log can end earlier.
+        Ok(end <= options.up_to && (has_offsets || log.compaction.cleaned().sparse_below <= end))
+    }
+
+    /// Returns true if each of these partitions has an offset that was committed before this time.
+    pub(crate) fn has_committed_before(&self, time_ms: i64, partitions: &[(&str, i32)]) -> Result<bool> {
+        let found = self.groups.with_replay(&*self.cell()?, |replay| {
+            partitions.iter().all(|(topic, partition)| {
+                let value = replay.groups.get(self.id()).and_then(|group| group.offset(topic, *partition));
+                value.is_some_and(|value| value.commit_ms < time_ms)
+            })
+        })?;
+        Ok(found.unwrap_or(partitions.is_empty()))
+    }
+}
