@@ -97,6 +97,11 @@ pub(super) type PassOn = dyn Fn(&mut Task, &RowChange) -> StepResult + Send + Sy
 pub(super) type Compute = dyn Fn(&mut Task) -> StepResult + Send + Sync;
 
 impl StateSpec {
+    /// Whether its rows depend neither on the stream time nor on the other rows of their task.
+    pub(super) fn is_plain(&self) -> bool {
+        self.layout == Layout::Plain && !self.shares_time && self.computed_from.is_none()
+    }
+
     /// Returns the key by which the records of a row reach their task: see [`Stored::task_key`].
     pub(super) fn task_key<'r>(&self, row: &'r [u8], without_times: bool) -> &'r [u8] {
         self.layout.without_times(row).and_then(|key| (self.task_key)(key, without_times)).unwrap_or(row)
@@ -167,6 +172,8 @@ pub(super) struct Graph {
     /// Whether results get the headers of their input.
     pub(super) passes_headers: bool,
     pub(super) semantics: Semantics,
+    /// Locked for writing while rows move between running tasks, so that a view finds each row exactly once.
+    pub(super) moving: Arc<parking_lot::RwLock<()>>,
     /// The first mistake that was found while the topology was built.
     pub(super) mistake: Option<String>,
 }

@@ -3,6 +3,9 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
+
+use parking_lot::{RwLock, RwLockReadGuard};
 
 use super::fault::{Fault, StepResult, stored};
 use super::graph::Topology;
@@ -20,6 +23,7 @@ pub struct View<K, V> {
     app: String,
     /// Returns the states of all partitions.
     states: Box<dyn Fn() -> Result<Vec<SharedState>> + Send + Sync>,
+    moving: Arc<RwLock<()>>,
     layout: Layout,
     is_encrypted: bool,
     types: PhantomData<fn(K) -> V>,
@@ -59,7 +63,13 @@ impl<K: Stored, V: Stored> View<K, V> {
         })?;
         let layout = topology.states[index].layout;
         let states = Box::new(move || states(StateId(index)));
-        Ok(View { app: topology.name.clone(), states, layout, is_encrypted, types: PhantomData })
+        let moving = Arc::clone(&topology.moving);
+        Ok(View { app: topology.name.clone(), states, moving, layout, is_encrypted, types: PhantomData })
+    }
+
+    /// Returns the states of all tasks. No row moves between them until the guard is dropped.
+    fn states(&self) -> Result<(Vec<SharedState>, RwLockReadGuard<'_, ()>)> {
+        Ok(((self.states)()?, self.moving.read()))
     }
 
     fn error(&self, fault: Fault) -> Error {
@@ -79,7 +89,8 @@ impl<K: Stored, V: Stored> View<K, V> {
     fn find_row(&self, key: &K) -> StepResult<Option<V>> {
         let bytes = bytes_of(key)?;
         let Some(row) = self.layout.key_in_state(&bytes) else { return Ok(None) };
-        for state in (self.states)()? {
+        let (states, _moving) = self.states()?;
+        for state in states {
             let mut state = state.lock();
             if let Some((value, _)) = state.read(&row)?
                 && self.is_visible(&row, &state)
@@ -102,7 +113,8 @@ impl<K: Stored, V: Stored> View<K, V> {
     /// Returns the errors of [`View::get`].
     pub fn rows(&self) -> Result<Vec<Row<K, V>>> {
         let mut rows = Vec::new();
-        for state in (self.states)()? {
+        let (states, _moving) = self.states()?;
+        for state in states {
             self.scan(&state, &[], |row| {
                 rows.push(row);
                 true
@@ -135,7 +147,8 @@ impl<K: Stored, V: Stored> View<K, V> {
             rows.truncate(limit);
         };
         let mut rows = Vec::new();
-        for state in (self.states)()? {
+        let (states, _moving) = self.states()?;
+        for state in states {
             let mut found = 0;
             self.scan(&state, &from, |row| {
                 if !keys.contains(&row.key) {
@@ -180,7 +193,8 @@ impl<K: Serde, V: Stored> View<Windowed<K>, V> {
             Bound::Unbounded => 0,
         };
         let (from, mut rows) = (first.max(0).to_be_bytes(), Vec::new());
-        for state in (self.states)()? {
+        let (states, _moving) = self.states()?;
+        for state in states {
             self.scan(&state, if is_sorted { &from } else { &[] }, |row| {
                 let is_wanted = starts.contains(&row.key.start);
                 rows.extend(is_wanted.then_some(row));

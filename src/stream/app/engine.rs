@@ -12,7 +12,7 @@ use crossbeam_channel::{Receiver, Sender, unbounded};
 use super::context::AppContext;
 use super::inputs::{Inputs, Origin, PASSED_ON};
 use super::outbox::{self, Outbox, is_refusal};
-use super::router::Router;
+use super::router::{Route, Router};
 use super::routes::Routes;
 use super::unit::{Failure, Order, Unit};
 use crate::sorted::sort_by_key;
@@ -178,10 +178,10 @@ impl<'a> Engine<'a> {
 
     /// Processes up to `size` records completely, and returns their number.
     fn round(&mut self, inputs: &mut Inputs<'_>, size: usize) -> Result<usize> {
-        let mut bytes = 0;
-        while self.origins.len() < size && bytes < BYTES_MAX {
+        let (mut bytes, mut done) = (0, 0);
+        while done + self.origins.len() < size && bytes < BYTES_MAX {
             let Some(taken) = inputs.next()? else { break };
-            let (input, message) = (self.origins.len(), taken.message);
+            let (mut input, message) = (self.origins.len(), taken.message);
             self.origins.push(taken.origin);
             if taken.is_too_new {
                 let why =
@@ -196,7 +196,16 @@ impl<'a> Engine<'a> {
             bytes += message.value.map_or(0, <[u8]>::len);
             let AppContext { topology, is_encrypted, .. } = self.context;
             let failed = |fault: Box<Fault>| fault.into_error(&topology.name, None, *is_encrypted);
-            let partition = self.router.task_of(&message, &self.units).map_err(failed)?;
+            let Route { task: partition, rows_in } =
+                self.router.task_of(&message, &self.units).map_err(failed)?;
+            if let Some(from) = rows_in {
+                // The records before this one may still change these rows.
+                let origin = self.origins.pop();
+                self.finish_round()?;
+                self.origins.extend(origin);
+                done += std::mem::take(&mut input);
+                self.router.move_rows(&message, from, partition).map_err(failed)?;
+            }
             let (unit, _) = self.routes.reader(message.topic, partition);
             let message = Message { partition, order: &Order::of_input(input as u32), ..message };
             if size > 1 {
@@ -206,7 +215,7 @@ impl<'a> Engine<'a> {
                 return Ok(1);
             }
         }
-        let taken = self.origins.len();
+        let taken = done + self.origins.len();
         self.finish_round()?;
         if self.is_full {
             self.release()?;

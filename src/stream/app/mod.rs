@@ -187,7 +187,8 @@ impl Drop for NameGuard {
 /// comes from, and stays there while it has rows. A new partition gets a new task, which begins at the time of the
 /// slowest one. If keys are not in the partitions of their hashes, each key with rows takes some memory, and a start
 /// reads all rows. The hash of the key chooses the task instead if the same tasks also get repartitioned records or
-/// have a processor each, and for the smaller of two joined topics.
+/// have a processor each, and for the smaller of two joined or merged streams. `Stream::repartition` before a processor
+/// gives it tasks of its own. The row of a joined table moves to the task of the stream's partition.
 #[must_use = "an application that is dropped stops"]
 pub struct RunningApp {
     context: Arc<AppContext>,

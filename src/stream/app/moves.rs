@@ -111,7 +111,9 @@ fn move_state(
 /// Returns the partitions of the keys of the latest records.
 fn recent_keys(plan: &Plan, part: &SubTopology) -> Result<KeyTasks> {
     let (mut tasks, mut buffer) = (KeyTasks::default(), Vec::new());
-    for planned in part.inputs.iter().map(|id| &plan.topics[id.0]).filter(|topic| topic.has_own_tasks) {
+    for planned in
+        part.inputs.iter().map(|id| &plan.topics[id.0]).filter(|topic| topic.has_own_tasks && topic.is_timed)
+    {
         let Some(topic) = &planned.stored else { continue };
         for number in numbers(planned.partitions).rev() {
             let partition = topic.partition(number)?;

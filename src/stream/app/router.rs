@@ -4,6 +4,9 @@
 //! task of its partition. Usually both are the task of its hash, and nothing has to be remembered. From the first
 //! record for which that is not so, the part has *stray keys*, and the task of each key is kept in memory.
 //!
+//! A key that has only rows of plain tables is not *bound* to its task. These rows move to the task of the partition
+//! from which its first record for a window comes. So the layout of a joined table does not decide its stream time.
+//!
 //! Invariant: all rows of a key, and all its records that wait for a task, are in the same task. So the list of keys
 //! can always be read from these, and is not stored.
 
@@ -41,13 +44,29 @@ struct PartKeys {
 #[derive(Default)]
 pub(super) struct KeyTasks {
     hasher: KeyHasher,
-    tasks: HashMap<u64, i32>,
+    tasks: HashMap<u64, KeyTask>,
+}
+
+struct KeyTask {
+    task: i32,
+    is_bound: bool,
+}
+
+/// Names the task of a record.
+pub(super) struct Route {
+    pub(super) task: i32,
+    /// The task that still has the rows of its key, if that is another one: see [`Router::move_rows`].
+    pub(super) rows_in: Option<i32>,
 }
 
 impl KeyTasks {
     /// Returns the task of a key. One that has none gets `task`.
     pub(super) fn get_or(&mut self, key: &[u8], task: i32) -> i32 {
-        *self.tasks.entry(self.hasher.hash(key)).or_insert(task)
+        self.entry(key, task).task
+    }
+
+    fn entry(&mut self, key: &[u8], task: i32) -> &mut KeyTask {
+        self.tasks.entry(self.hasher.hash(key)).or_insert(KeyTask { task, is_bound: false })
     }
 }
 
@@ -70,23 +89,47 @@ impl<'a> Router<'a> {
 
     /// `message` has the partition from which it was read. The inboxes of `units` have the records that wait.
     #[inline]
-    pub(super) fn task_of(&mut self, message: &Message<'_>, units: &[Unit]) -> StepResult<i32> {
+    pub(super) fn task_of(&mut self, message: &Message<'_>, units: &[Unit]) -> StepResult<Route> {
         let topic = &self.plan.topics[message.topic.0];
         let key = topic.task_key(message.key, &mut self.key);
         let hashed = topic.task_of(key, message.partition);
         let (true, Some(key), Some(part)) = (topic.follows_rows, key, topic.reader) else {
-            return Ok(hashed);
+            return Ok(Route { task: hashed, rows_in: None });
         };
         let (keys, wanted) =
             (&mut self.parts[part], if topic.has_own_tasks { message.partition } else { hashed });
         keys.has_strays |= wanted != hashed;
         if !keys.has_strays {
-            return Ok(hashed);
+            return Ok(Route { task: hashed, rows_in: None });
         }
         if keys.tasks.tasks.len() >= keys.limit {
             keys.read(self.plan, part, units)?;
         }
-        Ok(keys.tasks.get_or(key, wanted))
+        let known = keys.tasks.entry(key, wanted);
+        let moves = topic.is_timed && topic.has_own_tasks && !known.is_bound && known.task != wanted;
+        let rows_in = moves.then(|| std::mem::replace(&mut known.task, wanted));
+        known.is_bound |= topic.is_timed;
+        Ok(Route { task: known.task, rows_in })
+    }
+
+    /// Moves the rows of a record's key from one task to another. No record may wait for a task.
+    #[cold]
+    pub(super) fn move_rows(&mut self, message: &Message<'_>, from: i32, to: i32) -> StepResult {
+        let (topology, topic) = (&self.plan.topology, &self.plan.topics[message.topic.0]);
+        let (Some(key), Some(part)) = (topic.task_key(message.key, &mut self.key), topic.reader) else {
+            return Ok(());
+        };
+        let (states, has_windows) = (&self.parts[part].states, self.plan.parts[part].has_windows);
+        // All tasks have added their states in the same order.
+        let of = |task: i32| states.iter().filter(move |state| state.1 == task);
+        let _moving = topology.moving.write();
+        for ((id, _, from), (.., to)) in of(from).zip(of(to)) {
+            let spec = &topology.states[id.0];
+            if spec.is_plain() && spec.task_key(key, has_windows) == key {
+                from.lock().move_row(key, &mut to.lock())?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -97,14 +140,16 @@ impl PartKeys {
         for (id, task, state) in &self.states {
             state.lock().for_each_row(|row, _| {
                 rows += 1;
-                tasks.get_or(plan.topology.states[id.0].task_key(row, plan.parts[part].has_windows), *task);
+                let spec = &plan.topology.states[id.0];
+                let key = spec.task_key(row, plan.parts[part].has_windows);
+                tasks.entry(key, *task).is_bound |= !spec.is_plain() || key != row;
             })?;
         }
         for message in units.iter().flat_map(|unit| unit.inbox.iter()) {
             let topic = &plan.topics[message.topic.0];
             let key = message.key.filter(|_| topic.follows_rows && topic.reader == Some(part));
             if let Some(key) = topic.task_key(key, &mut buffer) {
-                tasks.get_or(key, message.partition);
+                tasks.entry(key, message.partition).is_bound |= topic.is_timed;
             }
         }
         (self.limit, self.tasks) = (tasks.tasks.len() + rows + NEW_KEYS_MIN, tasks);

@@ -233,6 +233,16 @@ impl LocalState {
         self.rows.set(key, row).map(|()| was_there).map_err(|error| self.fault(&error))
     }
 
+    /// Moves the row of a plain table, if it exists, to the state of another task. A failed record does not undo it.
+    pub(super) fn move_row(&mut self, key: &[u8], to: &mut LocalState) -> StepResult {
+        self.value.clear();
+        if self.rows.get(key, &mut self.value).map_err(|error| self.fault(&error))? {
+            to.replace_row(Layout::Plain, key, Some(&self.value))?;
+            self.replace_row(Layout::Plain, key, None)?;
+        }
+        self.settle(true).and_then(|()| to.settle(true))
+    }
+
     /// Learns from the rows how far time had advanced, if that was not stored. Returns the greatest timestamp.
     pub(super) fn adopt(&mut self, layout: Layout) -> StepResult<i64> {
         let (mut top, mut sequence, mut latest) = (self.top, self.sequence, UNKNOWN);

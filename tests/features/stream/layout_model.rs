@@ -271,14 +271,30 @@ fn for_seeds(cases: usize, check: fn(u64)) {
     });
 }
 
+struct Idle;
+
+impl Processor<String, u64> for Idle {
+    type Key = ();
+    type Value = ();
+
+    fn process(&mut self, _: &String, _: &u64, _: i64, _: &mut Output<'_, (), ()>) {}
+}
+
 /// An application whose table `all` depends on the stream time.
 fn timed(kind: u64) -> Builder {
     let app = Builder::new("app");
     let stream = app.stream::<String, u64>("a").filter(|_, value| value % 5 > 0);
+    if kind == 7 {
+        let _ = stream.repartition().process(Every::stream_ms(10), || Idle);
+    }
     let windows = match kind {
-        0 => stream.group_by_key().windowed_by(Tumbling::of_ms(16).grace_ms(3)).count(),
+        0 | 7 => stream.group_by_key().windowed_by(Tumbling::of_ms(16).grace_ms(3)).count(),
         1 => stream.group_by_key().windowed_by(Sliding::of_ms(8)).count(),
         2 => stream.group_by_key().by_session(Session::of_ms(5)).count(),
+        4..=6 => {
+            let known = stream.join_table(&app.table::<String, u64>("b").named("b"), |a, b| a + b);
+            known.group_by_key().windowed_by(Tumbling::of_ms(16)).count()
+        }
         _ => {
             let pairs = stream.join(&app.stream::<String, u64>("a"), JoinWithin::of_ms(9), |a, b| a + b);
             pairs.group_by_key().windowed_by(Tumbling::of_ms(16)).count()
@@ -290,7 +306,7 @@ fn timed(kind: u64) -> Builder {
 
 fn check_partitions(seed: u64) {
     let mut random = Random(seed);
-    let (kind, sites) = (seed % 4, 2 + random.below(2) as usize);
+    let (kind, sites) = (seed % 8, 2 + random.below(2) as usize);
     let mut record = |site, time| {
         ("a", format!("{site}/{}", key(random.next())), random.below(100), time + random.below(20) as i64)
     };
@@ -299,16 +315,20 @@ fn check_partitions(seed: u64) {
     let read = |running: &RunningApp| {
         ["open", "all"].map(|name| rows::<Windowed<String>, u64>(running, name)).concat()
     };
+    let table = Vec::from_iter(input.iter().flatten().map(|(_, key, ..)| ("b", key.clone(), 1, 0)));
     let (mut expected, mut late) = (Vec::new(), 0);
     for records in &input {
-        let alone = store(&[("a", 1)]);
-        send(&alone, records.iter(), None);
+        let alone = store(&[("a", 1), ("b", 1)]);
+        send(&alone, table.iter().chain(records), None);
         let running = run(timed(kind), &alone, AppConfig::default());
         expected.extend(read(&running));
         late += running.dropped().late;
     }
 
-    let (store, mut found_late) = (store(&[("a", sites as u32)]), 0);
+    // The table has fewer partitions than the stream, as many, or more.
+    let layout = [("a", sites as u32), ("b", sites as u32 + kind.max(4) as u32 - 5)];
+    let (store, mut found_late) = (store(&layout), 0);
+    send(&store, table.iter(), None);
     let start = |threads: u64| run(timed(kind), &store, AppConfig::default().threads(threads as usize + 1));
     let (mut running, producer) = (start(random.below(3)), store.producer().unwrap());
     let mut left = Vec::from_iter(input.iter().map(|records| records.iter()));
@@ -332,5 +352,5 @@ fn check_partitions(seed: u64) {
 
 #[test]
 fn windows_and_joins_are_those_of_each_partition_alone_however_far_one_lags() {
-    for_seeds(cases(16, 200), check_partitions);
+    for_seeds(cases(32, 200), check_partitions);
 }

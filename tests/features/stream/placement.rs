@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use logstead::stream::{AppConfig, Builder, Every, Output, Processor, Tumbling, Windowed};
-use logstead::{FaultKind, FaultOp, Record, SimDisk, Store, TopicConfig};
+use logstead::{FaultKind, FaultOp, OnError, Record, SimDisk, Store, TopicConfig};
 
 use super::{DIR, PATIENCE, caught_up, count, old, once, run, send, store, values, with_topics};
 use crate::common::{cases, seed};
@@ -97,6 +97,40 @@ fn a_table_waits_for_a_transaction_from_before_a_growth() {
         };
         caught_up(&running);
         assert_eq!(Vec::from_iter(table.rows().unwrap().into_iter().map(|row| row.value)), ["new"; 20]);
+    }
+}
+
+#[test]
+fn the_row_of_a_joined_table_moves_with_its_waiting_changes_and_stays_if_the_record_fails() {
+    let app = |has_more: bool| {
+        let app = Builder::new("app");
+        let table = app.table::<String, String>("in").named("rows");
+        let joined = app.stream::<String, String>("sites").join_table(&table, |_, row| row.clone());
+        joined.to("out");
+        for name in ["counts", "more"].iter().take(1 + usize::from(has_more)) {
+            joined.group_by_key().windowed_by(Tumbling::of_ms(10)).count().named(name);
+        }
+        app
+    };
+    for threads in [1, 3] {
+        let store = store(&[("in", 1), ("sites", 3), ("out", 1)]);
+        for round in 0..2 {
+            send_to_each_key(&store, &round.to_string(), 2 * round);
+            for (number, value) in (0..20).flat_map(|number| [(number, b"\xff"), (number, b"v")]) {
+                let key = format!("k{number}");
+                let record = Record::to("sites").partition(number % 3).key(&key).value(value);
+                store.producer().unwrap().send_all([record.timestamp_ms(2 * round + 1)]).unwrap();
+            }
+            let running = run(app(round > 0), &store, once().threads(threads).on_error(OnError::Skip));
+            assert_eq!(running.table::<String, String>("rows").unwrap().rows().unwrap().len(), 20);
+            let counts = running.table::<Windowed<String>, u64>(["counts", "more"][round as usize]).unwrap();
+            assert_eq!(
+                Vec::from_iter(counts.rows().unwrap().iter().map(|row| row.value)),
+                [round as u64 + 1; 20]
+            );
+            running.stop().unwrap();
+        }
+        assert_eq!(Vec::from_iter(values(&store, "out").into_values()), [["0", "1"]; 20]);
     }
 }
 

@@ -80,6 +80,8 @@ pub(super) struct PlannedTopic {
     pub(super) follows_rows: bool,
     /// Whether the other records go to the task of their partition.
     pub(super) has_own_tasks: bool,
+    /// Whether its records can make rows that depend on the stream time of their task, and so have to stay there.
+    pub(super) is_timed: bool,
 }
 
 impl PlannedTopic {
@@ -152,6 +154,7 @@ impl Plan {
                 respell: None,
                 follows_rows: false,
                 has_own_tasks: false,
+                is_timed: false,
                 partitions: stored.as_ref().map_or(1, Topic::partitions),
                 is_passed_on: reader.is_some() && can_pass_on(topology, id, stored.as_ref()),
                 reader,

@@ -195,12 +195,35 @@ fn place_by_key(
     };
     (part.placement, part.partitions) =
         (Placement::Hash(tasks, spelling), tasks.max(stored_tasks.unwrap_or(1)));
+    let mut timed = timed_inputs(topology, own);
+    timed.extend(keys.iter().filter(|(_, key)| key.is_window).map(|(topic, _)| *topic));
+    // One partition has no other that could be ahead of it, so its keys can use all tasks.
+    let most_timed = timed.iter().map(|topic| topics[topic.0].partitions).max().filter(|most| *most > 1);
     for id in &part.inputs {
         let topic = &mut topics[id.0];
         topic.tasks = Some(tasks);
         topic.follows_rows = part.follows_partitions && tasks > 1 && read.contains(id);
-        topic.has_own_tasks = topic.follows_rows && topic.partitions == most;
+        topic.is_timed = timed.contains(id);
+        topic.has_own_tasks = topic.follows_rows && Some(topic.partitions) == most_timed;
     }
+}
+
+/// The topics whose records can change those of these states that are no plain tables.
+fn timed_inputs(topology: &Graph, states: &[StateId]) -> Vec<TopicId> {
+    let timed = states.iter().map(|id| &topology.states[id.0]).filter(|state| !state.is_plain());
+    let (mut seen, mut open) = (Vec::new(), Vec::from_iter(timed.map(|state| state.step)));
+    while let Some(step) = open.pop() {
+        if !seen.contains(&step) {
+            seen.push(step);
+            let after = &topology.steps[step.0].after;
+            match after[..] {
+                // A change of the table causes no result of its join with a stream.
+                [stream, table] if topology.lookups.contains(&(table, stream)) => open.push(stream),
+                _ => open.extend(after),
+            }
+        }
+    }
+    topology.sources_of(&seen)
 }
 
 /// The topics whose records reach a step without a repartition.
