@@ -1,6 +1,8 @@
 //! Tables in the database have the rows of tables in memory, whatever has happened to the file.
 
+use logstead::codec::Plain;
 use logstead::encryption::Key;
+use logstead::events::{Event, Events, Expected, Query, TypedView, ViewConfig};
 use logstead::state::StateStorage;
 use logstead::stream::{self, AppConfig, Builder, Running, Tumbling, Windowed};
 use logstead::{ErrorKind, ManualClock, SimDisk, Store, TopicConfig};
@@ -148,5 +150,44 @@ fn the_tables_of_an_encrypted_input_reach_a_database_only_if_allowed_and_only_wh
         assert_eq!(count(&running, "counts", "a"), Some(1));
         assert!(disk.read_file(FILE).is_ok());
         running.stop().unwrap();
+    }
+}
+
+/// A table and a view have counted the keys `k000` to `k199`, and in a second run `k199` again.
+#[test]
+fn databases_of_3196f112_continue_or_are_built_again_if_a_compaction_has_removed_their_position() {
+    const VIEW: &str = "e.view.v";
+    for (folder, is_compacted) in [("closed", false), ("killed", false), ("closed", true), ("killed", true)] {
+        let store = open(&super::old::disk_of_3196f112(folder), DIR);
+        let events = Events::open(&store, "e").unwrap();
+        // After a kill the index by key reads this topic too, which is not to be counted.
+        store.topic(VIEW).unwrap().partition(0).unwrap().of_key("k000", ..).unwrap().for_each(drop);
+        let read = || [CHANGELOG, VIEW].map(|topic| store.stats().topic(topic).unwrap().total().read.records);
+        // Returns how many records were read of the two topics.
+        let step = |storage: fn() -> StateStorage| {
+            let before = read();
+            send_keys(&store, ["k199".to_owned()]);
+            check(&store, once().storage(storage()));
+            events.append("k199", Expected::Any, [Event::new("said", "")]).unwrap();
+            let view: TypedView<String, u64> = events
+                .view_with("v", Query::all(), ViewConfig::new(Plain).storage(storage()), |event, rows| {
+                    let count = rows.get(event.stream())?.unwrap_or(0);
+                    Ok(rows.put(event.stream(), &(count + 1))?)
+                })
+                .unwrap();
+            view.update().unwrap();
+            let rows = view.rows().take(300).unwrap();
+            assert_eq!(rows.len(), 200);
+            assert!(rows.iter().all(|(stream, count)| events.version(stream).unwrap() == *count));
+            [0, 1].map(|topic| read()[topic] - before[topic])
+        };
+        let database = || StateStorage::database(1 << 20);
+        if is_compacted {
+            step(StateStorage::memory);
+            [CHANGELOG, VIEW].iter().for_each(|topic| drop(store.compact_now(topic).unwrap()));
+            step(database);
+        }
+        let read = step(database);
+        assert!(read.iter().all(|records| *records < 100), "{folder}, {is_compacted}: {read:?}");
     }
 }

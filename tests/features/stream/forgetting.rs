@@ -1,11 +1,11 @@
 //! An application keeps running while a subject is forgotten.
 
-use logstead::encryption::{Key, Keyring, SubjectKeys};
+use logstead::encryption::{Key, SubjectKeys};
 use logstead::events::{Event, Events};
 use logstead::stream::{self, AppConfig, Builder};
 use logstead::{ManualClock, Record, SimDisk, TopicConfig};
 
-use super::{caught_up, count, counter, run, send};
+use super::{caught_up, count, counter, old, run, send};
 use crate::common::manual;
 
 #[test]
@@ -46,7 +46,9 @@ fn a_subject_is_found_in_each_encoding_of_a_key() {
     const OTHERS: [&str; 4] = ["8", r#"["77",7]"#, r#"{"7":8}"#, "[7 is no JSON]"];
     let before_slash = |key: &[u8]| key.split(|byte| matches!(byte, b'/' | 0)).next().unwrap().to_owned();
     for was_stored_before in [false, true] {
-        let options = manual(&ManualClock::new(1_000)).disk(&SimDisk::new(1));
+        // That version has processed the same records, and has forgotten "7", which removed only "7/1".
+        let disk = if was_stored_before { old::disk_of_3196f112("subjects") } else { SimDisk::new(1) };
+        let options = manual(&ManualClock::new(1_700_000_000_000)).disk(&disk);
         let vault = options.clone().keyring(Key::from_bytes([7; 32])).open("/vault").unwrap();
         let keys = SubjectKeys::open_by(&vault, move |_, key| before_slash(key.unwrap_or_default())).unwrap();
         let rows = |store: &logstead::Store| {
@@ -67,27 +69,18 @@ fn a_subject_is_found_in_each_encoding_of_a_key() {
                     .len(),
             ]
         };
-        // Earlier versions have made the JSON text the subject, as `SubjectKeys::open` does.
-        let first = if was_stored_before { SubjectKeys::open(&vault).unwrap() } else { keys.clone() };
-        let store = options.clone().keyring(first.clone()).open("/data").unwrap();
-        store.create_topic("in", TopicConfig::keep_all().encrypted()).unwrap();
-        send(&store, "in", &OF_SEVEN.map(|key| (key, "7", 1)));
-        send(&store, "in", &OTHERS.map(|key| (key, "8", 1)));
-        assert_eq!(rows(&store), [10, 2, 2]);
-        assert_eq!(first.contains(r#"["7",1]"#).unwrap(), was_stored_before);
-        if was_stored_before {
-            // The subject had a key for other records, and was forgotten while these rows stayed readable.
-            first.key_for("other", Some(b"7")).unwrap();
-            assert!(first.forget("7").unwrap());
-            assert_eq!(rows(&store), [10, 2, 2]);
-            store.checkpoint("/backup").unwrap();
-        }
-        store.close().unwrap();
-
         let store = options.clone().keyring(keys.clone()).open("/data").unwrap();
         if was_stored_before {
+            assert_eq!(rows(&store), [9, 2, 2]);
+            store.checkpoint("/backup").unwrap();
             store.reencrypt_all().unwrap();
+        } else {
+            store.create_topic("in", TopicConfig::keep_all().encrypted()).unwrap();
+            send(&store, "in", &OF_SEVEN.map(|key| (key, "7", 1)));
+            send(&store, "in", &OTHERS.map(|key| (key, "8", 1)));
+            assert_eq!(rows(&store), [10, 2, 2]);
         }
+        assert_eq!(keys.contains(r#"["7",1]"#).unwrap(), was_stored_before);
         assert!(keys.forget("7").unwrap());
         assert_eq!(rows(&store), [4, 1, 1]);
         if was_stored_before {

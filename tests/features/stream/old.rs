@@ -1,8 +1,10 @@
 //! An application that commit 0cedbfd has stored continues. It had no description and no clocks, and it has left a
 //! record in a repartition topic.
 
+use std::io::Read;
+
 use logstead::stream::{self, Builder, JoinWithin, Tumbling};
-use logstead::{Acks, ErrorKind, Record, Store, TopicConfig};
+use logstead::{Acks, ErrorKind, Record, SimDisk, Store, TopicConfig};
 
 use super::{count, once, run, send, values};
 
@@ -25,6 +27,20 @@ fn counting(is_partial: bool) -> Builder {
 
 fn stored() -> Store {
     load(include_str!("old.txt"))
+}
+
+/// Returns a disk with the files that commit 3196f112 has written to this folder of the fixture.
+pub(super) fn disk_of_3196f112(folder: &str) -> SimDisk {
+    let bytes = zstd::decode_all(&include_bytes!("../../fixtures/state-3196f112.tar.zst")[..]).unwrap();
+    let disk = SimDisk::new(1);
+    for entry in tar::Archive::new(&bytes[..]).entries().unwrap() {
+        let (mut entry, mut content) = (entry.unwrap(), Vec::new());
+        entry.read_to_end(&mut content).unwrap();
+        if let Some(path) = entry.path().unwrap().to_str().unwrap().strip_prefix(folder) {
+            disk.write_file(path, content).unwrap();
+        }
+    }
+    disk
 }
 
 /// Returns a store with the topics, records and offsets of this text. Its first line is a comment.
