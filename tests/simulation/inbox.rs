@@ -23,7 +23,11 @@ struct Site {
 
 impl Site {
     fn on(disk: SimDisk) -> Site {
-        let options = || options().maintenance(Maintenance::Manual).disk(&disk);
+        Site::with(disk, &options())
+    }
+
+    fn with(disk: SimDisk, options: &logstead::StoreOptions) -> Site {
+        let options = || options.clone().maintenance(Maintenance::Manual).disk(&disk);
         let store = options().inbox(true).open(DIR).unwrap();
         // Each batch has one record, so a request has more batches than a partition remembers.
         store.open_topic("t", TopicConfig::keep_all().partitions(2).max_message_bytes(100)).unwrap();
@@ -118,7 +122,9 @@ fn a_send_that_is_interrupted_anywhere_is_completed_once_by_asking_again() {
 
 #[test]
 fn records_whose_write_has_failed_do_not_return_after_a_power_cut() {
-    let site = Site::on(crash_disk(seed()));
+    // With a running clock, the write that fails could be one of the offset files.
+    let site =
+        Site::with(crash_disk(seed()), &options().clock(logstead::ManualClock::new(1_700_000_000_000)));
     site.ask(|inbox| send(inbox, [0].into_iter())).unwrap();
     for _ in 0..8 {
         // The first write is that of the request.

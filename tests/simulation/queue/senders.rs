@@ -90,7 +90,8 @@ fn small_records_do_not_take_the_room_for_which_a_large_one_waits() {
 
 #[test]
 fn a_wait_ends_with_room_with_its_time_or_with_its_topic_or_store() {
-    let ends: [(fn(&Site), bool); 4] = [
+    type End = (fn(&Site), bool);
+    let ends: [End; 4] = [
         (Site::commit_all, true),
         (|site| site.store.update_topic("q", TopicConfig::queue_for("g", 2 * LIMIT)).unwrap(), true),
         (|site| site.store.delete_topic("q").unwrap(), false),
