@@ -192,6 +192,11 @@ impl Log {
         Ok(lead)
     }
 
+    /// Completes the indexes that a commit has left for later.
+    pub(crate) fn close_late_index(&self) {
+        self.flush.late_index.close(self);
+    }
+
     /// Syncs the sealed segments, and the active one if `active_too` is set. Then moves the recovery point
     /// and the high watermark. Only the leader may call this. Returns the end that the log had when the sync
     /// began: the active segment, the position in it, and the next offset.
@@ -233,7 +238,7 @@ impl Log {
                 .store(u64::try_from(took.as_micros()).unwrap_or(0), Ordering::Relaxed);
             self.flush.times.add(took);
         }
-        self.close_indexes(&covered.sealed);
+        self.flush.late_index.add(self, &covered.sealed);
         // The index of the active segment is only a hint.
         also.into_iter().for_each(|active| drop(active.flush_index(false)));
         drop(one_at_a_time);

@@ -15,35 +15,34 @@ use crate::sync::{Arc, Mutex};
 pub(in crate::log) const LATE_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug, Default)]
-pub(in crate::log) struct LateIndex {
+pub(super) struct LateIndex {
     /// The right to write the files. A commit needs it only after a new segment.
     writing: SyncLeader,
     segment: Mutex<Option<Arc<Segment>>>,
 }
 
-impl Log {
+impl LateIndex {
     /// Completes the indexes of sealed segments that were just synced, except those of a last one that can wait.
-    pub(super) fn close_indexes(&self, sealed: &[Arc<Segment>]) {
+    pub(super) fn add(&self, log: &Log, sealed: &[Arc<Segment>]) {
         for segment in sealed {
-            self.close_late_index();
-            *self.flush.late_index.segment.lock() = Some(Arc::clone(segment));
-            if self.settings.on_disk() && self.contiguous && segment.written() <= LATE_BYTES_MAX {
-                self.env.ask_for_offset_files();
+            self.close(log);
+            *self.segment.lock() = Some(Arc::clone(segment));
+            if log.settings.on_disk() && log.contiguous && segment.written() <= LATE_BYTES_MAX {
+                log.env.ask_for_offset_files();
             } else {
-                self.close_late_index();
+                self.close(log);
             }
         }
     }
 
     /// Completes the indexes that wait. If that fails they are removed, and a missing index is built again.
-    pub(crate) fn close_late_index(&self) {
-        let late = &self.flush.late_index;
-        let _one_at_a_time = late.writing.take_turn();
-        let segment = late.segment.lock().take();
+    pub(super) fn close(&self, log: &Log) {
+        let _one_at_a_time = self.writing.take_turn();
+        let segment = self.segment.lock().take();
         // The files of a log that has failed may belong to the next one.
-        if let Some(segment) = segment.filter(|_| self.failure().is_none()) {
+        if let Some(segment) = segment.filter(|_| log.failure().is_none()) {
             segment.close_index();
-            self.flush.unsynced.remove_unfinished(&segment);
+            log.flush.unsynced.remove_unfinished(&segment);
         }
     }
 }

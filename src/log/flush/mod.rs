@@ -23,7 +23,7 @@ pub(super) struct LogFlush {
     /// The right to sync the files, which the leader and a turnover of the journal take in turn. Of two syncs at the
     /// same time, only one would hear of a failed write.
     pub(super) file_sync: SyncLeader,
-    pub(super) late_index: late_index::LateIndex,
+    late_index: late_index::LateIndex,
     completions: Completions,
     pub(super) unsynced: Unsynced,
     pub(super) committed_file: CommittedFile,
