@@ -114,6 +114,15 @@ impl Task {
         &mut self.clocks[state.0]
     }
 
+    /// Exchanges a state and its clock with `other`. The task must have no changes to settle.
+    pub(super) fn swap_state(&mut self, state: StateId, other: &mut (Option<SharedState>, Clock)) {
+        std::mem::swap(&mut self.states[state.0], &mut other.0);
+        std::mem::swap(&mut self.clocks[state.0], &mut other.1);
+        if let Some(settled) = &mut self.settled {
+            settled[state.0] = self.clocks[state.0];
+        }
+    }
+
     pub(super) fn has_state(&self, state: StateId) -> bool {
         self.states[state.0].is_some()
     }

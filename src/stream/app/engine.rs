@@ -196,19 +196,27 @@ impl<'a> Engine<'a> {
             bytes += message.value.map_or(0, <[u8]>::len);
             let AppContext { topology, is_encrypted, .. } = self.context;
             let failed = |fault: Box<Fault>| fault.into_error(&topology.name, None, *is_encrypted);
-            let Route { task: partition, rows_in } =
+            let Route { task: partition, rows_in, processors_in } =
                 self.router.task_of(&message, &self.units).map_err(failed)?;
-            if let Some(from) = rows_in {
+            if input > 0 && (rows_in.is_some() || processors_in.is_some()) {
                 // The records before this one may still change these rows.
                 let origin = self.origins.pop();
                 self.finish_round()?;
                 self.origins.extend(origin);
                 done += std::mem::take(&mut input);
+            }
+            if let Some(from) = rows_in {
                 self.router.move_rows(&message, from, partition).map_err(failed)?;
             }
             let (unit, _) = self.routes.reader(message.topic, partition);
             let message = Message { partition, order: &Order::of_input(input as u32), ..message };
-            if size > 1 {
+            if let Some(owner) = processors_in {
+                self.swap_processors(&message, owner);
+                self.units[unit].run_alone(self.routes, &message);
+                self.swap_processors(&message, owner);
+                self.finish_round()?;
+                done += 1;
+            } else if size > 1 {
                 self.units[unit].inbox.push(&message);
             } else if !self.units[unit].run_alone(self.routes, &message) {
                 self.origins.clear();
@@ -221,6 +229,18 @@ impl<'a> Engine<'a> {
             self.release()?;
         }
         Ok(taken)
+    }
+
+    /// Exchanges the processors of a record's task, with their rows and timers, for those of the task `owner`.
+    fn swap_processors(&mut self, message: &Message<'_>, owner: i32) {
+        let plan = self.routes.plan;
+        let Some(part) = plan.topics[message.topic.0].reader else { return };
+        for id in plan.parts[part].processors.iter().filter(|id| !plan.parts[part].shared.contains(id)) {
+            let mut held = Default::default();
+            for task in [owner, message.partition, owner] {
+                self.task(part, task).swap_state(*id, &mut held);
+            }
+        }
     }
 
     fn finish_round(&mut self) -> Result<()> {

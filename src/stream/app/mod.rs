@@ -187,8 +187,12 @@ impl Drop for NameGuard {
 /// comes from, and stays there while it has rows. A new partition gets a new task, which begins at the time of the
 /// slowest one. If keys are not in the partitions of their hashes, each key with rows takes some memory, and a start
 /// reads all rows. The hash of the key chooses the task instead if the same tasks also get repartitioned records or
-/// have a processor each, and for the smaller of two joined or merged streams. `Stream::repartition` before a processor
-/// gives it tasks of its own. The row of a joined table moves to the task of the stream's partition.
+/// pass held-back results to a processor, and for the one of two joined or merged streams that has fewer partitions.
+/// The results of a processor can have new keys, so they are repartitioned before a window. The row of a joined table
+/// moves to the task of the stream's partition.
+///
+/// The hash of a key always chooses its processor. Records whose windows are in another task than their processor are
+/// processed one at a time, with any number of threads. `Stream::repartition` before the processor avoids that.
 #[must_use = "an application that is dropped stops"]
 pub struct RunningApp {
     context: Arc<AppContext>,

@@ -7,8 +7,11 @@
 //! A key that has only rows of plain tables is not *bound* to its task. These rows move to the task of the partition
 //! from which its first record for a window comes. So the layout of a joined table does not decide its stream time.
 //!
-//! Invariant: all rows of a key, and all its records that wait for a task, are in the same task. So the list of keys
-//! can always be read from these, and is not stored.
+//! The rows of a processor do not name their keys, so a key always has the processors of the task of its hash. If its
+//! record goes to another task, that task borrows them for this record, and no other record is processed meanwhile.
+//!
+//! Invariant: all other rows of a key, and all its records that wait for a task, are in the same task. So the list of
+//! keys can always be read from these, and is not stored.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -57,6 +60,8 @@ pub(super) struct Route {
     pub(super) task: i32,
     /// The task that still has the rows of its key, if that is another one: see [`Router::move_rows`].
     pub(super) rows_in: Option<i32>,
+    /// The task that has the processors of its key, if that is another one.
+    pub(super) processors_in: Option<i32>,
 }
 
 impl KeyTasks {
@@ -93,14 +98,17 @@ impl<'a> Router<'a> {
         let topic = &self.plan.topics[message.topic.0];
         let key = topic.task_key(message.key, &mut self.key);
         let hashed = topic.task_of(key, message.partition);
+        let owner = topic.processors_of(key, message.partition);
+        let route =
+            |task, rows_in| Route { task, rows_in, processors_in: owner.filter(|owner| *owner != task) };
         let (true, Some(key), Some(part)) = (topic.follows_rows, key, topic.reader) else {
-            return Ok(Route { task: hashed, rows_in: None });
+            return Ok(route(hashed, None));
         };
         let (keys, wanted) =
             (&mut self.parts[part], if topic.has_own_tasks { message.partition } else { hashed });
         keys.has_strays |= wanted != hashed;
         if !keys.has_strays {
-            return Ok(Route { task: hashed, rows_in: None });
+            return Ok(route(hashed, None));
         }
         if keys.tasks.tasks.len() >= keys.limit {
             keys.read(self.plan, part, units)?;
@@ -109,7 +117,7 @@ impl<'a> Router<'a> {
         let moves = topic.is_timed && topic.has_own_tasks && !known.is_bound && known.task != wanted;
         let rows_in = moves.then(|| std::mem::replace(&mut known.task, wanted));
         known.is_bound |= topic.is_timed;
-        Ok(Route { task: known.task, rows_in })
+        Ok(route(known.task, rows_in))
     }
 
     /// Moves the rows of a record's key from one task to another. No record may wait for a task.

@@ -59,11 +59,11 @@ fn key(number: u64) -> String {
 /// Replaces each value by the number of records that its key has had.
 struct Numbers;
 
-impl Processor<String, u64> for Numbers {
-    type Key = String;
+impl<K: Stored + Clone> Processor<K, u64> for Numbers {
+    type Key = K;
     type Value = u64;
 
-    fn process(&mut self, key: &String, _: &u64, time: i64, output: &mut Output<'_, String, u64>) {
+    fn process(&mut self, key: &K, _: &u64, time: i64, output: &mut Output<'_, K, u64>) {
         let number = output.get(key).unwrap_or(0_u64) + 1;
         output.put(key, &number);
         output.send(key.clone(), number, time);
@@ -287,8 +287,11 @@ fn timed(kind: u64) -> Builder {
     if kind == 7 {
         let _ = stream.repartition().process(Every::stream_ms(10), || Idle);
     }
+    if kind == 8 {
+        stream.process(Every::stream_ms(10), || Numbers).to_table().named("numbers");
+    }
     let windows = match kind {
-        0 | 7 => stream.group_by_key().windowed_by(Tumbling::of_ms(16).grace_ms(3)).count(),
+        0 | 7..=9 => stream.group_by_key().windowed_by(Tumbling::of_ms(16).grace_ms(3)).count(),
         1 => stream.group_by_key().windowed_by(Sliding::of_ms(8)).count(),
         2 => stream.group_by_key().by_session(Session::of_ms(5)).count(),
         4..=6 => {
@@ -300,20 +303,31 @@ fn timed(kind: u64) -> Builder {
             pairs.group_by_key().windowed_by(Tumbling::of_ms(16)).count()
         }
     };
-    windows.named("open").to_stream().to_table().named("all");
+    let changes = windows.named("open").to_stream();
+    changes.to_table().named("all");
+    if kind == 9 {
+        let counts = changes.map_values(|_, _| 0_u64);
+        counts.process(Every::stream_ms(10), || Numbers).to_table().named("numbers");
+    }
     app
 }
 
 fn check_partitions(seed: u64) {
     let mut random = Random(seed);
-    let (kind, sites) = (seed % 8, 2 + random.below(2) as usize);
+    let (kind, sites) = (seed % 10, 2 + random.below(2) as usize);
     let mut record = |site, time| {
         ("a", format!("{site}/{}", key(random.next())), random.below(100), time + random.below(20) as i64)
     };
     let input =
         Vec::from_iter((0..sites).map(|site| Vec::from_iter((0..RECORDS).map(|time| record(site, time)))));
     let read = |running: &RunningApp| {
-        ["open", "all"].map(|name| rows::<Windowed<String>, u64>(running, name)).concat()
+        let [open, all] = ["open", "all"].map(|name| rows::<Windowed<String>, u64>(running, name));
+        let numbers = match kind {
+            8 => rows::<String, u64>(running, "numbers"),
+            9 => rows::<Windowed<String>, u64>(running, "numbers"),
+            _ => Vec::new(),
+        };
+        [open, all, numbers].concat()
     };
     let table = Vec::from_iter(input.iter().flatten().map(|(_, key, ..)| ("b", key.clone(), 1, 0)));
     let (mut expected, mut late) = (Vec::new(), 0);
@@ -352,5 +366,5 @@ fn check_partitions(seed: u64) {
 
 #[test]
 fn windows_and_joins_are_those_of_each_partition_alone_however_far_one_lags() {
-    for_seeds(cases(32, 200), check_partitions);
+    for_seeds(cases(40, 250), check_partitions);
 }

@@ -58,6 +58,61 @@ fn a_processor_keeps_its_fields_and_its_timer_while_its_input_grows() {
     }
 }
 
+/// Numbers the records of all its keys together, in one row. So its results show which records it has got.
+struct Total;
+
+impl Processor<String, String> for Total {
+    type Key = String;
+    type Value = String;
+
+    fn process(&mut self, key: &String, value: &String, time: i64, output: &mut Output<'_, String, String>) {
+        let total = output.get(&0_u64).unwrap_or(0_u64) + 1;
+        output.put(&0_u64, &total);
+        assert_ne!(value, "fails");
+        output.send(key.clone(), total.to_string(), time);
+    }
+
+    fn punctuate(&mut self, now: i64, output: &mut Output<'_, String, String>) {
+        let total = output.get(&0_u64).unwrap_or(0_u64);
+        output.send("timer".to_owned(), format!("{total} at {now}"), now);
+    }
+}
+
+#[test]
+fn windows_that_follow_partitions_change_no_result_of_a_processor_beside_them() {
+    let results = |rounds_with_windows: std::ops::Range<i64>, threads| {
+        let store = store(&[("in", 2), ("out", 1)]);
+        for round in 0..5 {
+            let (app, has_windows) = (Builder::new("app"), rounds_with_windows.contains(&round));
+            let input = app.stream::<String, String>("in");
+            input.process(Every::stream_ms(7), || Total).to("out");
+            if has_windows {
+                input.group_by_key().windowed_by(Tumbling::of_ms(10)).count().named("counts");
+            }
+            let running = run(app, &store, once().threads(threads).on_error(OnError::Skip));
+            if round == 2 {
+                grow(&store, "in", 3);
+            }
+            for site in 0..if round < 2 { 2 } else { 3 } {
+                let keys = Vec::from_iter((0..12).map(|number| format!("{site}/{number}")));
+                let records = (0..).zip(&keys).map(|(number, key)| {
+                    let record = Record::to("in").partition(site).key(key);
+                    let time = 1_000 * (round + 1) - 100 * i64::from(site) + number;
+                    record.value(if number == 5 + round { "fails" } else { "" }).timestamp_ms(time)
+                });
+                store.producer().unwrap().send_all(records).unwrap();
+                caught_up(&running);
+            }
+            assert_eq!(running.dropped().late, 0, "round {round}");
+            running.stop().unwrap();
+        }
+        values(&store, "out")
+    };
+    let expected = results(0..0, 1);
+    assert_eq!(results(0..5, 1), expected);
+    assert_eq!(results(1..4, 3), expected);
+}
+
 #[test]
 fn a_growth_opens_no_window_again() {
     let (store, app) = (store(&[("in", 1)]), Builder::new("app"));

@@ -26,8 +26,11 @@ pub(super) struct SubTopology {
     /// The states whose stream time several tasks share, in the order of their steps.
     pub(super) shared_clocks: Vec<StateId>,
     pub(super) partitions: u32,
-    /// That of all states that are not `shared`.
+    /// That of all states that are neither `shared` nor `processors`.
     placement: Placement,
+    /// The states of the processors that were planned for each task, and their placement unless they become `shared`.
+    pub(super) processors: Vec<StateId>,
+    processor_placement: Placement,
     /// The states of the processors that all tasks share.
     pub(super) shared: Vec<StateId>,
     /// The stored states whose rows were placed in another way.
@@ -42,7 +45,13 @@ pub(super) struct SubTopology {
 
 impl SubTopology {
     pub(super) fn placement_of(&self, state: StateId) -> Placement {
-        if self.shared.contains(&state) { Placement::Shared } else { self.placement }
+        if self.shared.contains(&state) {
+            Placement::Shared
+        } else if self.processors.contains(&state) {
+            self.processor_placement
+        } else {
+            self.placement
+        }
     }
 
     /// Whether the key of a table's row tells which task gets its records.
@@ -69,6 +78,8 @@ pub(super) struct PlannedTopic {
     pub(super) reader: Option<usize>,
     /// The number of tasks of that part, if it gets its records by key.
     pub(super) tasks: Option<u32>,
+    /// How many of these have processors, if a record can need those of another task.
+    processor_tasks: Option<u32>,
     /// Whether the records that the application sends there are passed to that part in memory.
     pub(super) is_passed_on: bool,
     /// Its keys are windows, and meet those of an aggregation in that part. An aggregation has all windows of a key in
@@ -109,6 +120,12 @@ impl PlannedTopic {
     #[inline]
     pub(super) fn task_of(&self, task_key: Option<&[u8]>, partition: i32) -> i32 {
         self.tasks.map_or(partition, |tasks| choose(task_key, partition, tasks))
+    }
+
+    /// The task with the processors for such a record. `None` if that is always the task of the record.
+    #[inline]
+    pub(super) fn processors_of(&self, task_key: Option<&[u8]>, partition: i32) -> Option<i32> {
+        self.processor_tasks.map(|tasks| choose(task_key, partition, tasks))
     }
 }
 
@@ -159,6 +176,7 @@ impl Plan {
                 is_passed_on: reader.is_some() && can_pass_on(topology, id, stored.as_ref()),
                 reader,
                 tasks: None,
+                processor_tasks: None,
                 stored,
             });
         }
@@ -237,6 +255,8 @@ fn part(topology: &Graph, steps: Vec<StepId>) -> SubTopology {
         shared_clocks: Vec::new(),
         partitions: 0,
         placement: Placement::Partition,
+        processors: Vec::new(),
+        processor_placement: Placement::Partition,
         shared: Vec::new(),
         moved: Vec::new(),
         follows_partitions: false,

@@ -8,7 +8,7 @@
 //!   an encoding. Instead all tasks share that processor.
 //!
 //! Stored rows that were placed in another way are moved (`moves`). The rows of a processor do not tell to which keys
-//! they belong. So its part keeps their placement, or else they are all moved to a shared processor.
+//! they belong. So they keep their placement, or else they are all moved to a shared processor.
 
 use std::any::TypeId;
 
@@ -84,6 +84,7 @@ pub(super) fn place(
     };
     let own: Vec<StateId>;
     (part.shared, own) = part.states.iter().copied().partition(is_shared);
+    part.processors = own.iter().copied().filter(|id| topology.is_of_processor(*id)).collect();
     let joins = topology.joins.iter().copied().filter(|step| part.steps.contains(step));
     let keyed = Vec::from_iter(own.iter().map(|id| topology.states[id.0].step).chain(joins));
     let own_stored = || stored.iter().filter(|old| own.contains(&old.id));
@@ -97,9 +98,7 @@ pub(super) fn place(
         && !keyed.iter().any(|step| splits_keys(topology, topics, *step));
     part.partitions = most;
     if !part.states.is_empty() && !stays_by_partition {
-        let mut fixed = own_stored().filter(|old| old.has_rows && topology.is_of_processor(old.id));
-        let fixed = fixed.find_map(|old| old.placement.hash());
-        place_by_key(topology, part, topics, (&own, &keyed), stored_tasks, fixed);
+        place_by_key(topology, part, topics, (&own, &keyed), stored_tasks, stored);
     }
 
     let has_spellings =
@@ -137,16 +136,19 @@ pub(super) fn place(
     misplaced
 }
 
-/// `own` are the states that each task has for itself, and `keyed` the steps that need all records of a key. `fixed` is
-/// how the stored rows of a processor are placed.
+/// `own` are the states that each task has for itself, and `keyed` the steps that need all records of a key.
 fn place_by_key(
     topology: &Graph,
     part: &mut SubTopology,
     topics: &mut [PlannedTopic],
     (own, keyed): (&[StateId], &[StepId]),
     stored_tasks: Option<u32>,
-    fixed: Option<(u32, Spelling)>,
+    stored: &[StoredState],
 ) {
+    let processors = || stored.iter().filter(|old| part.processors.contains(&old.id));
+    let fixed = processors().filter(|old| old.has_rows).find_map(|old| old.placement.hash());
+    // A processor without rows keeps its fields while its input grows.
+    let earlier = fixed.or_else(|| processors().find_map(|old| old.placement.hash()));
     let before = Vec::from_iter(keyed.iter().flat_map(|step| topology.upstream(*step, |_| false)));
     let keys = topology
         .source_keys
@@ -183,16 +185,22 @@ fn place_by_key(
 
     let read = topology.sources_of(&before);
     part.follows_partitions = !needs_one_task
-        && tables().count() == own.len()
+        && (part.processors.is_empty()
+            || spelling == Spelling::State && can_lend_processors(topology, part, topics))
         && tables().any(|state| state.layout.retention().is_some() && !state.shares_time)
         && read.iter().all(|topic| !topics[topic.0].is_passed_on);
     let most = read.iter().map(|topic| topics[topic.0].partitions).max().unwrap_or(1);
-    let tasks = match fixed {
+    let lends = part.follows_partitions && !part.processors.is_empty();
+    let hashed_tasks = match if lends { earlier } else { fixed } {
         _ if needs_one_task => 1,
         Some((tasks, _)) => tasks,
-        None if part.follows_partitions => most.max(stored_tasks.unwrap_or(1)),
         None => stored_tasks.unwrap_or(part.partitions),
     };
+    let tasks = match part.follows_partitions {
+        true => most.max(stored_tasks.unwrap_or(1)).max(if lends { hashed_tasks } else { 1 }),
+        false => hashed_tasks,
+    };
+    part.processor_placement = Placement::Hash(hashed_tasks, spelling);
     (part.placement, part.partitions) =
         (Placement::Hash(tasks, spelling), tasks.max(stored_tasks.unwrap_or(1)));
     let mut timed = timed_inputs(topology, own);
@@ -202,10 +210,20 @@ fn place_by_key(
     for id in &part.inputs {
         let topic = &mut topics[id.0];
         topic.tasks = Some(tasks);
+        topic.processor_tasks = (lends && tasks > 1).then_some(hashed_tasks);
         topic.follows_rows = part.follows_partitions && tasks > 1 && read.contains(id);
         topic.is_timed = timed.contains(id);
         topic.has_own_tasks = topic.follows_rows && Some(topic.partitions) == most_timed;
     }
+}
+
+/// Whether all that reaches the processors of a part belongs to the key of the current input record. Results that were
+/// held back, and records from other tasks, can have any key.
+fn can_lend_processors(topology: &Graph, part: &SubTopology, topics: &[PlannedTopic]) -> bool {
+    let steps = part.processors.iter().map(|id| topology.states[id.0].step);
+    let before = Vec::from_iter(steps.flat_map(|step| topology.upstream(step, |_| false)));
+    part.inputs.iter().all(|topic| !topics[topic.0].is_passed_on)
+        && !topology.states.iter().any(|state| state.shares_time && before.contains(&state.step))
 }
 
 /// The topics whose records can change those of these states that are no plain tables.
