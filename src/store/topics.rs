@@ -20,6 +20,7 @@ use super::dirs::remove_partition_dir;
 use super::{Store, StoreInner, meta, open, partitions as dirs, transactions};
 use crate::config::{CleanupPolicy, TopicConfig};
 use crate::error::{Error, ErrorKind, Result};
+use crate::failures::Work;
 use crate::group::OFFSETS_TOPIC;
 use crate::log::OpenHints;
 use crate::metrics::span;
@@ -89,6 +90,7 @@ impl Store {
             };
             let wanted = effective_config(&topic.inner.name, config);
             let Some(settings) = wanted.difference(&topic.config().partitions(topic.partitions())) else {
+                self.apply_flush_ms(&topic, &wanted);
                 return Ok(topic);
             };
             let differs = ErrorKind::TopicDiffers { topic: name.to_owned(), settings };
@@ -97,6 +99,18 @@ impl Store {
                 true => Error::with_advice(differs, instead),
                 false => differs.into(),
             });
+        }
+    }
+
+    /// Sets `flush.ms` in a `PageCache` topic that has the wanted value only as its default, which does not apply.
+    /// The topic must open even on a full disk, so an error goes to the failures of the store.
+    fn apply_flush_ms(&self, topic: &Topic, wanted: &TopicConfig) {
+        if topic.config().sync_after_ms().is_none()
+            && wanted.is_set("flush.ms")
+            && !self.shared().env.is_read_only()
+        {
+            let set = self.update_topic(topic.name(), TopicConfig::default().flush_ms(wanted.flush_ms));
+            self.failures().report(Work::Files, format_args!("flush.ms of {}", topic.name()), &set);
         }
     }
 

@@ -71,3 +71,18 @@ fn one_call_syncs_a_topic_also_after_a_kill() {
     store.topic("t").unwrap().sync().unwrap();
     assert_eq!(durable(&killed), 1);
 }
+
+#[test]
+fn opening_a_topic_applies_flush_ms_only_if_it_is_set_also_in_a_copy_of_the_properties() {
+    for (wanted, synced) in [(config(), 0), (config().flush_ms(1_000), 1)] {
+        let (clock, disk, properties) = (ManualClock::new(0), SimDisk::new(1), wanted.properties());
+        let copy = TopicConfig::from_properties(properties.iter().map(|(name, value)| (*name, &**value)));
+        let store = manual(&clock).disk(&disk).open("/data").unwrap();
+        store.create_topic("t", config()).unwrap();
+        store.open_topic("t", copy.unwrap()).unwrap();
+        send(&store);
+        clock.advance(Duration::from_secs(1));
+        store.maintain().unwrap();
+        assert_eq!(durable(&disk), synced);
+    }
+}

@@ -143,7 +143,8 @@ impl Describe {
                     "oldest_ms": oldest, "newest_ms": newest, "failure": failures.get(&p.partition),
                 })
             });
-            let all: BTreeMap<_, _> = topic.config().properties().into_iter().collect();
+            let all: BTreeMap<_, _> =
+                TopicConfig::default().properties().into_iter().chain(topic.config().properties()).collect();
             output::json(&json!({
                 "topic": self.topic, "id": topic.id(), "settings": all, "partitions": partitions.collect::<Vec<_>>(),
             }))?;

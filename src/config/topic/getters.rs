@@ -17,7 +17,7 @@ impl TopicConfig {
     /// assert!(config.is_set("retention.ms") && !config.is_set("segment.ms"));
     /// ```
     pub fn is_set(&self, name: &str) -> bool {
-        let value = |config: &TopicConfig| config.properties().into_iter().find(|(known, _)| *known == name);
+        let value = |config: &TopicConfig| config.values().into_iter().find(|(known, _)| *known == name);
         self.named.set.contains(name) || value(self) != value(&TopicConfig::default())
     }
 

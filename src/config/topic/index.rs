@@ -56,7 +56,7 @@ impl TopicConfig {
     /// Returns the properties that are saved in the catalog. Those of an index are left out if there is none, so
     /// that earlier versions can open the store.
     pub(crate) fn saved_properties(&self) -> Vec<(&'static str, String)> {
-        let mut properties = self.properties();
+        let mut properties = self.values();
         if !self.index.is_on() {
             properties.retain(|(name, _)| ![KEYS, HEADERS, EARLIER_PARTITIONS].contains(name));
         }

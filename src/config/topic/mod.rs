@@ -205,21 +205,21 @@ impl TopicConfig {
     /// Returns the properties that the program set to their default values.
     pub(crate) fn named_defaults(&self) -> Vec<(&'static str, String)> {
         let mut defaults = TopicConfig::default().saved_properties();
-        let own = self.properties();
+        let own = self.values();
         defaults.retain(|default| self.named.set.contains(default.0) && own.contains(default));
         defaults
     }
 
     /// Returns the same settings, of which [`TopicConfig::difference`] then compares each.
     pub(crate) fn with_all_named(mut self) -> Self {
-        self.named.compared = self.properties().into_iter().map(|(setting, _)| setting).collect();
+        self.named.compared = self.values().into_iter().map(|(setting, _)| setting).collect();
         self
     }
 
     /// Returns, for an error message, the settings that the program set here and that have different values in
     /// `topic`. `None` if there are none.
     pub(crate) fn difference(&self, topic: &TopicConfig) -> Option<String> {
-        let (wanted, found) = (self.properties(), topic.properties());
+        let (wanted, found) = (self.values(), topic.values());
         let value = |properties: &[(&'static str, String)], setting: &str| {
             let property = properties.iter().find(|(name, value)| *name == setting && !value.is_empty());
             property.map_or_else(|| "none".to_owned(), |(_, value)| value.clone())
@@ -476,8 +476,15 @@ impl TopicConfig {
     }
 
     /// Returns all settings as properties, in a fixed order. They have Kafka's names, except for additional
-    /// ones that begin with `logstead.`.
+    /// ones that begin with `logstead.`. A `PageCache` topic has `flush.ms` only if that is set.
     pub fn properties(&self) -> Vec<(&'static str, String)> {
+        let mut properties = self.values();
+        properties.retain(|(name, _)| *name != "flush.ms" || self.sync_after_ms().is_some());
+        properties
+    }
+
+    /// Returns the properties, with `flush.ms` also where it does not apply.
+    fn values(&self) -> Vec<(&'static str, String)> {
         let mut properties = vec![
             ("num.partitions", self.partitions.to_string()),
             ("logstead.durability", self.durability.to_string()),

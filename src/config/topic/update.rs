@@ -118,7 +118,7 @@ impl TopicConfig {
 
     /// Returns the properties, also those that are left out where they are off.
     pub(super) fn every_property(&self) -> Vec<(&'static str, String)> {
-        let mut properties = self.properties();
+        let mut properties = self.values();
         for name in [super::append_only::APPEND_ONLY, super::encrypted::ENCRYPTED] {
             if properties.iter().all(|(known, _)| *known != name) {
                 properties.push((name, false.to_string()));
