@@ -29,6 +29,9 @@ const MESSAGES_MAX: usize = 1_000;
 /// How long closing a store waits for the logger. The thread that closes may hold a lock of the logger.
 const LOGGER_WAIT: Duration = Duration::from_secs(1);
 
+/// How the place of a pool's failure ends if the pool has skipped damaged records.
+pub(crate) const SKIPPED_DAMAGE: &str = "damaged records";
+
 /// The kind of work that fails. Each variant says what [`Failure::place`] is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
@@ -176,6 +179,7 @@ impl Failures {
             return;
         }
         let partition = partition.to_string();
+        self.end_damage_before(&partition, i64::MAX);
         let is_meant = |(work, place): &&(Work, String)| {
             *work <= Work::Indexing && place.split(' ').next() == Some(&partition)
         };
@@ -186,17 +190,19 @@ impl Failures {
         });
     }
 
-    /// Ends the failure of reading a partition if the damage is before this offset, at which it starts now.
-    pub(crate) fn end_damage_before(&self, place: impl Display, start: i64) {
-        if !self.may_have(Work::Reading) {
+    /// Ends the failures that are about damage in a partition before this offset, at which it starts now.
+    pub(crate) fn end_damage_before(&self, partition: impl Display, start: i64) {
+        if !self.may_have(Work::Reading) && !self.may_have(Work::Pool) {
             return;
         }
-        let key = (Work::Reading, place.to_string());
+        let partition = partition.to_string();
+        let is_gone = |it: &&Failure| {
+            (it.work == Work::Reading || it.work == Work::Pool && it.place.ends_with(SKIPPED_DAMAGE))
+                && it.error.resume_at().is_some_and(|(name, at)| at <= start && name.to_string() == partition)
+        };
         self.change(|state| {
-            if state.current.get(&key).and_then(|it| it.error.resume_at()).is_some_and(|(_, at)| at <= start)
-            {
-                state.end(&key);
-            }
+            let gone = state.current.values().filter(is_gone).map(|it| (it.work, it.place.clone()));
+            Vec::from_iter(gone).iter().for_each(|key| state.end(key));
         });
     }
 

@@ -749,9 +749,11 @@ pub enum ErrorKind {
         /// What is wrong with the assignment.
         why: String,
     },
-    /// The handler of a worker pool failed for a record after all retries, and the pool has stopped.
+    /// The handler of a worker pool failed for a record after all retries, and the pool has stopped. Among the
+    /// failures of a store it also describes a pool whose circuit breaker is open.
     #[error(
-        "the handler of group {group:?} failed {attempts} times for offset {offset} of {topic}-{partition}: {why}; fix the cause and start the pool again. With PoolConfig::retries(u32::MAX) a pool waits out an outage, and with an OnError it skips such records or sends them to a dead-letter topic"
+        "the handler of group {group:?} failed {attempts} {times} for offset {offset} of {topic}-{partition}: {why}; fix the cause and start the pool again. With PoolConfig::retries(u32::MAX) a pool waits out an outage, and with an OnError it skips such records or sends them to a dead-letter topic",
+        times = if *.attempts == 1 { "time" } else { "times" }
     )]
     HandlerFailed {
         /// The group.

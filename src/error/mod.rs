@@ -88,7 +88,16 @@ impl Error {
     /// Returns an error whose source is a copy of `cause`. For an error of the user, no lock may be held.
     #[cold]
     pub(crate) fn caused_by(kind: ErrorKind, cause: &(dyn std::error::Error + 'static)) -> Self {
-        Error(Arc::new(Details { cause: Some(Cause::copy_of(cause)), ..Details::of(kind) }))
+        Error::with_cause_and_advice(kind, cause, None)
+    }
+
+    /// Combines [`Error::caused_by`] and [`Error::with_advice`].
+    pub(crate) fn with_cause_and_advice(
+        kind: ErrorKind,
+        cause: &(dyn std::error::Error + 'static),
+        advice: Option<&'static str>,
+    ) -> Self {
+        Error(Arc::new(Details { advice, cause: Some(Cause::copy_of(cause)), ..Details::of(kind) }))
     }
 
     /// Returns the text for a log. It leaves out the parts that can quote a record, such as the errors of handlers.

@@ -8,7 +8,7 @@ use super::offsets::{Change, Positions};
 use super::replay::GroupOffsets;
 use super::{Assignor, Committer, GroupCell, GroupDescription, GroupLag, Groups, OffsetAndMetadata};
 use crate::error::{ErrorKind, Result};
-use crate::log::{GroupPositions, bytes_from, handle_records_of};
+use crate::log::{GroupPositions, bytes_from, handle_records_of, wait_for_room_until};
 use crate::sync::Arc;
 use crate::types::TopicPartition;
 
@@ -125,6 +125,17 @@ impl Group {
     /// See [`Groups::commit_interval`].
     pub(crate) fn commit_interval(&self, interval_ms: u64) -> std::time::Duration {
         self.groups.commit_interval(&self.id, interval_ms)
+    }
+
+    /// See [`Groups::has_tight_queue`].
+    pub(crate) fn has_tight_queue(&self) -> bool {
+        self.groups.has_tight_queue(&self.id)
+    }
+
+    /// See [`wait_for_room_until`].
+    #[must_use]
+    pub(crate) fn wait_for_room_until(is_over: Box<dyn Fn() -> bool>) -> impl Sized {
+        wait_for_room_until(is_over)
     }
 
     /// Notes that this thread runs a handler of the group, which may use the reserves of its queues.

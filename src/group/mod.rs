@@ -145,6 +145,11 @@ impl Groups {
         self.env.queues.commit_interval(Duration::from_millis(interval_ms), &|log| log.is_held_for(group))
     }
 
+    /// Returns true if senders to a queue wait for the commits of this group, or soon will.
+    pub(crate) fn has_tight_queue(&self, group: &str) -> bool {
+        self.env.queues.is_any_tight(&|log| log.is_held_for(group))
+    }
+
     pub(crate) fn topics(&self) -> &Arc<Topics> {
         &self.topics
     }

@@ -92,7 +92,7 @@ pub use recovery::classify::{PartitionReport, RecoveryEvent};
 pub(crate) use recovery::open::OpenHints;
 pub(crate) use retention::log_start::{LogStartMove, RemovedSegments};
 pub use retention::{GroupPositions, RetentionDecision};
-pub(crate) use room::{Room, Waiter, handle_records_of, room_pause};
+pub(crate) use room::{Room, Waiter, handle_records_of, room_pause, wait_for_room_until};
 pub(crate) use stats::LogStats;
 pub use stored::{StoredBatch, StoredBatches};
 pub(crate) use unopened::UnopenedStats;

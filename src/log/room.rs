@@ -30,6 +30,29 @@ thread_local! {
     static GROUP: RefCell<Option<Arc<str>>> = const { RefCell::new(None) };
 }
 
+type IsOver = Box<dyn Fn() -> bool>;
+
+thread_local! {
+    /// See [`wait_for_room_until`].
+    static IS_OVER: RefCell<Option<IsOver>> = const { RefCell::new(None) };
+}
+
+/// Ends this thread's waits for room once `is_over` returns true, until the result is dropped.
+#[must_use]
+pub(crate) fn wait_for_room_until(is_over: IsOver) -> impl Sized {
+    struct Before(Option<IsOver>);
+    impl Drop for Before {
+        fn drop(&mut self) {
+            let _ = IS_OVER.try_with(|own| own.replace(self.0.take()));
+        }
+    }
+    Before(IS_OVER.try_with(|own| own.replace(Some(is_over))).ok().flatten())
+}
+
+fn is_wait_over() -> bool {
+    IS_OVER.try_with(|own| own.borrow().as_ref().is_some_and(|is_over| is_over())).unwrap_or(false)
+}
+
 /// Lets this thread use the reserves for the readers of a queue, until the result is dropped. Their commits, which make
 /// room, follow their sends.
 #[must_use]
@@ -88,7 +111,9 @@ impl Room {
     }
 
     fn add(&mut self, bytes: u64, waiter: Option<&Waiter>) -> bool {
-        let fits = |log: &Arc<Log>, more| log.space().queue_takes(more, waiter) && store_takes(log, more);
+        let batch = self.bytes + bytes;
+        let fits =
+            |log: &Arc<Log>, more| log.space().queue_takes(more, batch, waiter) && store_takes(log, more);
         if !fits(&self.log, bytes) {
             return false;
         }
@@ -165,14 +190,16 @@ impl Space<'_> {
         self.log.demand.reserved.load(Ordering::SeqCst) + self.log.size_bytes()
     }
 
-    fn queue_takes(&self, bytes: u64, waiter: Option<&Waiter>) -> bool {
+    /// Returns true if there is room for `bytes` more, which belong to a batch of `batch` bytes.
+    fn queue_takes(&self, bytes: u64, batch: u64, waiter: Option<&Waiter>) -> bool {
         let Some(limit) = self.log.queue_bytes() else { return true };
         let (total, own) = (self.taken_bytes() + bytes, waiter.map_or(u64::MAX, |waiter| waiter.number));
         let earlier: u64 =
             self.log.demand.waiting.lock().iter().take_while(|it| it.0 < own).map(|it| it.1).sum();
-        // Readers have to finish a whole segment before there is room.
+        // Readers have to finish a whole segment before there is room, and a large batch is a segment.
         total + earlier <= limit
-            || total <= limit + queue_segment_bytes(limit) / 4 * 5 && is_read_by_this_thread(self.log)
+            || total <= limit + batch.max(queue_segment_bytes(limit) / 4 * 5)
+                && is_read_by_this_thread(self.log)
     }
 
     /// Returns true if this is a queue whose senders wait for commits, or soon will.
@@ -281,7 +308,7 @@ impl Space<'_> {
             }
             check()?;
             let (full, waited) = (self.refuse(bytes), start.elapsed());
-            let left = wait.checked_sub(waited).filter(|_| waits).ok_or(full)?;
+            let left = wait.checked_sub(waited).filter(|_| waits && !is_wait_over()).ok_or(full)?;
             std::thread::sleep(room_pause(waited).min(left));
         }
     }

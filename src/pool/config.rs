@@ -232,7 +232,8 @@ impl PoolConfig {
     }
 
     /// How long a record waits for more records while its batch is not full. The time counts from when the pool has
-    /// read it. Default zero: a batch has the records that are there.
+    /// read it. Default zero: a batch has the records that are there. No batch waits while a
+    /// [queue](crate::TopicConfig::queue_for) of the pool is more than half full, or has refused a record.
     #[must_use]
     pub fn batch_wait(mut self, wait: Duration) -> Self {
         self.batch_wait = wait;

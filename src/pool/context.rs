@@ -21,7 +21,7 @@ use super::schedule::Schedule;
 use super::scheduler::{Counts, Next, Scheduler};
 use super::task::Task;
 use crate::cipher::SharedKeyring;
-use crate::failures::{Failures, Work};
+use crate::failures::{Failures, SKIPPED_DAMAGE, Work};
 use crate::sorted::SortedMap;
 use crate::sync::{Condvar, Mutex, Turn};
 use crate::time::ClockWatch;
@@ -62,6 +62,7 @@ pub(super) enum Step {
     DoneRecords,
     Growth,
     Damage,
+    Breaker,
 }
 
 struct PoolState {
@@ -131,7 +132,7 @@ impl PoolContext {
                 // The pool stops, and the reader must not wait for this record. The next pool gets it again.
                 if let Some((task, _)) = last.take() {
                     // Its transaction may be committed, so the reader must not commit its offset.
-                    self.signal.set_error(ErrorKind::Panicked { work: "read the clock" }.into());
+                    self.set_error(ErrorKind::Panicked { work: "read the clock" }.into());
                     self.change(|schedule| schedule.finish(task, 0));
                     self.state.lock().running[thread] = None;
                 }
@@ -173,19 +174,49 @@ impl PoolContext {
         now: Duration,
     ) -> bool {
         state.running[thread] = None;
+        let was_open = state.scheduler.breaker.view() != BreakerState::Closed;
+        let failed = match &outcome {
+            Outcome::Failed(failure) => Some(self.handler_failed(&task, failure.text.clone())),
+            Outcome::Handled(_) => None,
+        };
         // Otherwise only one record can follow, which this thread takes.
-        let frees_others = matches!(outcome, Outcome::Failed(_))
-            || state.scheduler.breaker.view() != BreakerState::Closed
-            || self.config.batch_records.is_some()
-            || task.is_suspect;
+        let frees_others =
+            failed.is_some() || was_open || self.config.batch_records.is_some() || task.is_suspect;
         if let Err(error) = state.scheduler.end(task, outcome, now) {
-            self.signal.set_error(error);
+            self.set_error(error);
+        }
+        let is_open = state.scheduler.breaker.view() != BreakerState::Closed;
+        if (was_open || is_open) && !self.is_stopping() {
+            let advice = "the pool pauses between attempts until one succeeds, so fix the cause";
+            let outage = failed.filter(|_| is_open).map(|kind| Error::with_advice(kind, advice));
+            self.report_to_store(Step::Breaker, &outage.map_or(Ok(()), Err));
         }
         if frees_others {
             self.work.notify_all();
         }
         state.moved(&self.moved);
         frees_others
+    }
+
+    pub(super) fn handler_failed(&self, task: &Task, why: String) -> ErrorKind {
+        let (record, attempts) = (task.first().record.record(), task.first().attempts);
+        ErrorKind::HandlerFailed {
+            group: self.group.id().to_owned(),
+            topic: record.topic().to_owned(),
+            partition: record.partition(),
+            offset: record.offset(),
+            attempts,
+            why,
+        }
+    }
+
+    /// Stops the pool without waking its threads. The store lists the failure before a caller can see the stop.
+    fn set_error(&self, error: Error) {
+        let first = self.signal.error().get_or_init(|| error).clone();
+        if !self.is_stopping() {
+            self.failures.report::<()>(Work::Pool, self.group.id(), &Err(first.clone()));
+        }
+        self.signal.set_error(first);
     }
 
     // ───────── for the reader
@@ -235,20 +266,25 @@ impl PoolContext {
                 return;
             }
         }
+        self.report_to_store(step, result);
+    }
+
+    fn report_to_store<T>(&self, step: Step, result: &Result<T>) {
         let step = match step {
             Step::Read => "reading",
             Step::Keys => "looking up keys",
             Step::Commit => "committing",
             Step::DoneRecords => "list of done records",
             Step::Growth => "order of moved keys",
-            Step::Damage => "damaged records",
+            Step::Damage => SKIPPED_DAMAGE,
+            Step::Breaker => "circuit breaker",
         };
         self.failures.report(Work::Pool, format_args!("{}: {step}", self.group.id()), result);
     }
 
     /// Reports the error with which the pool has ended. It stays until another pool of the group starts.
     pub(super) fn report_end(&self) {
-        for step in [Step::Read, Step::Keys, Step::Commit, Step::Growth] {
+        for step in [Step::Read, Step::Keys, Step::Commit, Step::Growth, Step::Breaker] {
             self.report(step, &Ok(()));
         }
         if let failed @ Err(_) = self.signal.result() {
@@ -399,6 +435,11 @@ impl PoolContext {
 impl Stoppable for PoolContext {
     fn signal(&self) -> &StopSignal {
         &self.signal
+    }
+
+    fn fail(&self, error: Error) {
+        self.set_error(error);
+        self.wake_all();
     }
 
     fn wake_all(&self) {

@@ -300,6 +300,9 @@ impl Job {
 
     /// Marks the record as done. The pool commits that after [`PoolConfig::commit_interval`], or when it stops. After a
     /// crash before that commit, the record is received again.
+    ///
+    /// Behind unfinished records, such a commit has room for several hundred ranges of done records in each partition.
+    /// A crash repeats the others. A queue frees no room behind its first unfinished record.
     pub fn ack(mut self) {
         self.end(None);
     }

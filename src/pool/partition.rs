@@ -28,6 +28,17 @@ pub(super) struct PartitionState {
     /// `None` if the pool does not count crashes.
     pub(super) notes: Option<CrashNotes>,
     pub(super) ahead: DoneAhead,
+    pub(super) finished: Finished,
+}
+
+/// How many records this pool has finished.
+#[derive(Debug, Default)]
+pub(super) struct Finished {
+    pub(super) now: u64,
+    /// When offsets were last chosen for a commit.
+    pub(super) chosen: u64,
+    /// The same for the last commit that has succeeded.
+    pub(super) committed: u64,
 }
 
 /// A snapshot of [`PartitionState`] for callers.
@@ -57,6 +68,7 @@ impl PartitionState {
             leaving: false,
             notes,
             ahead: DoneAhead::default(),
+            finished: Finished::default(),
         }
     }
 
@@ -87,6 +99,7 @@ impl PartitionState {
             && !std::mem::replace(done, true)
         {
             self.open -= 1;
+            self.finished.now += 1;
         }
         while self.added.front().is_some_and(|(_, done)| *done) {
             self.added.pop_front();

@@ -33,6 +33,9 @@ const RETRY_PAUSE_MIN: Duration = Duration::from_millis(10);
 /// How often the reader looks whether the records of keys that have moved may begin.
 const MOVED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How often it looks whether a queue has refused a sender, while records of a queue may wait for their batch.
+const QUEUE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 pub(super) struct Reader {
     context: Arc<PoolContext>,
     consumer: Consumer,
@@ -89,7 +92,7 @@ impl Reader {
         while !self.context.is_stopping() {
             let unread = self.context.schedule(|schedule| schedule.unread());
             self.update_positions(unread);
-            let check_in = self.release_moved();
+            let check_in = self.release_moved().min(self.release_batches());
             self.pause_and_resume()?;
             let timeout = self.commit_if_due()?.min(check_in);
             let polled = self.consumer.poll(timeout);
@@ -171,6 +174,25 @@ impl Reader {
         } else {
             Duration::MAX
         }
+    }
+
+    /// Ends `batch_wait` while a queue lacks room, because no more records may come. Returns when to look again.
+    fn release_batches(&self) -> Duration {
+        let context = &self.context;
+        if context.config.batch_wait.is_zero() {
+            return Duration::MAX;
+        }
+        let mut names = context.schedule(|schedule| schedule.unfinished());
+        names.dedup_by(|one, other| one.topic == other.topic);
+        let mut topics = names.iter().filter_map(|name| context.group.store().topic(&name.topic).ok());
+        let has_queue = topics.any(|topic| topic.config().get_queue_max_bytes().is_some());
+        let is_tight = has_queue && context.group.has_tight_queue();
+        let was_tight =
+            context.schedule(|schedule| std::mem::replace(&mut schedule.has_tight_queue, is_tight));
+        if is_tight && !was_tight {
+            context.wake_workers();
+        }
+        if has_queue { QUEUE_CHECK_INTERVAL } else { Duration::MAX }
     }
 
     /// Adopts the partitions that were assigned before the listener was installed.

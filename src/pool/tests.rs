@@ -79,6 +79,8 @@ fn done_is_the_lowest_offset_that_is_not_done() {
         finish(&mut schedule, task);
         assert_eq!(done(&schedule, 0), Some(0), "the first is in hand");
     }
+    assert_eq!(schedule.to_commit(Commit::All)[0].1.offset, 0, "only its note is new");
+    schedule.committed(&name(0), 0);
     assert_eq!(schedule.to_commit(Commit::All), []);
     finish(&mut schedule, first);
     assert_eq!(schedule.to_commit(Commit::All), [(name(0), 4.into())]);

@@ -16,12 +16,16 @@ use super::outcome::{Failure, NextAction, Outcome, tries_again};
 use super::task::Task;
 use crate::sync::TurnGuard;
 use crate::workers::{FailureReport, HandlerError, OnError, Stoppable};
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, ErrorKind, Group, Result};
 
 /// How long a suspect of a crash waits for that of another pool, whose handler may hang or wait for this pool.
 pub(super) const SUSPECT_WAIT_MAX: Duration = Duration::from_secs(60);
 /// How often it looks meanwhile whether its own pool stops.
 pub(super) const SUSPECT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The advice after an error that is never retried.
+const AFTER_PERMANENT: &str = "fix the cause and start the pool again. With an OnError a pool skips such records or \
+                               sends them to a dead-letter topic";
 
 pub(super) fn run(context: &PoolContext, thread: usize, handler: &Handler) {
     let _handling = context.group.begin_handling();
@@ -59,7 +63,7 @@ fn stop(context: &PoolContext, task: &Task, payload: Box<dyn Any + Send>) -> Out
     // Dropping the payload could run the user's code and panic again.
     std::mem::forget(payload);
     let why = format!("the handler's error panicked: {text}");
-    let next = NextAction::Stop(failed(context, task, why.clone()).into());
+    let next = NextAction::Stop(context.handler_failed(task, why.clone()).into());
     Outcome::Failed(Failure { text: why, is_expected: false, panicked: true, next })
 }
 
@@ -82,7 +86,7 @@ fn handle(context: &PoolContext, thread: usize, task: &mut Task, handler: &Handl
         FailureKind::Lost => NextAction::Retry(None),
         FailureKind::Full if tries_again(&error, task, &context.config) => NextAction::Retry(None),
         FailureKind::InDoubt | FailureKind::Full => {
-            NextAction::Stop(Error::caused_by(failed(context, task, error.to_string()), error.inner()))
+            NextAction::Stop(Error::caused_by(context.handler_failed(task, error.to_string()), error.inner()))
         }
         FailureKind::Failed => NextAction::after(&error, record, task, &context.config)
             .unwrap_or_else(|| erase_and_give_up(context, thread, task, &error)),
@@ -161,6 +165,7 @@ pub(super) fn give_up(context: &PoolContext, worker: usize, task: &Task, error: 
             // The text of the error can quote the value.
             let forgotten = record.is_erased().then(|| HandlerError::from("the record was forgotten"));
             let failure = FailureReport { error: forgotten.as_ref().unwrap_or(error), worker };
+            let _waiting = Group::wait_for_room_until(context.signal().watcher());
             let sent = match &context.exactly_once {
                 // The dead letter and the offset of the record are committed together.
                 Some(producer) => dead.send_by(record, &failure, &|letter| {
@@ -171,10 +176,22 @@ pub(super) fn give_up(context: &PoolContext, worker: usize, task: &Task, error: 
             };
             match sent {
                 Ok(()) => NextAction::DeadLettered,
+                // The record is left to the next pool.
+                Err(error)
+                    if context.is_stopping() && matches!(error.kind(), ErrorKind::QueueFull { .. }) =>
+                {
+                    NextAction::Retry(None)
+                }
                 Err(error) => NextAction::Stop(error),
             }
         }
-        _ => NextAction::Stop(Error::caused_by(failed(context, task, error.to_string()), error.inner())),
+        _ => {
+            let (kind, advice) = (
+                context.handler_failed(task, error.to_string()),
+                error.is_permanent().then_some(AFTER_PERMANENT),
+            );
+            NextAction::Stop(Error::with_cause_and_advice(kind, error.inner(), advice))
+        }
     }
 }
 
@@ -182,16 +199,4 @@ pub(super) fn give_up(context: &PoolContext, worker: usize, task: &Task, error: 
 fn skip(context: &PoolContext, task: &Task) -> Result<()> {
     let Some(producer) = &context.exactly_once else { return Ok(()) };
     exactly_once::process(context, producer, &task.items, |_| Ok(1)).map(drop)
-}
-
-fn failed(context: &PoolContext, task: &Task, why: String) -> ErrorKind {
-    let (record, attempts) = (task.first().record.record(), task.first().attempts);
-    ErrorKind::HandlerFailed {
-        group: context.group.id().to_owned(),
-        topic: record.topic().to_owned(),
-        partition: record.partition(),
-        offset: record.offset(),
-        attempts,
-        why,
-    }
 }

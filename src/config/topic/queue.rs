@@ -26,13 +26,16 @@ impl TopicConfig {
     /// A record that can never fit is refused at once. So is one of a transaction that would wait for itself, because
     /// readers stop at its first record.
     ///
-    /// Room becomes free in segments of up to a twentieth of the limit. While the queue is more than half full, pools,
-    /// stream applications and `enable.auto.commit` commit their progress within 10 ms. The handler threads of the
-    /// group's pools may exceed the limit by a sixteenth, so that jobs can send further jobs to a full queue.
-    /// If these need more space than the jobs free, the handlers wait and fail like other senders.
+    /// Room becomes free in whole segments, up to the first record that is not done. A segment has up to a twentieth of
+    /// the limit, or one larger batch. Below 320 KiB it has up to 16 KiB, and at most a quarter of the limit. While the
+    /// queue is more than half full, pools, stream applications and `enable.auto.commit` commit within 10 ms.
     ///
-    /// The files stay within the limit plus 10 %, without an index by keys. A queue of less than 10 MB can exceed that
-    /// by 400 KiB of small files.
+    /// The handlers of the group's pools may together exceed the limit by 1.25 segments, or by one larger batch, so
+    /// that jobs can send further jobs to a full queue. If these need more space before the first jobs are done, the
+    /// handlers wait and fail like other senders.
+    ///
+    /// The files stay within the limit plus 10 %, without an index by keys, if handlers send no batch of more than a
+    /// sixteenth of the limit. A queue of less than 10 MB can exceed that by 400 KiB of small files.
     ///
     /// This sets `logstead.queue.max.bytes` (at least 1,024), `retention.ms` to -1, `retention.bytes` to 0, and
     /// [`TopicConfig::hold_for`], with which you can name several groups.

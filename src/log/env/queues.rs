@@ -32,7 +32,7 @@ impl Queues {
     }
 
     /// Returns true if one of the chosen logs is a tight queue.
-    pub(in crate::log) fn is_any_tight(&self, is_chosen: &dyn Fn(&Log) -> bool) -> bool {
+    pub(crate) fn is_any_tight(&self, is_chosen: &dyn Fn(&Log) -> bool) -> bool {
         let at = |index: usize| self.tight.lock().get(index).cloned();
         let mut index = 0;
         while self.has_tight.load(Ordering::Relaxed)

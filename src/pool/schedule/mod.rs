@@ -72,6 +72,8 @@ pub(super) struct Schedule {
     batch_due: Option<Duration>,
     /// How many more that batch could have.
     batch_room: usize,
+    /// Senders need room in a queue of the group, so no batch waits for more records.
+    pub(super) has_tight_queue: bool,
     /// The reader was told not to sync for new records, and has not been woken since.
     has_refused: bool,
     /// The memory of the records that wait and do not count as buffered.
@@ -399,6 +401,11 @@ impl Schedule {
     /// The partitions for which it is not known yet where reading begins.
     pub(super) fn unread(&self) -> Vec<TopicPartition> {
         self.in_order().filter(|p| p.position.is_none()).map(|p| p.name.clone()).collect()
+    }
+
+    /// The partitions that have records which are not done.
+    pub(super) fn unfinished(&self) -> Vec<TopicPartition> {
+        self.in_order().filter(|p| p.open > 0).map(|p| p.name.clone()).collect()
     }
 
     pub(super) fn names(&self) -> Vec<TopicPartition> {

@@ -53,12 +53,14 @@ impl Schedule {
     pub(in crate::pool) fn committed(&mut self, name: &TopicPartition, offset: Offset) {
         if let Some(progress) = self.progress(name) {
             progress.committed = Some(offset);
+            progress.finished.committed = progress.finished.chosen;
         }
     }
 
     /// Returns the offsets that are done and not yet committed, and those whose notes change because their partition is
-    /// given back.
-    pub(in crate::pool) fn to_commit(&self, which: Commit) -> Vec<(TopicPartition, OffsetAndMetadata)> {
+    /// given back or later records are done.
+    pub(in crate::pool) fn to_commit(&mut self, which: Commit) -> Vec<(TopicPartition, OffsetAndMetadata)> {
+        self.partitions.values_mut().for_each(|progress| progress.finished.chosen = progress.finished.now);
         let done = |progress: &PartitionState| {
             let ends_note = progress.leaving && progress.notes.as_ref().is_some_and(CrashNotes::is_written);
             let is_allowed = match which {
@@ -67,7 +69,9 @@ impl Schedule {
                 Commit::IdleOrLeft => progress.open == 0 || ends_note && progress.in_flight == 0,
             };
             let done = progress.done()?;
-            let has_new_notes = ends_note || progress.leaving && progress.ahead.has_any_from(done);
+            let has_finished = progress.finished.now != progress.finished.committed;
+            let has_new_notes =
+                ends_note || (progress.leaving || has_finished) && progress.ahead.has_any_from(done);
             let is_due = is_allowed && (has_new_notes || progress.committed != Some(done));
             is_due.then(|| (progress.name.clone(), progress.with_note(done)))
         };

@@ -143,6 +143,7 @@ impl Schedule {
             self.partitions.get(assignment).is_some_and(|progress| self.share.is_low(progress.buffered))
         };
         let waits = can_grow
+            && !self.has_tight_queue
             && !self.config.batch_wait.is_zero()
             && self.ranks[rank].ready.iter().all(|id| is_read_on(&id.assignment));
         if waits {

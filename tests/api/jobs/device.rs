@@ -55,6 +55,9 @@ fn after_a_flipped_bit_each_record_is_handled_or_counted() {
             assert!(world.store.stats().failures.iter().any(|failure| failure.work == Work::Pool));
             assert_eq!(run("g", false).unwrap().0, [0_u32; 0]);
             assert!(run("strict", false).unwrap_err().is_corrupt());
+            world.store.delete_records("t", 0, committed_end(&world)).unwrap();
+            let failures = world.store.stats().failures;
+            assert_eq!(Vec::from_iter(failures.iter().map(|failure| &failure.place)), ["strict"]);
         }
     }
     assert!(skips > 0);

@@ -8,6 +8,7 @@ mod growth;
 mod pacing;
 mod progress;
 mod promises;
+mod queues;
 mod receivers;
 mod timer_faults;
 mod timers;
