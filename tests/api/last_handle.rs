@@ -62,6 +62,11 @@ fn a_wait_ends_although_it_drops_a_hook_that_owns_the_last_handle() {
     main.on_delivery(move |_| drop(audit.send(Record::to("t").value("seen")))).unwrap();
     drop(main.send(Record::to("t").value("v")).unwrap());
     drop_without_waiting(main);
+    let began = std::time::Instant::now();
+    while store.topic("t").unwrap().partition(0).unwrap().try_log_end_offset().unwrap() == 0 {
+        assert!(began.elapsed() < HANG, "the first record is appended");
+        std::thread::yield_now();
+    }
     let delivery = plain.send(Record::to("t").value("w")).unwrap();
     drop((plain, store));
     let (done, waited) = mpsc::channel();
@@ -104,4 +109,31 @@ fn leave_store_to_task() -> Option<SimDisk> {
     }
     *owned = Some((consumer, store));
     Some(disk)
+}
+
+#[test]
+fn a_hook_is_dropped_with_its_producer_although_batches_failed_and_deliveries_are_kept() {
+    let store = Store::in_memory().unwrap();
+    let (mut kept, mut owned_by_hooks) = (Vec::new(), Vec::new());
+    for delete in [true, false] {
+        let limit = if delete { 10_000 } else { 1_000 };
+        store.create_topic("t", TopicConfig::default().max_message_bytes(limit)).unwrap();
+        let producer = store.producer_with(ProducerConfig::default().linger_ms(60_000)).unwrap();
+        let (owned, (told, telling)) = (Arc::new(()), mpsc::channel());
+        owned_by_hooks.push(Arc::downgrade(&owned));
+        let hook = move |outcome: &logstead::Result<_>| {
+            let _owned = &owned;
+            told.send(outcome.is_ok()).unwrap();
+        };
+        producer.on_delivery(hook).unwrap();
+        kept.push(producer.send(Record::to("t").value(&[7; 5_000])).unwrap());
+        if delete {
+            store.delete_topic("t").unwrap();
+        }
+        drop(producer);
+        assert!(!telling.recv_timeout(HANG).unwrap(), "the batch fails, and the hook is told");
+    }
+    let _ = store.close();
+    assert!(owned_by_hooks.iter().all(|owned| owned.strong_count() == 0));
+    assert!(kept.iter().all(|delivery| delivery.try_receipt().unwrap().is_err()));
 }
