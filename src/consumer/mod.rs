@@ -84,6 +84,8 @@ pub struct Consumer {
     /// The library drives this consumer, and has to learn at once when a position moves without records.
     is_driven: bool,
     wants_sync: Option<Box<WantsSync>>,
+    /// The last answer of the watcher of a read-only store.
+    quiet: Option<Arc<crate::log::QuietLogs>>,
     /// Keeps the store open.
     _store: Arc<dyn Any + Send + Sync>,
 }
@@ -132,6 +134,7 @@ impl Consumer {
             gaps: Gaps::default(),
             is_driven: false,
             wants_sync: None,
+            quiet: None,
             _store: store,
         })
     }
@@ -727,13 +730,21 @@ impl Consumer {
     fn note_quiet(&mut self) {
         let Some(watcher) = self.topics.env.watcher() else { return };
         let quiet = watcher.quiet_logs();
+        // The watcher replaces its set when one of these logs changes.
+        let is_same =
+            quiet.as_ref().zip(self.quiet.as_ref()).is_some_and(|(now, last)| Arc::ptr_eq(now, last));
         for assigned in &mut self.assigned {
-            let log = quiet.as_ref().and_then(|quiet| {
-                assigned.topic.opened_log(assigned.partition).filter(|log| quiet.contains(log))
-            });
-            assigned.is_quiet = assigned.is_drained()
-                && log.is_some_and(|log| assigned.known_position() == Some(log.log_end()));
+            if !is_same || assigned.quiet_end.is_none() {
+                let log = quiet.as_ref().and_then(|quiet| {
+                    assigned.topic.opened_log(assigned.partition).filter(|log| quiet.contains(log))
+                });
+                assigned.quiet_end = log.map(|log| log.log_end());
+            }
+            assigned.is_quiet = assigned.quiet_end.is_some()
+                && assigned.is_drained()
+                && assigned.known_position() == assigned.quiet_end;
         }
+        self.quiet = quiet;
     }
 
     fn disarm(&mut self) {

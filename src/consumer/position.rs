@@ -18,6 +18,8 @@ pub(super) struct Assigned {
     pub(super) paused: bool,
     /// In a read-only store: there was nothing to read when the consumer last asked the watcher.
     pub(super) is_quiet: bool,
+    /// The end of the log, if it was among the quiet ones then.
+    pub(super) quiet_end: Option<Offset>,
     /// See `start.rs`.
     pub(super) is_started: bool,
     /// The partition was added to a topic that the consumer was reading as a whole.
@@ -53,6 +55,7 @@ impl Assigned {
             partition,
             paused: false,
             is_quiet: false,
+            quiet_end: None,
             is_started: false,
             was_added: false,
             position: None,

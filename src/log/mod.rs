@@ -79,6 +79,7 @@ pub(crate) use env::{EnvOptions, FEW_COMMITS_INTERVAL, LogEnv, Mode, OFFSET_FILE
 pub(crate) use flush::completions::Completion;
 pub(crate) use flush::multi_log::SyncRequest;
 pub(crate) use follower::snapshot::{open_snapshot, open_written};
+pub(crate) use follower::watcher::QuietLogs;
 pub(crate) use follower::watcher::Watcher;
 pub(crate) use key_index::{IndexMemory, SearchTerm};
 pub(crate) use position::{bytes_from, read_up_to, record_sum, records_end, still_has, sync_below};

@@ -314,10 +314,16 @@ impl Watcher {
         let (mut now_quiet, turn) = (QuietLogs::clone(&quiet), turn % logs.len());
         for (i, log) in logs.iter().cycle().skip(turn).take(logs.len()).enumerate() {
             if i < CHECKED_MAX || !quiet.contains(log) {
-                if check_for_waiters(log, Duration::ZERO) && self.watch().reports_all(&log.dir) {
+                let end = log.log_end();
+                if check_for_waiters(log, Duration::ZERO)
+                    && log.log_end() == end
+                    && self.watch().reports_all(&log.dir)
+                {
                     now_quiet.0.insert(Arc::as_ptr(log).addr());
                 } else if quiet.contains(log) {
                     // Nothing is reported if the whole store is moved.
+                    self.state.lock().quiet = Arc::default();
+                    log.waiters.notify();
                     return false;
                 }
             }
