@@ -208,7 +208,6 @@ impl Segment {
     pub(crate) fn close_recovered_index(&self) {
         self.end_index();
         if self.sync_equal_index().unwrap_or(false) {
-            self.index.lacks_files.store(false, Ordering::Release);
             *self.index.entries.write() = Index::NotLoaded;
         } else {
             self.close_index();
@@ -293,6 +292,22 @@ impl Segment {
             growing.flushed = (flushed.0 + offsets.len(), flushed.1 + times.len());
             (growing.synced.1, growing.closing_entry) = (Some(growing.flushed.1), None);
             self.index.is_due.store(growing.has_many_unflushed(), Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Completes the time index of a sealed segment in its file, without a sync.
+    pub(crate) fn write_time_index(&self) -> Result<()> {
+        let (times, at) = match &*self.index.entries.read() {
+            Index::Growing(growing) if !growing.is_synced().1 => (
+                growing.times.bytes().get(growing.flushed.1..).unwrap_or_default().to_vec(),
+                growing.flushed.1,
+            ),
+            _ => return Ok(()),
+        };
+        self.write_index(&name::time_index(self.base), &times, at)?;
+        if let Index::Growing(growing) = &mut *self.index.entries.write() {
+            (growing.flushed.1, growing.synced.1, growing.closing_entry) = (at + times.len(), None, None);
         }
         Ok(())
     }
@@ -506,7 +521,15 @@ impl Segment {
         // An incomplete index is not written, because the files cannot say that it is incomplete.
         if !self.index.damaged.load(Ordering::Acquire) {
             *self.index.entries.write() = Index::Growing(growing);
-            self.close_recovered_index();
+            if self.sync_equal_index().unwrap_or(false) {
+                self.index.lacks_files.store(false, Ordering::Release);
+                self.forget_index();
+            } else {
+                // A reader in another process may have maps of the old files.
+                self.remove_index_files();
+                self.close_index();
+                self.storage.sync_dir(&self.dir)?;
+            }
         }
         Ok(())
     }

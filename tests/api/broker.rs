@@ -244,6 +244,8 @@ fn transfers_that_would_lose_records_are_refused_and_change_nothing() {
         let disk = SimDisk::new(4);
         plant_broker(&disk, 3);
         let store = written(&disk, 4, Durability::Disk);
+        // This completes the indexes of closed segments.
+        store.topic("orders").unwrap().sync().unwrap();
         change(&disk);
         refused(&disk, || store.hand_to_broker("orders", BROKER), reason);
     };

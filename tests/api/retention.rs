@@ -871,11 +871,9 @@ fn on_a_full_disk_an_append_first_deletes_what_retention_allows() {
     let bench = Bench::new();
     let topic = bench.topic(TopicConfig::default().retention_bytes(10 * BATCH));
     append(&topic, 25, NOW);
-    // Zeros at the end of a file do not count, because the log removes them when it closes a segment.
+    // A full segment has no zeros after its data, whose removal would free space.
     let size = |disk: &SimDisk| -> u64 {
-        let used =
-            |bytes: Vec<u8>| bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
-        disk.files().iter().map(|file| used(disk.read_file(file).unwrap())).sum()
+        disk.files().iter().map(|file| disk.read_file(file).unwrap().len() as u64).sum()
     };
     // There is not one free byte.
     bench.disk.set_capacity(Some(size(&bench.disk)));
@@ -946,6 +944,8 @@ fn a_start_that_could_not_be_synced_is_not_used() {
         let topic = bench.topic(TopicConfig::default().retention_bytes(5 * BATCH));
         append(&topic, 15, NOW);
         bench.store.maintain().unwrap();
+        // Otherwise the fault would hit the indexes of the last closed segment.
+        topic.sync().unwrap();
         bench.disk.fail_nth(op, nth, FaultKind::Io, false);
         let error = bench.store.run_retention_now().unwrap_err();
         assert!(matches!(error.kind(), ErrorKind::Io { .. }), "{op:?}: {error}");

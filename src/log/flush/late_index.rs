@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - At most one segment waits, and it is small. Its `.log` is durable and has its final length.
-//! - Its index files have only what they had while it was active. Readers notice that, and build the rest in memory.
+//! - Its time index is written, and its offset index gets the last entries when that is synced. Readers in other
+//!   processes may have maps of these files, so they are never truncated.
 //! - The recovery point in the offset file stays inside it, so a recovery and a broker write the files again.
 //! - It is not deleted, compacted or linked before they are complete.
 
@@ -26,8 +27,12 @@ impl LateIndex {
     pub(super) fn add(&self, log: &Log, sealed: &[Arc<Segment>]) {
         for segment in sealed {
             self.close(log);
+            let can_wait = log.settings.on_disk()
+                && log.contiguous
+                && segment.written() <= LATE_BYTES_MAX
+                && segment.write_time_index().is_ok();
             *self.segment.lock() = Some(Arc::clone(segment));
-            if log.settings.on_disk() && log.contiguous && segment.written() <= LATE_BYTES_MAX {
+            if can_wait {
                 log.env.ask_for_offset_files();
             } else {
                 self.close(log);
