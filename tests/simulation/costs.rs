@@ -129,10 +129,10 @@ const OPENING: &[Axis] = &[Axis::Segments, Axis::Partitions];
 
 #[rustfmt::skip]
 const STEPS: &[Step] = &[
-    Step { name: "read", with: With::OpenAndClose, work: read, budget: [0, 170, 24], grows_with: OPENING },
-    Step { name: "README", with: With::OpenAndClose, work: readme, budget: [12, 240, 24], grows_with: OPENING },
-    Step { name: "event", with: With::OpenAndClose, work: event, budget: [7, 260, 24], grows_with: &[Axis::Partitions] },
-    Step { name: "first send", with: With::OpenAfterKill, work: |s| send(s, "t"), budget: [23, 450, 600], grows_with: OPENING },
+    Step { name: "read", with: With::OpenAndClose, work: read, budget: [0, 100, 24], grows_with: OPENING },
+    Step { name: "README", with: With::OpenAndClose, work: readme, budget: [12, 170, 24], grows_with: OPENING },
+    Step { name: "event", with: With::OpenAndClose, work: event, budget: [7, 170, 24], grows_with: &[Axis::Partitions] },
+    Step { name: "first send", with: With::OpenAfterKill, work: |s| send(s, "t"), budget: [22, 260, 600], grows_with: OPENING },
     // 8 of the syncs are for the second copy of the settings, which the event store needs.
     Step { name: "brief topic", with: With::Nothing, work: brief_topic, budget: [24, 70, 40], grows_with: &[] },
     Step { name: "trim", with: With::Nothing, work: trim, budget: [3, 10, 1], grows_with: &[] },
