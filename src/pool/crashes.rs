@@ -37,6 +37,8 @@ pub(super) struct Suspects {
 pub(super) struct CrashNotes {
     /// The handler has got no record from this offset on.
     handed_to: Offset,
+    /// The same, as the last committed note says.
+    noted_to: Offset,
     watched_to: Offset,
     suspects: Vec<Suspects>,
     /// The watched records that the handler has now, with its thread.
@@ -63,7 +65,7 @@ impl CrashNotes {
         };
         let watched_to = end().map_or(handed_to, |end| end.min(handed_to));
         let suspects = words.filter_map(range).filter(|suspects| suspects.first < watched_to).collect();
-        CrashNotes { handed_to: 0, watched_to, suspects, running: Vec::new(), is_written: true }
+        CrashNotes { watched_to, suspects, is_written: true, ..CrashNotes::default() }
     }
 
     pub(super) fn is_written(&self) -> bool {
@@ -78,7 +80,12 @@ impl CrashNotes {
 
     /// Returns `true` if a note must be written before the handler gets this record.
     pub(super) fn is_needed_for(&self, offset: Offset) -> bool {
-        offset < self.watched_to || offset >= self.handed_to
+        offset < self.watched_to || offset >= self.noted_to
+    }
+
+    /// Call this after the commit of a note. Until then, other threads cannot rely on it.
+    pub(super) fn set_committed(&mut self) {
+        self.noted_to = self.handed_to;
     }
 
     /// Notes that a thread hands a record with earlier `crashes` to the handler.
@@ -159,6 +166,15 @@ mod tests {
         ] {
             assert_eq!(CrashNotes::read(metadata, || Some(100)).crashes_of(1), 0, "{metadata:?}");
         }
+    }
+
+    #[test]
+    fn no_record_relies_on_a_note_that_another_thread_is_still_writing() {
+        let mut notes = CrashNotes::default();
+        notes.begin(0, 0, 0);
+        assert!(notes.is_needed_for(1));
+        notes.set_committed();
+        assert!(!notes.is_needed_for(1));
     }
 
     #[test]

@@ -117,10 +117,11 @@ pub(super) fn commit_notes(
     note: impl FnOnce(&mut Schedule) -> Vec<(TopicPartition, OffsetAndMetadata)>,
 ) {
     let _turn = context.committing.take();
-    let (offsets, member) = context.schedule(|schedule| (note(schedule), schedule.member.clone()));
+    let (noted, member) = context.schedule(|schedule| (note(schedule), schedule.member.clone()));
     let offsets =
-        Vec::from_iter(offsets.iter().map(|(name, offset)| (&*name.topic, name.partition, offset.clone())));
+        Vec::from_iter(noted.iter().map(|(name, offset)| (&*name.topic, name.partition, offset.clone())));
     if let Some(member) = member.filter(|_| !offsets.is_empty()) {
         context.report(Step::Commit, &member.commit_async(&offsets));
+        context.schedule(|schedule| noted.iter().for_each(|(name, _)| schedule.note_committed(name)));
     }
 }

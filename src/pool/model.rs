@@ -321,7 +321,7 @@ impl Run<'_> {
             self.end(call, task);
         }
         (0..PARTITIONS).for_each(|partition| _ = self.scheduler.schedule.leave(&name(partition)));
-        self.committed.extend(self.scheduler.schedule.to_commit(Commit::All));
+        self.committed.extend(self.scheduler.schedule.choose_offsets(Commit::All));
         for partition in 0..PARTITIONS {
             let last = self.committed.iter().rfind(|(other, _)| *other == name(partition));
             let last = last.map_or(0.into(), |(_, offset)| offset.clone());

@@ -324,7 +324,7 @@ fn commit(context: &PoolContext, consumer: &mut Consumer, only: Option<&[TopicPa
         Some(_) if context.signal().result().is_err() => Commit::Idle,
         Some(_) => Commit::IdleOrLeft,
     };
-    let mut offsets = context.schedule(|schedule| schedule.to_commit(which()));
+    let mut offsets = context.schedule(|schedule| schedule.choose_offsets(which()));
     offsets.retain(|(name, _)| only.is_none_or(|only| only.contains(name)));
     for (name, offset) in &mut offsets {
         let Some(word) = context.schedule(|schedule| schedule.word_to_store(name, offset.offset)) else {

@@ -79,16 +79,16 @@ fn done_is_the_lowest_offset_that_is_not_done() {
         finish(&mut schedule, task);
         assert_eq!(done(&schedule, 0), Some(0), "the first is in hand");
     }
-    assert_eq!(schedule.to_commit(Commit::All)[0].1.offset, 0, "only its note is new");
+    assert_eq!(schedule.choose_offsets(Commit::All)[0].1.offset, 0, "only its note is new");
     schedule.committed(&name(0), 0);
-    assert_eq!(schedule.to_commit(Commit::All), []);
+    assert_eq!(schedule.choose_offsets(Commit::All), []);
     finish(&mut schedule, first);
-    assert_eq!(schedule.to_commit(Commit::All), [(name(0), 4.into())]);
+    assert_eq!(schedule.choose_offsets(Commit::All), [(name(0), 4.into())]);
     // The log may continue with entries that consumers never see, such as transaction markers.
     schedule.read_up_to(&name(0), 7);
-    assert_eq!(schedule.to_commit(Commit::All), [(name(0), 7.into())]);
+    assert_eq!(schedule.choose_offsets(Commit::All), [(name(0), 7.into())]);
     schedule.committed(&name(0), 7);
-    assert_eq!(schedule.to_commit(Commit::All), []);
+    assert_eq!(schedule.choose_offsets(Commit::All), []);
 }
 
 #[test]
@@ -105,7 +105,7 @@ fn finishing_a_record_of_a_revoked_partition_changes_nothing() {
     // The partition is assigned again, from its committed offset.
     schedule.assign(&name(0), Some(0), None);
     finish(&mut schedule, task);
-    assert_eq!((done(&schedule, 0), schedule.to_commit(Commit::All)), (Some(0), vec![]));
+    assert_eq!((done(&schedule, 0), schedule.choose_offsets(Commit::All)), (Some(0), vec![]));
     add(&mut schedule, &records, 0, 0..4);
     assert_eq!(offset(&schedule.take(Duration::ZERO, Choice::Any).unwrap()), 0);
 }
@@ -121,7 +121,7 @@ fn a_record_being_handled_at_a_revocation_counts_until_the_partition_is_forgotte
     assert_eq!(schedule.leave(&name(0)), 1);
     finish(&mut schedule, task);
     assert_eq!(schedule.leave(&name(0)), 0);
-    assert_eq!(schedule.to_commit(Commit::All), [(name(0), 1.into())]);
+    assert_eq!(schedule.choose_offsets(Commit::All), [(name(0), 1.into())]);
 }
 
 #[test]

@@ -59,7 +59,10 @@ impl Schedule {
 
     /// Returns the offsets that are done and not yet committed, and those whose notes change because their partition is
     /// given back or later records are done.
-    pub(in crate::pool) fn to_commit(&mut self, which: Commit) -> Vec<(TopicPartition, OffsetAndMetadata)> {
+    pub(in crate::pool) fn choose_offsets(
+        &mut self,
+        which: Commit,
+    ) -> Vec<(TopicPartition, OffsetAndMetadata)> {
         self.partitions.values_mut().for_each(|progress| progress.finished.chosen = progress.finished.now);
         let done = |progress: &PartitionState| {
             let ends_note = progress.leaving && progress.notes.as_ref().is_some_and(CrashNotes::is_written);
@@ -124,6 +127,13 @@ impl Schedule {
         task: &Task,
     ) -> Vec<(TopicPartition, OffsetAndMetadata)> {
         self.note(task, |notes, _| notes.end(thread))
+    }
+
+    /// See [`CrashNotes::set_committed`].
+    pub(in crate::pool) fn note_committed(&mut self, name: &TopicPartition) {
+        if let Some(notes) = self.progress(name).and_then(|progress| progress.notes.as_mut()) {
+            notes.set_committed();
+        }
     }
 
     fn note(
