@@ -1,5 +1,6 @@
-//! A pool of threads that are started when there is work, and end when there was none for a while. They are kept
-//! that long because starting a thread takes about as long as a sync, and allocators keep memory for each new one.
+//! A pool of threads that are started when there is work, and end when fewer have been enough for a while. They are
+//! kept that long because starting a thread takes about as long as a sync. They end because allocators keep memory for
+//! each thread.
 //!
 //! Invariant: work is queued only while the pool has a thread, and no thread ends while work is queued.
 
@@ -7,7 +8,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
 
@@ -18,19 +19,43 @@ use crate::error::{ErrorKind, Result};
 
 pub(super) const IDLE: Duration = Duration::from_secs(10);
 
+/// See [`ThreadPool::for_each_on_few`].
+const ITEMS_PER_THREAD: usize = 8;
+
 #[derive(Debug)]
 pub(crate) struct ThreadPool {
     name: &'static str,
     sender: Sender<Arc<dyn Task>>,
     receiver: Receiver<Arc<dyn Task>>,
-    /// The number of threads. They outlive their store, so this is no lock of `parking_lot`: see [`Process`].
-    threads: Arc<Mutex<usize>>,
+    /// The threads outlive their store, so this is no lock of `parking_lot`: see [`Process`].
+    threads: Arc<Mutex<Threads>>,
     /// How many functions of [`ThreadPool::call`] have not returned.
     calls: Arc<AtomicUsize>,
     process: Process,
     threads_max: usize,
-    /// A thread ends after it had nothing to do for this long.
+    /// A thread ends after it was not needed for this long.
     idle: Duration,
+}
+
+#[derive(Debug, Default)]
+struct Threads {
+    count: usize,
+    /// When a caller last asked for all of them. They take turns, so a little work would keep each from being idle.
+    all_needed_at: Option<Instant>,
+}
+
+impl Threads {
+    /// Notes that a caller has work for this many threads. Returns true if there are fewer.
+    fn ask_for(&mut self, wanted: usize) -> bool {
+        if wanted >= self.count {
+            self.all_needed_at = Some(Instant::now());
+        }
+        wanted > self.count
+    }
+
+    fn have_spare(&self, idle: Duration) -> bool {
+        self.count > 1 && self.all_needed_at.is_none_or(|at| at.elapsed() >= idle)
+    }
 }
 
 /// Work for a thread of a pool.
@@ -59,7 +84,25 @@ impl ThreadPool {
         items: Vec<T>,
         f: impl Fn(&T) -> Result<()> + Send + Sync + 'static,
     ) -> Result<()> {
-        let others = extra_threads(self.threads_max, items.len());
+        self.for_each_on(items.len(), items, f)
+    }
+
+    /// The same with a thread for several items, for work that is repeated in the background.
+    pub(crate) fn for_each_on_few<T: Send + 'static>(
+        &self,
+        items: Vec<T>,
+        f: impl Fn(&T) -> Result<()> + Send + Sync + 'static,
+    ) -> Result<()> {
+        self.for_each_on(items.len().div_ceil(ITEMS_PER_THREAD), items, f)
+    }
+
+    fn for_each_on<T: Send + 'static>(
+        &self,
+        threads: usize,
+        items: Vec<T>,
+        f: impl Fn(&T) -> Result<()> + Send + Sync + 'static,
+    ) -> Result<()> {
+        let others = extra_threads(self.threads_max, threads);
         let round = Arc::new(ParallelFor::new(items, f));
         for _ in 0..others {
             self.send(Arc::clone(&round) as Arc<dyn Task>, others);
@@ -99,8 +142,8 @@ impl ThreadPool {
             return ThreadPool::new(self.name, 0).call(function);
         }
         let mut threads = lock(&self.threads);
-        if *threads <= self.calls.load(Ordering::SeqCst) {
-            self.add_thread(&mut threads)?;
+        if threads.ask_for(self.calls.load(Ordering::SeqCst) + 1) {
+            self.add_thread(&mut threads.count)?;
         }
         self.calls.fetch_add(1, Ordering::SeqCst);
         let ((running, ended), calls) = (bounded(0), Arc::clone(&self.calls));
@@ -111,14 +154,14 @@ impl ThreadPool {
     /// Returns `false` if there is no thread to do the work.
     fn send(&self, work: Arc<dyn Task>, wanted: usize) -> bool {
         let mut threads = lock(&self.threads);
-        if *threads < wanted && has_room_for_thread() {
+        if threads.ask_for(wanted) && has_room_for_thread() {
             // Without a further thread, the others and the caller do more.
-            let _ = self.add_thread(&mut threads);
+            let _ = self.add_thread(&mut threads.count);
         }
-        if *threads > 0 {
+        if threads.count > 0 {
             self.queue(work);
         }
-        *threads > 0
+        threads.count > 0
     }
 
     fn queue(&self, work: Arc<dyn Task>) {
@@ -134,10 +177,13 @@ impl ThreadPool {
                 while let Ok(work) = receiver.recv_timeout(idle) {
                     // After a panic the thread goes on, because more work may be queued.
                     drop(catch_unwind(AssertUnwindSafe(|| work.run())));
+                    if lock(&threads).have_spare(idle) {
+                        break;
+                    }
                 }
                 let mut threads = lock(&threads);
                 if receiver.is_empty() {
-                    *threads -= 1;
+                    threads.count -= 1;
                     return;
                 }
             }
@@ -260,7 +306,7 @@ mod tests {
             let hanging = pool.call(Box::new(move || released.recv().unwrap())).unwrap();
             for number in 0..500 {
                 let call = pool.call(Box::new(move || assert_ne!(number, 7, "this call panics")));
-                assert!(call.unwrap().ends_within(HANG) && *lock(&pool.threads) <= 2);
+                assert!(call.unwrap().ends_within(HANG) && lock(&pool.threads).count <= 2);
             }
             assert!(!hanging.ends_within(Duration::ZERO));
             release.send(()).unwrap();
@@ -288,8 +334,25 @@ mod tests {
                     Ok(())
                 })
                 .unwrap();
-            assert_eq!(*lock(&extra_threads.threads), 3);
+            assert_eq!(lock(&extra_threads.threads).count, 3);
         }
+    }
+
+    #[test]
+    fn a_little_work_does_not_keep_the_threads_of_a_large_call() {
+        let pool = ThreadPool { idle: Duration::from_secs(3_600), ..ThreadPool::new("test", 16) };
+        pool.for_each_on_few(vec![(); 20], |()| Ok(())).unwrap();
+        assert_eq!(lock(&pool.threads).count, 2);
+        pool.for_each(vec![(); 20], |()| Ok(())).unwrap();
+        assert_eq!(lock(&pool.threads).count, 15);
+        lock(&pool.threads).all_needed_at = None;
+        let has_shrunk = (0..1_000_000).any(|_| {
+            let (tell, told) = unbounded();
+            assert!(pool.start(Arc::new(Signal(tell))));
+            told.recv().unwrap();
+            lock(&pool.threads).count <= 1
+        });
+        assert!(has_shrunk);
     }
 
     #[test]

@@ -56,7 +56,7 @@ impl Checkpointer<'_> {
         // Syncing all logs together is much faster than one after the other. `PendingSnapshot::finish` returns the
         // errors.
         logs.retain(|log| !log.is_synced(log.log_end()));
-        let _ = self.env.pool.for_each(logs, |log| log.sync_all());
+        let _ = self.env.pool.for_each_on_few(logs, |log| log.sync_all());
         let finish = |pending: Vec<Result<PendingSnapshot>>| {
             pending.into_iter().map(|pending| pending?.finish()).collect()
         };
