@@ -28,15 +28,25 @@ fn subdirs(dir: &Path) -> Vec<PathBuf> {
     dirs
 }
 
-/// Returns true if a closed segment has records after the offset in this line of `cleaner-offset-checkpoint`. Otherwise
-/// Kafka's cleaner does nothing, while logstead removes the tombstones and markers that are due. Without the line, both
-/// clean the whole partition.
-fn leaves_dirty_segment(dir: &Path, line: &str) -> bool {
-    let [topic, partition, offset] = Vec::from_iter(line.split(' '))[..] else { panic!("{line}") };
-    let files = std::fs::read_dir(dir.join(format!("{topic}-{partition}"))).unwrap();
-    let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
-    let active = names.filter_map(|name| name.strip_suffix(".log")?.parse::<i64>().ok()).max();
-    active > offset.parse().ok()
+/// Runs Kafka's cleaner on a copy of `source`.
+///
+/// It does nothing if it can reach no record after a partition's offset in `cleaner-offset-checkpoint`, while logstead
+/// removes the tombstones and markers that are due. So these offsets are removed from `source`, and both clean the
+/// whole partition.
+fn compact_with_kafka(oracle: &Oracle, source: &Path, copy: &Path) {
+    // logstead gets no lag either. For an empty segment, Kafka would compare it with the time of the file.
+    let args = ["compact", "--config", "cleanup.policy=compact", "--config", "min.compaction.lag.ms=0"];
+    let run = || oracle.ask(args, &[source.to_owned(), copy.to_owned()]);
+    run();
+    let files = [source, copy].map(|dir| dir.join("cleaner-offset-checkpoint"));
+    let [before, after] = files.each_ref().map(|file| std::fs::read_to_string(file).unwrap());
+    let (unmoved, moved): (Vec<_>, Vec<_>) =
+        before.split_inclusive('\n').skip(2).partition(|line| after.contains(&format!("\n{line}")));
+    if !unmoved.is_empty() {
+        std::fs::write(&files[0], format!("0\n{}\n{}", moved.len(), moved.concat())).unwrap();
+        std::fs::remove_dir_all(copy).unwrap();
+        run();
+    }
 }
 
 /// Merges directories and their settings into one.
@@ -57,9 +67,7 @@ fn merge(dirs: &[PathBuf], to: &Path) -> Value {
         }
         for name in CHECKPOINTS {
             let text = std::fs::read_to_string(dir.join(name)).unwrap_or_default();
-            let is_used =
-                |line: &&str| name != "cleaner-offset-checkpoint" || leaves_dirty_segment(dir, line);
-            let lines = text.lines().skip(2).filter(is_used).map(|line| format!("d{i}.{line}\n"));
+            let lines = text.lines().skip(2).map(|line| format!("d{i}.{line}\n"));
             checkpoints.entry(name).or_default().extend(lines);
         }
     }
@@ -144,9 +152,9 @@ fn leave_out_ends_of_passes(their: &mut Vec<Value>, our: &[Value]) {
 fn compare(oracle: &Oracle, dirs: &[PathBuf], home: &Path) {
     let (source, ours, theirs) = (home.join("source"), home.join("ours"), home.join("theirs"));
     let settings = merge(dirs, &source);
+    compact_with_kafka(oracle, &source, &theirs);
     copy_dir(&source, &ours);
     std::fs::copy(source.with_extension("oracle.json"), ours.with_extension("oracle.json")).unwrap();
-    oracle.ask(["compact", "--config", "cleanup.policy=compact"], &[source.clone(), theirs.clone()]);
     compact(&ours, &settings);
 
     let starts = std::fs::read_to_string(source.join("log-start-offset-checkpoint")).unwrap();
