@@ -8,10 +8,11 @@ use super::{Entry, Head, Mark, Run};
 use crate::error::{ErrorKind, Result};
 use crate::storage::{File, Open, Storage};
 use crate::sync::Arc;
+use crate::sys::MappedArray;
 use crate::types::Offset;
 
-/// How many bytes a merge writes at once. A multiple of the size of a block.
-const BUFFER_BYTES: usize = 256 * 1024;
+/// How many bytes a merge collects before it writes whole blocks.
+const BUFFER_BYTES: usize = 64 * 1024;
 
 /// How many entries of each run a merge reads at once.
 const PIECE: usize = 1024;
@@ -34,7 +35,11 @@ impl Output {
 
     fn put(&mut self, bytes: &[u8]) -> Result<()> {
         self.buffer.extend_from_slice(bytes);
-        if self.buffer.len() >= BUFFER_BYTES { self.flush(BUFFER_BYTES) } else { Ok(()) }
+        if self.buffer.len() >= BUFFER_BYTES {
+            self.flush(self.buffer.len() / BLOCK_BYTES * BLOCK_BYTES)
+        } else {
+            Ok(())
+        }
     }
 
     fn flush(&mut self, len: usize) -> Result<()> {
@@ -235,7 +240,7 @@ fn number(hash: u64, delta: i64) -> u64 {
 struct Input<'r> {
     run: &'r Run,
     /// The number of entries before each bucket.
-    starts: Vec<u32>,
+    starts: MappedArray<u32>,
     /// The difference between the first offsets of this run and of the merged one.
     shift: u64,
     next: usize,

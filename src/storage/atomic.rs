@@ -70,7 +70,7 @@ pub(crate) fn remove_if_there(storage: &dyn Storage, path: &Path) -> Result<bool
 
 /// Copies the bytes in `range` to the same position in another file. It is an error if some are missing.
 pub(crate) fn copy_range(from: &dyn File, to: &dyn File, range: Range<u64>, path: &Path) -> Result<()> {
-    const PIECE_BYTES: u64 = 1 << 20;
+    const PIECE_BYTES: u64 = 128 << 10;
     let mut at = range.start;
     let mut piece = vec![0; usize::try_from(PIECE_BYTES.min(range.end.saturating_sub(at))).unwrap_or(0)];
     let mut pass = super::ReadOnce::begin(from, range.clone());
