@@ -37,8 +37,9 @@ const UNINDEXED_BYTES_MAX: u64 = 16 << 20;
 pub(super) struct RestartPoints {
     /// The base of the segment with the last point, and its position there.
     last: (Offset, u64),
-    /// The state for the next point, until its records are synced.
-    waiting: Option<Box<ProducerState>>,
+    /// The first and the last state whose records are not synced yet. A sync beside a busy writer reaches only the
+    /// first, and the last one is near the end when the writer stops.
+    waiting: Vec<ProducerState>,
     /// The bytes of the syncs since the last point that has written the index.
     unindexed_bytes: u64,
 }
@@ -54,8 +55,10 @@ impl Producers {
         let RestartPoints { last, waiting, .. } = &mut known.restart;
         let is_same_segment = last.0 == active.base();
         let is_due = position >= if is_same_segment { last.1 } else { 0 } + self.interval_bytes();
-        if is_due && self.contiguous && !(is_same_segment && waiting.is_some()) {
-            (*last, *waiting) = ((active.base(), position), known.state.clone().map(Box::new));
+        if is_due && self.contiguous {
+            *last = (active.base(), position);
+            waiting.truncate(usize::from(is_same_segment));
+            waiting.extend(known.state.clone());
             self.has_restart_point.store(true, Ordering::Release);
         }
     }
@@ -68,8 +71,9 @@ impl Producers {
         let synced = self.ends.recovery_point().min(self.ends.high_watermark());
         let (state, with_index) = {
             let RestartPoints { waiting, unindexed_bytes, .. } = &mut self.known.lock().restart;
-            let state = waiting.take_if(|state| state.end() <= synced);
-            self.has_restart_point.store(waiting.is_some(), Ordering::Release);
+            let reached = waiting.partition_point(|state| state.end() <= synced);
+            let state = waiting.drain(..reached).next_back();
+            self.has_restart_point.store(!waiting.is_empty(), Ordering::Release);
             *unindexed_bytes += bytes;
             let with_index = bytes < INTERVAL_BYTES || *unindexed_bytes >= UNINDEXED_BYTES_MAX;
             if with_index && state.is_some() {
