@@ -264,6 +264,19 @@ fn each_row_of_a_random_table_is_stored_or_the_table_is_refused() {
 }
 
 #[test]
+fn a_table_with_a_broken_row_is_not_the_title_of_its_last_rows() {
+    let shell = Shell::new();
+    shell.file("a.csv", "Stock\n\nid;name\n1;nuts\n\"a\" b\n\n2;figs|dates\n3;salt|pepper\n");
+    let ran = shell.run(&words("write t a.csv --create"));
+    assert!(
+        ran.code == 1 && ran.err.contains("--skip-lines 2 ") && !shell.store().exists(),
+        "{}{}",
+        ran.out,
+        ran.err
+    );
+}
+
+#[test]
 fn rows_of_units_dashes_and_totals_are_stored_with_a_warning_that_names_their_lines() {
     let shell = Shell::new();
     shell.good(&["create", "t"]);

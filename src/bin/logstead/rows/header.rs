@@ -251,11 +251,20 @@ fn by_shape<'s>(splits: &'s [Split], reading: &Reading) -> Result<Start<'s>, Ref
     }
     let lower = splits.iter().filter_map(|split| Start::first(split, reading, |row| row.filled() > 1));
     let lower: Vec<Start<'_>> = lower.collect();
-    let certain: Vec<Start<'_>> = lower.iter().copied().filter(Start::is_below_title).collect();
+    // Lines that cannot be split are no title if another separator makes a table of them.
+    let is_in_table = |start: &Start<'_>| {
+        let has_row =
+            |other: &Start<'_>| other.below.first().is_some_and(|row| row.fields.len() >= other.width);
+        start.above.iter().any(|row| row.fault.is_some())
+            && lower.iter().any(|other| other.row.end < start.row.line && has_row(other))
+    };
+    let certain =
+        Vec::from_iter(lower.iter().copied().filter(|start| start.is_below_title() && !is_in_table(start)));
     if let Some(start) = choose(&certain, reading)? {
         return Ok(start);
     }
-    if let Some(start) = lower.iter().min_by_key(|start| (!start.fits(), start.row.line)) {
+    if let Some(start) = lower.iter().min_by_key(|start| (is_in_table(start), !start.fits(), start.row.line))
+    {
         return Err(
             start.unsure(", or --separator with a character that no row has, if the table has one column")
         );
