@@ -291,16 +291,20 @@ fn a_large_store_recovers_exactly_the_partitions_that_have_changed() -> Result<(
 #[test]
 fn the_restart_point_is_near_the_end_after_one_large_sync() -> Result<()> {
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::options().maintenance(logstead::Maintenance::Manual).open(dir.path())?;
+    let store = Store::options().maintenance(Maintenance::Manual).open(dir.path())?;
     let topic =
         store.create_topic("t", TopicConfig::keep_all().durability(logstead::Durability::PageCache))?;
     let value = vec![7; 512 << 10];
     for _ in 0..26 {
-        topic.partition(0)?.append([Record::to("t").value(&value)], None, logstead::Acks::Leader)?;
+        topic.partition(0)?.append([Record::to("t").value(&value)], None, Acks::Leader)?;
     }
     topic.sync()?;
     let point = std::fs::read(dir.path().join("t-0/logstead-restart")).unwrap();
     assert!(i64::from_be_bytes(point[4..12].try_into().unwrap()) >= 24);
+    topic.partition(0)?.append([Record::to("t").value("v")], None, Acks::Leader)?;
+    topic.sync()?;
+    let index = std::fs::read(dir.path().join("t-0/00000000000000000000.index")).unwrap();
+    assert!(index.len() >= 24 * 8);
     Ok(())
 }
 

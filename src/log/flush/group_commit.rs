@@ -239,8 +239,10 @@ impl Log {
             self.flush.times.add(took);
         }
         self.flush.late_index.add(self, &covered.sealed);
-        // The index of the active segment is only a hint.
-        also.into_iter().for_each(|active| drop(active.flush_index(false)));
+        // The index of the active segment is only a hint. If a restart point waits, that decides when it is written.
+        if !self.producers.has_restart_point() {
+            also.into_iter().for_each(|active| drop(active.flush_index(false)));
+        }
         drop(one_at_a_time);
         // Without the active segment nothing is committed, even if the topic has just become a `Disk` topic.
         let commits = active_too && self.settings.on_disk();

@@ -192,8 +192,13 @@ impl Watcher {
     }
 
     /// Returns true if so many logs in this directory can become quiet.
-    pub(crate) fn finds_quiet_logs(&self, dir: &Path, logs: usize) -> bool {
+    fn finds_quiet_logs(&self, dir: &Path, logs: usize) -> bool {
         logs > CHECKED_MAX && !self.has_no_thread() && self.watch().reports_all(dir)
+    }
+
+    /// Returns true if [`Watcher::refresh_changed`] checks only a few of so many logs.
+    pub(crate) fn finds_changes_cheaply(&self, dir: &Path, logs: usize) -> bool {
+        logs <= CHECKED_MAX || self.finds_quiet_logs(dir, logs)
     }
 
     /// Returns logs that have taken over all that their writer did before this call. They stay watched while this is
@@ -209,11 +214,13 @@ impl Watcher {
         (has_any && !self.watch().has_reports()).then(|| Arc::clone(&self.state.lock().quiet))
     }
 
-    /// Refreshes the logs that are not quiet, and watches them.
+    /// Refreshes the logs that are not quiet, and watches them if there are many.
     pub(crate) fn refresh_changed(self: &Arc<Self>, logs: &[Arc<Log>]) -> Result<()> {
         let quiet = self.quiet_logs().unwrap_or_default();
         logs.iter().filter(|log| !quiet.contains(log)).try_for_each(|log| {
-            self.announce(log);
+            if logs.len() > CHECKED_MAX {
+                self.announce(log);
+            }
             log.follower().map_or(Ok(()), |follower| follower.refresh_within(Duration::ZERO))
         })
     }

@@ -57,7 +57,7 @@ pub(crate) struct Producers {
     ready: AtomicBool,
     /// Set if recovery had no space for the active segment's index of aborted transactions.
     lacks_aborted: AtomicBool,
-    /// Whether a restart point waits for a sync.
+    /// Whether a restart point, or the index for one, waits for a sync.
     has_restart_point: AtomicBool,
 }
 

@@ -31,7 +31,10 @@ const INTERVAL_BYTES: u64 = 4 << 20;
 const TEST_INTERVAL_BYTES: u64 = 512;
 
 /// How many bytes a bulk load writes before a point syncs the index. Doing so at each point would double its syncs.
-const UNINDEXED_BYTES_MAX: u64 = 16 << 20;
+const UNINDEXED_BYTES_MAX: u64 = 20 << 20;
+
+/// A sync of about a producer's whole buffer belongs to a bulk load. The first smaller one also writes the index.
+const BULK_SYNC_BYTES: u64 = 7 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct RestartPoints {
@@ -73,17 +76,19 @@ impl Producers {
             let RestartPoints { waiting, unindexed_bytes, .. } = &mut self.known.lock().restart;
             let reached = waiting.partition_point(|state| state.end() <= synced);
             let state = waiting.drain(..reached).next_back();
-            self.has_restart_point.store(!waiting.is_empty(), Ordering::Release);
-            *unindexed_bytes += bytes;
-            let with_index = bytes < INTERVAL_BYTES || *unindexed_bytes >= UNINDEXED_BYTES_MAX;
-            if with_index && state.is_some() {
-                *unindexed_bytes = 0;
-            }
+            let lags = state.is_some() || *unindexed_bytes > 0;
+            let lag = if lags { *unindexed_bytes + bytes } else { 0 };
+            let with_index = lags && (bytes < BULK_SYNC_BYTES || lag >= UNINDEXED_BYTES_MAX);
+            *unindexed_bytes = if with_index { 0 } else { lag };
+            self.has_restart_point.store(!waiting.is_empty() || *unindexed_bytes > 0, Ordering::Release);
             (state, with_index)
         };
-        if let (Some(state), Some(active)) = (state, self.segments.last()) {
-            // Recovery reads from the last entry of the index on. After an error here it only reads more.
-            let _ = active.flush_index(with_index).and_then(|()| self.store_point(&active, &state));
+        // Recovery reads from the last entry of the index on. After an error here it only reads more.
+        if let Some(active) = self.segments.last()
+            && (!with_index || active.flush_index(true).is_ok())
+            && let Some(state) = state
+        {
+            let _ = self.store_point(&active, &state);
         }
     }
 

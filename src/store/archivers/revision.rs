@@ -34,7 +34,7 @@ struct Writer {
 }
 
 impl StoreInner {
-    /// Returns `None` if a change could go unnoticed, or if a cut is cheap anyway.
+    /// Returns `None` if a change could go unnoticed, or if a cut is as cheap.
     pub(super) fn revision(&self, before: Option<&Revision>) -> Option<Revision> {
         let writer = self.env.is_read_only().then(|| self.writer());
         if let Some(watcher) = self.env.watcher() {
@@ -42,7 +42,7 @@ impl StoreInner {
                 self.follow_topics(None).ok()?;
             }
             let partitions = self.topics.sorted().iter().map(|topic| topic.partitions() as usize).sum();
-            watcher.finds_quiet_logs(&self.env.root, partitions).then_some(())?;
+            watcher.finds_changes_cheaply(&self.env.root, partitions).then_some(())?;
         }
         let (topics, mut logs) = (self.topics.sorted(), Vec::new());
         for topic in &topics {
@@ -73,6 +73,32 @@ impl StoreInner {
         Writer {
             may_run: storage.may_be_locked(&root.join(LOCK_FILE)),
             files: [catalog::FILE_NAME, names::FILE_NAME].map(stamp),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Record, Store, TopicConfig};
+
+    #[test]
+    fn a_read_only_store_with_few_partitions_has_a_new_revision_only_after_a_change() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
+        store.create_topic("t", TopicConfig::keep_all()).unwrap();
+        let outside = Store::open_read_only(dir.path()).unwrap();
+        let changes: [&dyn Fn(); 5] = [
+            &|| _ = store.producer().unwrap().send_all([Record::to("t").value("v"); 2]).unwrap(),
+            &|| _ = store.delete_records("t", 0, 1).unwrap(),
+            &|| _ = store.create_topic("u", TopicConfig::keep_all()).unwrap(),
+            &|| store.update_topic("u", TopicConfig::default().partitions(2)).unwrap(),
+            &|| store.delete_topic("u").unwrap(),
+        ];
+        for (number, change) in changes.iter().enumerate() {
+            let before = outside.shared().revision(None);
+            assert!(before.is_some() && outside.shared().revision(before.as_ref()) == before, "{number}");
+            change();
+            assert!(outside.shared().revision(before.as_ref()) != before, "{number}");
         }
     }
 }
