@@ -37,7 +37,7 @@ pub(super) struct Suspects {
 pub(super) struct CrashNotes {
     /// The handler has got no record from this offset on.
     handed_to: Offset,
-    /// The same, as the last committed note says.
+    /// The value of `handed_to` at the last commit of a note.
     noted_to: Offset,
     watched_to: Offset,
     suspects: Vec<Suspects>,

@@ -40,7 +40,8 @@ pub(crate) struct ThreadPool {
 #[derive(Debug, Default)]
 struct Threads {
     count: usize,
-    /// When a caller last asked for all of them. They take turns, so a little work would keep each from being idle.
+    /// When a caller last needed all threads. An idle timeout per thread is not enough: the threads receive tasks in
+    /// turn, so even a light load resets every timeout.
     all_needed_at: Option<Instant>,
 }
 
@@ -87,7 +88,7 @@ impl ThreadPool {
         self.for_each_on(items.len(), items, f)
     }
 
-    /// The same with a thread for several items, for work that is repeated in the background.
+    /// Like [`ThreadPool::for_each`], but uses one thread per [`ITEMS_PER_THREAD`] items. Use it for periodic work.
     pub(crate) fn for_each_on_few<T: Send + 'static>(
         &self,
         items: Vec<T>,

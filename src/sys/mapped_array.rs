@@ -28,7 +28,8 @@ impl<T: Copy> MappedArray<T> {
         };
         let (first, mut len) = (map.as_mut_ptr().cast::<T>(), 0);
         for item in items.take(capacity) {
-            // SAFETY: the map begins at a page, and has room for `capacity` items.
+            // SAFETY: `first` is page-aligned, so it is aligned for `T`. The write is in bounds, because the
+            // map holds `capacity` items and `len < capacity`.
             unsafe { first.add(len).write(item) };
             len += 1;
         }

@@ -34,7 +34,8 @@ fn subdirs(dir: &Path) -> Vec<PathBuf> {
 /// removes the tombstones and markers that are due. So these offsets are removed from `source`, and both clean the
 /// whole partition.
 fn compact_with_kafka(oracle: &Oracle, source: &Path, copy: &Path) {
-    // logstead gets no lag either. For an empty segment, Kafka would compare it with the time of the file.
+    // Both cleaners run without a compaction lag. With a lag, Kafka takes the age of an empty segment from the file's
+    // modification time, and stops there.
     let args = ["compact", "--config", "cleanup.policy=compact", "--config", "min.compaction.lag.ms=0"];
     let run = || oracle.ask(args, &[source.to_owned(), copy.to_owned()]);
     run();

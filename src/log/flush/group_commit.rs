@@ -239,7 +239,8 @@ impl Log {
             self.flush.times.add(took);
         }
         self.flush.late_index.add(self, &covered.sealed);
-        // The index of the active segment is only a hint. If a restart point waits, that decides when it is written.
+        // The index of the active segment is only a hint. While a restart point is pending,
+        // `write_restart_point` writes the index instead.
         if !self.producers.has_restart_point() {
             also.into_iter().for_each(|active| drop(active.flush_index(false)));
         }

@@ -196,7 +196,7 @@ impl Watcher {
         logs > CHECKED_MAX && !self.has_no_thread() && self.watch().reports_all(dir)
     }
 
-    /// Returns true if [`Watcher::refresh_changed`] checks only a few of so many logs.
+    /// Returns true if [`Watcher::refresh_changed`] is cheap: there are few logs, or it can skip the quiet ones.
     pub(crate) fn finds_changes_cheaply(&self, dir: &Path, logs: usize) -> bool {
         logs <= CHECKED_MAX || self.finds_quiet_logs(dir, logs)
     }

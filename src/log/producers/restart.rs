@@ -33,7 +33,8 @@ const TEST_INTERVAL_BYTES: u64 = 512;
 /// How many bytes a bulk load writes before a point syncs the index. Doing so at each point would double its syncs.
 const UNINDEXED_BYTES_MAX: u64 = 20 << 20;
 
-/// A sync of about a producer's whole buffer belongs to a bulk load. The first smaller one also writes the index.
+/// A sync of at least this many bytes counts as part of a bulk load, and may delay the write of the index. The value
+/// is slightly below a producer's default `buffer.memory`.
 const BULK_SYNC_BYTES: u64 = 7 << 20;
 
 #[derive(Debug, Default)]
