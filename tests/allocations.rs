@@ -17,8 +17,10 @@ struct Counting;
 
 static ALLOCATIONS: AtomicU64 = AtomicU64::new(0);
 static ALLOCATED_BYTES: AtomicU64 = AtomicU64::new(0);
+static LARGEST_BYTES: AtomicU64 = AtomicU64::new(0);
 
 fn count(bytes: usize) {
+    LARGEST_BYTES.fetch_max(bytes as u64, Ordering::Relaxed);
     ALLOCATIONS.fetch_add(1, Ordering::Relaxed);
     ALLOCATED_BYTES.fetch_add(bytes as u64, Ordering::Relaxed);
 }
@@ -145,6 +147,25 @@ fn a_small_batch_gets_a_small_buffer() {
     let bytes = (ALLOCATED_BYTES.load(Ordering::Relaxed) - before) / PARTITIONS as u64;
     println!("{allocations} allocations for {PARTITIONS} batches, and {bytes} bytes for each");
     assert!(bytes < 4_096, "{bytes} bytes for each batch");
+}
+
+/// The allocator would keep such blocks after they are freed, and the process would grow.
+#[test]
+fn an_index_by_key_takes_no_large_block_from_the_allocator() {
+    let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::options().maintenance(logstead::Maintenance::Manual).open(dir.path()).unwrap();
+    let config = TopicConfig::keep_all().index_keys(true).durability(Durability::PageCache);
+    let (topic, producer) = (store.create_topic("t", config).unwrap(), store.producer().unwrap());
+    // The first 65,536 entries are written to a file.
+    for round in 0..70 {
+        let keys = Vec::from_iter((0..1_000).map(|number| format!("{round}-{number}")));
+        producer.send_all(keys.iter().map(|key| Record::to(&topic).key(key).value("v"))).unwrap();
+        LARGEST_BYTES.store(0, Ordering::Relaxed);
+        assert!(topic.last_of(&keys[0]).unwrap().is_some());
+        let largest = LARGEST_BYTES.load(Ordering::Relaxed);
+        assert!(largest < 128 << 10, "{largest} bytes in round {round}");
+    }
 }
 
 #[test]

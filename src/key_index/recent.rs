@@ -8,6 +8,7 @@
 use std::ops::Range;
 
 use super::Entry;
+use crate::sys::MappedVec;
 use crate::types::Offset;
 
 #[derive(Clone, Copy, Debug)]
@@ -34,16 +35,16 @@ pub(crate) struct Recent {
     from: Offset,
     /// One past the last offset that is covered.
     to: Offset,
-    links: Vec<Link>,
+    links: MappedVec<Link>,
     /// How many of them are in the chains.
     linked: usize,
     /// A hash table with the number of the last entry of each hash, plus one. At most half of it is used.
-    last: Vec<u32>,
+    last: MappedVec<u32>,
 }
 
 impl Recent {
     pub(crate) fn new(from: Offset) -> Self {
-        Recent { from, to: from, links: Vec::new(), linked: 0, last: Vec::new() }
+        Recent { from, to: from, links: MappedVec::new(), linked: 0, last: MappedVec::new() }
     }
 
     pub(crate) fn from(&self) -> Offset {
@@ -71,7 +72,7 @@ impl Recent {
     /// Removes all entries and continues at `from`. The memory is kept.
     pub(crate) fn restart(&mut self, from: Offset) {
         (self.from, self.to) = (from, from);
-        self.links.clear();
+        self.links.truncate(0);
         if self.linked > 0 {
             self.last.fill(0);
         }
@@ -93,9 +94,15 @@ impl Recent {
     /// Removes the entries with some offsets. The others can be found afterwards.
     #[cfg(any(feature = "events", feature = "encryption"))]
     pub(crate) fn remove(&mut self, is_removed: &dyn Fn(Offset) -> bool) {
-        let before = self.links.len();
-        self.links.retain(|link| !is_removed(self.from + Offset::from(link.delta)));
-        if self.links.len() < before {
+        let mut kept = 0;
+        for number in 0..self.links.len() {
+            if !is_removed(self.entry(&self.links[number]).offset) {
+                self.links[kept] = self.links[number];
+                kept += 1;
+            }
+        }
+        if kept < self.links.len() {
+            self.links.truncate(kept);
             self.last.fill(0);
             self.linked = 0;
             self.link();
@@ -121,7 +128,7 @@ impl Recent {
 
     /// Makes the hash table large enough for all entries. The chains stay as they are.
     fn grow(&mut self) {
-        self.last = vec![0; (self.links.len() * 2).next_power_of_two().max(64)];
+        self.last = MappedVec::filled(0, (self.links.len() * 2).next_power_of_two().max(64));
         for number in 0..self.linked {
             let slot = self.slot(self.links[number].hash);
             self.last[slot] = number as u32 + 1;

@@ -17,7 +17,7 @@ use std::path::Path;
 use crate::error::{ErrorKind, Result};
 use crate::storage::{File, Open, Region, Storage};
 use crate::sync::{Arc, AtomicU64, Ordering};
-use crate::sys::MappedArray;
+use crate::sys::MappedVec;
 use crate::types::Offset;
 
 use super::Entry;
@@ -118,7 +118,7 @@ impl Head {
         self.count as usize * 2 > FULL_DIRECTORY_BYTES
     }
 
-    fn directory_bytes(&self) -> usize {
+    pub(super) fn directory_bytes(&self) -> usize {
         if self.has_full_directory() { FULL_DIRECTORY_BYTES } else { self.count as usize * 2 }
     }
 
@@ -290,16 +290,16 @@ impl Run {
     }
 
     /// Returns the number of entries before each bucket, and before the end.
-    pub(super) fn directory(&self) -> Result<MappedArray<u32>> {
+    pub(super) fn directory(&self) -> Result<MappedVec<u32>> {
         let mut copy = Vec::new();
         let bytes = self.body(0..self.head.directory_bytes(), &mut copy)?;
         if self.head.has_full_directory() {
-            let starts = MappedArray::of(bytes.as_chunks().0.iter().map(|start| u32::from_le_bytes(*start)));
+            let starts = MappedVec::of(bytes.as_chunks().0.iter().map(|start| u32::from_le_bytes(*start)));
             let is_right =
                 starts.is_sorted() && starts.first() == Some(&0) && starts.last() == Some(&self.head.count);
             return if is_right { Ok(starts) } else { Err(self.damaged()) };
         }
-        let mut starts = MappedArray::of(std::iter::repeat_n(0, BUCKETS + 1));
+        let mut starts = MappedVec::filled(0, BUCKETS + 1);
         for bits in bytes.as_chunks().0 {
             starts[usize::from(u16::from_le_bytes(*bits)) + 1] += 1;
         }

@@ -8,7 +8,7 @@ use super::{Entry, Head, Mark, Run};
 use crate::error::{ErrorKind, Result};
 use crate::storage::{File, Open, Storage};
 use crate::sync::Arc;
-use crate::sys::MappedArray;
+use crate::sys::MappedVec;
 use crate::types::Offset;
 
 /// How many bytes a merge collects before it writes whole blocks.
@@ -26,10 +26,8 @@ struct Output {
 }
 
 impl Output {
-    /// Begins with the directory.
-    fn new(file: &Arc<dyn File>, head: &Head, starts: &[u32]) -> Output {
-        let mut buffer = Vec::new();
-        put_directory(&mut buffer, head, starts);
+    fn new(file: &Arc<dyn File>) -> Output {
+        let buffer = Vec::with_capacity(BUFFER_BYTES + ENTRY_BYTES);
         Output { file: Arc::clone(file), buffer, position: HEAD_BYTES, sums: Vec::new() }
     }
 
@@ -64,13 +62,14 @@ fn sums(bytes: &[u8]) -> impl Iterator<Item = u8> + '_ {
     bytes.chunks(BLOCK_BYTES).flat_map(|block| crc32c::crc32c(block).to_le_bytes())
 }
 
-/// Adds the directory. `starts` has the number of entries before each bucket, and before the end.
-fn put_directory(bytes: &mut Vec<u8>, head: &Head, starts: &[u32]) {
+/// Fills in the directory. `starts` has the number of entries before each bucket, and before the end.
+fn fill_directory(directory: &mut [u8], head: &Head, starts: &[u32]) {
     if head.has_full_directory() {
-        return starts.iter().for_each(|start| bytes.extend_from_slice(&start.to_le_bytes()));
+        let places = directory.as_chunks_mut().0.iter_mut();
+        return places.zip(starts).for_each(|(place, start)| *place = start.to_le_bytes());
     }
-    for (bucket, range) in starts.windows(2).enumerate() {
-        (range[0]..range[1]).for_each(|_| bytes.extend_from_slice(&(bucket as u16).to_le_bytes()));
+    for (bucket, range) in starts.windows(2).enumerate().filter(|(_, range)| range[0] < range[1]) {
+        directory.as_chunks_mut().0[range[0] as usize..range[1] as usize].fill((bucket as u16).to_le_bytes());
     }
 }
 
@@ -121,7 +120,7 @@ impl Run {
             }
             let _ = storage.remove_file(&dir.join(head.name()));
         }
-        Ok(Run::in_memory(head, bytes))
+        Ok(Run::in_memory(head, bytes.to_vec()))
     }
 
     /// Merges neighbours into one run, which is read from a new file. The file is synced if `sync` is set.
@@ -190,44 +189,45 @@ impl Run {
 }
 
 /// Returns the bytes of a run's file.
-fn encode(head: &Head, entries: impl Iterator<Item = Entry> + Clone) -> Vec<u8> {
+fn encode(head: &Head, entries: impl Iterator<Item = Entry> + Clone) -> MappedVec<u8> {
     let bucket = |entry: &Entry| (entry.hash >> 32) as usize % BUCKETS;
-    let mut starts = vec![0; BUCKETS + 1];
+    let starts = &mut *MappedVec::filled(0, BUCKETS + 1);
     entries.clone().for_each(|entry| starts[bucket(&entry) + 1] += 1);
     (0..BUCKETS).for_each(|bucket| starts[bucket + 1] += starts[bucket]);
-    let mut bytes = Vec::with_capacity(head.file_bytes());
-    bytes.extend_from_slice(&head.encode());
-    put_directory(&mut bytes, head, &starts);
-    let first = bytes.len();
-    bytes.resize(HEAD_BYTES + head.body_bytes(), 0);
-    let places = bytes[first..].as_chunks_mut().0;
-    let mut next = starts.clone();
-    for found in entries {
-        let place = &mut next[bucket(&found)];
-        places[*place as usize] = entry(number(found.hash, found.offset - head.from), found.position);
-        *place += 1;
-    }
-    for range in starts.windows(2).filter(|range| range[1] - range[0] > 1) {
-        places[range[0] as usize..range[1] as usize].sort_unstable_by_key(parse);
-    }
-    add_sums(&mut bytes);
-    bytes
+    file_of(head, |body| {
+        let (directory, places) = body.split_at_mut(head.directory_bytes());
+        fill_directory(directory, head, starts);
+        let (places, ends) = (places.as_chunks_mut().0, starts);
+        for found in entries {
+            let end = &mut ends[bucket(&found)];
+            places[*end as usize] = entry(number(found.hash, found.offset - head.from), found.position);
+            *end += 1;
+        }
+        let mut start = 0;
+        for end in ends.iter().map(|end| *end as usize) {
+            if end - start > 1 {
+                places[start..end].sort_unstable_by_key(parse);
+            }
+            start = end;
+        }
+    })
 }
 
-/// Completes a file after its last entry.
-fn add_sums(bytes: &mut Vec<u8>) {
-    let sums: Vec<u8> = sums(&bytes[HEAD_BYTES..]).collect();
-    bytes.extend(sums);
+/// Returns a file with its head and its checksums. `fill` writes the directory and the entries.
+fn file_of(head: &Head, fill: impl FnOnce(&mut [u8])) -> MappedVec<u8> {
+    let mut bytes = MappedVec::filled(0, head.file_bytes());
+    bytes[..HEAD_BYTES].copy_from_slice(&head.encode());
+    let (body, rest) = bytes[HEAD_BYTES..].split_at_mut(head.body_bytes());
+    fill(body);
+    rest.iter_mut().zip(sums(body)).for_each(|(place, byte)| *place = byte);
+    bytes
 }
 
 #[cfg(feature = "testing")]
 impl Head {
     /// Returns a file with correct checksums, whose directory and entries begin with any bytes.
-    pub(crate) fn file_with(&self, body: &[u8]) -> Vec<u8> {
-        let mut bytes = [&self.encode(), body].concat();
-        bytes.resize(HEAD_BYTES + self.body_bytes(), 0);
-        add_sums(&mut bytes);
-        bytes
+    pub(crate) fn file_with(&self, bytes: &[u8]) -> Vec<u8> {
+        file_of(self, |body| body.iter_mut().zip(bytes).for_each(|(place, byte)| *place = *byte)).to_vec()
     }
 }
 
@@ -240,7 +240,7 @@ fn number(hash: u64, delta: i64) -> u64 {
 struct Input<'r> {
     run: &'r Run,
     /// The number of entries before each bucket.
-    starts: MappedArray<u32>,
+    starts: MappedVec<u32>,
     /// The difference between the first offsets of this run and of the merged one.
     shift: u64,
     next: usize,
@@ -248,7 +248,7 @@ struct Input<'r> {
     /// The first entry in `piece`.
     piece_at: usize,
     /// The offsets whose entries are left out, and what `starts` would be without them.
-    left_out: Option<(Range<Offset>, Vec<u32>)>,
+    left_out: Option<(Range<Offset>, MappedVec<u32>)>,
 }
 
 impl<'r> Input<'r> {
@@ -260,8 +260,8 @@ impl<'r> Input<'r> {
 
     /// Leaves out the entries of these offsets. The merged run must begin where this one does.
     fn without(mut self, offsets: &Range<Offset>) -> Result<Self> {
-        self.left_out = Some((offsets.clone(), Vec::new()));
-        let mut kept = vec![0; BUCKETS + 1];
+        self.left_out = Some((offsets.clone(), MappedVec::new()));
+        let mut kept = MappedVec::filled(0, BUCKETS + 1);
         for bucket in 0..BUCKETS {
             kept[bucket + 1] = kept[bucket];
             while let Some((number, _)) = self.peek(bucket)? {
@@ -305,11 +305,14 @@ fn merge_into(
     mut inputs: Vec<Input<'_>>,
     stop: &dyn Fn() -> bool,
 ) -> Result<()> {
-    let mut starts = vec![0; BUCKETS + 1];
+    let mut starts = MappedVec::filled(0, BUCKETS + 1);
     for input in &inputs {
         starts.iter_mut().zip(input.kept()).for_each(|(all, own)| *all += own);
     }
-    let mut output = Output::new(file, head, &starts);
+    let mut directory = MappedVec::filled(0, head.directory_bytes());
+    fill_directory(&mut directory, head, &starts);
+    let mut output = Output::new(file);
+    directory.chunks(BUFFER_BYTES).try_for_each(|piece| output.put(piece))?;
     for bucket in 0..BUCKETS {
         if bucket % 256 == 0 && stop() {
             return Err(ErrorKind::Closed.into());

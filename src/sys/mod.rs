@@ -14,7 +14,7 @@
     reason = "storage makes its calls through this module"
 )]
 
-mod mapped_array;
+mod mapped_vec;
 #[cfg(any(not(any(target_os = "linux", target_os = "android")), logstead_portable))]
 mod missing;
 pub(crate) mod transfer;
@@ -28,7 +28,7 @@ use unix as system;
 #[cfg(windows)]
 use windows as system;
 
-pub(crate) use mapped_array::MappedArray;
+pub(crate) use mapped_vec::MappedVec;
 pub(crate) use system::host::{open_files_max, with_signals_blocked};
 pub(crate) use system::{
     Notifier, Scatter, WipedPage, access, code, fs, lock, monotonic, now_ms, since_boot,

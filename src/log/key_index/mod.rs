@@ -36,7 +36,7 @@ use crate::sorted::sort_by_key;
 use crate::sync::{
     Arc, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, OnceLock, Ordering, Rank, RwLock, in_parallel,
 };
-use crate::sys::MappedArray;
+use crate::sys::MappedVec;
 use crate::types::Offset;
 use build::index_records;
 use files::{
@@ -431,7 +431,7 @@ impl LoadedIndex {
                 return Ok(());
             }
             let head = state.tail.head(spec);
-            (head, MappedArray::of(state.tail.recent.entries()))
+            (head, MappedVec::of(state.tail.recent.entries()))
         };
         let run = Arc::new(write_entries(log, new.0, new.1.iter().copied())?);
         let last = self.state.read().runs.last().cloned();
