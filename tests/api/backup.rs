@@ -690,12 +690,11 @@ fn a_poisoned_partition_keeps_its_older_copy_and_no_other() {
     assert!(options().verify(COPY).unwrap().is_sound());
 }
 
-#[cfg(unix)]
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "it needs /dev/shm")]
 fn segments_are_copied_to_another_file_system() {
-    let shm = Path::new("/dev/shm");
     let home = tempfile::tempdir().unwrap();
-    let Ok(elsewhere) = tempfile::tempdir_in(shm) else { return eprintln!("skipped: no /dev/shm") };
+    let elsewhere = tempfile::tempdir_in("/dev/shm").unwrap();
     let store = Store::open(home.path().join("data")).unwrap();
     store.create_topic("t", topic_config(Durability::Disk)).unwrap();
     let mut sent = Vec::new();

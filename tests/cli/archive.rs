@@ -162,12 +162,11 @@ fn a_link_into_the_store_and_a_time_in_an_unknown_zone_are_refused() {
 
 #[cfg(unix)]
 #[test]
+#[ignore = "it needs root; .ci/run runs it"]
 fn what_root_writes_belongs_to_the_owner_of_the_directory() {
     let shell = orders();
     fs::create_dir(shell.path("service")).unwrap();
-    if std::os::unix::fs::chown(shell.path("service"), Some(65_534), Some(65_534)).is_err() {
-        return eprintln!("skipped: only root can give files away");
-    }
+    std::os::unix::fs::chown(shell.path("service"), Some(65_534), Some(65_534)).unwrap();
     let ran = shell.script(
         "$L archive service/safe --keep 9d && $L backup service/copy && \
          $L -d service/new restore service/safe --keep-all && echo others: && find service ! -uid 65534",

@@ -129,12 +129,9 @@ fn all_files_have_the_mode_that_is_set_and_keep_it() {
 
 #[cfg(unix)]
 #[test]
+#[ignore = "it needs root; .ci/run runs it"]
 fn files_that_root_writes_get_the_owner_of_the_existing_ones() {
     if ran_alone(files_that_root_writes_get_the_owner_of_the_existing_ones) {
-        return;
-    }
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("skipped: only root can give files away");
         return;
     }
     let other = (65_534, 65_534);

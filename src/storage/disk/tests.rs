@@ -212,6 +212,7 @@ fn a_link_to_a_directory_is_removed_with_its_target() {
 
 #[cfg(unix)]
 #[test]
+#[ignore = "it needs the right to mount overlayfs; .ci/run runs it"]
 fn a_directory_of_a_containers_image_can_be_renamed() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name).display().to_string();
@@ -222,10 +223,7 @@ fn a_directory_of_a_containers_image_can_be_renamed() {
     let options = format!("lowerdir={},upperdir={},workdir={}", at("lower"), at("upper"), at("work"));
     let mut mount = std::process::Command::new("mount");
     mount.args(["-t", "overlay", "overlay", "-o", &options, &at("merged")]);
-    if !mount.output().is_ok_and(|mounted| mounted.status.success()) {
-        eprintln!("skipped: no overlay can be mounted here");
-        return;
-    }
+    assert!(mount.status().unwrap().success());
     let renamed = std::panic::catch_unwind(|| {
         let disk = Disk::new(4);
         let root = dir.path().join("merged/s");

@@ -29,6 +29,10 @@ pub(super) const CALL_FILTER: Condition = with("a filter that kills", || {
     filter(&[libc::SYS_mincore, libc::SYS_fchown, libc::SYS_socket], libc::SECCOMP_RET_KILL_PROCESS);
 });
 
+/// Not in [`ALL`], because it needs the right to lock any amount of memory.
+pub(super) const LOCKED_MEMORY: Condition =
+    Condition { done: no_segment_is_locked, ..with("locked memory", lock_memory) };
+
 pub(super) const ALL: &[Condition] = &[
     Condition { done: only_handlers_take_signals, ..with("signals", || ()) },
     LITTLE_MEMORY,
@@ -48,7 +52,6 @@ pub(super) const ALL: &[Condition] = &[
     with("no inotify, hard links or statx", || {
         refuse(&[libc::SYS_inotify_init1, libc::SYS_linkat, libc::SYS_statx], libc::ENOSYS);
     }),
-    Condition { done: no_segment_is_locked, ..with("locked memory", lock_memory) },
     Condition {
         done: standard_streams_lead_nowhere,
         ..with("closed standard streams", close_standard_streams)
@@ -95,11 +98,8 @@ pub(super) fn refuse_threads() {
 }
 
 fn lock_memory() {
-    // Without the right to lock any amount, the call fails, because the program is too large.
     // SAFETY: the call changes no content of the memory.
-    if unsafe { libc::mlockall(libc::MCL_CURRENT | libc::MCL_FUTURE | libc::MCL_ONFAULT) } != 0 {
-        println!("skipped: the process may not lock its memory");
-    }
+    assert_eq!(unsafe { libc::mlockall(libc::MCL_CURRENT | libc::MCL_FUTURE | libc::MCL_ONFAULT) }, 0);
 }
 
 fn no_segment_is_locked() {

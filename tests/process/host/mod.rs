@@ -13,7 +13,7 @@ use logstead::inbox::Inbox;
 use logstead::{CleanupPolicy, ConsumerConfig, Durability, Record, Store, TopicConfig};
 
 use crate::common::{only, ran_alone};
-use conditions::{CALL_FILTER, Condition, LITTLE_MEMORY};
+use conditions::{CALL_FILTER, Condition, LITTLE_MEMORY, LOCKED_MEMORY};
 use workload::{Backlog, count};
 
 const TASK: &str = "LOGSTEAD_HOST_TASK";
@@ -24,7 +24,8 @@ const SMALL: Backlog = Backlog { records: 2_000, keys: 500 };
 fn service() {
     let Ok(task) = std::env::var(TASK) else { return };
     let [name, records, keys] = Vec::from_iter(task.split('/'))[..] else { panic!("{task}") };
-    let condition = conditions::ALL.iter().find(|condition| condition.name == name).unwrap();
+    let condition =
+        conditions::ALL.iter().chain([&LOCKED_MEMORY]).find(|condition| condition.name == name).unwrap();
     let backlog = Backlog { records: records.parse().unwrap(), keys: keys.parse().unwrap() };
     (condition.before)();
     let result = workload::run(backlog, condition.started, condition.done);
@@ -71,6 +72,12 @@ fn under_each_condition_a_service_works_or_gets_an_error_that_names_the_limit() 
 #[ignore = "one row of the test above; .ci/run traces its system calls"]
 fn a_service_works_with_a_filter_of_system_calls() {
     assert_eq!(run_under(&CALL_FILTER, SMALL), None);
+}
+
+#[test]
+#[ignore = "it needs the right to lock any amount of memory; .ci/run runs it"]
+fn a_service_that_locks_its_memory_locks_no_segment() {
+    assert_eq!(run_under(&LOCKED_MEMORY, SMALL), None);
 }
 
 #[test]
