@@ -1127,3 +1127,24 @@ fn an_abandoned_log_is_not_kept_by_the_list_of_unsynced_logs() {
     log.schedule_sync();
     assert_eq!(Arc::strong_count(&log), 1);
 }
+
+#[test]
+fn a_cut_tail_is_copied_and_a_damaged_segment_gets_no_more_records() {
+    for contiguous in [false, true] {
+        each(|bench| {
+            bench.plant(0, &[one(0), one(1), one(2)]);
+            let at = one(0).len();
+            bench.damage(&log_name(0), at + 65, &[0xff]);
+            let before = bench.read(&log_name(0)).unwrap();
+            let recovery_point = contiguous.then_some(3);
+            let hints = OpenHints { contiguous, recovery_point, ..OpenHints::default() };
+            let (log, _) = bench.open_with(&page_cache(), hints);
+            if contiguous {
+                assert_eq!((append(&log, -1), bench.bases()), (3, vec![0, 3]));
+                assert_eq!(bench.read(&log_name(0)).unwrap(), before);
+            } else {
+                assert_eq!(bench.read(&format!("quarantine-{:020}-{at}", 0)).unwrap(), before[at..]);
+            }
+        });
+    }
+}

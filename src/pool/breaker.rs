@@ -171,4 +171,17 @@ mod tests {
         }
         assert!(breaker.choice(ms(0)).is_some());
     }
+
+    #[test]
+    fn by_default_it_opens_at_the_tenth_failure_and_pauses_from_a_second_to_a_minute() {
+        let (config, mut breaker) = (PoolConfig::default(), CircuitBreaker::new());
+        for _ in 0..10 {
+            assert_eq!(breaker.view(), BreakerState::Closed);
+            breaker.failed(false, ms(0), &config);
+        }
+        for seconds in [1, 2, 4, 8, 16, 32, 60, 60] {
+            assert_eq!(breaker.due(ms(0)), Some(ms(seconds * 1_000)));
+            breaker.failed(true, ms(0), &config);
+        }
+    }
 }

@@ -1456,3 +1456,30 @@ fn a_member_gets_a_partition_again_that_was_assigned_to_it_while_it_gave_it_back
     first.poll(Duration::ZERO).unwrap();
     assert_eq!(first.assignment().count(), 2);
 }
+
+#[test]
+fn by_default_a_member_is_removed_after_five_minutes_without_a_poll() {
+    let bench = Bench::new();
+    let [mut a, mut b] = [(); 2].map(|()| member(&bench.group(), ConsumerConfig::default()));
+    for _ in 0..2 {
+        poll(&mut a);
+        poll(&mut b);
+    }
+    for (ms, partitions) in [(299_999, 2), (1, 4)] {
+        bench.pass(ms);
+        poll(&mut b);
+        assert_eq!(owned(&b).len(), partitions);
+    }
+}
+
+#[test]
+fn from_beginning_has_no_effect_after_the_commit_of_an_empty_poll() {
+    let bench = Bench::new();
+    bench.fill("t", 0, 3);
+    let mut first = member(&bench.group(), ConsumerConfig::default());
+    assert_eq!(poll(&mut first), []);
+    first.commit().unwrap();
+    first.close().unwrap();
+    bench.fill("t", 0, 1);
+    assert_eq!(poll(&mut member(&bench.group().from_beginning(), ConsumerConfig::default())), [(0, 3)]);
+}

@@ -666,3 +666,19 @@ fn a_batch_after_one_that_another_thread_wrote_is_written_in_time() {
     }
     store.close().unwrap();
 }
+
+#[test]
+fn a_record_that_a_consumer_has_got_survives_a_power_cut() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk, Maintenance::Manual);
+    let topic = store.create_topic("t", TopicConfig::default()).unwrap();
+    let mut consumer = store.consumer().unwrap();
+    consumer.assign_all(["t"]).unwrap();
+    consumer.seek_to_beginning().unwrap();
+    topic.partition(0).unwrap().append([Record::to(&topic).value("v")], None, Acks::Leader).unwrap();
+    assert_eq!(consumer.poll(HANG).unwrap().len(), 1);
+    for seed in 0..20 {
+        let next = open(&disk.crash(seed), Maintenance::Manual);
+        assert_eq!(read_all(&next.topic("t").unwrap().partition(0).unwrap()), ["v"]);
+    }
+}

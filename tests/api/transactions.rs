@@ -889,3 +889,18 @@ fn any_text_is_a_transactional_id_and_fences_only_itself() {
         named("a_b.6d8e7602ba4478c415d67d5b9a1d812e")
     );
 }
+
+#[test]
+fn a_marker_is_synced_within_10_ms() {
+    let (disk, clock) = (SimDisk::new(1), ManualClock::new(NOW_MS));
+    let store = manual(&clock).disk(&disk).open(DIR).unwrap();
+    store.create_topic("t", TopicConfig::default()).unwrap();
+    let producer = store.producer().unwrap();
+    let txn = producer.begin().unwrap();
+    write(&txn, "t", 0, "v");
+    txn.commit().unwrap();
+    clock.advance(Duration::from_millis(10));
+    store.maintain().unwrap();
+    let log = |disk: &SimDisk| disk.read_file(format!("{DIR}/t-0/{:020}.log", 0)).unwrap();
+    assert!((0..20).all(|seed| log(&disk.crash(seed)) == log(&disk)));
+}

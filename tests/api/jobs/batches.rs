@@ -139,3 +139,23 @@ fn a_handler_for_single_records_refuses_a_batch_size() {
     let refused = group.run_with(consumer, PoolConfig::default().batch_records(2), |_| Ok(())).unwrap_err();
     assert!(refused.to_string().contains("Group::run_batches"), "{refused}");
 }
+
+#[test]
+fn a_partition_that_moves_to_another_member_leaves_its_batch_and_its_pause() {
+    let world = World::new();
+    world.store.alter_topic("t", TopicConfig::keep_all().partitions(2)).unwrap();
+    let records = [Record::to("t").partition(0).value("0"), Record::to("t").partition(1).value("1")];
+    world.store.producer().unwrap().send_all(records).unwrap();
+    let config = PoolConfig::default().batch_records(2).batch_wait(SECOND);
+    let (_first, of_first) = start(&world, config, |numbers| match numbers {
+        [_] => Ok(()),
+        _ => Err(HandlerError::retry_after(SECOND, "busy")),
+    });
+    assert_eq!(of_first.recv_timeout(PATIENCE).unwrap().len(), 2);
+    // The clock stands still until the second member has its record.
+    let (_second, of_second) = start(&world, PoolConfig::default().batch_records(1), |_| Ok(()));
+    let moved = of_second.recv_timeout(PATIENCE).unwrap()[0];
+    assert!(of_first.try_recv().is_err());
+    world.clock.advance(SECOND);
+    assert_eq!(of_first.recv_timeout(PATIENCE).unwrap(), [1 - moved]);
+}

@@ -158,3 +158,21 @@ fn records_of_preferred_topics_go_before_a_backlog() {
     drop(open);
     assert_eq!(Vec::from_iter(order.iter().take(5)), ["high", "high", "middle", "middle", "t"]);
 }
+
+#[test]
+fn retries_that_are_due_take_turns_with_new_records() {
+    let world = World::new();
+    world.send("t", 0..5);
+    let ((group, consumer), (sender, was_retry)) = (world.member("g", &["t"]), mpsc::channel());
+    let (config, clock) = (PoolConfig::default().threads(1).order_by(OrderBy::Key), world.clock.clone());
+    let pool = group.run_with(consumer, config, move |record| {
+        match number(record) {
+            0 | 1 if current_attempt() == Some(1) => return Err(HandlerError::retry_after(SECOND, "busy")),
+            2 => clock.advance(SECOND),
+            _ => {}
+        }
+        Ok(sender.send(number(record) < 2)?)
+    });
+    assert!(pool.unwrap().wait_caught_up(PATIENCE).unwrap());
+    assert_eq!(Vec::from_iter(was_retry.try_iter()), [false, true, false, true, false]);
+}

@@ -341,3 +341,21 @@ fn pools_that_stop_in_order_handle_each_record_once_however_many_keys_wait() {
     world.store.compact_now("__logstead_done").unwrap();
     assert!(!committed(&world.store, "__logstead_done", |list| list.value().is_some()).contains(&true));
 }
+
+#[test]
+fn a_pool_gets_no_record_of_an_open_transaction() {
+    let world = World::new();
+    world.send("t", [0]);
+    let producer = world.store.producer().unwrap();
+    let txn = producer.begin().unwrap();
+    txn.send(Record::to("t").value("1")).unwrap().wait().unwrap();
+    assert_eq!(world.member("plain", &["t"]).1.poll(PATIENCE).unwrap().len(), 2);
+    let ((group, consumer), (sender, handled)) = (world.member("g", &["t"]), mpsc::channel());
+    let _pool = group
+        .run_with(consumer, PoolConfig::default(), move |record| Ok(sender.send(number(record))?))
+        .unwrap();
+    assert_eq!(handled.recv_timeout(PATIENCE).unwrap(), 0);
+    txn.abort().unwrap();
+    world.send("t", [2]);
+    assert_eq!(handled.recv_timeout(PATIENCE).unwrap(), 2);
+}

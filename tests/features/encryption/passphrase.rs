@@ -170,3 +170,12 @@ fn a_program_that_limits_all_its_topics_cannot_lose_keys() {
     assert_refused(store.alter_topic("passphrase-key", compacted));
     assert_eq!(read(&disk, DIR, "secret").unwrap(), 1);
 }
+
+#[test]
+fn a_new_passphrase_reads_the_old_records_unchanged() {
+    let (disk, key, store) = with_a_note("old");
+    let log = || disk.read_file(format!("{DIR}/notes-0/{:020}.log", 0)).unwrap();
+    let before = log();
+    key.change(&store, "old", "new").unwrap();
+    assert_eq!((log(), read(&disk, DIR, "new").unwrap()), (before, 1));
+}

@@ -86,6 +86,8 @@ fn every_way_to_write_and_read_handles_plain_values_and_stores_none() {
     let secrets = [SECRET.as_bytes(), key.secret()];
     assert_absent(dir.path(), &secrets);
     assert_absent(copy.path(), &secrets);
+    let log = std::fs::read(dir.path().join("t-0/00000000000000000000.log")).unwrap();
+    assert!(log.windows(4).any(|bytes| bytes == b"4711"), "the keys of records are not encrypted");
     assert_eq!(values(&open(&copy.path().join("copy"), &key), "t"), expected);
     assert_eq!(values(&open(dir.path(), &key), "t"), expected);
 }

@@ -354,3 +354,21 @@ fn a_join_of_windows_waits_for_the_side_that_lags_and_a_table_without_a_clock_is
         assert_eq!((rows.len(), running.dropped().late), (joined, late));
     }
 }
+
+#[test]
+fn by_default_an_application_commits_within_thirty_seconds() {
+    let clock = ManualClock::new(NOW);
+    let store = by_hand(&clock, &[("in", 1)]);
+    let running = run(counter(), &store, AppConfig::default());
+    // It commits more often just after its start, so the first round only gets past that time.
+    for (end, seconds) in [(1, 50), (2, 30)] {
+        send(&store, "in", &[("a", "v", 1)]);
+        caught_up(&running);
+        clock.advance(Duration::from_secs(seconds));
+        let deadline = std::time::Instant::now() + PATIENCE;
+        while committed(&store) < end {
+            assert!(std::time::Instant::now() < deadline, "nothing was committed");
+            std::thread::yield_now();
+        }
+    }
+}

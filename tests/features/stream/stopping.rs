@@ -69,3 +69,23 @@ fn an_application_commits_soon_after_its_start() {
         std::thread::yield_now();
     }
 }
+
+#[test]
+fn after_a_crash_tables_count_once_and_results_are_sent_again() {
+    let (clock, disk) = (logstead::ManualClock::new(1_000), logstead::SimDisk::new(1));
+    let open = |disk: &logstead::SimDisk| crate::common::manual(&clock).disk(disk).open(super::DIR).unwrap();
+    let start = |store: &logstead::Store| {
+        let app = Builder::new("app");
+        let counts = app.stream::<String, String>("in").group_by_key().count().named("counts");
+        counts.to_stream().flatten().map(|key, count| (key.clone(), count.to_string())).to("out");
+        run(app, store, AppConfig::default())
+    };
+    let store = super::with_topics(open(&disk), &[("in", 1), ("out", 1)]);
+    send(&store, "in", &[("a", "v", 1)]);
+    start(&store).stop().unwrap();
+    send(&store, "in", &[("a", "v", 2)]);
+    let _running = start(&store);
+    let next = open(&disk.kill());
+    assert_eq!(super::count(&start(&next), "counts", "a"), Some(2));
+    assert_eq!(super::values(&next, "out")["a"], ["1", "2", "2"]);
+}

@@ -478,3 +478,15 @@ fn an_archive_in_a_directory_that_is_full_is_pruned() {
     }
     assert_eq!(site.with(volume).rounds(), [5, 6]);
 }
+
+#[test]
+fn a_small_round_is_one_put_and_two_gets_and_an_idle_one_is_one_get() {
+    let (_site, store, objects, archiver) = start(on_request());
+    archiver.prune().unwrap();
+    for (numbers, expected) in [(0..1, vec!["get", "put", "get"]), (1..1, vec!["get"])] {
+        append_numbered(&store, numbers);
+        objects.content().requests.clear();
+        archiver.wait().unwrap();
+        assert_eq!(Vec::from_iter(objects.content().requests.iter().map(|request| request.0)), expected);
+    }
+}
