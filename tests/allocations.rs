@@ -169,6 +169,32 @@ fn an_index_by_key_takes_no_large_block_from_the_allocator() {
 }
 
 #[test]
+#[cfg_attr(windows, ignore = "the active segment is not mapped there")]
+fn reading_many_commits_of_offsets_takes_no_large_block_from_the_allocator() {
+    let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let dir = tempfile::tempdir().unwrap();
+    let open = || Store::options().maintenance(logstead::Maintenance::Manual).open(dir.path()).unwrap();
+    let store = open();
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    store.producer().unwrap().send_all((0..2_500).map(|_| Record::to("t").value("v"))).unwrap();
+    let config = logstead::ConsumerConfig::default().max_poll_records(1);
+    let mut consumer = store.group("g").from_beginning().consumer_with(config).unwrap();
+    consumer.subscribe(["t"]).unwrap();
+    while !consumer.is_caught_up().unwrap() {
+        assert!(consumer.poll(Duration::ZERO).unwrap().len() <= 1);
+        consumer.commit().unwrap();
+    }
+    consumer.close().unwrap();
+    store.close().unwrap();
+    LARGEST_BYTES.store(0, Ordering::Relaxed);
+    let store = open();
+    assert_eq!(store.group("g").committed().unwrap()[0].1.offset, 2_500);
+    let largest = LARGEST_BYTES.load(Ordering::Relaxed);
+    println!("the largest block has {largest} bytes");
+    assert!(largest < 256 << 10);
+}
+
+#[test]
 fn calls_to_the_disk_are_per_batch() {
     use logstead::SimDisk;
 

@@ -6,9 +6,6 @@ use crate::error::Result;
 use crate::log::{Cursor, Found, ReadOptions};
 use crate::types::Offset;
 
-/// How many bytes are read at once.
-const READ_BYTES: usize = 256 * 1024;
-
 impl Group {
     /// Returns an offset in the log of the group's commits. All later changes of the group are at or after it.
     pub(crate) fn end_of_commits(&self) -> Result<Offset> {
@@ -30,7 +27,7 @@ impl Group {
             matches!(Key::decode(key), Ok(Key::Offset { group, topic, partition })
                 if group == self.id() && partitions.contains(&(&topic, partition)))
         };
-        let options = ReadOptions { up_to: log.high_watermark(), ..ReadOptions::max_bytes(READ_BYTES) };
+        let options = ReadOptions { up_to: log.high_watermark(), ..ReadOptions::for_replay() };
         let mut cursor = Cursor::at(end);
         while let Some(found) = cursor.advance(&log, options)? {
             match found {

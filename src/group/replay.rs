@@ -121,7 +121,7 @@ impl Replay {
     pub(super) fn catch_up(&mut self, log: &Log) -> Result<()> {
         loop {
             let from = self.cursor.next;
-            match self.cursor.advance(log, ReadOptions::max_bytes(READ_BYTES))? {
+            match self.cursor.advance(log, ReadOptions::for_replay())? {
                 Some(Found::Records(records)) => {
                     self.lacks(log, from..records.batches().next().map_or(from, |first| first.base_offset()));
                     self.take(&records);
@@ -364,5 +364,3 @@ impl Damage {
 fn entry<'m, T: Default>(map: &'m mut SortedMap<Arc<str>, T>, name: &str) -> &'m mut T {
     map.entry(name.into()).or_default()
 }
-
-const READ_BYTES: usize = 256 * 1024;

@@ -53,6 +53,12 @@ impl ReadOptions {
         }
     }
 
+    /// For replaying an internal topic. Its batches are tiny, so the list of the batches of a large read would take a
+    /// large block of memory. The allocator would keep such a block for each thread that has done a replay.
+    pub(crate) fn for_replay() -> Self {
+        ReadOptions { records_at_once: 1, ..ReadOptions::max_bytes(LARGE_READ_BYTES) }
+    }
+
     /// For readers that need neither values nor headers, so that nothing is decrypted.
     pub(crate) fn without_values(max_bytes: usize) -> Self {
         ReadOptions { decrypt_to: 0, ..ReadOptions::max_bytes(max_bytes) }

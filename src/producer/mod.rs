@@ -665,14 +665,16 @@ impl ProducerShared {
 
     /// Keeps the buffer of an appended batch for reuse, unless it is too large or enough buffers are kept.
     fn recycle(&self, batch: Sealed) {
-        let is_large = batch.bytes().len() >= REFILLED_BYTES;
+        let used = batch.bytes().len();
         let mut buffer = batch.into_buffer();
         // The bytes are now in the cache of the processor that has appended them. A sender would wait for each cache
         // line in turn. It fills an empty buffer with zeros first, which fetches all lines at once.
-        if is_large {
+        if used >= REFILLED_BYTES {
             buffer.clear();
         }
-        if buffer.capacity() <= 2 * self.config.batch_size {
+        // Without this limit, an occasional large batch would in time make every spare buffer large.
+        let capacity_max = used.saturating_mul(16).max(REFILLED_BYTES);
+        if buffer.capacity() <= capacity_max.min(2 * self.config.batch_size) {
             let _ = self.spare.0.try_send(buffer);
         }
     }

@@ -1,4 +1,4 @@
-//! Reads the batches of a file one after the other, through a buffer and never through a map.
+//! Reads the batches of a file one after the other, through a buffer and never through a map of the file.
 
 use std::ops::Range;
 
@@ -6,6 +6,7 @@ use crate::error::Result;
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::record::{BatchHeader, Invalid, find_header, verify_crc, wrapper_offset};
 use crate::storage::File;
+use crate::sys::MappedVec;
 use crate::types::Offset;
 
 const WINDOW_BYTES: usize = 256 * 1024;
@@ -41,7 +42,7 @@ pub(crate) struct Scan<'f> {
     legacy: bool,
     /// The offsets that batches of this segment can have.
     offsets: Range<Offset>,
-    window: Vec<u8>,
+    window: MappedVec<u8>,
     window_at: u64,
     /// The end of the range that was requested from the device in advance. `None` if nothing is requested.
     asked: Option<u64>,
@@ -56,7 +57,7 @@ impl<'f> Scan<'f> {
             end,
             legacy: false,
             offsets: 0..Offset::MAX,
-            window: Vec::new(),
+            window: MappedVec::new(),
             window_at: 0,
             asked: None,
         }

@@ -2,6 +2,7 @@
 //! allocator would keep that memory.
 #![allow(unsafe_code)]
 
+use std::mem::MaybeUninit;
 use std::ops::{Deref, DerefMut};
 
 use memmap2::MmapMut;
@@ -41,7 +42,9 @@ impl<T: Copy> MappedVec<T> {
     }
 
     pub(crate) fn filled(item: T, len: usize) -> Self {
-        MappedVec::of(std::iter::repeat_n(item, len))
+        let mut vector = MappedVec::new();
+        vector.resize(len, item);
+        vector
     }
 
     pub(crate) fn capacity(&self) -> usize {
@@ -52,12 +55,32 @@ impl<T: Copy> MappedVec<T> {
     }
 
     pub(crate) fn push(&mut self, item: T) {
-        if self.len() == self.capacity() {
-            let mut larger = MappedVec::with_capacity((2 * self.len()).max(4));
+        self.make_room(self.len() + 1);
+        self.extend_to_capacity(std::iter::once(item));
+    }
+
+    pub(crate) fn resize(&mut self, len: usize, item: T) {
+        self.truncate(len);
+        self.make_room(len);
+        match &mut self.0 {
+            Memory::Map { map, len: before } => {
+                // SAFETY: the map is aligned for `T` and has room for `len` items, which need not be initialized.
+                let places: &mut [MaybeUninit<T>] =
+                    unsafe { std::slice::from_raw_parts_mut(map.as_mut_ptr().cast(), len) };
+                places.split_at_mut(*before).1.fill(MaybeUninit::new(item));
+                *before = len;
+            }
+            Memory::Heap(items) => items.resize(len, item),
+        }
+    }
+
+    /// Raises the capacity to at least `len`.
+    fn make_room(&mut self, len: usize) {
+        if len > self.capacity() {
+            let mut larger = MappedVec::with_capacity(len.max(2 * self.capacity()));
             larger.extend_to_capacity(self.iter().copied());
             *self = larger;
         }
-        self.extend_to_capacity(std::iter::once(item));
     }
 
     /// Adds as many of the items as fit.
@@ -124,8 +147,8 @@ mod tests {
             assert!(vector.iter().copied().eq(0..150_000));
             vector.truncate(1);
             vector.truncate(2);
-            vector.push(7);
-            assert_eq!(*vector, [0, 7]);
+            vector.resize(3, 7);
+            assert_eq!(*vector, [0, 7, 7]);
         }
     }
 }

@@ -19,9 +19,6 @@ pub(crate) use crate::topic::checks::STATE_TOPIC;
 /// The header with [`StateValue::first_offsets`]. Kafka ignores it.
 const FIRST_OFFSETS: &str = "logstead-first-offsets";
 
-/// How much is read at once.
-const READ_BYTES: usize = 256 * 1024;
-
 /// The number of tombstones in a batch.
 const TOMBSTONES_MAX: usize = 256;
 
@@ -182,7 +179,7 @@ pub(super) fn read_states(
     mut take: impl FnMut(Offset, String, Option<std::result::Result<StateValue, Malformed>>),
 ) -> Result<bool> {
     let mut is_damaged = false;
-    while let Some(found) = cursor.advance(log, ReadOptions::max_bytes(READ_BYTES))? {
+    while let Some(found) = cursor.advance(log, ReadOptions::for_replay())? {
         is_damaged |= matches!(found, Found::Damage(..));
         let Found::Records(records) = found else { continue };
         for record in records.batches().flat_map(|batch| batch.records()) {
