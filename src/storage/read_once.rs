@@ -65,8 +65,7 @@ mod tests {
     }
 
     impl ColdStore {
-        /// Returns `None` if the system cannot remove the file from its cache.
-        fn new(dir: &Path) -> Option<ColdStore> {
+        fn new(dir: &Path) -> ColdStore {
             let open = || Store::options().maintenance(crate::admin::Maintenance::Manual).open(dir).unwrap();
             let store = open();
             let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true);
@@ -81,7 +80,9 @@ mod tests {
             let log =
                 Disk::new(1).open(&dir.join("t-0").join("00000000000000000000.log"), Open::Read).unwrap();
             log.drop_cache().unwrap();
-            Some(ColdStore { store, partition, log }).filter(|cold| cold.cached() == 0)
+            let cold = ColdStore { store, partition, log };
+            assert_eq!(cold.cached(), 0, "the file was not removed from the cache");
+            cold
         }
 
         fn cached(&self) -> u64 {
@@ -91,9 +92,10 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "it needs Linux, a disk and no filter of system calls; .ci/run runs it"]
     fn passes_over_a_whole_log_leave_the_cache_as_they_found_it() {
         let dir = tempfile::tempdir().unwrap();
-        let Some(cold) = ColdStore::new(&dir.path().join("store")) else { return };
+        let cold = ColdStore::new(&dir.path().join("store"));
         // Loading the indexes reads the end of the segment.
         cold.partition.get(0).unwrap();
         cold.log.read_at(&mut vec![0; HOT_BYTES as usize / 4], 0).unwrap();
@@ -110,9 +112,10 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "it needs Linux, a disk and no filter of system calls; .ci/run runs it"]
     fn a_read_of_one_record_brings_little_more_than_its_batch_into_the_cache() {
         let dir = tempfile::tempdir().unwrap();
-        let Some(cold) = ColdStore::new(dir.path()) else { return };
+        let cold = ColdStore::new(dir.path());
         cold.partition.get(0).unwrap();
         let before = cold.cached();
         for offset in [300, 100, 200] {
