@@ -194,6 +194,25 @@ fn reading_many_commits_of_offsets_takes_no_large_block_from_the_allocator() {
     assert!(largest < 256 << 10);
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn compacting_a_segment_that_is_not_cached_takes_no_large_block_from_the_allocator() {
+    let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::options().maintenance(logstead::Maintenance::Manual).open(dir.path()).unwrap();
+    let config = TopicConfig::default().cleanup_policy(logstead::CleanupPolicy::COMPACT);
+    let topic = store.create_topic("t", config.segment_bytes(8 << 20)).unwrap();
+    let records = (0..300).map(|_| Record::to("t").key("k").value(&[7; 10_000][..]));
+    store.producer().unwrap().send_all(records).unwrap();
+    let log = std::fs::File::open(dir.path().join("t-0/00000000000000000000.log")).unwrap();
+    rustix::fs::fadvise(&log, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+    LARGEST_BYTES.store(0, Ordering::Relaxed);
+    store.compact_now("t").unwrap();
+    let largest = LARGEST_BYTES.load(Ordering::Relaxed);
+    assert!(largest < 256 << 10, "{largest} bytes");
+    assert_eq!(topic.partition(0).unwrap().scan(0).map(|records| records.unwrap().len()).sum::<usize>(), 1);
+}
+
 #[test]
 fn calls_to_the_disk_are_per_batch() {
     use logstead::SimDisk;

@@ -224,12 +224,6 @@ impl Segment {
         {
             return Ok(region);
         }
-        self.read_copy(position, len)
-    }
-
-    /// Like [`Segment::read`], but never through the map.
-    pub(crate) fn read_copy(&self, position: u64, len: u64) -> Result<Region> {
-        let end = position.saturating_add(len).min(self.visible());
         let mut bytes = vec![0; usize::try_from(end.saturating_sub(position)).unwrap_or(usize::MAX)];
         let read = self.file(Open::Read)?.read_at(&mut bytes, position)?;
         bytes.truncate(read);

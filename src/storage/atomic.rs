@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use super::{Buffer, File, Open, Storage, parent};
 use crate::error::{Error, Result};
 use crate::limits::SMALL_FILE_BYTES_MAX;
+use crate::sys::MappedVec;
 
 /// Replaces the content of `path` durably: writes `<name>.tmp`, syncs it, renames it and syncs the directory.
 pub(crate) fn replace(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Result<()> {
@@ -72,7 +73,8 @@ pub(crate) fn remove_if_there(storage: &dyn Storage, path: &Path) -> Result<bool
 pub(crate) fn copy_range(from: &dyn File, to: &dyn File, range: Range<u64>, path: &Path) -> Result<()> {
     const PIECE_BYTES: u64 = 128 << 10;
     let mut at = range.start;
-    let mut piece = vec![0; usize::try_from(PIECE_BYTES.min(range.end.saturating_sub(at))).unwrap_or(0)];
+    let mut piece =
+        MappedVec::filled(0, usize::try_from(PIECE_BYTES.min(range.end.saturating_sub(at))).unwrap_or(0));
     let mut pass = super::ReadOnce::begin(from, range.clone());
     while at < range.end {
         pass.reach(at);

@@ -12,6 +12,7 @@ use crate::limits::BATCH_HEADER_BYTES;
 use crate::record::{BatchHeader, Compression, Invalid, check_records, decompress, unpack, verify_crc};
 use crate::segment::{END_IS_MISSING, Fault, Segment};
 use crate::storage::{Open, ReadOnce, Region};
+use crate::sys::MappedVec;
 use crate::types::Offset;
 
 /// How many bytes are read at once.
@@ -31,9 +32,11 @@ pub(super) struct BatchReader<'s> {
     next_base: Offset,
     position: u64,
     expected: Offset,
-    region: Region,
-    /// The position of `region` in the segment.
-    region_at: u64,
+    /// The current piece, or `None` if it is in `copy`.
+    region: Option<Region>,
+    copy: MappedVec<u8>,
+    /// The position of the piece in the segment.
+    piece_at: u64,
     /// `None` if there is nothing to read.
     pass: Option<ReadOnce<'s>>,
 }
@@ -50,10 +53,10 @@ impl<'s> BatchReader<'s> {
                 Err(fault) => return Err(damage(segment, from..next_base, fault)),
             }
         };
-        let region = Region::heap(Vec::new());
+        let (region, copy) = (None, MappedVec::new());
         let file = (position < segment.visible()).then(|| segment.file(Open::Read)).transpose()?;
         let pass = file.map(|file| ReadOnce::begin(file.as_ref(), position..segment.visible()));
-        Ok(BatchReader { segment, next_base, position, expected, region, region_at: position, pass })
+        Ok(BatchReader { segment, next_base, position, expected, region, copy, piece_at: position, pass })
     }
 
     pub(super) fn position(&self) -> u64 {
@@ -92,26 +95,42 @@ impl<'s> BatchReader<'s> {
 
     /// Returns `len` bytes at the current position, or fewer at the end of the segment.
     fn bytes(&mut self, len: u64) -> Result<&[u8]> {
-        let len = len.min(self.segment.visible() - self.position);
-        let have = self.region_at + self.region.bytes().len() as u64;
+        let left = self.segment.visible() - self.position;
+        let len = len.min(left);
+        let have = self.piece_at + self.piece().len() as u64;
         if self.position + len > have {
-            self.region = match self.pass.as_mut().filter(|pass| pass.is_cold()) {
-                // Pages that are read through the map cannot be released.
-                Some(pass) => {
-                    pass.reach(self.position);
-                    self.segment.read_copy(self.position, len.max(PIECE_BYTES))?
-                }
-                None => self.segment.read(self.position, len.max(PIECE_BYTES))?,
-            };
-            self.region_at = self.position;
+            self.read_piece(len.max(PIECE_BYTES).min(left))?;
         }
         Ok(self.slice(self.position, usize::try_from(len).unwrap_or(usize::MAX)))
     }
 
+    /// Reads the piece of `len` bytes at the current position.
+    fn read_piece(&mut self, len: u64) -> Result<()> {
+        // After an error the piece is empty.
+        let mut copy = std::mem::replace(&mut self.copy, MappedVec::new());
+        (self.region, self.piece_at) = (None, self.position);
+        match self.pass.as_mut().filter(|pass| pass.is_cold()) {
+            // Pages that are read through the map cannot be released.
+            Some(pass) => {
+                pass.reach(self.position);
+                copy.resize(usize::try_from(len).unwrap_or(usize::MAX), 0);
+                let read = self.segment.file(Open::Read)?.read_at(&mut copy, self.position)?;
+                copy.truncate(read);
+                self.copy = copy;
+            }
+            None => self.region = Some(self.segment.read(self.position, len)?),
+        }
+        Ok(())
+    }
+
+    fn piece(&self) -> &[u8] {
+        self.region.as_ref().map_or(&self.copy, Region::bytes)
+    }
+
     /// Returns bytes at `position` that were already read.
     fn slice(&self, position: u64, len: usize) -> &[u8] {
-        let at = usize::try_from(position - self.region_at).unwrap_or(usize::MAX);
-        let rest = self.region.bytes().get(at..).unwrap_or_default();
+        let at = usize::try_from(position - self.piece_at).unwrap_or(usize::MAX);
+        let rest = self.piece().get(at..).unwrap_or_default();
         rest.get(..len).unwrap_or(rest)
     }
 }
