@@ -196,6 +196,7 @@ fn reading_many_commits_of_offsets_takes_no_large_block_from_the_allocator() {
 
 #[cfg(target_os = "linux")]
 #[test]
+#[allow(clippy::disallowed_types, reason = "the test opens a segment from outside the store")]
 fn compacting_a_segment_that_is_not_cached_takes_no_large_block_from_the_allocator() {
     let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();

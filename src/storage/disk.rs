@@ -161,20 +161,23 @@ impl Storage for RawDisk {
     fn create_dir(&self, dir: &Path) -> Result<()> {
         self.check_locks(&absolute(dir)?)?;
         let make = || sys::fs::create_dir(dir);
-        let made = match make() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound && parent(dir) != dir => {
-                self.create_dir(parent(dir))?;
-                make()
+        // Repeats if another process removes the directory before it is checked.
+        loop {
+            let made = match make() {
+                Err(error) if error.kind() == io::ErrorKind::NotFound && parent(dir) != dir => {
+                    self.create_dir(parent(dir))?;
+                    make()
+                }
+                made => made,
+            };
+            let checked = match made {
+                Ok(()) => self.pool.access.give_dir(&absolute(dir)?),
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => check_dir(dir),
+                Err(error) => return Err(Error::io(dir, "create directory", &error)),
+            };
+            if !checked.as_ref().is_err_and(Error::is_not_found) {
+                return checked;
             }
-            made => made,
-        };
-        match made {
-            Ok(()) => self.pool.access.give_dir(&absolute(dir)?),
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => match std::fs::metadata(dir) {
-                Ok(meta) if meta.is_dir() => Ok(()),
-                _ => Err(Error::bad_file(dir, "it is not a directory")),
-            },
-            Err(error) => Err(Error::io(dir, "create directory", &error)),
         }
     }
 
@@ -311,6 +314,14 @@ impl Storage for RawDisk {
     fn watch(&self) -> Box<dyn Watch> {
         watch::of_the_system()
     }
+}
+
+/// Returns an error unless the path is a directory, or a link to one. Only a missing name gives `NotFound`.
+fn check_dir(dir: &Path) -> Result<()> {
+    // With a trailing slash, the system would follow a dangling link.
+    let name = dir.components().as_path();
+    let meta = std::fs::symlink_metadata(name).map_err(|error| Error::io(dir, "stat", &error))?;
+    if meta.is_dir() || dir.is_dir() { Ok(()) } else { Err(Error::bad_file(dir, "it is not a directory")) }
 }
 
 impl RawDisk {

@@ -186,7 +186,7 @@ impl Pool {
             match check(&path, &file, writable) {
                 // Another process replaced or removed the file after it was opened, so the name is looked up
                 // again.
-                Err(_) if !writable && sys::fs::info_of(&file).is_ok_and(|info| info.links == 0) => {}
+                Err(_) if sys::fs::info_of(&file).is_ok_and(|info| info.links == 0) => {}
                 checked => break (file, checked?.0),
             }
         };

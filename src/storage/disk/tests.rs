@@ -408,3 +408,32 @@ fn the_time_of_a_hint_is_set_again_whenever_the_clock_has_moved_by_a_second() {
     }
     assert_eq!(set_at, [5_000, 6_000, 90_000, 7_000]);
 }
+
+#[cfg(unix)]
+#[test]
+fn a_directory_and_a_file_can_be_created_while_another_process_removes_them() {
+    let home = tempfile::tempdir().unwrap();
+    let (disk, dir, file) = (Disk::new(4), home.path().join("inbox"), home.path().join("wanted"));
+    std::thread::scope(|scope| {
+        let remover = scope.spawn(|| {
+            for _ in 0..20_000 {
+                let _ = (std::fs::remove_dir(&dir), std::fs::remove_file(&file));
+            }
+        });
+        while !remover.is_finished() {
+            disk.create_dir(&dir).unwrap();
+            disk.open(&file, Open::Truncate).unwrap();
+        }
+    });
+}
+
+#[cfg(unix)]
+#[test]
+fn a_dangling_link_is_not_taken_for_a_removed_directory() {
+    let home = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink("missing", home.path().join("link")).unwrap();
+    for name in ["link", "link/"] {
+        let error = Disk::new(4).create_dir(&home.path().join(name)).unwrap_err();
+        assert!(error.to_string().contains("it is not a directory"), "{error}");
+    }
+}
