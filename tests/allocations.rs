@@ -77,6 +77,14 @@ fn allocations_of(work: impl FnOnce()) -> u64 {
     ALLOCATIONS.load(Ordering::Relaxed) - before
 }
 
+/// Returns the size of the largest allocation during `work`. glibc can keep a large block after it is freed, which
+/// makes the process grow.
+fn largest_allocation_of(work: impl FnOnce()) -> u64 {
+    LARGEST_BYTES.store(0, Ordering::Relaxed);
+    work();
+    LARGEST_BYTES.load(Ordering::Relaxed)
+}
+
 /// Sends `count` records, then reads them all. Returns the allocations per sent record and per read record.
 fn per_record(durability: Durability, acks: Acks, count: u64) -> (f64, f64) {
     let dir = tempfile::tempdir().unwrap();
@@ -149,7 +157,6 @@ fn a_small_batch_gets_a_small_buffer() {
     assert!(bytes < 4_096, "{bytes} bytes for each batch");
 }
 
-/// The allocator would keep such blocks after they are freed, and the process would grow.
 #[test]
 fn an_index_by_key_takes_no_large_block_from_the_allocator() {
     let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
@@ -161,9 +168,7 @@ fn an_index_by_key_takes_no_large_block_from_the_allocator() {
     for round in 0..70 {
         let keys = Vec::from_iter((0..1_000).map(|number| format!("{round}-{number}")));
         producer.send_all(keys.iter().map(|key| Record::to(&topic).key(key).value("v"))).unwrap();
-        LARGEST_BYTES.store(0, Ordering::Relaxed);
-        assert!(topic.last_of(&keys[0]).unwrap().is_some());
-        let largest = LARGEST_BYTES.load(Ordering::Relaxed);
+        let largest = largest_allocation_of(|| assert!(topic.last_of(&keys[0]).unwrap().is_some()));
         assert!(largest < 128 << 10, "{largest} bytes in round {round}");
     }
 }
@@ -186,10 +191,10 @@ fn reading_many_commits_of_offsets_takes_no_large_block_from_the_allocator() {
     }
     consumer.close().unwrap();
     store.close().unwrap();
-    LARGEST_BYTES.store(0, Ordering::Relaxed);
-    let store = open();
-    assert_eq!(store.group("g").committed().unwrap()[0].1.offset, 2_500);
-    let largest = LARGEST_BYTES.load(Ordering::Relaxed);
+    let largest = largest_allocation_of(|| {
+        let store = open();
+        assert_eq!(store.group("g").committed().unwrap()[0].1.offset, 2_500);
+    });
     println!("the largest block has {largest} bytes");
     assert!(largest < 256 << 10);
 }
@@ -207,9 +212,7 @@ fn compacting_a_segment_that_is_not_cached_takes_no_large_block_from_the_allocat
     store.producer().unwrap().send_all(records).unwrap();
     let log = std::fs::File::open(dir.path().join("t-0/00000000000000000000.log")).unwrap();
     rustix::fs::fadvise(&log, 0, None, rustix::fs::Advice::DontNeed).unwrap();
-    LARGEST_BYTES.store(0, Ordering::Relaxed);
-    store.compact_now("t").unwrap();
-    let largest = LARGEST_BYTES.load(Ordering::Relaxed);
+    let largest = largest_allocation_of(|| _ = store.compact_now("t").unwrap());
     assert!(largest < 256 << 10, "{largest} bytes");
     assert_eq!(topic.partition(0).unwrap().scan(0).map(|records| records.unwrap().len()).sum::<usize>(), 1);
 }
