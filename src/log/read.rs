@@ -53,8 +53,8 @@ impl ReadOptions {
         }
     }
 
-    /// For replaying an internal topic. Its batches are tiny, so the list of the batches of a large read would take a
-    /// large block of memory. The allocator would keep such a block for each thread that has done a replay.
+    /// For replaying an internal topic. A read from a mapped segment stops after about [`CACHED_BYTES`]. These topics
+    /// have very small batches, so a larger read would allocate a large vector, whose memory the allocator would keep.
     pub(crate) fn for_replay() -> Self {
         ReadOptions { records_at_once: 1, ..ReadOptions::max_bytes(LARGE_READ_BYTES) }
     }

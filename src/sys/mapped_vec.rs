@@ -64,7 +64,8 @@ impl<T: Copy> MappedVec<T> {
         self.make_room(len);
         match &mut self.0 {
             Memory::Map { map, len: before } => {
-                // SAFETY: the map is aligned for `T` and has room for `len` items, which need not be initialized.
+                // SAFETY: the map is page-aligned, so the pointer is aligned for `T`. `make_room` has ensured a
+                // capacity of at least `len` items. A slice of `MaybeUninit<T>` may refer to uninitialized memory.
                 let places: &mut [MaybeUninit<T>] =
                     unsafe { std::slice::from_raw_parts_mut(map.as_mut_ptr().cast(), len) };
                 places.split_at_mut(*before).1.fill(MaybeUninit::new(item));

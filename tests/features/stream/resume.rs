@@ -360,7 +360,7 @@ fn by_default_an_application_commits_within_thirty_seconds() {
     let clock = ManualClock::new(NOW);
     let store = by_hand(&clock, &[("in", 1)]);
     let running = run(counter(), &store, AppConfig::default());
-    // It commits more often just after its start, so the first round only gets past that time.
+    // An application commits more often just after its start, so only the second round tests the default interval.
     for (end, seconds) in [(1, 50), (2, 30)] {
         send(&store, "in", &[("a", "v", 1)]);
         caught_up(&running);
