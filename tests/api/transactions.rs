@@ -59,7 +59,8 @@ fn consumers_see_all_of_a_transaction_or_nothing() {
     store.create_topic("t", TopicConfig::default().partitions(3)).unwrap();
     let producer = store.producer().unwrap();
     let txn = producer.begin().unwrap();
-    (0..3).for_each(|p| send(&txn, "t", p, "a"));
+    // These records must be first in the log. A consumer stops at the first record of an open transaction.
+    (0..3).for_each(|p| write(&txn, "t", p, "a"));
     assert_eq!(committed(&store, "t"), vec![Vec::<String>::new(); 3]);
     let other = producer.begin().unwrap();
     (0..3).for_each(|p| send(&other, "t", p, "b"));
