@@ -3,6 +3,9 @@
 //! Both rows can be in different partitions, so they exchange messages through two internal topics. A left row
 //! subscribes to the key that it names. The other side answers with the row of this key, now and after each
 //! change. An answer counts only if the left row is still the one that asked.
+//!
+//! An inner join gets no answer for a right row that is still missing. So it cannot ignore an outdated answer that
+//! deletes the result, unless the left row has changed its foreign key. Such a change is always answered.
 
 use std::hash::Hasher;
 use std::sync::{Arc, OnceLock};
@@ -99,8 +102,9 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         };
 
         // A left row changes: it leaves the old key and asks for the new one.
+        let foreign_key = Arc::new(move |value: &Option<V>| select(value.as_ref()?).into_inner());
+        let foreign = Arc::clone(&foreign_key);
         self.node.out.add(Box::new(move |task, key, change, time| {
-            let foreign = |value: &Option<V>| value.as_ref().and_then(|value| select(value).into_inner());
             let (new, old) = (foreign(change.new), foreign(change.old));
             let same = bytes(&new)? == bytes(&old)?;
             let hash = change.new.as_ref().map(hash).transpose()?;
@@ -138,7 +142,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         };
         other.node.out.add(Box::new(move |task, key, change, time| {
             for (left, hash) in subscribers(task, subscriptions, key)? {
-                send_answer(task, answers, &left, change.new.as_ref(), Some(hash), time)?;
+                send_answer(task, answers, &left, Some(key), change.new.as_ref(), Some(hash), time)?;
             }
             Ok(())
         }));
@@ -150,10 +154,23 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             let key: K = stored(K::load(key.unwrap_or_default()))?;
             let answer = stored(Pair::<T, u64>::load(answer.unwrap_or_default()))?;
             let current = left_row(task, &key)?.map(|(value, _)| value);
-            if current.as_ref().map(hash).transpose()? != answer.second {
-                return Ok(());
-            }
+            let current_hash = current.as_ref().map(hash).transpose()?;
             let found = answer.first.is_some() || is_left;
+            if current_hash != answer.second {
+                if found {
+                    return Ok(());
+                }
+                let foreign = foreign_key(&current);
+                match answer.mark {
+                    // Answers about one foreign key come in order, so no newer one has been applied.
+                    mark if mark == key_mark(foreign.as_ref())? => {}
+                    // The row has a foreign key again, and its answer may or may not have come.
+                    NO_KEY => {
+                        return send_ask(task, asks, &foreign, &key, Instruction::Always, current_hash, time);
+                    }
+                    _ => return Ok(()),
+                }
+            }
             let result = current.filter(|_| found).and_then(|value| join(&value, answer.first.as_ref()));
             results.replace(task, &key, &result, time)
         });
@@ -167,7 +184,15 @@ fn bytes<K: Stored>(key: &Option<K>) -> Result<Option<Vec<u8>>, Refusal> {
     key.as_ref().map(bytes_of).transpose()
 }
 
-/// Identifies the value of a left row.
+/// The mark of an answer that does not name a foreign key.
+const NO_KEY: i64 = 0;
+
+/// Identifies the foreign key in an answer without a row.
+fn key_mark<K2: Stored>(foreign: Option<&K2>) -> Result<i64, Refusal> {
+    foreign.map_or(Ok(NO_KEY), |foreign| Ok(hash(foreign)? as i64 | 1))
+}
+
+/// Identifies the value of a left row, or a foreign key.
 fn hash<V: Stored>(value: &V) -> Result<u64, Refusal> {
     let mut hasher = SipHasher13::new();
     hasher.write(&bytes_of(value)?);
@@ -188,15 +213,17 @@ fn send_ask<K2: Stored, K: Stored>(
     task.send(asks, |out| store_some(foreign.as_ref(), out), value, time)
 }
 
-fn send_answer<K: Stored, T: Stored>(
+fn send_answer<K: Stored, K2: Stored, T: Stored>(
     task: &mut Task,
     answers: TopicId,
     key: &K,
+    foreign: Option<&K2>,
     row: Option<&T>,
     hash: Option<u64>,
     time: i64,
 ) -> StepResult {
-    let value = |out: &mut Vec<u8>| super::pair::write(out, 0, row, hash.as_ref()).map(|()| true);
+    let mark = key_mark(foreign.filter(|_| row.is_none()))?;
+    let value = |out: &mut Vec<u8>| super::pair::write(out, mark, row, hash.as_ref()).map(|()| true);
     task.send(answers, |out| store_some(Some(key), out), value, time)
 }
 
@@ -213,22 +240,25 @@ fn receive<K2: Stored, K: Stored, T: Stored>(
     let (Some(ask), Some(left)) = (Instruction::from_mark(message.mark), message.first) else {
         return Ok(());
     };
-    let foreign: Option<K2> = stored(foreign.map(K2::load).transpose())?;
+    let mut foreign: Option<K2> = stored(foreign.map(K2::load).transpose())?;
     let mut row = None;
     let mut time = time;
-    if let Some(foreign) = foreign {
-        if let Some((value, row_time)) = read(task, &foreign)? {
+    if let Some(key) = foreign {
+        if let Some((value, row_time)) = read(task, &key)? {
             (row, time) = (Some(value), time.max(row_time));
         }
-        let subscription = Subscription { foreign, left: copied(&left)? };
+        let subscription = Subscription { foreign: key, left: copied(&left)? };
         let stays = matches!(ask, Instruction::IfFound | Instruction::Always);
         subscriptions.put(task, &subscription, &message.second.filter(|_| stays), time)?;
+        foreign = Some(subscription.foreign);
     }
     match ask {
         Instruction::Leave => Ok(()),
         Instruction::IfFound if row.is_none() => Ok(()),
-        Instruction::LeaveAndDelete => send_answer::<K, T>(task, answers, &left, None, message.second, time),
-        _ => send_answer(task, answers, &left, row.as_ref(), message.second, time),
+        Instruction::LeaveAndDelete => {
+            send_answer::<K, K2, T>(task, answers, &left, None, None, message.second, time)
+        }
+        _ => send_answer(task, answers, &left, foreign.as_ref(), row.as_ref(), message.second, time),
     }
 }
 

@@ -7,6 +7,7 @@ mod closing;
 mod counts;
 mod database;
 mod failures;
+mod foreign_keys;
 mod forgetting;
 mod headers;
 mod layout_model;
