@@ -175,6 +175,24 @@ fn an_index_by_key_takes_no_large_block_from_the_allocator() {
 
 #[test]
 #[cfg_attr(windows, ignore = "the active segment is not mapped there")]
+fn indexing_many_markers_without_records_takes_no_large_block_from_the_allocator() {
+    let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::options().maintenance(logstead::Maintenance::Manual).open(dir.path()).unwrap();
+    let config = TopicConfig::default().cleanup_policy(logstead::CleanupPolicy::COMPACT).index_keys(true);
+    let (topic, producer) = (store.create_topic("t", config).unwrap(), store.producer().unwrap());
+    for _ in 0..1_200 {
+        let txn = producer.begin().unwrap();
+        txn.send(Record::to("t").key("k").value("v")).unwrap();
+        txn.commit().unwrap();
+    }
+    store.compact_now("t").unwrap();
+    let largest = largest_allocation_of(|| assert!(topic.last_of("k").unwrap().is_some()));
+    assert!(largest < 128 << 10, "{largest} bytes");
+}
+
+#[test]
+#[cfg_attr(windows, ignore = "the active segment is not mapped there")]
 fn reading_many_commits_of_offsets_takes_no_large_block_from_the_allocator() {
     let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
@@ -196,7 +214,7 @@ fn reading_many_commits_of_offsets_takes_no_large_block_from_the_allocator() {
         assert_eq!(store.group("g").committed().unwrap()[0].1.offset, 2_500);
     });
     println!("the largest block has {largest} bytes");
-    assert!(largest < 256 << 10);
+    assert!(largest < 128 << 10);
 }
 
 #[cfg(target_os = "linux")]

@@ -287,6 +287,7 @@ impl Assigned {
         let options = ReadOptions {
             max_bytes: bytes_max.min(config.max_partition_fetch_bytes),
             records_at_once: config.max_poll_records,
+            batches_max: usize::MAX,
             check_crcs: config.check_crcs,
             isolation_level: config.get_isolation_level(),
             up_to: self.up_to.unwrap_or(Offset::MAX),

@@ -27,6 +27,8 @@ pub(crate) struct ReadOptions {
     /// The number of records that the caller uses at once. If the file is mapped, no more than these are checked in
     /// advance, so that they are still in the CPU's cache when they are used.
     pub(crate) records_at_once: usize,
+    /// A read from a mapped file stops after this many batches.
+    pub(crate) batches_max: usize,
     pub(crate) check_crcs: bool,
     pub(crate) isolation_level: IsolationLevel,
     /// Nothing from this offset on is returned.
@@ -44,6 +46,7 @@ impl ReadOptions {
         ReadOptions {
             max_bytes,
             records_at_once: usize::MAX,
+            batches_max: usize::MAX,
             check_crcs: true,
             isolation_level: IsolationLevel::ReadUncommitted,
             up_to: Offset::MAX,
@@ -53,10 +56,10 @@ impl ReadOptions {
         }
     }
 
-    /// For replaying an internal topic. A read from a mapped segment stops after about [`CACHED_BYTES`]. These topics
-    /// have very small batches, so a larger read would allocate a large vector, whose memory the allocator would keep.
+    /// For the store's own passes over a log. Many small batches in one read would need a large vector, and the
+    /// allocator would keep its memory.
     pub(crate) fn for_replay() -> Self {
-        ReadOptions { records_at_once: 1, ..ReadOptions::max_bytes(LARGE_READ_BYTES) }
+        ReadOptions { batches_max: 512, ..ReadOptions::max_bytes(LARGE_READ_BYTES) }
     }
 
     /// For readers that need neither values nor headers, so that nothing is decrypted.
@@ -435,10 +438,12 @@ impl Log {
         let mut walk = self.walk(chosen, landing, from, end, options)?;
         let enough = records.stored_bytes().saturating_add(options.max_bytes.max(1));
         let is_mapped = walk.region.is_mapped();
-        let is_in_use = |records: &Records| {
-            is_mapped && records.len() >= options.records_at_once && records.stored_bytes() >= CACHED_BYTES
+        let ends_early = |records: &Records| {
+            let fills_cache =
+                records.len() >= options.records_at_once && records.stored_bytes() >= CACHED_BYTES;
+            is_mapped && (fills_cache || records.batch_count() >= options.batches_max)
         };
-        while records.stored_bytes() < enough && !is_in_use(records) {
+        while records.stored_bytes() < enough && !ends_early(records) {
             match walk.next(records) {
                 Ok(Some(part)) => {
                     if options.keeps_stored {

@@ -270,6 +270,10 @@ impl Records {
         self.bytes = self.bytes.max(least);
     }
 
+    pub(super) fn batch_count(&self) -> usize {
+        self.parts.len()
+    }
+
     /// Returns `true` if batches were read, and compaction has removed all their records that were asked for.
     pub(super) fn are_compacted_away(&self) -> bool {
         !self.parts.is_empty() && self.parts.iter().all(|part| part.len == 0)

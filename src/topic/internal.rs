@@ -285,7 +285,7 @@ impl OpenedPartition {
         cursor: &mut Cursor,
         isolation_level: IsolationLevel,
     ) -> Result<Option<Found>> {
-        cursor.advance(&self.0, ReadOptions { isolation_level, ..ReadOptions::max_bytes(256 * 1024) })
+        cursor.advance(&self.0, ReadOptions { isolation_level, ..ReadOptions::for_replay() })
     }
 }
 

@@ -9,9 +9,6 @@ use crate::key_index::{Entry, Mark};
 use crate::log::{Log, ReadCursor, ReadOptions, RecordRef};
 use crate::types::Offset;
 
-/// How many bytes are read at once.
-const READ_BYTES: usize = 256 * 1024;
-
 /// How many entries are passed on at once, about, but not more than a file has. Searches wait while these are added.
 const PIECE: usize = 1024;
 
@@ -52,8 +49,8 @@ pub(super) fn index_records(
     let mut entries = Vec::new();
     // Keys are not encrypted.
     let options = match spec.by.headers.is_empty() {
-        true => ReadOptions::without_values(READ_BYTES),
-        false => ReadOptions::max_bytes(READ_BYTES),
+        true => ReadOptions { decrypt_to: 0, ..ReadOptions::for_replay() },
+        false => ReadOptions::for_replay(),
     };
     let (mut at, mut mark) = (offsets.start, Mark::NONE);
     while at < offsets.end {
