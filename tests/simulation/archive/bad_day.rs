@@ -207,6 +207,24 @@ fn pruning_notices_a_stray_round_that_a_restore_would_take_for_the_latest() {
 }
 
 #[test]
+fn the_round_before_a_stray_one_is_refused_by_time_and_restored_by_number() {
+    let (site, store, objects, archiver) = start(on_request());
+    for n in 0..5 {
+        append_numbered(&store, n..n + 1);
+        archiver.wait().unwrap();
+    }
+    let lost = std::mem::take(&mut objects.content().objects);
+    site.clock.advance(MINUTE);
+    let round = archiver.wait().unwrap();
+    objects.content().objects.extend(lost.into_iter().rfind(|it| it.0.starts_with("rounds")));
+    // The missing round 4 may be the right one, if the clock was set back after it.
+    let error = objects.restore(&site, Restore::at_ms(round.time_ms)).err().unwrap().to_string();
+    assert!(error.contains("rounds/00000000000000000004") && error.contains("use another round"), "{error}");
+    assert_eq!(objects.rounds(), [round.number]);
+    assert_eq!(objects.restore(&site, Restore::round(round.number)).unwrap().values(), numbered(0..5));
+}
+
+#[test]
 fn closing_repeats_a_request_of_the_last_round_and_returns_the_error_if_it_keeps_failing() {
     for (failures, is_archived) in [(5, true), (6, false)] {
         let (site, store, objects, archiver) = start(on_request());

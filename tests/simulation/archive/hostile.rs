@@ -25,6 +25,8 @@ pub(crate) struct Content {
     pub(crate) fails: Option<Rule>,
     /// The puts and deletions that hang. Their callers have given up.
     hanging: Vec<(String, Option<Arc<[u8]>>)>,
+    /// The names of the puts that have succeeded after their callers had given up.
+    pub(crate) put_late: Vec<String>,
     random: Random,
 }
 
@@ -77,7 +79,10 @@ impl Content {
         if !self.hanging.is_empty() {
             let at = self.random.below(self.hanging.len() as u64) as usize;
             let (name, bytes) = self.hanging.remove(at);
-            let _ = self.change(&name, bytes);
+            let is_put = bytes.is_some();
+            if self.change(&name, bytes).is_ok() && is_put {
+                self.put_late.push(name);
+            }
         }
     }
 }
@@ -91,10 +96,18 @@ pub(crate) struct Hostile {
 
 impl Hostile {
     pub(crate) fn new(seed: u64) -> Hostile {
-        let (objects, requests, hanging) = Default::default();
+        let (objects, requests, hanging, put_late) = Default::default();
         let (capacity, fails_one_in, fails) = (None, None, None);
-        let content =
-            Content { objects, requests, capacity, fails_one_in, fails, hanging, random: Random(seed) };
+        let content = Content {
+            objects,
+            requests,
+            capacity,
+            fails_one_in,
+            fails,
+            hanging,
+            put_late,
+            random: Random(seed),
+        };
         Hostile { content: Arc::new(Mutex::new(content)), hook: Arc::default() }
     }
 

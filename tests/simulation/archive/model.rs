@@ -157,7 +157,24 @@ impl Model {
         let is_old = self.site.clock.now_ms() - round.time_ms >= HOUR_MS;
         // After an hour, a round of the same minute can stand for it. A late put may have taken its number then.
         let is_merged = is_old && !self.clients[0].archive().history()?.rounds.contains(&round);
-        self.restores(if is_merged { a_minute_after(round) } else { Restore::round(round.number) }, records)
+        let what = if is_merged { self.stand_in(round)? } else { Restore::round(round.number) };
+        self.restores(what, records)
+    }
+
+    /// Selects the round that replaces a merged one, by its time if possible. A late put from a lost history can follow
+    /// it without its parent. The time of that parent is unknown, so the round must then be selected by its number.
+    fn stand_in(&self, merged: Round) -> logstead::Result<Restore> {
+        let (client, name) = (&self.clients[0], |round: &Round| format!("rounds/{:020}", round.number));
+        let rounds = client.archive().history()?.rounds;
+        let is_stray = |object: &String| {
+            client.content().put_late.contains(object) && rounds.iter().all(|round| name(round) != *object)
+        };
+        let is_before_stray = |round: &&Round| {
+            client.names("rounds").iter().find(|it| **it > name(round)).is_some_and(is_stray)
+        };
+        let earlier = rounds.iter().filter(|round| round.time_ms <= merged.time_ms + 60_000);
+        let found = earlier.max_by_key(|round| (round.time_ms, round.number)).filter(is_before_stray);
+        Ok(found.map_or(a_minute_after(merged), |round| Restore::round(round.number)))
     }
 
     /// Deletes objects behind the backs of the archivers.
