@@ -141,14 +141,21 @@ fn kills(count: u64, file: &Path, durability: Durability) {
         let topic = store.topic("flights").unwrap();
         let found: usize =
             (0..PARTITIONS as i32).map(|p| check(&topic.partition(p).unwrap(), &rows, acked)).sum();
-        // A writer that is killed before its first change leaves the store closed.
-        assert!(ended || found == stored || !store.recovery_report().clean);
+        // A writer leaves the store closed if it is killed before its first change, or between its `close`
+        // and its exit. It calls `close` only after it has reported the last row.
+        let has_written = found != stored;
+        let may_have_closed = now == rows.len() as u64;
+        if has_written && !may_have_closed {
+            assert!(!store.recovery_report().clean, "kill {kill}, after {now} acknowledged rows");
+        }
         stored = found;
         store.close().unwrap();
         before = acked / 40;
         if ended {
             dir = tempfile::tempdir().unwrap();
-            (acked, before) = (0, 0);
+            acked = 0;
+            before = 0;
+            stored = 0;
         }
     }
     eprintln!("{count} kills, {acked} of {} rows acknowledged, {durability}", rows.len());
