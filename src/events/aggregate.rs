@@ -16,9 +16,9 @@ use super::cache::TwoGenerationCache;
 use super::erase::Epoch;
 use super::kinds::{Changes, Selector};
 use super::query::WithKind;
-use super::snapshot::{self, Snapshot, Snapshots};
+use super::snapshot::{Snapshot, Snapshots};
 use super::snapshot_form::{self, Encoded, SnapshotCodec, WithCodec};
-use super::{Event, Events, Query, RecordedEvent, snapshot_erasure};
+use super::{Event, Events, Query, RecordedEvent};
 use crate::codec::{self, Codec, CodecError};
 use crate::sync::{Arc, Mutex};
 use crate::{ErrorKind, Offset, Result};
@@ -534,6 +534,7 @@ impl<A: Aggregate> Aggregates<A> {
     /// A stream has one subject, so its last event shows whether it was forgotten. A query can have any number.
     fn epoch(&self, scope: &Scope) -> Result<Option<Epoch>> {
         let mut epoch = self.events.epoch()?;
+        epoch.snapshots = self.snapshots.as_ref().and_then(Snapshots::writers_generation);
         if scope.record_key().is_none() && self.events.is_encrypted() {
             let Some(deletions) = self.events.key_deletions()? else {
                 return Ok(None);
@@ -655,32 +656,31 @@ impl<A: Aggregate> Aggregates<A> {
 
     /// Stores a snapshot if one is due. An error is only reported, because the events are stored already.
     fn save(&self, scope: &Scope, known: &mut CachedAggregate<A>) {
-        let is_current = |epoch| self.epoch(scope).is_ok_and(|now| now == epoch);
+        let is_due = known.state.version >= known.saved.saturating_add(self.every);
         // A snapshot would not show which kinds were converted, and the ids of requests depend on that.
-        if known.state.version >= known.saved.saturating_add(self.every)
-            && known.converted.is_none()
-            && let Some((snapshots, key)) = self.snapshot_key(scope)
-            && let Some(encoded) = snapshot_form::encode(&*self.codec, &*known.state).transpose()
-            && is_current(known.epoch)
-        {
-            let (version, next) = (known.state.version, known.next);
-            let written = match encoded {
-                Ok((state, omitted)) => {
-                    snapshots.write(&key, &Snapshot { version, next, state, omitted }, None)
-                }
-                Err(why) => {
-                    let why = format!("its snapshot: {}", codec::reason(&*why, self.events.is_encrypted()));
-                    let refused = ErrorKind::Unencodable { topic: self.events.name().to_owned(), why };
-                    return snapshots.report::<()>("writing", &Err(refused.into()));
-                }
-            };
-            snapshots.report("writing", &written);
-            known.saved = known.state.version;
-            if !is_current(known.epoch) {
-                // An erasure has run meanwhile, and may have missed this snapshot.
-                self.events.report(snapshot::ERASING, &snapshot_erasure::erase(&self.events, &[&key], &[]));
-            }
+        if !is_due || known.converted.is_some() {
+            return;
         }
+        let Some((snapshots, key)) = self.snapshot_key(scope) else { return };
+        let (state, omitted) = match snapshot_form::encode(&*self.codec, &*known.state) {
+            Ok(Some(encoded)) => encoded,
+            Ok(None) => return,
+            Err(why) => {
+                let why = format!("its snapshot: {}", codec::reason(&*why, self.events.is_encrypted()));
+                let refused = ErrorKind::Unencodable { topic: self.events.name().to_owned(), why };
+                return snapshots.report::<()>("writing", &Err(refused.into()));
+            }
+        };
+        let Some(writing) = snapshots.begin_writing() else { return };
+        // No erasure begins now, so a state that is current stays so until it is written.
+        if !self.epoch(scope).is_ok_and(|now| now == known.epoch) {
+            return;
+        }
+        let snapshot = Snapshot { version: known.state.version, next: known.next, state, omitted };
+        let written = snapshots.write(&writing, &key, &snapshot, None);
+        drop(writing);
+        snapshots.report("writing", &written);
+        known.saved = known.state.version;
     }
 }
 

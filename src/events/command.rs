@@ -579,6 +579,10 @@ impl<'a, A: Aggregate> Command<'a, A> {
             append = append.unless(Query::tags([tag]), None);
         }
         if let Some(stream) = self.scope.stream_name() {
+            // A stream that was forgotten meanwhile can have the same version again, with other events.
+            if self.aggregates.events.is_encrypted() && known.next > 0 {
+                append = append.unless(Query::stream(stream), known.next - 1);
+            }
             return append.to(stream, known.state.version(), events);
         }
         let read =
@@ -594,6 +598,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
             ErrorKind::ConditionFailed { .. } => {
                 !self.first_events()?.is_empty()
                     || self.has_events_at(&self.scope.query, next..Offset::MAX)?
+                    || self.aggregates.events.is_forgotten(error)?
             }
             _ => false,
         })

@@ -381,7 +381,7 @@ impl Events {
     }
 
     /// Returns whether the event that fails a condition cannot be read any more, because its key was deleted.
-    fn is_forgotten(&self, conflict: &Error) -> Result<bool> {
+    pub(super) fn is_forgotten(&self, conflict: &Error) -> Result<bool> {
         if !self.is_encrypted() {
             return Ok(false);
         }

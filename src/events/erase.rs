@@ -1,13 +1,19 @@
 //! Erasing events, and the copies that a program has made of them, for good.
+//!
+//! Invariants:
+//! - Snapshots are erased before their events, and none is written in between. So after a crash, each snapshot with the
+//!   data belongs to events that the next call still finds.
+//! - The [`Epoch`] changes before snapshots are written again. So no state from before that is used or stored.
 
 use super::event::TAG;
-use super::snapshot_erasure::{self, Surveys};
-use super::{Events, RecordedEvent, snapshot};
+use super::snapshot_erasure::{self, Surveys, commit_written};
+use super::snapshot_gate::SnapshotGate;
+use super::{Events, RecordedEvent};
 use crate::sorted::SortedSet;
 use crate::store::Attachment;
 use crate::sync::{AtomicU64, Ordering, callback};
 use crate::topic::internal::Generation;
-use crate::{Acks, ErrorKind, Offset, Partition, Record, RecordRef, Result, Store};
+use crate::{Acks, ErrorKind, Offset, Record, RecordRef, Result, Store};
 
 /// Counts the erasures in one event store, for all its handles.
 #[derive(Debug, Default)]
@@ -16,6 +22,7 @@ pub(super) struct Erasures {
     /// The calls that have found events.
     removals: AtomicU64,
     pub(super) surveys: Surveys,
+    pub(super) gate: SnapshotGate,
 }
 
 impl Attachment for Erasures {}
@@ -28,6 +35,8 @@ pub(super) struct Epoch {
     erasures: u64,
     /// See `Keyring::deletions`.
     pub(super) deleted_keys: u64,
+    /// That of the snapshots in a read-only store, which can notice the erasure of events before that of snapshots.
+    pub(super) snapshots: Option<Generation>,
 }
 
 impl Events {
@@ -43,7 +52,8 @@ impl Events {
 
     pub(super) fn epoch(&self) -> Result<Epoch> {
         let erasures = self.erasures();
-        Ok(Epoch { generation: self.inner.partition.generation()?, erasures, deleted_keys: 0 })
+        let generation = self.inner.partition.generation()?;
+        Ok(Epoch { generation, erasures, deleted_keys: 0, snapshots: None })
     }
 
     /// Erases all events of these streams for good, for example those of a customer who wants to be forgotten. After
@@ -53,7 +63,10 @@ impl Events {
     /// This writes the segments again that contain such events, so it takes as long as copying them. Erase many
     /// streams with one call. If a crash interrupts it, the next call erases the rest. Events that are appended to the
     /// streams at the same time remain, with their versions. Events whose encryption key is lost are erased too.
-    /// The first erasure after the event store was opened also reads all snapshots.
+    ///
+    /// Commands and loads can run meanwhile. When this returns, no snapshot has the data, and no state that is loaded.
+    /// The first erasure after the event store was opened reads all snapshots. It also erases those of earlier versions
+    /// of this crate, because these can have data that was erased before.
     ///
     /// [`guide::events`](crate::guide::events) has the steps for the other places that can have the data, such as
     /// views, timers, dead letters and backups.
@@ -142,6 +155,7 @@ impl Events {
 
     fn begin_erasure(&self) -> Result<()> {
         callback::check_outside("Events::erase")?;
+        self.inner.topic.check_process()?;
         // With a wrong key all events would look lost, and the last step would fail.
         self.inner.partition.prepare_keys([])?;
         commit_written(&self.inner.partition)
@@ -152,17 +166,16 @@ impl Events {
     fn erase_at(&self, mut positions: Vec<Offset>, streams: &[&str]) -> Result<()> {
         positions.sort_unstable();
         positions.dedup();
-        // After a crash, the next call could no longer tell from the events which snapshots have their data.
-        snapshot_erasure::erase(self, streams, &[])?;
+        let erasing = self.inner.erasures.gate.begin_erasing();
+        snapshot_erasure::erase(self, streams, &positions)?;
         let erased = self.inner.partition.erase("Events::erase", &positions);
         self.inner.erasures.calls.fetch_add(1, Ordering::SeqCst);
         self.inner.erasures.removals.fetch_add((!positions.is_empty()).into(), Ordering::SeqCst);
+        drop(erasing);
         // An empty record moves the end of the log. So every handle forgets what it remembers of the streams.
         let moved = self.inner.partition.append([Record::to(&self.inner.topic)], None, Acks::All);
-        // Commands may have stored snapshots meanwhile. Those that do it later notice the new count.
-        let erased = erased.and(moved).and_then(|_| snapshot_erasure::erase(self, streams, &positions));
-        erased.inspect_err(|_| self.inner.erasures.surveys.clear())?;
-        self.report(snapshot::ERASING, &Ok(()));
+        erased?;
+        moved?;
         self.remove_unused_view_files()?;
         self.inner.store.remove_deleted_topics()
     }
@@ -192,14 +205,6 @@ impl Events {
         }
         Ok(())
     }
-}
-
-/// A search finds only committed records, but the others are in the files too.
-fn commit_written(partition: &Partition) -> Result<()> {
-    if partition.topic().is_read_only() {
-        return Ok(());
-    }
-    partition.wait_committed(partition.try_log_end_offset()?, None).map(drop)
 }
 
 impl Store {

@@ -45,6 +45,7 @@ mod serde_form;
 mod snapshot;
 mod snapshot_erasure;
 mod snapshot_form;
+mod snapshot_gate;
 mod streams;
 mod subscription;
 mod turns;

@@ -11,14 +11,19 @@
 //! A snapshot has its version, and the position and a checksum of the last event that it can include, so that it can be
 //! compared with the event store. That of an aggregate also has the name of its type, and a hash of the fields that its
 //! codec has left out. Older snapshots can lack the checksum, the type and the hash.
+//!
+//! Snapshots without the header [`FORMAT`] are from versions that could store a state with erased events. They are used
+//! only as long as the event store has had no erasure.
 
 use std::str::FromStr;
 
 use super::derived::LOST_KEYS;
+use super::snapshot_gate::Writing;
 use super::{Events, Query};
 use crate::sorted::SortedSet;
 use crate::store::Attachment;
 use crate::sync::{Arc, Mutex};
+use crate::topic::internal::Generation;
 use crate::{
     Acks, CleanupPolicy, Durability, ErrorKind, Offset, Partition, Record, RecordRef, Result, Topic,
     TopicConfig, header,
@@ -26,18 +31,20 @@ use crate::{
 
 pub(super) const VERSION: &str = "version";
 pub(super) const NEXT: &str = "next";
-pub(super) const SUM: &str = "sum";
+pub(super) const FORMAT: &str = "format";
+const SUM: &str = "sum";
 const TYPE: &str = "aggregate";
 const OMITTED: &str = "omitted";
 
-/// Names the failure of a command to erase a snapshot that it has stored during an erasure.
-pub(super) const ERASING: &str = "erasing snapshots";
+/// The value of the header [`FORMAT`].
+const CURRENT_FORMAT: &str = "2";
 
 /// The last snapshot of each stream, or of any other key, for programs that build their state without
 /// [`Aggregates`](super::Aggregates). Created by [`Events::snapshots`].
 ///
 /// Snapshots are disposable: nothing waits for a sync, and a power cut can take the last ones. [`Events::erase`] erases
-/// those whose key is the name of the stream.
+/// those whose key is the name of the stream. The store cannot know which events your program has read: drop the states
+/// that it has computed before an erasure has returned, and do not save them afterwards.
 ///
 /// ```
 /// use logstead::events::{Event, Events};
@@ -127,6 +134,16 @@ impl Snapshots {
         self.events.report(format_args!("{work} snapshots {}", self.name), result);
     }
 
+    /// Returns `None` during an erasure, when no snapshot may be written.
+    pub(super) fn begin_writing(&self) -> Option<Writing<'_>> {
+        self.events.inner.erasures.gate.begin_writing()
+    }
+
+    /// In a read-only store, returns a value that changes when the writer has erased snapshots.
+    pub(super) fn writers_generation(&self) -> Option<Generation> {
+        if self.topic.is_read_only() { self.partition.generation().ok() } else { None }
+    }
+
     fn key(&self, stream: &str) -> String {
         format!("{stream}{}", self.suffix)
     }
@@ -154,6 +171,9 @@ impl Snapshots {
         if !self.is_own(record) {
             return None;
         }
+        if record.headers().get(FORMAT).is_none() && self.events.inner.partition.was_rewritten().ok()? {
+            return None;
+        }
         let version = number(record, VERSION)?;
         let next = number(record, NEXT).filter(|next| *next >= 0 && fits(version, *next))?;
         if !has_last_event(&self.events, record, next).ok()? {
@@ -164,11 +184,13 @@ impl Snapshots {
     }
 
     /// Stores the state of a key, which follows from events that are committed. Returns `false` and stores nothing if
-    /// [`Snapshots::load`] returns a snapshot with this version or a later one.
+    /// [`Snapshots::load`] returns a snapshot with this version or a later one, or if events are being erased.
     ///
     /// # Errors
     /// Returns the errors of [`Partition::append`].
     pub fn save(&self, key: &str, version: u64, state: &[u8]) -> Result<bool> {
+        self.topic.check_process()?;
+        let Some(writing) = self.begin_writing() else { return Ok(false) };
         let last = self.events.last_position()?;
         let snapshot =
             Snapshot { version, next: last.map_or(0, |last| last + 1), state: state.to_vec(), omitted: 0 };
@@ -177,7 +199,7 @@ impl Snapshots {
             if self.load(key).is_some_and(|stored| stored.version >= version) {
                 return Ok(false);
             }
-            match self.write(key, &snapshot, Some(end)) {
+            match self.write(&writing, key, &snapshot, Some(end)) {
                 Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => {}
                 written => return written,
             }
@@ -185,12 +207,19 @@ impl Snapshots {
     }
 
     /// Stores a snapshot. Returns `false` if its last event was erased or forgotten meanwhile.
-    pub(super) fn write(&self, key: &str, saved: &Snapshot, expected_end: Option<Offset>) -> Result<bool> {
+    pub(super) fn write(
+        &self,
+        _: &Writing<'_>,
+        key: &str,
+        saved: &Snapshot,
+        expected_end: Option<Offset>,
+    ) -> Result<bool> {
         let (key, version, next) = (self.key(key), saved.version.to_string(), saved.next.to_string());
         let Some(sum) = sum_before(&self.events, saved.next)? else { return Ok(false) };
         let (sum, lost) = (sum.to_string(), self.events.lost_keys()?);
         let omitted = (saved.omitted != 0).then(|| saved.omitted.to_string());
         let mut headers = vec![header(VERSION, &version), header(NEXT, &next), header(SUM, &sum)];
+        headers.push(header(FORMAT, CURRENT_FORMAT));
         headers.extend(self.aggregate.map(|name| header(TYPE, name)));
         headers.extend(omitted.as_ref().map(|omitted| header(OMITTED, omitted)));
         headers.extend(lost.as_ref().map(|lost| header(LOST_KEYS, lost)));

@@ -1,18 +1,19 @@
 //! Finds and erases the snapshots that can have the data of erased events.
 //!
 //! These are the snapshots of the erased streams, those of queries, and those whose last event is gone: a power cut can
-//! have taken events that they include, and nothing tells any more whose these were.
+//! have taken events that they include, and nothing tells any more whose these were. The same holds for snapshots
+//! without the header [`FORMAT`], which can have events that an earlier erasure has removed.
 //!
 //! Invariants:
 //! - Events are lost only while their log is closed, or by an erasure. So each snapshot is checked once after the logs
 //!   were opened. Later erasures find it by its key, or by the position of its last event.
-//! - A [`Survey`] is kept only after an erasure that has succeeded. Without one, all snapshots are checked.
+//! - A [`Survey`] is kept only if the snapshots that were found are erased. Without one, all snapshots are checked.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 
 use super::Events;
-use super::snapshot::{NEXT, SUM, VERSION, has_last_event, number};
+use super::snapshot::{FORMAT, NEXT, VERSION, has_last_event, number};
 use crate::sorted::SortedSet;
 use crate::sync::Mutex;
 use crate::{CleanupPolicy, ErrorKind, Offset, Partition, Result};
@@ -26,12 +27,6 @@ const BLOCK_SNAPSHOTS: usize = 64;
 /// The surveys of one event store, by the names of the topics.
 #[derive(Debug, Default)]
 pub(super) struct Surveys(Mutex<HashMap<String, Survey>>);
-
-impl Surveys {
-    pub(super) fn clear(&self) {
-        self.0.lock().clear();
-    }
-}
 
 /// Describes the snapshots that earlier erasures have checked, so that later ones need not read them all.
 #[derive(Debug, Default)]
@@ -55,7 +50,7 @@ struct Block {
 }
 
 /// Erases the snapshots of these streams, and the others that must go. `erased` are the ascending positions of the
-/// events that were just erased.
+/// events that are going to be erased.
 pub(super) fn erase(events: &Events, streams: &[&str], erased: &[Offset]) -> Result<()> {
     let (all, surveys) = (format!("{}.snapshots", events.name()), &events.inner.erasures.surveys.0);
     let streams = &streams.iter().map(|stream| stream.as_bytes()).collect();
@@ -66,13 +61,14 @@ pub(super) fn erase(events: &Events, streams: &[&str], erased: &[Offset]) -> Res
             continue;
         }
         let snapshots = &topic.partition(0)?;
+        commit_written(snapshots)?;
         let instances = [events.inner.partition.opened()?.instance(), snapshots.opened()?.instance()];
-        let mut search = Search { events, snapshots, streams, found: Vec::new() };
+        let mut search = Search { events, snapshots, streams, erased, found: Vec::new() };
         let known = surveys.lock().remove(topic.name());
         // The index can be off, and a search in it stops at a record whose encryption key is lost.
         let mut survey = known
             .filter(|known| known.instances == instances && known.suffixes.len() <= SUFFIXES_MAX)
-            .filter(|known| search.among_checked(known, erased).is_ok())
+            .filter(|known| search.among_checked(known).is_ok())
             .unwrap_or_else(|| Survey { instances, ..Survey::default() });
         search.scan(survey.next..Offset::MAX, &mut survey)?;
         search.found.sort_unstable();
@@ -81,6 +77,14 @@ pub(super) fn erase(events: &Events, streams: &[&str], erased: &[Offset]) -> Res
         surveys.lock().insert(topic.name().to_owned(), survey);
     }
     Ok(())
+}
+
+/// A search finds only committed records, but the others are in the files too.
+pub(super) fn commit_written(partition: &Partition) -> Result<()> {
+    if partition.topic().is_read_only() {
+        return Ok(());
+    }
+    partition.wait_committed(partition.try_log_end_offset()?, None).map(drop)
 }
 
 /// Returns each way to divide a key into the name of a stream and the rest.
@@ -119,11 +123,12 @@ struct Search<'s> {
     events: &'s Events,
     snapshots: &'s Partition,
     streams: &'s HashSet<&'s [u8]>,
+    erased: &'s [Offset],
     found: Vec<Offset>,
 }
 
 impl Search<'_> {
-    fn among_checked(&mut self, survey: &Survey, erased: &[Offset]) -> Result<()> {
+    fn among_checked(&mut self, survey: &Survey) -> Result<()> {
         for stream in self.streams {
             for suffix in survey.suffixes.iter() {
                 for record in self.snapshots.of_key(&[stream, &suffix[..]].concat(), ..survey.next)? {
@@ -132,7 +137,7 @@ impl Search<'_> {
             }
         }
         for Block { offsets, positions, .. } in &survey.blocks {
-            let first = erased.get(erased.partition_point(|position| *position < positions.start));
+            let first = self.erased.get(self.erased.partition_point(|position| *position < positions.start));
             if first.is_some_and(|first| positions.contains(first)) {
                 self.scan(offsets.clone(), &mut Survey::default())?;
             }
@@ -177,7 +182,7 @@ impl Search<'_> {
         Ok(verdict)
     }
 
-    /// The record at this offset goes if it is a snapshot that the erasure names, or whose last event is gone.
+    /// The record at this offset goes if it is a snapshot that must be erased: see the top of this file.
     fn judge(&self, offset: Offset, is_named: bool) -> Result<Verdict> {
         let Some(found) = self.snapshots.get(offset)? else { return Ok(Verdict::Stays(None)) };
         let record = found.record();
@@ -185,10 +190,13 @@ impl Search<'_> {
         if is_named && (record.is_erased() || record.headers().get(NEXT).is_some()) {
             return Ok(Verdict::Goes);
         }
-        let [Some(_), Some(_), Some(next @ 0..)] = [VERSION, SUM, NEXT].map(|name| number(&record, name))
-        else {
+        let [Some(_), Some(next @ 0..)] = [VERSION, NEXT].map(|name| number::<Offset>(&record, name)) else {
             return Ok(Verdict::Stays(None));
         };
+        let loses_last_event = self.erased.binary_search(&(next - 1)).is_ok();
+        if loses_last_event || record.headers().get(FORMAT).is_none() {
+            return Ok(Verdict::Goes);
+        }
         match has_last_event(self.events, &record, next) {
             // Damage to the events of others must not stop an erasure.
             Err(error) if error.is_corrupt() => Ok(Verdict::Goes),

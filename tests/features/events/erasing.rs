@@ -14,12 +14,12 @@ use serde::{Deserialize, Serialize};
 use super::room::open_manual;
 
 #[derive(Serialize, Deserialize)]
-struct Moved(String);
+pub(super) struct Moved(pub(super) String);
 
 impl EventType for Moved {}
 
 #[derive(Clone, Default, Serialize, Deserialize)]
-struct Addresses(Vec<String>);
+pub(super) struct Addresses(pub(super) Vec<String>);
 
 impl TypedAggregate for Addresses {
     type Event = Moved;
@@ -29,7 +29,7 @@ impl TypedAggregate for Addresses {
     }
 }
 
-fn moved(address: &str) -> impl Fn(&Addresses) -> Result<[Moved; 1], Error> {
+pub(super) fn moved(address: &str) -> impl Fn(&Addresses) -> Result<[Moved; 1], Error> {
     move |_| Ok([Moved(address.to_owned())])
 }
 
@@ -209,7 +209,7 @@ fn a_subscription_does_not_continue_in_a_new_event_store_of_the_same_name() {
     assert!(matches!(all.next_within(Duration::ZERO).unwrap_err().kind(), ErrorKind::TopicDeleted { .. }));
 }
 
-fn has_traces(disk: &SimDisk) -> bool {
+pub(super) fn has_traces(disk: &SimDisk) -> bool {
     disk.files().iter().any(|file| disk.read_file(file).unwrap().windows(6).any(|bytes| bytes == b"SECRET"))
 }
 

@@ -6,6 +6,7 @@ mod commands;
 mod costs;
 mod deciding;
 mod erasing;
+mod erasing_beside;
 mod following;
 mod load;
 mod loadable;
