@@ -11,7 +11,7 @@ use std::{fmt, io};
 
 use super::objects::{Objects, is_random_id, random_id};
 use crate::error::{Error, ErrorKind, Result};
-use crate::storage::{EntryKind, LOCK_FILE, Open, Storage, write_new};
+use crate::storage::{EntryKind, LOCK_FILE, Open, Storage, resolve, write_new};
 use crate::store::{ClosedStore, StoreOptions, sync_above};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
 
@@ -47,9 +47,9 @@ impl Directory {
     /// Uses this directory, with the [`file_mode`](StoreOptions::file_mode) and the disk of these options.
     pub fn with_options(path: impl AsRef<Path>, options: StoreOptions) -> Directory {
         let path = path.as_ref();
-        // The process may change its current directory later.
-        let root = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         let storage = ClosedStore::storage_of(&options.max_open_files(OPEN_FILES));
+        // The process may change its current directory later.
+        let root = resolve(storage.as_ref(), path).unwrap_or_else(|_| path.to_owned());
         storage.use_for_copy(&root);
         Directory(Arc::new(Inner {
             storage,

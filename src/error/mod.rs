@@ -174,6 +174,12 @@ impl Error {
         }
     }
 
+    /// Returns true if a file could not be read for a reason that has nothing to do with it, such as a lack of
+    /// descriptors or memory. Nothing may be concluded about the file then.
+    pub(crate) fn is_passing(&self) -> bool {
+        self.is_transient() && !self.is_unreadable() && !self.is_not_permitted()
+    }
+
     /// Returns the error for a call whose records are written already. `Full` would say that they are not.
     pub(crate) fn after_write(self) -> Self {
         let ErrorKind::Full { path } = self.kind() else { return self };
@@ -264,6 +270,14 @@ impl Error {
     /// Returns true if a file is gone, or if another one has taken its name.
     pub(crate) fn is_moved(&self) -> bool {
         self.is_not_found() || matches!(self.kind(), ErrorKind::BadFile { .. })
+    }
+}
+
+/// Returns `None` for a file that is missing, damaged or out of reach, but an error that [passes](Error::is_passing).
+pub(crate) fn unless_lost<T>(read: Result<T>) -> Result<Option<T>> {
+    match read {
+        Err(error) if !error.is_passing() => Ok(None),
+        read => read.map(Some),
     }
 }
 

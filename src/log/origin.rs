@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use crate::error::{Result, unless_lost};
 use crate::storage::{Storage, read_small};
 
 pub(crate) const FILE_NAME: &str = "meta.properties";
@@ -12,8 +13,8 @@ pub(crate) const FIRST_LINES: &str = "version=1\nnode.id=1\ncluster.id=";
 
 /// Returns `true` if this crate created the store, and no broker has taken it over. Such a store has a catalog of its
 /// topics, and only this crate has changed their files.
-pub(crate) fn is_of_ours(storage: &dyn Storage, root: &Path) -> bool {
-    let text = read_small(storage, &root.join(FILE_NAME)).ok().flatten().unwrap_or_default();
-    text.starts_with(FIRST_LINES.as_bytes())
-        && text.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"directory.id="))
+pub(crate) fn is_of_ours(storage: &dyn Storage, root: &Path) -> Result<bool> {
+    let text = unless_lost(read_small(storage, &root.join(FILE_NAME)))?.flatten().unwrap_or_default();
+    let has_directory_id = text.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"directory.id="));
+    Ok(text.starts_with(FIRST_LINES.as_bytes()) && has_directory_id)
 }

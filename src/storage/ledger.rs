@@ -18,7 +18,7 @@
 use std::path::Path;
 
 use super::{Open, Storage, read_small, replace};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, unless_lost};
 use crate::limits::SMALL_FILE_BYTES_MAX;
 
 /// Files up to this length are always replaced as a whole, because older versions can read only such files.
@@ -52,6 +52,23 @@ impl Ledger {
         let (text, end) = parse(&bytes).map_err(|why| Error::bad_file(path, why))?;
         self.end = end;
         Ok(Some(text))
+    }
+
+    /// Makes the changes at the end of a file with this length durable, which a killed writer may not have synced.
+    /// A change that the device has refused is gone afterwards.
+    pub(crate) fn sync_changes(storage: &dyn Storage, path: &Path, len: u64) -> Result<()> {
+        if len <= WHOLE_BYTES {
+            return Ok(());
+        }
+        let mut ledger = Ledger::default();
+        // The next read reports a damaged file.
+        let is_read = unless_lost(ledger.read(storage, path))?.flatten().is_some();
+        if !is_read || ledger.end.is_some() && !ledger.has_changes() {
+            return Ok(());
+        }
+        let file = storage.open(path, Open::Read)?;
+        file.sync_data()?;
+        file.drop_cache()
     }
 
     /// Replaces the content of the file durably by these lines.

@@ -28,6 +28,7 @@ mod mmap;
 mod pool;
 mod read_once;
 mod region;
+mod resolve;
 mod retry;
 mod snapshot;
 // The faults and crash states are for tests. Without the feature `testing`, only `in_memory` is used.
@@ -61,6 +62,7 @@ pub(crate) use ledger::Ledger;
 pub(crate) use mmap::{Map, prefetch};
 pub(crate) use read_once::ReadOnce;
 pub(crate) use region::Region;
+pub(crate) use resolve::resolve;
 #[cfg_attr(not(feature = "testing"), allow(unused_imports, unreachable_pub))]
 pub use sim::{CrashPoint, FaultKind, FaultOp, OpCounts, SimDisk};
 pub(crate) use snapshot::{Kept, SnapshotFile, SnapshotStorage};

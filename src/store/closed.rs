@@ -33,12 +33,9 @@ pub(crate) struct ClosedStore {
 impl ClosedStore {
     pub(crate) fn new(options: &StoreOptions, dir: &Path) -> Result<ClosedStore> {
         let _counted = OpenStore::count(dir)?;
-        Ok(ClosedStore {
-            storage: options.storage(),
-            root: super::absolute(dir)?,
-            options: options.clone(),
-            _counted,
-        })
+        let storage = options.storage();
+        let root = super::absolute(storage.as_ref(), dir)?;
+        Ok(ClosedStore { storage, root, options: options.clone(), _counted })
     }
 
     /// Returns the disk of these options.
@@ -123,7 +120,7 @@ impl ClosedStore {
     /// Returns the partitions that have a directory.
     pub(crate) fn partitions(&self, catalog: &Catalog) -> Result<SortedMap<TopicName, SortedSet<u32>>> {
         let storage = self.storage.as_ref();
-        Ok(partition_dirs(storage, &self.root, &list_root(storage, &self.root)?, catalog))
+        partition_dirs(storage, &self.root, &list_root(storage, &self.root)?, catalog)
     }
 
     /// Locks and marks a directory that is new or empty. What an interrupted restore has left is removed, except for

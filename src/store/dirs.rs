@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use super::meta;
-use crate::error::{ErrorKind, Result, each};
+use crate::error::{Error, ErrorKind, Result, each, unless_lost};
 use crate::key_index::range_of;
 use crate::log::compact;
 use crate::log::flush::committed_file;
@@ -71,13 +71,14 @@ pub(super) fn partition_dirs(
     root: &Path,
     entries: &[Entry],
     catalog: &Catalog,
-) -> PartitionDirs {
-    let (is_ours, used) = (OnceLock::new(), OnceLock::new());
-    let is_ours = || *is_ours.get_or_init(|| meta::is_of_ours(storage, root));
-    let was_used = |topic: &TopicName, partition: u32| {
-        let used =
-            used.get_or_init(|| read_offsets(storage, &root.join(RECOVERY_POINTS)).unwrap_or_default());
-        used.contains_key(&(topic.to_string(), partition.cast_signed()))
+) -> Result<PartitionDirs> {
+    let is_ours = OnceLock::new();
+    let is_ours = || is_ours.get_or_init(|| meta::is_of_ours(storage, root)).clone();
+    let used = OnceLock::new();
+    let was_used = |topic: &TopicName, partition: u32| -> Result<bool> {
+        let used = used.get_or_init(|| unless_lost(read_offsets(storage, &root.join(RECOVERY_POINTS))));
+        let used = used.as_ref().map_err(Error::clone)?;
+        Ok(used.as_ref().is_some_and(|used| used.contains_key(&(topic.to_string(), partition.cast_signed()))))
     };
     let mut found = PartitionDirs::new();
     for (topic, partition) in entries.iter().filter_map(parse_dir).collect::<SortedSet<_>>() {
@@ -86,31 +87,32 @@ pub(super) fn partition_dirs(
         let is_next =
             partition == 0 || found.get(&topic).is_some_and(|found| found.contains(&(partition - 1)));
         let dir = root.join(format!("{topic}-{partition}"));
-        let is_copy = || {
-            let id = read_small(storage, &dir.join(METADATA)).ok().flatten();
-            let id = id.and_then(|text| TopicId::of_metadata(&text));
-            catalog.topics.iter().any(|(name, entry)| *name != topic && Some(entry.id) == id)
+        let is_copy = || -> Result<bool> {
+            let text = unless_lost(read_small(storage, &dir.join(METADATA)))?.flatten();
+            let id = text.and_then(|text| TopicId::of_metadata(&text));
+            Ok(catalog.topics.iter().any(|(name, entry)| *name != topic && Some(entry.id) == id))
         };
         let is_listed = is_counted && entry.is_some_and(|entry| entry.state != TopicState::Foreign);
         let is_partition = is_listed
             || match storage.list(&dir) {
                 Err(error) if error.is_not_found() => false,
+                Err(error) if error.is_passing() => return Err(error),
                 // Reading such a partition returns the error.
-                Err(_) => is_counted || is_next || was_used(&topic, partition),
+                Err(_) => is_counted || is_next || was_used(&topic, partition)?,
                 // A broker was stopped while it created the partition.
-                Ok(files) if files.is_empty() => is_next && !is_ours(),
+                Ok(files) if files.is_empty() => is_next && !is_ours()?,
                 Ok(files) if !files.iter().any(is_of_partition) => false,
                 // The directory of a broker can have any partitions of a topic.
-                Ok(_) if is_counted || !is_ours() => true,
+                Ok(_) if is_counted || !is_ours()? => true,
                 // A call that added partitions was interrupted.
                 Ok(files) if entry.is_some() && !holds_records(&files) => true,
-                Ok(_) => is_next && !is_copy() || was_used(&topic, partition),
+                Ok(_) => is_next && !is_copy()? || was_used(&topic, partition)?,
             };
         if is_partition {
             found.entry(topic).or_default().insert(partition);
         }
     }
-    found
+    Ok(found)
 }
 
 pub(super) fn list_root(storage: &dyn Storage, root: &Path) -> Result<Vec<Entry>> {

@@ -77,7 +77,7 @@ impl StoreInner {
     fn has_same_dirs(&self, catalog: &Catalog) -> bool {
         let (storage, root) = (self.env.storage.as_ref(), &self.env.root);
         let entries = list_root(storage, root);
-        let dirs = entries.map(|entries| partition_dirs(storage, root, &entries, catalog));
+        let dirs = entries.and_then(|entries| partition_dirs(storage, root, &entries, catalog));
         dirs.is_ok_and(|dirs| Some(dirs) == *self.dirs.lock())
             && !self.topics.sorted().iter().any(|topic| topic.has_gone_logs())
     }

@@ -45,7 +45,7 @@ use std::time::{Duration, Instant};
 use crate::cipher::SharedKeyring;
 use crate::config::{ConsumerConfig, ProducerConfig};
 use crate::consumer::Consumer;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{ErrorKind, Result};
 use crate::failures::{Failures, Work};
 use crate::group::Groups;
 use crate::log::env::hooks::StoreHooks;
@@ -53,7 +53,7 @@ use crate::log::journal::JournalView;
 use crate::log::{EnvOptions, IndexMemory, LogEnv, Mode, PartitionReport, RecoveryEvent, Watcher};
 use crate::metrics::span;
 use crate::producer::{Lingering, Producer, ProducerShared};
-use crate::storage::{LockGuard, Open};
+use crate::storage::{LockGuard, Open, Storage, resolve};
 use crate::sync::{Arc, AtomicBool, Mutex, OpenStore, Ordering, Rank, Weak, callback};
 use crate::time::Clock;
 use crate::topic::Topics;
@@ -289,8 +289,9 @@ impl Store {
     fn open_with(options: StoreOptions, dir: &Path, read_only: bool) -> Result<Store> {
         // This comes first, because a forked child must take no lock.
         let counted = OpenStore::count(dir)?;
+        let disk = options.storage_with_note(options.inbox.note());
         // The path is resolved once, because the process may change its current directory later.
-        let (disk, root) = (options.storage_with_note(options.inbox.note()), absolute(dir)?);
+        let root = absolute(disk.as_ref(), dir)?;
         let view =
             (read_only && options.replays_journal()).then(|| JournalView::open(Arc::clone(&disk), &root));
         let view = view.transpose()?;
@@ -537,12 +538,12 @@ fn warn_of(env: &LogEnv, reports: &[PartitionReport]) {
 }
 
 /// Returns the absolute path of a store's directory.
-fn absolute(dir: &Path) -> Result<PathBuf> {
+fn absolute(storage: &dyn Storage, dir: &Path) -> Result<PathBuf> {
     if dir.as_os_str().is_empty() {
         let why = "the path is empty; \".\" is the current directory".to_owned();
         return Err(ErrorKind::NotAStore { path: dir.to_owned(), why }.into());
     }
-    std::path::absolute(dir).map_err(|error| Error::io(dir, "resolve", &error))
+    resolve(storage, dir)
 }
 
 impl fmt::Debug for Store {

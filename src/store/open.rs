@@ -2,7 +2,8 @@
 //! topics.
 //!
 //! The order matters. Only the [`RecoveryMark`] is written before the lock is held. The marker of a clean shutdown is
-//! durably removed before anything else is changed, so that a crash from then on is detected.
+//! durably removed before anything else is changed, so that a crash from then on is detected. What a killed writer has
+//! left in the root is synced before it is read, so that a power cut takes back nothing that this run relies on.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -14,7 +15,7 @@ use super::offset_files::SavedOffsets;
 use super::partitions::{make_partitions, partition_dir, unmake_partitions};
 use super::{RecoveryReport, journal, meta};
 use crate::config::TopicConfig;
-use crate::error::{ErrorKind, Result};
+use crate::error::{ErrorKind, Result, unless_lost};
 use crate::failures::Work;
 use crate::log::journal::{DIR_NAME as JOURNAL_DIR, damage, has_entries};
 use crate::log::offset_files::{
@@ -26,7 +27,7 @@ use crate::log::state::RecoveryMark;
 use crate::log::{LogEnv, OpenHints, PartitionReport, RecoveryEvent};
 use crate::segment::name::SegmentFile;
 use crate::sorted::{SortedMap, SortedSet};
-use crate::storage::{Entry, EntryKind, LockGuard, Storage, read_small};
+use crate::storage::{Entry, EntryKind, Ledger, LockGuard, Storage, read_small};
 use crate::sync::{Arc, Mutex, in_parallel};
 use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicId, TopicState};
 use crate::topic::{TopicInner, Topics};
@@ -55,122 +56,141 @@ pub(super) struct OpenedStore {
 
 /// Finds the topics of a read-only store again.
 pub(super) fn reread(env: &Arc<LogEnv>) -> Result<OpenedStore> {
-    open_files(env, Duration::ZERO)
+    open_read_only(env)
 }
 
 pub(super) fn open(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedStore> {
-    let mut opened = open_files(env, lock_timeout)?;
-    if env.is_read_only() {
-        opened.report.unreadable_files.extend(damage(env.storage.as_ref(), &env.root)?);
+    if !env.is_read_only() {
+        return open_for_writing(env, lock_timeout);
     }
+    let mut opened = open_read_only(env)?;
+    opened.report.unreadable_files.extend(damage(env.storage.as_ref(), &env.root)?);
     Ok(opened)
 }
 
-fn open_files(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedStore> {
+/// Changes nothing. A partition is checked when it is first used: there may be many, and another process may be
+/// writing to them.
+fn open_read_only(env: &Arc<LogEnv>) -> Result<OpenedStore> {
     let storage = env.storage.as_ref();
     let root = &env.root;
-    let (lock, recovering, entries) = if env.is_read_only() {
-        let entries = list_root(storage, root).map_err(|error| match error.is_not_found() {
-            true => {
-                let why = "it does not exist; Store::open creates it".to_owned();
-                ErrorKind::NotAStore { path: root.clone(), why }.into()
-            }
-            false => error,
-        })?;
-        check_ours(&entries, storage, root)?;
-        (None, None, entries)
-    } else {
-        match list_root(storage, root) {
-            Ok(mut entries) => {
-                if entries.iter().all(|entry| entry.name != meta::FILE_NAME) {
-                    entries.retain(|entry| !dirs::may_be_beside_new_store(storage, root, entry));
-                }
-                check_ours(&entries, storage, root)?;
-            }
-            Err(error) if error.is_not_found() => storage.create_dir(root)?,
-            Err(error) => return Err(error),
-        }
-        let (lock, recovering) = lock_within(storage, root, lock_timeout)?;
-        (Some(lock), Some(recovering), list_root(storage, root)?)
-    };
-    let mut report = RecoveryReport::default();
-    let marker = read_marker(env, &mut report)?;
-    let clean = entries.iter().any(|entry| entry.name == CLEAN_SHUTDOWN);
-    // After a broker used the directory, all partitions are checked. Producers may have left open
-    // transactions there, which nobody can end any more.
-    let mark = if clean { read_small(storage, &root.join(CLEAN_SHUTDOWN))? } else { None };
-    let looks = !clean || mark.is_some_and(|mark| mark != CLEAN_MARK);
-    report.clean =
-        clean || !entries.iter().any(|entry| parse_dir(entry).is_some() && !dirs::is_neutral(&entry.name));
-    if !env.is_read_only() {
-        if clean {
-            env.clean_mark.keep();
-        }
-        if looks {
-            env.clean_mark.remove()?;
-        }
-        meta::ensure(storage, root, has_topics_without_catalog(storage, root, &entries))?;
-        if !clean && entries.iter().any(|entry| !dirs::is_neutral(&entry.name)) {
-            // A second crash must not lose the names of files whose records are about to be used.
-            storage.sync_dir(root)?;
-        }
-    }
-    if !env.is_read_only() {
-        report.unreadable_files.extend(journal::replay(env, &entries)?);
-    }
+    let entries = list_existing_root(storage, root, "it does not exist; Store::open creates it")?;
+    let mut report = new_report(&entries);
+    let marker = read_marker(env, &mut report, |_| Ok(()))?;
     let mut catalog = read_catalog(env, &mut report)?;
+    let entries = list_with_catalog(env, &mut catalog)?;
+    if !read_names(env)? {
+        report.unreadable_files.push(root.join(names::FILE_NAME));
+    }
+    let mut opened = OpenedStore::read(env, &entries, catalog, report)?;
+    let mut found = partition_dirs(storage, root, &entries, &opened.catalog)?;
+    match marker {
+        Some(marker) => drop(take_leftovers(env, &marker, &opened.catalog, &mut found)),
+        None => opened.dirs = Some(found.clone()),
+    }
+    add_topics(env, &mut opened, found);
+    Ok(opened)
+}
+
+/// Locks the store, completes what was interrupted, and recovers the partitions that a crash has left changed.
+fn open_for_writing(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedStore> {
+    let storage = env.storage.as_ref();
+    let root = &env.root;
+    create_or_check_root(storage, root)?;
+    let (lock, recovering) = lock_within(storage, root, lock_timeout)?;
+    let entries = list_root(storage, root)?;
+    sync_root(env, &entries)?;
+    let mut report = new_report(&entries);
+    let marker = read_marker(env, &mut report, |marker| renames::complete(storage, root, marker))?;
+    let is_clean = has(&entries, CLEAN_SHUTDOWN);
+    let needs_recovery = !is_clean || was_closed_by_broker(env)?;
+    if is_clean {
+        env.clean_mark.keep();
+    }
+    if needs_recovery {
+        env.clean_mark.remove()?;
+    }
+    meta::ensure(storage, root, has_topics_without_catalog(storage, root, &entries)?)?;
+    report.unreadable_files.extend(journal::replay(env, &entries)?);
+    let mut catalog = read_and_repair_catalog(env, &mut report)?;
     // On a full disk the store opens nevertheless. Maintenance tries again.
     let _ = env.journal.remove(env, || catalog.set_has_journal(storage, false));
-    let entries = if env.is_read_only() { list_with_catalog(env, &mut catalog)? } else { entries };
-    read_names(env, &mut report)?;
-    let recovery_points = read_offset_file(env, RECOVERY_POINTS, &mut report);
-    let log_starts = read_offset_file(env, LOG_STARTS, &mut report);
-    let cleaned = read_offset_file(env, CLEANER_OFFSETS, &mut report);
-    let has_high_watermarks = entries.iter().any(|entry| entry.name == HIGH_WATERMARKS);
-    let mut found = partition_dirs(storage, root, &entries, &catalog);
-    let mut opened = OpenedStore {
-        lock,
-        catalog,
-        dirs: (env.is_read_only() && marker.is_none()).then(|| found.clone()),
-        topics: Topics::new(env),
-        saved_offsets: SavedOffsets {
-            recovery_points,
-            log_starts,
-            cleaned,
-            has_high_watermarks,
-            is_uncertain: false,
-        },
-        clean: clean && !env.is_read_only(),
-        unchanged: SortedSet::new(),
-        report,
-        // A copy has the transactions that were open when it was made.
-        may_have_transactions: !env.is_read_only() && (looks || marker.is_some()),
-    };
-    if lacks_catalog(storage, root, &entries) {
-        opened.report.unreadable_files.push(root.join(catalog::FILE_NAME));
-    }
-    if !clean && marker.is_none() && !env.is_read_only() {
+    read_and_repair_names(env, &mut report)?;
+    let mut opened = OpenedStore::read(env, &entries, catalog, report)?;
+    let mut found = partition_dirs(storage, root, &entries, &opened.catalog)?;
+    opened.lock = Some(lock);
+    opened.clean = is_clean;
+    // A copy has the transactions that were open when it was made.
+    opened.may_have_transactions = needs_recovery || marker.is_some();
+    if let Some(marker) = marker {
+        leave_checkpoint(env, &marker, &mut opened, &mut found)?;
+    } else if !is_clean {
         opened.find_unchanged(env);
     }
-    if let Some(marker) = marker {
-        leave_checkpoint(env, &marker, &opened.catalog, &mut found)?;
-        if marker.is_mixed && !env.is_read_only() {
-            let (topic, events) = (STATE_TOPIC.to_owned(), vec![RecoveryEvent::RefreshUnfinished]);
-            opened.report.add([PartitionReport { topic, partition: 0, events }]);
-        }
-    }
-    if !env.is_read_only() {
-        // The next open removes what could not be removed now.
-        env.failures.report(Work::Files, "deleted topics", &remove_deleted(env, &entries).1);
-    }
-    add_topics(env, &mut opened, found)?;
-    // A read-only store checks a partition when it is first used: there may be many, and another process may
-    // be writing to them.
-    if looks && !env.is_read_only() {
+    // The next open removes what could not be removed now.
+    env.failures.report(Work::Files, "deleted topics", &remove_deleted(env, &entries).1);
+    finish_topic_changes(env, &mut opened, &mut found)?;
+    add_topics(env, &mut opened, found);
+    if needs_recovery {
         recover_all(env, &mut opened)?;
     }
-    recovering.map_or(Ok(()), |mark| mark.remove(root))?;
+    recovering.remove(root)?;
     Ok(opened)
+}
+
+fn has(entries: &[Entry], name: &str) -> bool {
+    entries.iter().any(|entry| entry.name == name)
+}
+
+fn new_report(entries: &[Entry]) -> RecoveryReport {
+    let is_partition = |entry: &Entry| parse_dir(entry).is_some() && !dirs::is_neutral(&entry.name);
+    let clean = has(entries, CLEAN_SHUTDOWN) || !entries.iter().any(is_partition);
+    RecoveryReport { clean, ..RecoveryReport::default() }
+}
+
+/// Lists a directory that must be a store or empty. `if_missing` is the reason in the error if it does not exist.
+pub(super) fn list_existing_root(storage: &dyn Storage, root: &Path, if_missing: &str) -> Result<Vec<Entry>> {
+    let entries = match list_root(storage, root) {
+        Err(error) if error.is_not_found() => {
+            return Err(ErrorKind::NotAStore { path: root.to_owned(), why: if_missing.to_owned() }.into());
+        }
+        entries => entries?,
+    };
+    check_ours(&entries, storage, root)?;
+    Ok(entries)
+}
+
+fn create_or_check_root(storage: &dyn Storage, root: &Path) -> Result<()> {
+    let mut entries = match list_root(storage, root) {
+        Err(error) if error.is_not_found() => return storage.create_dir(root),
+        entries => entries?,
+    };
+    if !has(&entries, meta::FILE_NAME) {
+        entries.retain(|entry| !dirs::may_be_beside_new_store(storage, root, entry));
+    }
+    check_ours(&entries, storage, root)
+}
+
+/// Makes durable what the last writer has left in the root. Most files there are synced before they get their names,
+/// so the directory is enough for them. Only the long ones grow in place.
+fn sync_root(env: &LogEnv, entries: &[Entry]) -> Result<()> {
+    const GROWING: [&str; 4] = [catalog::FILE_NAME, catalog::COPY_NAME, names::FILE_NAME, names::SPARE_NAME];
+    let storage = env.storage.as_ref();
+    // A checkpoint has the mark of a clean stop also while it is refreshed.
+    let was_closed = has(entries, CLEAN_SHUTDOWN) && !has(entries, marker::FILE_NAME);
+    if !was_closed && entries.iter().any(|entry| !dirs::is_neutral(&entry.name)) {
+        storage.sync_dir(&env.root)?;
+    }
+    for entry in entries.iter().filter(|entry| GROWING.contains(&entry.name.as_str())) {
+        // A close replaces these files, but it may have failed to.
+        Ledger::sync_changes(storage, &env.root.join(&entry.name), entry.len)?;
+    }
+    Ok(())
+}
+
+/// All partitions are checked then. Producers may have left open transactions, which nobody can end any more.
+fn was_closed_by_broker(env: &LogEnv) -> Result<bool> {
+    let mark = read_small(env.storage.as_ref(), &env.root.join(CLEAN_SHUTDOWN))?;
+    Ok(mark.is_some_and(|mark| mark != CLEAN_MARK))
 }
 
 /// Takes the lock of the directory. The system's locks cannot wait with a timeout, so this tries again and again.
@@ -221,8 +241,8 @@ pub(super) fn check_ours(entries: &[Entry], storage: &dyn Storage, root: &Path) 
 /// Returns an error if a journal with entries lies among the files of a checkpoint or of a closed store. These have
 /// none, so they were copied over another store, and the entries would damage them.
 fn check_journal_belongs(storage: &dyn Storage, root: &Path, entries: &[Entry]) -> Result<()> {
-    let has = |name: &str| entries.iter().any(|entry| entry.name == name);
-    if has(JOURNAL_DIR) && (has(CLEAN_SHUTDOWN) || has(marker::FILE_NAME)) && has_entries(storage, root)? {
+    let is_complete = has(entries, CLEAN_SHUTDOWN) || has(entries, marker::FILE_NAME);
+    if is_complete && has(entries, JOURNAL_DIR) && has_entries(storage, root)? {
         let why = format!(
             "it has the files of a backup or of a closed store, and the {JOURNAL_DIR} of another store; copy the backup \
              to an empty directory"
@@ -252,132 +272,190 @@ fn list_with_catalog(env: &LogEnv, catalog: &mut Catalog) -> Result<Vec<Entry>> 
     }
 }
 
+/// Reads the catalog. If it is damaged and has no copy, it counts as empty.
 pub(super) fn read_catalog(env: &LogEnv, report: &mut RecoveryReport) -> Result<Catalog> {
-    let storage = env.storage.as_ref();
-    match Catalog::read(storage, &env.root) {
+    let catalog = read_catalog_unless_lost(env, report)?;
+    Ok(catalog.unwrap_or_else(|| Catalog::empty(&env.root)))
+}
+
+fn read_catalog_unless_lost(env: &LogEnv, report: &mut RecoveryReport) -> Result<Option<Catalog>> {
+    let catalog = match Catalog::read(env.storage.as_ref(), &env.root) {
         Err(error) if error.is_corrupt() => {
-            let path = env.root.join(catalog::FILE_NAME);
-            report.unreadable_files.push(path.clone());
-            if !env.is_read_only() {
-                storage.rename(&path, &env.root.join(format!("{}.damaged", catalog::FILE_NAME)))?;
-                storage.sync_dir(&env.root)?;
-            }
-            Ok(Catalog::empty(&env.root))
+            report.unreadable_files.push(env.root.join(catalog::FILE_NAME));
+            return Ok(None);
         }
-        read => {
-            let mut catalog = read?;
-            report.unreadable_files.extend(catalog.damage.iter().map(|(file, _)| env.root.join(file)));
-            if !env.is_read_only() {
-                // On a full disk the store opens nevertheless. The next change or open tries again.
-                if let Err(error) = catalog.repair(storage) {
-                    env.failures.warn(format_args!("the list of topics has only one sound copy: {error}"));
-                }
-            }
-            Ok(catalog)
-        }
+        catalog => catalog?,
+    };
+    report.unreadable_files.extend(catalog.damage.iter().map(|(file, _)| env.root.join(file)));
+    Ok(Some(catalog))
+}
+
+fn read_and_repair_catalog(env: &LogEnv, report: &mut RecoveryReport) -> Result<Catalog> {
+    let Some(mut catalog) = read_catalog_unless_lost(env, report)? else {
+        set_aside(env, catalog::FILE_NAME)?;
+        return Ok(Catalog::empty(&env.root));
+    };
+    // On a full disk the store opens nevertheless. The next change or open tries again.
+    if let Err(error) = catalog.repair(env.storage.as_ref()) {
+        env.failures.warn(format_args!("the list of topics has only one sound copy: {error}"));
+    }
+    Ok(catalog)
+}
+
+/// Keeps a damaged file of the root under another name, if it exists.
+fn set_aside(env: &LogEnv, name: &str) -> Result<()> {
+    match env.storage.rename(&env.root.join(name), &env.root.join(format!("{name}.damaged"))) {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => env.storage.sync_dir(&env.root),
     }
 }
 
 /// Returns `true` if this crate created the store, it has topics, and the catalog is missing.
-pub(super) fn lacks_catalog(storage: &dyn Storage, root: &Path, entries: &[Entry]) -> bool {
-    has_topics_without_catalog(storage, root, entries) && meta::is_of_ours(storage, root)
+pub(super) fn lacks_catalog(storage: &dyn Storage, root: &Path, entries: &[Entry]) -> Result<bool> {
+    Ok(has_topics_without_catalog(storage, root, entries)? && meta::is_of_ours(storage, root)?)
 }
 
-fn has_topics_without_catalog(storage: &dyn Storage, root: &Path, entries: &[Entry]) -> bool {
-    let has_files = |entry: &Entry| {
-        storage.list(&root.join(&entry.name)).is_ok_and(|files| files.iter().any(dirs::is_of_partition))
-    };
-    !entries.iter().any(|entry| [catalog::FILE_NAME, catalog::COPY_NAME].contains(&entry.name.as_str()))
-        && entries.iter().any(|entry| parse_dir(entry).is_some() && has_files(entry))
-}
-
-/// Reads the names of producers. If their file is missing or damaged, a second file replaces it, and the
-/// report mentions that.
-fn read_names(env: &LogEnv, report: &mut RecoveryReport) -> Result<()> {
-    let storage = env.storage.as_ref();
-    match env.producers.names.read(storage, &env.root) {
-        Err(error) if error.is_corrupt() => {
-            let path = env.root.join(names::FILE_NAME);
-            if !env.is_read_only() {
-                match storage.rename(&path, &env.root.join(format!("{}.damaged", names::FILE_NAME))) {
-                    Err(error) if !error.is_not_found() => return Err(error),
-                    _ => storage.sync_dir(&env.root)?,
-                }
-            }
-            report.unreadable_files.push(path);
-        }
-        read => read?,
+fn has_topics_without_catalog(storage: &dyn Storage, root: &Path, entries: &[Entry]) -> Result<bool> {
+    if has(entries, catalog::FILE_NAME) || has(entries, catalog::COPY_NAME) {
+        return Ok(false);
     }
-    if !env.is_read_only() {
-        // On a full disk the store opens nevertheless. The next open tries again.
-        if let Err(error) = env.producers.names.copy(storage, &env.root) {
-            env.failures.warn(format_args!("the names of producers have no second copy: {error}"));
+    for entry in entries.iter().filter(|entry| parse_dir(entry).is_some()) {
+        let files = unless_lost(storage.list(&root.join(&entry.name)))?.unwrap_or_default();
+        if files.iter().any(dirs::is_of_partition) {
+            return Ok(true);
         }
+    }
+    Ok(false)
+}
+
+/// Reads the names of producers. Returns `false` if their file is missing or damaged, so that its copy was used.
+fn read_names(env: &LogEnv) -> Result<bool> {
+    match env.producers.names.read(env.storage.as_ref(), &env.root) {
+        Err(error) if error.is_corrupt() => Ok(false),
+        read => read.map(|()| true),
+    }
+}
+
+fn read_and_repair_names(env: &LogEnv, report: &mut RecoveryReport) -> Result<()> {
+    if !read_names(env)? {
+        set_aside(env, names::FILE_NAME)?;
+        report.unreadable_files.push(env.root.join(names::FILE_NAME));
+    }
+    // On a full disk the store opens nevertheless. The next open tries again.
+    if let Err(error) = env.producers.names.copy(env.storage.as_ref(), &env.root) {
+        env.failures.warn(format_args!("the names of producers have no second copy: {error}"));
     }
     Ok(())
 }
 
 /// Reads the marker of a directory that is a checkpoint of another store. A damaged marker counts as one
-/// without entries.
-fn read_marker(env: &LogEnv, report: &mut RecoveryReport) -> Result<Option<Marker>> {
-    let root = &env.root;
-    match Marker::read(env.storage.as_ref(), root) {
+/// without entries. Returns an error if the checkpoint is still unfinished after `complete`.
+fn read_marker(
+    env: &LogEnv,
+    report: &mut RecoveryReport,
+    complete: impl FnOnce(&mut Marker) -> Result<()>,
+) -> Result<Option<Marker>> {
+    match Marker::read(env.storage.as_ref(), &env.root) {
         Ok(Some(mut marker)) => {
-            if !env.is_read_only() {
-                renames::complete(env.storage.as_ref(), root, &mut marker)?;
-            }
-            if marker.complete { Ok(Some(marker)) } else { Err(marker.unfinished(root)) }
+            complete(&mut marker)?;
+            if marker.complete { Ok(Some(marker)) } else { Err(marker.unfinished(&env.root)) }
         }
         Err(error) if error.is_corrupt() => {
-            report.unreadable_files.push(root.join(marker::FILE_NAME));
+            report.unreadable_files.push(env.root.join(marker::FILE_NAME));
             Ok(Some(Marker::default()))
         }
         other => other,
     }
 }
 
-/// Ignores partitions that an interrupted checkpoint has left. If the store is opened for writing, it stops
-/// being a checkpoint.
-fn leave_checkpoint(
+/// Returns the partitions that an interrupted checkpoint has left, and removes them from `found`.
+fn take_leftovers(
     env: &LogEnv,
     marker: &Marker,
     catalog: &Catalog,
     found: &mut PartitionDirs,
-) -> Result<()> {
+) -> Vec<PathBuf> {
     let mut leftovers = Vec::new();
-    if marker.complete {
-        for (topic, partitions) in &mut *found {
-            partitions.retain(|partition| {
-                let leftover = marker.is_leftover(catalog, topic, *partition);
-                if leftover {
-                    leftovers.push(env.root.join(format!("{topic}-{partition}")));
-                }
-                !leftover
-            });
-        }
-        found.retain(|_, partitions| !partitions.is_empty());
+    if !marker.complete {
+        return leftovers;
     }
-    match env.is_read_only() {
-        true => Ok(()),
-        false => marker::adopt(env.storage.as_ref(), &env.root, &leftovers),
+    for (topic, partitions) in &mut *found {
+        partitions.retain(|partition| {
+            let is_leftover = marker.is_leftover(catalog, topic, *partition);
+            if is_leftover {
+                leftovers.push(partition_dir(env, topic, *partition));
+            }
+            !is_leftover
+        });
     }
+    found.retain(|_, partitions| !partitions.is_empty());
+    leftovers
+}
+
+/// Makes a checkpoint a store of its own.
+fn leave_checkpoint(
+    env: &LogEnv,
+    marker: &Marker,
+    opened: &mut OpenedStore,
+    found: &mut PartitionDirs,
+) -> Result<()> {
+    let leftovers = take_leftovers(env, marker, &opened.catalog, found);
+    marker::adopt(env.storage.as_ref(), &env.root, &leftovers)?;
+    if marker.is_mixed {
+        let events = vec![RecoveryEvent::RefreshUnfinished];
+        opened.report.add([PartitionReport { topic: STATE_TOPIC.to_owned(), partition: 0, events }]);
+    }
+    Ok(())
 }
 
 /// Reads an offset file. If it is damaged, it counts as empty, so recovery checks everything. The file is
 /// written again later from the state of the logs.
-fn read_offset_file(env: &LogEnv, name: &str, report: &mut RecoveryReport) -> Offsets {
-    let (storage, path) = (env.storage.as_ref(), env.root.join(name));
-    read_offsets(storage, &path).unwrap_or_else(|error| {
-        if error.is_corrupt() && !env.is_read_only() {
-            // A broker would not start with a damaged file. If this fails, the next open tries again.
-            let _ = write_offsets(storage, &path, &Offsets::new());
-        }
-        report.unreadable_files.push(path);
-        Offsets::new()
-    })
+fn read_offset_file(env: &LogEnv, name: &str, report: &mut RecoveryReport) -> Result<Offsets> {
+    let storage = env.storage.as_ref();
+    let path = env.root.join(name);
+    let error = match read_offsets(storage, &path) {
+        Err(error) if !error.is_passing() => error,
+        offsets => return offsets,
+    };
+    if error.is_corrupt() && !env.is_read_only() {
+        // A broker would not start with a damaged file. If this fails, the next open tries again.
+        let _ = write_offsets(storage, &path, &Offsets::new());
+    }
+    report.unreadable_files.push(path);
+    Ok(Offsets::new())
 }
 
 impl OpenedStore {
+    /// Reads the offset files. The result has no topics yet, and is not locked.
+    fn read(
+        env: &Arc<LogEnv>,
+        entries: &[Entry],
+        catalog: Catalog,
+        mut report: RecoveryReport,
+    ) -> Result<OpenedStore> {
+        let saved_offsets = SavedOffsets {
+            recovery_points: read_offset_file(env, RECOVERY_POINTS, &mut report)?,
+            log_starts: read_offset_file(env, LOG_STARTS, &mut report)?,
+            cleaned: read_offset_file(env, CLEANER_OFFSETS, &mut report)?,
+            has_high_watermarks: has(entries, HIGH_WATERMARKS),
+            is_uncertain: false,
+        };
+        if lacks_catalog(env.storage.as_ref(), &env.root, entries)? {
+            report.unreadable_files.push(env.root.join(catalog::FILE_NAME));
+        }
+        Ok(OpenedStore {
+            lock: None,
+            catalog,
+            dirs: None,
+            topics: Topics::new(env),
+            saved_offsets,
+            clean: false,
+            unchanged: SortedSet::new(),
+            report,
+            may_have_transactions: false,
+        })
+    }
+
     fn find_unchanged(&mut self, env: &LogEnv) {
         let ready = self.catalog.topics.iter().filter(|(_, entry)| entry.state == TopicState::Ready);
         let all = Vec::from_iter(
@@ -424,14 +502,46 @@ impl OpenedStore {
     }
 }
 
-fn add_topics(env: &Arc<LogEnv>, opened: &mut OpenedStore, mut found: PartitionDirs) -> Result<()> {
+/// Completes the creations and deletions of topics that were interrupted, and removes partitions that were not added
+/// in the end. Afterwards `found` has the directories that exist.
+fn finish_topic_changes(env: &LogEnv, opened: &mut OpenedStore, found: &mut PartitionDirs) -> Result<()> {
     let before = opened.catalog.topics.clone();
-    let mut made = Vec::new();
-    for (name, entry) in before.clone() {
+    for (name, entry) in &before {
+        let count = entry.config.partitions;
+        match entry.state {
+            TopicState::Deleting => {
+                finish_deletion(env, opened, name, entry);
+                found.remove(name);
+            }
+            TopicState::Creating => {
+                finish_creation(env, opened, name, entry);
+                found.insert(name.clone(), (0..count).collect());
+            }
+            TopicState::Ready => {
+                for left in found.get(name).iter().flat_map(|dirs| dirs.range(count..)) {
+                    // If such a directory contains records, it belongs to someone else and is kept.
+                    let _ = unmake_partitions(env, name, &entry.id, *left..left + 1);
+                }
+            }
+            TopicState::Foreign => {}
+        }
+    }
+    if opened.catalog.topics == before {
+        return Ok(());
+    }
+    match opened.catalog.write(env.storage.as_ref()) {
+        // A full disk must not prevent opening the store. The next open does the same work again.
+        Err(error) if matches!(error.kind(), ErrorKind::Full { .. }) => opened.catalog.topics = before,
+        written => written?,
+    }
+    Ok(())
+}
+
+fn add_topics(env: &Arc<LogEnv>, opened: &mut OpenedStore, mut found: PartitionDirs) {
+    for (name, entry) in opened.catalog.topics.clone() {
         let dirs = found.remove(&name).unwrap_or_default();
         match entry.state {
-            TopicState::Deleting => finish_deletion(env, opened, &name, &entry),
-            TopicState::Creating => made.extend(finish_creation(env, opened, name, entry)),
+            TopicState::Creating | TopicState::Deleting => {}
             TopicState::Ready => add_ready(env, opened, name, entry, &dirs),
             TopicState::Foreign => add_foreign(env, opened, name, entry.config, &dirs),
         }
@@ -439,21 +549,6 @@ fn add_topics(env: &Arc<LogEnv>, opened: &mut OpenedStore, mut found: PartitionD
     for (name, dirs) in found {
         add_foreign(env, opened, name, foreign_config(), &dirs);
     }
-    if opened.catalog.topics != before {
-        match opened.catalog.write(env.storage.as_ref()) {
-            // A full disk must not prevent opening the store. The next open does the same work again.
-            Err(error) if matches!(error.kind(), ErrorKind::Full { .. }) => {
-                opened.catalog.topics = before;
-                made.clear();
-            }
-            written => written?,
-        }
-    }
-    for (name, entry) in made {
-        let hints = (0..entry.config.partitions).map(|p| Some(opened.hints(&name, p, true))).collect();
-        opened.insert(env, name, Some(entry.id), entry.config, hints);
-    }
-    Ok(())
 }
 
 fn add_ready(
@@ -464,11 +559,6 @@ fn add_ready(
     dirs: &SortedSet<u32>,
 ) {
     let partitions = 0..entry.config.partitions;
-    for left in dirs.range(partitions.end..).filter(|_| !env.is_read_only()) {
-        // These directories are left over from an interrupted call that added partitions. If they contain
-        // records, they belong to someone else and are kept.
-        let _ = unmake_partitions(env, &name, &entry.id, *left..left + 1);
-    }
     let hints = partitions.clone().map(|p| Some(opened.hints(&name, p, true))).collect();
     let topic = opened.insert(env, name, Some(entry.id), entry.config, hints);
     for partition in partitions.filter(|p| !dirs.contains(p)) {
@@ -513,31 +603,21 @@ fn add_foreign(
     opened.insert(env, name, None, config, hints);
 }
 
-/// Completes the creation of a topic that was interrupted or failed. The returned topic exists once the
-/// catalog is written.
-fn finish_creation(
-    env: &LogEnv,
-    opened: &mut OpenedStore,
-    name: TopicName,
-    entry: CatalogEntry,
-) -> Option<(TopicName, CatalogEntry)> {
+/// Completes the creation of a topic that was interrupted or failed. The caller writes the catalog afterwards.
+fn finish_creation(env: &LogEnv, opened: &mut OpenedStore, name: &TopicName, entry: &CatalogEntry) {
     // A full disk must not prevent opening the store.
-    if env.is_read_only()
-        || opened.saved_offsets.forget(env, &name).is_err()
-        || make_partitions(env, &name, &entry.id, 0..entry.config.partitions).is_err()
+    if opened.saved_offsets.forget(env, name).is_ok()
+        && make_partitions(env, name, &entry.id, 0..entry.config.partitions).is_ok()
     {
-        return None;
+        opened
+            .catalog
+            .topics
+            .insert(name.clone(), CatalogEntry { state: TopicState::Ready, ..entry.clone() });
     }
-    let entry = CatalogEntry { state: TopicState::Ready, ..entry };
-    opened.catalog.topics.insert(name.clone(), entry.clone());
-    Some((name, entry))
 }
 
 /// Completes the deletion of a topic that was interrupted. The caller writes the catalog afterwards.
 fn finish_deletion(env: &LogEnv, opened: &mut OpenedStore, name: &TopicName, entry: &CatalogEntry) {
-    if env.is_read_only() {
-        return;
-    }
     let Ok(left) = put_partitions_away(env, name, entry) else { return };
     for dir in left {
         // The next open removes what could not be removed now.
@@ -602,7 +682,7 @@ pub(super) fn put_partitions_away(
         |(topic, partition): &(TopicName, u32)| topic == name && *partition < entry.config.partitions;
     for (topic, partition) in entries.iter().filter_map(parse_dir).filter(is_counted) {
         // A broker's topic can lack partitions, and a user's directory can have the name of one.
-        let files = storage.list(&partition_dir(env, name, partition)).unwrap_or_default();
+        let files = unless_lost(storage.list(&partition_dir(env, name, partition)))?.unwrap_or_default();
         if dirs::is_of_user(&files) {
             continue;
         }

@@ -392,7 +392,7 @@ impl StoreInner {
         config.check_keeps_keys(name)?;
         // A topic that was found without its settings may have been encrypted.
         if catalog.topics.contains_key(&topic.name)
-            || !meta::is_of_ours(self.env.storage.as_ref(), &self.env.root)
+            || !meta::is_of_ours(self.env.storage.as_ref(), &self.env.root)?
         {
             config.check_stays_encrypted(&before)?;
         }

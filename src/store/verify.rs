@@ -4,9 +4,9 @@ use std::path::Path;
 
 use super::checkpoint::marker::{self, Marker};
 use super::dirs::{METADATA, PartitionDirs, list_root, parse_dir, partition_dirs};
-use super::open::{CLEAN_SHUTDOWN, check_not_empty, check_ours, lacks_catalog};
+use super::open::{CLEAN_SHUTDOWN, check_not_empty, lacks_catalog, list_existing_root};
 use super::{SMALL_FILES, Store, StoreOptions, meta};
-use crate::error::{ErrorKind, Result};
+use crate::error::Result;
 use crate::log::journal::{self, JournalView};
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_epochs,
@@ -57,8 +57,9 @@ impl StoreOptions {
     /// # Errors
     /// Returns the errors of [`Store::verify`].
     pub fn verify(self, dir: impl AsRef<Path>) -> Result<VerifyReport> {
-        let root = super::absolute(dir.as_ref())?;
-        verify_store(JournalView::open(self.storage(), &root)?.as_ref(), &root, &|_| ())
+        let disk = self.storage();
+        let root = super::absolute(disk.as_ref(), dir.as_ref())?;
+        verify_store(JournalView::open(disk, &root)?.as_ref(), &root, &|_| ())
     }
 }
 
@@ -103,13 +104,7 @@ impl RootFiles {
 impl Root<'_> {
     fn verify(mut self) -> Result<()> {
         let (storage, root) = (self.storage, self.root);
-        let entries = list_root(storage, root).map_err(|error| match error.is_not_found() {
-            true => {
-                ErrorKind::NotAStore { path: root.to_owned(), why: "it does not exist".to_owned() }.into()
-            }
-            false => error,
-        })?;
-        check_ours(&entries, storage, root)?;
+        let entries = list_existing_root(storage, root, "it does not exist")?;
         check_not_empty(&entries, root)?;
         let marker =
             readable(Marker::read(storage, root), &root.join(marker::FILE_NAME), self.report)?.flatten();
@@ -120,14 +115,18 @@ impl Root<'_> {
             let why = "the last refresh did not finish, so a transaction can be here in part; refresh the checkpoint";
             self.report.damage(&root.join(marker::FILE_NAME), 0, why);
         }
-        if lacks_catalog(storage, root, &entries) {
+        if lacks_catalog(storage, root, &entries)? {
             let why = "it is missing; the topics are found by their directories, but their settings are lost";
             self.report.damage(&root.join(catalog::FILE_NAME), 0, why);
         }
         let said = self.root_files(marker)?;
         let none = Catalog::empty(root);
-        let mut found =
-            partition_dirs(storage, root, &list_root(storage, root)?, said.catalog.as_ref().unwrap_or(&none));
+        let mut found = partition_dirs(
+            storage,
+            root,
+            &list_root(storage, root)?,
+            said.catalog.as_ref().unwrap_or(&none),
+        )?;
         let topics: Vec<(TopicName, CatalogEntry)> =
             said.catalog.iter().flat_map(|catalog| catalog.topics.clone()).collect();
         for (name, entry) in topics.iter().filter(|(_, entry)| entry.state != TopicState::Foreign) {

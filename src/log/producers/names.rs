@@ -262,14 +262,16 @@ impl ProducerNames {
         (!known.by_name.is_empty()).then(|| text(&known))
     }
 
-    /// Replaces the file if older versions cannot read it.
+    /// Replaces the files that older versions cannot read.
     pub(crate) fn settle(&self, storage: &dyn Storage, root: &Path) -> Result<()> {
-        let file = &mut self.files.lock().main;
-        if !file.has_changes() {
-            return Ok(());
+        let Files { main, spare } = &mut *self.files.lock();
+        for (file, name) in [(main, FILE_NAME), (spare, SPARE_NAME)] {
+            if file.has_changes() {
+                let text = text(&self.known.lock());
+                file.replace(storage, &root.join(name), text)?;
+            }
         }
-        let text = text(&self.known.lock());
-        file.replace(storage, &root.join(FILE_NAME), text)
+        Ok(())
     }
 
     /// Returns true if a name has or had this id.

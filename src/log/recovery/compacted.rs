@@ -61,7 +61,7 @@ impl Opening<'_> {
         let lost = without_log(entries, &bases, start, sparse_below);
         let names: SortedSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
         let mut found = CompactedPart::default();
-        if sparse_below > 0 && origin::is_of_ours(storage, &self.env.root) {
+        if sparse_below > 0 && origin::is_of_ours(storage, &self.env.root)? {
             found.missing.extend(&lost);
             // A compaction ends where a segment begins.
             found.missing.extend(Some(sparse_below).filter(|base| bases.binary_search(base).is_err()));

@@ -246,7 +246,7 @@ impl Verifying<'_> {
                 && (base >= self.cleaned.sparse_below || self.was_skipped(base, len)?);
             let piece = Piece { len, contiguous, ..piece };
             if contiguous && sparse_before {
-                self.follow_compacted(base);
+                self.follow_compacted(base)?;
                 // Compaction may have removed what was before this segment.
                 self.expected = self.expected.map(|expected| expected.max(base));
             }
@@ -285,20 +285,21 @@ impl Verifying<'_> {
     fn was_skipped(&self, base: Offset, len: u64) -> Result<bool> {
         Ok(!self.is_in_motion(base)
             && Digested::read(self.storage, self.dir, base, len)? == Some(Digested::WithoutGaps)
-            && self.is_of_ours())
+            && self.is_of_ours()?)
     }
 
-    fn is_of_ours(&self) -> bool {
-        self.dir.parent().is_some_and(|root| origin::is_of_ours(self.storage, root))
+    fn is_of_ours(&self) -> Result<bool> {
+        origin::is_of_ours(self.storage, self.dir.parent().unwrap_or(self.dir))
     }
 
     /// Checks that the first segment after the compacted part, which has this base, begins where that part ends.
-    fn follow_compacted(&mut self, base: Offset) {
+    fn follow_compacted(&mut self, base: Offset) -> Result<()> {
         let end = self.cleaned.sparse_below;
-        if end < base && self.expected.is_some_and(|expected| expected <= end) && self.is_of_ours() {
+        if end < base && self.expected.is_some_and(|expected| expected <= end) && self.is_of_ours()? {
             let why = format!("offsets {end}..{base} before it are missing");
             self.report.damage(&self.dir.join(name::log(base)), 0, why);
         }
+        Ok(())
     }
 
     /// Returns true if a compaction has written this segment. It was durable before it got its name.

@@ -118,7 +118,7 @@ impl<'s> Broker<'s> {
         if topic.as_str().starts_with("__") {
             return refuse("it is an internal topic");
         }
-        let root = match storage.canonical(&super::absolute(dir)?) {
+        let root = match storage.canonical(&super::absolute(storage, dir)?) {
             Err(error) if error.is_not_found() => return refuse("the directory does not exist"),
             root => root?,
         };
@@ -149,7 +149,7 @@ impl<'s> Broker<'s> {
     /// Returns what the directory has of the topic. Refuses a part of a topic, and partitions of an earlier one.
     pub(super) fn find_topic(&self) -> Result<Option<Found>> {
         let entries = list_root(self.storage, &self.root)?;
-        let mut found = partition_dirs(self.storage, &self.root, &entries, &Catalog::empty(&self.root));
+        let mut found = partition_dirs(self.storage, &self.root, &entries, &Catalog::empty(&self.root))?;
         let Some(found) = found.remove(&self.topic) else { return Ok(None) };
         if let Some((missing, _)) = (0..).zip(&found).find(|(expected, found)| expected != *found) {
             return self.lacks(missing, "");

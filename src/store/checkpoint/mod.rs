@@ -256,7 +256,7 @@ impl<'s> Checkpointer<'s> {
         self.env.check_process()?;
         let storage = self.env.storage.as_ref();
         check_not_empty(&list_root(storage, &self.env.root)?, &self.env.root)?;
-        let root = super::absolute(dir)?;
+        let root = super::absolute(storage, dir)?;
         let root = resolved(storage, &self.env.root, root)?;
         storage.use_for_copy(&root);
         let meta = read_small(storage, &self.env.root.join(meta::FILE_NAME))?.unwrap_or_default();
@@ -371,7 +371,7 @@ impl<'s> Checkpointer<'s> {
         let is_missing =
             |name: &&TopicName| !kept.contains_key(*name) && !self.topics.contains(name.as_str());
         match target.catalog.topics.keys().find(is_missing) {
-            Some(name) if lacks_catalog(storage, root, &list_root(storage, root)?) => {
+            Some(name) if lacks_catalog(storage, root, &list_root(storage, root)?)? => {
                 let why = "the store has lost logstead-topics and lacks this topic, so the checkpoint was not changed";
                 Err(ErrorKind::Damaged { topic: name.to_string(), partition: 0, why: why.to_owned() }.into())
             }

@@ -193,7 +193,7 @@ impl<'s> Target<'s> {
         }
         dirs.into_iter().try_for_each(|dir| self.storage.sync_dir(dir))?;
         let entries = self.storage.list(&self.root)?;
-        for (topic, partitions) in partition_dirs(self.storage, &self.root, &entries, &self.catalog) {
+        for (topic, partitions) in partition_dirs(self.storage, &self.root, &entries, &self.catalog)? {
             // The last one first, so that what a crash leaves still counts as partitions.
             for dir in partitions.iter().rev().map(|partition| format!("{topic}-{partition}")) {
                 if !self.marker.tails.contains_key(&dir) && !left.contains(&dir) {
