@@ -110,11 +110,11 @@ impl Run {
     ) -> Result<Run> {
         head.count = u32::try_from(entries.len()).unwrap_or(u32::MAX);
         let bytes = encode(&head, entries);
-        if let Some((storage, dir)) = place {
-            let written = create(storage, dir, &head).and_then(|file| {
-                file.write_hint(&bytes, 0)?;
-                Run::open(storage, dir, &head.name())
-            });
+        if let Some((storage, dir)) = place
+            && let Ok(file) = create(storage, dir, &head)
+        {
+            let written = file.write_hint(&bytes, 0).and_then(|()| Run::open(storage, dir, &head.name()));
+            drop(file);
             if let Ok(Some(run)) = written {
                 return Ok(run);
             }

@@ -90,7 +90,7 @@ pub(crate) use producers::stable_offset::stable_ends;
 pub(crate) use read::{ReadCursor, ReadOptions};
 pub use records::{BatchRef, RecordRef, Records, RecordsIter, SharedRecord};
 pub use recovery::classify::{PartitionReport, RecoveryEvent};
-pub(crate) use recovery::open::OpenHints;
+pub(crate) use recovery::marks::OpenHints;
 pub(crate) use retention::log_start::{LogStartMove, RemovedSegments};
 pub use retention::{GroupPositions, RetentionDecision};
 pub(crate) use room::{Room, Waiter, handle_records_of, room_pause, wait_for_room_until};

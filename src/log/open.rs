@@ -11,7 +11,8 @@ use super::follower::while_moving;
 use super::key_index::LazyKeyIndex;
 use super::producers::Producers;
 use super::records::Source;
-use super::recovery::open::{OpenHints, Opening};
+use super::recovery::marks::{Marks, OpenHints};
+use super::recovery::open::Opening;
 use super::segments::Segments;
 use super::settings::Settings;
 use super::sizes::span_ms;
@@ -72,7 +73,8 @@ impl Log {
         let producers = opening.producers(&segments, log_start, next_offset)?;
         let active =
             segments.last().cloned().ok_or_else(|| opening.damaged("it has no segment file".to_owned()))?;
-        let Opening { dir, hints, mut events, slot, cleaned, proven, has_markers, stop, .. } = opening;
+        let Opening { dir, hints, mut events, marks, proven, has_markers, .. } = opening;
+        let Marks { committed: slot, cleaned, stop, .. } = marks;
         let compaction = compact::CompactionState::new(cleaned, hints.cleaned_to);
         let (segments, ends) =
             (Arc::new(Segments::new(segments)), Arc::new(Ends::new(log_start, next_offset)));

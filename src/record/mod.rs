@@ -19,6 +19,7 @@ mod checksum;
 pub(crate) mod compression;
 pub(crate) mod control;
 pub(crate) mod fields;
+pub(crate) mod frame;
 mod header;
 mod header_buffer;
 mod input;

@@ -22,10 +22,6 @@ impl<T> SortedSet<T> {
         self.0.is_empty()
     }
 
-    pub(crate) fn clear(&mut self) {
-        self.0.clear();
-    }
-
     pub(crate) fn iter(&self) -> Keys<'_, T, ()> {
         self.0.keys()
     }

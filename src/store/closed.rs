@@ -96,7 +96,7 @@ impl ClosedStore {
     }
 
     pub(crate) fn verify(&self, progress: &dyn Fn(u64)) -> Result<VerifyReport> {
-        verify_store(self.storage.as_ref(), &self.root, progress)
+        verify_store(&self.storage, &self.root, progress)
     }
 
     /// Returns true if the store was closed in order.

@@ -1,8 +1,9 @@
 //! `logstead-recovery`: what the recoveries of commands and of calls of an inbox have found. The next program that
 //! opens the store gets it in its own report, and removes the file.
 //!
+//! The body of its [frame] is:
 //! ```text
-//! CRC-32C of the rest: u32 | version: i16 | clean: i8 | unreadable files | partitions, each with its events
+//! clean: i8 | unreadable files | partitions, each with its events
 //! ```
 //! Numbers are big-endian, and a text or a list follows its length. Paths are relative to the store, which can move.
 
@@ -12,8 +13,8 @@ use super::{RecoveryReport, warn_of};
 use crate::error::Result;
 use crate::failures::Work;
 use crate::log::{LogEnv, PartitionReport, RecoveryEvent};
-use crate::record::crc32c;
 use crate::record::fields::{Malformed, Reader, Writer};
+use crate::record::frame;
 use crate::storage::{read_small, remove_if_there, replace};
 
 const FILE_NAME: &str = "logstead-recovery";
@@ -144,7 +145,6 @@ fn encode(report: &RecoveryReport, root: &Path) -> Vec<u8> {
         out.bytes(path.strip_prefix(root).unwrap_or(path).to_string_lossy().as_bytes())
     };
     let mut out = Writer(Vec::new());
-    out.i16(VERSION);
     out.i8(report.clean.into());
     out.count(report.unreadable_files.len());
     report.unreadable_files.iter().for_each(|file| path(&mut out, file));
@@ -163,15 +163,13 @@ fn encode(report: &RecoveryReport, root: &Path) -> Vec<u8> {
             row.numbers.into_iter().for_each(|number| out.i64(number));
         }
     }
-    [&crc32c(&out.0).to_be_bytes(), out.0.as_slice()].concat()
+    frame::encode(VERSION, &out.0)
 }
 
 fn decode(bytes: &[u8], root: &Path) -> Result<RecoveryReport, Malformed> {
-    let checked = bytes.split_first_chunk().filter(|(sum, body)| u32::from_be_bytes(**sum) == crc32c(body));
-    let from = &mut Reader::new(checked.ok_or(Malformed::Short)?.1);
+    let from = &mut Reader::new(frame::decode(VERSION, bytes).ok_or(Malformed::Short)?);
     let text = |from: &mut Reader<'_>| String::from_utf8(from.bytes()?).or(Err(Malformed::Text));
     let path = |from: &mut Reader<'_>| text(from).map(|path| root.join(path));
-    from.version(VERSION, i16::MAX)?;
     let mut report = RecoveryReport { clean: from.number::<i8>()? != 0, ..RecoveryReport::default() };
     for _ in 0..from.count()? {
         report.unreadable_files.push(path(from)?);

@@ -9,19 +9,15 @@ use super::{SMALL_FILES, Store, StoreOptions, meta};
 use crate::error::Result;
 use crate::log::journal::{self, JournalView};
 use crate::log::offset_files::{
-    CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_epochs,
-    read_offsets,
+    CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets,
 };
 use crate::log::producers::names::{self, ProducerNames};
-use crate::log::recovery::compacted::{WITHOUT_LOG, without_log};
-use crate::log::recovery::start::{StartSources, read_start};
 use crate::log::state::is_in_use;
-use crate::log::{Claims, VerifyReport, compact, readable, verify};
-use crate::segment::name::{self, SegmentFile};
+use crate::log::{Claims, OpenHints, VerifyReport, readable, verify};
 use crate::storage::{File, Open, Storage, read_small};
 use crate::sync::Arc;
 use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicState};
-use crate::types::{Offset, TopicName};
+use crate::types::TopicName;
 
 impl Store {
     /// Reads all records of a store, of a checkpoint, or of a directory that a broker created, and reports
@@ -30,14 +26,15 @@ impl Store {
     /// This checks the catalog, the names of producers, the offset files and the small files of each partition. For
     /// every batch it checks the checksum, the header fields that Kafka's checksum does not cover (by comparison with
     /// neighboring batches), and the uncompressed records. It also compares the indexes of closed segments with the
-    /// log, including those of aborted transactions. Producer snapshots are not checked, because the log contains the
-    /// same information.
+    /// log, including those of aborted transactions. Producer snapshots and the index by key are not checked: a
+    /// close does not sync them, and they are built again from the log. A store that was not closed is judged as its
+    /// recovery would leave it.
     ///
     /// Nothing is changed, and no lock is taken. So this works while another process writes to the store, on
     /// a read-only file system, and for a store that does not open. Data after the committed end, which a
     /// crash or an active writer leaves, does not count as damaged. In a
     /// [`Durability::PageCache`](crate::Durability::PageCache) topic, where that end is not recorded, this applies
-    /// to bytes that no complete batch follows, and after a restart of the machine to all that were not synced. The
+    /// to bytes that no complete batch follows, and to the gaps that a power cut leaves in the unsynced part. The
     /// data is read from the device. On Linux, what was not in the page cache before does not stay there, if the
     /// process owns the files or may write to them. Memory use is limited to one batch and one index.
     ///
@@ -59,22 +56,24 @@ impl StoreOptions {
     pub fn verify(self, dir: impl AsRef<Path>) -> Result<VerifyReport> {
         let disk = self.storage();
         let root = super::absolute(disk.as_ref(), dir.as_ref())?;
-        verify_store(JournalView::open(disk, &root)?.as_ref(), &root, &|_| ())
+        let view: Arc<dyn Storage> = JournalView::open(disk, &root)?;
+        verify_store(&view, &root, &|_| ())
     }
 }
 
 /// Calls `progress` after each partition, with the number of bytes that were verified so far.
 pub(super) fn verify_store(
-    storage: &dyn Storage,
+    disk: &Arc<dyn Storage>,
     root: &Path,
     progress: &dyn Fn(u64),
 ) -> Result<VerifyReport> {
     let mut report = VerifyReport::default();
-    Root { storage, root, report: &mut report, progress }.verify()?;
+    Root { disk, storage: disk.as_ref(), root, report: &mut report, progress }.verify()?;
     Ok(report)
 }
 
 struct Root<'v> {
+    disk: &'v Arc<dyn Storage>,
     storage: &'v dyn Storage,
     root: &'v Path,
     report: &'v mut VerifyReport,
@@ -198,22 +197,24 @@ impl Root<'_> {
     ) -> Result<()> {
         let dir = self.root.join(format!("{name}-{partition}"));
         let key = (name.to_string(), i32::try_from(partition).unwrap_or(i32::MAX));
-        let log_start = said.log_starts.get(&key).copied();
         let clean = said.is_clean(self.storage, self.root);
         let report_before = clean.then(|| self.report.clone());
-        let claims = Claims {
+        let hints = OpenHints {
+            recovery_point: said.recovery_points.get(&key).copied(),
+            log_start: said.log_starts.get(&key).copied(),
             clean,
             contiguous: entry.is_some(),
+            cleaned_to: None,
+        };
+        let claims = Claims {
+            hints,
             unsynced_window: entry.and_then(|entry| entry.config.unsynced_window()),
-            recovery_point: said.recovery_points.get(&key).copied(),
-            log_start,
             tail: said.marker.as_ref().and_then(|m| m.tails.get(&format!("{name}-{partition}"))).copied(),
         };
         let before = (self.report.damaged.len(), self.report.damaged_more);
-        let looked = verify(self.storage, &dir, claims, self.report)
+        let looked = verify(self.disk, &dir, claims, self.report)
             .and_then(|()| self.small_files(&dir))
-            .and_then(|()| self.metadata(&dir, entry))
-            .and_then(|()| self.starts(&dir, entry.is_some(), clean, log_start));
+            .and_then(|()| self.metadata(&dir, entry));
         if let Some(report) = report_before.filter(|_| !said.is_clean(self.storage, self.root)) {
             // A writer has begun meanwhile, so the rules for a closed store did not apply.
             *self.report = report;
@@ -239,52 +240,6 @@ impl Root<'_> {
     fn small_files(&mut self, dir: &Path) -> Result<()> {
         for file in &SMALL_FILES {
             readable((file.check)(self.storage, dir), &dir.join(file.name), self.report)?;
-        }
-        Ok(())
-    }
-
-    /// Compares the files that contain the start of the log. They can differ while a writer changes it, and
-    /// after a crash.
-    fn starts(&mut self, dir: &Path, ours: bool, clean: bool, offset_file: Option<Offset>) -> Result<()> {
-        if !ours {
-            return Ok(());
-        }
-        // A writer changes these two files in the opposite order.
-        let epochs =
-            read_epochs(self.storage, &dir.join(LEADER_EPOCHS)).ok().filter(|epochs| !epochs.is_empty());
-        let own = match read_start(self.storage, dir) {
-            Err(error) if error.is_corrupt() => None,
-            own => own?,
-        };
-        let entries = self.storage.list(dir)?;
-        let mut bases = Vec::new();
-        for entry in &entries {
-            if let Some(SegmentFile::Log(base)) = SegmentFile::parse(&entry.name) {
-                bases.push(base);
-            }
-        }
-        bases.sort_unstable();
-        let told = StartSources { own, offset_file, epochs: epochs.as_deref() };
-        let cleaned = compact::readable(self.storage, dir)?;
-        let first = epochs.as_ref().and_then(|epochs| epochs.first()).map(|(_, start)| *start);
-        let mut lost = without_log(&entries, &bases, first, cleaned.sparse_below);
-        if !lost.is_empty() {
-            // During an exchange of segments, the files of one are renamed one after the other.
-            let now: Vec<_> = self.storage.list(dir)?;
-            let still = without_log(&now, &bases, first, cleaned.sparse_below);
-            lost.retain(|base| {
-                cleaned.swap.is_none()
-                    && still.contains(base)
-                    && now.iter().all(|entry| entry.name != name::log(*base))
-            });
-        }
-        for base in lost {
-            self.report.damage(&dir.join(name::log(base)), 0, WITHOUT_LOG);
-        }
-        let found = if clean { told.difference(&bases) } else { told.unconfirmed(&bases) };
-        if let Some((file, why)) = found {
-            let dir = if file == LOG_STARTS { self.root } else { dir };
-            self.report.damage(&dir.join(file), 0, why);
         }
         Ok(())
     }

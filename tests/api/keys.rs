@@ -674,7 +674,7 @@ fn a_checkpoint_has_the_index_and_works_without_it() {
 }
 
 #[test]
-fn verify_names_a_damaged_index_file_and_the_next_open_replaces_it() {
+fn a_damaged_index_file_is_no_damage_to_the_store_and_the_next_search_replaces_it() {
     let disk = SimDisk::in_memory();
     let clock = ManualClock::new(0);
     let open = || manual(&clock).disk(&disk).open(DIR).unwrap();
@@ -688,15 +688,14 @@ fn verify_names_a_damaged_index_file_and_the_next_open_replaces_it() {
     assert!(verify().is_sound());
     let file = index_files(&disk).pop().unwrap();
     disk.rot(&file, 300, 1).unwrap();
-    let report = verify();
-    assert_eq!(report.damaged.len(), 1);
-    assert!(report.to_string().contains("keys-0000"), "{report}");
+    let damaged = disk.read_file(&file).unwrap();
+    assert!(verify().is_sound());
     let store = open();
     let topic = store.topic("t").unwrap();
     assert!((0..100).all(|i| topic.last_of(&format!("k{i}")).unwrap().is_some()));
     drop(topic);
     store.close().unwrap();
-    assert!(verify().is_sound());
+    assert_ne!(disk.read_file(&file).unwrap(), damaged);
 }
 
 #[test]

@@ -300,7 +300,7 @@ fn the_restart_point_is_near_the_end_after_one_large_sync() -> Result<()> {
     }
     topic.sync()?;
     let point = std::fs::read(dir.path().join("t-0/logstead-restart")).unwrap();
-    assert!(i64::from_be_bytes(point[4..12].try_into().unwrap()) >= 24);
+    assert!(i64::from_be_bytes(point[6..14].try_into().unwrap()) >= 24);
     topic.partition(0)?.append([Record::to("t").value("v")], None, Acks::Leader)?;
     topic.sync()?;
     let index = std::fs::read(dir.path().join("t-0/00000000000000000000.index")).unwrap();

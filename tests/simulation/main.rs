@@ -14,6 +14,7 @@ mod common;
 mod tasks;
 
 mod archive;
+mod chains;
 mod commands_crash;
 mod costs;
 mod crash_states;
@@ -29,6 +30,7 @@ mod group_model;
 mod inbox;
 mod journal;
 mod lost_files;
+mod marks;
 mod model;
 mod outside;
 mod positions_model;

@@ -285,7 +285,7 @@ impl Repair {
             };
             let findings =
                 Vec::from_iter(verified.damaged.iter().filter(|finding| finding.file.starts_with(&dir)));
-            if !findings.is_empty() || verified.damaged_more > 0 || facts.may_lack_end() {
+            if !findings.is_empty() || verified.damaged_more > 0 || facts.may_lack_end()? {
                 let config = entry.map_or(&of_broker, |entry| &entry.config);
                 let (names, accept_loss, report) = (&names, self.accept_loss, &mut report);
                 PartitionRepair { id: &id, config, names, findings, accept_loss, writes, report }

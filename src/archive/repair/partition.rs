@@ -257,7 +257,7 @@ impl PartitionRepair<'_> {
         storage.sync_dir(facts.dir)
     }
 
-    /// Writes the indexes and the committed end, and removes indexes by key that are damaged or know lost records.
+    /// Writes the indexes and the committed end, and removes indexes by key that know lost records.
     fn other_files(&mut self, survey: &Survey<'_>, logs: &[LogFile]) -> Result<()> {
         let Facts { storage, dir, topic_id, .. } = survey.facts;
         let is_whole = |base| {
@@ -276,9 +276,6 @@ impl PartitionRepair<'_> {
                     | SegmentFile::TransactionIndex(base)
                     | SegmentFile::Digest(base),
                 ) if is_whole(base) => self.report.note(finding.file.clone(), 0, "it is built again"),
-                _ if range_of(&name).is_some() => {
-                    self.report.note(finding.file.clone(), 0, "it is built again")
-                }
                 // These are written from the survey. They can be right, and only contradict a missing segment.
                 _ if topic_id.is_some() && [LEADER_EPOCHS, start::FILE_NAME].contains(&name.as_ref()) => {}
                 _ if finding.file == dir => {}
@@ -290,8 +287,8 @@ impl PartitionRepair<'_> {
         }
         let has_given_up =
             self.accept_loss && survey.segments.iter().any(|segment| !segment.holes.is_empty());
-        for entry in survey.entries.iter().filter(|entry| range_of(&entry.name).is_some()) {
-            if has_given_up || self.is_damaged(&dir.join(&entry.name)) {
+        if has_given_up {
+            for entry in survey.entries.iter().filter(|entry| range_of(&entry.name).is_some()) {
                 remove_if_there(storage, &dir.join(&entry.name))?;
             }
         }

@@ -13,15 +13,14 @@ use crate::archive::capture::compacted;
 use crate::archive::state::{LastBatch, Version};
 use crate::error::Result;
 use crate::log::compact::{self, Cleaned};
-use crate::log::flush::committed_file::{Committed, Stop};
-use crate::log::offset_files::{LEADER_EPOCHS, read_epochs};
-use crate::log::recovery::compacted::without_log;
-use crate::log::recovery::start::{StartSources, epochs_from, read_start};
+use crate::log::offset_files::LEADER_EPOCHS;
+use crate::log::recovery::marks::{Listing, Marks, OpenHints, without_log};
+use crate::log::recovery::start::epochs_from;
 use crate::record::BatchHeader;
-use crate::segment::name::{self, SegmentFile};
+use crate::segment::name;
 use crate::segment::{BatchCheck, Batches, Digested, Found, OffsetRange, Scan, digest_reader};
 use crate::sorted::{SortedMap, SortedSet, sort_by_key};
-use crate::storage::{Entry, EntryKind, File, Open, Storage};
+use crate::storage::{Entry, File, Open, Storage};
 use crate::topic::catalog::TopicId;
 use crate::types::Offset;
 
@@ -96,20 +95,18 @@ pub(super) struct Survey<'f> {
 }
 
 impl Facts<'_> {
-    fn committed(&self) -> Option<Committed> {
-        Committed::read(self.storage, self.dir).unwrap_or_default().filter(|_| self.topic_id.is_some())
-    }
-
-    /// Returns the committed end that the files of the store prove.
-    fn own_end(&self) -> Option<Offset> {
-        let slot = self.committed();
-        let stop = match self.is_clean && self.topic_id.is_some() {
-            true => Stop::read(self.storage, self.dir, slot, self.end).unwrap_or_default(),
-            false => None,
+    fn marks(&self) -> Result<Marks> {
+        let hints = OpenHints {
+            recovery_point: self.end,
+            log_start: self.start,
+            clean: self.is_clean,
+            contiguous: self.topic_id.is_some(),
+            cleaned_to: None,
         };
-        let told = slot.or(stop.map(|stop| stop.end)).map(|told| told.end_offset);
-        // Unlike the offset file, that end has a checksum.
-        if stop.is_some() { told } else { self.end.max(told) }
+        match Marks::read(self.storage, self.dir, &hints, Listing::Once) {
+            Err(error) if error.is_not_found() => Ok(Marks::without_files(self.dir, &hints)),
+            marks => marks,
+        }
     }
 
     fn backup_end(&self) -> Option<Offset> {
@@ -117,46 +114,39 @@ impl Facts<'_> {
     }
 
     /// Returns true if the backup has records of which no file of the store knows.
-    pub(super) fn may_lack_end(&self) -> bool {
-        self.backup_end() > self.own_end().max(Some(0))
+    pub(super) fn may_lack_end(&self) -> Result<bool> {
+        let Some(saved) = self.backup_end() else { return Ok(false) };
+        Ok(saved > self.marks()?.proven_end.unwrap_or(0))
     }
 }
 
 impl<'f> Survey<'f> {
     /// Returns `None` if the backup has another history.
     pub(super) fn take(facts: Facts<'f>) -> Result<Option<Survey<'f>>> {
-        let entries = match facts.storage.list(facts.dir) {
-            Err(error) if error.is_not_found() => Vec::new(),
-            entries => entries?,
-        };
-        let logs = entries.iter().filter_map(|entry| match SegmentFile::parse(&entry.name) {
-            Some(SegmentFile::Log(base)) if entry.kind == EntryKind::File => Some((base, entry.len)),
-            _ => None,
-        });
-        let logs: SortedMap<Offset, u64> = logs.collect();
-        let (own_end, epochs) = (facts.own_end(), read_epochs(facts.storage, &facts.dir.join(LEADER_EPOCHS)));
+        let marks = facts.marks()?;
+        let logs: SortedMap<Offset, u64> = marks.logs.iter().copied().collect();
         let mut survey = Survey {
             facts,
-            entries,
+            entries: marks.entries.clone(),
             start: 0,
-            end: own_end.max(facts.backup_end()).unwrap_or(0),
+            end: marks.proven_end.max(facts.backup_end()).unwrap_or(0),
             is_end_known: !logs.is_empty()
-                || own_end.is_some() && facts.is_clean
-                || facts.committed().is_some(),
+                || marks.proven_end.is_some() && facts.is_clean
+                || marks.committed.is_some(),
             cleaned: Cleaned::default(),
             is_same_compaction: false,
-            epochs: epochs.unwrap_or_default(),
+            epochs: marks.epochs.clone().unwrap_or_default(),
             segments: Vec::new(),
         };
-        survey.find_start(&logs);
-        survey.find_compactions(&logs)?;
+        survey.find_start(&marks);
+        survey.find_compactions(&marks, &logs);
         let first = logs.range(..=survey.start).next_back().map_or(0, |(base, _)| *base);
         for (&base, &len) in logs.range(first..) {
             let file = facts.storage.open(&facts.dir.join(name::log(base)), Open::Read)?;
             survey.segments.push(survey.segment(base, Patched::new(Some(file), len))?);
         }
         survey.scan_own()?;
-        survey.add_missing(&logs)?;
+        survey.add_missing(&marks, &logs)?;
         Ok(survey.patch()?.then_some(survey))
     }
 
@@ -164,13 +154,9 @@ impl<'f> Survey<'f> {
         self.facts.topic_id.is_some()
     }
 
-    fn find_start(&mut self, logs: &SortedMap<Offset, u64>) {
-        let Facts { storage, dir, start: offset_file, backup, is_same_store, .. } = self.facts;
-        let bases = Vec::from_iter(logs.keys().copied());
-        let epochs = Some(self.epochs.as_slice()).filter(|epochs| !epochs.is_empty());
-        let told = StartSources { own: read_start(storage, dir).unwrap_or_default(), offset_file, epochs }
-            .start(&bases);
-        let first = bases.first().copied();
+    fn find_start(&mut self, marks: &Marks) {
+        let Facts { start: offset_file, backup, is_same_store, .. } = self.facts;
+        let first = marks.logs.first().map(|(base, _)| *base);
         // One file alone can say that segments are lost, but not that records were deleted.
         let alone = self
             .epochs
@@ -179,15 +165,15 @@ impl<'f> Survey<'f> {
             .or(offset_file)
             .map(|alone| alone.min(first.unwrap_or(alone)));
         let saved = backup.filter(|_| is_same_store).map(|backup| backup.summary.start);
-        self.start = told.or(alone).max(saved).or(first).unwrap_or(0);
+        self.start = marks.start.or(alone).max(saved).or(first).unwrap_or(0);
         if !self.is_ours() {
             self.start = self.start.max(first.unwrap_or(0));
         }
         self.end = self.end.max(self.start);
     }
 
-    fn find_compactions(&mut self, logs: &SortedMap<Offset, u64>) -> Result<()> {
-        let Facts { storage, dir, backup, is_same_store, .. } = self.facts;
+    fn find_compactions(&mut self, marks: &Marks, logs: &SortedMap<Offset, u64>) {
+        let Facts { backup, is_same_store, .. } = self.facts;
         let saved = backup.filter(|_| is_same_store).map(|backup| {
             backup
                 .summary
@@ -196,7 +182,8 @@ impl<'f> Survey<'f> {
                 .and_then(|it| Cleaned::parse(it).ok())
                 .unwrap_or_default()
         });
-        let own = Cleaned::read(storage, dir).ok().filter(|_| !self.entries.is_empty());
+        let is_lost = self.entries.is_empty() || marks.error_of(compact::FILE_NAME).is_some();
+        let own = if is_lost { None } else { Some(marks.cleaned) };
         // An older file is of no use.
         let own = own.filter(|own| saved.is_none_or(|saved| saved.exchanges <= own.exchanges));
         self.cleaned = own.or(saved).unwrap_or_default();
@@ -208,7 +195,6 @@ impl<'f> Survey<'f> {
                 (self.cleaned.sparse_below, self.is_same_compaction) = (next, false);
             }
         }
-        Ok(())
     }
 
     fn digest(&self, base: Offset, len: u64) -> Option<Digested> {
@@ -301,7 +287,7 @@ impl<'f> Survey<'f> {
     }
 
     /// Adds the segments whose `.log` is missing, as far as the other files and the backup know of them.
-    fn add_missing(&mut self, logs: &SortedMap<Offset, u64>) -> Result<()> {
+    fn add_missing(&mut self, marks: &Marks, logs: &SortedMap<Offset, u64>) -> Result<()> {
         if !self.is_ours() {
             return Ok(());
         }
@@ -309,7 +295,7 @@ impl<'f> Survey<'f> {
         let first = self.segments.first().map(|first| first.base);
         let mut missing = without_log(&self.entries, &bases, Some(self.start), sparse_below);
         missing.extend(Some(sparse_below).filter(|base| *base > self.start));
-        missing.extend(self.facts.committed().map(|committed| committed.segment_base));
+        missing.extend(marks.committed.map(|committed| committed.segment_base));
         missing.retain(|base| *base >= self.start);
         for backup in self.facts.backup.iter() {
             let ends = backup.segments.keys().skip(1).chain([&backup.summary.end]);

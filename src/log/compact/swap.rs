@@ -70,6 +70,10 @@ pub(crate) struct Swap {
 }
 
 impl Cleaned {
+    /// Stands for a damaged file: any closed segment may have gaps.
+    pub(crate) const UNKNOWN: Cleaned =
+        Cleaned { sparse_below: Offset::MAX, needed_to: 0, exchanges: 0, swap: None };
+
     /// Reads the file in a partition's directory. If there was no compaction, returns the default. If the
     /// file is missing although there are compacted segments, returns an error, as for a damaged file.
     pub(crate) fn read(storage: &dyn Storage, dir: &Path) -> Result<Cleaned> {
@@ -363,8 +367,7 @@ pub(crate) fn settle(
                 position: 0,
                 why: error.to_string(),
             });
-            // Any closed segment may have gaps.
-            Cleaned { sparse_below: Offset::MAX, ..Cleaned::default() }
+            Cleaned::UNKNOWN
         }
         cleaned => cleaned?,
     };
@@ -529,7 +532,7 @@ fn covers(storage: &dyn Storage, dir: &Path, names: &SortedSet<String>, new: &[S
 /// Reads the file for a reader in another process. If it is damaged, any closed segment may have gaps.
 pub(crate) fn readable(storage: &dyn Storage, dir: &Path) -> Result<Cleaned> {
     match Cleaned::read(storage, dir) {
-        Err(error) if error.is_corrupt() => Ok(Cleaned { sparse_below: Offset::MAX, ..Cleaned::default() }),
+        Err(error) if error.is_corrupt() => Ok(Cleaned::UNKNOWN),
         cleaned => cleaned,
     }
 }

@@ -385,7 +385,16 @@ impl CommittedFile {
         };
         let sum = last.map_or(Ok(0), |last| header_sum(active.file(Open::Read)?.as_ref(), last))?;
         let stop = Stop { end, last: last.unwrap_or(u32::MAX), sum };
-        file.write_hint(&stop.encode(), Committed::BYTES as u64)
+        let mut before = [0; Stop::BYTES];
+        file.read_at(&mut before, Committed::BYTES as u64)?;
+        file.write_hint(&stop.encode(), Committed::BYTES as u64)?;
+        // Only a `Disk` topic syncs this file anyway. In others a power cut can bring an earlier stop back, which is
+        // known by its end offset. If the log has changed without a new record, that one would call it damaged.
+        let looks_current = |old: Stop| old != stop && old.end.end_offset == end.end_offset;
+        if !log.settings.on_disk() && Stop::decode(&before).is_some_and(looks_current) {
+            file.sync_data()?;
+        }
+        Ok(())
     }
 }
 

@@ -52,7 +52,7 @@ impl LastBatch {
                 Err(error) if error.is_not_found() => true,
                 file => !self.is_in(file?.as_ref())?,
             },
-            false if segment.base() < opening.cleaned.sparse_below => false,
+            false if segment.base() < opening.marks.cleaned.sparse_below => false,
             false => match segment.find(self.last_offset) {
                 Ok(found) => found.is_some_and(|found| {
                     found.header.base_offset <= self.last_offset && found.header.crc != self.crc
@@ -62,6 +62,6 @@ impl LastBatch {
             },
         };
         // A compaction may have replaced the file since the segments were found.
-        Ok(differs && compact::readable(storage, &opening.dir)?.exchanges == opening.cleaned.exchanges)
+        Ok(differs && compact::readable(storage, &opening.dir)?.exchanges == opening.marks.cleaned.exchanges)
     }
 }

@@ -28,8 +28,9 @@ use std::time::Duration;
 
 use super::flush::committed_file::{Committed, FILE_NAME, FileContent};
 use super::offset_files::{LEADER_EPOCHS, LOG_STARTS, RECOVERY_POINTS, read_epochs, read_offsets};
+use super::recovery::marks::{Listing, Marks};
 use super::recovery::open::Opening;
-use super::recovery::start::{self, confirmed};
+use super::recovery::start;
 use super::{Log, LogEnv, OpenHints, checkpoint, compact};
 use crate::error::{Error, ErrorKind, Result};
 use crate::record::BatchHeader;
@@ -490,14 +491,9 @@ impl<'l> Follower<'l> {
             return Ok(true);
         }
         let saved = self.saved_offset(LOG_STARTS)?;
-        let start = match self.log.contiguous {
-            true => {
-                let segments = self.log.segments.all();
-                confirmed(saved, epochs.as_deref(), segments.iter().map(|segment| segment.base()))
-            }
-            false => saved,
-        };
-        let start = start.unwrap_or(0);
+        let hints = OpenHints { log_start: saved, contiguous: self.log.contiguous, ..OpenHints::default() };
+        let marks = Marks::read(self.log.env.storage.as_ref(), &self.log.dir, &hints, Listing::Once)?;
+        let start = marks.start.unwrap_or(0);
         // The new start may be after the last record that is known here.
         self.log.ends.log_start.fetch_max(start.min(self.log.high_watermark()), Ordering::AcqRel);
         Ok(self.log.log_start() >= start && saved.unwrap_or(0) >= first)
@@ -609,9 +605,9 @@ impl<'l> Follower<'l> {
                 self.log.key_index.distrust();
             }
             // A segment may have the same length as the one that it has replaced.
-            let is_exchanged = opening.cleaned.exchanges != self.log.compaction.cleaned().exchanges;
+            let is_exchanged = opening.marks.cleaned.exchanges != self.log.compaction.cleaned().exchanges;
             self.replace_segments(segments, why == Reload::Names && !is_exchanged);
-            self.log.compaction.set_cleaned(opening.cleaned);
+            self.log.compaction.set_cleaned(opening.marks.cleaned);
             self.log.ends.log_start.fetch_max(log_start, Ordering::AcqRel);
             self.publish(next);
             state.reloads += 1;

@@ -2,7 +2,7 @@
 
 use super::IndexSpec;
 use super::tail::RecentEntries;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result, unless_lost};
 use crate::key_index::{Entry, Head, Mark, Run, range_of};
 use crate::log::{BatchRef, Log, ReadOptions};
 use crate::sync::Arc;
@@ -17,16 +17,16 @@ pub(super) fn may_write_index(log: &Log) -> bool {
 }
 
 /// Returns whether the log still has the records that a run was made of.
-pub(super) fn matches_log(log: &Log, run: &Run) -> bool {
+pub(super) fn matches_log(log: &Log, run: &Run) -> Result<bool> {
     let Head { to, last, .. } = run.head;
     // A crash can take the last records of a `PageCache` topic, and others can get their offsets.
     if to > log.high_watermark().min(log.key_index.durable_when_opened) || last == Mark::NONE {
-        return false;
+        return Ok(false);
     }
     let at = last.base_offset.max(log.log_start());
-    let found = log.read(at, ReadOptions::max_bytes(1));
+    let found = unless_lost(log.read(at, ReadOptions::max_bytes(1)))?;
     let is_same = |batch: BatchRef<'_>| (batch.base_offset(), batch.crc()) == (last.base_offset, last.crc);
-    found.is_ok_and(|records| records.batches().next().is_some_and(is_same))
+    Ok(found.is_some_and(|records| records.batches().next().is_some_and(is_same)))
 }
 
 pub(super) fn write_run(log: &Log, spec: &IndexSpec, tail: &RecentEntries) -> Result<Run> {

@@ -30,7 +30,7 @@ use std::ops::{Deref, Range};
 
 use super::{Log, ReadCursor, RecordRef};
 use crate::config::IndexedBy;
-use crate::error::{ErrorKind, Result};
+use crate::error::{ErrorKind, Result, unless_lost};
 use crate::key_index::{Hasher, Run, range_of};
 use crate::sorted::sort_by_key;
 use crate::sync::{
@@ -299,14 +299,19 @@ impl LoadedIndex {
             let covered = runs.last().map_or(log_start, |run| run.head.to);
             let follows = range.end > covered && (runs.is_empty() || range.start >= covered);
             let secret = runs.first().map(|run| run.head.secret);
-            // An error of the disk is treated as damage: the records are indexed again.
-            let run =
-                follows.then(|| Run::open(storage, &log.dir, &name).ok().flatten()).flatten().filter(|run| {
-                    run.head.settings == checksum
-                        && secret.is_none_or(|secret| secret == run.head.secret)
-                        && matches_log(log, run)
-                        && unread.take_over(log, run)
-                });
+            let open = || -> Result<Option<Run>> {
+                let Some(run) = unless_lost(Run::open(storage, &log.dir, &name))?.flatten() else {
+                    return Ok(None);
+                };
+                let is_usable = run.head.settings == checksum
+                    && secret.is_none_or(|secret| secret == run.head.secret)
+                    && matches_log(log, &run)?
+                    && unread.take_over(log, &run);
+                Ok(is_usable.then_some(run))
+            };
+            let opened = if follows { open() } else { Ok(None) };
+            // After any error the records are indexed again, but one that passes is no reason to remove the file.
+            let Ok(run) = opened else { continue };
             match run {
                 Some(run) => runs.push(Arc::new(run)),
                 None if may_write_index(log) => drop(storage.remove_file(&log.dir.join(name))),

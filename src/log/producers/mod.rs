@@ -214,8 +214,10 @@ impl Producers {
         let (snapshot, bad) = self.newest_snapshot(candidates)?;
         known.snapshots.retain(|at| !bad.contains(at));
         let first = self.segments.first_base().unwrap_or(0);
-        if snapshot.is_none() && known.clean && self.contiguous && !self.last_has_producers()? {
-            // The store is older than producers with ids, so it has no transactions either.
+        // A close leaves no transaction open, and does not always sync the snapshot. So without one, earlier segments
+        // matter only to producers with names.
+        let may_skip = known.clean && self.contiguous && self.env.producers.names.is_empty();
+        if snapshot.is_none() && may_skip && !self.last_has_producers()? {
             return Ok(ProducerState::new(end, []));
         }
         let mut state = snapshot.unwrap_or_else(|| ProducerState::new(first, []));
@@ -453,15 +455,15 @@ impl Producers {
 
     fn write_snapshot(&self, at: Offset, bytes: &[u8], sync: bool) -> Result<()> {
         let (storage, path) = (&self.env.storage, self.dir.join(name::snapshot(at)));
-        let written = storage.open(&path, Open::Truncate).and_then(|file| match sync {
-            true => {
-                file.write_at(bytes, 0)?;
-                file.sync_data()?;
-                storage.sync_dir(&self.dir)
-            }
+        // A snapshot that exists already stays if it cannot be opened.
+        let file = storage.open(&path, Open::Truncate)?;
+        let written = if sync {
+            file.write_at(bytes, 0).and_then(|()| file.sync_data()).and_then(|()| storage.sync_dir(&self.dir))
+        } else {
             // A crash may lose it. Then the previous snapshot is used, and more of the log is read.
-            false => file.write_hint(bytes, 0),
-        });
+            file.write_hint(bytes, 0)
+        };
+        drop(file);
         if written.is_err() {
             let _ = storage.remove_file(&path);
         }

@@ -274,6 +274,10 @@ impl ProducerNames {
         Ok(())
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.known.lock().by_name.is_empty()
+    }
+
     /// Returns true if a name has or had this id.
     pub(crate) fn is_named(&self, id: i64) -> bool {
         self.known.lock().by_id.contains_key(&id)

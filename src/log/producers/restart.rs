@@ -1,9 +1,10 @@
 //! The file `logstead-restart`: the producers and the aborted transactions at a recent offset of the active segment.
 //! Without it, these are found by reading the segment from its beginning.
 //!
+//! The body of its [frame] is:
+//!
 //! | bytes | content |
 //! |---|---|
-//! | 4 | CRC-32 of the rest |
 //! | 8 | the offset |
 //! | 8 | from which offset on the aborted transactions were compared with the log |
 //! | 4 | CRC-32 of the segment's base, the place and checksum of the last batch, and the entries of `.txnindex` |
@@ -16,13 +17,14 @@
 use super::state::ProducerState;
 use super::{ProducerCache, Producers, snapshot};
 use crate::error::Result;
-use crate::record::Input;
+use crate::record::{Input, frame};
 use crate::segment::{AbortedTxn, Fault, Segment, txn_index};
 use crate::storage::{Open, read_small};
 use crate::sync::Ordering;
 use crate::types::Offset;
 
 const FILE_NAME: &str = "logstead-restart";
+const VERSION: i16 = 1;
 
 /// How many bytes of a segment lie between two restart points.
 const INTERVAL_BYTES: u64 = 4 << 20;
@@ -120,7 +122,7 @@ impl Producers {
             &snapshot::encode(state),
         ]
         .concat();
-        let bytes = [&crc32fast::hash(&fields).to_be_bytes()[..], &fields].concat();
+        let bytes = frame::encode(VERSION, &fields);
         self.env.storage.open(&self.dir.join(FILE_NAME), Open::Truncate)?.write_hint(&bytes, 0)
     }
 
@@ -153,10 +155,15 @@ impl Producers {
 }
 
 fn decode(bytes: &[u8]) -> Option<(ProducerState, Offset, u32)> {
-    let mut fields = Input(bytes);
-    fields.number::<u32>().filter(|sum| *sum == crc32fast::hash(fields.0))?;
+    let mut fields = Input(frame::decode(VERSION, bytes).or_else(|| body_without_version(bytes))?);
     let (end, compared_from, sum) = (fields.number()?, fields.number()?, fields.number()?);
     Some((snapshot::decode(fields.0, end).ok()?, compared_from, sum))
+}
+
+/// Reads a file of commit e0f0cd3e, which has only a CRC-32 before the body.
+fn body_without_version(bytes: &[u8]) -> Option<&[u8]> {
+    let (sum, body) = bytes.split_first_chunk()?;
+    if u32::from_be_bytes(*sum) == crc32fast::hash(body) { Some(body) } else { None }
 }
 
 /// Identifies the content of a segment before an offset.

@@ -79,22 +79,24 @@ fn entry(fields: &mut Input<'_>) -> Option<ProducerEntry> {
 }
 
 /// Returns which of these snapshots must be removed when a log is opened that has these segments, start and
-/// end (Kafka's `removeStraySnapshots` and `truncateAndReload`). The newest one at or below the start stays:
-/// it knows producers whose records are deleted, and later ones may be damaged or belong to an unproven part.
+/// end (Kafka's `removeStraySnapshots` and `truncateAndReload`). The newest one at or below the base of the first
+/// segment stays: it knows producers whose records are deleted, and later ones may be damaged or belong to an unproven
+/// part.
 pub(crate) fn to_remove(
     snapshots: &SortedSet<Offset>,
     bases: &SortedSet<Offset>,
     log_start: Offset,
     end: Offset,
 ) -> Vec<Offset> {
+    let first_base = bases.range(..=log_start).next_back().copied().unwrap_or(log_start);
     let last_base = bases.last().copied().unwrap_or(NO_OFFSET);
     let is_there = |offset: &&Offset| **offset <= end;
     // The snapshot of an orderly stop.
     let at_close = snapshots.iter().filter(is_there).rfind(|offset| !bases.contains(offset));
     let at_close = at_close.filter(|offset| **offset > last_base);
     let of_log = |offset: &&Offset| is_there(offset) && (bases.contains(offset) || at_close == Some(offset));
-    let at_start = snapshots.iter().filter(|offset| **offset <= log_start).rfind(of_log);
-    let kept = |offset: &&Offset| of_log(offset) && (**offset > log_start || at_start == Some(offset));
+    let at_start = snapshots.iter().filter(|offset| **offset <= first_base).rfind(of_log);
+    let kept = |offset: &&Offset| of_log(offset) && (**offset > first_base || at_start == Some(offset));
     snapshots.iter().filter(|offset| !kept(offset)).copied().collect()
 }
 
@@ -157,6 +159,11 @@ mod tests {
         let all = SortedSet::from([2, 5, 42]);
         assert_eq!(to_remove(&all, &SortedSet::from([5]), 0, 42), [2]);
         assert_eq!(to_remove(&all, &SortedSet::from([42]), 0, 42), [2, 5]);
+    }
+
+    #[test]
+    fn the_snapshot_of_the_first_segment_stays_beside_that_of_a_stop_at_the_start() {
+        assert!(to_remove(&SortedSet::from([1, 2]), &SortedSet::from([1]), 2, 2).is_empty());
     }
 
     #[test]

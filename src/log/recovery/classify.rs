@@ -2,9 +2,10 @@
 //! damage to committed data (rot).
 //!
 //! An invalid byte in the synced part is damage. So is one that is followed by more whole batches than a crash can
-//! leave unsynced. When only the process ends, the operating system still writes everything that it has got. So in a
-//! `PageCache` topic, any whole batch after a damaged place means that committed records are damaged. Pages can be
-//! missing only if the machine has restarted since the file was written. Then the log ends at the first gap.
+//! leave unsynced. A `PageCache` topic has no such limit, so there the damage itself must tell. A power cut leaves
+//! pages that were never written: they have zeros, or the file ends before them. The log then ends at the first gap,
+//! whatever the time of the file, which a copy does not keep. Other wrong bytes before whole batches are damage, unless
+//! the machine is known to have restarted since: some file systems then show the old content of a block.
 //!
 //! Bytes that cannot be read are never cut, because `logstead-committed` can be behind the committed end. A failed
 //! write can leave such bytes, so the thread whose sync fails cuts the log at its committed end
@@ -17,7 +18,7 @@ use std::path::{Path, PathBuf};
 use crate::error::Result;
 use crate::record::BatchHeader;
 use crate::segment::{Scan, Segment, Step, name};
-use crate::storage::{Open, Storage};
+use crate::storage::{File, Open, Storage};
 use crate::types::Offset;
 
 /// Something that opening a partition has found or done. Nothing is discarded or moved without such an event.
@@ -199,16 +200,60 @@ pub(in crate::log) fn classify(
     if expected < proven || beyond_window { Verdict::Rot } else { Verdict::Residue }
 }
 
-/// Returns how many bytes of whole batches can follow damage by a crash, or `None` for any number. `unsynced_window` is
-/// that of the topic, and `written_ms` the time of the file.
+/// Returns how many bytes of whole batches a crash can leave after the bytes `bad` of a segment, or `None` for any
+/// number. They reach from where the offset `expected` should be to the end. `unsynced_window` is that of the topic.
 pub(in crate::log) fn crash_window(
     storage: &dyn Storage,
     unsynced_window: Option<u64>,
-    written_ms: i64,
-) -> Option<u64> {
+    file: &dyn File,
+    bad: Range<u64>,
+    expected: Offset,
+) -> Result<Option<u64>> {
+    if unsynced_window.is_some() {
+        return Ok(unsynced_window);
+    }
+    if storage.has_restarted_since(file.modified_ms()?) || lacks_page(file, bad, expected)? {
+        return Ok(None);
+    }
     // The death of a process loses nothing that the operating system already has, so only the last write can be
     // incomplete.
-    unsynced_window.or_else(|| (!storage.has_restarted_since(written_ms)).then_some(0))
+    Ok(Some(0))
+}
+
+/// Returns true if a page of the batch at the start of `bad` was not written back, or not since the batch was added.
+fn lacks_page(file: &dyn File, bad: Range<u64>, expected: Offset) -> Result<bool> {
+    /// Larger pages consist of such ones.
+    const PAGE_BYTES: u64 = 4_096;
+    /// The base offset and the length, which does not count these bytes.
+    const PREFIX_BYTES: usize = 12;
+    if bad.is_empty() {
+        return Ok(true);
+    }
+    let mut prefix = [0; PREFIX_BYTES];
+    file.read_at(&mut prefix, bad.start)?;
+    let [.., a, b, c, d] = prefix;
+    let length =
+        if prefix.starts_with(&expected.to_be_bytes()) { u32::from_be_bytes([a, b, c, d]) } else { 0 };
+    let claimed_end = bad.start + PREFIX_BYTES as u64 + u64::from(length);
+    // The length may be what is wrong.
+    let next_batch = Scan::new(file, bad.start, bad.end).resync()?;
+    let batch_end = claimed_end.min(next_batch.unwrap_or(u64::MAX));
+    if batch_end > bad.end && bad.end.is_multiple_of(PAGE_BYTES) {
+        return Ok(true);
+    }
+    let mut page = [0; PAGE_BYTES as usize];
+    let mut at = bad.start;
+    while at < batch_end.min(bad.end) {
+        let next = (at + 1).next_multiple_of(PAGE_BYTES).min(bad.end);
+        let (part, _) = page.split_at_mut((next - at) as usize);
+        file.read_at(part, at)?;
+        let is_start_of_offset = at == bad.start && expected.to_be_bytes().starts_with(part);
+        if !is_start_of_offset && part.iter().all(|byte| *byte == 0) {
+            return Ok(true);
+        }
+        at = next;
+    }
+    Ok(false)
 }
 
 /// The whole batches after invalid bytes.

@@ -5,68 +5,35 @@
 //! store.
 
 use super::classify::RecoveryEvent;
+use super::marks::{Marks, WITHOUT_LOG};
 use super::open::{CompactedPart, Opening};
 use crate::error::Result;
 use crate::log::{compact, origin};
-use crate::segment::name::{self, SegmentFile};
+use crate::segment::name;
 use crate::segment::{Digested, Fault, Segment};
 use crate::sorted::SortedSet;
-use crate::storage::Entry;
 use crate::sync::Arc;
 use crate::types::Offset;
 
-/// The description of a segment that [`without_log`] finds.
-pub(crate) const WITHOUT_LOG: &str = "the file is missing, and with it its records; restore it, or delete the other \
-                                      files with its number to go on without them";
-
-/// Returns the bases of segments whose `.log` is missing, although their digest or their filled index is there. A
-/// deletion removes the `.log` first too, but only below `start`. `bases` are those of the existing `.log` files, in
-/// increasing order.
-pub(crate) fn without_log(
-    entries: &[Entry],
-    bases: &[Offset],
-    start: Option<Offset>,
-    sparse_below: Offset,
-) -> SortedSet<Offset> {
-    let is_inside =
-        |base| bases.first().zip(bases.last()).is_some_and(|(first, last)| (*first..*last).contains(&base));
-    let existed = entries.iter().filter_map(|entry| match SegmentFile::parse(&entry.name)? {
-        SegmentFile::Digest(base) => Some(base),
-        // A segment that could not be created leaves empty indexes.
-        SegmentFile::TimeIndex(base) if entry.len > 0 && base <= sparse_below && is_inside(base) => {
-            Some(base)
-        }
-        _ => None,
-    });
-    existed
-        .filter(|base| start.is_some_and(|start| *base >= start) && bases.binary_search(base).is_err())
-        .collect()
-}
-
 impl Opening<'_> {
-    /// Compares the `.log` files, which are given by base and length, with the other `entries` of the directory.
-    /// Returns the bases of missing ones, whose other files must stay.
-    pub(super) fn survey_compacted(
-        &mut self,
-        entries: &[Entry],
-        logs: &[(Offset, u64)],
-    ) -> Result<SortedSet<Offset>> {
-        self.compacted = CompactedPart::default();
+    /// Compares the `.log` files with the other files of the directory. Returns the bases of missing ones, whose other
+    /// files must stay.
+    pub(super) fn survey_compacted(&mut self) -> Result<SortedSet<Offset>> {
         if !self.hints.contiguous {
             return Ok(SortedSet::new());
         }
-        let (storage, sparse_below) = (self.env.storage.as_ref(), self.cleaned.sparse_below);
+        let (storage, sparse_below) = (self.env.storage.as_ref(), self.marks.cleaned.sparse_below);
+        let lost = self.marks.lost_logs();
+        let Marks { entries, logs, cleaned, .. } = &mut self.marks;
         let bases: Vec<Offset> = logs.iter().map(|log| log.0).collect();
-        let start = self.epochs.as_ref().and_then(|epochs| epochs.first()).map(|(_, start)| *start);
-        let lost = without_log(entries, &bases, start, sparse_below);
         let names: SortedSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
         let mut found = CompactedPart::default();
         if sparse_below > 0 && origin::is_of_ours(storage, &self.env.root)? {
             found.missing.extend(&lost);
             // A compaction ends where a segment begins.
             found.missing.extend(Some(sparse_below).filter(|base| bases.binary_search(base).is_err()));
-            let is_exchanged =
-                |base| self.cleaned.swap.is_some_and(|swap| (swap.base..swap.end).contains(&base));
+            let swap = cleaned.swap;
+            let is_exchanged = |base| swap.is_some_and(|swap| (swap.base..swap.end).contains(&base));
             for (i, &(base, len)) in logs.iter().enumerate() {
                 if is_exchanged(base) || !names.contains(name::digest(base).as_str()) {
                     continue;
@@ -78,7 +45,7 @@ impl Opening<'_> {
                         found.changed.extend((told != len).then_some((base, told)));
                         if base >= sparse_below {
                             // The file that says how far compactions went is older than this segment.
-                            self.cleaned.sparse_below = *next;
+                            cleaned.sparse_below = *next;
                         }
                     }
                     (Some(Digested::Compacted(told)), None) if told == len => found.has_last = true,
@@ -96,7 +63,7 @@ impl Opening<'_> {
         }
         if self.env.is_read_only()
             && !found.changed.is_empty()
-            && compact::readable(storage, &self.dir)?.exchanges != self.cleaned.exchanges
+            && compact::readable(storage, &self.dir)?.exchanges != self.marks.cleaned.exchanges
         {
             self.in_flux = Some(compact::FILE_NAME.to_owned());
         }

@@ -11,18 +11,18 @@
 //! - Rot is reported and left as it is: no file with committed records is cut, emptied or removed.
 
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::compact::{self, Cleaned};
-use crate::log::flush::committed_file::{self, Committed, Stop, is_outlived, sync_unproven};
+use crate::log::compact::{self, Unsettled};
+use crate::log::flush::committed_file::{self, is_outlived, sync_unproven};
 use crate::log::flush::late_index::LATE_BYTES_MAX;
-use crate::log::offset_files::{LEADER_EPOCHS, read_epochs};
+use crate::log::offset_files::LEADER_EPOCHS;
 use crate::log::recovery::classify::{
     RecoveryEvent, ValidBatches, Verdict, classify, crash_window, is_whole, whole_behind,
 };
-use crate::log::state::is_marked_clean;
+use crate::log::recovery::marks::{Listing, Marks, OpenHints};
 use crate::log::{LogCore, LogEnv};
 use crate::metrics::Pins;
 use crate::record::Invalid;
@@ -44,18 +44,6 @@ const CLOSED_BYTES_MAX: u64 = 64 << 20;
 /// The cache drops only whole groups of pages. This is a multiple of their size.
 const CACHE_UNIT_BYTES: u64 = 32 << 20;
 
-/// Facts about a partition from the files in the root of its store.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct OpenHints {
-    pub(crate) recovery_point: Option<Offset>,
-    pub(crate) log_start: Option<Offset>,
-    /// Whether the store was closed in order.
-    pub(crate) clean: bool,
-    /// Whether this crate has created the topic. Then only compactions leave gaps between offsets.
-    pub(crate) contiguous: bool,
-    pub(crate) cleaned_to: Option<Offset>,
-}
-
 /// The result of reading a segment.
 struct ScannedSegment {
     end: u64,
@@ -64,6 +52,8 @@ struct ScannedSegment {
     rotten: bool,
     /// Whether the log ends here, because what comes after it does not follow.
     cut: bool,
+    /// The damaged bytes after the last whole batch. Empty if there are none.
+    bad_end: Range<u64>,
 }
 
 /// The compacted part of a log, according to the files in its directory.
@@ -87,26 +77,16 @@ pub(in crate::log) struct Opening<'c> {
     pub(in crate::log) config: &'c TopicConfig,
     pub(in crate::log) hints: OpenHints,
     pub(in crate::log) pins: Arc<Pins>,
+    pub(in crate::log) marks: Marks,
+    /// Everything below this offset was synced.
     pub(in crate::log) proven: Offset,
-    /// The committed end that a writer has published.
-    pub(in crate::log) slot: Option<Committed>,
-    /// How the log ended at the last orderly stop, if the store was not opened for writing since.
-    pub(in crate::log) stop: Option<Stop>,
     /// Where readers of committed records must stop, if a writer has published that.
     pub(in crate::log) limit: Option<Offset>,
     /// See [`is_outlived`].
     is_outlived: bool,
     /// A file name that shows that segments are being exchanged.
     pub(in crate::log) in_flux: Option<String>,
-    /// What is known about compactions.
-    pub(in crate::log) cleaned: Cleaned,
     pub(in crate::log) compacted: CompactedPart,
-    /// The segment whose `.log` has a temporary name, and that name.
-    pub(in crate::log) stand_in: Option<(Offset, PathBuf)>,
-    /// The log's start according to the partition's own file.
-    pub(in crate::log) own_start: Option<Offset>,
-    /// The leader epochs, if their file can be read.
-    pub(in crate::log) epochs: Option<Vec<(i32, Offset)>>,
     /// The highest leader epoch of the batches that were read.
     pub(in crate::log) seen_epoch: i32,
     /// Whether a marker of a transaction was read, or an index of aborted transactions exists.
@@ -120,8 +100,50 @@ pub(in crate::log) struct Opening<'c> {
     pub(in crate::log) events: Vec<RecoveryEvent>,
 }
 
+/// Reads the marks of a partition. A writer also completes an interrupted exchange of segments.
+fn read_marks(
+    env: &LogEnv,
+    dir: &Path,
+    hints: &OpenHints,
+    events: &mut Vec<RecoveryEvent>,
+) -> Result<Marks, Unsettled> {
+    let storage = env.storage.as_ref();
+    if env.is_read_only() {
+        let marks = Marks::read(storage, dir, &hints.now(env)?, Listing::BesideWriter)?;
+        check_readable(&marks)?;
+        return Ok(marks);
+    }
+    let mut marks = Marks::read(storage, dir, hints, Listing::Once)?;
+    if marks.error_of(committed_file::FILE_NAME).is_some_and(Error::is_unreadable) {
+        // A block that cannot be read cannot be changed in place either.
+        storage.open(&dir.join(committed_file::FILE_NAME), Open::Truncate)?;
+        marks = Marks::read(storage, dir, hints, Listing::Once)?;
+    }
+    check_readable(&marks)?;
+    if marks.has_exchange() || marks.deleted_logs() > 0 {
+        // Files are about to be removed on the word of a mark, whose name a killed writer may not have synced.
+        storage.sync_dir(dir)?;
+    }
+    if marks.has_exchange() || marks.error_of(compact::FILE_NAME).is_some() {
+        compact::settle(storage, dir, hints.contiguous, events)?;
+        marks = Marks::read(storage, dir, hints, Listing::Once)?;
+    }
+    Ok(marks)
+}
+
+/// Returns an error if a mark is out of reach that may be right, and whose content no other file has.
+fn check_readable(marks: &Marks) -> Result<()> {
+    for (name, error) in &marks.unreadable {
+        let is_replaced = *name == LEADER_EPOCHS || error.is_corrupt() && *name != committed_file::FILE_NAME;
+        if !is_replaced {
+            return Err(error.clone());
+        }
+    }
+    Ok(())
+}
+
 impl<'c> Opening<'c> {
-    /// Determines what is proven to be synced.
+    /// Reads the marks, and determines what is proven to be synced.
     pub(in crate::log) fn new(
         env: &'c LogEnv,
         topic: &'c TopicName,
@@ -133,56 +155,45 @@ impl<'c> Opening<'c> {
         let dir: Arc<Path> = env.root.join(format!("{topic}-{partition}")).into();
         // Asked first, because a recovery that ends meanwhile publishes a later end.
         let was_outlived = env.shows(ReadVisibility::Committed) && is_outlived(env.storage.as_ref(), &dir)?;
-        let slot = match Committed::read(env.storage.as_ref(), &dir) {
-            Err(error) if error.is_unreadable() && !env.is_read_only() => {
-                // A block that cannot be read cannot be changed in place either.
-                env.storage.open(&dir.join(committed_file::FILE_NAME), Open::Truncate)?;
-                None
-            }
-            slot => slot?.filter(|_| hints.contiguous),
+        let mut events = Vec::new();
+        let marks = read_marks(env, &dir, &hints, &mut events).map_err(|unsettled| match unsettled {
+            Unsettled::Disk(error) => error,
+            Unsettled::Neither(why) => ErrorKind::Damaged { topic: topic.to_string(), partition, why }.into(),
+        })?;
+        let proven = match marks.proven_end {
+            // A close syncs everything.
+            None if hints.clean => Offset::MAX,
+            // Everything before the start was synced before the start moved.
+            end if hints.contiguous => end.max(marks.start).unwrap_or(0),
+            end => end.unwrap_or(0),
         };
-        let point = hints.recovery_point;
-        let is_closed =
-            hints.clean || (env.is_read_only() && is_marked_clean(env.storage.as_ref(), &env.root)?);
-        let stop = match is_closed && hints.contiguous {
-            true => Stop::read(env.storage.as_ref(), &dir, slot, point)?,
-            false => None,
-        };
-        let told = slot.or(stop.map(|stop| stop.end)).map(|told| told.end_offset);
-        let proven = match (point, told) {
-            (None, None) if hints.clean => Offset::MAX,
-            // This end was synced when the log was closed. Unlike the offset file, it has a checksum.
-            (_, Some(told)) if hints.clean => told,
-            (point, told) => point.max(told).unwrap_or(0),
-        };
-        let is_told = slot.is_some() && env.shows(ReadVisibility::Committed);
+        let is_told = marks.committed.is_some() && env.shows(ReadVisibility::Committed);
         let is_outlived = is_told && was_outlived;
-        let limit = slot.filter(|_| is_told && !is_outlived);
+        let mut limit = None;
+        if is_told && !is_outlived {
+            // The committed end that was read may be from before a crash, and so older than a compaction.
+            limit = Some(proven.max(marks.cleaned.needed_to));
+        }
         Ok(Opening {
             env,
             topic,
             partition,
             dir,
             config,
-            hints,
+            hints: OpenHints { log_start: marks.start, ..hints },
             pins: Arc::clone(pins),
+            marks,
             proven,
-            slot,
-            stop,
-            limit: limit.map(|_| proven),
+            limit,
             is_outlived,
             in_flux: None,
-            cleaned: Cleaned::default(),
             compacted: CompactedPart::default(),
-            stand_in: None,
-            own_start: None,
-            epochs: None,
             seen_epoch: 0,
             has_markers: false,
             shared: SortedSet::new(),
             snapshots: SortedSet::new(),
             indexes: SortedMap::new(),
-            events: Vec::new(),
+            events,
         })
     }
 
@@ -211,14 +222,12 @@ impl<'c> Opening<'c> {
     }
 
     fn find_segments(&mut self) -> Result<(Vec<Arc<Segment>>, Offset)> {
-        self.epochs = read_epochs(self.env.storage.as_ref(), &self.dir.join(LEADER_EPOCHS))
-            .ok()
-            .filter(|epochs| !epochs.is_empty());
-        let found = self.survey()?;
-        let found = self.without_deleted(found)?;
+        self.survey()?;
+        let found = self.without_deleted()?;
         let Some(last) = found.len().checked_sub(1) else {
             // Without these files a new segment would hide the loss, as if retention had deleted the records.
-            let has_no_files = self.hints.contiguous && self.epochs.is_none() && self.slot.is_none();
+            let has_no_files =
+                self.hints.contiguous && self.marks.epochs.is_none() && self.marks.committed.is_none();
             if let Some(end @ 1..) = self.hints.recovery_point.filter(|_| has_no_files) {
                 return Err(self.damaged(format!(
                     "its directory has no segment, but it had records up to offset {end}; check that its disk is mounted"
@@ -262,7 +271,7 @@ impl<'c> Opening<'c> {
             segment.set_end(walked.end);
             segment.ends_before(next_offset);
             if !walked.cut && next_base.is_some_and(|next| segment.is_contiguous() && next != next_offset) {
-                walked.cut = self.ends_before_gap(&segment, next_offset, later)?;
+                walked.cut = self.ends_before_gap(&segment, &walked, later)?;
             }
             if next_base == Some(next_offset) && walked.end < len && !self.env.is_read_only() {
                 // A crash came before the zeros ahead of the data were durably cut.
@@ -347,13 +356,6 @@ impl<'c> Opening<'c> {
             // Nothing can be deleted beyond the end, so the offset file, which has no checksum, is wrong.
             self.hints.log_start = None;
         }
-        if let (Some(told), Some(last)) = (self.slot.or(self.stop.map(|stop| stop.end)), segments.last())
-            && (told.segment_base, u64::from(told.position), told.end_offset)
-                == (last.base(), last.written(), next_offset)
-        {
-            // This end has a checksum, so an offset file with a higher end is wrong.
-            self.proven = next_offset;
-        }
         let missing = self.hints.contiguous && next_offset < self.proven && self.proven != Offset::MAX;
         if missing {
             let (file, position) =
@@ -365,7 +367,7 @@ impl<'c> Opening<'c> {
             }
             return self.skip_damage(segments, next_offset);
         }
-        if let (Some(stop), Some(last), false) = (self.stop, segments.last(), self.env.is_read_only())
+        if let (Some(stop), Some(last), false) = (self.marks.stop, segments.last(), self.env.is_read_only())
             && let Some((position, why)) =
                 stop.compare(last.base(), last.written(), last.file(Open::Read)?.as_ref())?
         {
@@ -377,7 +379,7 @@ impl<'c> Opening<'c> {
         if let Some(last) = segments.last().filter(|_| self.compacted.has_last && !self.env.is_read_only()) {
             // Its digest would not know new batches.
             last.seal();
-            return self.skip_damage(segments, next_offset.max(self.cleaned.sparse_below));
+            return self.skip_damage(segments, next_offset.max(self.marks.cleaned.sparse_below));
         }
         if let Some(active) = segments.last().filter(|_| !self.env.is_read_only()) {
             let file = active.file(Open::Write)?;
@@ -398,7 +400,7 @@ impl<'c> Opening<'c> {
         let has_gaps = self.may_have_gaps(base) && !self.compacted.without_gaps.contains(&base);
         let config = if has_gaps { self.segment_config().with_gaps() } else { self.segment_config() };
         let segment = Segment::existing(&self.env.storage, &self.dir, base, config, &self.pins);
-        let stand_in = self.stand_in.as_ref().filter(|(of, _)| *of == base);
+        let stand_in = self.marks.stand_in.as_ref().filter(|(of, _)| *of == base);
         let segment = segment.compacted_to(self.compacted.changed.get(&base).copied());
         Arc::new(segment.standing_in(stand_in.map(|(_, log)| self.dir.join(log))))
     }
@@ -407,7 +409,7 @@ impl<'c> Opening<'c> {
     /// own file is lost or older than the segments, the store's offset file still shows how far compactions
     /// went.
     fn may_have_gaps(&self, base: Offset) -> bool {
-        base < self.cleaned.sparse_below.max(self.hints.cleaned_to.unwrap_or(0))
+        base < self.marks.cleaned.sparse_below.max(self.hints.cleaned_to.unwrap_or(0))
     }
 
     fn segment_config(&self) -> SegmentConfig {
@@ -446,7 +448,8 @@ impl<'c> Opening<'c> {
         if looks {
             // `sync_logs` has synced the file, so the cache can drop what is not proven.
             let proven = self
-                .slot
+                .marks
+                .committed
                 .filter(|slot| slot.segment_base == segment.base())
                 .map_or(0, |slot| u64::from(slot.position));
             match proven.min(len) / CACHE_UNIT_BYTES * CACHE_UNIT_BYTES {
@@ -471,7 +474,7 @@ impl<'c> Opening<'c> {
         let mut rotten = false;
         // The last whole batch after the first damage.
         let mut last_whole = None;
-        let mut in_place = true;
+        let mut bad_end = 0..0;
         loop {
             if self.limit.is_some_and(|limit| expected >= limit) {
                 return Ok(ScannedSegment {
@@ -479,12 +482,14 @@ impl<'c> Opening<'c> {
                     next_offset: expected,
                     rotten,
                     cut: true,
+                    bad_end: 0..0,
                 });
             }
             match batches.next()? {
                 Found::Batch { position, header } => {
                     segment.note(position, &header);
-                    (expected, in_place) = (header.next_offset(), true);
+                    expected = header.next_offset();
+                    bad_end = 0..0;
                     self.seen_epoch = self.seen_epoch.max(header.leader_epoch);
                     self.has_markers |= header.is_control();
                 }
@@ -498,16 +503,25 @@ impl<'c> Opening<'c> {
                             next_offset: expected,
                             rotten,
                             cut: true,
+                            bad_end: 0..0,
                         });
                     }
-                    (rotten, in_place) = (true, false);
+                    rotten = true;
+                    bad_end = position..len;
                 }
                 Found::End => {
                     // A whole batch that is not known to be in its place may still have the offsets that it
                     // claims.
-                    let claimed = last_whole.filter(|_| !in_place).map_or(0, |last| last.next_offset);
+                    let claimed =
+                        last_whole.filter(|_| !bad_end.is_empty()).map_or(0, |last| last.next_offset);
                     let next_offset = expected.max(claimed);
-                    return Ok(ScannedSegment { end: batches.position(), next_offset, rotten, cut: false });
+                    return Ok(ScannedSegment {
+                        end: batches.position(),
+                        next_offset,
+                        rotten,
+                        cut: false,
+                        bad_end,
+                    });
                 }
             }
         }
@@ -520,8 +534,10 @@ impl<'c> Opening<'c> {
 
     /// Returns the offset after the last batch of the last segment, if it is known.
     fn known_end(&self, segment: &Segment, len: u64) -> Option<Offset> {
-        let told =
-            self.slot.filter(|slot| slot.segment_base == segment.base() && u64::from(slot.position) <= len);
+        let told = self
+            .marks
+            .committed
+            .filter(|slot| slot.segment_base == segment.base() && u64::from(slot.position) <= len);
         let at_stop = Some(self.proven).filter(|end| self.hints.clean && *end != Offset::MAX);
         told.map(|slot| slot.end_offset).or(at_stop)
     }
@@ -543,7 +559,8 @@ impl<'c> Opening<'c> {
             Some(bytes) => Some(here.unwrap_or(bad.end - bad.start) + bytes),
             None => here,
         };
-        let mut verdict = classify(expected, self.proven, behind, self.window(segment)?);
+        let mut verdict =
+            classify(expected, self.proven, behind, self.window(segment, bad.clone(), expected)?);
         if self.env.is_read_only() && is_whole(segment, bad.clone(), expected)? {
             // The writer was still writing this batch when it was read before.
             verdict = Verdict::Residue;
@@ -580,11 +597,13 @@ impl<'c> Opening<'c> {
     fn ends_before_gap(
         &mut self,
         segment: &Segment,
-        next_offset: Offset,
+        walked: &ScannedSegment,
         later: &[(Offset, u64)],
     ) -> Result<bool> {
+        let next_offset = walked.next_offset;
         let behind = self.whole_in(later)?;
-        match classify(next_offset, self.proven, behind, self.window(segment)?) {
+        let window = self.window(segment, walked.bad_end.clone(), next_offset)?;
+        match classify(next_offset, self.proven, behind, window) {
             Verdict::Residue => Ok(true),
             Verdict::Rot => {
                 let why = format!("the records from offset {next_offset} up to the next segment are missing");
@@ -599,7 +618,7 @@ impl<'c> Opening<'c> {
     }
 
     pub(in crate::log) fn leader_epoch(&self) -> i32 {
-        match self.epochs.as_ref().and_then(|epochs| epochs.last()) {
+        match self.marks.epochs.as_ref().and_then(|epochs| epochs.last()) {
             Some(last) => last.0,
             // The checksum does not cover this epoch, so it is only used if no other is known.
             None => self.seen_epoch,
@@ -607,11 +626,12 @@ impl<'c> Opening<'c> {
     }
 
     /// Returns the [`crash_window`] of a segment. A broker's log has no limit.
-    fn window(&self, segment: &Segment) -> Result<Option<u64>> {
+    fn window(&self, segment: &Segment, bad: Range<u64>, expected: Offset) -> Result<Option<u64>> {
         if !self.hints.contiguous {
             return Ok(None);
         }
-        Ok(crash_window(self.env.storage.as_ref(), self.config.unsynced_window(), segment.modified_ms()?))
+        let file = segment.file(Open::Read)?;
+        crash_window(self.env.storage.as_ref(), self.config.unsynced_window(), file.as_ref(), bad, expected)
     }
 
     /// Leaves a damaged last segment as it is, and starts a new one after everything that was committed.

@@ -23,7 +23,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use crate::error::Result;
-use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS, epochs_text, read_epochs, read_offsets};
+use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS, epochs_text};
 use crate::log::recovery::classify::RecoveryEvent;
 use crate::log::recovery::open::Opening;
 use crate::segment::{Segment, name};
@@ -70,25 +70,25 @@ pub(crate) fn start_file(start: Offset) -> Vec<u8> {
 }
 
 /// The log's start according to each of the files.
-pub(crate) struct StartSources<'t> {
+pub(super) struct StartSources<'t> {
     /// In [`FILE_NAME`].
-    pub(crate) own: Option<Offset>,
+    pub(super) own: Option<Offset>,
     /// In the store's offset file of log starts.
-    pub(crate) offset_file: Option<Offset>,
+    pub(super) offset_file: Option<Offset>,
     /// The partition's leader epochs.
-    pub(crate) epochs: Option<&'t [(i32, Offset)]>,
+    pub(super) epochs: Option<&'t [(i32, Offset)]>,
 }
 
 impl StartSources<'_> {
     /// Returns the start that is confirmed, or `None` if nothing is known to be deleted. `bases` are the
     /// bases of the segments, in increasing order.
-    pub(crate) fn start(&self, bases: &[Offset]) -> Option<Offset> {
+    pub(super) fn start(&self, bases: &[Offset]) -> Option<Offset> {
         confirmed(self.offset_file, self.epochs, bases.iter().copied()).max(self.own)
     }
 
     /// Returns the file that alone says that more was deleted, and the reason to report it. It may be right:
     /// the others may be damaged, or older than the deletion.
-    pub(crate) fn unconfirmed(&self, bases: &[Offset]) -> Option<(&'static str, String)> {
+    pub(super) fn unconfirmed(&self, bases: &[Offset]) -> Option<(&'static str, String)> {
         let start = self.start(bases).unwrap_or(0);
         let files = [(LEADER_EPOCHS, first_of(self.epochs)), (LOG_STARTS, self.offset_file)];
         let (file, says) = files.into_iter().find_map(|(file, says)| {
@@ -103,49 +103,29 @@ impl StartSources<'_> {
         self.own.is_none().then_some((file, why))
     }
 
-    /// Like [`StartSources::unconfirmed`], for a store that was closed in order: then any difference is an error.
-    pub(crate) fn difference(&self, bases: &[Offset]) -> Option<(&'static str, String)> {
+    /// Returns a file that names another start, and the reason to report it. After an orderly stop there is none.
+    pub(super) fn difference(&self, bases: &[Offset]) -> Option<(&'static str, String)> {
         let start = self.start(bases).unwrap_or(0).max(bases.first().copied().unwrap_or(0));
         let files = [(LEADER_EPOCHS, first_of(self.epochs)), (LOG_STARTS, self.offset_file)];
-        self.unconfirmed(bases).or_else(|| {
-            let (file, says) = files
-                .into_iter()
-                .find_map(|(file, says)| Some((file, says.filter(|says| *says != start)?)))?;
-            Some((file, format!("it says that the log starts at {says}, but the log starts at {start}")))
-        })
+        let (file, says) =
+            files.into_iter().find_map(|(file, says)| Some((file, says.filter(|says| *says != start)?)))?;
+        Some((file, format!("it says that the log starts at {says}, but the log starts at {start}")))
     }
 }
 
 impl Opening<'_> {
-    /// Determines where the log starts, and removes the segments that are completely below that. An
-    /// interrupted deletion may have left some of them. In a broker's log, the broker or retention does this.
-    pub(in crate::log) fn without_deleted(
-        &mut self,
-        mut found: Vec<(Offset, u64)>,
-    ) -> Result<Vec<(Offset, u64)>> {
-        // A damaged file is ignored, because the other two are sufficient.
-        let own = match read_start(self.env.storage.as_ref(), &self.dir) {
-            Err(error) if error.is_corrupt() => None,
-            own => own?,
-        };
-        self.own_start = own;
-        if !self.hints.contiguous {
-            self.hints.log_start = self.hints.log_start.max(own);
-            return Ok(found);
+    /// Returns the bases and lengths of the segments that count. Removes those that an interrupted deletion has
+    /// left below the start.
+    pub(in crate::log) fn without_deleted(&mut self) -> Result<Vec<(Offset, u64)>> {
+        for wrong in self.marks.wrong.iter().filter(|wrong| wrong.needs_decision) {
+            self.events.push(RecoveryEvent::Rot {
+                file: wrong.file.clone(),
+                position: 0,
+                why: wrong.why.clone(),
+            });
         }
-        let bases: Vec<Offset> = found.iter().map(|(base, _)| *base).collect();
-        let told = StartSources { own, offset_file: self.hints.log_start, epochs: self.epochs.as_deref() };
-        let (log_start, unconfirmed) = (told.start(&bases), told.unconfirmed(&bases));
-        if let Some((file, why)) = unconfirmed {
-            let dir = if file == LOG_STARTS { self.env.root.as_path() } else { &self.dir };
-            self.events.push(RecoveryEvent::Rot { file: dir.join(file), position: 0, why });
-        }
-        self.hints.log_start = log_start;
-        let start = log_start.unwrap_or(0);
-        // Everything before the start was synced before the start moved.
-        self.proven = self.proven.max(start);
-        self.limit = self.limit.map(|limit| limit.max(start));
-        let left = found.split_off(below(start, bases.into_iter()));
+        let mut found = self.marks.logs.clone();
+        let left = found.split_off(self.marks.deleted_logs());
         if !self.env.is_read_only() && !found.is_empty() {
             self.snapshots.retain(|offset| found.iter().all(|(base, _)| base != offset));
             let storage = &self.env.storage;
@@ -164,41 +144,23 @@ impl Opening<'_> {
     /// Returns the first offset: that of the first segment, unless the log is known to start elsewhere.
     pub(in crate::log) fn log_start(&mut self, segments: &[Arc<Segment>]) -> Offset {
         let first = segments.first().map_or(0, |first| first.base());
-        let own = self.own_start;
+        if let Some(lost) = self.marks.lost_before(first) {
+            let why = format!("offsets {lost:?} before it are missing");
+            self.events.push(RecoveryEvent::Rot {
+                file: self.dir.join(name::log(lost.end)),
+                position: 0,
+                why,
+            });
+            return lost.start;
+        }
+        let own = self.marks.own_start;
         // Recovery ignores a start after the log's end, because Kafka's files may be wrong. `logstead-start`
         // is right: all remaining records were deleted.
-        if self.env.is_read_only() && self.hints.contiguous && self.hints.log_start.unwrap_or(0) < first {
-            self.reread_start(segments);
-        }
-        let told = self.hints.log_start.max(own);
-        if let Some(start) = told.or(first_of(self.epochs.as_deref()))
-            && self.hints.contiguous
-            && start < first
-            && !segments.is_empty()
-        {
-            let file = segments.first().map_or_else(|| self.dir.to_path_buf(), |first| first.path());
-            let why = format!("offsets {start}..{first} before it are missing");
-            self.events.push(RecoveryEvent::Rot { file, position: 0, why });
-            return start;
-        }
-        let start = told.unwrap_or(0).max(first);
+        let start = self.hints.log_start.max(own).unwrap_or(0).max(first);
         if !self.env.is_read_only() {
             self.repair_starts(segments, own, start);
         }
         start
-    }
-
-    /// Reads again where the log starts. A writer that deletes records changes these files before it removes a
-    /// segment. So if a segment was missing in the listing and they still contain an earlier start, it is lost.
-    fn reread_start(&mut self, segments: &[Arc<Segment>]) {
-        let storage = self.env.storage.as_ref();
-        self.epochs = read_epochs(storage, &self.dir.join(LEADER_EPOCHS)).ok().filter(|all| !all.is_empty());
-        let key = (self.topic.to_string(), self.partition);
-        let starts = read_offsets(storage, &self.env.root.join(LOG_STARTS)).unwrap_or_default();
-        let bases: Vec<Offset> = segments.iter().map(|segment| segment.base()).collect();
-        let offset_file = starts.get(&key).copied();
-        self.hints.log_start =
-            StartSources { own: self.own_start, offset_file, epochs: self.epochs.as_deref() }.start(&bases);
     }
 
     /// Repairs the files that contain the start, so that the loss of another one does no harm. If this fails,
@@ -212,7 +174,7 @@ impl Opening<'_> {
         if !self.hints.contiguous {
             return;
         }
-        let epochs = match &self.epochs {
+        let epochs = match &self.marks.epochs {
             // This file may be right, so it is kept until the user decides.
             Some(epochs)
                 if own.is_none()
@@ -237,10 +199,10 @@ impl Opening<'_> {
             _ => epochs,
         };
         if !epochs.is_empty()
-            && self.epochs.as_ref() != Some(&epochs)
+            && self.marks.epochs.as_ref() != Some(&epochs)
             && replace(storage, &self.dir.join(LEADER_EPOCHS), epochs_text(&epochs).as_bytes()).is_ok()
         {
-            self.epochs = Some(epochs);
+            self.marks.epochs = Some(epochs);
         }
     }
 
@@ -258,7 +220,7 @@ impl Opening<'_> {
     }
 }
 
-fn first_of(epochs: Option<&[(i32, Offset)]>) -> Option<Offset> {
+pub(in crate::log) fn first_of(epochs: Option<&[(i32, Offset)]>) -> Option<Offset> {
     epochs.and_then(|epochs| epochs.first()).map(|(_, start)| *start)
 }
 
@@ -267,7 +229,7 @@ fn first_of(epochs: Option<&[(i32, Offset)]>) -> Option<Offset> {
 /// segments in increasing order.
 ///
 /// The leader epochs change first. So if the two files differ, the lower start is the one that was reached.
-pub(in crate::log) fn confirmed(
+fn confirmed(
     told: Option<Offset>,
     epochs: Option<&[(i32, Offset)]>,
     mut bases: impl Iterator<Item = Offset>,

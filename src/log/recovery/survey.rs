@@ -4,36 +4,30 @@
 //! - A file with records is never removed. It is set aside under a name that is not read.
 //! - In a read-only store nothing is changed.
 
-use std::collections::HashSet;
-
 use crate::error::Result;
 use crate::limits::SEGMENT_BYTES_MAX;
-use crate::log::compact::{self, Unsettled};
+use crate::log::compact;
 use crate::log::producers::{ProducerCache, snapshot};
 use crate::log::recovery::classify::{RecoveryEvent, set_aside};
 use crate::log::recovery::open::Opening;
 use crate::record::Invalid;
 use crate::segment::Segment;
 use crate::segment::name::{self, SegmentFile};
-use crate::sorted::{SortedSet, sort};
-use crate::storage::{Entry, EntryKind, Open, read_small, remove_if_there};
+use crate::sorted::SortedSet;
+use crate::storage::{EntryKind, Open, read_small, remove_if_there};
 use crate::sync::Arc;
 use crate::types::Offset;
 
 impl Opening<'_> {
-    /// Returns bases and lengths of the `.log` files in order. Removes what interrupted operations have left.
-    pub(in crate::log) fn survey(&mut self) -> Result<Vec<(Offset, u64)>> {
+    /// Takes note of the files in the directory. Removes what interrupted operations have left.
+    pub(in crate::log) fn survey(&mut self) -> Result<()> {
         let storage = Arc::clone(&self.env.storage);
-        (self.in_flux, self.stand_in) = (None, None);
-        let entries =
-            if self.env.is_read_only() { self.list_beside_writer()? } else { self.settle_and_list()? };
-        self.shared.clear();
-        self.snapshots.clear();
-        self.indexes.clear();
-        let mut logs = Vec::new();
+        if self.marks.is_moving {
+            self.in_flux = Some(compact::FILE_NAME.to_owned());
+        }
         let mut indexes = Vec::new();
         let mut leftovers = Vec::new();
-        for entry in &entries {
+        for entry in &self.marks.entries {
             match SegmentFile::parse(&entry.name) {
                 Some(SegmentFile::Log(_)) if entry.kind != EntryKind::File => {
                     let name = &entry.name;
@@ -51,7 +45,6 @@ impl Opening<'_> {
                     )));
                 }
                 Some(SegmentFile::Log(base)) => {
-                    logs.push((base, entry.len));
                     if entry.links > 1 {
                         self.shared.insert(base);
                     }
@@ -72,25 +65,25 @@ impl Opening<'_> {
                 Some(SegmentFile::Swap) if !self.env.is_read_only() => {
                     return Err(self.interrupted(&entry.name));
                 }
-                Some(SegmentFile::Swap) if self.cleaned.swap.is_none() => {
+                Some(SegmentFile::Swap) if self.marks.cleaned.swap.is_none() => {
                     self.in_flux = Some(entry.name.clone())
                 }
                 Some(SegmentFile::Swap) | None => {}
             }
         }
-        sort(&mut logs);
         if self.in_flux.is_some() {
-            return Ok(Vec::new());
+            self.marks.logs.clear();
+            return Ok(());
         }
-        if self.cleaned.sparse_below == Offset::MAX {
+        if self.marks.cleaned.sparse_below == Offset::MAX {
             // It is not known which segments were compacted. The active one was not.
-            self.cleaned.sparse_below = logs.last().map_or(0, |last| last.0);
+            self.marks.cleaned.sparse_below = self.marks.logs.last().map_or(0, |last| last.0);
             if !self.env.is_read_only() {
-                self.cleaned.write(storage.as_ref(), &self.dir)?;
+                self.marks.cleaned.write(storage.as_ref(), &self.dir)?;
             }
         }
-        let bases: Vec<Offset> = logs.iter().map(|log| log.0).collect();
-        let lost = self.survey_compacted(&entries, &logs)?;
+        let bases: Vec<Offset> = self.marks.logs.iter().map(|log| log.0).collect();
+        let lost = self.survey_compacted()?;
         let is_leftover = |base: &Offset| bases.binary_search(base).is_err() && !lost.contains(base);
         leftovers.extend(indexes.into_iter().filter(|(base, _)| is_leftover(base)).map(|(_, name)| name));
         if !self.env.is_read_only() && !leftovers.is_empty() {
@@ -101,62 +94,7 @@ impl Opening<'_> {
             }
             self.env.storage.sync_dir(&self.dir)?;
         }
-        Ok(logs)
-    }
-
-    /// Completes an interrupted exchange of segments, and lists the directory.
-    fn settle_and_list(&mut self) -> Result<Vec<Entry>> {
-        let storage = self.env.storage.as_ref();
-        let entries = storage.list(&self.dir)?;
-        let is_of_compaction = |entry: &Entry| {
-            entry.name == compact::FILE_NAME
-                || entry.name.ends_with(compact::SWAP)
-                || matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Digest(_)))
-        };
-        if !entries.iter().any(is_of_compaction) {
-            self.cleaned = compact::Cleaned::default();
-            return Ok(entries);
-        }
-        self.cleaned = match compact::settle(storage, &self.dir, self.hints.contiguous, &mut self.events) {
-            Ok(cleaned) => cleaned,
-            Err(Unsettled::Disk(error)) => return Err(error),
-            Err(Unsettled::Neither(why)) => return Err(self.damaged(why)),
-        };
-        storage.list(&self.dir)
-    }
-
-    /// Lists the directory while a writer in another process may change it.
-    fn list_beside_writer(&mut self) -> Result<Vec<Entry>> {
-        let storage = self.env.storage.as_ref();
-        self.cleaned = compact::readable(storage, &self.dir)?;
-        // The committed end that was read may be from before a crash.
-        self.limit = self.limit.map(|limit| limit.max(self.cleaned.needed_to));
-        let mut entries = storage.list(&self.dir)?;
-        // A segment's length is read after the next segment was seen, so it is complete.
-        let is_log = |entry: &Entry| matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Log(_)));
-        let seen: HashSet<String> = entries.into_iter().filter(is_log).map(|entry| entry.name).collect();
-        entries = storage.list(&self.dir)?;
-        entries.retain(|entry| !is_log(entry) || seen.contains(&entry.name));
-        let mut moves = false;
-        if let Some(swap) = self.cleaned.swap {
-            // Files that are renamed during a listing may appear twice or not at all.
-            let names = |entries: &[Entry]| -> SortedSet<_> {
-                entries.iter().map(|entry| (entry.name.clone(), entry.file)).collect()
-            };
-            let all = storage.list(&self.dir)?;
-            moves = names(&storage.list(&self.dir)?) != names(&all);
-            entries = all;
-            let moving = compact::see_exchange(swap, &mut entries);
-            // The other new files get their regular names after the `.log`.
-            let log = name::log(swap.base);
-            let is_begun =
-                entries.iter().all(|entry| entry.name.strip_suffix(compact::CLEANED) != Some(&log));
-            self.stand_in = moving.or(is_begun.then_some(log)).map(|log| (swap.base, log.into()));
-        }
-        if moves || compact::readable(storage, &self.dir)? != self.cleaned {
-            self.in_flux = Some(compact::FILE_NAME.to_owned());
-        }
-        Ok(entries)
+        Ok(())
     }
 
     /// Returns what is known about the log's producers. Snapshots that do not belong to it are removed.

@@ -3,21 +3,21 @@
 //! Invariants:
 //! - Files are opened for reading only. What a writer appends, rolls or deletes meanwhile is not damage.
 //! - Invalid bytes after the committed end are not damage either: a crash or an unfinished write leaves them.
+//! - Files that a close does not sync are hints, and are not checked: producer snapshots, and the index by key.
 //! - Memory is limited to one batch, its decompressed records and one index, whatever the log's size.
 
 pub(super) mod findings;
-mod key_index;
 mod transactions;
 
 use std::ops::Range;
 use std::path::Path;
 
-use super::compact::{self, Cleaned};
-use super::flush::committed_file::{Committed, Stop};
-use super::offset_files::{LEADER_EPOCHS, read_epochs};
+use super::compact::{self, Cleaned, Unsettled};
+use super::flush::committed_file::Committed;
 use super::origin;
 use super::recovery::classify::{Verdict, classify, crash_window, last_whole};
-use super::recovery::start::{below, confirmed};
+use super::recovery::marks::{Listing, Marks, OpenHints, WITHOUT_LOG};
+use super::state::is_in_use;
 use super::verify::findings::VerifyReport;
 use super::verify::transactions::Transactions;
 use crate::error::{ErrorKind, Result};
@@ -26,8 +26,7 @@ use crate::segment::name::{self, SegmentFile};
 use crate::segment::{
     BatchCheck, Batches, Digested, Disagreement, Found, IndexCheck, OffsetRange, Scan, digest_reader,
 };
-use crate::sorted::sort;
-use crate::storage::{Entry, EntryKind, File, Open, ReadOnce, Storage};
+use crate::storage::{DryRun, EntryKind, File, Open, ReadOnce, Storage};
 use crate::sync::Arc;
 use crate::types::Offset;
 
@@ -37,15 +36,10 @@ const NEWEST_FORMAT: i8 = 2;
 /// The state of a partition according to other files.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Claims {
-    /// Whether the store was closed in order, so that everything is committed.
-    pub(crate) clean: bool,
-    /// Whether this crate has created the topic, so that offsets have no gaps.
-    pub(crate) contiguous: bool,
+    pub(crate) hints: OpenHints,
     /// How many bytes a crash can leave unsynced in a `Disk` topic, whose writer publishes the committed end.
     /// `None` for other topics.
     pub(crate) unsynced_window: Option<u64>,
-    pub(crate) recovery_point: Option<Offset>,
-    pub(crate) log_start: Option<Offset>,
     /// In a checkpoint, the base and the length of the last segment. If it ends elsewhere, a refresh is
     /// running or was interrupted, and the files are treated as after a crash.
     pub(crate) tail: Option<(Offset, u64)>,
@@ -56,8 +50,9 @@ struct Verifying<'v> {
     dir: &'v Path,
     claims: Claims,
     report: &'v mut VerifyReport,
+    marks: Marks,
+    /// The committed end, if the scan has to stop there.
     slot: Option<Committed>,
-    epochs: Option<Vec<(i32, Offset)>>,
     /// What was compacted, and what is being exchanged.
     cleaned: Cleaned,
     /// Everything below this offset is committed.
@@ -80,56 +75,78 @@ struct Piece {
     more_behind: bool,
 }
 
-/// Verifies the partition in `dir`, and adds what is wrong to `report`.
+/// Verifies the partition in `dir` as a recovery would leave it, and adds what is wrong to `report`.
 /// Small files that are damaged are left out. The caller reports them.
 pub(crate) fn verify(
-    storage: &dyn Storage,
+    disk: &Arc<dyn Storage>,
     dir: &Path,
     mut claims: Claims,
     report: &mut VerifyReport,
 ) -> Result<()> {
-    // The committed end is read first, then the files, then the start, because a writer may change them
-    // meanwhile.
-    let slot = Committed::read(storage, dir)?.filter(|_| claims.contiguous);
-    let cleaned = match Cleaned::read(storage, dir) {
-        Err(error) if error.is_corrupt() => compact::readable(storage, dir)?,
-        cleaned => cleaned?,
-    };
-    let logs = list_logs(storage, dir, cleaned, report)?;
-    claims.clean &= claims.tail.is_none_or(|tail| logs.last() == Some(&tail));
-    let path = dir.join(LEADER_EPOCHS);
-    let epochs = match read_epochs(storage, &path) {
-        Err(error) if error.is_corrupt() => None,
-        epochs => Some(epochs?).filter(|epochs| !epochs.is_empty()),
-    };
-    let stop = match claims.clean && claims.contiguous {
-        true => Stop::read(storage, dir, slot, claims.recovery_point)?,
-        false => None,
-    };
-    let told = slot.map(|slot| slot.end_offset).max(stop.map(|stop| stop.end.end_offset));
-    let proven = claims.recovery_point.max(told).unwrap_or(0);
-    let logs = match claims.contiguous {
-        true => {
-            let start = confirmed(claims.log_start, epochs.as_deref(), logs.iter().map(|log| log.0));
-            claims.log_start = start;
-            let deleted = start.map_or(0, |start| below(start, logs.iter().map(|log| log.0)));
-            logs.get(deleted..).unwrap_or_default().to_vec()
+    let storage = disk.as_ref();
+    let mut marks = Marks::read(storage, dir, &claims.hints, Listing::BesideWriter)?;
+    if claims.hints.clean && claims.tail.is_some_and(|tail| marks.logs.last() != Some(&tail)) {
+        claims.hints.clean = false;
+        marks = Marks::read(storage, dir, &claims.hints, Listing::BesideWriter)?;
+    }
+    let root = dir.parent().unwrap_or(dir);
+    if marks.has_exchange() && !is_in_use(storage, root) {
+        let mut settled = report.clone();
+        let outcome = verify_settled(disk, dir, claims.clone(), &mut settled);
+        // A writer that has begun meanwhile has renamed the files itself.
+        if !is_in_use(storage, root) && compact::readable(storage, dir)? == marks.cleaned {
+            *report = settled;
+            return outcome;
         }
-        false => logs,
-    };
+        marks = Marks::read(storage, dir, &claims.hints, Listing::BesideWriter)?;
+    }
+    verify_files(storage, dir, claims, marks, report)
+}
+
+/// Completes an interrupted exchange of segments in memory, and verifies the result.
+fn verify_settled(
+    disk: &Arc<dyn Storage>,
+    dir: &Path,
+    claims: Claims,
+    report: &mut VerifyReport,
+) -> Result<()> {
+    let storage = DryRun::new(Arc::clone(disk));
+    match compact::settle(&storage, dir, claims.hints.contiguous, &mut Vec::new()) {
+        Ok(_) => {}
+        Err(Unsettled::Disk(error)) if !error.is_unreadable() => return Err(error),
+        Err(Unsettled::Disk(error)) => report.damage(dir, 0, error.to_string()),
+        Err(Unsettled::Neither(why)) => report.damage(dir, 0, why),
+    }
+    let marks = Marks::read(&storage, dir, &claims.hints, Listing::Once)?;
+    verify_files(&storage, dir, claims, marks, report)
+}
+
+fn verify_files(
+    storage: &dyn Storage,
+    dir: &Path,
+    claims: Claims,
+    marks: Marks,
+    report: &mut VerifyReport,
+) -> Result<()> {
+    let logs = marks.logs.get(marks.deleted_logs()..).unwrap_or_default().to_vec();
     let first = logs.first().map_or(0, |log| log.0);
+    let cleaned = marks.cleaned;
+    let proven = marks.proven_end.unwrap_or(0);
     // A topic that was a `Disk` one before still has the committed end of that time. After a crash it may be
     // older than the checkpoint, which is synced, or than a compaction.
-    let slot = slot
-        .filter(|slot| claims.unsynced_window.is_some() && slot.end_offset >= proven.max(cleaned.needed_to));
-    let slot = slot.filter(|slot| is_of_these_bytes(*slot, cleaned, &logs));
+    let is_current = |slot: &Committed| {
+        claims.unsynced_window.is_some()
+            && slot.end_offset >= proven.max(cleaned.needed_to)
+            && is_of_these_bytes(*slot, cleaned, &logs)
+    };
+    let slot = marks.committed.filter(is_current);
     let mut verifying = Verifying {
         storage,
         dir,
         claims,
         report,
+        marks,
         slot,
-        epochs,
         cleaned,
         proven,
         expected: Some(first),
@@ -137,16 +154,14 @@ pub(crate) fn verify(
         transactions: Some(Transactions::default()),
     };
     verifying.report.partitions += 1;
-    if verifying.claims.clean {
-        key_index::verify(storage, dir, verifying.report)?;
-    }
-    verifying.start(&logs);
-    if let (Some(stop), Some(&(base, len))) = (stop, logs.last())
+    verifying.listing();
+    if let (Some(stop), Some(&(base, len))) = (verifying.marks.stop, logs.last())
         && let Some((position, why)) = stop.compare(base, len, verifying.open(base)?.as_ref())?
     {
         verifying.report.damage(&dir.join(name::log(base)), position, why);
     }
-    verifying.segments(logs)
+    verifying.segments(logs)?;
+    verifying.contradictions()
 }
 
 /// Returns true if the position in `slot` refers to the current files. A compaction may have replaced its
@@ -155,51 +170,44 @@ fn is_of_these_bytes(slot: Committed, cleaned: Cleaned, logs: &[(Offset, u64)]) 
     slot.segment_base >= cleaned.sparse_below || logs.last().is_some_and(|last| last.0 == slot.segment_base)
 }
 
-/// Returns the bases and lengths of the `.log` files, in increasing order. If files are created during a
-/// listing, it may contain later ones and miss earlier ones. So there are two listings: the second one has
-/// every file up to the newest of the first one.
-fn list_logs(
-    storage: &dyn Storage,
-    dir: &Path,
-    cleaned: Cleaned,
-    report: &mut VerifyReport,
-) -> Result<Vec<(Offset, u64)>> {
-    let base = |entry: &Entry| match SegmentFile::parse(&entry.name) {
-        Some(SegmentFile::Log(base)) => Some(base),
-        _ => None,
-    };
-    let youngest = storage.list(dir)?.iter().filter_map(base).max();
-    let mut logs = Vec::new();
-    let mut entries = storage.list(dir)?;
-    if let Some(swap) = cleaned.swap {
-        compact::see_exchange(swap, &mut entries);
-    }
-    for entry in entries {
-        match base(&entry) {
-            Some(_) if entry.kind != EntryKind::File => {
-                report.damage(&dir.join(&entry.name), 0, "it is not a regular file");
-            }
-            Some(base) if Some(base) <= youngest => logs.push((base, entry.len)),
-            _ => {}
-        }
-    }
-    sort(&mut logs);
-    Ok(logs)
-}
-
 impl Verifying<'_> {
-    /// Checks that the log starts with the first segment.
-    fn start(&mut self, logs: &[(Offset, u64)]) {
-        // A writer may have changed only one of the two so far.
-        let known = self.claims.log_start.max(self.epochs.as_ref().and_then(|e| e.first()).map(|e| e.1));
-        match (logs.first(), known) {
-            (None, _) => self.report.damage(self.dir, 0, "it has no segment file"),
-            (Some(&(first, _)), Some(start)) if self.claims.contiguous && start < first => {
-                let why = format!("offsets {start}..{first} before it are missing");
-                self.report.damage(&self.dir.join(name::log(first)), 0, why);
+    /// Checks that the segments are files, and that the log starts with the first one.
+    fn listing(&mut self) {
+        for entry in self.marks.entries.iter().filter(|entry| entry.kind != EntryKind::File) {
+            if let Some(SegmentFile::Log(_)) = SegmentFile::parse(&entry.name) {
+                self.report.damage(&self.dir.join(&entry.name), 0, "it is not a regular file");
             }
-            _ => {}
         }
+        let Some(&(first, _)) = self.marks.logs.first() else {
+            return self.report.damage(self.dir, 0, "it has no segment file");
+        };
+        if let Some(lost) = self.marks.lost_before(first) {
+            let why = format!("offsets {lost:?} before it are missing");
+            self.report.damage(&self.dir.join(name::log(lost.end)), 0, why);
+        }
+    }
+
+    /// Reports the marks that contradict the others, and the segments that have lost their `.log`.
+    fn contradictions(&mut self) -> Result<()> {
+        let lost = self.marks.lost_logs();
+        if lost.is_empty() && self.marks.wrong.is_empty() {
+            return Ok(());
+        }
+        // A writer changes one file after the other, so only a contradiction that stays is damage.
+        let again = self.read_marks()?;
+        if again.cleaned.swap.is_none() {
+            for base in again.lost_logs().iter().filter(|base| lost.contains(*base)) {
+                self.report.damage(&self.dir.join(name::log(*base)), 0, WITHOUT_LOG);
+            }
+        }
+        for wrong in again.wrong.into_iter().filter(|wrong| self.marks.wrong.contains(wrong)) {
+            self.report.damage(&wrong.file, 0, wrong.why);
+        }
+        Ok(())
+    }
+
+    fn read_marks(&self) -> Result<Marks> {
+        Marks::read(self.storage, self.dir, &self.claims.hints, Listing::BesideWriter)
     }
 
     fn segments(&mut self, mut logs: Vec<(Offset, u64)>) -> Result<()> {
@@ -214,16 +222,20 @@ impl Verifying<'_> {
                 more_behind: later.iter().any(|later| later.1 > 0),
             };
             next += 1;
-            if let Some(slot) = self.slot.filter(|slot| !self.claims.clean && slot.segment_base < base) {
+            if let Some(slot) = self.slot.filter(|slot| !self.claims.hints.clean && slot.segment_base < base)
+            {
                 // This segment is newer than the committed end, so nothing in it is committed.
                 self.expected = self.expected.filter(|expected| *expected != slot.end_offset);
                 self.report.uncommitted_bytes += len;
                 continue;
             }
             let file = self.open(base);
-            if self.exchanged(&logs)? {
+            if compact::readable(self.storage, self.dir)? != self.cleaned {
                 // A compaction has replaced these segments, so the current ones are read instead.
-                logs = list_logs(self.storage, self.dir, self.cleaned, self.report)?;
+                let marks = self.read_marks()?;
+                self.slot = self.slot.filter(|slot| is_of_these_bytes(*slot, marks.cleaned, &logs));
+                self.cleaned = marks.cleaned;
+                logs = marks.logs;
                 next = logs.partition_point(|(other, _)| *other < base.max(self.floor));
                 self.forget_to(logs.get(next).map(|next| next.0));
                 continue;
@@ -242,7 +254,7 @@ impl Verifying<'_> {
             };
             // The segment may have grown since it was listed. If there is a later one, it is closed now.
             let len = if later.is_empty() { len } else { file.len()? };
-            let contiguous = self.claims.contiguous
+            let contiguous = self.claims.hints.contiguous
                 && (base >= self.cleaned.sparse_below || self.was_skipped(base, len)?);
             let piece = Piece { len, contiguous, ..piece };
             if contiguous && sparse_before {
@@ -304,7 +316,9 @@ impl Verifying<'_> {
 
     /// Returns true if a compaction has written this segment. It was durable before it got its name.
     fn was_exchanged(&self, base: Offset) -> bool {
-        self.claims.contiguous && self.cleaned.sparse_below != Offset::MAX && base < self.cleaned.sparse_below
+        self.claims.hints.contiguous
+            && self.cleaned.sparse_below != Offset::MAX
+            && base < self.cleaned.sparse_below
     }
 
     /// Returns true during an exchange of this segment, when its other files may be old or new.
@@ -312,17 +326,15 @@ impl Verifying<'_> {
         self.cleaned.swap.is_some_and(|swap| (swap.base..swap.end).contains(&base))
     }
 
-    /// Returns true if a writer has exchanged segments since the previous call.
-    fn exchanged(&mut self, logs: &[(Offset, u64)]) -> Result<bool> {
-        let now = compact::readable(self.storage, self.dir)?;
-        self.slot = self.slot.filter(|slot| is_of_these_bytes(*slot, now, logs));
-        Ok(std::mem::replace(&mut self.cleaned, now) != now)
+    /// Returns true if a power cut can have left these bytes, which begin with an invalid one, whatever follows them.
+    fn may_lack_any_page(&self, file: &dyn File, bad: Range<u64>) -> Result<bool> {
+        let OpenHints { clean, contiguous, .. } = self.claims.hints;
+        Ok(contiguous && !clean && self.window(file, bad)?.is_none())
     }
 
-    /// Returns true if a power cut can have taken any part of the file that was not synced, whatever follows it.
-    fn may_lack_any_page(&self, file: &dyn File) -> Result<bool> {
-        let Claims { clean, contiguous, unsynced_window, .. } = self.claims;
-        Ok(contiguous && !clean && crash_window(self.storage, unsynced_window, file.modified_ms()?).is_none())
+    fn window(&self, file: &dyn File, bad: Range<u64>) -> Result<Option<u64>> {
+        let expected = self.expected.unwrap_or(self.floor);
+        crash_window(self.storage, self.claims.unsynced_window, file, bad, expected)
     }
 
     /// Returns true if a recovery ends the log with this segment, because a power cut has taken its last records.
@@ -330,7 +342,7 @@ impl Verifying<'_> {
         let is_unsynced_gap = |(next, expected)| (self.proven..next).contains(&expected);
         Ok(piece.contiguous
             && piece.next_base.zip(self.expected).is_some_and(is_unsynced_gap)
-            && self.may_lack_any_page(file)?)
+            && self.may_lack_any_page(file, piece.len..piece.len)?)
     }
 
     /// Checks that the next segment begins where this one ended.
@@ -354,7 +366,7 @@ impl Verifying<'_> {
 
     fn last_is_committed(&mut self, logs: &[(Offset, u64)]) {
         let Some(expected) =
-            self.expected.filter(|expected| self.claims.contiguous && *expected < self.proven)
+            self.expected.filter(|expected| self.claims.hints.contiguous && *expected < self.proven)
         else {
             return;
         };
@@ -382,7 +394,7 @@ impl Verifying<'_> {
         // This reads the bytes from the device, not from the cache.
         file.drop_cache()?;
         self.report.segments += 1;
-        let slot = self.slot.filter(|slot| !self.claims.clean && slot.segment_base == piece.base);
+        let slot = self.slot.filter(|slot| !self.claims.hints.clean && slot.segment_base == piece.base);
         let end = slot.map_or(piece.len, |slot| u64::from(slot.position).min(piece.len));
         self.report.uncommitted_bytes += piece.len - end;
         let mut indexes = self.indexes(piece)?;
@@ -423,11 +435,11 @@ impl Verifying<'_> {
             };
             // The rest of the indexes cannot be compared.
             (indexes, self.transactions) = (None, None);
-            let surely = self.claims.clean
+            let surely = self.claims.hints.clean
                 || slot.is_some()
                 || self.was_exchanged(piece.base)
                 || self.expected.is_none_or(|next| next < self.proven);
-            let can_end_here = !piece.more_behind || self.may_lack_any_page(file.as_ref())?;
+            let can_end_here = !piece.more_behind || self.may_lack_any_page(file.as_ref(), position..end)?;
             if !surely && can_end_here && self.is_residue(piece, file.as_ref(), position..end)? {
                 self.report.uncommitted_bytes += end - position;
                 return Ok(false);
@@ -458,20 +470,19 @@ impl Verifying<'_> {
         let expected = self.expected.unwrap_or(self.floor);
         let whole = last_whole(self.scan(piece, file, bad.clone()), piece.base, expected)?;
         let behind = whole.map(|last| last.end - bad.start);
-        let window = crash_window(self.storage, self.claims.unsynced_window, file.modified_ms()?);
-        Ok(classify(expected, self.proven, behind, window) == Verdict::Residue)
+        Ok(classify(expected, self.proven, behind, self.window(file, bad)?) == Verdict::Residue)
     }
 
     fn scan<'f>(&self, piece: Piece, file: &'f dyn File, bytes: Range<u64>) -> Scan<'f> {
         let scan = Scan::new(file, bytes.start, bytes.end);
-        if self.claims.contiguous { scan } else { scan.of_broker(piece.base) }
+        if self.claims.hints.contiguous { scan } else { scan.of_broker(piece.base) }
     }
 
     /// Scans the first `end` bytes of a segment.
     fn batches<'f>(&mut self, piece: Piece, file: &'f dyn File, end: u64) -> Result<Batches<'f>> {
         let slot_end =
             self.slot.filter(|slot| slot.segment_base == piece.base && u64::from(slot.position) == end);
-        let at_stop = Some(self.proven).filter(|_| self.claims.clean && piece.next_base.is_none());
+        let at_stop = Some(self.proven).filter(|_| self.claims.hints.clean && piece.next_base.is_none());
         let range = OffsetRange {
             base: piece.base,
             contiguous: piece.contiguous,
@@ -487,14 +498,14 @@ impl Verifying<'_> {
 
     /// Returns the check for the headers of a segment that was compacted. A damaged digest is reported.
     fn digest(&mut self, piece: Piece) -> Result<Option<impl Fn(u64, &[u8]) -> bool + use<>>> {
-        if self.claims.contiguous && piece.contiguous {
+        // During an exchange, the digest can be that of the other segment with this base.
+        if self.claims.hints.contiguous && piece.contiguous || self.is_in_motion(piece.base) {
             return Ok(None);
         }
         let digest = digest_reader(self.storage, self.dir, piece.base, piece.len)?;
         let path = self.dir.join(name::digest(piece.base));
         // A missing digest is not damage: its check is left out.
-        if digest.is_none() && !self.is_in_motion(piece.base) && self.storage.open(&path, Open::Read).is_ok()
-        {
+        if digest.is_none() && self.storage.open(&path, Open::Read).is_ok() {
             self.report.damage(&path, 0, "it is damaged, or it does not belong to the current segment file");
         }
         Ok(digest)
@@ -503,14 +514,21 @@ impl Verifying<'_> {
     /// Returns the indexes of a segment that is known to be closed. Those of others are hints and still being
     /// written.
     fn indexes(&mut self, piece: Piece) -> Result<Option<IndexCheck>> {
-        let closed = piece.next_base.is_some_and(|next| next <= self.claims.recovery_point.unwrap_or(0))
-            || self.slot.zip(piece.next_base).is_some_and(|(slot, next)| next < slot.segment_base);
-        if (!self.claims.clean && !closed) || self.is_in_motion(piece.base) {
+        let closed =
+            piece.next_base.is_some_and(|next| next <= self.claims.hints.recovery_point.unwrap_or(0))
+                || self.slot.zip(piece.next_base).is_some_and(|(slot, next)| next < slot.segment_base);
+        if (!self.claims.hints.clean && !closed) || self.is_in_motion(piece.base) {
             return Ok(None);
         }
         let mut told = Vec::new();
-        let indexes =
-            IndexCheck::open(self.storage, self.dir, piece.base, piece.len, self.claims.clean, &mut told)?;
+        let indexes = IndexCheck::open(
+            self.storage,
+            self.dir,
+            piece.base,
+            piece.len,
+            self.claims.hints.clean,
+            &mut told,
+        )?;
         if !told.is_empty() && !self.is_listed(piece.base)? {
             return Ok(None);
         }
@@ -574,7 +592,7 @@ impl Verifying<'_> {
         if header.magic > NEWEST_FORMAT {
             return Err(Invalid::Field { name: "format", why: "it is unknown" });
         }
-        if let Some(epochs) = self.epochs.as_ref().filter(|_| self.claims.contiguous) {
+        if let Some(epochs) = self.marks.epochs.as_ref().filter(|_| self.claims.hints.contiguous) {
             let epoch = epochs.iter().rev().find(|(_, start)| *start <= header.base_offset);
             if epoch.is_some_and(|(epoch, _)| *epoch != header.leader_epoch) {
                 return Err(Invalid::Field {

@@ -165,11 +165,7 @@ pub(crate) fn contents(options: StoreOptions, disk: &SimDisk, dir: &str) -> Cont
         }
     }
     store.close().unwrap();
-    let mut report = options.verify(dir).unwrap();
-    // A power cut can tear an index by key, which stays until its next use. A restore writes no such file.
-    report
-        .damaged
-        .retain(|finding| !finding.file.file_name().unwrap().to_str().unwrap().starts_with("keys-"));
+    let report = options.verify(dir).unwrap();
     assert!(report.is_sound(), "{report}");
     let kinds =
         [".log", ".sum", ".metadata", "-topics", "-settings", "-producers", "-cleaned", "-keys", "-spread"];

@@ -1,13 +1,14 @@
-//! The stores that the commits 0cedbfd, 54085a6, 6b012e2 and 3196f112 have left of [`program`](super::program), and
-//! the answers that they gave about them. The archives are never replaced: if a format changes, another one is added.
+//! The stores that earlier commits have left of [`program`](super::program), and the answers that they gave about
+//! them. The archives are never replaced: if a format changes, another one is added.
 
 use std::io::Read;
 use std::time::Duration;
 
 use logstead::IsolationLevel;
+use logstead::admin::RecoveryEvent;
 use logstead::clock::ManualClock;
 
-use super::program::{Files, NOW_MS, disk_of, options};
+use super::program::{Files, NOW_MS, disk_of, importer, options};
 use super::questions::ask;
 
 const OF_0CEDBFD: &[u8] = include_bytes!("../../fixtures/every-feature-0cedbfd.tar.zst");
@@ -15,6 +16,9 @@ const OF_54085A6: &[u8] = include_bytes!("../../fixtures/every-feature-54085a6.t
 /// Its stores have a journal.
 const OF_6B012E2: &[u8] = include_bytes!("../../fixtures/every-feature-6b012e2.tar.zst");
 const OF_3196F112: &[u8] = include_bytes!("../../fixtures/every-feature-3196f112.tar.zst");
+/// Its killed store has a journal in the second format. The store in `cut` also has a restart point, and the report of
+/// a command's recovery.
+const OF_E0F0CD3E: &[u8] = include_bytes!("../../fixtures/every-feature-e0f0cd3e.tar.zst");
 
 /// Returns the files below a folder of an archive.
 fn unpacked(archive: &[u8], folder: &str) -> Files {
@@ -51,8 +55,41 @@ fn stores_of_3196f112_give_the_same_answers() {
 }
 
 #[test]
-fn the_journals_of_6b012e2_and_3196f112_are_replayed() {
-    [OF_6B012E2, OF_3196F112].into_iter().for_each(check_replay);
+fn stores_of_e0f0cd3e_give_the_same_answers() {
+    check_answers(OF_E0F0CD3E);
+}
+
+#[test]
+fn the_journals_of_earlier_commits_are_replayed() {
+    for archive in [OF_6B012E2, OF_3196F112, OF_E0F0CD3E] {
+        check_replay(archive);
+    }
+}
+
+/// A command has cut 30 bytes from the partition `t-0`.
+#[test]
+fn the_kept_report_of_e0f0cd3e_reaches_the_program() {
+    let disk = disk_of(&unpacked(OF_E0F0CD3E, "cut/"));
+    let store = options(&disk).open("/home/data").unwrap();
+    let report = store.recovery_report();
+    let mut events = report.partitions.iter().flat_map(|partition| &partition.events);
+    assert!(events.any(|event| matches!(event, RecoveryEvent::TailCut { bytes: 30, .. })), "{report}");
+    assert!(report.unreadable_files.is_empty(), "{report}");
+}
+
+/// The named producer has written the offsets 0 to 69 of a segment with more than 4 MiB.
+#[test]
+fn the_restart_point_of_e0f0cd3e_spares_reading_the_segment() {
+    let reads = |files: &Files| {
+        let disk = disk_of(files);
+        let store = options(&disk).open("/home/data").unwrap();
+        assert_eq!(importer(&store).unwrap().last_offset("large", 0).unwrap(), Some(69));
+        disk.counts().bytes_read
+    };
+    let mut files = unpacked(OF_E0F0CD3E, "cut/");
+    let with_point = reads(&files);
+    files.remove("data/large-0/logstead-restart").unwrap();
+    assert!(with_point < reads(&files));
 }
 
 /// Each of four partitions has got the values 0 to 9. After a power cut, only the journal has the later ones.

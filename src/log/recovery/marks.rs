@@ -1,0 +1,364 @@
+//! Reads the small files that say where the log of a partition starts and how far it is proven. Recovery, `verify`,
+//! repairs, statistics and read-only stores all get their answers here. `docs/design.md` has the table of these marks.
+//!
+//! Invariants:
+//! - Nothing is changed, and no segment is scanned.
+//! - A mark with a checksum is preferred to one of Kafka's files, and the file that differs is named.
+//! - A damaged file counts as missing. An error that passes is returned, and says nothing about the file.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use super::start::{self, StartSources, below, first_of};
+use crate::error::{Error, Result, unless_lost};
+use crate::log::LogEnv;
+use crate::log::compact::{self, Cleaned};
+use crate::log::flush::committed_file::{self, Committed, Stop};
+use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS, RECOVERY_POINTS, read_epochs};
+use crate::log::state::is_marked_clean;
+use crate::segment::name::{self, SegmentFile};
+use crate::segment::{Scan, Step};
+use crate::sorted::{SortedSet, sort};
+use crate::storage::{Entry, EntryKind, Open, Storage};
+use crate::types::Offset;
+
+/// Facts about a partition from the files in the root of its store.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct OpenHints {
+    pub(crate) recovery_point: Option<Offset>,
+    pub(crate) log_start: Option<Offset>,
+    /// Whether the store was closed in order.
+    pub(crate) clean: bool,
+    /// Whether this crate has created the topic. Then only compactions leave gaps between offsets.
+    pub(crate) contiguous: bool,
+    pub(crate) cleaned_to: Option<Offset>,
+}
+
+impl OpenHints {
+    /// Returns the hints for this moment. A read-only store has no lock, so it must ask each time whether the store is
+    /// still closed.
+    pub(in crate::log) fn now(&self, env: &LogEnv) -> Result<OpenHints> {
+        let clean = self.clean || env.is_read_only() && is_marked_clean(env.storage.as_ref(), &env.root)?;
+        Ok(OpenHints { clean, ..self.clone() })
+    }
+}
+
+/// How the directory of a partition is listed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Listing {
+    /// Nobody changes it, or it does not matter if a segment is missed.
+    Once,
+    /// A writer may change it. The segments that are found have no gap, and reach the committed end.
+    BesideWriter,
+}
+
+/// One of Kafka's files that contradicts the other marks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct WrongMark {
+    pub(crate) file: PathBuf,
+    pub(crate) why: String,
+    /// It says that records were deleted, and may be right. Others are simply written again.
+    pub(crate) needs_decision: bool,
+}
+
+/// What the marks of a partition say, and the listing that they were compared with.
+#[derive(Debug, Default)]
+pub(crate) struct Marks {
+    dir: PathBuf,
+    hints: OpenHints,
+    /// The directory, as if the exchange that is under way were complete.
+    pub(crate) entries: Vec<Entry>,
+    /// The bases and lengths of the `.log` files, in increasing order.
+    pub(crate) logs: Vec<(Offset, u64)>,
+    /// Everything below this offset was deleted. `None` if no deletion is confirmed.
+    pub(crate) start: Option<Offset>,
+    /// Everything below this offset was synced. `None` if no mark says how much.
+    pub(crate) proven_end: Option<Offset>,
+    /// The committed end that a writer has published.
+    pub(crate) committed: Option<Committed>,
+    /// How the log ended at the last orderly stop, if the store has not changed since.
+    pub(crate) stop: Option<Stop>,
+    /// What was compacted, and the exchange of segments that is under way.
+    pub(crate) cleaned: Cleaned,
+    /// The base of the new segment of that exchange, and the name that its `.log` has at the moment.
+    pub(crate) stand_in: Option<(Offset, PathBuf)>,
+    /// A writer has exchanged segments during the listing, so that it may be incomplete.
+    pub(crate) is_moving: bool,
+    /// The start in `logstead-start`.
+    pub(crate) own_start: Option<Offset>,
+    /// The leader epochs, if there are any.
+    pub(crate) epochs: Option<Vec<(i32, Offset)>>,
+    pub(crate) wrong: Vec<WrongMark>,
+    /// The files that are damaged or cannot be read, by name.
+    pub(crate) unreadable: Vec<(&'static str, Error)>,
+}
+
+impl Marks {
+    /// Reads the marks of the partition in `dir`.
+    pub(crate) fn read(
+        storage: &dyn Storage,
+        dir: &Path,
+        hints: &OpenHints,
+        listing: Listing,
+    ) -> Result<Marks> {
+        let mut marks = Marks::without_files(dir, hints);
+        match listing {
+            Listing::Once => {
+                marks.entries = storage.list(dir)?;
+                if marks.has(committed_file::FILE_NAME) {
+                    marks.read_end(storage)?;
+                }
+                if marks.entries.iter().any(is_of_compaction) {
+                    marks.read_cleaned(storage)?;
+                }
+            }
+            // A writer publishes an end after it has made the segment, and a start before it removes one.
+            Listing::BesideWriter => {
+                marks.read_end(storage)?;
+                marks.read_cleaned(storage)?;
+                marks.list_beside_writer(storage)?;
+            }
+        }
+        marks.find_logs();
+        let epochs = marks.keep_error(LEADER_EPOCHS, read_epochs(storage, &dir.join(LEADER_EPOCHS)))?;
+        marks.epochs = epochs.filter(|epochs| !epochs.is_empty());
+        if listing == Listing::BesideWriter || marks.has(start::FILE_NAME) {
+            marks.own_start = marks.keep_error(start::FILE_NAME, start::read_start(storage, dir))?.flatten();
+        }
+        marks.find_start();
+        marks.find_proven_end(storage)?;
+        Ok(marks)
+    }
+
+    /// Returns what is known of a partition whose directory is missing.
+    pub(crate) fn without_files(dir: &Path, hints: &OpenHints) -> Marks {
+        Marks {
+            dir: dir.to_owned(),
+            hints: hints.clone(),
+            proven_end: hints.recovery_point,
+            ..Marks::default()
+        }
+    }
+
+    /// Returns the first offset of the log. It lies before the first segment if [segments are lost](Self::lost_before).
+    pub(crate) fn log_start(&self) -> Offset {
+        let first = self.logs.first().map_or(0, |(base, _)| *base);
+        self.lost_before(first).map_or(self.start.unwrap_or(0).max(first), |lost| lost.start)
+    }
+
+    /// Returns the offsets that no mark calls deleted, although the first segment has this base.
+    pub(crate) fn lost_before(&self, first: Offset) -> Option<Range<Offset>> {
+        if !self.hints.contiguous || self.highest_start()? >= first {
+            return None;
+        }
+        Some(self.start.or(self.highest_start())?..first)
+    }
+
+    /// Returns the bases of the segments that have lost their `.log`, although they were not deleted.
+    pub(crate) fn lost_logs(&self) -> SortedSet<Offset> {
+        if !self.hints.contiguous {
+            return SortedSet::new();
+        }
+        without_log(&self.entries, &self.bases(), self.highest_start(), self.cleaned.sparse_below)
+    }
+
+    /// Returns how many segments an interrupted deletion has left below the start. In a broker's log they still count,
+    /// until the broker or retention removes them.
+    pub(crate) fn deleted_logs(&self) -> usize {
+        match self.start {
+            Some(start) if self.hints.contiguous => below(start, self.logs.iter().map(|(base, _)| *base)),
+            _ => 0,
+        }
+    }
+
+    /// Returns true if this crate or a broker has begun an exchange of segments, and not ended it.
+    pub(crate) fn has_exchange(&self) -> bool {
+        self.cleaned.swap.is_some() || self.entries.iter().any(|entry| entry.name.ends_with(compact::SWAP))
+    }
+
+    /// Returns the error of a file that could not be used.
+    pub(crate) fn error_of(&self, name: &str) -> Option<&Error> {
+        self.unreadable.iter().find(|(file, _)| *file == name).map(|(_, error)| error)
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.entries.iter().any(|entry| entry.name == name)
+    }
+
+    fn bases(&self) -> Vec<Offset> {
+        self.logs.iter().map(|(base, _)| *base).collect()
+    }
+
+    fn in_root(&self, name: &str) -> PathBuf {
+        self.dir.with_file_name(name)
+    }
+
+    /// Files below this offset may be gone. A writer changes the leader epochs before the store's offset file.
+    fn highest_start(&self) -> Option<Offset> {
+        self.start.max(first_of(self.epochs.as_deref()))
+    }
+
+    /// Returns the content of a file, or `None` if it cannot be used.
+    fn keep_error<T>(&mut self, name: &'static str, read: Result<T>) -> Result<Option<T>> {
+        match read {
+            Err(error) if !error.is_passing() => {
+                self.unreadable.push((name, error));
+                Ok(None)
+            }
+            read => read.map(Some),
+        }
+    }
+
+    fn read_end(&mut self, storage: &dyn Storage) -> Result<()> {
+        if !self.hints.contiguous {
+            return Ok(());
+        }
+        let committed = Committed::read(storage, &self.dir);
+        let Some(committed) = self.keep_error(committed_file::FILE_NAME, committed)? else { return Ok(()) };
+        self.committed = committed;
+        if self.hints.clean {
+            self.stop = Stop::read(storage, &self.dir, committed, self.hints.recovery_point)?;
+        }
+        Ok(())
+    }
+
+    fn read_cleaned(&mut self, storage: &dyn Storage) -> Result<()> {
+        let cleaned = self.keep_error(compact::FILE_NAME, Cleaned::read(storage, &self.dir))?;
+        self.cleaned = cleaned.unwrap_or(Cleaned::UNKNOWN);
+        Ok(())
+    }
+
+    /// If files are created during a listing, it may contain later ones and miss earlier ones. So there are two: the
+    /// second one has every segment up to the newest of the first one, and the final lengths of the closed ones.
+    fn list_beside_writer(&mut self, storage: &dyn Storage) -> Result<()> {
+        let first = storage.list(&self.dir)?;
+        self.entries = storage.list(&self.dir)?;
+        // Files that are renamed during a listing may appear twice or not at all.
+        let names = |entries: &[Entry]| -> SortedSet<_> {
+            entries.iter().map(|entry| (entry.name.clone(), entry.file)).collect()
+        };
+        self.is_moving = self.cleaned.swap.is_some() && names(&first) != names(&self.entries);
+        if self.error_of(compact::FILE_NAME).is_none() {
+            self.is_moving |= compact::readable(storage, &self.dir)? != self.cleaned;
+        }
+        let newest = first.iter().filter_map(base_of).max();
+        self.entries.retain(|entry| base_of(entry) <= newest);
+        Ok(())
+    }
+
+    fn find_logs(&mut self) {
+        if let Some(swap) = self.cleaned.swap {
+            let log = name::log(swap.base);
+            if let Some(moving) = compact::see_exchange(swap, &mut self.entries) {
+                self.stand_in = Some((swap.base, moving.into()));
+            } else if !self.has(&format!("{log}{}", compact::CLEANED)) {
+                // The other new files get their regular names after the `.log`.
+                self.stand_in = Some((swap.base, log.into()));
+            }
+        }
+        for entry in self.entries.iter().filter(|entry| entry.kind == EntryKind::File) {
+            self.logs.extend(base_of(entry).map(|base| (base, entry.len)));
+        }
+        sort(&mut self.logs);
+    }
+
+    fn find_start(&mut self) {
+        let offset_file = self.hints.log_start;
+        if !self.hints.contiguous {
+            self.start = offset_file.max(self.own_start);
+            return;
+        }
+        let bases = self.bases();
+        let sources = StartSources { own: self.own_start, offset_file, epochs: self.epochs.as_deref() };
+        self.start = sources.start(&bases);
+        let mut wrong = sources.unconfirmed(&bases);
+        let needs_decision = wrong.is_some();
+        // The files also differ while a writer changes them, and after a crash.
+        if !needs_decision && self.hints.clean {
+            wrong = sources.difference(&bases);
+        }
+        if let Some((name, why)) = wrong {
+            let file = if name == LOG_STARTS { self.in_root(name) } else { self.dir.join(name) };
+            self.wrong.push(WrongMark { file, why, needs_decision });
+        }
+    }
+
+    fn find_proven_end(&mut self, storage: &dyn Storage) -> Result<()> {
+        self.proven_end = self.hints.recovery_point.max(self.committed.map(|end| end.end_offset));
+        if let Some(stop) = self.stop {
+            self.prefer_end(stop.end.end_offset);
+        } else if let Some(committed) = self.committed
+            && self.proven_end > Some(committed.end_offset)
+            && self.is_last_byte(storage, committed)?
+        {
+            self.prefer_end(committed.end_offset);
+        }
+        Ok(())
+    }
+
+    /// Returns true if nothing follows a committed end, apart from the zeros that a writer puts ahead of its data.
+    /// Otherwise a power cut may only have brought an earlier end back.
+    fn is_last_byte(&self, storage: &dyn Storage, end: Committed) -> Result<bool> {
+        let position = u64::from(end.position);
+        let Some(&(base, len)) = self.logs.last() else { return Ok(false) };
+        if base != end.segment_base || len < position {
+            return Ok(false);
+        }
+        let rest = storage.open(&self.dir.join(name::log(base)), Open::Read);
+        let step = rest.and_then(|file| Scan::new(file.as_ref(), position, len).next(false));
+        Ok(matches!(unless_lost(step)?, Some(Step::End)))
+    }
+
+    /// Takes an end that has a checksum and fits the last segment. A lower recovery point is only out of date.
+    fn prefer_end(&mut self, end: Offset) {
+        if let Some(point) = self.proven_end.filter(|point| *point > end) {
+            let partition = self.dir.file_name().unwrap_or_default().display();
+            let why = format!(
+                "it says that {partition} has reached offset {point}, but the partition's own files end at {end}; \
+                 if that directory is an older copy, restore a newer one, otherwise run \"logstead repair\""
+            );
+            self.wrong.push(WrongMark { file: self.in_root(RECOVERY_POINTS), why, needs_decision: false });
+        }
+        self.proven_end = Some(end);
+    }
+}
+
+/// The description of a segment that [`without_log`] finds.
+pub(crate) const WITHOUT_LOG: &str = "the file is missing, and with it its records; restore it, or delete the other \
+                                      files with its number to go on without them";
+
+/// Returns the bases of segments whose `.log` is missing, although their digest or their filled index is there. A
+/// deletion removes the `.log` first too, but only below `start`. `bases` are those of the existing `.log` files, in
+/// increasing order.
+pub(crate) fn without_log(
+    entries: &[Entry],
+    bases: &[Offset],
+    start: Option<Offset>,
+    sparse_below: Offset,
+) -> SortedSet<Offset> {
+    let is_inside =
+        |base| bases.first().zip(bases.last()).is_some_and(|(first, last)| (*first..*last).contains(&base));
+    let existed = entries.iter().filter_map(|entry| match SegmentFile::parse(&entry.name)? {
+        SegmentFile::Digest(base) => Some(base),
+        // A segment that could not be created leaves empty indexes.
+        SegmentFile::TimeIndex(base) if entry.len > 0 && base <= sparse_below && is_inside(base) => {
+            Some(base)
+        }
+        _ => None,
+    });
+    existed
+        .filter(|base| start.is_some_and(|start| *base >= start) && bases.binary_search(base).is_err())
+        .collect()
+}
+
+fn base_of(entry: &Entry) -> Option<Offset> {
+    match SegmentFile::parse(&entry.name) {
+        Some(SegmentFile::Log(base)) => Some(base),
+        _ => None,
+    }
+}
+
+fn is_of_compaction(entry: &Entry) -> bool {
+    entry.name == compact::FILE_NAME
+        || matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Digest(_)))
+}

@@ -1,0 +1,362 @@
+//! One stop after another. A program is killed at each operation of a change. The next run relies on what it finds,
+//! or is stopped in its recovery, and then the power fails. The power also fails right after a close.
+//!
+//! After each chain, a read-only store, a writable one, their statistics and `verify` must agree with the model.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use logstead::admin::RecoveryEvent;
+use logstead::testing::{CrashPoint, SimDisk};
+use logstead::{
+    Acks, CleanupPolicy, Durability, IsolationLevel, ManualClock, Producer, ProducerConfig, Record, Result,
+    Store, StoreOptions, TopicConfig,
+};
+
+use crate::common::{crash_disk, fewer, manual, sample, seed, telling};
+
+const DIR: &str = "/data";
+
+/// The values of the named producer begin with this word.
+const NAMED: &str = "named";
+
+/// A topic whose settings alone are longer than 64 KiB. With it, a change adds a line to the catalog.
+const LONG_TOPIC: &str = "long";
+
+fn options(disk: &SimDisk) -> StoreOptions {
+    manual(&ManualClock::new(1_700_000_000_000)).disk(disk)
+}
+
+#[derive(Clone, Debug, PartialEq)]
+struct Log {
+    start: i64,
+    end: i64,
+    values: BTreeMap<i64, String>,
+}
+
+/// The logs of a store, by topic and partition.
+type Logs = BTreeMap<(String, i32), Log>;
+
+fn read_logs(store: &Store) -> Result<Logs> {
+    let mut logs = Logs::new();
+    for topic in store.topics() {
+        if topic.name().starts_with("__") || topic.name() == LONG_TOPIC {
+            continue;
+        }
+        for number in 0..topic.partitions().cast_signed() {
+            let partition = topic.partition(number)?.isolation_level(IsolationLevel::ReadCommitted);
+            let start = partition.try_log_start_offset()?;
+            let mut log = Log { start, end: partition.try_high_watermark()?, values: BTreeMap::new() };
+            for records in partition.scan(start) {
+                for record in &records? {
+                    let value = String::from_utf8_lossy(record.value().unwrap());
+                    log.values.insert(record.offset(), value.trim_end().to_owned());
+                }
+            }
+            logs.insert((topic.name().to_owned(), number), log);
+        }
+    }
+    Ok(logs)
+}
+
+/// What a store had before a change, and what it has after it. Each partition must lie between the two.
+#[derive(Clone)]
+struct Model {
+    before: Logs,
+    after: Logs,
+    /// The last acknowledged offset of the named producer, also if that record was deleted since.
+    named: BTreeMap<(String, i32), i64>,
+}
+
+impl Model {
+    fn check(&self, found: &Logs) {
+        let names = |logs: &Logs| BTreeSet::from_iter(logs.keys().cloned());
+        assert!([names(&self.before), names(&self.after)].contains(&names(found)), "{:?}", names(found));
+        for (name, log) in found {
+            let before = self.before.get(name).or(self.after.get(name)).unwrap();
+            let after = self.after.get(name).unwrap_or(before);
+            assert!([before.start, after.start].contains(&log.start), "{name:?}: {log:?}");
+            assert!((before.end..=after.end).contains(&log.end), "{name:?}: {log:?}");
+            for (offset, value) in &log.values {
+                let sent = after.values.get(offset).or(before.values.get(offset));
+                assert_eq!(Some(value), sent, "{name:?} at {offset}");
+            }
+            for offset in before.values.keys().filter(|offset| after.values.contains_key(offset)) {
+                assert!(log.values.contains_key(offset), "{name:?} has lost offset {offset}");
+            }
+        }
+    }
+
+    /// Notes that the store has exactly these logs, durably.
+    fn settle(&mut self, logs: Logs) {
+        for (name, log) in &logs {
+            if let Some(offset) = last_named(log) {
+                self.named.insert(name.clone(), offset);
+            }
+        }
+        self.before = logs.clone();
+        self.after = logs;
+    }
+}
+
+fn last_named(log: &Log) -> Option<i64> {
+    let last = log.values.iter().rfind(|(_, value)| value.starts_with(NAMED));
+    last.map(|(offset, _)| *offset)
+}
+
+fn named_producer(store: &Store) -> Result<Producer> {
+    store.producer_with(ProducerConfig::default().producer_name("import"))
+}
+
+/// Two such values do not fit into a segment of [`small`].
+fn padded(value: &str) -> String {
+    format!("{value:600}")
+}
+
+fn small() -> TopicConfig {
+    TopicConfig::keep_all().segment_bytes(1_000)
+}
+
+fn send_named(store: &Store, topic: &str, partition: i32) -> Result<()> {
+    let value = padded(NAMED);
+    let record = Record::to(topic).partition(partition).key(NAMED).value(&value);
+    named_producer(store)?.send(record)?.wait().map(drop)
+}
+
+fn append(store: &Store, key: &str, value: &str) -> Result<()> {
+    let record = Record::to("t").key(key).value(value);
+    store.topic("t")?.partition(0)?.append([record], None, Acks::All).map(drop)
+}
+
+fn check_verify(disk: &SimDisk) -> Result<()> {
+    let report = options(disk).verify(DIR)?;
+    assert!(report.is_sound(), "{report}");
+    Ok(())
+}
+
+fn check_report(store: &Store) {
+    let report = store.recovery_report();
+    let mut events = report.partitions.iter().flat_map(|partition| &partition.events);
+    let has_damage = events.any(|it| matches!(it, RecoveryEvent::Rot { .. } | RecoveryEvent::Damaged { .. }));
+    assert!(!has_damage && report.unreadable_files.is_empty(), "{report}");
+}
+
+/// Returns the logs of a store, and compares them with the model and with the statistics from before they were opened.
+fn check_store(store: &Store, model: &Model, knows_ends: bool) -> Result<Logs> {
+    check_report(store);
+    let stats = store.stats();
+    let logs = read_logs(store)?;
+    model.check(&logs);
+    for ((topic, number), log) in &logs {
+        let told = &stats.topic(topic).unwrap().partitions[*number as usize];
+        assert_eq!(told.log_start, log.start, "{topic}-{number}");
+        assert!(told.log_end == log.end || !knows_ends && told.log_end < log.end, "{stats}");
+    }
+    Ok(logs)
+}
+
+/// Asks everyone who reads a store. This changes the disk.
+fn check_all(disk: &SimDisk, model: &Model) -> Result<()> {
+    check_verify(disk)?;
+    let reader = options(disk).open_read_only(DIR)?;
+    // After a crash, only reading a log finds the records behind its last mark.
+    let shown = check_store(&reader, model, reader.recovery_report().clean)?;
+    reader.close()?;
+    let store = options(disk).open(DIR)?;
+    let logs = check_store(&store, model, true)?;
+    for (name, log) in &shown {
+        assert_eq!((log.start, log.end), (logs[name].start, logs[name].end), "{name:?}");
+    }
+    let producer = named_producer(&store)?;
+    for (name, log) in &logs {
+        let last = last_named(log).max(model.named.get(name).copied());
+        assert_eq!(producer.last_offset(&name.0, name.1)?, last, "the named producer in {name:?}");
+    }
+    store.close()?;
+    check_verify(disk)
+}
+
+fn now(disk: &SimDisk) -> CrashPoint {
+    disk.crash_points().pop().unwrap()
+}
+
+/// Cuts the power. The first state has lost all that was not synced, and the others a part of it.
+fn check_power_cuts(point: &CrashPoint, count: usize, model: &Model) {
+    const ALL_KEPT: usize = 1;
+    for (number, disk) in point.states(count + 1, seed()).enumerate() {
+        if number != ALL_KEPT {
+            telling(|| format!("power cut {number}"), || check_all(&disk, model).unwrap());
+        }
+    }
+}
+
+/// The next run writes to each partition that it finds.
+fn run_then_power_cut(killed: &SimDisk, mut model: Model) -> Result<()> {
+    let store = options(killed).open(DIR)?;
+    for (topic, partition) in check_store(&store, &model, true)?.into_keys() {
+        send_named(&store, &topic, partition)?;
+        store.topic(&topic)?.sync()?;
+    }
+    model.settle(read_logs(&store)?);
+    check_power_cuts(&now(killed), 1, &model);
+    Ok(())
+}
+
+/// The next run is killed in its recovery, or loses its power there.
+fn half_a_recovery(killed: &SimDisk, model: &Model) -> Result<()> {
+    killed.record_states(true);
+    let _store = options(killed).open(DIR)?;
+    for point in sample(killed.crash_points(), 3) {
+        let place = || format!("stop at operation {} of the recovery", point.op());
+        telling(place, || {
+            check_all(&point.killed(1), model).unwrap();
+            check_all(&point.killed(1).crash(seed() + point.op()), model).unwrap();
+        });
+    }
+    Ok(())
+}
+
+/// Makes a store in one run, changes it in the next, and walks all chains that begin with that change.
+fn walk(prepare: fn(&Store) -> Result<()>, change: fn(&Store) -> Result<()>) -> Result<()> {
+    let disk = crash_disk(seed());
+    let store = options(&disk).open(DIR)?;
+    prepare(&store)?;
+    let mut model = Model { before: Logs::new(), after: Logs::new(), named: BTreeMap::new() };
+    model.settle(read_logs(&store)?);
+    store.close()?;
+    check_power_cuts(&now(&disk), fewer(12), &model);
+
+    let store = options(&disk).open(DIR)?;
+    disk.record_states(true);
+    change(&store)?;
+    let points = disk.crash_points();
+    model.after = read_logs(&store)?;
+    // The last operations of a change are those that commit it.
+    let ending = points.len().saturating_sub(3);
+    for point in sample(&points[..ending], 1).into_iter().chain(&points[ending..]) {
+        let place = || format!("kill at operation {}", point.op());
+        telling(place, || run_then_power_cut(&point.killed(1), model.clone()).unwrap());
+    }
+    for point in sample(&points, 2) {
+        let place = || format!("kill at operation {}", point.op());
+        telling(place, || half_a_recovery(&point.killed(1), &model).unwrap());
+    }
+
+    store.close()?;
+    model.settle(model.after.clone());
+    check_power_cuts(&now(&disk), fewer(12), &model);
+    // A later run that uses another topic is killed.
+    let store = options(&disk).open(DIR)?;
+    store.create_topic("other", small())?;
+    model.settle(read_logs(&store)?);
+    check_all(&disk.kill(), &model)
+}
+
+fn with_long_catalog(store: &Store) -> Result<()> {
+    let groups = Vec::from_iter((0..280).map(|number| format!("{number:0>240}")));
+    let config = TopicConfig::keep_all().hold_for(groups.iter().map(String::as_str)).hold_max_bytes(1 << 30);
+    store.create_topic(LONG_TOPIC, config)?;
+    store.create_topic("t", small())?;
+    send_named(store, "t", 0)
+}
+
+#[test]
+fn a_partition_that_is_added_to_a_long_catalog_keeps_its_records() -> Result<()> {
+    walk(with_long_catalog, |store| store.update_topic("t", TopicConfig::default().partitions(2)).map(drop))
+}
+
+#[test]
+fn a_topic_that_is_added_to_a_long_catalog_keeps_its_records() -> Result<()> {
+    walk(with_long_catalog, |store| store.create_topic("new", small()).map(drop))
+}
+
+#[test]
+fn a_topic_that_is_deleted_from_a_long_catalog_is_whole_or_gone() -> Result<()> {
+    walk(with_long_catalog, |store| store.delete_topic("t"))
+}
+
+fn with_two_writers(store: &Store) -> Result<()> {
+    store.create_topic("t", small())?;
+    send_named(store, "t", 0)?;
+    append(store, "a", &padded("a"))
+}
+
+#[test]
+fn appends_that_begin_segments_are_kept() -> Result<()> {
+    walk(with_two_writers, |store| {
+        send_named(store, "t", 0)?;
+        append(store, "b", &padded("b"))
+    })
+}
+
+#[test]
+fn a_named_producer_outlives_its_deleted_records() -> Result<()> {
+    walk(with_two_writers, |store| store.delete_records("t", 0, 2).map(drop))
+}
+
+#[test]
+fn a_named_producer_outlives_a_compaction_before_the_close() -> Result<()> {
+    let prepare = |store: &Store| {
+        store.create_topic("t", small().cleanup_policy(CleanupPolicy::COMPACT))?;
+        send_named(store, "t", 0)?;
+        append(store, "a", &padded("a"))?;
+        store.compact_now("t").map(drop)
+    };
+    walk(prepare, |store| append(store, "b", "b"))
+}
+
+fn with_compacted_segment(store: &Store) -> Result<()> {
+    store.create_topic("t", TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT_DELETE))?;
+    append(store, "a", "1")?;
+    append(store, "a", "2")?;
+    store.compact_now("t")?;
+    append(store, "a", "3")?;
+    append(store, "a", "4")
+}
+
+/// The new segment has the length of the old one.
+#[test]
+fn an_interrupted_compaction_is_no_damage() -> Result<()> {
+    walk(with_compacted_segment, |store| store.compact_now("t").map(drop))
+}
+
+#[test]
+fn an_interrupted_deletion_of_a_compacted_segment_is_no_damage() -> Result<()> {
+    walk(with_compacted_segment, |store| store.delete_records("t", 0, 3).map(drop))
+}
+
+#[test]
+fn an_index_by_key_that_a_close_has_not_synced_is_no_damage() -> Result<()> {
+    let prepare = |store: &Store| {
+        let topic = store.create_topic("t", small().index_keys(true))?;
+        append(store, "a", "1")?;
+        topic.last_of("a").map(drop)
+    };
+    walk(prepare, |store| {
+        append(store, "a", "2")?;
+        store.topic("t")?.last_of("a").map(drop)
+    })
+}
+
+/// The log gets a new last segment, and keeps its end.
+#[test]
+fn the_last_stop_of_a_page_cache_topic_is_no_damage_if_it_was_not_synced() -> Result<()> {
+    let prepare = |store: &Store| {
+        let config = TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT);
+        store.create_topic("t", config.durability(Durability::PageCache))?;
+        append(store, "a", "1")?;
+        append(store, "a", "2")
+    };
+    let disk = crash_disk(seed());
+    let store = options(&disk).open(DIR)?;
+    prepare(&store)?;
+    store.close()?;
+    // The system writes everything back between the runs.
+    let disk = now(&disk).states(2, seed()).last().unwrap();
+    let store = options(&disk).open(DIR)?;
+    store.compact_now("t")?;
+    let mut model = Model { before: Logs::new(), after: Logs::new(), named: BTreeMap::new() };
+    model.settle(read_logs(&store)?);
+    store.close()?;
+    check_power_cuts(&now(&disk), 24, &model);
+    walk(prepare, |store| store.compact_now("t").map(drop))
+}

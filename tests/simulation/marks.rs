@@ -1,0 +1,175 @@
+//! What is known of a store follows from its bytes: not from one wrong mark, the times of its files, the path to it, or
+//! an error that passes.
+
+use logstead::archive::Repair;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{
+    Acks, CleanupPolicy, Durability, ManualClock, ProducerConfig, Record, Result, Store, StoreOptions,
+    TopicConfig,
+};
+
+use crate::common::{manual, seed, telling};
+
+const DIR: &str = "/data";
+const RECOVERY_POINTS: &str = "/data/recovery-point-offset-checkpoint";
+const SEGMENT: &str = "/data/t-0/00000000000000000000.log";
+
+fn options(disk: &SimDisk) -> StoreOptions {
+    manual(&ManualClock::new(1_700_000_000_000)).disk(disk)
+}
+
+fn append(store: &Store, topic: &str, count: usize) -> Result<()> {
+    let partition = store.topic(topic)?.partition(0)?;
+    for _ in 0..count {
+        partition.append([Record::to(topic).key("k").value(&[7; 300])], None, Acks::All)?;
+    }
+    Ok(())
+}
+
+fn count(store: &Store, topic: &str) -> Result<usize> {
+    let partition = store.topic(topic)?.partition(0)?;
+    partition.scan(partition.try_log_start_offset()?).map(|records| Ok(records?.len())).sum()
+}
+
+fn page_cache() -> TopicConfig {
+    TopicConfig::keep_all().durability(Durability::PageCache)
+}
+
+#[test]
+fn a_wrong_recovery_point_misleads_nobody_and_is_named_and_repaired() -> Result<()> {
+    for (config, is_closed) in
+        [(page_cache(), true), (TopicConfig::keep_all(), true), (TopicConfig::keep_all(), false)]
+    {
+        let mut disk = SimDisk::new(1);
+        let store = options(&disk).open(DIR)?;
+        store.create_topic("t", config)?;
+        append(&store, "t", 10)?;
+        if is_closed {
+            store.close()?;
+        } else {
+            disk = disk.kill();
+        }
+        disk.write_file(RECOVERY_POINTS, "0\n1\nt 0 90\n")?;
+        let report = options(&disk).verify(DIR)?;
+        let blamed = Vec::from_iter(report.damaged.iter().map(|finding| finding.file.to_str().unwrap()));
+        assert_eq!(blamed, [RECOVERY_POINTS], "{report}");
+        for store in [options(&disk).open_read_only(DIR)?, options(&disk.kill()).open(DIR)?] {
+            assert_eq!(store.stats().total().records, 10);
+            assert_eq!(count(&store, "t")?, 10);
+        }
+        let repaired = Repair::default().options(options(&disk)).execute(DIR)?;
+        assert!(repaired.lost.is_empty() && repaired.remaining.is_empty(), "{repaired:?}");
+        assert!(options(&disk).verify(DIR)?.is_sound());
+    }
+    Ok(())
+}
+
+/// Returns a disk that was never restarted, with new files of the same content.
+fn copy_of(disk: &SimDisk) -> Result<SimDisk> {
+    let copy = SimDisk::new(1);
+    for file in disk.files() {
+        copy.write_file(&file, disk.read_file(&file)?)?;
+    }
+    Ok(copy)
+}
+
+#[test]
+fn a_copy_with_new_file_times_recovers_like_the_original() -> Result<()> {
+    const PAGE: usize = 4_096;
+    let disk = SimDisk::new(1);
+    let store = options(&disk).open(DIR)?;
+    store.create_topic("t", page_cache().segment_bytes(4 * PAGE as u64))?;
+    append(&store, "t", 60)?;
+    let whole = disk.read_file(SEGMENT)?;
+    let batch_bytes = 12 + u32::from_be_bytes(whole[8..12].try_into().unwrap()) as usize;
+    // What a power cut can leave of the first segment, while the second one has reached the device.
+    let remains = [
+        [&whole[..PAGE], &[0; PAGE], &whole[2 * PAGE..]].concat(),
+        [&whole[..3 * batch_bytes], &vec![0; PAGE - 3 * batch_bytes], &whole[PAGE..]].concat(),
+        whole[..PAGE].to_vec(),
+        whole[..5 * batch_bytes].to_vec(),
+    ];
+    for (number, bytes) in remains.iter().enumerate() {
+        let written = copy_of(&disk)?;
+        written.write_file(SEGMENT, bytes)?;
+        let original = written.crash(seed());
+        let copy = copy_of(&original)?;
+        let mut counts = Vec::new();
+        for disk in [original, copy] {
+            let report = options(&disk).verify(DIR)?;
+            assert!(report.is_sound(), "case {number}: {report}");
+            counts.push(count(&options(&disk).open_read_only(DIR)?, "t")?);
+            counts.push(count(&options(&disk).open(DIR)?, "t")?);
+        }
+        let whole_batches =
+            whole.iter().zip(bytes).take_while(|(sent, left)| sent == left).count() / batch_bytes;
+        assert_eq!(counts, [whole_batches; 4], "case {number}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_store_goes_on_when_the_directory_through_which_it_was_opened_is_removed() -> Result<()> {
+    let home = tempfile::tempdir().unwrap();
+    let release = home.path().join("release");
+    std::fs::create_dir(&release).unwrap();
+    let store = Store::open(release.join("../data"))?;
+    store.create_topic("t", TopicConfig::keep_all().segment_bytes(1_000))?;
+    let reader = Store::options().open_read_only(release.join("../data"))?;
+    std::fs::remove_dir(&release).unwrap();
+    append(&store, "t", 4)?;
+    assert_eq!(count(&reader, "t")?, 4);
+    store.close()
+}
+
+/// Opens the store and uses each of its files.
+fn ask_everything(disk: &SimDisk) -> Result<()> {
+    let store = options(disk).open(DIR)?;
+    let report = store.recovery_report();
+    assert!(report.unreadable_files.is_empty() && report.partitions.is_empty(), "{report}");
+    assert_eq!(count(&store, "trimmed")?, 2);
+    assert_eq!(count(&store, "compacted")?, 1);
+    assert!(store.topic("compacted")?.last_of("k")?.is_some());
+    store.close()
+}
+
+#[test]
+fn a_lack_of_descriptors_is_no_damage_and_changes_no_file() -> Result<()> {
+    let closed = SimDisk::new(1);
+    let store = options(&closed).journal(false).open(DIR)?;
+    store.create_topic("idle", page_cache())?;
+    store.create_topic("trimmed", page_cache().segment_bytes(1_200))?;
+    store.create_topic("compacted", page_cache().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true))?;
+    store.producer_with(ProducerConfig::default().producer_name("import"))?;
+    for topic in ["idle", "trimmed", "compacted"] {
+        append(&store, topic, 6)?;
+    }
+    store.delete_records("trimmed", 0, 4)?;
+    store.compact_now("compacted")?;
+    store.topic("compacted")?.last_of("k")?;
+    store.close()?;
+    ask_everything(&closed)?;
+
+    let probe = closed.kill();
+    probe.fail_nth(FaultOp::Create, 1, FaultKind::TooManyFiles, true);
+    ask_everything(&probe)?;
+    for (nth, stays) in (1..=probe.counts().opens).flat_map(|nth| [(nth, false), (nth, true)]) {
+        let disk = closed.kill();
+        disk.fail_nth(FaultOp::Open, nth, FaultKind::TooManyFiles, stays);
+        if stays {
+            disk.fail_nth(FaultOp::Create, 1, FaultKind::TooManyFiles, true);
+        }
+        let outcome = telling(|| format!("open {nth} fails"), || ask_everything(&disk));
+        assert!(outcome.as_ref().err().is_none_or(|error| error.is_retriable()), "open {nth}: {outcome:?}");
+        disk.clear_faults();
+        // A search that could not read its index builds it again if it can, and the close notes the new listing.
+        let is_of_search =
+            |file: &str| file.contains("keys-") || file.ends_with("compacted-0/logstead-committed");
+        for file in closed.files().iter().filter(|file| stays || !is_of_search(file.to_str().unwrap())) {
+            assert_eq!(disk.read_file(file).ok(), closed.read_file(file).ok(), "open {nth}: {file:?}");
+        }
+        let store = options(&disk).open(DIR)?;
+        assert_eq!(store.stats().topic("idle").unwrap().partitions[0].log_end, 6, "open {nth}");
+    }
+    Ok(())
+}
