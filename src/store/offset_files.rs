@@ -107,8 +107,11 @@ impl OffsetFiles {
         let mut last = Ok(());
         if is_last {
             high_watermarks.extend(logs.iter().map(|(_, log)| (log.key(), log.high_watermark())));
-            let is_there =
-                || read_offsets(storage, &root.join(HIGH_WATERMARKS)).is_ok_and(|it| it == high_watermarks);
+            let is_there = || match read_offsets(storage, &root.join(HIGH_WATERMARKS)) {
+                Ok(found) => found == high_watermarks,
+                // The last close has written it, and nothing has changed since.
+                Err(error) => error.is_passing() && self.env.clean_mark.is_kept(),
+            };
             if !(saved.has_high_watermarks && is_there()) {
                 last = write(HIGH_WATERMARKS, &high_watermarks);
             }

@@ -122,19 +122,16 @@ fn a_store_goes_on_when_the_directory_through_which_it_was_opened_is_removed() -
     store.close()
 }
 
-/// Opens the store and uses each of its files.
-fn ask_everything(disk: &SimDisk) -> Result<()> {
+fn read_topics(disk: &SimDisk) -> Result<()> {
     let store = options(disk).open(DIR)?;
     let report = store.recovery_report();
     assert!(report.unreadable_files.is_empty() && report.partitions.is_empty(), "{report}");
     assert_eq!(count(&store, "trimmed")?, 2);
     assert_eq!(count(&store, "compacted")?, 1);
-    assert!(store.topic("compacted")?.last_of("k")?.is_some());
     store.close()
 }
 
-#[test]
-fn a_lack_of_descriptors_is_no_damage_and_changes_no_file() -> Result<()> {
+fn closed_store() -> Result<SimDisk> {
     let closed = SimDisk::new(1);
     let store = options(&closed).journal(false).open(DIR)?;
     store.create_topic("idle", page_cache())?;
@@ -148,28 +145,42 @@ fn a_lack_of_descriptors_is_no_damage_and_changes_no_file() -> Result<()> {
     store.compact_now("compacted")?;
     store.topic("compacted")?.last_of("k")?;
     store.close()?;
-    ask_everything(&closed)?;
+    Ok(closed)
+}
 
+#[test]
+fn a_lack_of_descriptors_is_no_damage_and_changes_no_file() -> Result<()> {
+    let closed = closed_store()?;
     let probe = closed.kill();
-    probe.fail_nth(FaultOp::Create, 1, FaultKind::TooManyFiles, true);
-    ask_everything(&probe)?;
-    for (nth, stays) in (1..=probe.counts().opens).flat_map(|nth| [(nth, false), (nth, true)]) {
-        let disk = closed.kill();
-        disk.fail_nth(FaultOp::Open, nth, FaultKind::TooManyFiles, stays);
-        if stays {
-            disk.fail_nth(FaultOp::Create, 1, FaultKind::TooManyFiles, true);
+    read_topics(&probe)?;
+    for nth in 1..=probe.counts().opens {
+        for stays in [false, true] {
+            let disk = closed.kill();
+            disk.fail_nth(FaultOp::Open, nth, FaultKind::TooManyFiles, stays);
+            if let Err(error) = telling(|| format!("open {nth} fails"), || read_topics(&disk)) {
+                assert!(error.is_retriable(), "open {nth}: {error}");
+            }
+            disk.clear_faults();
+            let counts = disk.counts();
+            assert_eq!([counts.writes, counts.renames, counts.removes], [0; 3], "open {nth}");
+            let stats = options(&disk).open(DIR)?.stats();
+            assert_eq!(stats.topic("idle").unwrap().partitions[0].log_end, 6, "open {nth}");
         }
-        let outcome = telling(|| format!("open {nth} fails"), || ask_everything(&disk));
-        assert!(outcome.as_ref().err().is_none_or(|error| error.is_retriable()), "open {nth}: {outcome:?}");
-        disk.clear_faults();
-        // A search that could not read its index builds it again if it can, and the close notes the new listing.
-        let is_of_search =
-            |file: &str| file.contains("keys-") || file.ends_with("compacted-0/logstead-committed");
-        for file in closed.files().iter().filter(|file| stays || !is_of_search(file.to_str().unwrap())) {
-            assert_eq!(disk.read_file(file).ok(), closed.read_file(file).ok(), "open {nth}: {file:?}");
-        }
-        let store = options(&disk).open(DIR)?;
-        assert_eq!(store.stats().topic("idle").unwrap().partitions[0].log_end, 6, "open {nth}");
     }
+    Ok(())
+}
+
+#[test]
+fn a_search_without_descriptors_leaves_the_index_as_it_is() -> Result<()> {
+    let disk = closed_store()?;
+    let index = disk.files().into_iter().find(|file| file.to_string_lossy().contains("keys-")).unwrap();
+    let before = disk.read_file(&index)?;
+    let store = options(&disk).open(DIR)?;
+    assert_eq!(count(&store, "compacted")?, 1);
+    for op in [FaultOp::Open, FaultOp::Create] {
+        disk.fail_nth(op, 1, FaultKind::TooManyFiles, true);
+    }
+    assert!(store.topic("compacted")?.last_of("k")?.is_some());
+    assert_eq!(disk.read_file(&index)?, before);
     Ok(())
 }
