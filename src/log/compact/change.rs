@@ -1,5 +1,5 @@
 //! Changes records that are stored already: erases some for good, such as those of a person who wants to be forgotten,
-//! or encrypts all with other keys.
+//! removes those that another partition replaces, or encrypts all with other keys.
 //!
 //! The segments with these records are written again, and replace the old ones in the same way as after a compaction.
 //! So a crash leaves either the old or the new segments. All other records keep their offsets and their content.
@@ -8,37 +8,54 @@
 //! stored and cannot be read any more: those before the start of the log, and those in old files, in quarantine and in
 //! the journal.
 
+#[cfg(any(feature = "events", feature = "encryption"))]
 use std::ops::Range;
 
-use super::filter::{Change, Erased, Filter, FilterRules};
+use super::filter::{Change, Filter, FilterRules};
 use super::map::OffsetMap;
 use super::pass::{CompactionPass, Stopped};
-use super::source::BatchReader;
 use super::transactions::TransactionTracker;
 use super::{CompactOptions, Compactor};
+#[cfg(any(feature = "events", feature = "encryption"))]
+use super::{filter::Erased, source::BatchReader};
 #[cfg(feature = "encryption")]
 use crate::cipher::LogCipher;
 use crate::error::Result;
+use crate::log::env::cleaner::CleanerWork;
 use crate::log::sizes::WORTH_CLOSING;
-use crate::record::RecordIter;
-use crate::segment::name::QUARANTINE_PREFIX;
-use crate::storage::EntryKind;
-use crate::sync::callback;
 use crate::types::Offset;
+#[cfg(any(feature = "events", feature = "encryption"))]
+use crate::{record::RecordIter, segment::name::QUARANTINE_PREFIX, storage::EntryKind, sync::callback};
+
+/// For a change that is neither stopped nor slowed down.
+#[cfg(any(feature = "events", feature = "encryption"))]
+const AT_ONCE: CompactOptions<'static> =
+    CompactOptions { map_bytes: 0, bytes_per_second: None, wait: true, stop: &|| false };
 
 impl Compactor<'_> {
+    /// Removes the records at these offsets, which must be sorted. Returns `false` if it was told to stop first.
+    pub(crate) fn remove(&self, offsets: &[Offset], options: &CompactOptions<'_>) -> Result<bool> {
+        let Some(last) = offsets.last() else { return Ok(true) };
+        let removed = self.change(Change::Remove(offsets), *last, options);
+        if self.log.key_index().exists() {
+            self.log.env.cleaner.request(CleanerWork::Index);
+        }
+        removed
+    }
+
     /// Erases the records at these offsets, which must be sorted, and those before the start of the log. Begins a new
     /// segment if some of them are in the active one. Only small neighbours are merged with the segments that change.
     ///
     /// After an error or a crash, some of the records are erased and others not. A repeated call erases the rest.
     /// `call` is the name of the user's call.
+    #[cfg(any(feature = "events", feature = "encryption"))]
     pub(crate) fn erase(&self, call: &'static str, offsets: &[Offset]) -> Result<()> {
         callback::check_outside(call)?;
         let before = self.log.log_start();
         let has_deleted =
             !self.log.env.is_read_only() && self.log.segments.first_base().is_some_and(|base| base < before);
         if let Some(last) = offsets.last().copied().max(has_deleted.then_some(before - 1)) {
-            self.change(Change::Erase(Erased { before, offsets }), last)?;
+            self.change(Change::Erase(Erased { before, offsets }), last, &AT_ONCE)?;
         }
         {
             let _frozen = self.log.env.freeze_clock();
@@ -50,6 +67,7 @@ impl Compactor<'_> {
     }
 
     /// Removes what recoveries and repairs have set aside. [`Compactor::remove_old_files`] syncs the directory.
+    #[cfg(any(feature = "events", feature = "encryption"))]
     fn remove_quarantined(&self) -> Result<()> {
         if self.log.env.is_read_only() {
             return Ok(());
@@ -72,12 +90,13 @@ impl Compactor<'_> {
     #[cfg(feature = "encryption")]
     pub(crate) fn reencrypt(&self) -> Result<()> {
         let Some(encryption) = &self.log.encryption else { return Ok(()) };
-        self.change(Change::Encrypt(encryption.cipher()), self.log.log_end() - 1)?;
+        self.change(Change::Encrypt(encryption.cipher()), self.log.log_end() - 1, &AT_ONCE)?;
         self.remove_old_files()
     }
 
     /// Changes the records up to the offset `last`. Begins a new segment if some of them are in the active one.
-    fn change(&self, change: Change<'_>, last: Offset) -> Result<()> {
+    /// Returns `false` if it was told to stop.
+    fn change(&self, change: Change<'_>, last: Offset, options: &CompactOptions<'_>) -> Result<bool> {
         loop {
             self.log.check_writable()?;
             self.log.roll_active_if(|_| {
@@ -87,16 +106,17 @@ impl Compactor<'_> {
             self.sync_closed()?;
             let _frozen = self.log.env.freeze_clock();
             let _running = self.log.compaction.running.lock();
-            match self.change_once(change) {
+            match self.change_once(change, options) {
                 // The segments have changed since they were listed.
-                Err(Stopped::Cancelled | Stopped::Overtaken) => {}
+                Err(Stopped::Overtaken) => {}
+                Err(Stopped::Cancelled) => return Ok(false),
                 Err(Stopped::Failed(error)) => return Err(error),
-                Ok(()) => return Ok(()),
+                Ok(()) => return Ok(true),
             }
         }
     }
 
-    fn change_once(&self, change: Change<'_>) -> Result<(), Stopped> {
+    fn change_once(&self, change: Change<'_>, options: &CompactOptions<'_>) -> Result<(), Stopped> {
         // Checked after the pass has started: from now on, closing the log waits for it.
         self.log.check_writable()?;
         let (config, now) = (self.log.config(), self.log.env.checked_now());
@@ -104,10 +124,13 @@ impl Compactor<'_> {
         closed.keep_synced(self.log);
         let aborted = self.log.producers.aborted_in(self.log.log_start()..closed.active_base)?;
         let producers = self.log.producers.last_of_each()?;
-        let options = CompactOptions { map_bytes: 0, bytes_per_second: None, wait: true, stop: &|| false };
-        let mut pass = CompactionPass::new(self.log, &options, config, closed, now.now_ms);
+        let mut pass = CompactionPass::new(self.log, options, config, closed, now.now_ms);
         // Each erasure can close a tiny segment, so these must not add up.
-        let bytes_max = if matches!(change, Change::Erase(_)) { WORTH_CLOSING } else { u64::MAX };
+        let bytes_max = match change {
+            #[cfg(feature = "encryption")]
+            Change::Encrypt(_) => u64::MAX,
+            _ => WORTH_CLOSING,
+        };
         let groups = pass.groups(0..pass.closed.pieces.len(), pass.closed.active_base, bytes_max);
         let no_keys = OffsetMap::new(0, 0);
         let mut filter = Filter::new(FilterRules {
@@ -122,11 +145,15 @@ impl Compactor<'_> {
         for group in groups {
             let base = pass.closed.pieces.get(group.start).map_or(0, |piece| piece.base);
             let bases = base..pass.closed.next_base(group.end - 1);
+            let has_one_of = |offsets: &[Offset]| {
+                let first = offsets.get(offsets.partition_point(|offset| *offset < base));
+                first.is_some_and(|offset| bases.contains(offset))
+            };
             let concerns = match change {
+                Change::Remove(offsets) => has_one_of(offsets),
+                #[cfg(any(feature = "events", feature = "encryption"))]
                 Change::Erase(Erased { before, offsets }) => {
-                    let first = offsets.get(offsets.partition_point(|offset| *offset < base));
-                    first.is_some_and(|offset| bases.contains(offset))
-                        || pass.has_records_before(group.clone(), before)?
+                    has_one_of(offsets) || pass.has_records_before(group.clone(), before)?
                 }
                 #[cfg(feature = "encryption")]
                 Change::Encrypt(cipher) => pass.has_old_keys(group.clone(), cipher)?,
@@ -134,28 +161,31 @@ impl Compactor<'_> {
             if !concerns {
                 continue;
             }
-            let erased = match change {
-                Change::Erase(erased) => self.log.key_index().begin_erasure().map(|()| Some(erased))?,
-                #[cfg(feature = "encryption")]
-                Change::Encrypt(_) => None,
-            };
+            #[cfg(any(feature = "events", feature = "encryption"))]
+            if let Change::Erase(_) = change {
+                self.log.key_index().begin_erasure()?;
+            }
             // The transaction index of a segment has the transactions whose markers are in it.
             let markers = aborted.iter().filter(|txn| bases.contains(&txn.last_offset));
             let mut walked = TransactionTracker::with_kept(markers.copied().collect());
             let made = pass.rewrite_group(group.clone(), &mut filter, &mut walked, 0);
             // Nothing later replaces what was erased.
             made.and_then(|made| pass.exchange(group, made, 0)).inspect_err(|_| pass.discard(base))?;
-            if let Some(Erased { before, offsets }) = erased {
+            #[cfg(any(feature = "events", feature = "encryption"))]
+            if let Change::Erase(Erased { before, offsets }) = change {
                 let is_erased = |at| at < before || bases.contains(&at) && offsets.binary_search(&at).is_ok();
                 self.log.key_index().erase_recent(&is_erased);
             }
             // What is known about compactions holds for the new segment too.
-            self.log.compaction.known_progress().into_iter().for_each(|progress| pass.save(progress));
+            if let Some(progress) = self.log.compaction.known_progress() {
+                self.log.compaction.save(self.log, progress);
+            }
         }
         Ok(())
     }
 }
 
+#[cfg(any(feature = "events", feature = "encryption"))]
 impl CompactionPass<'_> {
     /// Returns `true` if these segments have a record before an offset.
     fn has_records_before(&self, group: Range<usize>, before: Offset) -> Result<bool> {

@@ -28,9 +28,12 @@ use crate::types::Offset;
 const RECHECK_MS: i64 = 24 * 60 * 60 * 1_000;
 
 /// A change to the records of closed segments.
-#[cfg(any(feature = "events", feature = "encryption"))]
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Change<'c> {
+    /// The records at these offsets, which are sorted, are removed.
+    Remove(&'c [Offset]),
+    /// Like `Remove`, and the index by key keeps no trace of them.
+    #[cfg(any(feature = "events", feature = "encryption"))]
     Erase(Erased<'c>),
     /// All records are encrypted with the keys that new ones get.
     #[cfg(feature = "encryption")]
@@ -38,7 +41,6 @@ pub(super) enum Change<'c> {
 }
 
 /// The records that an erasure removes.
-#[cfg(any(feature = "events", feature = "encryption"))]
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Erased<'e> {
     /// All records before this offset.
@@ -52,7 +54,6 @@ pub(super) struct Erased<'e> {
 pub(super) struct FilterRules<'r> {
     pub(super) map: &'r OffsetMap,
     /// If this is set, nothing is compacted. Instead the records are changed like this.
-    #[cfg(any(feature = "events", feature = "encryption"))]
     pub(super) change: Option<Change<'r>>,
     pub(super) producers: &'r HashMap<i64, LastOfProducer>,
     pub(super) now_ms: i64,
@@ -105,8 +106,8 @@ pub(super) struct Unpacked<'b> {
 
 /// Filters one batch after the other, and reuses its memory.
 pub(super) struct Filter<'r> {
-    /// Whether another partition can have a value of a key.
-    pub(super) is_elsewhere: &'r dyn Fn(&[u8]) -> bool,
+    /// Whether the tombstone at an offset can hide a value in another partition.
+    pub(super) is_needed: &'r dyn Fn(Offset) -> bool,
     rules: FilterRules<'r>,
     builder: BatchBuilder,
     scratch: Vec<u8>,
@@ -121,7 +122,7 @@ impl<'r> Filter<'r> {
     pub(super) fn new(rules: FilterRules<'r>) -> Self {
         let (builder, counted) = (BatchBuilder::from_buffer(Vec::new()), RecordCounts::default());
         Filter {
-            is_elsewhere: &|_| false,
+            is_needed: &|_| false,
             rules,
             builder,
             scratch: Vec::new(),
@@ -142,8 +143,9 @@ impl<'r> Filter<'r> {
         walked: &mut TransactionTracker,
     ) -> Result<Outcome, Refused> {
         let Unpacked { header, section, .. } = batch;
-        #[cfg(any(feature = "events", feature = "encryption"))]
         match self.rules.change {
+            Some(Change::Remove(offsets)) => return Ok(self.erase(batch, Erased { before: 0, offsets })?),
+            #[cfg(any(feature = "events", feature = "encryption"))]
             Some(Change::Erase(erased)) => return Ok(self.erase(batch, erased)?),
             #[cfg(feature = "encryption")]
             Some(Change::Encrypt(cipher)) => {
@@ -200,7 +202,6 @@ impl<'r> Filter<'r> {
     }
 
     /// Removes these records, and nothing else.
-    #[cfg(any(feature = "events", feature = "encryption"))]
     fn erase(&mut self, batch: Unpacked<'_>, erased: Erased<'_>) -> Result<Outcome, Invalid> {
         let header = batch.header;
         self.stays.clear();
@@ -248,7 +249,7 @@ impl<'r> Filter<'r> {
                 true => batch.keeps_old_tombstones,
                 false => header.delete_horizon().is_none_or(|horizon| self.rules.now_ms < horizon),
             }
-            || (self.is_elsewhere)(key)
+            || (self.is_needed)(offset)
     }
 
     /// Returns the batch with its remaining records. A batch of format 0 or 1 is converted to format 2.

@@ -17,7 +17,6 @@
 //! - When a log is closed or abandoned, its pass ends soon, and this is waited for before the directory can
 //!   be used otherwise. A pass runs no user code.
 
-#[cfg(any(feature = "events", feature = "encryption"))]
 mod change;
 mod filter;
 mod map;
@@ -25,6 +24,7 @@ mod output;
 mod pass;
 mod plan;
 mod progress;
+mod read_mark;
 mod source;
 mod swap;
 mod throttle;
@@ -41,17 +41,20 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::segment::name;
 use crate::sorted::sort_by;
 use crate::storage::Storage;
-use crate::sync::{Arc, AtomicI64, AtomicUsize, Mutex, Ordering, Rank};
+use crate::sync::{Arc, AtomicI64, AtomicU64, AtomicUsize, Mutex, Ordering, Rank};
 use crate::time::CheckedTime;
 use crate::types::Offset;
+pub(crate) use map::OffsetMap;
 use pass::{ClosedSegments, CompactionPass, Stopped};
 pub(crate) use plan::Cleanable;
 use plan::{CleanerView, SegmentInfo};
 use progress::Progress;
+pub(crate) use read_mark::{ReadMark, Removal};
 pub(crate) use swap::{
     CLEANED, Cleaned, FILE_NAME, SWAP, Swap, Unsettled, exchange_for, readable, see_exchange, settle,
 };
 
+#[derive(Clone, Copy)]
 pub(crate) struct CompactOptions<'o> {
     /// The largest size of the map of keys.
     pub(crate) map_bytes: usize,
@@ -102,6 +105,8 @@ pub(crate) struct CompactionState {
     reservations: AtomicUsize,
     /// `None` if the log was never compacted, which is the usual case.
     cleaned: Mutex<Option<Box<Cleaned>>>,
+    /// Rises after readers have got new segments in place of old ones.
+    rewrites: AtomicU64,
     /// Where the last pass ended, or -1 if there was none.
     cleaned_to: AtomicI64,
     /// `None` until it was read, or a pass has changed it.
@@ -116,6 +121,7 @@ impl CompactionState {
             running: Mutex::ranked(Rank::Compaction, ()),
             reservations: AtomicUsize::new(0),
             cleaned: Mutex::default(),
+            rewrites: AtomicU64::new(0),
             cleaned_to: AtomicI64::new(cleaned_to.unwrap_or(-1)),
             progress: Mutex::default(),
             given_up: Mutex::default(),
@@ -138,6 +144,11 @@ impl CompactionState {
         self.known_progress().unwrap_or_else(assumed)
     }
 
+    fn save(&self, log: &Log, progress: Progress) {
+        *self.progress.lock() = Some(Box::new(progress));
+        progress.write(log.env.storage.as_ref(), &log.dir, self.cleaned().exchanges);
+    }
+
     /// Keeps background passes away from the segments that are closed from now on.
     pub(crate) fn reserve(&self) -> Reservation<'_> {
         self.reservations.fetch_add(1, Ordering::SeqCst);
@@ -154,11 +165,20 @@ impl CompactionState {
     }
 
     pub(crate) fn set_cleaned(&self, cleaned: Cleaned) {
-        *self.cleaned.lock() = (cleaned != Cleaned::default()).then(|| Box::new(cleaned));
+        let mut known = self.cleaned.lock();
+        if known.as_ref().map_or(0, |known| known.exchanges) != cleaned.exchanges {
+            self.rewrites.fetch_add(1, Ordering::AcqRel);
+        }
+        *known = (cleaned != Cleaned::default()).then(|| Box::new(cleaned));
     }
 
     pub(crate) fn cleaned_to(&self) -> Option<Offset> {
         Some(self.cleaned_to.load(Ordering::Acquire)).filter(|to| *to >= 0)
+    }
+
+    /// Returns an offset below which no record has older ones of its key in other partitions.
+    pub(crate) fn replaced_to(&self) -> Offset {
+        self.known_progress().map_or(0, |progress| progress.replaced_to)
     }
 
     /// Returns a number that changes whenever segments are replaced.
@@ -192,17 +212,17 @@ impl Drop for Reservation<'_> {
 /// Compacts a log, and rewrites records that are erased or get another key.
 pub(crate) struct Compactor<'l> {
     log: &'l Arc<Log>,
-    is_elsewhere: &'l dyn Fn(&[u8]) -> bool,
+    is_needed: &'l dyn Fn(Offset) -> bool,
 }
 
 impl<'l> Compactor<'l> {
     pub(super) fn of(log: &'l Arc<Log>) -> Self {
-        Compactor { log, is_elsewhere: &|_| false }
+        Compactor { log, is_needed: &|_| false }
     }
 
-    /// Keeps the tombstones of the keys for which another partition can have a value.
-    pub(crate) fn keeping(self, is_elsewhere: &'l dyn Fn(&[u8]) -> bool) -> Self {
-        Compactor { is_elsewhere, ..self }
+    /// Keeps the tombstones at the offsets for which this returns true.
+    pub(crate) fn keeping(self, is_needed: &'l dyn Fn(Offset) -> bool) -> Self {
+        Compactor { is_needed, ..self }
     }
 
     /// Returns the size of the segments that a compaction can reach.
@@ -336,7 +356,7 @@ impl<'l> Compactor<'l> {
             self.log.env.ask_for_offset_files();
         }
         let mut pass = CompactionPass::new(self.log, options, config, closed, now.now_ms);
-        pass.is_elsewhere = self.is_elsewhere;
+        pass.is_needed = self.is_needed;
         if what.cleanable_bytes == 0 && self.log.compaction.progress() == Progress::assumed(0, true) {
             pass.find_horizon(&what)?;
         }
@@ -373,6 +393,19 @@ impl<'l> Compactor<'l> {
         self.log.env.ask_for_offset_files();
         report.time = began.elapsed();
         Ok(Some(report))
+    }
+
+    /// Stores [`CompactionState::replaced_to`] for the next run, as far as the log is compacted.
+    pub(crate) fn note_replaced_to(&self, offset: Offset) {
+        let log = self.log;
+        let _frozen = log.env.freeze_clock();
+        let _running = log.compaction.running.lock();
+        if let Some(progress) = log.compaction.known_progress()
+            && log.check_writable().is_ok()
+        {
+            let replaced_to = offset.min(log.compaction.cleaned_to().unwrap_or(0));
+            log.compaction.save(log, Progress { replaced_to, ..progress });
+        }
     }
 
     /// Removes the copies of records that are no longer in the log: files that could not be removed, files that wait

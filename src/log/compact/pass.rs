@@ -20,7 +20,7 @@ use crate::log::{Log, LogCore};
 use crate::segment::{AbortedTxn, Digested, Fault, Segment, SegmentConfig, name};
 use crate::sorted::{SortedSet, sort};
 use crate::storage::{Entry, EntryKind, Open};
-use crate::sync::Arc;
+use crate::sync::{Arc, Ordering};
 use crate::types::Offset;
 
 /// A pass that is stopped after it has read this many bytes for their keys is too long for the time that it gets.
@@ -91,8 +91,8 @@ pub(super) struct CompactionPass<'p> {
     throttle: Throttle,
     /// The base of the first segment that the pass still has to replace.
     needs_from: Offset,
-    /// See [`Filter::is_elsewhere`].
-    pub(super) is_elsewhere: &'p dyn Fn(&[u8]) -> bool,
+    /// See [`Filter::is_needed`].
+    pub(super) is_needed: &'p dyn Fn(Offset) -> bool,
 }
 
 /// Why a pass has ended early: it was told to, its segments are no longer available, or it failed.
@@ -118,16 +118,7 @@ impl<'p> CompactionPass<'p> {
         now_ms: i64,
     ) -> Self {
         let (throttle, needs_from) = (Throttle::new(options.bytes_per_second), Offset::MAX);
-        CompactionPass {
-            log,
-            options,
-            config,
-            closed,
-            now_ms,
-            throttle,
-            needs_from,
-            is_elsewhere: &|_| false,
-        }
+        CompactionPass { log, options, config, closed, now_ms, throttle, needs_from, is_needed: &|_| false }
     }
 
     /// Returns which of these closed segments are merged. `end` is the offset after the last one.
@@ -168,7 +159,7 @@ impl<'p> CompactionPass<'p> {
                 self.check_progress(batch.bytes.len() as u64)?;
             }
         }
-        self.save(Progress { cleaned_to: what.first_dirty, first_horizon, paused: None });
+        self.save(what.first_dirty, first_horizon, None);
         Ok(())
     }
 
@@ -268,7 +259,6 @@ impl<'p> CompactionPass<'p> {
         let count = self.closed.pieces.partition_point(|piece| piece.base < end);
         let mut filter = Filter::new(FilterRules {
             map,
-            #[cfg(any(feature = "events", feature = "encryption"))]
             change: None,
             producers,
             now_ms: self.now_ms,
@@ -276,7 +266,7 @@ impl<'p> CompactionPass<'p> {
             drops_commits: self.config.delete_retention_ms == TopicConfig::DELETE_RETENTION_MS,
             high_watermark: self.log.high_watermark(),
         });
-        filter.is_elsewhere = self.is_elsewhere;
+        filter.is_needed = self.is_needed;
         filter.first_horizon = what.paused.map_or(i64::MAX, |paused| paused.first_horizon);
         let (old_horizon, before) = (self.old_horizon(what)?, self.log.compaction.progress());
         let mut walked = if first == 0 {
@@ -307,24 +297,19 @@ impl<'p> CompactionPass<'p> {
         // The rest of the log can have tombstones that an earlier pass has seen.
         let is_partial = end < what.first_uncleanable.min(self.log.compaction.cleaned().sparse_below);
         let of_rest = if is_partial { before.first_horizon } else { i64::MAX };
-        self.save(Progress {
-            cleaned_to: end,
-            first_horizon: filter.first_horizon.min(of_rest),
-            paused: None,
-        });
+        self.save(end, filter.first_horizon.min(of_rest), None);
         Ok(())
     }
 
     /// Notes where the next pass continues if this one does not end.
     fn pause(&self, what: &Cleanable, paused: Paused) {
         let first_horizon = self.log.compaction.progress().first_horizon.min(paused.first_horizon);
-        self.save(Progress { cleaned_to: what.first_dirty, first_horizon, paused: Some(paused) });
+        self.save(what.first_dirty, first_horizon, Some(paused));
     }
 
-    pub(super) fn save(&self, progress: Progress) {
-        let log = self.log;
-        *log.compaction.progress.lock() = Some(Box::new(progress));
-        progress.write(log.env.storage.as_ref(), &log.dir, log.compaction.cleaned().exchanges);
+    fn save(&self, cleaned_to: Offset, first_horizon: i64, paused: Option<Paused>) {
+        let replaced_to = self.log.compaction.replaced_to();
+        self.log.compaction.save(self.log, Progress { cleaned_to, first_horizon, paused, replaced_to });
     }
 
     /// Removes the files that were written for a group. If the log has failed, the next open does this,
@@ -472,6 +457,8 @@ impl<'p> CompactionPass<'p> {
             log.producers.forget_snapshot(gone.base());
         }
         log.segments.replace(old, &new);
+        // A read can have got the old segments after `set_cleaned`.
+        log.compaction.rewrites.fetch_add(1, Ordering::AcqRel);
         log.key_index.note_exchange(swap.base..end);
         let (before, quota) = (old.iter().map(|old| old.written()).sum::<u64>(), &log.env.quota);
         match before.checked_sub(made.bytes) {

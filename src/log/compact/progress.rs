@@ -18,6 +18,8 @@ pub(super) struct Progress {
     /// The time from which the first tombstone can be removed, or `i64::MAX` if there is none.
     pub(super) first_horizon: i64,
     pub(super) paused: Option<Paused>,
+    /// See [`super::CompactionState::replaced_to`]. It is 0 unless the topic may have grown.
+    pub(super) replaced_to: Offset,
 }
 
 /// A pass that began at [`Progress::cleaned_to`] and has not ended.
@@ -39,6 +41,7 @@ impl Progress {
             cleaned_to: if exchanges > 0 { 0 } else { Offset::MAX },
             first_horizon: if exchanges > 0 || is_compacted { i64::MIN } else { i64::MAX },
             paused: None,
+            replaced_to: 0,
         }
     }
 
@@ -52,6 +55,7 @@ impl Progress {
         if lines.next()? != format!("exchanges {exchanges}") {
             return None;
         }
+        let replaced_to = lines.clone().find_map(|line| line.strip_prefix("replaced-to ")?.parse().ok());
         let mut field = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ')?.parse::<i64>().ok();
         let (cleaned_to, first_horizon) = (field("cleaned-to")?, field("horizon")?);
         let paused = match field("paused-end") {
@@ -62,7 +66,7 @@ impl Progress {
             }),
             None => None,
         };
-        Some(Progress { cleaned_to, first_horizon, paused })
+        Some(Progress { cleaned_to, first_horizon, paused, replaced_to: replaced_to.unwrap_or(0) })
     }
 
     fn encode(&self, exchanges: u64) -> Vec<u8> {
@@ -72,6 +76,9 @@ impl Progress {
             text.push_str(&format!(
                 "paused-end {end}\npaused-at {rewritten_to}\npaused-horizon {first_horizon}\n"
             ));
+        }
+        if self.replaced_to > 0 {
+            text.push_str(&format!("replaced-to {}\n", self.replaced_to));
         }
         FILE.encode(&text)
     }
@@ -90,8 +97,8 @@ mod tests {
     #[test]
     fn the_file_counts_only_if_it_is_whole_and_no_segment_was_exchanged_since() {
         let paused = Paused { end: 90, rewritten_to: 40, first_horizon: i64::MAX };
-        for paused in [None, Some(paused)] {
-            let progress = Progress { cleaned_to: 70, first_horizon: i64::MIN, paused };
+        for (paused, replaced_to) in [(None, 0), (None, 30), (Some(paused), 0), (Some(paused), 30)] {
+            let progress = Progress { cleaned_to: 70, first_horizon: i64::MIN, paused, replaced_to };
             let bytes = progress.encode(3);
             assert_eq!((Progress::parse(&bytes, 3), Progress::parse(&bytes, 4)), (Some(progress), None));
             assert!((0..bytes.len() - 1).all(|len| Progress::parse(&bytes[..len], 3).is_none()));

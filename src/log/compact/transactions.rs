@@ -36,7 +36,6 @@ impl TransactionTracker {
     }
 
     /// For a pass that removes neither transactions nor markers: `kept` has those whose markers it meets.
-    #[cfg(any(feature = "events", feature = "encryption"))]
     pub(super) fn with_kept(kept: Vec<AbortedTxn>) -> TransactionTracker {
         TransactionTracker { kept, ..TransactionTracker::default() }
     }

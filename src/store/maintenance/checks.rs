@@ -134,6 +134,7 @@ impl Checker {
             let held = check.may_delete.then(|| cleaner.held(&topic, check.partition, &topic.config()));
             let input = held.clone().map(|held| log.retention().input(time, held).keeping_new());
             let plan = input.map_or(Ok(None), |input| log.plan_retention(&input));
+            let plan = plan.and_then(|plan| Cleaner::in_order_of_keys(&topic, &log, plan));
             let planned = plan.map(|plan| plans.extend(plan.map(|plan| (Arc::clone(&log), plan))));
             let prepared = closed.and(planned);
             if let Err(error) = prepared.clone() {

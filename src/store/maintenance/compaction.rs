@@ -18,7 +18,7 @@ use crate::store::Store;
 use crate::store::offset_files::OffsetFiles;
 use crate::sync::{Arc, Mutex, Weak, callback};
 use crate::time::CheckedTime;
-use crate::topic::Topics;
+use crate::topic::{TopicInner, Topics};
 
 /// Kafka's `log.cleaner.dedupe.buffer.size`.
 const DEDUPE_BUFFER_BYTES: usize = 128 * 1024 * 1024;
@@ -29,9 +29,9 @@ const BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// While a store is nearly full, a log is compacted when its new records are more than this part of the older ones.
 const TIGHT_PARTS: u64 = 8;
 
-/// How much of the other partitions is read for their keys before a background pass, so that a program with short runs
-/// gets to the pass. The next one reads on, and tombstones stay until then.
-const OTHERS_BYTES_MAX: usize = 256 << 20;
+/// In a larger topic, a background pass comes before the search of the other partitions for its keys, so that a program
+/// with short runs gets to the pass. Tombstones stay until the next one then.
+const SEARCHED_FIRST_BYTES_MAX: u64 = 256 << 20;
 
 /// Compacts the logs of a store, one at a time.
 pub(in crate::store) struct CompactionScheduler {
@@ -57,6 +57,17 @@ pub(in crate::store) struct CompactorOptions {
     pub(in crate::store) bytes_per_second: Option<u64>,
 }
 
+impl CompactorOptions {
+    pub(super) fn for_pass<'o>(&self, wait: bool, stop: &'o (dyn Fn() -> bool + Sync)) -> CompactOptions<'o> {
+        CompactOptions {
+            wait,
+            map_bytes: self.dedupe_buffer_bytes,
+            bytes_per_second: self.bytes_per_second,
+            stop,
+        }
+    }
+}
+
 impl Default for CompactorOptions {
     fn default() -> Self {
         CompactorOptions { dedupe_buffer_bytes: DEDUPE_BUFFER_BYTES, bytes_per_second: None }
@@ -73,6 +84,9 @@ impl Store {
     ///
     /// Returns one report for each pass that changed something. A partition needs several passes if its keys
     /// do not fit into [`StoreOptions::cleaner_dedupe_buffer_bytes`](crate::StoreOptions::cleaner_dedupe_buffer_bytes).
+    ///
+    /// In a topic that has got more partitions, a record also replaces those of its key in the partitions that the key
+    /// had before. The reports do not count these.
     ///
     /// Keys are compared by a 128-bit hash (SipHash, with new random keys for each pass).
     ///
@@ -179,8 +193,10 @@ impl CompactionScheduler {
     /// segment.
     pub(super) fn consider(&self, log: &Arc<Log>, time: CheckedTime) -> Option<Duration> {
         let what = log.compactor().cleanable();
+        let is_replacing_due = self.is_replacing_due(log);
         // A failure also ends when there is nothing left to compact.
         let is_left = match &what {
+            Ok(_) if is_replacing_due => true,
             Ok(Some(what)) => what.is_due(&log.config()),
             Ok(None) => log.config().cleanup.compact,
             Err(_) => false,
@@ -189,13 +205,17 @@ impl CompactionScheduler {
             log.report(Work::Compaction, &what);
         }
         let Ok(what) = what else { return Some(CHECK_PAUSE) };
-        let (what, now) = (what?, self.env.clock.monotonic());
+        let now = self.env.clock.monotonic();
+        if what.is_none() && !is_replacing_due {
+            return None;
+        }
         if let Some((until, _)) = self.failed.lock().get(&log.key()).filter(|(until, _)| *until > now) {
             return Some(*until - now);
         }
-        if what.is_due(&log.config()) {
+        let what = what.unwrap_or_default();
+        if is_replacing_due || what.is_due(&log.config()) {
             // A deadline comes before every ratio.
-            let urgency = what.ratio() + f64::from(what.overdue);
+            let urgency = what.ratio() + f64::from(what.overdue || is_replacing_due);
             self.queue.lock().insert(log.key(), Queued { urgency, log: Arc::downgrade(log) });
             self.env.cleaner.wake_compaction.wake_always();
         }
@@ -204,6 +224,12 @@ impl CompactionScheduler {
             .into_iter()
             .chain(what.is_blocked.then_some(CHECK_PAUSE))
             .min()
+    }
+
+    /// Returns true if older records of a log's keys have to be removed from other partitions. If that is not known,
+    /// the attempt reports why.
+    fn is_replacing_due(&self, log: &Log) -> bool {
+        self.topics.known(log.topic()).is_ok_and(|topic| topic.is_replacing_due(log).unwrap_or(true))
     }
 
     /// Returns when there is something to compact, on the monotonic clock.
@@ -219,10 +245,13 @@ impl CompactionScheduler {
         // This comes first, so that the log is queued again whatever happens.
         self.env.cleaner.request_check(log.key(), CHECK_PAUSE);
         // It may have been queued while it was being compacted.
-        if !log.compactor().cleanable()?.is_some_and(|what| what.is_due(&log.config())) {
+        let compacted = if log.compactor().cleanable()?.is_some_and(|what| what.is_due(&log.config())) {
+            self.compact(&log, false, stop)
+        } else if self.is_replacing_due(&log) {
+            self.remove_replaced(&log, stop).map(|()| None)
+        } else {
             return Ok(());
-        }
-        let compacted = self.compact(&log, false, stop);
+        };
         let now = self.env.clock.monotonic();
         let mut failed = self.failed.lock();
         let before = failed.remove(&log.key());
@@ -266,28 +295,47 @@ impl CompactionScheduler {
         logs.fold(false, |any, log| shrink(log).unwrap_or(false) | any)
     }
 
+    fn remove_replaced(&self, log: &Arc<Log>, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
+        let removed =
+            self.topics.known(log.topic())?.remove_replaced(log, &self.options.for_pass(false, stop));
+        log.report(Work::Compaction, &removed);
+        if matches!(removed, Ok(true)) {
+            // Retention may have waited for this.
+            self.env.cleaner.request_check(log.key(), Duration::ZERO);
+        }
+        removed.map(drop)
+    }
+
+    /// Compacts a log, and removes what its records replace in other partitions.
+    fn compact_in_topic(
+        &self,
+        log: &Arc<Log>,
+        options: &CompactOptions<'_>,
+    ) -> Result<Option<CompactionReport>> {
+        log.check_writable()?;
+        let topic = self.topics.known(log.topic())?;
+        // The log is compacted also if this fails.
+        let mut removed = Ok(true);
+        if topic.is_replacing_due(log)? && (options.wait || is_searched_first(&topic)) {
+            removed = topic.remove_replaced(log, options);
+        }
+        let needed = topic.needed_tombstones(log)?;
+        let report = log.compactor().keeping(&|offset| needed.contains(offset)).compact(options)?;
+        if report.is_some() {
+            topic.note_compaction(log);
+        }
+        removed?;
+        topic.remove_replaced(log, options)?;
+        Ok(report)
+    }
+
     fn compact(
         &self,
         log: &Arc<Log>,
         wait: bool,
         stop: &(dyn Fn() -> bool + Sync),
     ) -> Result<Option<CompactionReport>> {
-        let ((topic, partition), mut read_bytes) = (log.key(), 0_usize);
-        let mut may_read = |bytes| {
-            read_bytes = read_bytes.saturating_add(bytes);
-            !stop() && (wait || read_bytes <= OTHERS_BYTES_MAX)
-        };
-        let elsewhere = log
-            .check_writable()
-            .and_then(|()| self.topics.known(&topic)?.keys_elsewhere(partition, &mut may_read));
-        let compacted = elsewhere.and_then(|elsewhere| {
-            log.compactor().keeping(&|key| elsewhere.can_have(key)).compact(&CompactOptions {
-                wait,
-                map_bytes: self.options.dedupe_buffer_bytes,
-                bytes_per_second: self.options.bytes_per_second,
-                stop,
-            })
-        });
+        let compacted = self.compact_in_topic(log, &self.options.for_pass(wait, stop));
         if !matches!(compacted, Ok(None)) {
             log.report(Work::Compaction, &compacted);
         }
@@ -300,4 +348,9 @@ impl CompactionScheduler {
         }
         compacted
     }
+}
+
+fn is_searched_first(topic: &TopicInner) -> bool {
+    let logs = (0..topic.partitions() as i32).flat_map(|partition| topic.log_as_it_is(partition));
+    logs.map(|log| log.size_bytes()).sum::<u64>() <= SEARCHED_FIRST_BYTES_MAX
 }

@@ -175,7 +175,7 @@ impl Scheduler {
         let positions =
             options.group_positions.clone().unwrap_or_else(|| Arc::new(Positions(Arc::downgrade(groups))));
         Scheduler {
-            cleaner: Cleaner::new(env, topics, offset_files, positions),
+            cleaner: Cleaner::new(env, topics, offset_files, positions, options.compactor),
             checker: Checker::new(options, env, topics),
             deletes_when_due: options.maintenance == Maintenance::Threads
                 && options.retention_check_interval.is_none(),

@@ -12,14 +12,15 @@
 
 use std::fmt;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use super::compaction::CompactionScheduler;
+use super::compaction::{CompactionScheduler, CompactorOptions};
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, HeldSpace, Result, each};
 use crate::failures::Work;
 use crate::group::OFFSETS_TOPIC;
 use crate::limits::BATCH_HEADER_BYTES;
+use crate::log::compact::CompactOptions;
 use crate::log::env::hooks::Need;
 use crate::log::retention::Held;
 use crate::log::{Ages, GroupPositions, Log, LogEnv, LogStartMove, RemovedSegments};
@@ -44,6 +45,9 @@ pub(super) const SLICE: usize = 64;
 
 /// After a failed attempt to free space, how long to wait before the next one.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// How long a thread that needs space spends on the older records of the keys that it deletes.
+const REPLACING_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// How many partitions the error of a full store names.
 const NAMED_MAX: usize = 5;
@@ -99,6 +103,7 @@ pub(in crate::store) struct Cleaner {
     offset_files: Arc<OffsetFiles>,
     /// Knows how far groups have read.
     positions: Arc<dyn GroupPositions>,
+    compactor: CompactorOptions,
     state: Mutex<CleanerState>,
     pub(super) turn: Turn,
 }
@@ -141,12 +146,14 @@ impl Cleaner {
         topics: &Arc<Topics>,
         offset_files: &Arc<OffsetFiles>,
         positions: Arc<dyn GroupPositions>,
+        compactor: CompactorOptions,
     ) -> Cleaner {
         Cleaner {
             env: Arc::clone(env),
             topics: Arc::clone(topics),
             offset_files: Arc::clone(offset_files),
             positions,
+            compactor,
             state: Mutex::ranked(Rank::Cleaner, CleanerState::default()),
             turn: Turn::default(),
         }
@@ -159,6 +166,52 @@ impl Cleaner {
     /// Checks all partitions now. If space is needed, also removes files that are still waiting for
     /// `file.delete.delay.ms`.
     fn clean_all(&self, in_need: bool) -> Result<RetentionRun> {
+        let mut waiting = Vec::new();
+        let first = self.clean_once(in_need, Some(&mut waiting));
+        if waiting.is_empty() {
+            return first;
+        }
+        // The thread that has the turn of a topic may be the one that needs the space.
+        let deadline = Instant::now() + REPLACING_WAIT_MAX;
+        let is_late = || in_need && Instant::now() >= deadline;
+        let replaced = each(waiting.iter().map(|log| self.remove_replaced(log, &is_late)));
+        let second = if in_need {
+            // Freeing space must not depend on free space, so the records go even if older ones have to stay.
+            self.clean_once(true, None)
+        } else {
+            replaced.and(self.clean_once(false, Some(&mut waiting)))
+        };
+        let mut run = first?;
+        run.plus(second?);
+        Ok(run)
+    }
+
+    /// Removes the older records of the keys that are about to be deleted from a log of a topic that has grown.
+    fn remove_replaced(&self, log: &Arc<Log>, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
+        let options = CompactOptions { bytes_per_second: None, ..self.compactor.for_pass(true, stop) };
+        let removed = self.topics.known(log.topic())?.remove_replaced(log, &options).map(drop);
+        if removed.is_err() {
+            log.report(Work::Compaction, &removed);
+        }
+        removed
+    }
+
+    /// Shortens a plan, so that no record is deleted before the older ones of its key in other partitions.
+    pub(super) fn in_order_of_keys(
+        topic: &TopicInner,
+        log: &Arc<Log>,
+        plan: Option<LogStartMove>,
+    ) -> Result<Option<LogStartMove>> {
+        let Some(plan) = plan else { return Ok(None) };
+        match topic.deletable_to(log, plan.to)? {
+            to if to == plan.to => Ok(Some(plan)),
+            to if to > log.log_start() => log.retention().plan_to(to).map(Some),
+            _ => Ok(None),
+        }
+    }
+
+    /// `waiting` gets the logs in which records wait for older ones of their keys. Without it, none waits.
+    fn clean_once(&self, in_need: bool, mut waiting: Option<&mut Vec<Arc<Log>>>) -> Result<RetentionRun> {
         let _frozen = self.env.freeze_clock();
         let _turn = self.turn.take();
         let (freed, unlinked) = self.unlink_due(in_need);
@@ -169,7 +222,7 @@ impl Cleaner {
         }
         let mut done = unlinked;
         for slice in partitions(&self.topics).chunks(SLICE) {
-            let (more, retained) = self.retain(slice);
+            let (more, retained) = self.retain(slice, waiting.as_deref_mut());
             run.plus(more);
             done = done.and(retained);
         }
@@ -184,7 +237,8 @@ impl Cleaner {
     pub(in crate::store) fn clean_one(&self, topic: &str, partition: i32) {
         let _frozen = self.env.freeze_clock();
         let _turn = self.turn.take();
-        let _ = self.topics.known(topic).map(|topic| self.retain(&[(topic, partition)]));
+        let _ =
+            self.topics.known(topic).map(|topic| self.retain(&[(topic, partition)], Some(&mut Vec::new())));
     }
 
     /// Frees space for a thread that waits for it. Returns `true` if any was freed.
@@ -264,14 +318,25 @@ impl Cleaner {
         (bytes, removed)
     }
 
-    fn retain(&self, partitions: &[(Arc<TopicInner>, i32)]) -> (RetentionRun, Result<()>) {
+    fn retain(
+        &self,
+        partitions: &[(Arc<TopicInner>, i32)],
+        mut waiting: Option<&mut Vec<Arc<Log>>>,
+    ) -> (RetentionRun, Result<()>) {
         let trusted = self.env.checked_now();
         let mut plans = Vec::new();
         let mut done = Ok(());
         for (topic, partition) in partitions {
             let Looked::Open(log) = self.look(topic, *partition, trusted) else { continue };
             let input = log.retention().input(trusted, self.held(topic, *partition, &topic.config()));
-            match log.plan_retention(&input) {
+            let mut plan = log.plan_retention(&input);
+            if let (Ok(Some(whole)), Some(waiting)) = (plan.clone(), &mut waiting) {
+                plan = Cleaner::in_order_of_keys(topic, &log, Some(whole));
+                if !matches!(plan, Ok(Some(plan)) if plan == whole) {
+                    waiting.push(Arc::clone(&log));
+                }
+            }
+            match plan {
                 Ok(Some(plan)) => plans.push((log, plan)),
                 Ok(None) => {}
                 // Users of the partition get this error.
@@ -521,6 +586,9 @@ impl Store {
     /// before stay valid. Reading from before the offset returns [`ErrorKind::OffsetOutOfRange`]. The topic's
     /// settings that keep records for groups have no effect here.
     ///
+    /// If the topic has got more partitions, this can also remove older values of the same keys from other partitions:
+    /// see [`guide::keys`](crate::guide::keys).
+    ///
     /// ```
     /// use logstead::{Acks, ErrorKind, Record, Store, TopicConfig};
     ///
@@ -547,9 +615,17 @@ impl Store {
     /// After any other error the records may or may not be deleted. Call this again to make sure.
     pub fn delete_records(&self, topic: &str, partition: i32, before: Offset) -> Result<Offset> {
         self.shared().check_writable()?;
-        let log = self.shared().topics.get(topic)?.log(partition)?;
+        let inner = self.shared().topics.get(topic)?;
+        let log = inner.log(partition)?;
         if let Some(before) = log.retention().check_before(before)? {
             span!("delete_records", topic, partition, before);
+            if inner.deletable_to(&log, before)? < before {
+                match self.shared().scheduler.cleaner.remove_replaced(&log, &|| false) {
+                    // Deleting must work on a full disk.
+                    Err(full) if full.is_full() => {}
+                    removed => removed?,
+                }
+            }
             log.retention().close_before_deleting(before)?;
             let plan = log.retention().plan_to(before)?;
             let apply = || self.shared().scheduler.cleaner.apply(&[(Arc::clone(&log), plan)], true).1;

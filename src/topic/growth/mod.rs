@@ -11,8 +11,9 @@
 //! - The records that producers have placed by the old number are below these ends (`pause`).
 
 pub(crate) mod file;
+mod newer;
 pub(crate) mod pause;
-pub(crate) mod tombstones;
+mod replaced;
 
 use std::path::PathBuf;
 
@@ -32,7 +33,7 @@ pub(super) struct GrowthState {
     /// With the number of partitions for which it was read.
     history: Mutex<Option<(u32, Arc<History>)>>,
     pauses: pause::Pauses,
-    keys: Mutex<SortedMap<i32, Arc<tombstones::KeyFilter>>>,
+    replacing: replaced::Replacing,
 }
 
 #[derive(Debug)]
@@ -41,6 +42,30 @@ pub(crate) struct History {
     pub(crate) periods: Vec<Period>,
     /// The named producers that keep using an earlier number of partitions, by their ids.
     pub(crate) producers: SortedMap<i64, u32>,
+    /// It is certain that the topic has had fewer partitions.
+    has_grown: bool,
+}
+
+/// The place of a record among those of its key.
+#[derive(Clone, Copy, Debug)]
+struct Place {
+    order: Order,
+    /// The key belongs to another partition now.
+    has_moved: bool,
+    /// Another partition can have an older record of the key.
+    has_others: bool,
+}
+
+/// Of two records of a key in different partitions, the one with the greater value is newer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Order {
+    period: usize,
+    /// The rank, in a period in which it decides before the timestamp.
+    group: u32,
+    timestamp_ms: i64,
+    /// The last number of partitions that has certainly put the key into the record's partition, or 0.
+    rank: u32,
+    partition: i32,
 }
 
 /// The time between two growths whose offsets are known.
@@ -86,6 +111,37 @@ impl History {
         self.periods.len() > 1 || self.periods.iter().any(Period::may_have_grown)
     }
 
+    fn partitions(&self) -> u32 {
+        self.periods.last().map_or(1, Period::partitions)
+    }
+
+    /// Whether the numbers of partitions tell the order of a key's records within a period, and not their timestamps.
+    fn is_ordered(&self, period: &Period) -> bool {
+        period.may_have_grown() && self.producers.is_empty()
+    }
+
+    /// Returns where a record is in the order of [`History::ranges_of`], or `None` if it is in none of these ranges.
+    fn place_of(&self, key: &[u8], record: RecordRef<'_>) -> Option<Place> {
+        let hash = murmur2(key);
+        let partition = record.partition();
+        let period = self.periods.iter().position(|period| record.offset() < period.end(partition))?;
+        let mut rank = None;
+        let mut has_others = false;
+        for (count, is_certain) in self.periods[..=period].iter().flat_map(|period| &period.counts) {
+            if partition_of_hash(hash, *count) != partition {
+                has_others = true;
+            } else if *is_certain {
+                rank = Some(*count);
+            } else {
+                rank = rank.or(Some(0));
+            }
+        }
+        let rank = rank?;
+        let group = if self.is_ordered(&self.periods[period]) { rank } else { 0 };
+        let order = Order { period, group, timestamp_ms: record.timestamp_ms(), rank, partition };
+        Some(Place { order, has_moved: partition_of_hash(hash, self.partitions()) != partition, has_others })
+    }
+
     /// Returns the other partitions that had the key of a record before it was written, each with the end that it had
     /// then. There are none if the key has not chosen the record's partition.
     pub(crate) fn earlier_ends(&self, record: RecordRef<'_>) -> impl Iterator<Item = (i32, Offset)> {
@@ -113,7 +169,7 @@ impl History {
             // A sender that names its partitions can keep using earlier ones.
             let mut ranked = Vec::from_iter(ranks.iter().map(|(partition, rank)| (*rank, *partition)));
             sort(&mut ranked);
-            let is_ordered = period.may_have_grown() && self.producers.is_empty();
+            let is_ordered = self.is_ordered(period);
             let range = |&(_, partition): &(u32, i32)| {
                 (partition, before.map_or(0, |before| before.end(partition))..period.end(partition))
             };
@@ -159,6 +215,9 @@ impl TopicInner {
         let first = growths.first().map_or(partitions, |first| first.from);
         let created = self.id.map(|id| id.first_partitions()).filter(|created| (1..=first).contains(created));
         let (config, mut least) = (self.config(), created.unwrap_or(1));
+        let has_grown = !growths.is_empty()
+            || created.is_some_and(|created| created < partitions)
+            || !config.index.earlier_partitions.is_empty();
         let (mut periods, mut period) = (Vec::new(), Period::default());
         for Growth { from, to, ends } in
             growths.into_iter().chain([Growth { from: partitions, to: 0, ends: None }])
@@ -171,7 +230,7 @@ impl TopicInner {
             }
         }
         periods.push(period);
-        let history = Arc::new(History { periods, producers });
+        let history = Arc::new(History { periods, producers, has_grown });
         *self.growth.history.lock() = Some((partitions, Arc::clone(&history)));
         Ok(history)
     }
@@ -182,6 +241,13 @@ impl TopicInner {
         let mut file = self.read_growths(from)?;
         for id in producers {
             file.producers.entry(*id).or_insert(from);
+        }
+        // Otherwise later records would keep the earlier ones of their segment beyond the newer values of their keys.
+        if self.config().cleanup.delete && self.config().retention.ms.is_some() {
+            for number in 0..from as i32 {
+                // A topic can grow on a full disk too. The users of a partition that has failed get its error.
+                let _ = self.log(number).and_then(|log| log.roll_active());
+            }
         }
         // A topic can grow although a partition is damaged. The users of that partition get its error.
         let ends: Result<Vec<Offset>> =

@@ -1,0 +1,52 @@
+//! Tells a reader that has read ahead whether a log still has these records. It asks before it returns one.
+
+use crate::error::{ErrorKind, Result};
+use crate::log::{Log, ReadOptions};
+use crate::sync::Ordering;
+use crate::types::Offset;
+
+/// The state of a log before a read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ReadMark {
+    instance: u64,
+    rewrites: u64,
+}
+
+/// Why a log no longer has a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Removal {
+    /// The log begins after it.
+    Deleted,
+    /// A compaction or an erasure has removed it.
+    Rewritten,
+}
+
+impl ReadMark {
+    pub(crate) fn of(log: &Log) -> ReadMark {
+        ReadMark { instance: log.instance(), rewrites: log.compaction.rewrites.load(Ordering::Acquire) }
+    }
+
+    /// Returns true if it is certain that no record from this offset on was removed since the mark.
+    pub(crate) fn holds_from(self, log: &Log, offset: Offset) -> bool {
+        log.log_start() <= offset && ReadMark::of(log) == self
+    }
+
+    /// Returns whether the record that was read at this offset is gone. The log is only read if segments were replaced
+    /// since the mark. The deletion of its topic is an error.
+    pub(crate) fn removal(self, log: &Log, offset: Offset) -> Result<Option<Removal>> {
+        if let Some(failure) = log.failure()
+            && matches!(failure.kind(), ErrorKind::TopicDeleted { .. })
+        {
+            return Err(failure.clone());
+        }
+        if self.holds_from(log, offset) {
+            return Ok(None);
+        }
+        match log.read(offset, ReadOptions::without_values(1)) {
+            Ok(records) if records.iter().next().is_some_and(|first| first.offset() == offset) => Ok(None),
+            Ok(_) => Ok(Some(Removal::Rewritten)),
+            Err(_) if offset < log.log_start() => Ok(Some(Removal::Deleted)),
+            Err(error) => Err(error),
+        }
+    }
+}

@@ -1,0 +1,292 @@
+//! Lets a record replace the older records of its key in other partitions, after its topic has got more partitions.
+//!
+//! This applies to topics in which a key has a value: those with compaction, and those with an index by key that keep
+//! no records for groups. The older records are removed when the newer one was compacted, or before it is deleted.
+//!
+//! Nothing is removed on a guess. If the growth is not certain, or if senders choose the partitions, the same key can
+//! mean different things in two partitions. Then the older values stay, and so do the tombstones that hide them.
+//!
+//! Invariants:
+//! - A tombstone is compacted away only after the other partitions were searched for its key, and have no older value.
+//! - Retention and `delete_records` pass a record only after that search, unless it fails while space is needed.
+//! - The newer record is committed and durable before an older one is removed.
+//! - One thread at a time does this for a topic. So two records never remove each other.
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use super::History;
+use super::newer::{Interrupted, NewerKeys, Older, Survey};
+use crate::config::IsolationLevel;
+use crate::error::{ErrorKind, Result};
+use crate::log::compact::CompactOptions;
+use crate::log::{Log, sync_below};
+use crate::sorted::{SortedMap, sort};
+use crate::sync::{Arc, Mutex, Turn};
+use crate::topic::TopicInner;
+use crate::types::Offset;
+
+/// If more tombstones of a partition are needed, all later ones stay too.
+const NEEDED_MAX: usize = 1 << 20;
+
+/// How often a thread that waits for its turn looks whether it has to stop.
+const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Default)]
+pub(super) struct Replacing {
+    turn: Turn,
+    partitions: Mutex<SortedMap<i32, PartitionState>>,
+}
+
+#[derive(Default)]
+struct PartitionState {
+    /// The log to which this refers.
+    instance: Option<u64>,
+    /// No record below this offset has to be looked at again.
+    done_to: Offset,
+    /// The other partitions were searched for the keys below this offset.
+    searched_to: Offset,
+    /// Retention waits for the search to get here.
+    wanted_to: Offset,
+    tombstones: NeededTombstones,
+    survey: Survey,
+}
+
+/// The tombstones of a partition that a compaction must keep, because they can hide a value in another partition.
+#[derive(Clone, Default)]
+pub(crate) struct NeededTombstones {
+    /// Ascending.
+    offsets: Arc<Vec<Offset>>,
+    all_from: Offset,
+}
+
+impl NeededTombstones {
+    pub(crate) fn contains(&self, offset: Offset) -> bool {
+        offset >= self.all_from || self.offsets.binary_search(&offset).is_ok()
+    }
+
+    /// Takes the result for the offsets from `all_from` to `end`.
+    fn extend(&mut self, mut needed: Vec<Offset>, end: Offset) {
+        sort(&mut needed);
+        self.all_from = end;
+        if self.offsets.len() + needed.len() > NEEDED_MAX {
+            self.all_from = needed.first().copied().unwrap_or(end);
+        } else {
+            Arc::make_mut(&mut self.offsets).append(&mut needed);
+        }
+    }
+
+    fn first(&self) -> Offset {
+        self.offsets.first().copied().unwrap_or(self.all_from)
+    }
+}
+
+/// The result for one part of a partition.
+struct Searched {
+    end: Offset,
+    /// The tombstones that are still needed, or `None` if a damaged partition can have a value of any key.
+    needed: Option<Vec<Offset>>,
+}
+
+impl TopicInner {
+    /// Returns the history, if a record can replace one in another partition.
+    fn replacing_history(&self) -> Result<Option<Arc<History>>> {
+        let partitions = self.partitions();
+        if partitions == 1 || self.id.is_some_and(|id| id.first_partitions() == partitions) {
+            return Ok(None);
+        }
+        let config = self.config();
+        let has_values =
+            config.cleanup.compact || config.get_index_keys() && config.get_hold_for().is_empty();
+        if !has_values || self.check_user_topic().is_err() || self.env.is_read_only() {
+            return Ok(None);
+        }
+        let history = self.history()?;
+        let matters = if config.cleanup.compact {
+            history.may_have_grown()
+        } else {
+            history.has_grown && !self.has_deleted_all_before_growth(&history)
+        };
+        Ok(matters.then_some(history))
+    }
+
+    fn has_deleted_all_before_growth(&self, history: &History) -> bool {
+        let [.., before, last] = &history.periods[..] else { return false };
+        if last.may_have_grown() || !history.producers.is_empty() {
+            return false;
+        }
+        let has_deleted = |partition| {
+            self.log_as_it_is(partition).is_ok_and(|log| log.log_start() >= before.end(partition))
+        };
+        (0..before.partitions() as i32).all(has_deleted)
+    }
+
+    fn with_state<T>(&self, log: &Log, work: impl FnOnce(&mut PartitionState) -> T) -> T {
+        let stored = log.compaction.replaced_to();
+        let mut partitions = self.growth.replacing.partitions.lock();
+        let state = partitions.entry(log.partition()).or_default();
+        if state.instance != Some(log.instance()) {
+            *state = PartitionState {
+                instance: Some(log.instance()),
+                done_to: stored,
+                searched_to: stored,
+                tombstones: NeededTombstones { all_from: stored, ..NeededTombstones::default() },
+                ..PartitionState::default()
+            };
+        }
+        work(state)
+    }
+
+    pub(crate) fn needed_tombstones(&self, log: &Log) -> Result<NeededTombstones> {
+        if self.replacing_history()?.is_none() {
+            return Ok(NeededTombstones { all_from: Offset::MAX, ..NeededTombstones::default() });
+        }
+        Ok(self.with_state(log, |state| state.tombstones.clone()))
+    }
+
+    /// Has the tombstones that had to stay looked at again, because their values may be gone.
+    pub(crate) fn note_compaction(&self, log: &Log) {
+        if let Some(state) = self.growth.replacing.partitions.lock().get_mut(&log.partition()) {
+            state.searched_to = state.done_to;
+        }
+    }
+
+    /// Returns how far the start of a log may move towards `to`. For the rest, [`TopicInner::remove_replaced`] is due.
+    pub(crate) fn deletable_to(&self, log: &Log, to: Offset) -> Result<Offset> {
+        if !self.replacing_history()?.is_some_and(|history| history.has_grown) {
+            return Ok(to);
+        }
+        let wanted_to = to.min(log.read_end(IsolationLevel::ReadCommitted)?);
+        let start = log.log_start();
+        Ok(self.with_state(log, |state| {
+            state.wanted_to = state.wanted_to.max(wanted_to);
+            let searched_to = state.searched_to.max(start);
+            if searched_to >= wanted_to { to } else { searched_to }
+        }))
+    }
+
+    /// Returns the offset up to which the search is due, if it is.
+    fn replacing_due_to(&self, log: &Log) -> Option<Offset> {
+        let cleaned_to = log.compaction.cleaned_to().unwrap_or(0).min(log.high_watermark());
+        let start = log.log_start();
+        self.with_state(log, |state| {
+            let to = state.wanted_to.max(cleaned_to);
+            (state.searched_to.max(start) < to).then_some(to)
+        })
+    }
+
+    pub(crate) fn is_replacing_due(&self, log: &Log) -> Result<bool> {
+        Ok(log.is_in_use() && self.replacing_history()?.is_some() && self.replacing_due_to(log).is_some())
+    }
+
+    /// Removes from the other partitions what the records of a log replace, as far as these were compacted or are about
+    /// to be deleted. Returns `false` if it was told to stop. The next call then continues.
+    pub(crate) fn remove_replaced(&self, log: &Arc<Log>, options: &CompactOptions<'_>) -> Result<bool> {
+        let Some(history) = self.replacing_history()? else { return Ok(true) };
+        if self.replacing_due_to(log).is_none() {
+            return Ok(true);
+        }
+        let _turn = loop {
+            if let Some(turn) = self.growth.replacing.turn.take_until(Instant::now() + STOP_CHECK_INTERVAL) {
+                break turn;
+            }
+            if (options.stop)() {
+                return Ok(false);
+            }
+        };
+        let Some(to) = self.replacing_due_to(log) else { return Ok(true) };
+        let mut from = self.with_state(log, |state| state.done_to).max(log.log_start());
+        let mut tombstones = NeededTombstones { all_from: from, ..NeededTombstones::default() };
+        while from < to {
+            let searched = match self.remove_replaced_by(log, from..to, &history, options) {
+                Ok(searched) => searched,
+                Err(Interrupted::Stopped) => return Ok(false),
+                Err(Interrupted::Failed(error)) => return Err(error),
+            };
+            if let Some(needed) = searched.needed
+                && tombstones.all_from == from
+            {
+                tombstones.extend(needed, searched.end);
+            }
+            from = searched.end;
+            self.with_state(log, |state| {
+                state.done_to = tombstones.first();
+                state.searched_to = from;
+                state.tombstones = tombstones.clone();
+            });
+            log.compactor().note_replaced_to(tombstones.first());
+        }
+        Ok(true)
+    }
+
+    /// Does this for as many of these offsets as fit into memory.
+    fn remove_replaced_by(
+        &self,
+        log: &Arc<Log>,
+        offsets: Range<Offset>,
+        history: &History,
+        options: &CompactOptions<'_>,
+    ) -> Result<Searched, Interrupted> {
+        loop {
+            let mut keys = NewerKeys::read(log, offsets.clone(), history, options)?;
+            if keys.is_empty() {
+                return Ok(Searched { end: keys.end, needed: Some(Vec::new()) });
+            }
+            let found = self.find_older(&mut keys, history)?;
+            let may_remove = history.has_grown && !found.has_placed_by_sender;
+            let mut has_more = false;
+            for (other, older) in &found.older {
+                if !may_remove || older.offsets.is_empty() {
+                    continue;
+                }
+                sync_below(log, keys.end)?;
+                if !other.compactor().remove(&older.offsets, options)? {
+                    return Err(Interrupted::Stopped);
+                }
+                has_more |= found.has_more;
+            }
+            if !has_more {
+                let is_known = !found.has_damage && !(may_remove && found.has_more);
+                let needed = is_known.then(|| keys.needed_tombstones(may_remove).collect());
+                return Ok(Searched { end: keys.end, needed });
+            }
+        }
+    }
+
+    fn find_older(&self, keys: &mut NewerKeys<'_>, history: &History) -> Result<InTopic, Interrupted> {
+        let mut found = InTopic::default();
+        for partition in 0..history.partitions() as i32 {
+            let log = match self.log_as_it_is(partition) {
+                Ok(log) => log,
+                // The directory of a broker need not have all partitions.
+                Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => continue,
+                // The users of that partition get its error.
+                Err(error) if matches!(error.kind(), ErrorKind::Damaged { .. }) => {
+                    found.has_damage = true;
+                    continue;
+                }
+                Err(error) => return Err(error.into()),
+            };
+            let mut survey = self.with_state(&log, |state| state.survey.clone());
+            let older = keys.older_in(&log, &mut survey)?;
+            found.has_placed_by_sender |= survey.has_placed_by_sender;
+            found.has_damage |= older.has_damage;
+            found.has_more |= older.has_more;
+            self.with_state(&log, |state| state.survey = survey);
+            // A damaged segment cannot be written again.
+            if !older.has_damage {
+                found.older.push((log, older));
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// What a search has found in all partitions.
+#[derive(Default)]
+struct InTopic {
+    older: Vec<(Arc<Log>, Older)>,
+    has_more: bool,
+    has_damage: bool,
+    has_placed_by_sender: bool,
+}
