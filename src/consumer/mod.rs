@@ -27,6 +27,7 @@ use crate::limits::FOLLOW_INTERVAL;
 use crate::log::{Log, LogEnv, Records, stable_ends};
 use crate::sync::{Arc, AtomicBool, Notify, Ordering};
 use crate::time::sleep_for;
+use crate::topic::internal::ReadOrigin;
 use crate::topic::{TopicInner, Topics};
 use crate::types::{Offset, TopicPartition};
 pub use batches::Batches;
@@ -398,6 +399,13 @@ impl Consumer {
     /// Has the records that were fetched and not returned read again.
     pub(crate) fn discard_fetched(&mut self) {
         self.assigned.iter_mut().for_each(Assigned::discard_fetched);
+    }
+
+    /// Returns the partitions that have returned records since the last call, for a caller that keeps these for later.
+    pub(crate) fn take_origins(&mut self) -> Vec<(TopicPartition, ReadOrigin)> {
+        let with_name =
+            |assigned: &mut Assigned| assigned.take_origin().map(|origin| (assigned.name(), origin));
+        self.assigned.iter_mut().filter_map(with_name).collect()
     }
 
     /// Returns `true` once after a [`Waker`] was used, for callers that have records left from an earlier poll.

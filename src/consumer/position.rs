@@ -6,8 +6,10 @@ use super::gaps::{Gap, Gaps};
 use crate::config::{AutoOffsetReset, ConsumerConfig};
 use crate::error::{ErrorKind, Result};
 use crate::group::LostPartition;
+use crate::log::compact::ReadMark;
 use crate::log::{Log, ReadCursor, ReadOptions, Records, read_up_to};
 use crate::sync::{Arc, AtomicI64, Ordering};
+use crate::topic::internal::ReadOrigin;
 use crate::topic::{TopicInner, Topics};
 use crate::types::{Offset, TopicPartition};
 
@@ -32,8 +34,10 @@ pub(super) struct Assigned {
     reported: Option<Offset>,
     /// Records that were fetched and not returned yet. They begin at `position`.
     fetched: Records,
-    /// How often segments of the log had been replaced before that fetch.
-    exchanges: u64,
+    /// The state of the log before that fetch.
+    mark: ReadMark,
+    /// The same for the first records that were returned since [`Assigned::take_origin`].
+    returned_since: Option<ReadMark>,
     /// Where in the segment's file the last fetch ended.
     place: Option<ReadCursor>,
     /// Passes the position on to the group, for partitions in which the group has not committed an offset.
@@ -62,7 +66,8 @@ impl Assigned {
             returned_to: None,
             reported: None,
             fetched: Records::default(),
-            exchanges: 0,
+            mark: ReadMark::default(),
+            returned_since: None,
             place: None,
             shown: None,
             read_from: None,
@@ -229,12 +234,16 @@ impl Assigned {
         (self.fetched, self.place) = (Records::default(), None);
     }
 
-    /// Discards what was fetched if its segment may be deleted. A paused partition would keep that space in use.
+    /// Returns where the records came from that were returned since the last call, if there were any.
+    pub(super) fn take_origin(&mut self) -> Option<ReadOrigin> {
+        let mark = self.returned_since.take()?;
+        Some(ReadOrigin::new(&self.topic, mark))
+    }
+
+    /// Discards what was fetched if some of it may have been removed from the log.
     #[inline]
     pub(super) fn discard_deleted(&mut self) {
-        let is_unchanged = |log: Arc<Log>| {
-            Some(log.log_start()) <= self.position && log.compaction.exchanges() == self.exchanges
-        };
+        let is_unchanged = |log: Arc<Log>| self.position.is_some_and(|at| self.mark.holds_from(&log, at));
         if !self.fetched.is_empty() && !self.log().is_ok_and(is_unchanged) {
             self.discard_fetched();
         }
@@ -254,6 +263,7 @@ impl Assigned {
         config: &ConsumerConfig,
         gaps: &mut Gaps,
     ) -> Result<Records> {
+        self.discard_deleted();
         if self.fetched.may_be_forgotten(&self.topic.env.keyring)? {
             self.discard_fetched();
         }
@@ -266,6 +276,7 @@ impl Assigned {
         }
         if !records.is_empty() {
             self.returned_to = self.position;
+            self.returned_since.get_or_insert(self.mark);
         }
         Ok(records)
     }
@@ -283,7 +294,7 @@ impl Assigned {
             // now.
             return Ok(());
         }
-        self.exchanges = log.compaction.exchanges();
+        self.mark = ReadMark::of(&log);
         let options = ReadOptions {
             max_bytes: bytes_max.min(config.max_partition_fetch_bytes),
             records_at_once: config.max_poll_records,

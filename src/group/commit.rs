@@ -220,7 +220,11 @@ impl Groups {
             cell.without_reset(by, &mut offsets);
             let commit_ms = self.env.clock.now_ms();
             let (accepted, refused) = self.check_offsets(cell, &offsets);
-            if refused.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::OffsetOutOfRange { .. }))
+            if let Err(error) = &refused
+                && matches!(
+                    error.kind(),
+                    ErrorKind::OffsetOutOfRange { .. } | ErrorKind::UnknownPartition { .. }
+                )
             {
                 // The offset may be one of a deleted topic of this name, which the member has lost.
                 self.check_now(cell, by, all)?;

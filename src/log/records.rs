@@ -613,6 +613,12 @@ impl SharedRecord {
         self.part.header.crc
     }
 
+    /// Returns the id of its producer, if it was written in a transaction.
+    pub(super) fn transaction(&self) -> Option<i64> {
+        let header = &self.part.header;
+        if header.is_transactional() { Some(header.producer_id) } else { None }
+    }
+
     /// See [`Part::may_be_forgotten`].
     pub(crate) fn may_be_forgotten(&self, keyring: &SharedKeyring) -> Result<bool> {
         self.part.may_be_forgotten(keyring)

@@ -184,6 +184,13 @@ impl Jobs {
         // From here on the record gets an outcome even if the user's keyring panics.
         let mut job = Job { task: Some(task), slot, turn: None, jobs: self.clone() };
         let task = job.task.as_mut()?;
+        let removed = worker::mark_removed(context, task);
+        if !matches!(removed, Ok(false)) {
+            context.report(Step::Read, &removed);
+            let pause = if removed.is_err() { Duration::from_secs(1) } else { Duration::ZERO };
+            context.put_back(slot, job.task.take()?, pause);
+            return None;
+        }
         let erased = worker::try_erase_forgotten(context, task);
         context.report(Step::Keys, &erased);
         if erased.is_err() {

@@ -7,6 +7,7 @@ use super::buffer::Amount;
 use super::crashes::CrashNotes;
 use super::done_ahead::DoneAhead;
 use super::task::Item;
+use crate::topic::internal::ReadOrigin;
 use crate::{Offset, OffsetAndMetadata, TopicPartition};
 
 #[derive(Debug)]
@@ -29,6 +30,8 @@ pub(super) struct PartitionState {
     pub(super) notes: Option<CrashNotes>,
     pub(super) ahead: DoneAhead,
     pub(super) finished: Finished,
+    /// That of the records that are added next.
+    pub(super) origin: Option<ReadOrigin>,
 }
 
 /// How many records this pool has finished.
@@ -69,6 +72,7 @@ impl PartitionState {
             notes,
             ahead: DoneAhead::default(),
             finished: Finished::default(),
+            origin: None,
         }
     }
 

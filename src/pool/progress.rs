@@ -26,7 +26,7 @@ pub struct PoolProgress {
     /// Records that were given up and sent to the dead-letter topic.
     pub dead_lettered: u64,
     /// Offsets that the pool has skipped, because unread records were deleted. See [`Gap`](crate::Gap).
-    /// It includes `damaged`.
+    /// It includes `damaged`, and records that the pool had read ahead when they were deleted.
     pub missed: u64,
     /// Offsets that the pool has skipped because of [`PoolConfig::skip_damaged`](super::PoolConfig::skip_damaged).
     /// After damage at the end of a log, this can include offsets that never had a record.

@@ -223,8 +223,12 @@ impl Reader {
             0 => Vec::new(),
             last => self.consumer.partitions_with_more(|topic| config.rank_of(topic) < last),
         };
+        let origins = self.consumer.take_origins();
         // All records and the partitions that are behind become known together, so that no urgent record is overtaken.
         let is_changed = self.context.advance(|schedule| {
+            for (name, origin) in origins {
+                schedule.set_origin(&name, origin);
+            }
             for (topic, partition, records) in records.by_partition() {
                 if !schedule.add(&TopicPartition { topic: topic.into(), partition }, records.shared(), now) {
                     // If the pool continued, these records would be lost.

@@ -10,6 +10,7 @@ use super::rate::RateLimit;
 use super::schedule::Schedule;
 use super::task::Task;
 use crate::Result;
+use crate::topic::internal::Removal;
 
 pub(super) struct Scheduler {
     config: PoolConfig,
@@ -71,6 +72,14 @@ impl Scheduler {
     /// Ends an attempt. Returns the error with which the pool must stop.
     pub(super) fn end(&mut self, task: Task, outcome: Outcome, now: Duration) -> Result<()> {
         match outcome {
+            Outcome::Handled(0) if task.items.iter().any(|item| item.removal.is_some()) => {
+                self.rate.correct(&task, 0);
+                let deleted = task.items.iter().filter(|item| item.removal == Some(Removal::Deleted));
+                self.counts.missed += deleted.count() as u64;
+                self.breaker.succeeded();
+                self.schedule.finish_removed(task);
+                Ok(())
+            }
             Outcome::Handled(count) => {
                 self.rate.correct(&task, count);
                 self.counts.handled += count as u64;

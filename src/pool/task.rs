@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::topic::internal::{ReadOrigin, Removal};
 use crate::{Offset, SharedRecord};
 
 /// Identifies a queue by the assignment of a partition and the hash of a key.
@@ -20,6 +21,10 @@ pub(super) const NO_PART: u64 = 0;
 #[derive(Debug)]
 pub(super) struct Item {
     pub(super) record: SharedRecord,
+    /// Tells whether the log still has the record.
+    pub(super) origin: Option<ReadOrigin>,
+    /// Set if it has not. Then the record counts as done, and no handler gets it.
+    pub(super) removal: Option<Removal>,
     pub(super) offset: Offset,
     pub(super) queue: QueueId,
     /// The size of the key and the value.

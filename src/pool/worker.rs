@@ -9,12 +9,13 @@ use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-use super::context::{PoolContext, Step};
+use super::context::{PoolContext, Step, is_topic_gone};
 use super::exactly_once::{self, FailureKind};
 use super::handler::{Failed, Handler, commit_notes};
 use super::outcome::{Failure, NextAction, Outcome, tries_again};
 use super::task::Task;
 use crate::sync::TurnGuard;
+use crate::topic::internal::Removal;
 use crate::workers::{FailureReport, HandlerError, OnError, Stoppable};
 use crate::{Error, ErrorKind, Group, Result};
 
@@ -68,6 +69,14 @@ fn stop(context: &PoolContext, task: &Task, payload: Box<dyn Any + Send>) -> Out
 }
 
 fn handle(context: &PoolContext, thread: usize, task: &mut Task, handler: &Handler) -> Outcome {
+    match mark_removed(context, task) {
+        Ok(false) => {}
+        Ok(true) => return Outcome::Handled(0),
+        Err(error) => {
+            context.pause_after(Step::Read, &error);
+            return Outcome::Handled(0);
+        }
+    }
     if !erase_forgotten(context, task) {
         return Outcome::Handled(0);
     }
@@ -104,6 +113,27 @@ pub(super) fn check_crashes(context: &PoolContext, thread: usize, task: &Task) -
         commit_notes(context, |schedule| schedule.note_end(thread, task));
     }
     Some(HandlerError::crashed(crashes))
+}
+
+/// Marks the records that were removed from their logs since they were read, and returns whether there are any. An
+/// error can pass by itself.
+pub(super) fn mark_removed(context: &PoolContext, task: &mut Task) -> Result<bool> {
+    let mut has_removed = false;
+    for item in &mut task.items {
+        let Some(origin) = &item.origin else { continue };
+        item.removal = match origin.removal(item.record.partition(), item.offset) {
+            Ok(removal) => removal,
+            Err(error) if is_topic_gone(error.kind()) => Some(Removal::Deleted),
+            Err(error) if error.is_transient() => return Err(error),
+            // The record was whole when it was read, and a damaged or closed log has not deleted it.
+            Err(error) => {
+                context.report::<()>(Step::Read, &Err(error));
+                None
+            }
+        };
+        has_removed |= item.removal.is_some();
+    }
+    Ok(has_removed)
 }
 
 /// Takes the values and headers from the records whose keys were deleted since they were read.

@@ -4,6 +4,7 @@ use std::ops::{Range, RangeBounds};
 
 use super::growth::KeyRange;
 use super::{Partition, Topic};
+use crate::config::IsolationLevel;
 use crate::error::Result;
 use crate::log::key_index::KeyRecords;
 use crate::log::{SearchTerm, SharedRecord};
@@ -102,10 +103,36 @@ impl Partition {
 }
 
 impl Topic {
+    /// Returns a handle whose searches treat open transactions as this level says. By default they return the records
+    /// of open transactions. With [`IsolationLevel::ReadCommitted`] they return only committed records, also those
+    /// behind an open transaction. No search of a topic returns a record of an aborted transaction.
+    ///
+    /// The partitions that the handle returns have this level too: see [`Partition::isolation_level`].
+    ///
+    /// ```
+    /// # use logstead::{IsolationLevel, Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// let accounts = store.create_topic("accounts", TopicConfig::keep_all().index_keys(true))?;
+    /// let committed = accounts.clone().isolation_level(IsolationLevel::ReadCommitted);
+    /// let producer = store.producer()?;
+    /// let transaction = producer.begin()?;
+    /// transaction.send(Record::to(&accounts).key("ada").value("100"))?.wait()?;
+    /// assert!(committed.last_of("ada")?.is_none());
+    /// transaction.commit()?;
+    /// assert!(committed.last_of("ada")?.is_some());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    #[must_use]
+    pub fn isolation_level(mut self, level: IsolationLevel) -> Self {
+        self.isolation_level = level;
+        self
+    }
+
     /// Returns the last record with this key, from the partition of the key: see [`Partition::last_of`].
     ///
     /// If the topic has got more partitions, this also looks where the key belonged before. For records that a producer
-    /// put into another partition, use [`Partition::last_of`].
+    /// put into another partition, use [`Partition::last_of`]. Records of aborted transactions are left out, and
+    /// [`Topic::isolation_level`] decides about those of open ones.
     ///
     /// # Errors
     /// Returns the errors of [`Partition::last_of`].
@@ -113,7 +140,8 @@ impl Topic {
         for group in self.ranges_of(key.as_ref())?.iter().rev() {
             let last = match group[..] {
                 [(partition, Range { start: 0, end: Offset::MAX })] => {
-                    self.partition(partition)?.last_of(key)?
+                    let wanted = SearchTerm::Key(key.as_ref().to_vec());
+                    self.inner.log(partition)?.key_index().last_not_aborted(wanted, self.isolation_level)?
                 }
                 _ => self.search(key.as_ref(), group, &(0..Offset::MAX))?.next_back().transpose()?,
             };
@@ -166,10 +194,15 @@ impl Topic {
         offsets: impl RangeBounds<Offset>,
     ) -> Result<KeyRecords> {
         let offsets = offset_range(&offsets);
-        let of = |partition| self.partition(partition)?.of_header(name, value, offsets.clone());
+        let wanted = SearchTerm::Header(name.to_owned(), value.as_ref().to_vec());
+        let of = |partition| self.find_in(partition, wanted.clone(), offsets.clone());
         self.inner.follow_growth()?;
         let partitions = 1..i32::try_from(self.partitions()).unwrap_or(i32::MAX);
         partitions.into_iter().try_fold(of(0)?, |found, partition| Ok(found.and(of(partition)?)))
+    }
+
+    fn find_in(&self, partition: i32, wanted: SearchTerm, offsets: Range<Offset>) -> Result<KeyRecords> {
+        self.inner.log(partition)?.key_index().find_not_aborted(wanted, offsets, self.isolation_level)
     }
 
     fn ranges_of(&self, key: &[u8]) -> Result<Vec<Vec<KeyRange>>> {
@@ -181,7 +214,11 @@ impl Topic {
     fn search(&self, key: &[u8], group: &[KeyRange], offsets: &Range<Offset>) -> Result<KeyRecords> {
         let search = |(partition, range): &KeyRange| {
             let start = range.start.max(offsets.start);
-            self.partition(*partition)?.of_key(key, start..range.end.min(offsets.end).max(start))
+            self.find_in(
+                *partition,
+                SearchTerm::Key(key.to_vec()),
+                start..range.end.min(offsets.end).max(start),
+            )
         };
         group.iter().map(search).collect::<Result<_>>().map(KeyRecords::merged)
     }

@@ -5,9 +5,10 @@
 #[cfg(feature = "events")]
 use std::ops::Range;
 
-use super::{Partition, Topic};
+use super::{Partition, Topic, TopicInner};
 use crate::config::{IsolationLevel, TopicConfig};
 use crate::error::Result;
+use crate::log::compact::ReadMark;
 use crate::log::{Log, ReadOptions};
 use crate::sync::Arc;
 use crate::time::Clock;
@@ -22,6 +23,7 @@ use crate::{
 #[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
 use crate::{error::ErrorKind, storage::Storage, sync::Weak};
 
+pub(crate) use crate::log::compact::Removal;
 pub(crate) use crate::log::{Cursor, Found};
 #[cfg(feature = "events")]
 pub(crate) use crate::log::{SearchTerm, record_sum};
@@ -129,6 +131,11 @@ impl Partition {
     #[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
     pub(crate) fn sync_below(&self, position: Offset) -> Result<()> {
         crate::log::sync_below(&self.log()?, position)
+    }
+
+    /// To be called before records are read that are kept for later.
+    pub(crate) fn origin(&self) -> Result<ReadOrigin> {
+        Ok(ReadOrigin::new(&self.topic().inner, ReadMark::of(&*self.log()?)))
     }
 
     /// Returns the log as it is open now. Opens it if necessary.
@@ -245,6 +252,24 @@ pub(crate) struct Generation {
     pub(crate) instance: u64,
     /// How often a compaction or an erasure has replaced segments. It is stored, so other processes see it too.
     pub(crate) exchanges: u64,
+}
+
+/// The topic from which records were read ahead, and the state of their partition before that.
+#[derive(Clone, Debug)]
+pub(crate) struct ReadOrigin {
+    topic: Arc<TopicInner>,
+    mark: ReadMark,
+}
+
+impl ReadOrigin {
+    pub(crate) fn new(topic: &Arc<TopicInner>, mark: ReadMark) -> ReadOrigin {
+        ReadOrigin { topic: Arc::clone(topic), mark }
+    }
+
+    /// See [`ReadMark::removal`].
+    pub(crate) fn removal(&self, partition: i32, offset: Offset) -> Result<Option<Removal>> {
+        self.mark.removal(&*self.topic.log(partition)?, offset)
+    }
 }
 
 /// The log of a partition from one opening to the next. Unlike those of a [`Partition`], its answers belong together

@@ -24,7 +24,7 @@ use std::any::Any;
 use std::fmt;
 use std::path::Path;
 
-use crate::config::TopicConfig;
+use crate::config::{IsolationLevel, TopicConfig};
 use crate::error::{Error, ErrorKind, Result};
 use crate::failures::Work;
 use crate::log::{Log, LogEnv, OpenHints, PartitionReport, RecoveryEvent, UnopenedStats, open_snapshot};
@@ -612,13 +612,14 @@ impl TopicInner {
 #[derive(Clone)]
 pub struct Topic {
     pub(crate) inner: Arc<TopicInner>,
+    isolation_level: IsolationLevel,
     /// Keeps the store open.
     _store: Arc<dyn Any + Send + Sync>,
 }
 
 impl Topic {
     pub(crate) fn new(inner: Arc<TopicInner>, store: Arc<dyn Any + Send + Sync>) -> Self {
-        Topic { inner, _store: store }
+        Topic { inner, isolation_level: IsolationLevel::default(), _store: store }
     }
 
     /// Returns the name of the topic.

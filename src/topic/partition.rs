@@ -68,13 +68,15 @@ pub struct Partition {
 
 impl Partition {
     pub(super) fn new(topic: Topic, partition: i32) -> Self {
-        Partition { topic, partition, isolation_level: IsolationLevel::default(), without_values: false }
+        let isolation_level = topic.isolation_level;
+        Partition { topic, partition, isolation_level, without_values: false }
     }
 
     /// Returns a handle that reads at this isolation level. It applies to [`read`](Self::read),
     /// [`read_stored`](Self::read_stored), [`scan`](Self::scan), [`last`](Self::last), [`get`](Self::get),
     /// [`offset_for_time`](Self::offset_for_time), [`last_of`](Self::last_of), [`of_key`](Self::of_key) and
-    /// [`of_header`](Self::of_header). By default, all records of transactions are returned.
+    /// [`of_header`](Self::of_header). By default it is that of the [`Topic`], and all records of transactions are
+    /// returned.
     ///
     /// ```
     /// # use logstead::{Acks, IsolationLevel, Record, Store, TopicConfig};

@@ -10,14 +10,60 @@ use super::{IndexSpec, IndexState, KeyIndex, SearchTerm};
 use crate::config::IsolationLevel;
 use crate::error::{ErrorKind, Result};
 use crate::key_index::Run;
+use crate::log::compact::ReadMark;
 use crate::log::records::Picked;
-use crate::log::{Log, ReadOptions, Records, SharedRecord};
+use crate::log::{Log, Records, SharedRecord};
 use crate::sync::Arc;
 use crate::types::Offset;
 
 /// How often a search continues after a damaged part of the index was built again. If the disk returns errors
 /// for every file, the search ends with an error.
 const REPAIRS_MAX: usize = 10;
+
+/// Which records of transactions a search returns.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Visible {
+    /// Those that a read at this level returns.
+    AsRead(IsolationLevel),
+    /// Those of committed and of open transactions.
+    NotAborted,
+    /// Those of committed transactions, also behind an open one.
+    Committed,
+}
+
+impl Visible {
+    /// For a search that returns no aborted record at either level.
+    fn without_aborted(level: IsolationLevel) -> Visible {
+        match level {
+            IsolationLevel::ReadUncommitted => Visible::NotAborted,
+            IsolationLevel::ReadCommitted => Visible::Committed,
+        }
+    }
+
+    /// Returns the level at which the records are read.
+    fn level(self) -> IsolationLevel {
+        match self {
+            Visible::AsRead(level) => level,
+            Visible::NotAborted | Visible::Committed => IsolationLevel::ReadUncommitted,
+        }
+    }
+
+    /// Returns whether a record that was read at that level counts.
+    fn includes(self, log: &Log, record: &SharedRecord) -> Result<bool> {
+        let Some(id) = record.transaction() else { return Ok(true) };
+        if matches!(self, Visible::AsRead(_)) {
+            return Ok(true);
+        }
+        let offset = record.offset();
+        // This comes first, because a transaction that is not open any more has its outcome.
+        let (end, undecided) = log.undecided()?;
+        if offset >= end || undecided.iter().any(|(first, producer)| *producer == id && *first <= offset) {
+            return Ok(self == Visible::NotAborted);
+        }
+        let offsets = offset..offset + 1;
+        Ok(!log.producers.ends_in(offsets.clone())?.is_aborted(id, offsets)?)
+    }
+}
 
 /// The reason why [`Locations`] cannot return the next place yet.
 enum Obstacle {
@@ -131,17 +177,27 @@ impl Locations {
 
 impl KeyIndex<'_> {
     /// Returns the last committed record with this value.
-    pub(crate) fn last_of(
-        &self,
-        wanted: SearchTerm,
-        isolation_level: IsolationLevel,
-    ) -> Result<Option<SharedRecord>> {
+    pub(crate) fn last_of(&self, wanted: SearchTerm, level: IsolationLevel) -> Result<Option<SharedRecord>> {
         self.check_indexed(&wanted)?;
-        if isolation_level == IsolationLevel::ReadCommitted
+        if level == IsolationLevel::ReadCommitted
             && let Some(record) = self.last_behind_open(&wanted)?
         {
             return Ok(Some(record));
         }
+        self.last_visible(wanted, Visible::AsRead(level))
+    }
+
+    /// Like [`KeyIndex::last_of`], but the level decides only about open transactions.
+    pub(crate) fn last_not_aborted(
+        &self,
+        wanted: SearchTerm,
+        level: IsolationLevel,
+    ) -> Result<Option<SharedRecord>> {
+        self.check_indexed(&wanted)?;
+        self.last_visible(wanted, Visible::without_aborted(level))
+    }
+
+    fn last_visible(&self, wanted: SearchTerm, visible: Visible) -> Result<Option<SharedRecord>> {
         let latest = {
             let state = self.up_to_date()?;
             state.spec.as_ref().and_then(|spec| {
@@ -152,13 +208,16 @@ impl KeyIndex<'_> {
         // Usually the latest entry leads to the record, and the others need not be collected.
         if let Some(latest) = latest
             && let Some(records) =
-                read_at_location(self.log, (latest.offset, latest.position), isolation_level)?
+                read_at_location(self.log, (latest.offset, latest.position), visible.level())?
             && let Some(record) = records.iter().next().filter(|record| record.offset() == latest.offset)
             && wanted.is_in(&record)
         {
-            return Ok(Some(record.share()));
+            let record = record.share();
+            if visible.includes(self.log, &record)? {
+                return Ok(Some(record));
+            }
         }
-        self.find(wanted, 0..Offset::MAX, isolation_level)?.next_back().transpose()
+        self.find_visible(wanted, 0..Offset::MAX, visible)?.next_back().transpose()
     }
 
     /// Returns the last committed record with this value after the start of an open transaction. Reads end there, but a
@@ -168,25 +227,7 @@ impl KeyIndex<'_> {
         if stable >= self.log.high_watermark() {
             return Ok(None);
         }
-        let (end, undecided) = self.log.undecided()?;
-        for record in self.find(wanted.clone(), stable..end, IsolationLevel::ReadUncommitted)?.rev() {
-            let record = record?;
-            let offset = record.record().offset();
-            let records = self.log.read(offset, ReadOptions::without_values(1))?;
-            // A compaction may have removed it meanwhile.
-            let Some(batch) = records.batches().next().filter(|batch| batch.base_offset() <= offset) else {
-                continue;
-            };
-            let id = batch.producer_id();
-            let is_undecided = undecided.iter().any(|(first, producer)| *producer == id && *first <= offset);
-            if !batch.is_transactional()
-                || !is_undecided
-                    && !self.log.producers.ends_in(offset..offset + 1)?.is_aborted(id, offset..offset + 1)?
-            {
-                return Ok(Some(record));
-            }
-        }
-        Ok(None)
+        self.find_visible(wanted.clone(), stable..Offset::MAX, Visible::Committed)?.next_back().transpose()
     }
 
     /// Returns the committed records with this value.
@@ -194,7 +235,26 @@ impl KeyIndex<'_> {
         &self,
         wanted: SearchTerm,
         offsets: Range<Offset>,
-        isolation_level: IsolationLevel,
+        level: IsolationLevel,
+    ) -> Result<KeyRecords> {
+        self.find_visible(wanted, offsets, Visible::AsRead(level))
+    }
+
+    /// Like [`KeyIndex::find`], but the level decides only about open transactions.
+    pub(crate) fn find_not_aborted(
+        &self,
+        wanted: SearchTerm,
+        offsets: Range<Offset>,
+        level: IsolationLevel,
+    ) -> Result<KeyRecords> {
+        self.find_visible(wanted, offsets, Visible::without_aborted(level))
+    }
+
+    fn find_visible(
+        &self,
+        wanted: SearchTerm,
+        offsets: Range<Offset>,
+        visible: Visible,
     ) -> Result<KeyRecords> {
         self.check_indexed(&wanted)?;
         let offsets = offsets.start.max(self.log.log_start())..offsets.end;
@@ -202,7 +262,8 @@ impl KeyIndex<'_> {
         let search = |offsets: Range<Offset>, is_indexed: bool| Search {
             log: Arc::clone(self.log),
             wanted: wanted.clone(),
-            isolation_level,
+            visible,
+            mark: ReadMark::of(self.log),
             locations: state.locations(&wanted, if is_indexed { offsets.clone() } else { 0..0 }),
             unread: if is_indexed { 0..0 } else { offsets },
             found: VecDeque::new(),
@@ -289,7 +350,9 @@ struct LastBatch {
 struct Search {
     log: Arc<Log>,
     wanted: SearchTerm,
-    isolation_level: IsolationLevel,
+    visible: Visible,
+    /// The state of the log before `found` and `batch` were read.
+    mark: ReadMark,
     locations: Locations,
     /// Offsets that the index lacks, until they are read.
     unread: Range<Offset>,
@@ -300,10 +363,27 @@ struct Search {
 }
 
 impl Search {
+    /// Returns the next record that counts and that the log still has.
     fn take(&mut self, from_back: bool) -> Result<Option<SharedRecord>> {
+        self.log.refresh()?;
+        let mark = ReadMark::of(&self.log);
+        if mark != self.mark && self.found.is_empty() {
+            self.batch = None;
+            self.mark = mark;
+        }
+        while let Some(record) = self.take_next(from_back)? {
+            let is_there = self.mark.removal(&self.log, record.offset())?.is_none();
+            if is_there && self.visible.includes(&self.log, &record)? {
+                return Ok(Some(record));
+            }
+        }
+        Ok(None)
+    }
+
+    fn take_next(&mut self, from_back: bool) -> Result<Option<SharedRecord>> {
         if !self.unread.is_empty() {
             let unread = std::mem::take(&mut self.unread);
-            self.found = search_unread(&self.log, &self.wanted, unread, self.isolation_level);
+            self.found = search_unread(&self.log, &self.wanted, unread, self.visible.level());
         }
         loop {
             let place = match self.locations.take(from_back) {
@@ -361,7 +441,7 @@ impl Search {
             // The records are damaged too, so the rest of the range is searched without the index.
             self.locations = state.locations(&self.wanted, 0..0);
             drop(state);
-            self.found = search_unread(&self.log, &self.wanted, offsets, self.isolation_level);
+            self.found = search_unread(&self.log, &self.wanted, offsets, self.visible.level());
         } else {
             self.locations = state.locations(&self.wanted, offsets);
         }
@@ -370,7 +450,7 @@ impl Search {
 
     /// Returns the record at a place, if it is one that is searched for.
     fn read(&mut self, place: RecordLocation) -> Result<Option<SharedRecord>> {
-        let (offset, level) = (place.0, self.isolation_level);
+        let (offset, level) = (place.0, self.visible.level());
         if let Some(batch) = self.batch.as_mut().filter(|batch| batch.offsets.contains(&offset)) {
             let found = match &batch.found {
                 Some(found) => found,
@@ -427,8 +507,39 @@ pub struct KeyRecords {
 #[allow(clippy::large_enum_variant, reason = "nearly all are of one partition")]
 enum Source {
     One(Search),
-    /// Each with the records that were taken from its front and its back, and not returned yet.
-    Merged(Vec<(KeyRecords, [Option<SharedRecord>; 2])>),
+    Merged(Vec<MergedSearch>),
+}
+
+#[derive(Debug)]
+struct MergedSearch {
+    records: KeyRecords,
+    log: Arc<Log>,
+    /// The state of the log before the search.
+    mark: ReadMark,
+    /// The records that were taken from its front and its back, and not returned yet.
+    front: Option<SharedRecord>,
+    back: Option<SharedRecord>,
+}
+
+impl MergedSearch {
+    /// Returns the place of the next record at one end, which is empty if there is none.
+    fn head(&mut self, from_back: bool) -> Result<&mut Option<SharedRecord>> {
+        let MergedSearch { records, log, mark, front, back } = self;
+        for taken in [&mut *front, &mut *back] {
+            let Some(record) = taken else { continue };
+            log.refresh()?;
+            if mark.removal(log, record.offset())?.is_some() {
+                *taken = None;
+            } else if let Some(erased) = record.forgotten(&log.env.keyring)? {
+                *record = erased;
+            }
+        }
+        let (near, far) = if from_back { (back, front) } else { (front, back) };
+        if near.is_none() {
+            *near = records.take(from_back).transpose()?.or_else(|| far.take());
+        }
+        Ok(near)
+    }
 }
 
 impl Source {
@@ -438,11 +549,8 @@ impl Source {
             Source::Merged(sources) => sources,
         };
         let mut heads = Vec::with_capacity(sources.len());
-        for (source, [front, back]) in sources {
-            let (near, far) = if from_back { (back, front) } else { (front, back) };
-            if near.is_none() {
-                *near = source.take(from_back).transpose()?.or_else(|| far.take());
-            }
+        for source in sources {
+            let near = source.head(from_back)?;
             heads.extend(near.as_ref().map(|record| record.record().timestamp_ms()).map(|time| (time, near)));
         }
         // Of equal ones, `min_by_key` returns the first and `max_by_key` the last.
@@ -457,13 +565,19 @@ impl KeyRecords {
         KeyRecords { searches: VecDeque::new() }
     }
 
-    /// Merges the records of several partitions by their timestamps, and equal ones in this order.
+    /// Merges the searches of several partitions, one for each, by their timestamps, and equal ones in this order.
     pub(crate) fn merged(all: Vec<KeyRecords>) -> KeyRecords {
         match <[KeyRecords; 1]>::try_from(all) {
             Ok([only]) => only,
             Err(all) => {
-                let all = all.into_iter().map(|records| (records, [None, None])).collect();
-                KeyRecords { searches: VecDeque::from([Source::Merged(all)]) }
+                let mut merged = Vec::new();
+                for records in all {
+                    let Some(Source::One(first)) = records.searches.front() else { continue };
+                    let log = Arc::clone(&first.log);
+                    let mark = first.mark;
+                    merged.push(MergedSearch { records, log, mark, front: None, back: None });
+                }
+                KeyRecords { searches: VecDeque::from([Source::Merged(merged)]) }
             }
         }
     }

@@ -5,7 +5,8 @@ mod letter;
 mod send_back;
 
 use crate::sync::Turn;
-use crate::{ErrorKind, IsolationLevel, Partition, Result, Store, Topic};
+use crate::topic::internal::ReadOrigin;
+use crate::{ErrorKind, IsolationLevel, Offset, Partition, Result, Scan, SharedRecord, Store, Topic};
 use journal::Journal;
 pub use letter::{DeadLetter, Origin};
 use send_back::Sender;
@@ -113,23 +114,58 @@ impl DeadLetterTopic {
         let is_absent = |error: &crate::Error| matches!(error.kind(), ErrorKind::UnknownPartition { .. });
         let (mut scans, mut errors) = (Vec::new(), Vec::new());
         for partition in partitions {
-            let scan = partition.and_then(|partition| {
-                let partition = partition.isolation_level(IsolationLevel::ReadCommitted);
-                Ok((partition.last_stable_offset()?, partition.scan(partition.try_log_start_offset()?)))
-            });
+            let scan = partition
+                .and_then(|partition| Letters::of(partition.isolation_level(IsolationLevel::ReadCommitted)));
             match scan {
                 Ok(scan) => scans.push(scan),
                 Err(error) => errors.extend((!is_absent(&error)).then_some(Err(error))),
             }
         }
-        let reads = scans.into_iter().flat_map(|(end, scan)| scan.map(move |records| (end, records)));
-        errors.into_iter().chain(reads.flat_map(|(end, records)| match records {
-            Ok(records) => {
-                let records = records.iter().shared().take_while(|record| record.record().offset() < end);
-                Vec::from_iter(records.map(|record| Ok(DeadLetter::new(record))))
+        errors.into_iter().chain(scans.into_iter().flatten())
+    }
+}
+
+/// The letters of one partition.
+struct Letters {
+    partition: Partition,
+    scan: Scan,
+    end: Offset,
+    /// The records of the last step of the scan that were not returned yet.
+    ready: std::vec::IntoIter<SharedRecord>,
+    origin: ReadOrigin,
+}
+
+impl Letters {
+    fn of(partition: Partition) -> Result<Letters> {
+        let end = partition.last_stable_offset()?;
+        let scan = partition.scan(partition.try_log_start_offset()?);
+        let origin = partition.origin()?;
+        Ok(Letters { partition, scan, end, ready: Vec::new().into_iter(), origin })
+    }
+
+    fn take(&mut self) -> Result<Option<DeadLetter>> {
+        loop {
+            for record in self.ready.by_ref() {
+                let offset = record.offset();
+                if offset < self.end && self.origin.removal(record.partition(), offset)?.is_none() {
+                    return Ok(Some(DeadLetter::new(record)));
+                }
             }
-            Err(error) => vec![Err(error)],
-        }))
+            // If this fails, the scan returns the error, and the earlier origin holds too.
+            if let Ok(origin) = self.partition.origin() {
+                self.origin = origin;
+            }
+            let Some(records) = self.scan.next() else { return Ok(None) };
+            self.ready = Vec::from_iter(records?.into_shared()).into_iter();
+        }
+    }
+}
+
+impl Iterator for Letters {
+    type Item = Result<DeadLetter>;
+
+    fn next(&mut self) -> Option<Result<DeadLetter>> {
+        self.take().transpose()
     }
 }
 

@@ -28,6 +28,7 @@ use super::config::{OrderBy, PoolConfig};
 use super::crashes::CrashNotes;
 use super::partition::{PartitionSnapshot, PartitionState};
 use super::task::{Item, NO_PART, QueueId, Task};
+use crate::topic::internal::ReadOrigin;
 use crate::{GroupMetadata, Offset, SharedRecord, TopicPartition};
 use moved::MovedKeys;
 pub(super) use offsets::Commit;
@@ -158,6 +159,13 @@ impl Schedule {
 
     // ───────── reading
 
+    /// To be called before records of the partition are added.
+    pub(super) fn set_origin(&mut self, name: &TopicPartition, origin: ReadOrigin) {
+        if let Some(progress) = self.progress(name) {
+            progress.origin = Some(origin);
+        }
+    }
+
     /// Adds records of one partition, in order. Returns `false`, and adds none, if the partition is not
     /// assigned.
     pub(super) fn add(
@@ -202,6 +210,8 @@ impl Schedule {
                 is_split: false,
                 is_aside: false,
                 record: shared,
+                origin: progress.origin.clone(),
+                removal: None,
             };
             progress.add(&item);
             if history.as_ref().is_some_and(|history| self.moved.withholds(history, &item)) {
@@ -257,18 +267,38 @@ impl Schedule {
             self.try_next(task.items.drain(count..), last);
         }
         for items in task.items.chunk_by(|a, b| a.queue == b.queue) {
-            let id = items[0].queue;
-            self.aside_bytes -= items.iter().map(Item::aside_bytes).sum::<usize>();
-            self.next_of(id);
-            let Some(progress) = self.partitions.get_mut(&id.assignment) else { continue };
-            progress.in_flight -= items.len();
-            items.iter().for_each(|item| progress.finish(item));
-            self.needs_reader |= !std::mem::replace(&mut self.has_moved, true);
-            if progress.open == 0 {
-                self.want_more();
-            }
+            self.next_of(items[0].queue);
+            self.mark_done(items);
         }
         self.end(task);
+    }
+
+    /// Marks the records as done that their logs no longer have. The others were not begun.
+    pub(super) fn finish_removed(&mut self, mut task: Task) {
+        for items in task.items.chunk_by(|a, b| a.queue == b.queue) {
+            if items.iter().all(|item| item.removal.is_some()) {
+                self.next_of(items[0].queue);
+            }
+            for item in items.iter().filter(|item| item.removal.is_some()) {
+                self.mark_done(std::slice::from_ref(item));
+            }
+        }
+        task.items.retain(|item| item.removal.is_none());
+        self.finish(task, 0);
+    }
+
+    /// Notes that these records of one queue are done.
+    fn mark_done(&mut self, items: &[Item]) {
+        self.aside_bytes -= items.iter().map(Item::aside_bytes).sum::<usize>();
+        let Some(progress) = self.partitions.get_mut(&items[0].queue.assignment) else { return };
+        progress.in_flight -= items.len();
+        for item in items {
+            progress.finish(item);
+        }
+        self.needs_reader |= !std::mem::replace(&mut self.has_moved, true);
+        if progress.open == 0 {
+            self.want_more();
+        }
     }
 
     /// Lets the records wait together for another attempt at `due`.
