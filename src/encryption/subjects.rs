@@ -100,6 +100,8 @@ struct SubjectKeysInner {
 /// The keys that were read from the topic.
 #[derive(Default)]
 struct KeyCache {
+    /// The key that was last taken from its subject.
+    last_removed: Option<KeyId>,
     /// One past the last record that was read.
     next: Offset,
     /// When the topic was last read to its end.
@@ -137,7 +139,13 @@ impl KeyCache {
                 if let Ok(id) = name.try_into() {
                     let subject =
                         record.value().and_then(|value| value.strip_prefix(FORGOTTEN)?.try_into().ok());
-                    self.ids.insert(KeyId::from_bytes(id), KeyStatus::Deleted(subject));
+                    let id = KeyId::from_bytes(id);
+                    let was_known =
+                        matches!(self.ids.insert(id, KeyStatus::Deleted(subject)), Some(KeyStatus::Kept(_)));
+                    if was_known && self.last_removed != Some(id) {
+                        // A compaction has removed the tombstone before this record, while nothing was read.
+                        self.subjects.retain(|_, (key, _)| key.id() != id);
+                    }
                     self.forgotten.extend(subject);
                     self.deletions += 1;
                 }
@@ -150,7 +158,8 @@ impl KeyCache {
     }
 
     fn forget(&mut self, subject: &[u8]) {
-        if let Some((_, offset)) = self.subjects.remove(subject) {
+        if let Some((key, offset)) = self.subjects.remove(subject) {
+            self.last_removed = Some(key.id());
             self.left.push(offset);
         }
     }

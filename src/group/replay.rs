@@ -10,6 +10,7 @@
 //!   offset 0.
 //! - Damage that is older than the retention time of offsets no longer makes a group without committed
 //!   offsets fail.
+//! - If a compaction passes records that were not read yet, the replay begins again. They may have been tombstones.
 //! - An intact record whose key names no group is not damage. It is ignored.
 
 use std::collections::HashMap;
@@ -121,7 +122,7 @@ impl Replay {
     pub(super) fn catch_up(&mut self, log: &Log) -> Result<()> {
         loop {
             let from = self.cursor.next;
-            match self.cursor.advance(log, ReadOptions::for_replay())? {
+            match self.cursor.replay(log, ReadOptions::for_replay())? {
                 Some(Found::Records(records)) => {
                     self.lacks(log, from..records.batches().next().map_or(from, |first| first.base_offset()));
                     self.take(&records);

@@ -12,6 +12,8 @@ pub(crate) struct Cursor {
     pub(crate) next: Offset,
     /// The log that was read last.
     instance: Option<u64>,
+    /// How often its segments had been replaced at the last call of [`Cursor::replay`].
+    exchanges: u64,
 }
 
 /// What [`Cursor::advance`] has found.
@@ -28,7 +30,20 @@ pub(crate) enum Found {
 
 impl Cursor {
     pub(crate) fn at(next: Offset) -> Cursor {
-        Cursor { next, instance: None }
+        Cursor { next, instance: None, exchanges: 0 }
+    }
+
+    /// Like [`Cursor::advance`], for a reader that keeps the last value of each key and began at offset 0. A compaction
+    /// that has passed the cursor may have removed the tombstones of values that the reader has. Then this returns
+    /// [`Found::Reopened`], and the reader must begin again with a new cursor.
+    pub(crate) fn replay(&mut self, log: &Log, options: ReadOptions) -> Result<Option<Found>> {
+        let from = self.next;
+        let found = self.advance(log, options)?;
+        // Asked after the read, which may have got the new segments.
+        let cleaned = log.compaction.cleaned();
+        let was_compacted = std::mem::replace(&mut self.exchanges, cleaned.exchanges) != cleaned.exchanges;
+        let is_overtaken = was_compacted && 0 < from && from < cleaned.sparse_below;
+        Ok(if is_overtaken { Some(Found::Reopened) } else { found })
     }
 
     /// Moves past what comes next, and returns it. Returns `None` at the end. After an error the cursor has not moved.
