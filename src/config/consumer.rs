@@ -167,7 +167,8 @@ impl ConsumerConfig {
     /// range.
     ///
     /// By default a partition without a position starts at the end ([`AutoOffsetReset::Latest`]), as in Kafka. But if
-    /// the group has offsets in other partitions of the topic, it starts at the first record. And if the record at a
+    /// the group has offsets in other partitions of the topic, or the topic keeps records for the group
+    /// ([`TopicConfig::hold_for`](crate::TopicConfig::hold_for)), it starts at the first record. And if the record at a
     /// known position was deleted, reading continues at the oldest record, and
     /// [`Consumer::take_gaps`](crate::Consumer::take_gaps) tells what was missed. A value that is set here decides in
     /// all these cases.

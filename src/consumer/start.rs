@@ -2,8 +2,8 @@
 //!
 //! The group's start is its committed offset, or else where an earlier consumer began, or else the first position of
 //! this one: that of a seek, or what `auto.offset.reset` says. If that is not set, a group begins at the end only in a
-//! topic that it has neither read nor waited for, and that is not its queue. With `earliest`, the start is always the
-//! first record.
+//! topic that it has neither read nor waited for, and that keeps no records for it. With `earliest`, the start is
+//! always the first record.
 //!
 //! Invariants:
 //! - All new partitions get their start together, including paused ones. It does not depend on when their turn comes.
@@ -45,7 +45,6 @@ impl Consumer {
             open().zip(&known).map(|(assigned, known)| needs_end(known).then(|| assigned.log().ok())?);
         let ends = self.ends_at_one_moment(&logs.collect::<Vec<_>>());
         let is_held_for_group = |log: &Log| member.is_some_and(|member| log.is_held_for(&member.cell.id));
-        let wants_held = |log: &Log| reset == Earliest || wants_added && log.queue_bytes().is_some();
         let (mut outcome, mut to_store) = (Ok(()), Vec::new());
         let open = self.assigned.iter_mut().filter(|assigned| !assigned.is_started);
         for ((assigned, known), end) in open.zip(known).zip(ends) {
@@ -68,7 +67,7 @@ impl Consumer {
                 (Ok(Open | Added), Ok(log)) if assigned.was_added => (New, log),
                 (Ok(Added), Ok(log)) if wants_added => (New, log),
                 // The topic has kept its records for this group, so the group is told which of them it has lost.
-                (Ok(Open), Ok(log)) if wants_held(&log) && is_held_for_group(&log) => (New, log),
+                (Ok(Open), Ok(log)) if wants_added && is_held_for_group(&log) => (New, log),
                 (Ok(known), Ok(log)) => (known, log),
             };
             let start = match (assigned.began_at.map_or(known, Noted), reset) {

@@ -275,12 +275,8 @@ impl Groups {
             let (start, end) = log.as_ref().map_or((-1, -1), |log| (log.log_start(), log.high_watermark()));
             let committed = stored.as_ref().filter(|stored| !stored.is_start()).map(|stored| stored.offset);
             let owner = owners.get(&(Arc::clone(&at.topic), at.partition));
-            let is_its_queue = self.topics.known(&at.topic).is_ok_and(|topic| {
-                let config = topic.config();
-                config.get_queue_max_bytes().is_some()
-                    && config.get_hold_for().iter().any(|id| **id == *cell.id)
-            });
-            let is_read_whole = is_its_queue
+            let is_held = inner.config().get_hold_for().iter().any(|id| **id == *cell.id);
+            let is_read_whole = is_held
                 || read.contains(&at.topic)
                 || owner.is_some()
                 || from_beginning

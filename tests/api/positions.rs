@@ -715,3 +715,26 @@ fn the_lag_is_zero_exactly_if_a_member_would_get_no_record() {
     producer.send(Record::to("t").partition(1).value("v")).unwrap().wait().unwrap();
     assert_eq!((group.lag().unwrap().total, read_all(group.clone()), group.lag().unwrap().total), (1, 1, 0));
 }
+
+#[test]
+fn a_group_for_which_a_topic_keeps_records_begins_at_the_first_one_unless_it_is_told_otherwise() {
+    let held = TopicConfig::default().hold_for(["upload"]).hold_max_bytes(1 << 20);
+    for config in [TopicConfig::buffer_for("upload", 1 << 20), held] {
+        let at_end = ConsumerConfig::default().auto_offset_reset(logstead::AutoOffsetReset::Latest);
+        let cases = [
+            ("upload", ConsumerConfig::default(), 3),
+            ("upload", at_end, 0),
+            ("other", ConsumerConfig::default(), 0),
+        ];
+        for (group, settings, expected) in cases {
+            let store = Store::in_memory().unwrap();
+            store.create_topic("t", config.clone()).unwrap();
+            store.producer().unwrap().send_all([Record::to("t").value("v"); 3]).unwrap();
+            let waiting = if group == "upload" { 3 } else { 0 };
+            assert_eq!(store.group(group).lag_of(["t"]).unwrap().total, waiting, "{group}");
+            let mut consumer = store.group(group).consumer_with(settings).unwrap();
+            consumer.subscribe(["t"]).unwrap();
+            assert_eq!(consumer.poll(Duration::ZERO).unwrap().len(), expected, "{group}");
+        }
+    }
+}

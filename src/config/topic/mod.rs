@@ -163,7 +163,8 @@ impl TopicConfig {
     }
 
     /// Returns settings with which a topic is a buffer: it keeps records until `group` has committed them, however old
-    /// they are, in at most `max_bytes` for each partition.
+    /// they are, in at most `max_bytes` for each partition. The group begins at the first record, unless
+    /// `auto.offset.reset` is set.
     ///
     /// Unread records are safe up to four fifths of `max_bytes`. Beyond that the oldest are dropped, and the rest of
     /// the space is for the segments that are being written and deleted. A writer that is faster than the deletion

@@ -102,8 +102,8 @@ impl TopicConfig {
     /// other limits. This needs a limit of its own: [`TopicConfig::hold_max_bytes`],
     /// [`TopicConfig::hold_max_ms`] or both, or that of [`TopicConfig::queue_for`]. Default: none.
     ///
-    /// A group that has never committed an offset has read nothing. The offsets of these groups in the topic do not
-    /// expire.
+    /// A group that has never committed an offset has read nothing, and begins at the first record unless
+    /// `auto.offset.reset` is set. The offsets of these groups in the topic do not expire.
     /// [`Store::delete_records`](crate::Store::delete_records) ignores this setting.
     #[doc(alias = "logstead.hold.groups")]
     #[must_use]
