@@ -11,9 +11,9 @@ use super::snapshot_gate::SnapshotGate;
 use super::{Events, RecordedEvent};
 use crate::sorted::SortedSet;
 use crate::store::Attachment;
-use crate::sync::{AtomicU64, Ordering, callback};
+use crate::sync::{Arc, AtomicU64, Ordering, callback};
 use crate::topic::internal::Generation;
-use crate::{Acks, ErrorKind, Offset, Record, RecordRef, Result, Store};
+use crate::{Acks, ErrorKind, Offset, Partition, Record, RecordRef, Result, Store};
 
 /// Counts the erasures in one event store, for all its handles.
 #[derive(Debug, Default)]
@@ -39,19 +39,55 @@ pub(super) struct Epoch {
     pub(super) snapshots: Option<Generation>,
 }
 
+/// Tells a reader whether events that it has read ahead may have been erased since.
+#[derive(Debug)]
+pub(super) struct ErasureWatch {
+    partition: Partition,
+    erasures: Arc<Erasures>,
+    calls: u64,
+    /// `None` unless the store is read-only.
+    generation: Option<Generation>,
+}
+
+impl ErasureWatch {
+    /// To be created before the events are read.
+    pub(super) fn new(events: &Events) -> Result<ErasureWatch> {
+        let partition = events.inner.partition.clone();
+        let erasures = Arc::clone(&events.inner.erasures);
+        let mut watch = ErasureWatch { partition, erasures, calls: 0, generation: None };
+        watch.has_erased().map(|_| watch)
+    }
+
+    /// Returns whether there was an erasure since the last call, or an error if the event store was deleted.
+    pub(super) fn has_erased(&mut self) -> Result<bool> {
+        let topic = self.partition.topic();
+        topic.check_not_deleted()?;
+        let calls = self.erasures.calls.load(Ordering::SeqCst);
+        let generation = if topic.is_read_only() { Some(self.partition.generation()?) } else { None };
+        let has_erased = calls != self.calls || generation != self.generation;
+        self.calls = calls;
+        self.generation = generation;
+        Ok(has_erased)
+    }
+
+    /// Makes the next call of [`ErasureWatch::has_erased`] return `true`.
+    pub(super) fn rewind(&mut self) {
+        self.calls = self.calls.wrapping_sub(1);
+    }
+
+    pub(super) fn still_has(&self, position: Offset) -> Result<bool> {
+        Ok(self.partition.get(position)?.is_some())
+    }
+}
+
 impl Events {
     /// Returns a number that changes when events are erased. A decision from before that must not be stored.
     pub(super) fn removals(&self) -> u64 {
         self.inner.erasures.removals.load(Ordering::SeqCst)
     }
 
-    /// Returns a number that changes with each erasure in this process.
-    pub(super) fn erasures(&self) -> u64 {
-        self.inner.erasures.calls.load(Ordering::SeqCst)
-    }
-
     pub(super) fn epoch(&self) -> Result<Epoch> {
-        let erasures = self.erasures();
+        let erasures = self.inner.erasures.calls.load(Ordering::SeqCst);
         let generation = self.inner.partition.generation()?;
         Ok(Epoch { generation, erasures, deleted_keys: 0, snapshots: None })
     }

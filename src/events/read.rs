@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 use std::ops::{Bound, Range, RangeBounds};
 
+use super::erase::ErasureWatch;
 use super::event::{KIND, TAG};
 use super::kinds::Selector;
 use super::query::Item;
@@ -26,7 +27,7 @@ const NEAR_END: u64 = 16;
 
 impl Events {
     /// Returns an iterator over the committed events that a query means, at these positions. `rev()` returns the
-    /// last ones first. Events that are appended after this call are left out.
+    /// last ones first. Events that are appended after this call are left out, and so are those that are erased meanwhile.
     ///
     /// Streams and tags are found by an index. A query without them reads all events at these positions.
     ///
@@ -54,6 +55,7 @@ impl Events {
 
     pub(super) fn read_with(&self, mut selector: Selector, positions: Range<Offset>) -> Result<EventIter> {
         let partition = &self.inner.partition;
+        let watch = ErasureWatch::new(self)?;
         let Range { start, end } = positions;
         let start = start.max(partition.try_log_start_offset()?);
         let positions = start..end.min(partition.try_high_watermark()?).max(start);
@@ -66,7 +68,7 @@ impl Events {
         if let Some(all) = lists.iter().position(|list| matches!(list.source, Source::FullScan(_))) {
             lists = vec![lists.swap_remove(all)];
         }
-        Ok(EventIter { selector, lists, keyring: self.inner.store.keyring().clone(), failed: false })
+        Ok(EventIter { selector, lists, watch, keyring: self.inner.store.keyring().clone(), failed: false })
     }
 
     fn lists(&self, item: &Item, positions: &Range<Offset>, lists: &mut Vec<List>) -> Result<()> {
@@ -211,6 +213,7 @@ impl Events {
 pub struct EventIter {
     selector: Selector,
     lists: Vec<List>,
+    watch: ErasureWatch,
     keyring: SharedKeyring,
     failed: bool,
 }
@@ -261,6 +264,26 @@ impl List {
         Ok(self.slot(end).as_ref().map(RecordedEvent::position))
     }
 
+    /// Drops the events that were read ahead and are erased now. The index checks its records itself.
+    fn drop_erased(&mut self, watch: &ErasureWatch) -> Result<()> {
+        for slot in [&mut self.front, &mut self.back] {
+            if let Some(event) = slot
+                && !watch.still_has(event.position())?
+            {
+                *slot = None;
+            }
+        }
+        let Source::FullScan(scan) = &mut self.source else { return Ok(()) };
+        for records in [&mut scan.front, &mut scan.back] {
+            for record in std::mem::take(records) {
+                if watch.still_has(record.record().offset())? {
+                    records.push_back(record);
+                }
+            }
+        }
+        Ok(())
+    }
+
     fn slot(&mut self, end: End) -> &mut Option<RecordedEvent> {
         if end == End::Front { &mut self.front } else { &mut self.back }
     }
@@ -270,6 +293,11 @@ impl EventIter {
     /// Returns the first event of all lists, or the last one. An event that is in several lists is returned
     /// once.
     fn take(&mut self, end: End) -> Result<Option<RecordedEvent>> {
+        if self.watch.has_erased()? {
+            for list in &mut self.lists {
+                list.drop_erased(&self.watch)?;
+            }
+        }
         loop {
             let mut next: Option<Offset> = None;
             for list in &mut self.lists {

@@ -16,6 +16,7 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use super::append::first_after;
+use super::erase::ErasureWatch;
 use super::kinds::Selector;
 use super::read::shared;
 use super::{Bookmark, Events, Query, RecordedEvent};
@@ -67,8 +68,7 @@ pub struct Subscription {
     producer: Option<Producer>,
     /// A commit of a transaction has failed, so only the group knows where to continue.
     must_seek: bool,
-    /// [`Events::erasures`] before the events were read that are not returned yet.
-    erasures: u64,
+    watch: ErasureWatch,
 }
 
 impl Events {
@@ -110,7 +110,7 @@ impl Events {
     pub fn subscribe(&self, name: &str, query: Query) -> Result<Subscription> {
         let mut consumer = self.inner.store.group(name).from_beginning().driven().consumer()?;
         consumer.subscribe([self.name()])?;
-        Ok(Subscription::new(self, query, consumer, Some(name.to_owned())))
+        Subscription::new(self, query, consumer, Some(name.to_owned()))
     }
 
     /// Follows the events after a position, for a program that stores the position itself. If it stores it together
@@ -147,7 +147,7 @@ impl Events {
         let mut consumer = self.inner.store.consumer_with(config)?;
         consumer.assign([(self.name(), 0)])?;
         consumer.seek(self.name(), 0, first_after(after))?;
-        Ok(Subscription::new(self, query, consumer, None))
+        Subscription::new(self, query, consumer, None)
     }
 
     /// Follows the events after a bookmark like [`Events::follow`], if the event store still has the event of the
@@ -185,8 +185,8 @@ impl Events {
 }
 
 impl Subscription {
-    fn new(events: &Events, query: Query, consumer: Consumer, name: Option<String>) -> Subscription {
-        Subscription {
+    fn new(events: &Events, query: Query, consumer: Consumer, name: Option<String>) -> Result<Subscription> {
+        Ok(Subscription {
             events: events.clone(),
             selector: Selector::new(events, query),
             consumer,
@@ -198,9 +198,9 @@ impl Subscription {
             committed_at: events.now(),
             producer: None,
             must_seek: false,
-            erasures: events.erasures(),
+            watch: ErasureWatch::new(events)?,
             progress: ProgressGuard(Progress::default(), Process::current()),
-        }
+        })
     }
 
     /// Returns the next event, and marks the previous one as handled. Waits up to `timeout` for it. Returns `None` if
@@ -354,18 +354,19 @@ impl Subscription {
 
     /// Discards the events that were read ahead, if some of them may have been erased or forgotten since.
     fn discard_outdated(&mut self) -> Result<()> {
-        let (erasures, keyring) = (self.events.erasures(), self.events.inner.store.keyring());
-        let has_erased = erasures != self.erasures;
+        let keyring = self.events.inner.store.keyring();
+        let has_erased = self.watch.has_erased()?;
         match self.ready.front() {
             Some(next) if has_erased || next.record.may_be_forgotten(keyring)? => {
-                self.consumer.seek(self.events.name(), 0, next.position())?;
-                self.read_to = Some(next.position());
+                let position = next.position();
+                // After an error the next call must find the erasure again.
+                self.consumer.seek(self.events.name(), 0, position).inspect_err(|_| self.watch.rewind())?;
+                self.read_to = Some(position);
                 self.ready.clear();
             }
             None if has_erased => self.consumer.discard_fetched(),
             _ => {}
         }
-        self.erasures = erasures;
         Ok(())
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use logstead::codec::Json;
 use logstead::encryption::{Key, SubjectKeys};
-use logstead::events::{Aggregates, Event, Events, Query};
+use logstead::events::{Aggregates, Event, Events, Expected, Query};
 use logstead::{Acks, Clock, Error, ManualClock, Record, SimDisk, Store, TopicConfig, header};
 
 use super::erasing::{Addresses, Moved, has_traces, moved};
@@ -198,5 +198,35 @@ fn a_command_decides_again_if_its_stream_is_forgotten_meanwhile_although_the_ver
     assert_eq!(outcome.unwrap().0, ["new", "last"]);
     for rooms in [cached, rooms(&events)] {
         assert_eq!(rooms.load(ROOM).unwrap().0, ["new", "last"]);
+    }
+}
+
+#[test]
+fn readers_that_have_read_ahead_return_no_erased_event_and_none_of_a_deleted_store() {
+    for (is_read_only, deletes) in [(false, false), (false, true), (true, false), (true, true)] {
+        let disk = SimDisk::new(1);
+        let (store, events) = open_manual(&disk);
+        for stream in ["first", ROOM, "second", ROOM, "third", "fourth"] {
+            events.append(stream, Expected::Any, [Event::new("happened", "")]).unwrap();
+        }
+        let clock = ManualClock::new(NOW_MS);
+        let reader = manual(&clock).disk(&disk).open_read_only("/data").unwrap();
+        let read = Events::open(if is_read_only { &reader } else { &store }, "hotel").unwrap();
+        let mut all = read.read(&Query::all(), ..).unwrap();
+        let mut followed = read.follow(Query::all(), None).unwrap();
+        let mut next = || {
+            let both = [all.next().transpose(), followed.next_within(Duration::ZERO)];
+            both.map(|event| event.ok().map(|event| event.unwrap().position()))
+        };
+        assert_eq!(next(), [Some(0); 2]);
+        if deletes {
+            store.delete_topic("hotel").unwrap();
+            clock.advance(Duration::from_secs(1));
+            assert_eq!(next(), [None; 2]);
+        } else {
+            events.erase([ROOM]).unwrap();
+            clock.advance(Duration::from_secs(1));
+            assert_eq!([next(), next()], [[Some(2); 2], [Some(4); 2]]);
+        }
     }
 }
