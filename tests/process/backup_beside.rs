@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use logstead::{
     Acks, Cleanup, Durability, ErrorKind, Partition, Record, SimDisk, Store, StoreOptions, TopicConfig,
@@ -98,6 +98,11 @@ fn copy_in_use(seed: u64, hard_links: bool, rounds: u64) {
         });
         // Stops the other threads if a check fails, too.
         let stopping = Stop(&stop);
+        let began = Instant::now();
+        while ends.iter().any(|end| end.load(Ordering::SeqCst) == 0) {
+            assert!(began.elapsed() < Duration::from_secs(60), "a writer has not begun");
+            std::thread::yield_now();
+        }
         let reader = options().open_read_only(DATA).unwrap();
         for _ in 0..rounds {
             let least: Vec<i64> = ends.iter().map(|end| end.load(Ordering::SeqCst)).collect();

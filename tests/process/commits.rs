@@ -1,7 +1,7 @@
 //! A commit over many partitions needs one write for each, and readers in other processes still see it at once.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use logstead::admin::Maintenance;
 use logstead::{Record, Store, TopicConfig};
@@ -50,9 +50,17 @@ fn committed_ends_get_a_write_of_their_own_only_beside_a_reader_that_waits() {
 
     let mut consumer = reader.consumer().unwrap();
     consumer.assign([("t", 7)]).unwrap();
-    consumer.seek("t", 7, 3).unwrap();
-    assert!(consumer.poll(Duration::from_millis(200)).unwrap().is_empty());
-    assert_eq!(commit(&store), 2 * PARTITIONS + 3);
+    // On a busy machine the time of a poll can be over before the reader has begun to wait.
+    let began = Instant::now();
+    for end in 3.. {
+        consumer.seek("t", 7, end).unwrap();
+        assert!(consumer.poll(Duration::from_millis(200)).unwrap().is_empty());
+        let writes = commit(&store);
+        if writes == 2 * PARTITIONS + 3 {
+            break;
+        }
+        assert!(began.elapsed() < Duration::from_secs(60), "a commit makes {writes} writes");
+    }
     drop(consumer);
     reader.close().unwrap();
     assert_eq!(commit(&store), PARTITIONS + 3);

@@ -105,7 +105,12 @@ fn write_and_kill(
 /// Cuts off a part of the uncommitted records, as a power cut may do.
 fn lose_uncommitted(dir: &Path, partition: usize, random: &mut Random) {
     let dir = dir.join(format!("t-{partition}"));
-    let slot = fs::read(dir.join("logstead-committed")).unwrap();
+    // The writer can be killed before its first record in this partition.
+    let slot = match fs::read(dir.join("logstead-committed")) {
+        Ok(slot) if slot.is_empty() => return,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return,
+        slot => slot.unwrap(),
+    };
     let (base, position) = (&slot[..8], u64::from(u32::from_be_bytes(slot[8..12].try_into().unwrap())));
     let base = i64::from_be_bytes(base.try_into().unwrap());
     let file = dir.join(format!("{base:020}.log"));

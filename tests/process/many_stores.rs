@@ -46,8 +46,8 @@ fn three_hundred_stores_share_a_few_threads_which_end_with_the_last_store() {
     }
     let stores: Vec<Store> = (0..300).map(|_| open()).collect();
     println!("{} threads", threads_of_stores());
-    // A machine that is busy with other programs makes tasks wait, which starts workers.
-    assert!((2..100).contains(&threads_of_stores()));
+    // A machine that is busy with other programs makes tasks wait, which starts workers. They end when they are idle.
+    wait_until("the stores have too many threads", || (2..100).contains(&threads_of_stores()));
 
     // A store whose hook blocks does not stop the maintenance of the others.
     let ((entered, has_entered), (release, released)) = (mpsc::channel(), mpsc::channel::<()>());

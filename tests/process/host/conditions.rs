@@ -2,6 +2,7 @@
 #![allow(unsafe_code, reason = "the standard library lacks these calls")]
 
 use std::fs::{read_dir, read_link, read_to_string};
+use std::time::{Duration, Instant};
 
 use nix::libc::{self, c_long};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -132,6 +133,15 @@ pub(super) fn field<'t>(text: &'t str, name: &str) -> &'t str {
 }
 
 fn only_handlers_take_signals() {
+    // A thread has no name when it has just been started, and no mask of its own while it starts another one.
+    let began = Instant::now();
+    while check_signal_masks() < 10 {
+        assert!(began.elapsed() < Duration::from_secs(60), "too few threads were found");
+    }
+}
+
+/// Returns the number of threads that were checked.
+fn check_signal_masks() -> usize {
     let blocks = |status: &str, signal: i32| {
         u64::from_str_radix(field(status, "SigBlk:"), 16).unwrap() >> (signal - 1) & 1 == 1
     };
@@ -147,5 +157,5 @@ fn only_handlers_take_signals() {
             checked += 1;
         }
     }
-    assert!(checked >= 10, "{checked} threads");
+    checked
 }

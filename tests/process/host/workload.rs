@@ -67,6 +67,7 @@ pub(super) fn run(backlog: Backlog, started: fn(), done: fn()) -> Result<()> {
     let (inbox, reader) = (Inbox::open("data")?.timeout(HANG), Store::open_read_only("data")?);
     let mut reminders = reader.consumer()?;
     reminders.assign_all(["reminders"])?;
+    reminders.seek_to_beginning()?;
     assert!(reminders.poll(Duration::from_millis(1))?.is_empty());
     started();
 
