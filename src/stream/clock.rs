@@ -25,6 +25,21 @@ pub(super) struct Clock {
     pub(super) due: Option<i64>,
 }
 
+/// When the windows of a step close, or how long a join keeps its records.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Closing {
+    /// How long after a record the last window can end that has it, or a record that it is combined with.
+    pub(super) length: i64,
+    pub(super) grace: i64,
+}
+
+impl Closing {
+    /// Returns how far the stream time has to be past the timestamp of a record until all its windows are closed.
+    pub(super) fn reach(self) -> i64 {
+        self.length.saturating_add(self.grace).saturating_add(1)
+    }
+}
+
 impl Default for Clock {
     fn default() -> Self {
         Clock { now: UNKNOWN, closes: i64::MIN, closed: UNKNOWN, oldest: None, due: None }

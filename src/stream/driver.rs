@@ -179,6 +179,7 @@ impl TestDriver {
             self.results.truncate(results);
         }
         let settled = self.task.settle(done.is_ok());
+        self.task.all_delivered();
         let detached = self.task.faults.drain(..).next();
         let fault = settled.and(done).err().map(|fault| *fault).or(detached);
         fault.map_or(Ok(()), |fault| Err(self.error(fault)))

@@ -6,7 +6,12 @@
 //!
 //! An inner join gets no answer for a right row that is still missing. So it cannot ignore an outdated answer that
 //! deletes the result, unless the left row has changed its foreign key. Such a change is always answered.
+//!
+//! A request and its answers have a hash of the left value. That value can have other bytes when it is read and encoded
+//! again, for example after its type has changed. So the hash of an answer is compared with that of the last request
+//! while messages are on their way ([`Asked`]). At other times the subscription is that of the current row.
 
+use std::collections::HashMap;
 use std::hash::Hasher;
 use std::sync::{Arc, OnceLock};
 
@@ -19,7 +24,7 @@ use super::pair::Pair;
 use super::serde::{Data, Stored, bytes_of, copied, store_some};
 use super::state::{Layout, Rows, StateLookup};
 use super::table::{Table, TableNode};
-use super::task::Task;
+use super::task::{Remembered, Task};
 use crate::HandlerError;
 
 /// The request of a left row to the key that it named before or names now.
@@ -41,6 +46,23 @@ impl Instruction {
 
     fn from_mark(mark: i64) -> Option<Instruction> {
         Instruction::ALL.into_iter().find(|ask| *ask as i64 == mark)
+    }
+}
+
+/// The hash in the last request of each left row that has changed lately, by the bytes of its key.
+#[derive(Default)]
+struct Asked(HashMap<Vec<u8>, Option<u64>>);
+
+/// With more rows than this, a task asks its owner to let it forget them.
+const ASKED_MAX: usize = 10_000;
+
+impl Remembered for Asked {
+    fn settle(&mut self, _: bool) {
+        self.all_delivered();
+    }
+
+    fn all_delivered(&mut self) {
+        self.0.clear();
     }
 }
 
@@ -104,10 +126,15 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         // A left row changes: it leaves the old key and asks for the new one.
         let foreign_key = Arc::new(move |value: &Option<V>| select(value.as_ref()?).into_inner());
         let foreign = Arc::clone(&foreign_key);
+        let asked = Arc::new(app.memory::<Asked>());
+        let noted = Arc::clone(&asked);
         self.node.out.add(Box::new(move |task, key, change, time| {
             let (new, old) = (foreign(change.new), foreign(change.old));
             let same = bytes(&new)? == bytes(&old)?;
             let hash = change.new.as_ref().map(hash).transpose()?;
+            let Asked(hashes) = task.memory(&noted);
+            hashes.insert(bytes_of(key)?, hash);
+            task.is_full |= hashes.len() > ASKED_MAX;
             let mut ask =
                 |foreign: &Option<K2::Inner>, ask| send_ask(task, asks, foreign, key, ask, hash, time);
             let is_known = change.old.is_some();
@@ -151,10 +178,20 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let node = TableNode::new();
         let results = Arc::clone(&node);
         let source = app.read_raw(answers, move |task, key, answer, time| {
+            let last_hash = task.memory(&asked).0.get(key.unwrap_or_default()).copied().flatten();
             let key: K = stored(K::load(key.unwrap_or_default()))?;
             let answer = stored(Pair::<T, u64>::load(answer.unwrap_or_default()))?;
             let current = left_row(task, &key)?.map(|(value, _)| value);
-            let current_hash = current.as_ref().map(hash).transpose()?;
+            let is_about_current = || -> Result<bool, Refusal> {
+                Ok(answer.mark != NO_KEY && answer.mark == key_mark(foreign_key(&current).as_ref())?)
+            };
+            let current_hash = match &current {
+                None => None,
+                Some(_) if last_hash.is_some() => last_hash,
+                Some(_) if is_about_current()? => answer.second,
+                // An earlier version has left this answer in a topic.
+                Some(value) => Some(hash(value)?),
+            };
             let found = answer.first.is_some() || is_left;
             if current_hash != answer.second {
                 if found {
@@ -187,7 +224,7 @@ fn bytes<K: Stored>(key: &Option<K>) -> Result<Option<Vec<u8>>, Refusal> {
 /// The mark of an answer that does not name a foreign key.
 const NO_KEY: i64 = 0;
 
-/// Identifies the foreign key in an answer without a row.
+/// Identifies the foreign key in an answer.
 fn key_mark<K2: Stored>(foreign: Option<&K2>) -> Result<i64, Refusal> {
     foreign.map_or(Ok(NO_KEY), |foreign| Ok(hash(foreign)? as i64 | 1))
 }
@@ -222,7 +259,7 @@ fn send_answer<K: Stored, K2: Stored, T: Stored>(
     hash: Option<u64>,
     time: i64,
 ) -> StepResult {
-    let mark = key_mark(foreign.filter(|_| row.is_none()))?;
+    let mark = key_mark(foreign)?;
     let value = |out: &mut Vec<u8>| super::pair::write(out, mark, row, hash.as_ref()).map(|()| true);
     task.send(answers, |out| store_some(Some(key), out), value, time)
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::clock::Closing;
 use super::fault::StepResult;
 use super::ids::{StateId, StepId, TopicId};
 use super::keys::{KeyType, SourceKey};
@@ -85,6 +86,8 @@ pub(super) struct StateSpec {
     is_row: fn(&[u8], &[u8]) -> bool,
     /// Whether the tasks that have this state share its stream time.
     pub(super) shares_time: bool,
+    /// `None` unless its step aggregates records in windows, or joins streams.
+    pub(super) closing: Option<Closing>,
     pub(super) close: Option<Box<Close>>,
     /// `None` if the state is not that of a table.
     pub(super) pass_on: Option<Box<PassOn>>,
@@ -240,6 +243,7 @@ impl Graph {
             encodings: [K::encodings(), V::encodings()].concat(),
             is_row: is_row::<K, V>,
             shares_time: false,
+            closing: None,
             close: None,
             pass_on: None,
             compute: None,

@@ -180,15 +180,17 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
         // A clock moves before its step emits the windows, in their order. So later ones than `changed` may still come.
         let now = expiry.clocks.iter().map(|state| task.clock(*state).now).fold(start, i64::min);
         let (mut expired, mut kept) = (Vec::new(), 0);
-        Rows::scan_in(&mut task.state(self.pairs.state()), None, |key: K, _: Pair<A, B>, _| {
+        self.pairs.scan(task, |stored_key, key, _| {
             match key.window_bounds() {
-                Some((_, end)) if end.saturating_add(expiry.after) < now => expired.push(key),
+                Some((_, end)) if end.saturating_add(expiry.after) < now => {
+                    expired.push(stored_key.to_owned())
+                }
                 _ => kept += 1,
             }
             true
         })?;
         task.memory(&expiry.countdown).0 = kept;
-        expired.iter().try_for_each(|key| self.pairs.put(task, key, &None, now))
+        expired.iter().try_for_each(|key| self.pairs.remove_stored(task, key))
     }
 }
 

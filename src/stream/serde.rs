@@ -30,7 +30,7 @@ use crate::codec::{self, Codec, Plain};
 /// }
 /// ```
 pub trait Serde: Sized + 'static {
-    /// Appends the bytes of this value to `out`.
+    /// Appends the bytes of this value to `out`. If the type is used for keys, equal values must have equal bytes.
     fn encode(&self, out: &mut Vec<u8>);
 
     /// Returns the value that was encoded as `bytes`.
@@ -105,7 +105,7 @@ impl<T: Json> Serde for T {
 
     fn encode(&self, out: &mut Vec<u8>) {
         // Applications call `try_encode`. This call has no way to return an error.
-        if let Err(error) = serde_json::to_writer(out, self) {
+        if let Err(error) = codec::json::sorted::write(self, out) {
             panic!("{} cannot be written as JSON: {error}", std::any::type_name::<T>());
         }
     }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::clock::TIME_MAX;
+use super::clock::{Closing, TIME_MAX};
 use super::fault::StepResult;
 use super::graph::StepKind;
 use super::grouped::{Fold, GroupedStream, Reduce, data};
@@ -137,6 +137,9 @@ where
             let step = graph.step("KSTREAM-AGGREGATE", &[self.grouped.stream.step], StepKind::Processor);
             let layout = Layout::Spans { of: SpansOf::Sessions, retention };
             let state = graph.state::<K::Inner, R>(layout, step);
+            // A record up to one gap later would have continued a session, and is late one gap after that.
+            let length = self.session.gap.saturating_mul(2);
+            graph.states[state.0].closing = Some(Closing { length, grace: self.session.grace });
             graph.states[state.0].method =
                 format!("{} in sessions with a gap of {} ms", fold.method.name(), self.session.gap);
             (step, state)
@@ -163,7 +166,7 @@ where
         }
         self.grouped.stream.out.add(Box::new(move |task, key, value, time| {
             let Some(key) = key.inner() else { return Ok(()) };
-            let closed = task.clock(state).advance(time, gap + grace)?;
+            let closed = task.advance(state, time, gap + grace)?;
             let add = |task: &mut Task| aggregator.add(task, key, value, time, closed);
             let rows = add_and_close(task, semantics, add, |task| aggregator.take_closed(task, closed))?;
             aggregator.emit_closed(task, rows)

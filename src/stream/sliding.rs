@@ -40,7 +40,7 @@ where
     K::Inner: Serde,
 {
     pub(super) fn add(&self, task: &mut Task, added: &AddedRecord<'_, K::Inner, V>) -> StepResult {
-        let closed = task.clock(self.state).advance(added.time, self.grace)?;
+        let closed = task.advance(self.state, added.time, self.grace)?;
         if added.time + self.size < closed {
             task.count_late();
             return Ok(());
@@ -83,8 +83,7 @@ where
         start: i64,
         before: (Option<Row<R>>, bool),
     ) -> StepResult {
-        let clock = task.clock(self.state);
-        if start + self.size < clock.closes {
+        if start + self.size < task.closes(self.state, self.grace) {
             return Ok(());
         }
         let AddedRecord { key, value, time } = added;

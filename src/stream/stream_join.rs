@@ -6,13 +6,14 @@
 use std::any::Any;
 use std::sync::Arc;
 
+use super::clock::Closing;
 use super::edge::{Edge, Records};
 use super::fault::{Refusal, StepResult, stored};
 use super::graph::StepKind;
 use super::ids::StateId;
 use super::semantics::Semantics;
 use super::serde::{Data, Stored, copied, row_bytes};
-use super::state::{Layout, Rows, Span, Spans, SpansOf, StateLookup};
+use super::state::{Layout, Rows, Span, Spans, SpansOf};
 use super::steps::Stream;
 use super::task::Task;
 use super::windows::JoinWithin;
@@ -92,6 +93,11 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
                 graph.state::<K::Inner, V::Inner>(layout, this),
                 graph.state::<K::Inner, V2::Inner>(layout, that),
             ];
+            // A partner of a record comes later than it, and is kept as long.
+            let length = (before + after).saturating_add(before.max(after));
+            for state in states {
+                graph.states[state.0].closing = Some(Closing { length, grace });
+            }
             let step = graph.join("KSTREAM-MERGE", &[this, that], StepKind::Processor);
             let waiting = alone[0].then(|| {
                 let state = graph.state::<Waiting<K::Inner>, Vec<u8>>(Layout::Plain, step);
@@ -247,7 +253,9 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
             context.emit_expired(task, now, later)?;
         }
         let number = self.mine.add(task, row_key, time, value)?;
-        let partners = self.theirs.of_key(task, row_key, (time - earlier).max(0), time + later)?;
+        let first = (time - earlier).max(self.theirs.kept_by_former_task(task));
+        let partners = self.theirs.of_key(task, row_key, first, time + later)?;
+        let now = now.max(self.mine.former_time(task)).max(self.theirs.former_time(task));
         let found = !partners.is_empty();
         if !found && !self.alone && time + earlier + later + context.grace < now {
             task.count_late();
@@ -303,14 +311,10 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
             Some(oldest) => oldest,
             None => {
                 let mut oldest = i64::MAX;
-                Rows::scan_in(
-                    &mut task.state(waiting.state()),
-                    None,
-                    |row: Waiting<K::Inner>, _: Vec<u8>, _| {
-                        oldest = row.time;
-                        false
-                    },
-                )?;
+                waiting.scan(task, |_, row, _| {
+                    oldest = row.time;
+                    false
+                })?;
                 oldest
             }
         };
@@ -319,25 +323,23 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
             return Ok(());
         }
         let (mut oldest, mut open, mut leaving) = (i64::MAX, [false; 2], Vec::new());
-        Rows::scan_in(
-            &mut task.state(waiting.state()),
-            None,
-            |row: Waiting<K::Inner>, value: Vec<u8>, _| {
-                let (time, side) = (row.time, usize::from(row.is_left));
-                let stays = time + self.later[side] + self.grace >= now;
-                let is_in_time = self.semantics.ends_joins_in_time();
-                let goes_on = if is_in_time { time + later + self.grace < now } else { open != [true; 2] };
-                if !is_in_time || stays && open == [false; 2] {
-                    oldest = time;
-                }
-                open[side] |= stays;
-                leaving.extend((goes_on && !stays).then_some((row, value)));
-                goes_on
-            },
-        )?;
+        waiting.scan(task, |stored_key, row, value| {
+            let (time, side) = (row.time, usize::from(row.is_left));
+            let stays = time + self.later[side] + self.grace >= now;
+            let is_in_time = self.semantics.ends_joins_in_time();
+            let goes_on = if is_in_time { time + later + self.grace < now } else { open != [true; 2] };
+            if !is_in_time || stays && open == [false; 2] {
+                oldest = time;
+            }
+            open[side] |= stays;
+            if goes_on && !stays {
+                leaving.push((stored_key.to_owned(), row, value));
+            }
+            goes_on
+        })?;
         task.clock(self.clock).oldest = Some(oldest);
-        for (row, value) in leaving {
-            waiting.put(task, &row, &None, 0)?;
+        for (stored_key, row, value) in leaving {
+            waiting.remove_stored(task, &stored_key)?;
             task.detached(|task| match (self.alone)(row.is_left, &value)? {
                 Some(result) => {
                     self.next.send(task, &stored(K::from_inner(Some(row.key)))?, &result, row.time)

@@ -13,7 +13,7 @@ use super::ids::StepId;
 use super::pair::Pair;
 use super::semantics::Semantics;
 use super::serde::{Serde, Stored, bytes_of, copied};
-use super::state::{Layout, Rows, StateLookup};
+use super::state::{Layout, Rows};
 use super::table::{Getter, Table, TableNode, TableWindows};
 use super::task::{Memory, Remembered, Task};
 use super::windows::Windowed;
@@ -172,9 +172,10 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
             if !is_full && first.key().0 > now.saturating_sub(self.rule.wait) {
                 return Ok(first.key().0.saturating_add(self.rule.wait));
             }
-            let key = super::fault::stored(K::load(&first.remove()))?;
-            let Some((row, time)) = self.rows.get(task, &key)? else { continue };
-            self.rows.put(task, &key, &None, time)?;
+            let stored_key = first.remove();
+            let key = super::fault::stored(K::load(&stored_key))?;
+            let Some((row, time)) = self.rows.get_stored(task, &stored_key)? else { continue };
+            self.rows.remove_stored(task, &stored_key)?;
             if row.first.is_some() || self.rule.deletions {
                 self.table.put(task, &key, &row.first, time)?;
                 let change = Change { new: &row.first, old: &row.second };
@@ -192,9 +193,9 @@ fn sort_key<K: Stored>(begins: i64, key: &K) -> Result<(i64, Vec<u8>), Refusal> 
 
 fn read<K: Stored, V: Stored>(task: &Task, rows: Rows<K, Pair<V, V>>) -> StepResult<Keys> {
     let mut keys = Vec::new();
-    Rows::scan_in(&mut task.state(rows.state()), None, |key: K, row: Pair<V, V>, _| {
-        keys.push((row.mark, key));
+    rows.scan(task, |stored_key, key, row| {
+        keys.push((row.mark, key, stored_key.to_owned()));
         true
     })?;
-    keys.iter().map(|(begins, key)| Ok((sort_key(*begins, key)?, bytes_of(key)?))).collect()
+    keys.into_iter().map(|(begins, key, stored_key)| Ok((sort_key(begins, &key)?, stored_key))).collect()
 }

@@ -156,7 +156,7 @@ impl<K: Stored, V: Stored> TableNode<K, V> {
         let _ = self.state.set(state);
         let table = Arc::clone(self);
         app.graph().states[state.0].pass_on = Some(Box::new(move |task, change| {
-            let (new, old) = stored(change.values())?;
+            let Some((new, old)) = stored(change.values())? else { return Ok(()) };
             table.send(task, &stored(K::load(&change.key))?, &new, &old, change.time)
         }));
     }

@@ -20,6 +20,9 @@ pub(super) struct Task {
     clocks: Vec<Clock>,
     /// The clocks at the last [`Task::settle`]. `None` if the task cannot undo anything.
     settled: Option<Vec<Clock>>,
+    /// For each state, the time that another task had reached for the key of the current record. It is empty unless a
+    /// growth has moved that key.
+    pub(super) former_times: Vec<Option<i64>>,
     /// For each state, a stream time before which none of its results is due.
     pub(super) closes_at: Vec<i64>,
     /// The failures of [`Task::detached`]. The owner of the task takes them away.
@@ -44,6 +47,9 @@ pub(super) trait Remembered: Any + Send {
     fn settle(&mut self, keep: bool) {
         let _ = keep;
     }
+
+    /// Called when no message of any task is on its way.
+    fn all_delivered(&mut self) {}
 }
 
 impl<T> Memory<T> {
@@ -59,6 +65,7 @@ impl Task {
             memories: (0..memories).map(|_| None).collect(),
             clocks: vec![Clock::default(); states.len()],
             settled: None,
+            former_times: Vec::new(),
             closes_at: vec![i64::MIN; states.len()],
             faults: Vec::new(),
             is_full: false,
@@ -103,6 +110,13 @@ impl Task {
         self.states.iter().flatten().try_for_each(|state| state.lock().settle(keep))
     }
 
+    /// See [`Remembered::all_delivered`].
+    pub(super) fn all_delivered(&mut self) {
+        for memory in self.memories.iter_mut().flatten() {
+            memory.all_delivered();
+        }
+    }
+
     pub(super) fn memory<T: Default + Remembered>(&mut self, place: &Memory<T>) -> &mut T {
         let memory: &mut dyn Any =
             &mut **self.memories[place.0].get_or_insert_with(|| Box::new(T::default()));
@@ -112,6 +126,21 @@ impl Task {
     #[inline]
     pub(super) fn clock(&mut self, state: StateId) -> &mut Clock {
         &mut self.clocks[state.0]
+    }
+
+    /// Returns the time up to which the windows of the current record's key are closed, if they close `wait`
+    /// milliseconds after their end.
+    #[inline]
+    pub(super) fn closes(&self, state: StateId, wait: i64) -> i64 {
+        let own = self.clocks[state.0].closes;
+        self.former_time(state).map_or(own, |former| own.max(former - wait))
+    }
+
+    /// Takes the timestamp of a record, and returns [`Task::closes`].
+    #[inline]
+    pub(super) fn advance(&mut self, state: StateId, time: i64, wait: i64) -> StepResult<i64> {
+        self.clocks[state.0].advance(time, wait)?;
+        Ok(self.closes(state, wait))
     }
 
     /// Exchanges a state and its clock with `other`. The task must have no changes to settle.
@@ -153,7 +182,9 @@ impl Task {
     /// and does not make that record fail: if the record were undone, the result would make the next one fail too.
     pub(super) fn detached(&mut self, send: impl FnOnce(&mut Task) -> StepResult) -> StepResult {
         let (headers, first) = (std::mem::take(&mut self.headers), self.sent.len());
+        let former_times = std::mem::take(&mut self.former_times);
         let done = self.guard(send);
+        self.former_times = former_times;
         self.headers = headers;
         self.sent.detach_from(first);
         match done {
@@ -202,5 +233,10 @@ impl StateLookup for Task {
     fn state(&self, state: StateId) -> parking_lot::MutexGuard<'_, LocalState> {
         let state = self.states[state.0].as_ref();
         state.expect("a task has the states of its steps").lock()
+    }
+
+    #[inline]
+    fn former_time(&self, state: StateId) -> Option<i64> {
+        *self.former_times.get(state.0)?
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::clock::{TIME_MAX, UNKNOWN};
+use super::clock::{Closing, TIME_MAX, UNKNOWN};
 use super::fault::StepResult;
 use super::graph::StepKind;
 use super::grouped::{Fold, GroupedStream};
@@ -131,6 +131,9 @@ where
             let mut graph = self.grouped.stream.app.graph();
             let step = graph.step("KSTREAM-AGGREGATE", &[self.grouped.stream.step], StepKind::Processor);
             let state = graph.state::<K::Inner, R>(layout, step);
+            // A sliding window can have the record and a later one, which has further windows.
+            let length = if self.windows.advance.is_some() { size } else { size.saturating_mul(2) };
+            graph.states[state.0].closing = Some(Closing { length, grace: self.windows.grace });
             graph.states[state.0].method = match self.windows.advance {
                 Some(advance) => format!("{} in windows of {size} ms every {advance} ms", fold.method.name()),
                 None => format!("{} in sliding windows of {size} ms", fold.method.name()),
@@ -256,7 +259,7 @@ where
 {
     fn add(&self, task: &mut Task, key: &K::Inner, value: &V, time: i64) -> StepResult {
         let (size, advance) = (self.results.size, self.advance);
-        let closed = task.clock(self.state).advance(time, self.grace)?;
+        let closed = task.advance(self.state, time, self.grace)?;
         if time / advance * advance + size <= closed {
             task.count_late();
         }

@@ -8,6 +8,7 @@
 mod declared;
 mod known;
 mod parts;
+pub(crate) mod sorted;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -29,6 +30,9 @@ use declared::Declared;
 /// value of each shape is decoded for this. If your `Deserialize` refuses some numbers or texts that its type can
 /// have, refuse them in `Serialize` too.
 ///
+/// The entries of a `HashMap` or a `HashSet` are sorted, so equal values have equal bytes and can be keys. That does not
+/// hold for a map with `#[serde(flatten)]`.
+///
 /// ```
 /// use logstead::codec::{Codec, Json};
 ///
@@ -42,7 +46,7 @@ pub struct Json;
 impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
     fn encode(&self, value: &T, out: &mut Vec<u8>) -> Result<(), CodecError> {
         let start = out.len();
-        serde_json::to_writer(&mut *out, value)?;
+        sorted::write(value, out)?;
         // `T` need not be `'static`, so it has no `TypeId`. Two types share this address only if they act the same.
         let check: fn(&T, &[u8], u64) -> Result<(), CodecError> = read_back::<T>;
         let root = check as usize as u64;

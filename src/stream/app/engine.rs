@@ -12,13 +12,15 @@ use crossbeam_channel::{Receiver, Sender, unbounded};
 use super::context::AppContext;
 use super::inputs::{Inputs, Origin, PASSED_ON};
 use super::outbox::{self, Outbox, is_refusal};
-use super::router::{Route, Router};
+use super::router::Router;
 use super::routes::Routes;
 use super::unit::{Failure, Order, Unit};
 use crate::sorted::sort_by_key;
+use crate::stream::clock::UNKNOWN;
 use crate::stream::fault::Fault;
 use crate::stream::graph::TimerClock;
 use crate::stream::messages::{Message, Messages};
+use crate::stream::state::StateLookup;
 use crate::stream::task::Task;
 use crate::workers::{FailureReport, Stoppable};
 use crate::{Error, HandlerError, Result, header};
@@ -137,6 +139,9 @@ impl<'a> Engine<'a> {
             self.units.iter_mut().for_each(|unit| unit.act(self.routes, |task| topology.release(task)));
             self.finish_round()?;
         }
+        for unit_task in self.units.iter_mut().flat_map(|unit| &mut unit.tasks) {
+            unit_task.task.all_delivered();
+        }
         self.is_full = false;
         Ok(())
     }
@@ -182,6 +187,7 @@ impl<'a> Engine<'a> {
         while done + self.origins.len() < size && bytes < BYTES_MAX {
             let Some(taken) = inputs.next()? else { break };
             let (mut input, message) = (self.origins.len(), taken.message);
+            let offset = taken.origin.offset;
             self.origins.push(taken.origin);
             if taken.is_too_new {
                 let why =
@@ -196,24 +202,26 @@ impl<'a> Engine<'a> {
             bytes += message.value.map_or(0, <[u8]>::len);
             let AppContext { topology, is_encrypted, .. } = self.context;
             let failed = |fault: Box<Fault>| fault.into_error(&topology.name, None, *is_encrypted);
-            let Route { task: partition, rows_in, processors_in } =
-                self.router.task_of(&message, &self.units).map_err(failed)?;
-            if input > 0 && (rows_in.is_some() || processors_in.is_some()) {
-                // The records before this one may still change these rows.
+            let route = self.router.task_of(&message, offset, &self.units).map_err(failed)?;
+            let partition = route.task;
+            if input > 0 && (route.rows_in.is_some() || route.needs_other_task()) {
+                // The records before this one may still change these rows and clocks.
                 let origin = self.origins.pop();
                 self.finish_round()?;
                 self.origins.extend(origin);
                 done += std::mem::take(&mut input);
             }
-            if let Some(from) = rows_in {
+            if let Some(from) = route.rows_in {
                 self.router.move_rows(&message, from, partition).map_err(failed)?;
             }
             let (unit, _) = self.routes.reader(message.topic, partition);
             let message = Message { partition, order: &Order::of_input(input as u32), ..message };
-            if let Some(owner) = processors_in {
-                self.swap_processors(&message, owner);
+            if route.needs_other_task() {
+                self.set_former_times(&message, &route.closed_in);
+                self.swap_processors(&message, route.processors_in);
                 self.units[unit].run_alone(self.routes, &message);
-                self.swap_processors(&message, owner);
+                self.swap_processors(&message, route.processors_in);
+                self.set_former_times(&message, &[]);
                 self.finish_round()?;
                 done += 1;
             } else if size > 1 {
@@ -231,8 +239,34 @@ impl<'a> Engine<'a> {
         Ok(taken)
     }
 
+    /// Tells the task of a record how far the time has advanced for its key in these former tasks.
+    fn set_former_times(&mut self, message: &Message<'_>, tasks: &[i32]) {
+        let plan = self.routes.plan;
+        let Some(part) = plan.topics[message.topic.0].reader else { return };
+        let mut times = Vec::new();
+        for &number in tasks {
+            let (unit, slot) = self.routes.slot(part, number);
+            let task = &mut self.units[unit].tasks[slot].task;
+            let Some(former) = &mut self.router.former[part] else { return };
+            let departures = former.departures(number).latest;
+            let mut latest = UNKNOWN;
+            times.resize(plan.topology.states.len(), None);
+            for &id in &plan.parts[part].states {
+                let state = &plan.topology.states[id.0];
+                let Some(closing) = state.closing else { continue };
+                // The records of a join expire by the newest one of their own side.
+                let now = if state.layout.has_windows() { task.clock(id).now } else { task.state(id).top };
+                latest = latest.max(now);
+                times[id.0] = times[id.0].max(Some(now.min(departures.saturating_add(closing.reach()))));
+            }
+            former.set_now(number, latest);
+        }
+        self.task(part, message.partition).former_times = times;
+    }
+
     /// Exchanges the processors of a record's task, with their rows and timers, for those of the task `owner`.
-    fn swap_processors(&mut self, message: &Message<'_>, owner: i32) {
+    fn swap_processors(&mut self, message: &Message<'_>, owner: Option<i32>) {
+        let Some(owner) = owner else { return };
         let plan = self.routes.plan;
         let Some(part) = plan.topics[message.topic.0].reader else { return };
         for id in plan.parts[part].processors.iter().filter(|id| !plan.parts[part].shared.contains(id)) {

@@ -73,7 +73,7 @@ pub(super) struct Origin {
     polled: Rc<Records>,
     topic: TopicId,
     partition: i32,
-    offset: Offset,
+    pub(super) offset: Offset,
 }
 
 pub(super) struct InputRecord<'a> {

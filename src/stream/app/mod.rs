@@ -7,6 +7,7 @@
 mod config;
 mod context;
 mod engine;
+mod former;
 mod growth;
 mod inputs;
 mod moves;
@@ -190,6 +191,10 @@ impl Drop for NameGuard {
 /// pass held-back results to a processor, and for the one of two joined or merged streams that has fewer partitions.
 /// The results of a processor can have new keys, so they are repartitioned before a window. The row of a joined table
 /// moves to the task of the stream's partition.
+///
+/// **After a growth**, a window that the former task of a key has closed stays closed for that key. The hash of the key
+/// tells which task that was. If your producers place keys in another way, the last 100,000 records of each partition
+/// before the growth tell it. A key that is not among them counts as moved only if it comes from a new partition.
 ///
 /// The hash of a key always chooses its processor. Records whose windows are in another task than their processor are
 /// processed one at a time, with any number of threads. `Stream::repartition` before the processor avoids that.

@@ -6,16 +6,13 @@ use super::plan::{Plan, SubTopology};
 use super::progress::Placement;
 use super::router::KeyTasks;
 use super::states::{RestoredState, States};
-use super::topics::numbers;
+use super::topics::{numbers, read_last_keys};
 use crate::sorted::sort_by_key;
 use crate::stream::clock::{Clock, UNKNOWN};
 use crate::stream::fault::{Fault, StepResult};
 use crate::stream::state::Layout;
 use crate::topic::partitioner::partition_of;
 use crate::{Offset, Result};
-
-/// How many records of each partition are read to learn which keys it has.
-const RECENT_RECORDS: Offset = 100_000;
 
 /// Returns [`Fault::Split`] if two tasks have the same row.
 pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
@@ -116,19 +113,11 @@ fn recent_keys(plan: &Plan, part: &SubTopology) -> Result<KeyTasks> {
     {
         let Some(topic) = &planned.stored else { continue };
         for number in numbers(planned.partitions).rev() {
-            let partition = topic.partition(number)?;
-            let end = partition.try_high_watermark()?;
-            // A key that is not found stays in its task, so old records need not be readable.
-            for records in partition
-                .scan(partition.try_log_start_offset()?.max(end - RECENT_RECORDS))
-                .map_while(Result::ok)
-            {
-                for record in &records {
-                    if let Some(key) = planned.task_key(record.key(), &mut buffer) {
-                        tasks.get_or(key, number);
-                    }
-                }
-            }
+            let mut add = |key: &[u8]| {
+                tasks.get_or(planned.task_key(Some(key), &mut buffer).unwrap_or(key), number);
+            };
+            // A key that is not found stays in its task, so not all records have to be read.
+            read_last_keys(topic, number, 0..Offset::MAX, &mut add)?;
         }
     }
     Ok(tasks)

@@ -126,6 +126,17 @@ pub(super) struct StateMetadata {
     pub(super) start: Option<Offset>,
     /// Whether rows of its part can be in other tasks than those of their hashes: see `router`.
     pub(super) has_strays: bool,
+    /// `None` unless an input of its part has grown: see `former`.
+    pub(super) departures: Option<Departures>,
+}
+
+/// Describes the keys that leave a task because an input has grown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Departures {
+    /// The number of partitions of all inputs. If it changes, further keys leave.
+    pub(super) partitions: u32,
+    /// The greatest timestamp that the task has had for such a key.
+    pub(super) latest: i64,
 }
 
 /// The content of the topic.
@@ -188,7 +199,15 @@ pub(super) fn committed(store: &Store, app: &str, topic: &Topic, number: i32) ->
 impl Progress {
     pub(super) fn read(store: &Store, app: &str) -> Result<Progress> {
         let Some(topic) = find_topic(store, &topic_name(app))? else { return Ok(Progress::default()) };
-        Progress::read_from(&committed(store, app, &topic, 0)?, app)
+        let partition = committed(store, app, &topic, 0)?;
+        loop {
+            let size = partition.size_bytes();
+            let progress = Progress::read_from(&partition, app)?;
+            // Nothing is appended now. A compaction may have removed the deletion of a record that was read before.
+            if partition.size_bytes() == size {
+                return Ok(progress);
+            }
+        }
     }
 
     /// Like [`Progress::read`], for an application that may be running.
@@ -302,12 +321,16 @@ impl StateMetadata {
             deleted,
             start,
             has_strays,
+            departures,
         } = self;
-        let meta = json!({
+        let mut meta = json!({
             "now": now, "closes": closes, "closed": closed, "oldest": oldest, "due": due,
             "top": top, "sequence": sequence, "written": written, "deleted": deleted, "start": start,
             "strays": has_strays,
         });
+        if let Some(Departures { partitions, latest }) = departures {
+            meta["departures"] = json!([partitions, latest]);
+        }
         meta.to_string()
     }
 
@@ -323,6 +346,8 @@ impl StateMetadata {
             deleted: field(value, "deleted")?,
             start: field(value, "start"),
             has_strays: value["strays"] == true,
+            departures: field(value, "departures")
+                .map(|(partitions, latest)| Departures { partitions, latest }),
         })
     }
 }

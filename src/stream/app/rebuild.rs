@@ -97,5 +97,8 @@ fn fill_all(
         entry.clock = *engine.task(entry.part, entry.changelog.number()).clock(entry.id);
     }
     states.has_strays = (0..plan.parts.len()).map(|part| engine.router.has_strays(part)).collect();
+    for (former, replayed) in states.former.iter_mut().flatten().zip(engine.router.former.iter().flatten()) {
+        former.take_departures(replayed);
+    }
     Ok(!context.is_stopping() && !inputs.have_grown)
 }

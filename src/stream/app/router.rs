@@ -16,8 +16,10 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use super::former::{FormerTasks, Routed};
 use super::plan::Plan;
 use super::unit::Unit;
+use crate::Offset;
 use crate::stream::fault::StepResult;
 use crate::stream::ids::StateId;
 use crate::stream::messages::Message;
@@ -30,6 +32,8 @@ const NEW_KEYS_MIN: usize = 50_000;
 pub(super) struct Router<'a> {
     plan: &'a Plan,
     parts: Vec<PartKeys>,
+    /// For each part of which an input has grown.
+    pub(super) former: Vec<Option<FormerTasks>>,
     key: Vec<u8>,
 }
 
@@ -62,6 +66,15 @@ pub(super) struct Route {
     pub(super) rows_in: Option<i32>,
     /// The task that has the processors of its key, if that is another one.
     pub(super) processors_in: Option<i32>,
+    /// The former tasks of its key that may have closed its windows.
+    pub(super) closed_in: Vec<i32>,
+}
+
+impl Route {
+    /// Whether the record needs something of another task, so that no other record can be processed meanwhile.
+    pub(super) fn needs_other_task(&self) -> bool {
+        self.processors_in.is_some() || !self.closed_in.is_empty()
+    }
 }
 
 impl KeyTasks {
@@ -76,9 +89,9 @@ impl KeyTasks {
 }
 
 impl<'a> Router<'a> {
-    pub(super) fn new(plan: &'a Plan, has_strays: &[bool]) -> Self {
+    pub(super) fn new(plan: &'a Plan, has_strays: &[bool], former: Vec<Option<FormerTasks>>) -> Self {
         let parts = has_strays.iter().map(|&has_strays| PartKeys { has_strays, ..PartKeys::default() });
-        Router { plan, parts: parts.collect(), key: Vec::new() }
+        Router { plan, parts: parts.collect(), former, key: Vec::new() }
     }
 
     /// Makes records follow the rows of this state of a task.
@@ -94,30 +107,45 @@ impl<'a> Router<'a> {
 
     /// `message` has the partition from which it was read. The inboxes of `units` have the records that wait.
     #[inline]
-    pub(super) fn task_of(&mut self, message: &Message<'_>, units: &[Unit]) -> StepResult<Route> {
+    pub(super) fn task_of(
+        &mut self,
+        message: &Message<'_>,
+        offset: Offset,
+        units: &[Unit],
+    ) -> StepResult<Route> {
         let topic = &self.plan.topics[message.topic.0];
         let key = topic.task_key(message.key, &mut self.key);
         let hashed = topic.task_of(key, message.partition);
         let owner = topic.processors_of(key, message.partition);
-        let route =
-            |task, rows_in| Route { task, rows_in, processors_in: owner.filter(|owner| *owner != task) };
+        let route_to = |task, rows_in| {
+            let processors_in = owner.filter(|owner| *owner != task);
+            Route { task, rows_in, processors_in, closed_in: Vec::new() }
+        };
         let (true, Some(key), Some(part)) = (topic.follows_rows, key, topic.reader) else {
-            return Ok(route(hashed, None));
+            return Ok(route_to(hashed, None));
         };
         let (keys, wanted) =
             (&mut self.parts[part], if topic.has_own_tasks { message.partition } else { hashed });
         keys.has_strays |= wanted != hashed;
-        if !keys.has_strays {
-            return Ok(route(hashed, None));
+        let mut route = route_to(hashed, None);
+        if keys.has_strays {
+            if keys.tasks.tasks.len() >= keys.limit {
+                keys.read(self.plan, part, units)?;
+            }
+            let known = keys.tasks.entry(key, wanted);
+            let moves = topic.is_timed && topic.has_own_tasks && !known.is_bound && known.task != wanted;
+            let rows_in = moves.then(|| std::mem::replace(&mut known.task, wanted));
+            known.is_bound |= topic.is_timed;
+            route = route_to(known.task, rows_in);
         }
-        if keys.tasks.tasks.len() >= keys.limit {
-            keys.read(self.plan, part, units)?;
+        if let Some(former) = &mut self.former[part]
+            && topic.is_timed
+        {
+            let record = Routed { message, offset, key, task: route.task, is_stray: route.task != wanted };
+            route.closed_in = former.ahead_of(self.plan, &record)?;
+            former.add(&record);
         }
-        let known = keys.tasks.entry(key, wanted);
-        let moves = topic.is_timed && topic.has_own_tasks && !known.is_bound && known.task != wanted;
-        let rows_in = moves.then(|| std::mem::replace(&mut known.task, wanted));
-        known.is_bound |= topic.is_timed;
-        Ok(route(known.task, rows_in))
+        Ok(route)
     }
 
     /// Moves the rows of a record's key from one task to another. No record may wait for a task.

@@ -1,6 +1,11 @@
 //! Finds the topics of an application.
 
-use crate::{ErrorKind, Result, Store, Topic};
+use std::ops::Range;
+
+use crate::{ErrorKind, Offset, Result, Store, Topic};
+
+/// How many records of each partition are read to learn which keys it has.
+const RECENT_RECORDS: Offset = 100_000;
 
 pub(super) fn changelog_name(app: &str, state: &str) -> String {
     format!("{app}-{state}-changelog")
@@ -27,4 +32,27 @@ pub(super) fn is_used(topic: &Topic) -> Result<bool> {
         }
     }
     Ok(false)
+}
+
+/// Calls `visit` with the keys of the last records at these offsets of a partition. Returns `false` if earlier ones were
+/// left out, were deleted or cannot be read.
+pub(super) fn read_last_keys(
+    topic: &Topic,
+    number: i32,
+    offsets: Range<Offset>,
+    visit: &mut dyn FnMut(&[u8]),
+) -> Result<bool> {
+    let partition = topic.partition(number)?;
+    let end = offsets.end.min(partition.try_high_watermark()?);
+    let start = offsets.start.max(partition.try_log_start_offset()?).max(end - RECENT_RECORDS);
+    for records in partition.scan(start) {
+        let Ok(records) = records else { return Ok(false) };
+        for key in records.iter().filter(|record| record.offset() < end).filter_map(|record| record.key()) {
+            visit(key);
+        }
+        if records.next_offset().is_none_or(|next| next >= end) {
+            break;
+        }
+    }
+    Ok(start == offsets.start || end <= offsets.start)
 }

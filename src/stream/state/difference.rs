@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::{Layout, LocalState, read_time};
 use crate::HandlerError;
 use crate::stream::fault::StepResult;
-use crate::stream::serde::Stored;
+use crate::stream::serde::{Stored, bytes_of};
 
 pub(in crate::stream) struct RowChange {
     /// The key in the table, and in the state.
@@ -18,10 +18,22 @@ pub(in crate::stream) struct RowChange {
 }
 
 impl RowChange {
-    /// Returns the new and the old value.
-    pub(in crate::stream) fn values<V: Stored>(&self) -> Result<(Option<V>, Option<V>), HandlerError> {
+    /// Returns the new and the old value, or `None` if these are the same. A stored row can have other bytes than the
+    /// same value has now, for example after its type has got a field.
+    #[allow(clippy::type_complexity, reason = "two values")]
+    pub(in crate::stream) fn values<V: Stored>(
+        &self,
+    ) -> Result<Option<(Option<V>, Option<V>)>, HandlerError> {
         let value = |row: &Option<Vec<u8>>| row.as_deref().map(|row| V::load(read_time(row)?.1)).transpose();
-        Ok((value(&self.new)?, value(&self.old)?))
+        let new = value(&self.new)?;
+        let old = value(&self.old)?;
+        if let (Some(new), Some(old)) = (&new, &old)
+            && let (Ok(new), Ok(old)) = (bytes_of(new), bytes_of(old))
+            && new == old
+        {
+            return Ok(None);
+        }
+        Ok(Some((new, old)))
     }
 }
 

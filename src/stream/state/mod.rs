@@ -131,6 +131,9 @@ pub(super) type SharedState = Arc<Mutex<LocalState>>;
 pub(super) trait StateLookup {
     /// Locks a state.
     fn state(&self, state: StateId) -> MutexGuard<'_, LocalState>;
+
+    /// Returns the time that the state had reached in the former task of the current record's key, if there is one.
+    fn former_time(&self, state: StateId) -> Option<i64>;
 }
 
 impl LocalState {
@@ -317,7 +320,7 @@ impl LocalState {
         undo::set(&mut self.undo, &mut self.rows, &self.key, row, true).map_err(|error| self.fault(&error))
     }
 
-    /// Removes a row that has expired.
+    /// Removes the row with this key.
     fn remove(&mut self, key: &[u8]) -> StepResult {
         undo::set(&mut self.undo, &mut self.rows, key, None, true).map_err(|error| self.fault(&error))
     }

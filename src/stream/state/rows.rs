@@ -95,16 +95,27 @@ impl<K: Stored, V: Stored> Rows<K, V> {
         })
     }
 
-    /// Calls `visit` with the rows from `from` on, by the bytes of their keys, until it returns `false`.
-    pub(in crate::stream) fn scan_in(
-        state: &mut LocalState,
-        from: Option<&K>,
-        mut visit: impl FnMut(K, V, i64) -> bool,
+    /// Calls `visit` with the stored key, the key and the value of each row, in the order of the stored keys, until it
+    /// returns `false`. Only the stored key finds the row for certain, because the key may be encoded to other bytes.
+    pub(in crate::stream) fn scan(
+        &self,
+        task: &impl StateLookup,
+        mut visit: impl FnMut(&[u8], K, V) -> bool,
     ) -> StepResult {
-        state.store_key(|out| from.map_or(Ok(()), |from| from.store(out)))?;
-        state.scan(|key, value| {
-            let (value, time) = state.decode(value)?;
-            Ok(visit(state.key_of(key)?, value, time))
-        })
+        let state = task.state(self.state);
+        state.scan_from(&[], |key, value| Ok(visit(key, state.key_of(key)?, state.decode(value)?.0)))
+    }
+
+    /// Like [`Rows::get`], for a stored key.
+    pub(in crate::stream) fn get_stored(
+        &self,
+        task: &impl StateLookup,
+        key: &[u8],
+    ) -> StepResult<Option<(V, i64)>> {
+        task.state(self.state).read(key)
+    }
+
+    pub(in crate::stream) fn remove_stored(&self, task: &impl StateLookup, key: &[u8]) -> StepResult {
+        task.state(self.state).remove(key)
     }
 }

@@ -7,6 +7,7 @@
 use std::marker::PhantomData;
 
 use super::{LocalState, StateLookup};
+use crate::stream::clock::UNKNOWN;
 use crate::stream::fault::{Refusal, StepResult};
 use crate::stream::ids::StateId;
 use crate::stream::serde::{Stored, store_row};
@@ -87,6 +88,16 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         let state = &mut *task.state(self.state);
         state.store_key(|out| by_key(out, key, span))?;
         state.put(value, time)
+    }
+
+    /// Returns the newest time of a row in the former task of the current record's key.
+    pub(in crate::stream) fn former_time(&self, task: &impl StateLookup) -> i64 {
+        task.former_time(self.state).unwrap_or(UNKNOWN)
+    }
+
+    /// Returns the first time of the rows that would not have expired in that task.
+    pub(in crate::stream) fn kept_by_former_task(&self, task: &impl StateLookup) -> i64 {
+        (self.former_time(task) - self.retention + 1).max(0)
     }
 
     /// Returns the fault that writing this value would have.
@@ -175,7 +186,9 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         for row in found {
             let span = span(&row[1..]);
             let key: K = state.key_of(&row[1 + TIMES..])?;
-            state.store_key(|out| by_key(out, &key, span))?;
+            // The key may not be encoded to the same bytes again.
+            let (times, stored_key) = row[1..].split_at(TIMES);
+            state.set_key(|out| out.extend([&[BY_KEY], stored_key, times].into_iter().flatten()));
             if let Some((value, time)) = state.get()? {
                 rows.push((span, key, value, time));
             }

@@ -31,7 +31,16 @@ fn stored() -> Store {
 
 /// Returns a disk with the files that commit 3196f112 has written to this folder of the fixture.
 pub(super) fn disk_of_3196f112(folder: &str) -> SimDisk {
-    let bytes = zstd::decode_all(&include_bytes!("../../fixtures/state-3196f112.tar.zst")[..]).unwrap();
+    unpack(include_bytes!("../../fixtures/state-3196f112.tar.zst"), folder)
+}
+
+/// Returns a disk on which commit e0f0cd3e has stored the applications of `growing` and `identity`.
+pub(super) fn disk_of_e0f0cd3e() -> SimDisk {
+    unpack(include_bytes!("../../fixtures/state-e0f0cd3e.tar.zst"), "both")
+}
+
+fn unpack(fixture: &[u8], folder: &str) -> SimDisk {
+    let bytes = zstd::decode_all(fixture).unwrap();
     let disk = SimDisk::new(1);
     for entry in tar::Archive::new(&bytes[..]).entries().unwrap() {
         let (mut entry, mut content) = (entry.unwrap(), Vec::new());
