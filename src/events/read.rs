@@ -27,7 +27,8 @@ const NEAR_END: u64 = 16;
 
 impl Events {
     /// Returns an iterator over the committed events that a query means, at these positions. `rev()` returns the
-    /// last ones first. Events that are appended after this call are left out, and so are those that are erased meanwhile.
+    /// last ones first. Events that are appended after this call are left out, and so are those that are
+    /// erased meanwhile.
     ///
     /// Streams and tags are found by an index. A query without them reads all events at these positions.
     ///

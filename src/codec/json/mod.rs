@@ -30,8 +30,8 @@ use declared::Declared;
 /// value of each shape is decoded for this. If your `Deserialize` refuses some numbers or texts that its type can
 /// have, refuse them in `Serialize` too.
 ///
-/// The entries of a `HashMap` or a `HashSet` are sorted, so equal values have equal bytes and can be keys. That does not
-/// hold for a map with `#[serde(flatten)]`.
+/// The entries of a `HashMap` or a `HashSet` are sorted, so equal values have equal bytes and can be keys. That does
+/// not hold for a map with `#[serde(flatten)]`.
 ///
 /// ```
 /// use logstead::codec::{Codec, Json};

@@ -34,8 +34,8 @@ pub(super) fn is_used(topic: &Topic) -> Result<bool> {
     Ok(false)
 }
 
-/// Calls `visit` with the keys of the last records at these offsets of a partition. Returns `false` if earlier ones were
-/// left out, were deleted or cannot be read.
+/// Calls `visit` with the keys of the last records at these offsets of a partition. Returns `false` if earlier ones
+/// were left out, were deleted or cannot be read.
 pub(super) fn read_last_keys(
     topic: &Topic,
     number: i32,
