@@ -151,7 +151,7 @@ fn late_records_of_keys_that_a_growth_has_moved_have_the_results_that_they_have_
             cases.extend([(kind, story, true), (kind, story, false)]);
         }
     }
-    let cases = sample(cases, 1);
+    let cases = sample(cases, 3);
     in_parallel(cases.len(), |number| {
         let ((name, steps), story, is_by_hash) = cases[number];
         let expected = results(steps, story, is_by_hash, 2);
