@@ -246,9 +246,11 @@ impl TopicInner {
                 has_more |= found.has_more;
             }
             if !has_more {
-                let is_known = !found.has_damage && !(may_remove && found.has_more);
-                let needed = is_known.then(|| keys.needed_tombstones(may_remove).collect());
-                return Ok(Searched { end: keys.end, needed });
+                if found.has_damage || may_remove && found.has_more {
+                    return Ok(Searched { end: keys.end, needed: None });
+                }
+                let needed = keys.needed_tombstones(may_remove).collect();
+                return Ok(Searched { end: keys.end, needed: Some(needed) });
             }
         }
     }
