@@ -59,7 +59,7 @@ fn read_logs(store: &Store) -> Result<Logs> {
 }
 
 /// What a store had before a change, and what it has after it. Each partition must lie between the two.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct Model {
     before: Logs,
     after: Logs,
@@ -189,6 +189,16 @@ fn check_power_cuts(point: &CrashPoint, count: usize, model: &Model) {
     }
 }
 
+/// Cuts the power after a close. At worst, the mark of the clean stop is the only unsynced write that is kept.
+fn check_power_cuts_after_close(disk: &SimDisk, model: &Model) -> Result<()> {
+    const CLEAN_MARK: &str = "/data/.kafka_cleanshutdown";
+    let only_mark = now(disk).states(1, seed()).next().unwrap();
+    only_mark.write_file(CLEAN_MARK, disk.read_file(CLEAN_MARK)?)?;
+    telling(|| "only the mark is kept".to_owned(), || check_all(&only_mark, model).unwrap());
+    check_power_cuts(&now(disk), fewer(12), model);
+    Ok(())
+}
+
 /// The next run writes to each partition that it finds.
 fn run_then_power_cut(killed: &SimDisk, mut model: Model) -> Result<()> {
     let store = options(killed).open(DIR)?;
@@ -220,10 +230,10 @@ fn walk(prepare: fn(&Store) -> Result<()>, change: fn(&Store) -> Result<()>) -> 
     let disk = crash_disk(seed());
     let store = options(&disk).open(DIR)?;
     prepare(&store)?;
-    let mut model = Model { before: Logs::new(), after: Logs::new(), named: BTreeMap::new() };
+    let mut model = Model::default();
     model.settle(read_logs(&store)?);
     store.close()?;
-    check_power_cuts(&now(&disk), fewer(12), &model);
+    check_power_cuts_after_close(&disk, &model)?;
 
     let store = options(&disk).open(DIR)?;
     disk.record_states(true);
@@ -243,7 +253,7 @@ fn walk(prepare: fn(&Store) -> Result<()>, change: fn(&Store) -> Result<()>) -> 
 
     store.close()?;
     model.settle(model.after.clone());
-    check_power_cuts(&now(&disk), fewer(12), &model);
+    check_power_cuts_after_close(&disk, &model)?;
     // A later run that uses another topic is killed.
     let store = options(&disk).open(DIR)?;
     store.create_topic("other", small())?;
@@ -337,7 +347,7 @@ fn an_index_by_key_that_a_close_has_not_synced_is_no_damage() -> Result<()> {
     })
 }
 
-/// The log gets a new last segment, and keeps its end.
+/// The compaction gives the log a new last segment, and leaves its end as it is.
 #[test]
 fn the_last_stop_of_a_page_cache_topic_is_no_damage_if_it_was_not_synced() -> Result<()> {
     let prepare = |store: &Store| {
@@ -354,9 +364,9 @@ fn the_last_stop_of_a_page_cache_topic_is_no_damage_if_it_was_not_synced() -> Re
     let disk = now(&disk).states(2, seed()).last().unwrap();
     let store = options(&disk).open(DIR)?;
     store.compact_now("t")?;
-    let mut model = Model { before: Logs::new(), after: Logs::new(), named: BTreeMap::new() };
+    let mut model = Model::default();
     model.settle(read_logs(&store)?);
     store.close()?;
-    check_power_cuts(&now(&disk), 24, &model);
+    check_power_cuts_after_close(&disk, &model)?;
     walk(prepare, |store| store.compact_now("t").map(drop))
 }

@@ -1,11 +1,13 @@
 //! What is known of a store follows from its bytes: not from one wrong mark, the times of its files, the path to it, or
 //! an error that passes.
 
+use std::time::Duration;
+
 use logstead::archive::Repair;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, CleanupPolicy, Durability, ManualClock, ProducerConfig, Record, Result, Store, StoreOptions,
-    TopicConfig,
+    Acks, CleanupPolicy, Durability, ErrorKind, ManualClock, ProducerConfig, Record, Result, Store,
+    StoreOptions, TopicConfig,
 };
 
 use crate::common::{manual, seed, telling};
@@ -120,6 +122,24 @@ fn a_store_goes_on_when_the_directory_through_which_it_was_opened_is_removed() -
     append(&store, "t", 4)?;
     assert_eq!(count(&reader, "t")?, 4);
     store.close()
+}
+
+#[test]
+fn a_reader_notices_that_a_compacted_topic_was_deleted() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let store = options(&disk).open(DIR)?;
+    store.create_topic("t", TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT))?;
+    append(&store, "t", 3)?;
+    store.compact_now("t")?;
+    let clock = ManualClock::new(1_700_000_000_000);
+    let reader = manual(&clock).disk(&disk).open_read_only(DIR)?;
+    let partition = reader.topic("t")?.partition(0)?;
+    assert_eq!(partition.read(0, 1_000)?.len(), 1);
+    store.delete_topic("t")?;
+    clock.advance(Duration::from_secs(2));
+    let error = partition.read(0, 1_000).unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::TopicDeleted { .. }), "{error}");
+    Ok(())
 }
 
 fn read_topics(disk: &SimDisk) -> Result<()> {

@@ -419,13 +419,14 @@ impl<'l> Follower<'l> {
     /// Checks whether the directory has other segments than the known ones.
     fn compare_names(&self, state: &mut FollowerProgress) -> Result<Option<Reload>> {
         state.compared_at = self.log.env.clock.monotonic();
+        // This comes first, because the files of a deleted topic would look like those of another compaction.
+        self.check_identity(state)?;
         let (now, known) =
             (compact::readable(self.log.env.storage.as_ref(), &self.log.dir)?, self.log.compaction.cleaned());
         // The other fields are not known if the file is lost.
         if (now.exchanges, now.swap) != (known.exchanges, known.swap) {
             return Ok(Some(Reload::Moved));
         }
-        self.check_identity(state)?;
         let entries = match self.log.env.storage.list(&self.log.dir) {
             Err(error) if error.is_not_found() => {
                 state.gone = true;

@@ -238,7 +238,7 @@ impl Marks {
             entries.iter().map(|entry| (entry.name.clone(), entry.file)).collect()
         };
         self.is_moving = self.cleaned.swap.is_some() && names(&first) != names(&self.entries);
-        if self.error_of(compact::FILE_NAME).is_none() {
+        if self.error_of(compact::FILE_NAME).is_none_or(Error::is_corrupt) {
             self.is_moving |= compact::readable(storage, &self.dir)? != self.cleaned;
         }
         let newest = first.iter().filter_map(base_of).max();
