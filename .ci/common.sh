@@ -268,3 +268,20 @@ power_cuts() {
   command -v python3 >/dev/null || skip "python3 is not installed"
   python3 tests/process/power_cut.py "$(test_program process)" "$@"
 }
+
+# full_disks SECONDS: a store fills a tmpfs and an ext4 of 16 MiB, for so long each. This needs root and loop devices.
+full_disks() {
+  local program disk
+  program=$(test_program process)
+  mkdir -p "$work"/small/{tmpfs,ext4}
+  mount -t tmpfs -o size=16m none "$work/small/tmpfs" || skip "a tmpfs cannot be mounted here"
+  trap 'umount -q -l "$work"/small/{tmpfs,ext4} || true' EXIT
+  need mkfs.ext4 e2fsprogs
+  truncate -s 16M "$work/small/image"
+  mkfs.ext4 -q -F -b 4096 "$work/small/image"
+  mount -o loop "$work/small/image" "$work/small/ext4" || skip "a loop device cannot be mounted here"
+  for disk in tmpfs ext4; do
+    LOGSTEAD_SECONDS=$1 LOGSTEAD_SMALL_DISK=$work/small/$disk "$program" --ignored --nocapture full_disk:: | tee "$work/small/out"
+    grep -q ' 1 passed;' "$work/small/out" || fail "the test of full disks did not run"
+  done
+}

@@ -75,6 +75,8 @@ pub enum Work {
     Inbox,
     /// Closing a handle that was dropped. The place names it.
     Close,
+    /// Making room in a partition of a queue that stands still. The error names the group and the offset that hold it.
+    Queue,
 }
 
 impl Work {
@@ -181,7 +183,7 @@ impl Failures {
         let partition = partition.to_string();
         self.end_damage_before(&partition, i64::MAX);
         let is_meant = |(work, place): &&(Work, String)| {
-            *work <= Work::Indexing && place.split(' ').next() == Some(&partition)
+            (*work <= Work::Indexing || *work == Work::Queue) && place.split(' ').next() == Some(&partition)
         };
         self.change(|state| {
             Vec::from_iter(state.current.keys().filter(is_meant).cloned())

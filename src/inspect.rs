@@ -39,6 +39,11 @@ pub fn topic_changes(properties: &[(&str, &str)]) -> crate::Result<TopicConfig> 
     TopicConfig::from_changes(properties.iter().copied())
 }
 
+/// Returns the names of all settings of a topic, also of those that `TopicConfig::properties` leaves out.
+pub fn topic_setting_names() -> Vec<&'static str> {
+    TopicConfig::default().every_property().into_iter().map(|(name, _)| name).collect()
+}
+
 /// Returns an error if no topic can have these settings.
 #[deprecated(note = "use `check_new_topic`")]
 pub fn check_topic_config(config: &TopicConfig) -> crate::Result<()> {

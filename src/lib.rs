@@ -176,7 +176,7 @@ pub mod reading {
 ///
 /// The settings are in [`TopicConfig`]. See [`guide::retention`] and [`guide::compaction`].
 pub mod retention {
-    pub use crate::error::HeldSpace;
+    pub use crate::error::{HeldSpace, QueueHolder};
     pub use crate::log::{AgeBasis, CompactionReport, GroupPositions, RetentionDecision};
     pub use crate::store::{PartitionRetention, RetentionReport, RetentionRun, SegmentRetention};
 }

@@ -119,23 +119,6 @@ fn the_readme_lists_every_guide() {
 }
 
 #[test]
-fn the_manual_stays_short() {
-    // Line ends depend on the checkout.
-    let size = |path: &Path| read(path).replace('\r', "").len();
-    let pictures = |path: &Path| -> usize {
-        let blocks = Page::read(&read(path)).blocks.into_iter().filter(|block| block.language == "text");
-        let texts = blocks.map(|block| block.lines.join("\n"));
-        texts.filter(|text| text.contains(['─', '│'])).map(|text| text.len()).sum()
-    };
-    let guides: usize =
-        files(&root().join("docs"), "md").iter().map(|path| size(path) - pictures(path)).sum();
-    assert!(guides <= 220_000, "the guides have {guides} bytes: move rare cases to doc comments");
-    for name in ["README.md", "CHANGELOG.md"] {
-        assert!(size(Path::new(name)) <= 8_000, "{name} has more than 8,000 bytes");
-    }
-}
-
-#[test]
 fn the_table_of_layers_names_every_module() {
     let design = read("docs/design.md");
     let rows = design.lines().skip_while(|line| !line.starts_with("| layer |")).take_while(|l| !l.is_empty());

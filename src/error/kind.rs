@@ -321,8 +321,9 @@ pub enum ErrorKind {
     },
     /// A [queue](crate::TopicConfig::queue_for) has no room. The record was not accepted.
     #[error(
-        "the queue {topic}-{partition} is full: its limit is {max_bytes} bytes (logstead.queue.max.bytes); send again when the group {} has committed more records, or raise the limit",
-        groups.join(" and the group ")
+        "the queue {topic}-{partition} is full: its limit is {max_bytes} bytes (logstead.queue.max.bytes){}; send again when the group {} has committed more records, or raise the limit",
+        holder.as_ref().map_or_else(String::new, |holder| format!(", and {holder}")),
+        holder.as_ref().map_or_else(|| groups.join(" and the group "), |holder| holder.group.clone())
     )]
     #[non_exhaustive]
     QueueFull {
@@ -334,6 +335,9 @@ pub enum ErrorKind {
         max_bytes: u64,
         /// The groups for which the records are kept.
         groups: Vec<String>,
+        /// The slowest of these groups. It is `None` if the store has not looked at their offsets yet, which can be
+        /// so in a delivery hook.
+        holder: Option<QueueHolder>,
     },
 
     // ───────── Encrypted topics
@@ -989,6 +993,22 @@ pub enum ErrorKind {
         /// The name of the call.
         call: &'static str,
     },
+}
+
+/// The group and the record on which the room of a queue depends: see [`ErrorKind::QueueFull`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QueueHolder {
+    /// The group.
+    pub group: String,
+    /// The first offset that it has not committed.
+    pub offset: i64,
+}
+
+impl fmt::Display for QueueHolder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the group {} has not finished offset {}", self.group, self.offset)
+    }
 }
 
 /// A partition that uses much space, and the reason why its records are kept: see [`ErrorKind::StoreFull`].

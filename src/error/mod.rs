@@ -12,7 +12,7 @@ use crate::sys::code;
 use crate::types::TopicPartition;
 use cause::Cause;
 
-pub use kind::{ErrorKind, HeldSpace};
+pub use kind::{ErrorKind, HeldSpace, QueueHolder};
 
 /// The result type of this crate's calls.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -248,7 +248,9 @@ pub fn offsets(data: &[u8]) {
         builder.push(0, Some(&key), (kind & 8 == 0).then_some(value), &[]).expect("pushed");
         let batch = builder.seal(Compression::None, None, &mut Vec::new()).expect("sealed");
         let log = topic.inner.log(0).expect("opened");
-        log.append_making_room(&mut [batch], None).and_then(|_| log.sync_all()).expect("appended");
+        log.append_making_room(&mut [batch], None, crate::log::Purpose::Records)
+            .and_then(|_| log.sync_all())
+            .expect("appended");
     }
     for name in store.group_names().expect("whatever it holds") {
         let group = store.group(&name);

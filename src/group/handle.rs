@@ -8,7 +8,7 @@ use super::offsets::{Change, Positions};
 use super::replay::GroupOffsets;
 use super::{Assignor, Committer, GroupCell, GroupDescription, GroupLag, Groups, OffsetAndMetadata};
 use crate::error::{ErrorKind, Result};
-use crate::log::{GroupPositions, bytes_from, handle_records_of, wait_for_room_until};
+use crate::log::{GroupPositions, bytes_from};
 use crate::sync::Arc;
 use crate::types::TopicPartition;
 
@@ -132,17 +132,14 @@ impl Group {
         self.groups.has_tight_queue(&self.id)
     }
 
-    /// See [`wait_for_room_until`].
-    #[must_use]
-    pub(crate) fn wait_for_room_until(is_over: Box<dyn Fn() -> bool>) -> impl Sized {
-        wait_for_room_until(is_over)
+    /// Returns true if the group reads a queue.
+    pub(crate) fn has_queue(&self) -> bool {
+        self.groups.env.queues.is_read_by(&self.id)
     }
 
-    /// Notes that this thread runs a handler of the group, which may use the reserves of its queues.
-    /// That ends when the result is dropped.
-    #[must_use]
-    pub(crate) fn begin_handling(&self) -> impl Sized + use<> {
-        handle_records_of(Arc::clone(&self.id))
+    /// Lets the senders that wait for room try again, because their answer from this group's pool has changed.
+    pub(crate) fn wake_senders(&self) {
+        self.groups.env.senders.wake();
     }
 
     pub(super) fn cell(&self) -> Result<Arc<GroupCell>> {

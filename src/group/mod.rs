@@ -142,12 +142,12 @@ impl Groups {
 
     /// Returns the time between two automatic commits of a group, which is shorter while one of its queues lacks room.
     pub(crate) fn commit_interval(&self, group: &str, interval_ms: u64) -> Duration {
-        self.env.queues.commit_interval(Duration::from_millis(interval_ms), &|log| log.is_held_for(group))
+        self.env.queues.commit_interval(Duration::from_millis(interval_ms), group)
     }
 
     /// Returns true if senders to a queue wait for the commits of this group, or soon will.
     pub(crate) fn has_tight_queue(&self, group: &str) -> bool {
-        self.env.queues.is_any_tight(&|log| log.is_held_for(group))
+        self.env.queues.is_tight_for(group)
     }
 
     pub(crate) fn topics(&self) -> &Arc<Topics> {

@@ -81,6 +81,14 @@ struct LastOffset {
     end: Offset,
 }
 
+/// An offset that counts when `log` is committed up to `end`.
+pub(crate) struct UnsyncedOffset {
+    /// Only offsets without metadata and outside of transactions are remembered.
+    pub(crate) offset: Option<Offset>,
+    pub(crate) log: Arc<Log>,
+    pub(crate) end: Offset,
+}
+
 /// What was appended for a group since it was loaded: the log, the end of the last append, and the offsets.
 #[derive(Debug, Default)]
 pub(super) struct Written {
@@ -199,6 +207,19 @@ impl Groups {
     pub(super) fn log_of(&self, group: &str) -> Result<Option<Arc<Log>>> {
         let Some(topic) = self.offsets_topic()? else { return Ok(None) };
         topic.log_as_it_is(partition_of(group, topic.partitions())).map(Some)
+    }
+
+    /// Returns the offset of a group for a partition, if it was appended and is not durable yet.
+    pub(crate) fn unsynced_offset(&self, group: &str, at: &TopicPartition) -> Option<UnsyncedOffset> {
+        let cell = self.cells.lock().get(group).cloned()?;
+        let written = cell.commits.lock();
+        let log = written.log.upgrade()?;
+        let last = written.offsets.get(at)?;
+        let end = last.as_ref().map_or(written.end, |last| last.end);
+        if log.high_watermark() >= end {
+            return None;
+        }
+        Some(UnsyncedOffset { offset: last.as_ref().map(|last| last.offset), log, end })
     }
 
     /// Returns the log that stores a group's records. Creates the offsets topic if it does not exist.

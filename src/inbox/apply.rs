@@ -7,7 +7,6 @@ use super::records;
 use super::repeat::{self, Repeat};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::REQUEST_ITEMS_MAX;
-use crate::store::inbox::InboxDir;
 use crate::sync::Arc;
 use crate::topic::TopicInner;
 use crate::types::TopicRole;
@@ -28,12 +27,6 @@ pub(super) fn carry_out(store: &Store, request: &Request) -> Outcome {
             }
             Err(outcome) => outcome,
         };
-    }
-    if matches!(
-        request.op,
-        Op::DeleteTopic { .. } | Op::DeleteRecords { .. } | Op::UpdateTopic { .. } | Op::Retention
-    ) {
-        InboxDir::new(&store.env().storage, &store.env().root).use_kept_spare();
     }
     match administer(store, &request.op) {
         Ok(answer) => Outcome::Done { answer },

@@ -10,13 +10,27 @@ use super::{Inbox, TIMEOUT, unexpected};
 use crate::admin::Maintenance;
 use crate::error::{Error, Result};
 use crate::limits::REQUEST_ITEMS_MAX;
+use crate::record::BatchBuilder;
 use crate::store::inbox::{InboxRole, Opener};
 use crate::sys::now_ms;
 use crate::topic::partitioner::partition_of;
 use crate::{Compression, Offset, Record, Store, StoreOptions, Topic};
 
-/// A [`Feed`] makes a request when it has this many bytes.
+/// A [`Feed`] makes a request before it has more bytes than this.
 const FEED_BYTES: usize = 4 << 20;
+
+/// A request takes at most the limit of a queue divided by this, so that it fits before the queue is empty.
+const QUEUE_PARTS: u64 = 4;
+
+/// Returns a partition for rows without a key. It differs from run to run, and has room if the topic is a queue.
+pub fn any_partition(topic: &Topic) -> i32 {
+    super::records::any_partition(topic, random_turn())
+}
+
+/// If the system has no random numbers, the time will do.
+fn random_turn() -> u32 {
+    getrandom::u32().unwrap_or(now_ms() as u32)
+}
 
 /// How long a command keeps a store that it has opened for itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,6 +142,7 @@ impl Inbox {
             compression,
             outgoing,
             sequences,
+            turn: random_turn(),
             stored: 0,
             failure,
         })
@@ -148,6 +163,8 @@ pub struct Feed {
     outgoing: Outgoing,
     /// The next sequence number, by topic and partition.
     sequences: HashMap<(String, i32), i32>,
+    /// Chooses the partition for records without a key. Each request takes the next one.
+    turn: u32,
     /// How many records are committed.
     pub stored: u64,
     failure: Option<Error>,
@@ -177,7 +194,8 @@ impl Feed {
 
     /// Collects a record, and sends the earlier ones if there are enough.
     pub fn send(&mut self, mut record: Record<'_>) -> Result<()> {
-        if self.outgoing.bytes >= FEED_BYTES
+        let bytes = BatchBuilder::size_bound(record.key, record.value, record.all_headers());
+        if self.outgoing.bytes + bytes > self.request_bytes()
             || self.outgoing.count >= REQUEST_ITEMS_MAX
             || self.failure.is_some()
         {
@@ -186,7 +204,14 @@ impl Feed {
         if self.is_named {
             record.partition = record.partition.or_else(|| record.key.map(|key| self.partition_for_key(key)));
         }
-        self.outgoing.push(self.inbox.store(), &record, now_ms(), self.stored as u32)
+        self.outgoing.push(self.inbox.store(), &record, now_ms(), self.turn)
+    }
+
+    fn request_bytes(&self) -> usize {
+        match self.topic.settings().get_queue_max_bytes() {
+            Some(limit) => (limit / QUEUE_PARTS).min(FEED_BYTES as u64) as usize,
+            None => FEED_BYTES,
+        }
     }
 
     /// Commits the records that were collected. They must be of one topic.
@@ -211,6 +236,7 @@ impl Feed {
         let send = Batches { producer_id: self.id, epoch: self.epoch, compression: self.compression, parts };
         let Answer::Sent { receipts } = self.inbox.call(Op::Send { send })? else { return Err(unexpected()) };
         self.stored += receipts.len() as u64;
+        self.turn = self.turn.wrapping_add(1);
         for (partition, next) in ends {
             let last = receipts.iter().rfind(|receipt| receipt.partition == partition);
             if let Some(known) = self.last.get_mut(partition as usize) {

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::config::Setting;
-use crate::error::{Error, ErrorKind, HeldSpace, Result};
+use crate::error::{Error, ErrorKind, HeldSpace, QueueHolder, Result};
 use crate::limits::{REQUEST_BYTES_MAX, REQUEST_ITEMS_MAX};
 use crate::pool::{RefusedLetter, SendBackReport};
 use crate::record::fields::{Malformed, Reader, Writer};
@@ -312,6 +312,8 @@ values! {
         |from| Wire::get(from)
             .and_then(|(keyed, catalog)| Ok(Seen { keyed, catalog, commits: Wire::get(from)? }))
             .unwrap_or_default();
+    QueueHolder: |value, out| (value.group.clone(), value.offset).put(out),
+        |from| QueueHolder { group: String::get(from)?, offset: from.number()? };
     RefusedLetter: |value, out| { (value.partition, value.offset).put(out); put_early_kind(&value.error, out) },
         |from| RefusedLetter { partition: from.number()?, offset: from.number()?, error: ErrorKind::get(from)?.into() };
 }
@@ -338,11 +340,18 @@ impl Wire for Error {
             self.kind().put(out);
             self.resume_at().map(|(partition, _)| partition).put(out);
         }
+        if let ErrorKind::QueueFull { holder, .. } = self.kind() {
+            holder.put(out);
+        }
     }
 
     fn get(from: &mut Reader<'_>) -> Decoded<Self> {
         let early = ErrorKind::get(from)?;
-        let (kind, partition): (_, Option<TopicPartition>) = Wire::get(from).unwrap_or((early, None));
+        let (mut kind, partition): (_, Option<TopicPartition>) = Wire::get(from).unwrap_or((early, None));
+        if let ErrorKind::QueueFull { holder, .. } = &mut kind {
+            // Earlier versions do not send it.
+            *holder = Wire::get(from).unwrap_or(None);
+        }
         Ok(partition.into_iter().fold(kind.into(), Error::in_partition))
     }
 }
@@ -438,17 +447,21 @@ structs! {
 }
 
 /// A variant that is not listed is stored as the one after `else`.
+/// A field after a semicolon is optional, and is not part of its variant's bytes.
 macro_rules! variants {
-    ($type:ident { $($tag:literal $variant:ident { $($field:ident),* })* } $(else |$other:ident| $instead:expr)?) => {
+    (
+        $type:ident { $($tag:literal $variant:ident { $($field:ident),* $(; $later:ident)? })* }
+        $(else |$other:ident| $instead:expr)?
+    ) => {
         values! {
             $type: |value, out| match value {
-                $($type::$variant { $($field),* } => {
+                $($type::$variant { $($field,)* $($later: _)? } => {
                     out.i16($tag);
                     $($field.put(out);)*
                 })*
                 $($other => $instead.put(out),)?
             }, |from| match from.number::<i16>()? {
-                $($tag => $type::$variant { $($field: Wire::get(from)?),* },)*
+                $($tag => $type::$variant { $($field: Wire::get(from)?,)* $($later: None)? },)*
                 unknown => return Err(Malformed::Version(unknown)),
             };
         }
@@ -548,5 +561,5 @@ variants!(ErrorKind {
     58 NotOwner { group, topic, partition }
     59 RemovedFromGroup { group, member }
     60 Undecodable { topic, partition, offset, why }
-    61 QueueFull { topic, partition, max_bytes, groups }
+    61 QueueFull { topic, partition, max_bytes, groups; holder }
 } else |other| ErrorKind::RequestRefused { why: other.to_string() });

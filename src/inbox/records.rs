@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::limits::{BATCH_HEADER_BYTES, GATHER_BYTES, REQUEST_BYTES_MAX, REQUEST_ITEMS_MAX};
 use crate::log::offset_files::{RECOVERY_POINTS, read_offsets};
 use crate::log::producers::state::CLOSED_MAX;
-use crate::log::{Log, Room, SyncRequest};
+use crate::log::{Log, Purpose, Room, SyncRequest};
 use crate::record::{
     BatchBuilder, BatchHeader, RecordIter, Sealed, TimestampType, check_records, increment_sequence,
 };
@@ -31,10 +31,39 @@ pub(super) fn check_topic(topic: &Topic) -> Result<()> {
     topic.inner.check_user_topic().and_then(|()| check_destination(topic))
 }
 
+/// Returns a partition for records without a key. `turn` spreads them. In a queue it is the next one that is at most
+/// half full, or the one with the most room.
+pub(super) fn any_partition(topic: &Topic, turn: u32) -> i32 {
+    let count = topic.partitions().max(1);
+    let first = turn % count;
+    let Some(limit) = topic.settings().get_queue_max_bytes() else { return first as i32 };
+    let mut emptiest = first as i32;
+    let mut least_bytes = u64::MAX;
+    for step in 0..count {
+        let number = ((first + step) % count) as i32;
+        let Ok(partition) = topic.partition(number) else { continue };
+        // This also takes over what the writer has appended and deleted.
+        if partition.try_log_start_offset().is_err() {
+            continue;
+        }
+        let bytes = partition.size_bytes();
+        if bytes <= limit / 2 {
+            return number;
+        }
+        if bytes < least_bytes {
+            emptiest = number;
+            least_bytes = bytes;
+        }
+    }
+    emptiest
+}
+
 /// The records that a caller has collected for one request.
 #[derive(Default)]
 pub(super) struct Outgoing {
     topics: SortedMap<String, (Topic, SortedMap<i32, BatchBuilder>)>,
+    /// The partition of each topic for the records without a key.
+    keyless: SortedMap<String, i32>,
     /// The topics in which keys have chosen partitions.
     pub(super) keyed: Vec<SeenTopic>,
     pub(super) count: usize,
@@ -69,7 +98,10 @@ impl Outgoing {
         }
         let partition =
             record.partition.or_else(|| key.map(|key| partition_of(key, topic.partitions()) as i32));
-        let partition = partition.unwrap_or_else(|| (turn % topic.partitions().max(1)) as i32);
+        let partition = match partition.or_else(|| self.keyless.get(name).copied()) {
+            Some(partition) => partition,
+            None => *self.keyless.entry(name.to_owned()).or_insert(any_partition(topic, turn)),
+        };
         let batch = batches.entry(partition).or_insert_with(|| BatchBuilder::new(0));
         batch.push_at(self.count as i32, record.timestamp_ms.unwrap_or(now_ms), key, value, headers)?;
         self.count += 1;
@@ -306,14 +338,12 @@ impl Incoming {
     }
 
     fn take_room(&mut self) -> Result<Option<Room>> {
-        let room = self.log.space().take_room_for(&self.missing)?;
-        self.missing.iter_mut().for_each(|batch| batch.has_room = true);
-        Ok(room)
+        self.log.space().take_room_for(&self.missing, Purpose::Records)
     }
 
     fn append(&mut self) -> Result<()> {
         while !self.missing.is_empty() {
-            let count = self.log.append_making_room(&mut self.missing, None)?;
+            let count = self.log.append_making_room(&mut self.missing, None, Purpose::Records)?;
             self.stored.extend(self.missing.drain(..count).map(|batch| *batch.header()));
         }
         Ok(())

@@ -82,7 +82,7 @@ fn start(store: &Store) -> Result<Arc<dyn InboxServer>> {
     });
     // After an error the first round tries again.
     if is_open && let Ok(listing) = server.dir.list() {
-        server.keep_spare(&listing);
+        server.keep_reserve(&listing);
     }
     if server.watch.is_some() {
         let own = Arc::clone(&server);
@@ -118,9 +118,10 @@ impl Server {
         }
     }
 
-    fn keep_spare(&self, listing: &Listing) {
-        if let Some(kept) = self.dir.keep_spare(listing) {
-            self.report("spare file", &kept);
+    fn keep_reserve(&self, listing: &Listing) {
+        // A request may need the space that its caller has freed.
+        if listing.files.is_empty() {
+            self.report("spare file", &self.store.env().reserve.keep_for_inbox());
         }
     }
 
@@ -147,7 +148,7 @@ impl Server {
             state.is_open = true;
             return Ok(Vec::new());
         }
-        self.keep_spare(&listing);
+        self.keep_reserve(&listing);
         let (mut requests, before) = (Vec::new(), std::mem::take(&mut state.waiting));
         let mut removed = Ok(true);
         for (id, stage) in listing.files {

@@ -51,6 +51,8 @@ impl Log {
         self.key_index().settings_changed(was_indexed);
         self.flush.wake_all();
         self.waiters.notify();
+        self.env.queues.add(self);
+        self.env.senders.wake();
         self.run_completions();
     }
 

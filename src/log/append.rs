@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::journal::Copies;
 use super::producers::state::goes_on;
 use super::producers::{FirstBatch, refusal};
+use super::purpose::Purpose;
 use super::roll::{RollCheck, should_roll, time_left};
-use super::room::store_takes;
 use super::sizes::{RollLimits, is_overfull_buffer, span_ms};
 use super::{Log, LogCore};
 use crate::config::TopicConfig;
@@ -129,32 +129,29 @@ impl Log {
     ///
     /// A batch that its producer has sent before is not appended again. It gets the offsets that it has in
     /// the log.
+    ///
+    /// The caller has reserved [room](super::Room) for the batches, if the topic or the store has a limit.
     pub(crate) fn append(
         self: &Arc<Self>,
         batches: &mut [Sealed],
         expected_end: Option<Offset>,
+        purpose: Purpose<'_>,
     ) -> Result<usize> {
-        let count = self.store(batches, expected_end);
+        let count = self.store(batches, expected_end, purpose);
         self.notify_appended(count.as_ref().is_ok_and(|count| *count > 0));
         count
     }
 
     /// Like [`Log::append`], but appends at least one batch. If necessary it waits for a sync, or makes room
-    /// on a full disk, in a full store or in a full queue.
+    /// on a full disk.
     pub(crate) fn append_making_room(
         self: &Arc<Self>,
         batches: &mut [Sealed],
         expected_end: Option<Offset>,
+        purpose: Purpose<'_>,
     ) -> Result<usize> {
         self.env.measure_if_due();
-        let room = if self.queue_bytes().is_some() { self.space().take_room_for(batches)? } else { None };
-        let set_has_room = |batches: &mut [Sealed], has_room| {
-            batches.iter_mut().filter(|_| room.is_some()).for_each(|batch| batch.has_room = has_room);
-        };
-        set_has_room(batches, true);
-        let count = self.env.with_room(|| self.after_syncs(|| self.append(batches, expected_end)));
-        set_has_room(batches, false);
-        count
+        self.env.with_room(|| self.after_syncs(|| self.append(batches, expected_end, purpose)))
     }
 
     /// Calls `append` until it has appended a batch, and waits for a sync each time that it returns 0.
@@ -194,9 +191,34 @@ impl Log {
         Err(ErrorKind::LockLost { path: self.dir.to_path_buf(), why: why.to_owned() }.into())
     }
 
-    /// Stamps and encrypts batches if the topic asks for that, and appends them.
-    fn store(&self, batches: &mut [Sealed], expected_end: Option<Offset>) -> Result<usize> {
+    /// Appends batches, by the rules for a full disk.
+    fn store(
+        &self,
+        batches: &mut [Sealed],
+        expected_end: Option<Offset>,
+        purpose: Purpose<'_>,
+    ) -> Result<usize> {
         self.prepare_change()?;
+        let env = &self.env;
+        let stored = env.reserve.write(purpose, || self.stamp_and_append(batches, expected_end));
+        if stored.as_ref().is_err_and(Error::is_full) {
+            env.cleaner.request(CleanerWork::FreeSpace);
+        }
+        if matches!(purpose, Purpose::Commit) && self.has_commits() {
+            self.note_commit(batches);
+        }
+        stored
+    }
+
+    /// Counts commits that exceed the limit of the store or use the reserve, so that their log is compacted in time.
+    fn note_commit(&self, batches: &[Sealed]) {
+        if !self.env.quota.has_room(1) || self.env.reserve.is_short() {
+            self.env.quota.add_excess(batches.iter().map(|batch| batch.bytes().len() as u64).sum());
+        }
+    }
+
+    /// Stamps and encrypts batches if the topic asks for that, and appends them.
+    fn stamp_and_append(&self, batches: &mut [Sealed], expected_end: Option<Offset>) -> Result<usize> {
         self.producers.prepare_to_write()?;
         // Done before the tail is locked, because the clock is the user's, and new timestamps need a new
         // checksum.
@@ -223,26 +245,16 @@ impl Log {
         expected_end: Option<Offset>,
         now_ms: i64,
     ) -> Result<usize> {
-        let bytes: u64 = batches.iter().filter(|it| !it.has_room).map(|it| it.bytes().len() as u64).sum();
-        // Readers of a full store must not wait for transactions that cannot be ended.
-        let fits = bytes == 0 || is_marker(batches) || store_takes(self, bytes);
-        let admitted = if fits { Ok(()) } else { Err(self.env.quota.full()) };
-        let appended = admitted.and_then(|()| self.append_to_tail(batches, expected_end, now_ms));
-        if appended.as_ref().is_err_and(Error::is_full) {
-            self.env.cleaner.request(CleanerWork::FreeSpace);
-        }
-        if appended
-            .as_ref()
-            .is_err_and(|error| error.is_transient() && !matches!(error.kind(), ErrorKind::StoreFull { .. }))
-        {
+        let appended = self.append_to_tail(batches, expected_end, now_ms);
+        if appended.as_ref().is_err_and(Error::is_transient) {
             self.sync_cuts()?;
         }
         appended
     }
 
-    /// Appends all batches, and waits for a sync where one has to come first. It wakes no threads and calls no
-    /// completions, so the caller may hold a lock, and calls [`Log::notify_appended`] when it has given that back.
-    /// `end` becomes the end of the last appended batch, also if a later one fails.
+    /// Appends all batches of a commit, and waits for a sync where one has to come first. It wakes no threads and
+    /// calls no completions, so the caller may hold a lock, and calls [`Log::notify_appended`] when it has given that
+    /// back. `end` becomes the end of the last appended batch, also if a later one fails.
     pub(crate) fn append_without_notifying(
         self: &Arc<Self>,
         batches: &mut [Sealed],
@@ -250,7 +262,7 @@ impl Log {
     ) -> Result<()> {
         let mut rest = batches;
         while !rest.is_empty() {
-            let count = self.after_syncs(|| self.store(rest, None))?;
+            let count = self.after_syncs(|| self.store(rest, None, Purpose::Commit))?;
             let (done, left) = rest.split_at_mut(count);
             *end = done.last().map_or(*end, |last| last.header().next_offset());
             rest = left;
@@ -269,6 +281,9 @@ impl Log {
             self.schedule_sync();
             // In a `Disk` topic too, because a waiting reader commits the records that it waits for.
             self.waiters.notify();
+            if self.has_commits() {
+                self.env.senders.wake();
+            }
         }
     }
 
@@ -418,6 +433,7 @@ impl Log {
         let records = group.iter().map(|batch| u64::from(batch.header().count.unsigned_abs())).sum();
         self.counters.written.add_alone(records, bytes);
         self.env.quota.add(bytes);
+        self.env.reserve.add_records(bytes);
         self.ends.log_end.store(tail.next_offset, Ordering::SeqCst);
         if self.settings.on_disk() {
             self.flush.unsynced.add(bytes);
@@ -493,15 +509,17 @@ impl Log {
         Ok(true)
     }
 
-    /// Makes room on a full disk: removes the index files of the segment with this offset. They are written again when
-    /// there is space.
+    /// Makes room on a full disk: removes the index files of the segments up to the one with this offset. They are
+    /// written again when there is space.
     pub(crate) fn remove_index_files(self: &Arc<Self>, offset: Offset) -> Result<()> {
         // Syncs write these files.
         let _lead = self.lead_until(None).ok_or(ErrorKind::Closed)?;
         self.close_late_index();
         let _frozen = self.env.freeze_clock();
         let _names = self.lock_file_names(true)?;
-        self.segments.of(offset).into_iter().for_each(|chosen| chosen.segment.remove_index_files());
+        for chosen in self.segments.overlapping(Offset::MIN..offset.saturating_add(1), |_| true) {
+            chosen.segment.remove_index_files();
+        }
         Ok(())
     }
 
@@ -541,6 +559,7 @@ impl Log {
         }
         self.segments.roll(&new);
         self.env.quota.add_segment();
+        self.env.reserve.check_soon();
         self.request_cleaning(config);
         Ok(new)
     }

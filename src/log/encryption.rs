@@ -130,9 +130,9 @@ impl Log {
         loop {
             let end = expected_end.unwrap_or_else(|| self.log_end());
             let mut encrypted = encryption.cipher.seal(batches, &keys, end)?;
-            encrypted.iter_mut().zip(&*batches).for_each(|(new, old)| {
-                (new.accepted_bytes, new.has_room) = (old.accepted_bytes, old.has_room)
-            });
+            for (new, old) in encrypted.iter_mut().zip(&*batches) {
+                new.accepted_bytes = old.accepted_bytes;
+            }
             let appended = self.append_plain(&mut encrypted, Some(end), now_ms);
             let is_overtaken = |error: &Error| matches!(error.kind(), ErrorKind::OffsetMismatch { .. });
             // Markers of transactions are appended without a turn.

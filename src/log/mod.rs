@@ -36,6 +36,7 @@ mod open;
 pub(crate) mod origin;
 mod position;
 pub(crate) mod producers;
+mod purpose;
 mod read;
 mod records;
 pub(crate) mod recovery;
@@ -87,13 +88,15 @@ pub(crate) use producers::markers::{Markers, marker, show_commits};
 pub(crate) use producers::names::Identity;
 pub(crate) use producers::outcomes::{Decided, Decision};
 pub(crate) use producers::stable_offset::stable_ends;
+pub(crate) use purpose::{Handling, JobSource, Purpose};
 pub(crate) use read::{ReadCursor, ReadOptions};
 pub use records::{BatchRef, RecordRef, Records, RecordsIter, SharedRecord};
 pub use recovery::classify::{PartitionReport, RecoveryEvent};
 pub(crate) use recovery::marks::OpenHints;
 pub(crate) use retention::log_start::{LogStartMove, RemovedSegments};
 pub use retention::{GroupPositions, RetentionDecision};
-pub(crate) use room::{Room, Waiter, handle_records_of, room_pause, wait_for_room_until};
+pub(crate) use room::Room;
+pub(crate) use room::wait::{RoomWait, room_pause};
 pub(crate) use stats::LogStats;
 pub use stored::{StoredBatch, StoredBatches};
 pub(crate) use unopened::UnopenedStats;
@@ -188,6 +191,7 @@ impl Log {
         self.request_reopening();
         self.flush.wake_all();
         self.waiters.notify();
+        self.env.senders.wake();
     }
 
     /// Commits as much as possible, and accepts no more appends.

@@ -10,6 +10,7 @@ use super::flush::LogFlush;
 use super::follower::while_moving;
 use super::key_index::LazyKeyIndex;
 use super::producers::Producers;
+use super::purpose::Purpose;
 use super::records::Source;
 use super::recovery::marks::{Marks, OpenHints};
 use super::recovery::open::Opening;
@@ -38,7 +39,9 @@ impl Log {
         waiters: Arc<Waiters>,
     ) -> Result<(Arc<Log>, Vec<RecoveryEvent>)> {
         let open = || Log::open_once(env, topic, partition, &config, hints.clone(), Arc::clone(&waiters));
-        let opened = env.journal.open_partition(env, (topic.as_str(), partition), || while_moving(env, open));
+        let replay_and_open =
+            || env.journal.open_partition(env, (topic.as_str(), partition), || while_moving(env, open));
+        let opened = env.reserve.write(Purpose::Commit, replay_and_open);
         if env.is_read_only() {
             return opened;
         }
@@ -46,7 +49,10 @@ impl Log {
         for event in opened.iter().flat_map(|(_, events)| events).filter(|event| event.is_loss()) {
             env.failures.warn(format_args!("recovery of {topic}-{partition}: {event}"));
         }
-        opened.iter().for_each(|(log, _)| log.space().list_if_tight());
+        if let Ok((log, _)) = &opened {
+            env.queues.add(log);
+            env.reserve.add_records(log.size_bytes());
+        }
         if opened.as_ref().is_err_and(|error| error.is_transient()) {
             env.reopening.add((topic.to_string(), partition));
             env.flush.timer.wake();

@@ -130,7 +130,7 @@ impl LogCore {
             true => roll_bytes(config, self.env.quota.limit(), self.segments.closed_bytes()),
             false => config.segment_bytes,
         };
-        // The reserve of a store is smaller than that of a queue of its size.
+        // Jobs may exceed the limit of a store by less than that of a queue of its size.
         let of_store = self.env.quota.limit().map_or(u64::MAX, |limit| limit / 2);
         let of_queue = config.retention.queue_bytes.map(|limit| queue_segment_bytes(limit.min(of_store)));
         RollLimits { bytes: bytes.min(of_queue.unwrap_or(bytes)), span_ms: span_ms(config) }

@@ -76,6 +76,14 @@ impl CircuitBreaker {
         *self = CircuitBreaker::new();
     }
 
+    /// Lets another trial begin at once, because this one has ended without a result.
+    pub(super) fn cancel_trial(&mut self, now: Duration) {
+        if self.open_until.is_some() {
+            self.open_until = Some(now);
+            self.trying = false;
+        }
+    }
+
     /// Counts a failed attempt. `decisive` is what [`CircuitBreaker::begin`] returned for it.
     pub(super) fn failed(&mut self, decisive: bool, now: Duration, config: &PoolConfig) {
         self.failures = self.failures.saturating_add(1);

@@ -25,6 +25,7 @@ use crate::failures::{Failures, SKIPPED_DAMAGE, Work};
 use crate::sorted::SortedMap;
 use crate::sync::{Condvar, Mutex, Turn};
 use crate::time::ClockWatch;
+use crate::topic::internal::{Handling, JobSource};
 use crate::workers::{DeadLetters, StopSignal, Stoppable};
 use crate::{Clock, Error, ErrorKind, Gap, Group, Offset, Producer, Result, TopicPartition, Waker};
 use receivers::Receivers;
@@ -49,6 +50,8 @@ pub(super) struct PoolContext {
     state: Mutex<PoolState>,
     /// Worker threads without a record wait here.
     work: Condvar,
+    /// The thread that stores the dead letters of jobs waits here.
+    given_up: Condvar,
     /// Threads that wait for progress of the pool wait here.
     moved: Condvar,
 }
@@ -79,6 +82,9 @@ struct Attempt {
     partition: Option<TopicPartition>,
     offset: Offset,
     since: Duration,
+    assignment: u64,
+    /// The assignments and offsets of the other records of a batch that are the first of their queues.
+    others: Vec<(u64, Offset)>,
 }
 
 impl PoolContext {
@@ -112,6 +118,7 @@ impl PoolContext {
             failures: group.store().failures().clone(),
             state: Mutex::new(state),
             work: Condvar::new(),
+            given_up: Condvar::new(),
             moved: Condvar::new(),
         });
         context.watch.start(&*context.clock, &context, Stoppable::wake_all);
@@ -177,8 +184,9 @@ impl PoolContext {
         let was_open = state.scheduler.breaker.view() != BreakerState::Closed;
         let failed = match &outcome {
             Outcome::Failed(failure) => Some(self.handler_failed(&task, failure.text.clone())),
-            Outcome::Handled(_) => None,
+            Outcome::Handled(_) | Outcome::Released => None,
         };
+        let is_released = matches!(outcome, Outcome::Released);
         // Otherwise only one record can follow, which this thread takes.
         let frees_others =
             failed.is_some() || was_open || self.config.batch_records.is_some() || task.is_suspect;
@@ -186,7 +194,7 @@ impl PoolContext {
             self.set_error(error);
         }
         let is_open = state.scheduler.breaker.view() != BreakerState::Closed;
-        if (was_open || is_open) && !self.is_stopping() {
+        if (was_open || is_open) && !is_released && !self.is_stopping() {
             let advice = "the pool pauses between attempts until one succeeds, so fix the cause";
             let outage = failed.filter(|_| is_open).map(|kind| Error::with_advice(kind, advice));
             self.report_to_store(Step::Breaker, &outage.map_or(Ok(()), Err));
@@ -196,6 +204,11 @@ impl PoolContext {
         }
         state.moved(&self.moved);
         frees_others
+    }
+
+    /// Returns the job of a thread or a slot, for the records that follow from it.
+    pub(super) fn handling(self: &Arc<Self>, worker: usize) -> Handling {
+        Handling { pool: Arc::clone(self) as Arc<dyn JobSource>, worker, ends_at_stop: false }
     }
 
     pub(super) fn handler_failed(&self, task: &Task, why: String) -> ErrorKind {
@@ -251,6 +264,7 @@ impl PoolContext {
     /// Remembers an error of a read that can pass by itself, and waits before the next one, unless the pool stops.
     pub(super) fn pause_after(&self, step: Step, error: &Error) {
         self.report::<()>(step, &Err(error.clone()));
+        let _unavailable = self.stop_reading();
         let (deadline, mut state) = (Instant::now() + Duration::from_secs(1), self.state.lock());
         state.watchers += 1;
         while !self.is_stopping() && self.moved.wait_until(&mut state, deadline) {}
@@ -299,6 +313,15 @@ impl PoolContext {
         schedule.has_use_for(name, count, breaker.view() != BreakerState::Closed, now)
     }
 
+    /// Reports records that the pool has skipped. Each loss is logged, although they share one failure.
+    pub(super) fn report_damage(&self, error: Error) {
+        let place = format!("{}: {SKIPPED_DAMAGE}", self.group.id());
+        if self.failures.has(Work::Pool, &place) {
+            self.failures.warn(format_args!("pool ({place}) has skipped more: {}", error.without_data()));
+        }
+        self.report::<()>(Step::Damage, &Err(error));
+    }
+
     /// Counts records that were deleted or damaged before the pool read them.
     pub(super) fn count_gap(&self, gap: &Gap, is_damage: bool) {
         let Scheduler { counts, schedule, .. } = &mut self.state.lock().scheduler;
@@ -310,6 +333,7 @@ impl PoolContext {
     /// Stops handing out records of these partitions and waits until none of them is being handled, for at
     /// most `timeout` on the store's clock.
     pub(super) fn drain(&self, partitions: &[TopicPartition], timeout: Option<Duration>) {
+        let _unavailable = self.stop_reading();
         let begun = self.clock.monotonic();
         let leave =
             |schedule: &mut Schedule| partitions.iter().map(|name| schedule.leave(name)).sum::<usize>();
@@ -446,13 +470,46 @@ impl Stoppable for PoolContext {
         // This takes the lock, so no thread is between its look at the signal and its wait.
         self.change(|_| ());
         self.waker.wake();
+        if self.is_stopping() {
+            self.group.wake_senders();
+        }
+    }
+}
+
+impl JobSource for PoolContext {
+    fn group(&self) -> &str {
+        self.group.id()
+    }
+
+    fn has_oldest(&self, worker: usize) -> bool {
+        let state = self.state.lock();
+        let Some(Some(attempt)) = state.running.get(worker) else { return false };
+        let schedule = &state.scheduler.schedule;
+        schedule.is_oldest(attempt.assignment, attempt.offset)
+            || attempt.others.iter().any(|(assignment, offset)| schedule.is_oldest(*assignment, *offset))
+    }
+
+    fn will_commit(&self) -> bool {
+        // A transaction commits its own offsets, and a pool that stops commits after its last job.
+        self.exactly_once.is_none()
+            && !self.is_stopping()
+            && self.schedule(|schedule| schedule.has_uncommitted())
+    }
+
+    fn is_stop_asked(&self) -> bool {
+        self.is_stopping()
     }
 }
 
 impl PoolState {
     fn begin_attempt(&mut self, thread: usize, task: &Task, now: Duration) {
         let partition = self.scheduler.schedule.name_of(task).cloned();
-        self.running[thread] = Some(Attempt { partition, offset: task.first().offset, since: now });
+        let first = task.first();
+        let queues = task.items.chunk_by(|one, other| one.queue == other.queue);
+        let others = queues.skip(1).map(|items| (items[0].queue.assignment, items[0].offset)).collect();
+        let assignment = first.queue.assignment;
+        self.running[thread] =
+            Some(Attempt { partition, offset: first.offset, since: now, assignment, others });
     }
 
     fn moved(&mut self, moved: &Condvar) {

@@ -5,6 +5,7 @@
 //! whatever resets or deletes an offset needs to know nothing of this topic.
 
 use super::done_ahead::StoredWord;
+use crate::topic::internal::Purpose;
 use crate::types::TopicRole;
 use crate::{Acks, CleanupPolicy, ErrorKind, Group, Record, Result, TopicConfig, TopicPartition};
 
@@ -19,9 +20,12 @@ fn key(group: &Group, name: &TopicPartition) -> String {
 
 pub(super) fn store(group: &Group, name: &TopicPartition, word: &str) -> Result<StoredWord> {
     let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
-    let (topic, key) = (group.store().open_topic(TOPIC, config)?, key(group, name));
+    // The word belongs to a commit, so it is stored also in a full store and on a full disk.
+    let topic = group.store().open_topic_for_commits(TOPIC, &config)?;
+    let key = key(group, name);
     group.store().accept_batches_of(TOPIC, key.len() + word.len() + OVERHEAD_BYTES)?;
-    let receipt = topic.partition(0)?.append([Record::to(&topic).key(&key).value(word)], None, Acks::All)?;
+    let record = Record::to(&topic).key(&key).value(word).for_purpose(Purpose::Commit);
+    let receipt = topic.partition(0)?.append([record], None, Acks::All)?;
     Ok(StoredWord { offset: receipt.offsets.start, sum: crc32c::crc32c(word.as_bytes()) })
 }
 
@@ -46,5 +50,7 @@ pub(super) fn load(group: &Group, stored: StoredWord) -> Result<Option<String>> 
 
 pub(super) fn delete(group: &Group, name: &TopicPartition) -> Result<()> {
     let topic = group.store().topic(TOPIC)?;
-    topic.partition(0)?.append([Record::to(&topic).key(&key(group, name))], None, Acks::Leader).map(drop)
+    let key = key(group, name);
+    let tombstone = Record::to(&topic).key(&key).for_purpose(Purpose::Tombstones);
+    topic.partition(0)?.append([tombstone], None, Acks::Leader).map(drop)
 }

@@ -4,8 +4,8 @@
 
 use std::fmt;
 use std::future::poll_fn;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,7 @@ use super::task::Task;
 use super::worker::{self, SUSPECT_CHECK_INTERVAL, SUSPECT_WAIT_MAX};
 use super::{PoolConfig, PoolProgress, StopHandle, WorkerPool};
 use crate::sync::{Notify, OwnedTurn, Process, callback};
+use crate::topic::internal::Purpose;
 use crate::workers::{HandlerError, OnError, Stoppable};
 use crate::{Consumer, Delivery, Group, Producer, Record, RecordRef, Result};
 
@@ -96,7 +97,7 @@ impl Jobs {
         self.recv_timeout(Duration::MAX)
     }
 
-    /// Like [`Jobs::recv`], and also returns `None` after `timeout`. [`PoolProgress::ended`] tells the two apart.
+    /// Like [`Jobs::recv`], and also returns `None` after `timeout`. [`Jobs::try_recv`] tells the two apart.
     ///
     /// # Errors
     /// Returns the errors of [`Jobs::recv`].
@@ -111,6 +112,45 @@ impl Jobs {
     /// Returns the errors of [`Jobs::recv`].
     pub async fn recv_async(&self) -> Result<Option<Job>> {
         self.waiter()?.wait(|waiter| self.take(waiter)).await
+    }
+
+    /// Returns a job if one can begin now. All records count that were committed before this call, so it can wait a
+    /// moment while the pool reads them. It does not wait for new records, for retries or for other jobs.
+    ///
+    /// ```
+    /// use logstead::pool::{PoolConfig, Received};
+    /// use logstead::{Record, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// store.open_topic("mails", TopicConfig::queue_for("senders", 1_000_000))?;
+    /// store.producer()?.send_all(["Welcome!", "Goodbye!"].map(|mail| Record::to("mails").value(mail)))?;
+    ///
+    /// // A program that works through what is there, and ends.
+    /// let jobs = store.group("senders").jobs(["mails"], PoolConfig::default())?;
+    /// while let Received::Job(job) = jobs.try_recv()? {
+    ///     job.ack();
+    /// }
+    /// assert_eq!(jobs.progress().handled, 2);
+    /// jobs.stop()?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`Jobs::recv`].
+    pub fn try_recv(&self) -> Result<Received> {
+        callback::check_outside("Jobs::try_recv")?;
+        let asked = OnceLock::new();
+        let received = self.waiter()?.block(Duration::MAX, |waiter| self.take_now(waiter, &asked));
+        received.unwrap_or(Ok(Received::NoneNow))
+    }
+
+    /// Like [`Jobs::try_recv`], without blocking the thread. A future that is dropped has taken no job.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Jobs::recv`].
+    pub async fn try_recv_async(&self) -> Result<Received> {
+        let asked = OnceLock::new();
+        self.waiter()?.wait(|waiter| self.take_now(waiter, &asked)).await
     }
 
     /// Stops the pool for all clones. It waits for the jobs that were received, commits what is done, and leaves the
@@ -156,7 +196,7 @@ impl Jobs {
         self.0.pool.wait_caught_up(timeout)
     }
 
-    fn context(&self) -> &PoolContext {
+    fn context(&self) -> &Arc<PoolContext> {
         &self.0.pool.context
     }
 
@@ -174,6 +214,24 @@ impl Jobs {
             };
             if let Some(job) = self.prepare(slot, task) {
                 return Poll::Ready(Ok(Some(job)));
+            }
+        }
+    }
+
+    /// Takes a job, or finds that there is none after the pool has read on. `asked` keeps the number of that request.
+    fn take_now(&self, waiter: Option<&Arc<Notify>>, asked: &OnceLock<u64>) -> Poll<Result<Received>> {
+        loop {
+            let has_read = asked.get().is_some_and(|number| self.context().has_read(*number));
+            if let Poll::Ready(taken) = self.take(waiter) {
+                return Poll::Ready(taken.map(|job| job.map_or(Received::Stopped, Received::Job)));
+            }
+            if has_read {
+                return Poll::Ready(Ok(Received::NoneNow));
+            }
+            let number = *asked.get_or_init(|| self.context().ask_to_read());
+            // The reader may have answered before this receiver was listed.
+            if !self.context().has_read(number) {
+                return Poll::Pending;
             }
         }
     }
@@ -216,6 +274,18 @@ impl Jobs {
         }
         Some(job)
     }
+}
+
+/// The answer of [`Jobs::try_recv`].
+#[derive(Debug)]
+#[must_use = "a job that is dropped counts as a failed attempt"]
+pub enum Received {
+    /// The next job.
+    Job(Job),
+    /// No job can begin now. There can be records that wait for a retry, or for a job that has no outcome yet.
+    NoneNow,
+    /// The pool was told to stop.
+    Stopped,
 }
 
 /// A call that may have to wait for the pool. It allocates only when it does.
@@ -261,6 +331,9 @@ impl Drop for Waiter<'_> {
 
 /// One attempt for a record. It can be sent to another thread or task. A job that is dropped counts as a failed
 /// attempt, for example after a panic, after a `?`, or when its task is cancelled.
+///
+/// Once the pool was told to stop, a job that is dropped or fails is left to the next pool, as after [`Job::release`].
+/// Only [`Job::reject`] still gives it up.
 #[must_use = "a job that is dropped counts as a failed attempt"]
 pub struct Job {
     /// `None` once it has an outcome.
@@ -282,14 +355,14 @@ impl Job {
         self.task().first().attempts.saturating_add(1)
     }
 
-    /// Like [`Producer::send`], for a record that follows from this job. As a handler does, it may use the reserve of
+    /// Like [`Producer::send`], for a record that follows from this job. As a handler does, it may exceed the limit of
     /// a full [queue](crate::TopicConfig::queue_for) of the group, which cannot drain while its jobs wait for room.
     ///
     /// # Errors
     /// Returns the errors of [`Producer::send`].
     pub fn send(&self, producer: &Producer, record: Record<'_>) -> Result<Delivery> {
-        let _handling = self.jobs.context().group.begin_handling();
-        producer.send(record)
+        let handling = self.jobs.context().handling(self.slot);
+        producer.send(record.for_purpose(Purpose::ResultOf(&handling)))
     }
 
     /// Like [`Job::send`], with [`Producer::send_async`].
@@ -297,12 +370,8 @@ impl Job {
     /// # Errors
     /// Returns the errors of [`Producer::send`].
     pub async fn send_async(&self, producer: &Producer, record: Record<'_>) -> Result<Delivery> {
-        let mut sending = std::pin::pin!(producer.send_async(record));
-        poll_fn(|cx| {
-            let _handling = self.jobs.context().group.begin_handling();
-            sending.as_mut().poll(cx)
-        })
-        .await
+        let handling = self.jobs.context().handling(self.slot);
+        producer.send_async(record.for_purpose(Purpose::ResultOf(&handling))).await
     }
 
     /// Marks the record as done. The pool commits that after [`PoolConfig::commit_interval`], or when it stops. After a
@@ -311,13 +380,18 @@ impl Job {
     /// Behind unfinished records, such a commit has room for several hundred ranges of done records in each partition.
     /// A crash repeats the others. A queue frees no room behind its first unfinished record.
     pub fn ack(mut self) {
-        self.end(None);
+        self.end(Ending::Done);
+    }
+
+    /// Gives the job back without using an attempt. It is the next one that a receiver gets, or goes to the next pool.
+    pub fn release(mut self) {
+        self.end(Ending::Released);
     }
 
     /// Ends the attempt as a handler does that returns this error. The record is tried again after a pause, or given up
     /// if it has no retry left.
     pub fn fail(mut self, error: impl Into<HandlerError>) {
-        self.end(Some(error.into()));
+        self.end(Ending::Failed(error.into()));
     }
 
     /// Fails with [`HandlerError::retry_after`], so that the record is tried again after `wait`. That uses up a retry.
@@ -334,7 +408,7 @@ impl Job {
         self.task.as_ref().expect("the calls that end a job consume it")
     }
 
-    fn end(&mut self, error: Option<HandlerError>) {
+    fn end(&mut self, ending: Ending) {
         let (context, slot) = (self.jobs.context(), self.slot);
         let Some(mut task) = self.task.take().filter(|_| self.jobs.0.process.is_current()) else {
             // In a forked process no lock may be taken.
@@ -344,7 +418,12 @@ impl Job {
             commit_notes(context, |schedule| schedule.note_end(slot, &task));
         }
         self.turn = None;
-        let Some(error) = error else { return context.end_job(slot, task, Outcome::Handled(1)) };
+        let error = match ending {
+            Ending::Done => return context.end_job(slot, task, Outcome::Handled(1)),
+            // A program that stops cancels its work, which is no fault of the record.
+            Ending::Failed(error) if error.is_permanent() || !context.is_stopping() => error,
+            Ending::Failed(_) | Ending::Released => return context.end_job(slot, task, Outcome::Released),
+        };
         task.count_call(None);
         let next = NextAction::after(&error, None, &task, &context.config);
         if next.is_none() && matches!(context.config.on_error, OnError::DeadLetter(_)) {
@@ -358,12 +437,19 @@ impl Job {
     }
 }
 
+/// What the program says about a job.
+enum Ending {
+    Done,
+    Failed(HandlerError),
+    Released,
+}
+
 impl Drop for Job {
     fn drop(&mut self) {
         if self.task.is_some() {
             let why = "the job was dropped without an outcome; call Job::ack when it is done";
             let is_panic = std::thread::panicking();
-            self.end(Some(if is_panic {
+            self.end(Ending::Failed(if is_panic {
                 HandlerError::panicked(&"a panic has dropped the job")
             } else {
                 why.into()

@@ -49,7 +49,7 @@ pub use config::{OrderBy, PoolConfig};
 use context::PoolContext;
 pub use dead_letters::{DeadLetter, DeadLetterTopic, Origin, RefusedLetter, SendBackReport};
 use handler::Handler;
-pub use jobs::{Job, Jobs};
+pub use jobs::{Job, Jobs, Received};
 pub use progress::{InFlight, PartitionProgress, PoolProgress};
 use reader::Reader;
 
@@ -380,14 +380,17 @@ impl WorkerPool {
             reader.run();
         })?;
         let Some(handler) = handler.map(Arc::new) else {
-            threads.spawn("logstead-pool-0", worker::give_up_jobs)?;
+            threads.spawn("logstead-pool-0", PoolContext::wake_receivers_in_time)?;
+            // A dead letter can wait for room, so it has a thread of its own.
+            let own = Arc::clone(&context);
+            threads.spawn("logstead-pool-1", move |_| worker::give_up_jobs(&own))?;
             return Ok(WorkerPool { context, threads, topics });
         };
         for thread in 0..context.config.threads {
             let handler = Arc::clone(&handler);
-            threads.spawn(&format!("logstead-pool-{thread}"), move |context| {
-                worker::run(context, thread, &handler)
-            })?;
+            let own = Arc::clone(&context);
+            threads
+                .spawn(&format!("logstead-pool-{thread}"), move |_| worker::run(&own, thread, &handler))?;
         }
         Ok(WorkerPool { context, threads, topics })
     }

@@ -12,6 +12,8 @@ pub(super) enum Outcome {
     /// So many records are done. The others were not begun, because the pool stops or the next one was forgotten.
     Handled(usize),
     Failed(Failure),
+    /// The record was given back. That says nothing about the handler, and uses no attempt.
+    Released,
 }
 
 pub(super) struct Failure {

@@ -36,6 +36,9 @@ const MOVED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How often it looks whether a queue has refused a sender, while records of a queue may wait for their batch.
 const QUEUE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How often it looks whether a queue or the store has become tight, while it has something to commit.
+const TIGHT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
 pub(super) struct Reader {
     context: Arc<PoolContext>,
     consumer: Consumer,
@@ -90,17 +93,23 @@ impl Reader {
 
     fn read(&mut self) -> Result<()> {
         while !self.context.is_stopping() {
+            let asked_read = self.context.asked_read();
             let unread = self.context.schedule(|schedule| schedule.unread());
             self.update_positions(unread);
             let check_in = self.release_moved().min(self.release_batches());
             self.pause_and_resume()?;
             let timeout = self.commit_if_due()?.min(check_in);
-            let polled = self.consumer.poll(timeout);
+            let polled = self.consumer.poll(if asked_read.is_some() { Duration::ZERO } else { timeout });
             self.consumer.take_gaps().iter().for_each(|gap| self.context.count_gap(gap, false));
             match polled {
                 Ok(records) => {
                     self.context.report(Step::Read, &Ok(()));
                     self.enqueue(&records)?;
+                    if let Some(number) = asked_read
+                        && self.has_read_all()
+                    {
+                        self.context.end_read(number);
+                    }
                 }
                 Err(error) => match error.kind() {
                     // The consumer rejoins with the next poll. The listener was told which partitions were
@@ -116,6 +125,12 @@ impl Reader {
         Ok(())
     }
 
+    /// Returns `true` if no partition has more committed records, apart from those whose buffers are full.
+    fn has_read_all(&self) -> bool {
+        let behind = self.consumer.partitions_with_more(|_| true);
+        self.context.schedule(|schedule| behind.iter().all(|name| schedule.is_paused(name)))
+    }
+
     /// Continues after damaged records, if the settings allow it. Otherwise returns the error.
     fn skip_damage(&mut self, error: Error) -> Result<()> {
         let Some((name, next)) = error.resume_at().filter(|_| self.context.config.skips_damaged) else {
@@ -125,7 +140,7 @@ impl Reader {
         let Some(position) = position.filter(|position| *position < next) else { return Err(error) };
         self.consumer.seek(&name.topic, name.partition, next)?;
         self.context.count_gap(&Gap { partition: name.clone(), offsets: position..next }, true);
-        self.context.report::<()>(Step::Damage, &Err(error));
+        self.context.report_damage(error);
         self.update_positions(vec![name]);
         Ok(())
     }
@@ -295,7 +310,9 @@ impl Reader {
         let now = self.context.clock.monotonic();
         let due = self.committed_at.saturating_add(interval);
         if now < due {
-            return Ok(self.context.watch.sleep_time(due - now));
+            let sleep_time = self.context.watch.sleep_time(due - now);
+            let has_queue = self.context.group.has_queue();
+            return Ok(if has_queue { sleep_time.min(TIGHT_CHECK_INTERVAL) } else { sleep_time });
         }
         self.context.schedule(|schedule| schedule.has_moved = false);
         let committed = commit(&self.context, &mut self.consumer, None);
@@ -367,6 +384,7 @@ fn commit_offsets(
             schedule.committed(name, offset.offset);
         }
     });
+    context.group.wake_senders();
     Ok(())
 }
 

@@ -88,6 +88,13 @@ impl Scheduler {
                 Ok(())
             }
             Outcome::Failed(failure) => self.fail(task, failure, now),
+            Outcome::Released => {
+                if task.is_trial {
+                    self.breaker.cancel_trial(now);
+                }
+                self.schedule.finish(task, 0);
+                Ok(())
+            }
         }
     }
 

@@ -7,6 +7,7 @@
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::context::{PoolContext, Step, is_topic_gone};
@@ -15,9 +16,9 @@ use super::handler::{Failed, Handler, commit_notes};
 use super::outcome::{Failure, NextAction, Outcome, tries_again};
 use super::task::Task;
 use crate::sync::TurnGuard;
-use crate::topic::internal::Removal;
+use crate::topic::internal::{Handling, Purpose, Removal};
 use crate::workers::{FailureReport, HandlerError, OnError, Stoppable};
-use crate::{Error, ErrorKind, Group, Result};
+use crate::{Error, ErrorKind, Result};
 
 /// How long a suspect of a crash waits for that of another pool, whose handler may hang or wait for this pool.
 pub(super) const SUSPECT_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -28,18 +29,18 @@ pub(super) const SUSPECT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const AFTER_PERMANENT: &str = "fix the cause and start the pool again. With an OnError a pool skips such records or \
                                sends them to a dead-letter topic";
 
-pub(super) fn run(context: &PoolContext, thread: usize, handler: &Handler) {
-    let _handling = context.group.begin_handling();
-    let mut last = None;
-    while let Some(mut task) = context.next(thread, last.take()) {
-        let outcome = guarded(context, &mut task, |task| handle(context, thread, task, handler));
-        last = Some((task, outcome));
-    }
+pub(super) fn run(context: &Arc<PoolContext>, thread: usize, handler: &Handler) {
+    context.handling(thread).run_handlers(|| {
+        let mut last = None;
+        while let Some(mut task) = context.next(thread, last.take()) {
+            let outcome = guarded(context, &mut task, |task| handle(context, thread, task, handler));
+            last = Some((task, outcome));
+        }
+    });
 }
 
-/// The only worker thread of a pool that hands out jobs.
-pub(super) fn give_up_jobs(context: &PoolContext) {
-    let _handling = context.group.begin_handling();
+/// Gives up the jobs for which that has to wait for the disk.
+pub(super) fn give_up_jobs(context: &Arc<PoolContext>) {
     while let Some((slot, mut task, error)) = context.next_to_give_up() {
         let outcome = guarded(context, &mut task, move |task| {
             Outcome::Failed(Failure::new(&error, erase_and_give_up(context, slot, task, &error)))
@@ -68,7 +69,7 @@ fn stop(context: &PoolContext, task: &Task, payload: Box<dyn Any + Send>) -> Out
     Outcome::Failed(Failure { text: why, is_expected: false, panicked: true, next })
 }
 
-fn handle(context: &PoolContext, thread: usize, task: &mut Task, handler: &Handler) -> Outcome {
+fn handle(context: &Arc<PoolContext>, thread: usize, task: &mut Task, handler: &Handler) -> Outcome {
     match mark_removed(context, task) {
         Ok(false) => {}
         Ok(true) => return Outcome::Handled(0),
@@ -160,7 +161,7 @@ fn erase_forgotten(context: &PoolContext, task: &mut Task) -> bool {
 
 /// A dead letter would otherwise store the value of a forgotten subject with a new key.
 fn erase_and_give_up(
-    context: &PoolContext,
+    context: &Arc<PoolContext>,
     worker: usize,
     task: &mut Task,
     error: &HandlerError,
@@ -183,7 +184,12 @@ fn wait_for_other_suspects(context: &PoolContext) -> Option<TurnGuard<'_>> {
     }
 }
 
-pub(super) fn give_up(context: &PoolContext, worker: usize, task: &Task, error: &HandlerError) -> NextAction {
+pub(super) fn give_up(
+    context: &Arc<PoolContext>,
+    worker: usize,
+    task: &Task,
+    error: &HandlerError,
+) -> NextAction {
     let record = task.first().record.record();
     match (&context.config.on_error, &context.dead_letters) {
         (OnError::Skip, _) => match skip(context, task) {
@@ -195,15 +201,14 @@ pub(super) fn give_up(context: &PoolContext, worker: usize, task: &Task, error: 
             // The text of the error can quote the value.
             let forgotten = record.is_erased().then(|| HandlerError::from("the record was forgotten"));
             let failure = FailureReport { error: forgotten.as_ref().unwrap_or(error), worker };
-            let _waiting = Group::wait_for_room_until(context.signal().watcher());
-            let sent = match &context.exactly_once {
+            let handling = Handling { ends_at_stop: true, ..context.handling(worker) };
+            let sent = dead.send_by(record, &failure, &|letter| {
+                let letter = letter.for_purpose(Purpose::ResultOf(&handling));
+                let Some(producer) = &context.exactly_once else { return dead.store(letter) };
                 // The dead letter and the offset of the record are committed together.
-                Some(producer) => dead.send_by(record, &failure, &|letter| {
-                    exactly_once::process(context, producer, &task.items, |txn| txn.send(letter).map(|_| 1))
-                        .map(drop)
-                }),
-                None => dead.send(record, &failure, None),
-            };
+                exactly_once::process(context, producer, &task.items, |txn| txn.send(letter).map(|_| 1))
+                    .map(drop)
+            });
             match sent {
                 Ok(()) => NextAction::DeadLettered,
                 // The record is left to the next pool.

@@ -11,7 +11,7 @@ use super::ProducerShared;
 use super::delivery::Delivery;
 use super::queue::{Incoming, PartitionQueue};
 use super::resume::PartitionCounts;
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::sync::{Arc, Rank, RwLock};
 use crate::topic::TopicInner;
 use crate::topic::partitioner::Sticky;
@@ -55,9 +55,39 @@ impl TopicQueues {
         })
     }
 
-    /// Sends a record that may go to any partition. It changes the partition only between batches.
+    /// Sends a record that may go to any partition. It changes the partition only between batches, or if the current
+    /// one is a full queue.
     #[inline]
     pub(super) fn send_anywhere(&self, record: Incoming<'_>) -> Result<Delivery> {
+        match self.send_to_current(record) {
+            Err(full) if is_queue_full(&full) && record.wait.is_some() => self.send_to_other(record, full),
+            sent => sent,
+        }
+    }
+
+    /// Tries the other partitions in turn. Returns `full` if none has room.
+    #[cold]
+    fn send_to_other(&self, record: Incoming<'_>, full: Error) -> Result<Delivery> {
+        let partitions = self.topic.partitions();
+        let current = self.sticky.current();
+        for step in 1..partitions {
+            let partition = (current + step) % partitions;
+            let Some(queue) = self.queue(partition) else { continue };
+            match queue.send(record, None) {
+                Ok(Some(delivery)) => {
+                    self.sticky.move_to(partition);
+                    self.sticky.count(record.bytes);
+                    return Ok(delivery);
+                }
+                Err(error) if !is_queue_full(&error) => return Err(error),
+                Ok(None) | Err(_) => {}
+            }
+        }
+        Err(full)
+    }
+
+    #[inline]
+    fn send_to_current(&self, record: Incoming<'_>) -> Result<Delivery> {
         // If the record does not fit into the batch, it begins one in the partition to which `sticky` has moved.
         for sticky in [Some(&self.sticky), None] {
             if let Some(queue) = self.queue(self.sticky.current())
@@ -78,6 +108,10 @@ impl TopicQueues {
     fn is_done(&self) -> bool {
         self.topic.is_deleted() && !self.queues.iter().any(|queue| queue.needs_flush())
     }
+}
+
+fn is_queue_full(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::QueueFull { .. })
 }
 
 /// The queues to all topics to which a producer has sent records.

@@ -21,7 +21,7 @@ use super::delivery::{BatchCell, BatchQueue, Refused};
 use super::queue::{BatchOwner, Batches, Drained, OpenBatch, PartitionQueue, QueueState};
 use crate::error::{Error, ErrorKind, Result};
 use crate::failures::Work;
-use crate::log::{Completion, Log};
+use crate::log::{Completion, Log, Purpose};
 use crate::record::Sealed;
 use crate::sync::{Arc, MutexGuard, callback};
 use crate::topic::appender::{Appender, concerns_one};
@@ -183,7 +183,9 @@ impl PartitionQueue {
         }
         self.seal(batches, work);
         while !work.appender.is_empty() {
-            let append = |log| Ok((log, work.appender.append(|batches| Log::append(log, batches, None))?));
+            let purpose = common_purpose(work.appender.owners());
+            let append =
+                |log| Ok((log, work.appender.append(|batches| Log::append(log, batches, None, purpose))?));
             match log.as_ref().map_err(Error::clone).and_then(append) {
                 Ok((_, 0)) => return Ok(Drained::NeedsSync),
                 Ok((log, count)) => {
@@ -290,9 +292,8 @@ impl PartitionQueue {
                     if self.shared.slot.is_some() {
                         batch.builder.transactional();
                     }
-                    let has_room = batch.owner.room.is_some();
                     let sealed = work.appender.seal(&mut batch.builder, batch.codec, identity, batch.owner);
-                    sealed.map(|()| work.appender.accept_last(batch.limit, has_room)).err()
+                    sealed.map(|()| work.appender.accept_last(batch.limit)).err()
                 }
             };
             if let Some((owner, error)) = refused {
@@ -311,5 +312,13 @@ impl PartitionQueue {
             Acks::All => log.when_committed(end, Arc::clone(cell) as Arc<dyn Completion>),
             Acks::None | Acks::Leader => cell.complete(Ok(Durability::PageCache)),
         }
+    }
+}
+
+/// Returns the purpose of batches that are appended together. One with new records decides for all.
+fn common_purpose(owners: &[BatchOwner]) -> Purpose<'static> {
+    match owners.first() {
+        Some(first) if owners.iter().all(|owner| owner.purpose.leads_to_free_space()) => first.purpose,
+        _ => Purpose::Records,
     }
 }

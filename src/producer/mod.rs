@@ -32,7 +32,7 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use crate::config::ProducerConfig;
 use crate::error::{Error, ErrorKind, Result, each};
 use crate::limits::GATHER_BYTES;
-use crate::log::{Identity, Log, SyncRequest};
+use crate::log::{Identity, Log, RoomWait, SyncRequest};
 use crate::record::{BatchBuilder, Sealed};
 use crate::sorted::SortedMap;
 use crate::sync::{Arc, AtomicBool, AtomicUsize, Condvar, Mutex, Ordering, Rank, Weak, callback};
@@ -44,7 +44,7 @@ use crate::txn::TxnSlot;
 use crate::types::{Acks, Offset};
 use by_topic::ByTopic;
 use hook::HookSlot;
-use queue::{Incoming, PartitionQueue, TaskWaiter};
+use queue::{Incoming, PartitionQueue};
 
 pub use delivery::{Delivery, Receipt};
 pub(crate) use lingering::Lingering;
@@ -221,7 +221,7 @@ impl Producer {
     }
 
     #[inline(always)]
-    fn send_as(&self, record: Record<'_>, task: Option<&TaskWaiter>) -> Result<Delivery> {
+    fn send_as(&self, record: Record<'_>, task: Option<&RoomWait>) -> Result<Delivery> {
         self.0.shared.env.check_process()?;
         self.0.shared.taken.note_send(&self.1);
         match record.to {
@@ -422,12 +422,7 @@ impl fmt::Debug for Producer {
 
 impl ProducerInner {
     #[inline]
-    fn send(
-        &self,
-        topic: &Arc<TopicInner>,
-        record: Record<'_>,
-        task: Option<&TaskWaiter>,
-    ) -> Result<Delivery> {
+    fn send(&self, topic: &Arc<TopicInner>, record: Record<'_>, task: Option<&RoomWait>) -> Result<Delivery> {
         let shared = &self.shared;
         if shared.closed.load(Ordering::Relaxed) {
             return Err(shared.closed_error());
@@ -447,7 +442,9 @@ impl ProducerInner {
         let timestamp = record.timestamp_ms.unwrap_or_else(|| shared.clock.now_ms());
         topic.check_record(&record)?;
         let (key, value, headers) = (record.key, record.value, record.all_headers());
-        let mut incoming = Incoming { timestamp, key, value, headers, bytes, ticket: None, task };
+        let purpose = record.purpose;
+        let mut incoming =
+            Incoming { timestamp, key, value, headers, bytes, ticket: None, purpose, wait: task };
         loop {
             let partition = match (record.partition, record.key) {
                 (Some(partition), _) => partition,
@@ -461,11 +458,12 @@ impl ProducerInner {
                     queues.partition_counts.check(shared, topic)?;
                     partition_of(key, topic.partitions()) as i32
                 }
-                (None, _) => return queues.send_anywhere(incoming),
+                (None, _) => return shared.send_or_wait(incoming, |record| queues.send_anywhere(record)),
             };
             let queue = u32::try_from(partition).ok().and_then(|p| queues.queue(p));
+            let queue = queue.ok_or_else(|| topic.unknown(partition))?;
             // Without a delivery, the topic has begun to grow since the partition was chosen.
-            if let Some(delivery) = queue.ok_or_else(|| topic.unknown(partition))?.send(incoming, None)? {
+            if let Some(delivery) = shared.send_or_wait(incoming, |record| queue.send(record, None))? {
                 return Ok(delivery);
             }
         }
@@ -619,7 +617,6 @@ impl ProducerShared {
     /// Rejects further records, appends everything that was sent, and drops the user's hook.
     pub(crate) fn shut(&self) {
         self.close();
-        self.env.queues.wake_tasks();
         self.all_queues().iter().for_each(PartitionQueue::drain_for_good);
         self.lingering.lock().clear();
         self.hook.forget();
@@ -650,6 +647,7 @@ impl ProducerShared {
     /// Rejects further records from now on.
     fn close(&self) {
         self.closed.store(true, Ordering::SeqCst);
+        self.env.senders.wake_at_once();
     }
 
     /// Checked with a queue locked. The thread that closes the producer locks every queue after it has set this

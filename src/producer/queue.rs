@@ -15,7 +15,7 @@ use super::delivery::{BatchCell, BatchQueue, Delivery, Refused};
 use super::senders::Senders;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
-use crate::log::{Log, Room, Waiter};
+use crate::log::{Log, Purpose, Room, RoomWait};
 use crate::record::{BatchBuilder, HeadersIn};
 use crate::sync::{Arc, AtomicBool, AtomicU64, Condvar, Mutex, MutexGuard, Ordering, Rank, Task, callback};
 use crate::topic::TopicInner;
@@ -106,6 +106,8 @@ pub(super) struct BatchOwner {
     pub(super) reserved_bytes: usize,
     /// Its space, if the topic or the store has a limit.
     pub(super) room: Option<Room>,
+    /// That of its first record.
+    pub(super) purpose: Purpose<'static>,
 }
 
 /// When this much is queued, a sender waits for a moment for the thread that appends. If no thread has begun to append,
@@ -134,7 +136,9 @@ impl OpenBatch {
             None => bytes <= self.batch_size,
             // A large record must not wait for its room a second time.
             Some(room) if self.builder.is_empty() => room.holds(bytes, 1),
-            Some(room) => bytes <= self.batch_size && room.grow_to(bytes, self.builder.count() + 1),
+            Some(room) => {
+                bytes <= self.batch_size && room.grow_to(bytes, self.builder.count() + 1, record.purpose)
+            }
         }
     }
 }
@@ -149,12 +153,10 @@ pub(super) struct Incoming<'a> {
     pub(super) bytes: usize,
     /// Set if the partition was chosen by the number of partitions.
     pub(super) ticket: Option<Ticket>,
-    /// Set if the sender is an async task.
-    pub(super) task: Option<&'a TaskWaiter>,
+    pub(super) purpose: Purpose<'a>,
+    /// `None` in the first attempt of a thread, which usually finds room.
+    pub(super) wait: Option<&'a RoomWait>,
 }
-
-/// The place of an async task among the senders that wait for room, between its attempts.
-pub(super) type TaskWaiter = Mutex<Option<Waiter>>;
 
 impl PartitionQueue {
     pub(super) fn new(shared: &Arc<ProducerShared>, topic: &Arc<TopicInner>, partition: i32) -> Self {
@@ -297,7 +299,7 @@ impl PartitionQueue {
             self.check_storable(&log, record, codec)?;
         }
         let room =
-            log.space().is_limited().then(|| self.take_room(&log, with_header, record.task)).transpose()?;
+            if log.space().is_limited() { Some(self.take_room(&log, with_header, record)?) } else { None };
         let (mut state, now) = loop {
             let reserved = self.shared.reserve(reserved_bytes);
             // The clock may be the user's code, so the queue must not be locked.
@@ -326,7 +328,7 @@ impl PartitionQueue {
         let builder = self.shared.builder(batch_size.min(2 * state.last_batch_bytes));
         let cell =
             Arc::new(BatchCell::new(Arc::clone(self) as Arc<dyn BatchQueue>, log, hook, record.timestamp));
-        let owner = BatchOwner { cell, reserved_bytes, room };
+        let owner = BatchOwner { cell, reserved_bytes, room, purpose: record.purpose.without_job() };
         let due = now + Duration::from_millis(self.shared.config.linger_ms);
         state.open = Some(OpenBatch { builder, owner, codec, limit, batch_size, due });
         self.has_open.store(true, Ordering::Relaxed);

@@ -2,15 +2,14 @@
 
 use std::future::poll_fn;
 use std::task::Poll;
-use std::time::Instant;
 
 use super::delivery::Delivery;
-use super::queue::{Batches, PartitionQueue, TaskWaiter};
+use super::queue::{Batches, Incoming, PartitionQueue};
 use super::{Producer, ProducerShared};
-use crate::error::Result;
-use crate::log::{Log, Room, Waiter, room_pause};
+use crate::error::{Error, Result};
+use crate::log::{Log, Room, RoomWait};
 use crate::record::BatchHeader;
-use crate::sync::{Arc, Notify, Ordering, callback};
+use crate::sync::{Arc, Ordering, callback};
 use crate::topic::Record;
 
 impl Producer {
@@ -31,22 +30,20 @@ impl Producer {
     /// # Errors
     /// Returns the errors of [`Producer::send`], also if there is still no room after `max.block.ms`.
     pub async fn send_async(&self, record: Record<'_>) -> Result<Delivery> {
-        let (shared, waiter) = (&self.0.shared, TaskWaiter::default());
-        let mut waiting: Option<(Instant, Arc<Notify>)> = None;
+        let shared = &self.0.shared;
+        let wait = RoomWait::of_task(shared.config.room_wait());
+        let mut is_first = true;
         poll_fn(|cx| {
-            let full = match self.send_as(record, Some(&waiter)) {
+            wait.prepare_task(cx.waker());
+            let full = match self.send_as(record, Some(&wait)) {
                 Err(full) if full.is_full() => full,
                 sent => return Poll::Ready(sent),
             };
-            // Even with no time to wait, the store gets one chance to delete what was read.
-            let is_late =
-                waiting.as_ref().is_some_and(|(start, _)| start.elapsed() >= shared.config.room_wait());
-            let wanted = waiter.lock().as_ref().map(|waiter| (Arc::clone(&waiter.log), waiter.bytes));
-            let Some((log, bytes)) = wanted.filter(|_| !is_late) else { return Poll::Ready(Err(full)) };
-            let (start, notify) = waiting.get_or_insert_with(|| (Instant::now(), Arc::default()));
-            notify.wake_task(cx.waker());
-            shared.env.queues.add_task(&log, bytes, notify, room_pause(start.elapsed()));
-            // A store that was closed before the task was added does not wake it.
+            if !wait.park_task(cx.waker(), is_first) {
+                return Poll::Ready(Err(full));
+            }
+            is_first = false;
+            // A store that was closed before the task was parked does not wake it.
             if shared.is_closed() { Poll::Ready(Err(shared.closed_error())) } else { Poll::Pending }
         })
         .await
@@ -54,31 +51,26 @@ impl Producer {
 }
 
 impl PartitionQueue {
-    /// Reserves space for a batch of one record. A `task` does not wait here. It gets the error, and a waiter if it may
-    /// try again.
-    pub(super) fn take_room(&self, log: &Arc<Log>, bytes: usize, task: Option<&TaskWaiter>) -> Result<Room> {
-        let (shared, bytes) = (&self.shared, log.space().stored_bound(bytes, 1));
-        let waiter = task.and_then(|task| task.lock().take()).filter(|waiter| Arc::ptr_eq(&waiter.log, log));
-        let task = task.filter(|_| log.queue_bytes().is_some());
-        log.space().check_fits_queue(bytes)?;
-        match task {
-            Some(_) => shared.env.measure_if_due(),
-            None => _ = shared.env.prepare_room(0),
+    /// Makes one attempt to reserve space for a batch of one record.
+    pub(super) fn take_room(&self, log: &Arc<Log>, bytes: usize, record: Incoming<'_>) -> Result<Room> {
+        let space = log.space();
+        let bytes = space.stored_bound(bytes, 1);
+        space.check_fits_queue(bytes)?;
+        if log.queue_bytes().is_some() && record.wait.is_some_and(RoomWait::is_of_task) {
+            self.shared.env.measure_if_due();
+        } else {
+            self.shared.env.prepare_room(0);
         }
-        let try_room = || log.space().try_room(bytes, waiter.as_ref());
-        if let Some(room) = try_room() {
+        if let Some(room) = space.try_room(bytes, record.purpose, record.wait) {
             return Ok(room);
         }
-        shared.append_accepted();
-        let check = || self.check_may_wait(log, bytes);
-        let Some(task) = task else { return log.space().take_room(bytes, shared.config.room_wait(), &check) };
-        if let Some(room) = try_room() {
-            return Ok(room);
+        let Some(wait) = record.wait else { return Err(space.refuse(bytes)) };
+        self.shared.append_accepted();
+        let taken = space.attempt(bytes, record.purpose, wait);
+        if taken.as_ref().is_err_and(Error::is_full) {
+            self.check_may_wait(log, bytes).inspect_err(|_| wait.leave(log))?;
         }
-        check()?;
-        let waiter = waiter.unwrap_or_else(|| Waiter::new(log, bytes));
-        *task.lock() = Some(waiter);
-        Err(log.space().refuse(bytes))
+        taken
     }
 
     fn check_may_wait(&self, log: &Arc<Log>, bytes: u64) -> Result<()> {
@@ -111,6 +103,25 @@ impl PartitionQueue {
 }
 
 impl ProducerShared {
+    /// Calls `send`. If a thread finds no room, this frees space or waits for it, and calls `send` again.
+    #[inline(always)]
+    pub(super) fn send_or_wait<T>(
+        &self,
+        record: Incoming<'_>,
+        send: impl Fn(Incoming<'_>) -> Result<T>,
+    ) -> Result<T> {
+        match send(record) {
+            Err(full) if full.is_full() && record.wait.is_none() => self.wait_and_send(record, &send),
+            sent => sent,
+        }
+    }
+
+    #[cold]
+    fn wait_and_send<T>(&self, record: Incoming<'_>, send: &dyn Fn(Incoming<'_>) -> Result<T>) -> Result<T> {
+        let wait = RoomWait::of_thread(self.config.room_wait());
+        wait.repeat(|| send(Incoming { wait: Some(&wait), ..record }))
+    }
+
     /// Appends the batches that wait, without a sync. They have reserved more than they need, and readers cannot get
     /// them yet.
     fn append_accepted(&self) {

@@ -6,7 +6,7 @@ use super::appended::Appended;
 use crate::config::ProducerConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::{BATCH_HEADER_BYTES, GATHER_BYTES};
-use crate::log::{Identity, Log, Room};
+use crate::log::{Identity, Log, Purpose, Room};
 use crate::record::BatchBuilder;
 use crate::sync::{Arc, Ordering, callback};
 use crate::time::Clock;
@@ -120,8 +120,8 @@ impl Writer {
         }
         self.partition.topic().inner.check_record(&record)?;
         let (total, count) = (self.builder.bytes() + bytes, self.builder.count() + 1);
-        let fits =
-            total <= self.batch_size && self.room.as_mut().is_none_or(|room| room.grow_to(total, count));
+        let fits = total <= self.batch_size
+            && self.room.as_mut().is_none_or(|room| room.grow_to(total, count, Purpose::Records));
         if !fits && !self.builder.is_empty() {
             self.close_batch()?;
         }
@@ -151,11 +151,11 @@ impl Writer {
         self.room = None;
         if log.space().is_limited() {
             let bytes = log.space().stored_bound(bytes + BATCH_HEADER_BYTES, 1);
-            self.room = log.space().try_room(bytes, None);
+            self.room = log.space().try_room(bytes, Purpose::Records, None);
             if self.room.is_none() {
                 // Readers can only make room for records that they get.
                 self.append()?;
-                self.room = Some(log.space().take_room(bytes, self.config.room_wait(), &|| Ok(()))?);
+                self.room = Some(log.space().take_room(bytes, Purpose::Records, self.config.room_wait())?);
             }
         }
         Ok(())
@@ -222,9 +222,9 @@ impl Writer {
         if self.builder.is_empty() {
             return Ok(());
         }
-        let (has_room, room) = (self.room.is_some(), self.room.take());
+        let room = self.room.take();
         let sealed = self.appender.seal(&mut self.builder, self.codec, self.identity.as_ref(), room);
-        sealed.map(|()| self.appender.accept_last(self.limit, has_room)).map_err(|(_, error)| error)
+        sealed.map(|()| self.appender.accept_last(self.limit)).map_err(|(_, error)| error)
     }
 
     /// Appends the sealed batches. After an error the remaining ones are kept.
@@ -234,15 +234,17 @@ impl Writer {
             let log = self.partition.log()?;
             self.appended.leave_all_but(&log)?;
             self.appender.follow(&log, self.identity.as_ref())?;
-            let count = match self.appender.append(|batches| log.append_making_room(batches, None)) {
-                Err(error) if concerns_one(&error) => {
-                    // This batch will never be accepted, and would block all later ones.
-                    self.appender.give_up_first();
-                    self.discarded.get_or_insert(error);
-                    continue;
-                }
-                appended => appended?,
-            };
+            let count =
+                match self.appender.append(|batches| log.append_making_room(batches, None, Purpose::Records))
+                {
+                    Err(error) if concerns_one(&error) => {
+                        // This batch will never be accepted, and would block all later ones.
+                        self.appender.give_up_first();
+                        self.discarded.get_or_insert(error);
+                        continue;
+                    }
+                    appended => appended?,
+                };
             for (batch, _) in self.appender.take(count) {
                 self.end = batch.header().next_offset();
                 self.appender.recycle(batch);

@@ -13,14 +13,12 @@ pub(crate) struct Sealed {
     /// The size limit of its topic when its records were accepted, or 0. A limit that was lowered since does not refuse
     /// them.
     pub(crate) accepted_bytes: usize,
-    /// Space is reserved for it in its queue and its store.
-    pub(crate) has_room: bool,
 }
 
 impl Sealed {
     /// Creates a sealed batch from `bytes`, which must start with the batch that `header` describes, checksum included.
     pub(super) fn new(bytes: Vec<u8>, header: BatchHeader) -> Self {
-        Sealed { bytes, header, accepted_bytes: 0, has_room: false }
+        Sealed { bytes, header, accepted_bytes: 0 }
     }
 
     /// Returns the bytes of the whole batch.

@@ -303,6 +303,10 @@ impl Storage for RawDisk {
         sys::fs::free_bytes(dir).ok()
     }
 
+    fn free_inodes(&self, dir: &Path) -> Option<u64> {
+        sys::fs::free_inodes(dir)
+    }
+
     fn open_files(&self) -> usize {
         self.pool.open_count()
     }

@@ -187,6 +187,10 @@ pub(crate) trait Storage: fmt::Debug + Send + Sync {
     fn check_process(&self) -> Result<()>;
     /// Returns how many bytes this process can still write to the file system of a directory, if that is known.
     fn free_bytes(&self, dir: &Path) -> Option<u64>;
+    /// Returns how many files can still be created there, if the file system limits that.
+    fn free_inodes(&self, _dir: &Path) -> Option<u64> {
+        None
+    }
     /// Returns the number of open descriptors. A disk in memory has none.
     fn open_files(&self) -> usize {
         0

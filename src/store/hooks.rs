@@ -3,9 +3,8 @@
 use super::{StoreInner, space};
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
-use crate::group::OFFSETS_TOPIC;
 use crate::log::env::hooks::{Need, StoreHooks};
-use crate::log::{Decided, Decision};
+use crate::log::{Decided, Decision, Purpose};
 use crate::sync::Arc;
 use crate::types::TopicName;
 
@@ -26,23 +25,15 @@ impl StoreHooks for StoreInner {
         // An archiver may have taken a new cut meanwhile.
         let freed = self.archivers.release_segments(&self.env) || released || deleted;
         // The journal does not count for the limit of the store, so removing it only helps a full disk.
-        freed || need == Need::Now && !self.env.quota.is_tight() && self.free_journal()
+        freed || need == Need::Disk && self.free_journal()
     }
 
     fn apply_retention(&self, topic: &str, partition: i32) {
         self.scheduler.apply_retention(topic, partition);
     }
 
-    fn trim_queue(&self, topic: &str, partition: i32, sync: bool) {
-        if sync {
-            let queue = self.topics.known(topic).ok().and_then(|topic| topic.opened_log(partition));
-            let offsets = self.topics.known(OFFSETS_TOPIC).into_iter().flat_map(|topic| topic.opened_logs());
-            for log in offsets.map(|(_, log)| log).chain(queue) {
-                // The users of a partition get the error of its sync.
-                let _ = log.wait_committed(log.log_end(), None);
-            }
-        }
-        self.scheduler.cleaner.clean_one(topic, partition);
+    fn trim_queue(&self, topic: &str, partition: i32, is_enough: &dyn Fn() -> bool) {
+        self.scheduler.cleaner.trim_queue(topic, partition, is_enough);
     }
 
     fn measure_space(&self) {
@@ -54,8 +45,10 @@ impl StoreHooks for StoreInner {
     }
 
     fn create_internal_topic(&self, name: &str) -> Result<()> {
+        let name = TopicName::new(name)?;
+        let config = TopicConfig::default().partitions(INTERNAL_PARTITIONS);
         let created =
-            self.create_topic(TopicName::new(name)?, TopicConfig::default().partitions(INTERNAL_PARTITIONS));
+            self.env.reserve.write(Purpose::Commit, || self.create_topic(name.clone(), config.clone()));
         self.topics.notify_change();
         match created {
             Err(error) if !matches!(error.kind(), ErrorKind::TopicExists { .. }) => Err(error),

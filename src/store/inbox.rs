@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use super::{OpenState, Store, StoreHandle};
 use crate::error::{Error, ErrorKind, Result, each};
 use crate::log::LogEnv;
+use crate::log::env::reserve::{ReserveFiles, is_disk_full};
 use crate::log::state::StoreState;
 use crate::record::crc32c;
 use crate::sorted::sort_by_key;
@@ -26,13 +27,14 @@ const MARKER: &str = "open";
 /// An empty file with which a process asks a command to close the store.
 const WANTED: &str = "wanted";
 
-/// A file of zeros that becomes a request if the disk is full. It is then cut, so that a deletion has room for the
-/// files that it writes first.
-const SPARE: &str = "spare";
-const SPARE_BYTES: usize = 64 * 1024;
+/// What versions up to 0.1.5 kept in the folder for a full disk.
+const EARLIER_SPARE: &str = "spare";
 
-/// The name of that file in the root while the store has no inbox. Its space would be lost to other programs otherwise.
-const KEPT_SPARE: &str = "logstead-spare";
+/// A larger request does not get the reserve, because it would leave too little for a deletion.
+const SMALL_REQUEST_BYTES: usize = 32 * 1024;
+
+/// How often a file is written again after a part of the reserve was freed for it. The store may take that part back.
+const RESERVE_ATTEMPTS: usize = 16;
 
 /// The texts that follow the name of the process in the lock file.
 const SERVER_NOTE: &str = " with an inbox";
@@ -217,7 +219,7 @@ pub(crate) struct InboxDir {
 pub(crate) struct Listing {
     pub(crate) is_open: bool,
     pub(crate) is_wanted: bool,
-    spare_bytes: u64,
+    has_earlier_spare: bool,
     /// The id and the stage of each request, oldest first.
     pub(crate) files: Vec<(u128, Stage)>,
 }
@@ -255,70 +257,45 @@ impl InboxDir {
         };
         let files = entries.iter().filter(|entry| entry.links <= 1).filter_map(|entry| parse(&entry.name));
         let has = |name| entries.iter().any(|entry| entry.name == name);
-        let spare = entries.iter().find(|entry| entry.name == SPARE && entry.links <= 1);
-        let spare_bytes = spare.map_or(0, |spare| spare.len);
-        Ok(Listing { is_open: has(MARKER), is_wanted: has(WANTED), spare_bytes, files: files.collect() })
+        Ok(Listing {
+            is_open: has(MARKER),
+            is_wanted: has(WANTED),
+            has_earlier_spare: has(EARLIER_SPARE),
+            files: files.collect(),
+        })
     }
 
     /// Makes the folder, without the requests of earlier writers, and tells callers that it is served.
     pub(crate) fn open(&self) -> Result<()> {
         self.clear()?;
-        let kept = self.path.with_file_name(KEPT_SPARE);
-        match self.storage.create_dir(&self.path) {
-            // A directory needs space too.
-            Err(full) if full.is_full() => {
-                let file = self.storage.open(&kept, Open::Write).map_err(|_| full)?;
-                file.set_len(file.len()? / 2)?;
-                self.storage.create_dir(&self.path)?;
-            }
-            created => created?,
-        }
-        // If there is none, `keep_spare` makes one.
-        let _ = self.storage.rename(&kept, &self.path.join(SPARE));
-        self.create(MARKER)
+        self.with_reserve(&|| self.create(MARKER))
     }
 
-    /// Gives the spare file its size. Returns `None` if a request may need that space.
-    pub(crate) fn keep_spare(&self, listing: &Listing) -> Option<Result<()>> {
-        let missing = (SPARE_BYTES as u64).saturating_sub(listing.spare_bytes) as usize;
-        if missing == 0 {
-            return Some(Ok(()));
-        }
-        // A listing can lack a request that was renamed meanwhile. The next one has it.
-        let is_idle = listing.files.is_empty() && self.list().is_ok_and(|next| next.files.is_empty());
-        let path = self.path.join(SPARE);
-        is_idle.then(|| {
-            // A part of the file is kept, because another program could take its space.
-            let file = match listing.spare_bytes {
-                0 => if_there(self.storage.remove_file(&path))
-                    .and_then(|_| self.storage.open(&path, Open::New))?,
-                _ => self.storage.open(&path, Open::Write)?,
-            };
-            file.write_at(&vec![0; missing], listing.spare_bytes)
-        })
-    }
-
-    /// Frees space for a deletion on a full disk, in a store whose program has an inbox and is not running.
-    pub(crate) fn use_kept_spare(&self) {
-        let free = self.path.parent().and_then(|root| self.storage.free_bytes(root));
-        if free.is_some_and(|free| free < SPARE_BYTES as u64) {
-            // If this fails, the deletion returns its own error.
-            let _ = self.storage.remove_file(&self.path.with_file_name(KEPT_SPARE));
-        }
-    }
-
-    /// Writes a new request. With `may_use_spare`, a small one needs no free space.
-    pub(crate) fn write(&self, id: u128, bytes: &[u8], may_use_spare: bool) -> Result<()> {
+    /// Writes a new request. With `may_use_reserve`, a small one needs no free space.
+    pub(crate) fn write(&self, id: u128, bytes: &[u8], may_use_reserve: bool) -> Result<()> {
         let path = self.file(id, Stage::New);
-        let has_spare = || self.list().is_ok_and(|listing| listing.spare_bytes >= bytes.len() as u64);
-        match self.storage.open(&path, Open::New).and_then(|file| file.write_at(bytes, 0)) {
-            Err(full) if full.is_full() && may_use_spare && has_spare() => {
-                self.storage.rename(&self.path.join(SPARE), &path).map_err(|_| full)?;
-                let file = self.storage.open(&path, Open::Write)?;
-                file.write_at(bytes, 0).and_then(|()| file.set_len(bytes.len() as u64))
-            }
-            written => written,
+        let write = || self.storage.open(&path, Open::Truncate)?.write_at(bytes, 0);
+        if may_use_reserve && bytes.len() <= SMALL_REQUEST_BYTES {
+            self.with_reserve(&write)
+        } else {
+            write()
         }
+    }
+
+    /// Calls `write`. While the disk is full, this frees a little of the store's reserve, and calls it again.
+    fn with_reserve(&self, write: &dyn Fn() -> Result<()>) -> Result<()> {
+        let mut written = write();
+        for _ in 0..RESERVE_ATTEMPTS {
+            if !is_disk_full(&written) || !self.reserve().give_up_for_request() {
+                break;
+            }
+            written = write();
+        }
+        written
+    }
+
+    fn reserve(&self) -> ReserveFiles {
+        ReserveFiles::new(&self.storage, self.path.parent().unwrap_or(&self.path))
     }
 
     fn create(&self, name: &str) -> Result<()> {
@@ -336,12 +313,9 @@ impl InboxDir {
         let listing = self.list()?;
         // A link or a pipe with the name of the marker would keep it from being made.
         self.shut()?;
-        let spare = self.path.join(SPARE);
-        if listing.spare_bytes == 0
-            || self.storage.rename(&spare, &self.path.with_file_name(KEPT_SPARE)).is_err()
-        {
-            // If this fails too, `keep_spare` or the removal of the folder reports it.
-            let _ = self.storage.remove_file(&spare);
+        let spare = self.path.join(EARLIER_SPARE);
+        if listing.has_earlier_spare && !self.reserve().adopt(&spare) {
+            if_there(self.storage.remove_file(&spare))?;
         }
         if listing.is_wanted {
             if_there(self.storage.remove_file(&self.path.join(WANTED)))?;

@@ -50,7 +50,7 @@ use crate::failures::{Failures, Work};
 use crate::group::Groups;
 use crate::log::env::hooks::StoreHooks;
 use crate::log::journal::JournalView;
-use crate::log::{EnvOptions, IndexMemory, LogEnv, Mode, PartitionReport, RecoveryEvent, Watcher};
+use crate::log::{EnvOptions, IndexMemory, LogEnv, Mode, PartitionReport, Purpose, RecoveryEvent, Watcher};
 use crate::metrics::span;
 use crate::producer::{Lingering, Producer, ProducerShared};
 use crate::storage::{LockGuard, Open, Storage, resolve};
@@ -371,6 +371,7 @@ impl Store {
             shared.env.quota.begin(limit, stored_bytes(&shared.topics));
             space::measure(&shared.env, &shared.topics);
         }
+        shared.size_reserve();
         shared.env.set_hooks(Arc::downgrade(&shared) as Weak<dyn StoreHooks>);
         if !read_only && !shared.report.clean {
             // On a full disk the store opens nevertheless. The files are written again later.
@@ -687,7 +688,8 @@ impl StoreInner {
         );
         let closed = self.topics.close();
         self.env.flush.unsynced.clear();
-        let marked = self.close_journal().and_then(|()| self.mark_as_clean(closed.is_ok() && settled));
+        let mark = || self.close_journal().and_then(|()| self.mark_as_clean(closed.is_ok() && settled));
+        let marked = self.env.reserve.write(Purpose::Commit, mark);
         closed?;
         match marked {
             // All records are stored. Without these files the next open recovers the store as after a crash.

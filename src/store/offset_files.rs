@@ -7,13 +7,14 @@
 
 use std::time::Duration;
 
-use crate::error::{ErrorKind, Result, each};
+use crate::error::{Result, each};
 use crate::failures::Work;
+use crate::log::env::reserve::is_disk_full;
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, offsets_text, read_offsets,
     write_offsets,
 };
-use crate::log::{FEW_COMMITS_INTERVAL, LogEnv, OFFSET_FILES_INTERVAL};
+use crate::log::{FEW_COMMITS_INTERVAL, LogEnv, OFFSET_FILES_INTERVAL, Purpose};
 use crate::storage::replace_name;
 use crate::sync::{Arc, Mutex, Ordering, Rank};
 use crate::topic::Topics;
@@ -116,7 +117,7 @@ impl OffsetFiles {
                 last = write(HIGH_WATERMARKS, &high_watermarks);
             }
         } else if !saved.has_high_watermarks && !high_watermarks.is_empty() {
-            // This file is also the reserve for `with_reserve`. Nothing else needs it before the store is closed.
+            // A store without a reserve gives this file up in `write_for_deletion`.
             new.has_high_watermarks = write(HIGH_WATERMARKS, &high_watermarks).is_ok();
         }
         if has_written {
@@ -144,21 +145,18 @@ impl OffsetFiles {
         Ok(())
     }
 
-    /// Calls `write`, which is about to free space. If the disk is too full for it, this removes the file of high
-    /// watermarks, which only a broker reads, and calls it again.
-    pub(super) fn with_reserve(&self, write: impl Fn() -> Result<()>) -> Result<()> {
-        let remove = || {
-            let (saved, _) = &mut *self.saved.lock();
-            saved.has_high_watermarks = false;
-            self.env.storage.remove_file(&self.env.root.join(HIGH_WATERMARKS)).is_ok()
-        };
-        match write() {
-            Err(error) if matches!(error.kind(), ErrorKind::Full { .. }) && remove() => {
-                // The first call may have done a part, for which the second one is refused with another error.
-                write().map_err(|_| error)
-            }
-            written => written,
-        }
+    /// Calls `write`, which is about to free space, with the reserve of the store. A small store has none, and neither
+    /// has one that an earlier version has filled. So the last resort is the file of high watermarks, which only a
+    /// broker reads.
+    pub(super) fn write_for_deletion<T>(&self, mut write: impl FnMut() -> Result<T>) -> Result<T> {
+        let written = self.env.reserve.write(Purpose::Deletion, &mut write);
+        if is_disk_full(&written) && self.remove_high_watermarks() { write() } else { written }
+    }
+
+    fn remove_high_watermarks(&self) -> bool {
+        let (saved, _) = &mut *self.saved.lock();
+        saved.has_high_watermarks = false;
+        self.env.storage.remove_file(&self.env.root.join(HIGH_WATERMARKS)).is_ok()
     }
 
     /// See [`SavedOffsets::forget`].

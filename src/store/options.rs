@@ -234,9 +234,10 @@ impl StoreOptions {
     /// and can be read.
     ///
     /// Records count until their files are removed, and so do indexes and the databases of views and tables. The
-    /// directory exceeds the limit by at most 10 % and a fixed part: 600 KiB, 100 KiB for each partition, and 4 MiB for
-    /// each database. The handlers of queues and the cancelling of timers may use half of the 10 %. Commits of groups
-    /// and transactions are never refused, so the offsets of new groups come on top.
+    /// directory exceeds the limit by at most 10 % and a fixed part: 600 KiB, 100 KiB for each partition, 4 MiB for
+    /// each database, and the [reserve for a full disk](crate::guide::retention). The handlers of queues and the
+    /// cancelling of timers may use half of the 10 %. Commits of groups and transactions are never refused, so the
+    /// offsets of new groups come on top.
     ///
     /// Files that are being replaced do not count: the copy of a segment that is being compacted, the copy of an index
     /// by keys that is being merged, and its entries of deleted records.

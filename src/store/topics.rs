@@ -22,7 +22,7 @@ use crate::config::{CleanupPolicy, TopicConfig};
 use crate::error::{Error, ErrorKind, Result};
 use crate::failures::Work;
 use crate::group::OFFSETS_TOPIC;
-use crate::log::OpenHints;
+use crate::log::{OpenHints, Purpose};
 use crate::metrics::span;
 use crate::producer::named_producers_of;
 use crate::sync::{Arc, MutexGuard, callback};
@@ -33,6 +33,11 @@ use crate::txn::STATE_TOPIC;
 use crate::types::{Durability, TopicName};
 
 impl Store {
+    /// Like [`Store::open_topic`], for a topic without which a commit is not complete. This works on a full disk.
+    pub(crate) fn open_topic_for_commits(&self, name: &str, config: &TopicConfig) -> Result<Topic> {
+        self.shared().env.reserve.write(Purpose::Commit, || self.open_topic(name, config.clone()))
+    }
+
     /// Creates a topic. The topic is durable when this returns. If a crash interrupts the call, the topic
     /// either exists completely or not at all. [`Store::open_topic`] also accepts a topic that exists.
     ///
@@ -176,7 +181,14 @@ impl Store {
             // An append can need the catalog, so this comes before it is locked.
             self.shared().live_producers().iter().for_each(|producer| producer.append_queued(&topic));
         }
-        self.shared().offset_files.with_reserve(|| self.shared().change_topic(call, name, change))?;
+        let change_topic = || self.shared().change_topic(call, name, change);
+        if grows {
+            change_topic()?;
+            self.shared().size_reserve();
+        } else {
+            // Lower limits are a way to free space.
+            self.shared().offset_files.write_for_deletion(change_topic)?;
+        }
         drop(pause);
         self.shared().topics.notify_change();
         if topic.config().encrypted && !was_encrypted {
@@ -228,7 +240,7 @@ impl Store {
     /// the next open removes its remaining files.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         span!("delete_topic", topic = name);
-        let deleted = self.shared().offset_files.with_reserve(|| self.shared().delete_topic(name));
+        let deleted = self.shared().delete_topic(name);
         self.shared().topics.notify_change();
         deleted
     }
@@ -364,6 +376,7 @@ impl StoreInner {
         let (index, env) = (self.topics.next_index(), Arc::clone(&self.env));
         let topic = Arc::new(TopicInner::new(index, name, Some(entry.id), entry.config, env, hints));
         self.topics.insert(&topic);
+        self.size_reserve();
         Ok(topic)
     }
 
@@ -473,7 +486,7 @@ impl StoreInner {
         entry.config.partitions = topic.partitions();
         let (id, is_noted) = (entry.id, self.note_deletion(&catalog, entry.id));
         catalog.topics.insert(topic.name.clone(), entry);
-        if let Err(error) = catalog.write_topic(self.env.storage.as_ref(), &topic.name) {
+        if let Err(error) = self.write_for_deletion(&mut catalog, &topic.name) {
             match before {
                 Some(entry) => catalog.topics.insert(topic.name.clone(), entry),
                 None => catalog.topics.remove(&topic.name),
@@ -494,7 +507,9 @@ impl StoreInner {
             // The next open removes what could not be removed now.
             let (given_back, _) = remove_partition_dir(self.env.storage.as_ref(), &dir);
             self.env.quota.subtract(given_back);
+            self.env.reserve.remove_records(given_back);
         }
+        self.env.senders.wake();
         // A full disk has space for the note now.
         if !is_noted && let Ok(catalog) = self.change_catalog("Store::delete_topic") {
             self.note_deletion(&catalog, id);
@@ -520,13 +535,24 @@ impl StoreInner {
     ) -> Result<Vec<std::path::PathBuf>> {
         let Some(entry) = catalog.topics.get(name).cloned() else { return Ok(Vec::new()) };
         let left = open::put_partitions_away(&self.env, name, &entry)?;
-        self.offset_files.forget(name)?;
+        self.offset_files.write_for_deletion(|| self.offset_files.forget(name))?;
         catalog.topics.remove(name);
-        let written = catalog.write_topic(self.env.storage.as_ref(), name);
+        let written = self.write_for_deletion(catalog, name);
         if written.is_err() {
             catalog.topics.insert(name.clone(), entry);
         }
         written.map(|()| left)
+    }
+
+    /// Writes the entry of a topic that is being deleted, also on a full disk.
+    fn write_for_deletion(&self, catalog: &mut Catalog, name: &TopicName) -> Result<()> {
+        self.offset_files.write_for_deletion(|| catalog.write_topic(self.env.storage.as_ref(), name))
+    }
+
+    /// Tells the reserve how many partitions the store has.
+    pub(super) fn size_reserve(&self) {
+        let topics = self.topics.sorted();
+        self.env.reserve.set_partitions(topics.iter().map(|topic| u64::from(topic.partitions())).sum());
     }
 }
 

@@ -99,6 +99,8 @@ pub(crate) enum Rank {
     Deadlines,
     /// The last failures of deleting segments: `store::maintenance::retention`.
     Cleaner,
+    /// The files of the reserve for a full disk: `log::env::reserve`.
+    Reserve,
     /// The steps in which a file that is in use is replaced: `storage::tolerant`.
     Replacing,
     /// The directories that a disk has locked: `storage::writer`.

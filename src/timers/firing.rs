@@ -14,6 +14,7 @@ use crate::failures::Work;
 use crate::sorted::{SortedMap, sort_by_key};
 use crate::store::Attachment;
 use crate::time;
+use crate::topic::internal::Purpose;
 use crate::{Error, ErrorKind, Record, Result, Transaction};
 
 /// Up to this many timers, and about this many bytes of records, fire together.
@@ -166,7 +167,8 @@ impl<'s> FiringRound<'s> {
                 self.fail(&[*entry], error)?;
                 continue;
             }
-            txn.send(Record::to(&self.shared.topic).partition(0).key(timer.id()))?;
+            let tombstone = Record::to(&self.shared.topic).partition(0).key(timer.id());
+            txn.send(tombstone.for_purpose(Purpose::Tombstones))?;
             sent.push(*entry);
         }
         self.in_doubt = sent.iter().map(|entry| entry.id).collect();

@@ -64,13 +64,15 @@ impl<O> Appender<O> {
         }
     }
 
-    /// Notes the size limit under which the records of the batch that was sealed last were accepted, and whether
-    /// space is reserved for them.
-    pub(crate) fn accept_last(&mut self, limit: usize, has_room: bool) {
-        self.batches
-            .last_mut()
-            .into_iter()
-            .for_each(|batch| (batch.accepted_bytes, batch.has_room) = (limit, has_room));
+    /// Notes the size limit under which the records of the batch that was sealed last were accepted.
+    pub(crate) fn accept_last(&mut self, limit: usize) {
+        if let Some(batch) = self.batches.last_mut() {
+            batch.accepted_bytes = limit;
+        }
+    }
+
+    pub(crate) fn owners(&self) -> &[O] {
+        &self.owners
     }
 
     fn next_to_seal(&self) -> i32 {

@@ -8,6 +8,7 @@ use super::{Record, Topic};
 use crate::config::IsolationLevel;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
+use crate::log::Purpose;
 use crate::log::{Cursor, Found, Log, ReadOptions, Records, SharedRecord, StoredBatches};
 use crate::record::{BatchBuilder, Compression};
 use crate::sync::{Arc, callback};
@@ -162,7 +163,9 @@ impl Partition {
             BATCH_HEADER_BYTES + records.size_hint().0.clamp(3, 1_000) * TYPICAL_RECORD_BYTES,
         );
         let mut wrong_times = Vec::new();
+        let mut purpose = Purpose::Records;
         for record in records {
+            purpose = record.purpose;
             topic.check_key(record.key)?;
             let timestamp = record.timestamp_ms.unwrap_or(now);
             let index = builder
@@ -181,7 +184,10 @@ impl Partition {
         let codec = topic.codec(Compression::None, None);
         let mut batch = seal(&mut builder, codec, &mut Vec::new())?;
         let log = self.log()?;
-        log.append_making_room(std::slice::from_mut(&mut batch), expected_end).or_else(|error| {
+        let room = log.space().take_room_for(std::slice::from_ref(&batch), purpose)?;
+        let appended = log.append_making_room(std::slice::from_mut(&mut batch), expected_end, purpose);
+        drop(room);
+        appended.or_else(|error| {
             if let ErrorKind::OffsetMismatch { actual, .. } = error.kind()
                 && !callback::is_inside()
             {

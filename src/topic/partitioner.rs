@@ -87,6 +87,12 @@ impl Sticky {
         }
     }
 
+    /// Continues in a partition that has room.
+    pub(crate) fn move_to(&self, partition: u32) {
+        self.bytes.store(0, Ordering::Relaxed);
+        self.current.store(partition, Ordering::Relaxed);
+    }
+
     /// The xorshift algorithm, which is random enough to distribute load.
     fn random_below(&self, limit: u32) -> u32 {
         let mut x = self.random.load(Ordering::Relaxed);

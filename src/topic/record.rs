@@ -1,6 +1,7 @@
 //! A record to be stored. It is borrowed and `Copy`, so the caller still has it after an error.
 
 use super::Topic;
+use crate::log::Purpose;
 use crate::record::{Header, Headers, HeadersIn};
 
 /// The topic of a record: a name, or a handle, which saves looking up the name.
@@ -51,6 +52,7 @@ pub struct Record<'a> {
     pub(crate) headers: &'a [Header<'a>],
     copied_headers: Headers<'a>,
     pub(crate) timestamp_ms: Option<i64>,
+    pub(crate) purpose: Purpose<'a>,
 }
 
 impl<'a> Record<'a> {
@@ -64,6 +66,7 @@ impl<'a> Record<'a> {
             headers: &[],
             copied_headers: Headers::default(),
             timestamp_ms: None,
+            purpose: Purpose::Records,
         }
     }
 
@@ -124,5 +127,10 @@ impl<'a> Record<'a> {
     #[must_use]
     pub fn timestamp_ms(self, timestamp_ms: i64) -> Self {
         Record { timestamp_ms: Some(timestamp_ms), ..self }
+    }
+
+    /// Says why the record is written, which decides about its room.
+    pub(crate) fn for_purpose(self, purpose: Purpose<'a>) -> Self {
+        Record { purpose, ..self }
     }
 }

@@ -6,6 +6,7 @@
 
 use super::codec::{self, StateValue};
 use crate::error::{Error, ErrorKind, Result};
+use crate::log::Purpose;
 use crate::log::{Cursor, Found, Log, LogEnv, ReadOptions};
 use crate::record::fields::{Malformed, partition_of};
 use crate::record::{BatchBuilder, Compression, Sealed, header};
@@ -128,7 +129,7 @@ impl States {
             Err(error) => return StatesWritten { outcome: Err(error), ..written },
         };
         while let Some(rest) = batches.get_mut(written.count..).filter(|rest| !rest.is_empty()) {
-            match log.append_making_room(rest, None) {
+            match log.append_making_room(rest, None, Purpose::Commit) {
                 Ok(count) => {
                     written.count += count;
                     written.end = rest.get(count - 1).map_or(written.end, |last| last.header().next_offset());
@@ -147,7 +148,8 @@ impl States {
             for id in ids {
                 builder.push(now_ms, Some(&codec::key(id)), None, &[]).map_err(Error::from)?;
             }
-            log.append_making_room(&mut [builder.seal(Compression::None, None, &mut Vec::new())?], None)?;
+            let batch = builder.seal(Compression::None, None, &mut Vec::new())?;
+            log.append_making_room(&mut [batch], None, Purpose::Commit)?;
         }
         Ok(())
     }

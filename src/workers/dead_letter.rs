@@ -9,8 +9,7 @@ use std::fmt::Write;
 use super::handler_error::HandlerError;
 use crate::limits::HEADERS_MAX;
 use crate::{
-    ErrorKind, Group, Header, Producer, ProducerConfig, Record, RecordRef, Result, Store, Topic, Transaction,
-    header,
+    ErrorKind, Group, Header, Producer, ProducerConfig, Record, RecordRef, Result, Store, Topic, header,
 };
 
 /// The maximum length of messages, so that a record that barely fits its own topic is likely to fit here too.
@@ -70,21 +69,27 @@ impl DeadLetters {
         self.topic.name()
     }
 
-    /// Sends the record in the transaction, or waits until it is committed. If the topic rejects the record, this
-    /// leaves out what does not fit and names it in a header. The pool must not stop at a record that can never fit.
+    /// Sends the record in the transaction, or waits until it is committed.
+    #[cfg(feature = "stream")]
     pub(crate) fn send(
         &self,
         record: RecordRef<'_>,
         failed: &FailureReport<'_>,
-        transaction: Option<&Transaction>,
+        transaction: Option<&crate::Transaction>,
     ) -> Result<()> {
         match transaction {
             Some(transaction) => self.send_by(record, failed, &|dead| transaction.send(dead).map(drop)),
-            None => self.send_by(record, failed, &|dead| self.producer.send(dead)?.wait().map(drop)),
+            None => self.send_by(record, failed, &|dead| self.store(dead)),
         }
     }
 
-    /// Like [`DeadLetters::send`], but `send` writes the record. It is called again if the topic rejects the record.
+    /// Sends a letter outside of a transaction, and waits until it is committed.
+    pub(crate) fn store(&self, letter: Record<'_>) -> Result<()> {
+        self.producer.send(letter)?.wait().map(drop)
+    }
+
+    /// Makes the letter, and has `send` write it. If the topic rejects the letter, this leaves out what does not fit,
+    /// names it in a header, and calls `send` again. The pool must not stop at a record that can never fit.
     pub(crate) fn send_by(
         &self,
         record: RecordRef<'_>,

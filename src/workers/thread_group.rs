@@ -21,7 +21,7 @@ thread_local! {
 /// Whether the threads of a group are to stop, and the first error.
 #[derive(Default)]
 pub(crate) struct StopSignal {
-    stopping: Arc<AtomicBool>,
+    stopping: AtomicBool,
     error: Arc<OnceLock<Error>>,
 }
 
@@ -30,12 +30,6 @@ impl StopSignal {
     pub(crate) fn set_error(&self, error: Error) {
         let _ = self.error.set(error);
         self.stopping.store(true, Ordering::Release);
-    }
-
-    /// Returns a function that says whether the threads are to stop.
-    pub(crate) fn watcher(&self) -> Box<dyn Fn() -> bool> {
-        let stopping = Arc::clone(&self.stopping);
-        Box::new(move || stopping.load(Ordering::Acquire))
     }
 
     /// Returns the first error, if there was one.

@@ -178,3 +178,35 @@ fn the_sources_of_an_error_lead_to_that_of_the_system() {
     setup.store.recover("t", 0).unwrap();
     assert_eq!(setup.failures(), []);
 }
+
+#[test]
+fn each_loss_that_a_pool_skips_is_logged() {
+    if ran_alone(each_loss_that_a_pool_skips_is_logged) {
+        return;
+    }
+    let told = install(|_| {});
+    let (disk, clock) = (SimDisk::new(1), ManualClock::new(1_800_000_000_000));
+    let store = manual(&clock).disk(&disk).open("/data").unwrap();
+    let partition = store.create_topic("t", TopicConfig::keep_all()).unwrap().partition(0).unwrap();
+    for _ in 0..10 {
+        partition.append([Record::to("t").value(&[1; 930])], None, Acks::All).unwrap();
+    }
+    store.close().unwrap();
+    // Each batch has 1,000 bytes.
+    for position in [2_500, 6_500] {
+        disk.rot(FIRST_SEGMENT, position, 0xff).unwrap();
+    }
+
+    let store = manual(&clock).disk(&disk).open("/data").unwrap();
+    let config = logstead::pool::PoolConfig::default().skip_damaged(true);
+    let jobs = store.group("g").from_beginning().jobs(["t"], config).unwrap();
+    for _ in 0..8 {
+        jobs.recv_timeout(HANG).unwrap().unwrap().ack();
+    }
+    jobs.stop().unwrap();
+    store.close().unwrap();
+    let lines = Vec::from_iter(told.try_iter().filter(|line| line.contains("pool")));
+    for lost in ["offsets 2..3", "offsets 6..7"] {
+        assert!(lines.iter().any(|line| line.contains(lost)), "{lost}: {lines:?}");
+    }
+}

@@ -20,6 +20,7 @@ mod export;
 mod features;
 mod follow;
 mod inbox;
+mod queues;
 mod read;
 mod shell;
 mod tables;

@@ -17,6 +17,7 @@ mod backup_beside;
 mod commits;
 mod follow_kill;
 mod fork;
+mod full_disk;
 mod host;
 #[cfg(all(target_os = "linux", not(logstead_portable)))]
 mod idle;

@@ -9,12 +9,9 @@ use serde_json::json;
 use crate::Common;
 use crate::failure::{Done, Failure};
 use crate::output::{self, count, said, size};
-use crate::settings::{APPEND_ONLY, ENCRYPTED, Settings};
+use crate::settings::{APPEND_ONLY, Settings};
 use crate::topics::{check_point, partitions};
 use crate::when::{self, Point};
-
-/// Only the topics that use these settings have them.
-const OPTIONAL: [&str; 2] = [ENCRYPTED, APPEND_ONLY];
 
 /// Create a topic, and the store if it does not exist
 #[derive(Debug, clap::Args)]
@@ -92,8 +89,7 @@ impl Alter {
 
 /// Returns the name if it is that of a setting.
 fn known(name: &str) -> Result<&str, Failure> {
-    let mut names: Vec<_> = TopicConfig::default().properties().iter().map(|(known, _)| *known).collect();
-    names.extend(OPTIONAL);
+    let names = inspect::topic_setting_names();
     match names.contains(&name) {
         true => Ok(name),
         false => Err(Failure::Usage(format!("there is no setting {name:?}, only {}", names.join(", ")))),

@@ -117,7 +117,7 @@ impl TopicConfig {
     }
 
     /// Returns the properties, also those that are left out where they are off.
-    pub(super) fn every_property(&self) -> Vec<(&'static str, String)> {
+    pub(crate) fn every_property(&self) -> Vec<(&'static str, String)> {
         let mut properties = self.values();
         for name in [super::append_only::APPEND_ONLY, super::encrypted::ENCRYPTED] {
             if properties.iter().all(|(known, _)| *known != name) {

@@ -461,6 +461,7 @@ impl<'p> CompactionPass<'p> {
         log.compaction.rewrites.fetch_add(1, Ordering::AcqRel);
         log.key_index.note_exchange(swap.base..end);
         let (before, quota) = (old.iter().map(|old| old.written()).sum::<u64>(), &log.env.quota);
+        log.env.reserve.remove_records(before.saturating_sub(made.bytes));
         match before.checked_sub(made.bytes) {
             Some(less) => quota.subtract(less),
             None => quota.add(made.bytes - before),

@@ -9,8 +9,10 @@ use crate::sync::Arc;
 pub(crate) enum Need {
     /// Little is left. Only work that frees much is worth it.
     Soon,
-    /// A write is refused otherwise.
+    /// The limit of the store refuses a write otherwise.
     Now,
+    /// The disk is full.
+    Disk,
 }
 
 /// The calls of logs, topics, groups and transactions to their store. They are made with no lock held.
@@ -21,8 +23,9 @@ pub(crate) trait StoreHooks: Send + Sync {
     /// Deletes what retention allows in a partition, unless the program decides when that is done.
     fn apply_retention(&self, topic: &str, partition: i32);
 
-    /// Deletes what the groups of a queue have committed. With `sync`, its records and all offsets are committed first.
-    fn trim_queue(&self, topic: &str, partition: i32, sync: bool);
+    /// Deletes what the groups of a queue have committed. Unless that `is_enough`, it also syncs their newer offsets,
+    /// if more can then be deleted.
+    fn trim_queue(&self, topic: &str, partition: i32, is_enough: &dyn Fn() -> bool);
 
     /// Measures the files that count for the limit of the store besides its records.
     fn measure_space(&self);

@@ -7,6 +7,7 @@ pub(super) mod opened;
 mod queues;
 mod quota;
 mod reopening;
+pub(crate) mod reserve;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -18,6 +19,7 @@ use super::journal::{Journal, JournalOptions, JournalView};
 use super::key_index::IndexMemory;
 use super::producers::names::ProducerNames;
 use super::producers::outcomes::{DecisionWindow, Outcomes};
+use super::room::wait::WaitingSenders;
 use crate::cipher::SharedKeyring;
 use crate::error::{Error, ErrorKind, Result};
 use crate::failures::Failures;
@@ -32,6 +34,7 @@ use cleaner::CleanerQueue;
 use hooks::{Need, StoreHooks};
 use opened::OpenedLogs;
 use quota::Quota;
+use reserve::{Reserve, is_disk_full};
 
 /// The shortest time between two writes of the offset files.
 pub(crate) const OFFSET_FILES_INTERVAL: Duration = Duration::from_secs(1);
@@ -62,7 +65,9 @@ pub(crate) struct LogEnv {
     pub(crate) cleaner: CleanerQueue,
     pub(crate) reopening: reopening::Reopening,
     pub(crate) quota: Quota,
+    pub(crate) reserve: Reserve,
     pub(crate) queues: queues::Queues,
+    pub(crate) senders: WaitingSenders,
     pub(crate) producers: ProducerRegistry,
     pub(crate) opened: OpenedLogs,
     pub(crate) pins: AllPins,
@@ -146,9 +151,15 @@ impl LogEnv {
             Mode::Reader { .. } => None,
         });
         let clean_mark = clean_mark::CleanMark::new(&storage, &root);
+        let storage = if matches!(mode, Mode::Writer { .. }) { clean_mark.disk() } else { storage };
+        let reserve = match mode {
+            Mode::Writer { in_memory: false, .. } => Reserve::new(Some(&storage), &root, &options.failures),
+            Mode::Writer { .. } | Mode::Reader { .. } => Reserve::new(None, &root, &options.failures),
+        };
         LogEnv {
             journal,
-            storage: if matches!(mode, Mode::Writer { .. }) { clean_mark.disk() } else { storage },
+            storage,
+            reserve,
             clean_mark,
             root,
             keyring,
@@ -164,6 +175,7 @@ impl LogEnv {
             reopening: Default::default(),
             quota: Quota::default(),
             queues: Default::default(),
+            senders: WaitingSenders::default(),
             producers: ProducerRegistry { names, expiration_ms, ..Default::default() },
             opened: OpenedLogs::default(),
             pins: AllPins::default(),
@@ -271,28 +283,28 @@ impl LogEnv {
 
     // ───────── space
 
-    /// Repeats a write as long as it finds the disk or the store full, and there is something to delete. Other writes
-    /// may take the room first, so this can happen several times. Only for callers that may wait.
+    /// Repeats a write as long as it finds the disk full, and there is something to delete. Other writes may take the
+    /// space first, so this can happen several times. Only for callers that may wait.
     pub(crate) fn with_room<T>(&self, mut write: impl FnMut() -> Result<T>) -> Result<T> {
-        let mut is_first = true;
         loop {
-            // A full store is tried once more in any case, because the new error can name what holds its space.
-            let repeats = |full: &Error| is_first && matches!(full.kind(), ErrorKind::StoreFull { .. });
-            match write() {
-                Err(full) if full.is_full() && (self.free_space(Need::Now) || repeats(&full)) => {
-                    is_first = false
-                }
-                written => return written,
+            let written = write();
+            if !is_disk_full(&written) || !self.free_space(Need::Disk) {
+                return written;
             }
         }
     }
 
-    /// Makes room if the store is nearly full, before a caller that may wait writes about this much. Returns true if
-    /// that has freed space.
+    /// Makes room if the store is nearly full or its disk is full, before a caller that may wait writes about this
+    /// much. Returns true if that has freed space.
     pub(crate) fn prepare_room(&self, bytes: u64) -> bool {
         self.measure_if_due();
-        let need = if self.quota.has_room(bytes) { Need::Soon } else { Need::Now };
-        (self.quota.is_tight() || need == Need::Now) && self.free_space(need)
+        if self.reserve.is_short() {
+            self.free_space(Need::Disk)
+        } else if !self.quota.has_room(bytes) {
+            self.free_space(Need::Now)
+        } else {
+            self.quota.is_tight() && self.free_space(Need::Soon)
+        }
     }
 
     /// Keeps the size of the store up to date. For callers that may wait.

@@ -1,93 +1,59 @@
-//! The queues of a store that lack room, and the async tasks that wait for it.
+//! The open queues of a store, by the groups that read them.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::log::Log;
-use crate::sync::{Arc, AtomicBool, Mutex, Notify, Ordering, Weak};
+use crate::sorted::SortedMap;
+use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Weak};
 
 /// The longest time between two commits while a queue is tight.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct Queues {
-    /// The logs that were tight when they were last looked at. See `Space::is_tight_queue`.
-    tight: Mutex<Vec<Weak<Log>>>,
-    has_tight: AtomicBool,
-    tasks: Mutex<Vec<WaitingTask>>,
-}
-
-#[derive(Debug)]
-struct WaitingTask {
-    log: Weak<Log>,
-    bytes: u64,
-    notify: Weak<Notify>,
-    due: Instant,
+    /// The logs that are or were queues of each group.
+    by_group: Mutex<SortedMap<String, Arc<Vec<Weak<Log>>>>>,
+    any: AtomicBool,
 }
 
 impl Queues {
-    pub(in crate::log) fn add_tight(&self, log: &Arc<Log>) {
-        let mut tight = self.tight.lock();
-        tight.push(Arc::downgrade(log));
-        self.has_tight.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns true if one of the chosen logs is a tight queue.
-    pub(crate) fn is_any_tight(&self, is_chosen: &dyn Fn(&Log) -> bool) -> bool {
-        let at = |index: usize| self.tight.lock().get(index).cloned();
-        let mut index = 0;
-        while self.has_tight.load(Ordering::Relaxed)
-            && let Some(listed) = at(index)
-        {
-            match listed.upgrade() {
-                Some(log) if !is_chosen(&log) => index += 1,
-                Some(log) if log.is_in_use() && log.space().is_tight_queue() => return true,
-                log => {
-                    let mut tight = self.tight.lock();
-                    tight.retain(|other| !other.ptr_eq(&listed));
-                    self.has_tight.store(!tight.is_empty(), Ordering::Relaxed);
-                    log.iter().for_each(|log| log.demand.is_listed.store(false, Ordering::SeqCst));
-                }
-            }
+    /// Takes a log that was opened or has new settings.
+    pub(in crate::log) fn add(&self, log: &Arc<Log>) {
+        if log.queue_bytes().is_none() {
+            return;
         }
-        false
-    }
-
-    /// Shortens the time between two commits, if senders to one of the chosen logs depend on them.
-    pub(crate) fn commit_interval(&self, interval: Duration, is_chosen: &dyn Fn(&Log) -> bool) -> Duration {
-        if self.is_any_tight(is_chosen) { interval.min(COMMIT_INTERVAL) } else { interval }
-    }
-
-    /// Has maintenance make room and wake a task, at the latest after `pause`.
-    pub(crate) fn add_task(&self, log: &Arc<Log>, bytes: u64, notify: &Arc<Notify>, pause: Duration) {
-        let (notify, due) = (Arc::downgrade(notify), Instant::now() + pause);
-        self.tasks.lock().push(WaitingTask { log: Arc::downgrade(log), bytes, notify, due });
-        log.env.flush.timer.wake();
-    }
-
-    /// Returns the time until [`Queues::serve_tasks`] is due. Like `max.block.ms`, it is real time.
-    pub(crate) fn due_in(&self) -> Option<Duration> {
-        let first = self.tasks.lock().iter().map(|task| task.due).min()?;
-        Some(first.saturating_duration_since(Instant::now()))
-    }
-
-    /// Makes room for the tasks, and lets them try again.
-    pub(crate) fn serve_tasks(&self) {
-        let tasks = std::mem::take(&mut *self.tasks.lock());
-        for same in tasks.chunk_by(|one, other| one.log.ptr_eq(&other.log)) {
-            if let Some(log) = same[0].log.upgrade() {
-                log.space().make_room(same.iter().map(|task| task.bytes).sum(), true);
-            }
+        let config = log.config();
+        let new = Arc::downgrade(log);
+        let mut by_group = self.by_group.lock();
+        for group in config.get_hold_for() {
+            let logs = Arc::make_mut(by_group.entry(group.clone()).or_default());
+            logs.retain(|known| known.strong_count() > 0 && !known.ptr_eq(&new));
+            logs.push(Weak::clone(&new));
         }
-        wake(&tasks);
+        self.any.store(true, Ordering::Relaxed);
     }
 
-    /// Lets the tasks find out that their producer is closed.
-    pub(crate) fn wake_tasks(&self) {
-        let tasks = std::mem::take(&mut *self.tasks.lock());
-        wake(&tasks);
+    /// Returns true if the group has a queue.
+    pub(crate) fn is_read_by(&self, group: &str) -> bool {
+        self.has_queue(group, &|log| log.queue_bytes().is_some())
     }
-}
 
-fn wake(tasks: &[WaitingTask]) {
-    tasks.iter().filter_map(|task| task.notify.upgrade()).for_each(|notify| notify.notify());
+    /// Returns true if senders wait for the commits of this group, or soon will.
+    pub(crate) fn is_tight_for(&self, group: &str) -> bool {
+        self.has_queue(group, &|log| log.space().is_tight_queue())
+    }
+
+    fn has_queue(&self, group: &str, is_meant: &dyn Fn(&Arc<Log>) -> bool) -> bool {
+        if !self.any.load(Ordering::Relaxed) {
+            return false;
+        }
+        let Some(logs) = self.by_group.lock().get(group).cloned() else { return false };
+        let mut logs = logs.iter().filter_map(Weak::upgrade);
+        logs.any(|log| log.is_in_use() && is_meant(&log) && log.is_held_for(group))
+    }
+
+    /// Shortens the time between two commits of a group, if senders depend on them.
+    pub(crate) fn commit_interval(&self, interval: Duration, group: &str) -> Duration {
+        if self.is_tight_for(group) { interval.min(COMMIT_INTERVAL) } else { interval }
+    }
 }

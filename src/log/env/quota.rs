@@ -5,13 +5,13 @@ use crate::error::{Error, ErrorKind, HeldSpace, Result};
 use crate::sync::{Arc, AtomicBool, AtomicI64, AtomicU64, Mutex, OnceLock, Ordering};
 
 /// Commits are never refused, because without them a hold would never release its records. Their logs are compacted
-/// each time that they have added this much to a full store.
+/// each time that they have added this much to a full store or a full disk.
 const EXCESS_BYTES: u64 = 16 * 1024;
 
-/// The reserve for the other writes that lead to free space is the limit divided by this.
-const RESERVE_PARTS: u64 = 20;
+/// The margin for the other writes that lead to free space is the limit divided by this.
+const MARGIN_PARTS: u64 = 20;
 /// This is more than the smallest segment.
-const RESERVE_MIN: u64 = 20 * 1024;
+const MARGIN_MIN: u64 = 20 * 1024;
 
 /// Files besides the records count as far as they exceed the limit divided by this. So in most stores the records can
 /// use all of it.
@@ -28,10 +28,12 @@ pub(crate) struct Quota {
     used: AtomicU64,
     /// The bytes of records that are accepted and not written yet.
     reserved: AtomicU64,
-    /// Where the reserve begins: at the limit, or at the size of a store that was opened above it.
-    reserve_start: AtomicU64,
+    /// Where the margin begins: at the limit, or at the size of a store that was opened above it.
+    margin_start: AtomicU64,
     /// See [`EXCESS_BYTES`].
     excess: AtomicU64,
+    /// How often commits were appended to a full store or a full disk.
+    commits: AtomicU64,
     /// What counts of the other files.
     other_files: AtomicU64,
     /// How much may still be written before they are measured again.
@@ -49,7 +51,7 @@ impl Quota {
     pub(crate) fn begin(&self, limit: u64, used: u64) {
         // This is called only once, when the store is opened.
         let _ = self.limit.set(limit);
-        self.reserve_start.store(limit.max(used), Ordering::Relaxed);
+        self.margin_start.store(limit.max(used), Ordering::Relaxed);
         self.add(used);
     }
 
@@ -149,10 +151,10 @@ impl Quota {
         self.limit().is_none_or(|limit| self.taken().saturating_add(bytes) <= limit)
     }
 
-    /// Returns true if these bytes exceed the reserve by at most `extra`.
-    pub(in crate::log) fn has_reserve(&self, bytes: u64, extra: u64) -> bool {
-        let over = (self.taken() + bytes).saturating_sub(self.reserve_start.load(Ordering::Relaxed));
-        self.limit().is_none_or(|limit| over <= (limit / RESERVE_PARTS).max(RESERVE_MIN) + extra)
+    /// Returns true if these bytes exceed the margin by at most `extra`.
+    pub(in crate::log) fn has_margin(&self, bytes: u64, extra: u64) -> bool {
+        let over = (self.taken() + bytes).saturating_sub(self.margin_start.load(Ordering::Relaxed));
+        self.limit().is_none_or(|limit| over <= (limit / MARGIN_PARTS).max(MARGIN_MIN) + extra)
     }
 
     fn taken(&self) -> u64 {
@@ -167,8 +169,15 @@ impl Quota {
         self.reserved.fetch_sub(bytes, Ordering::SeqCst);
     }
 
+    /// Counts a commit that was appended to a full store or a full disk.
     pub(in crate::log) fn add_excess(&self, bytes: u64) {
         self.excess.fetch_add(bytes, Ordering::Relaxed);
+        self.commits.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns a number that changes with each such commit.
+    pub(crate) fn commits(&self) -> u64 {
+        self.commits.load(Ordering::Relaxed)
     }
 
     /// Returns true once for every [`EXCESS_BYTES`].
@@ -178,7 +187,7 @@ impl Quota {
 
     /// Returns how many new bytes a log of commits may have without being compacted for room.
     pub(crate) fn few_commits_bytes(&self) -> u64 {
-        self.limit().map_or(0, |limit| limit / 16).min(EXCESS_BYTES / 2)
+        self.limit().map_or(u64::MAX, |limit| limit / 16).min(EXCESS_BYTES / 2)
     }
 
     #[cold]

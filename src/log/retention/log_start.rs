@@ -22,6 +22,7 @@ use crate::log::age::{Ages, Stamp};
 use crate::log::env::cleaner::PendingDelete;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text, read_epochs};
 use crate::log::position::{read_up_to, records_end};
+use crate::log::purpose::Purpose;
 use crate::log::recovery::start::{below, epochs_from, write_start};
 use crate::log::retention::{self, Held, RetentionRules, SegmentDecision, SegmentView};
 use crate::log::sizes::WORTH_CLOSING;
@@ -205,7 +206,8 @@ impl<'l> Retention<'l> {
         if !self.log.has_automatic_sizes(&self.log.config()) {
             return Ok(());
         }
-        match self.log.roll_active_if(|_| self.log.segments.last().is_some_and(is_worth_it)) {
+        let roll = || self.log.roll_active_if(|_| self.log.segments.last().is_some_and(is_worth_it));
+        match self.log.env.reserve.write(Purpose::Commit, roll) {
             // Deleting must work on a full disk.
             Err(error) if error.is_full() => Ok(()),
             rolled => rolled.map(drop),
@@ -317,17 +319,6 @@ impl<'l> Retention<'l> {
         replace(self.log.env.storage.as_ref(), &path, epochs_text(&moved).as_bytes())
     }
 
-    /// Removes the indexes of the segments that will be removed, because nothing depends on them. This makes
-    /// room on a disk that is too full for the files that must be written first.
-    pub(crate) fn drop_hints(&self, plan: LogStartMove) {
-        for segment in self.segments_to_remove(plan) {
-            for name in [name::offset_index(segment.base()), name::time_index(segment.base())] {
-                // If this fails, nothing is lost.
-                let _ = self.log.env.storage.remove_file(&self.log.dir.join(name));
-            }
-        }
-    }
-
     /// Lets readers see the new start, which is durable.
     pub(crate) fn publish_start(
         &self,
@@ -372,7 +363,9 @@ impl<'l> Retention<'l> {
         }));
         let synced = self.log.env.storage.sync_dir(&self.log.dir);
         self.log.counters.deleted.add(0, gone.bytes);
+        self.log.env.reserve.remove_records(gone.bytes);
         self.log.env.storage.empty_trash();
+        self.log.env.senders.wake();
         (gone, removed.and(synced))
     }
 
@@ -451,6 +444,7 @@ impl<'l> Retention<'l> {
         }
         let (left, result) = self.unlink(files.names);
         self.schedule_delete(left, files.bytes, RETRY);
+        self.log.env.senders.wake();
         result.and(self.log.env.storage.sync_dir(&self.log.dir))
     }
 }

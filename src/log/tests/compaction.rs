@@ -48,7 +48,7 @@ fn fields(entries: &[Entry<'_>], timestamp: i64, fields: BatchFields) -> Sealed 
 
 fn put(log: &Arc<Log>, batch: Sealed) -> Offset {
     let mut batches = [batch];
-    assert_eq!(log.append_making_room(&mut batches, None).unwrap(), 1);
+    assert_eq!(log.append_making_room(&mut batches, None, crate::log::Purpose::Records).unwrap(), 1);
     let offset = batches[0].header().base_offset;
     log.producers.show(&[offset]);
     offset

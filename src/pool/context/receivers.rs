@@ -4,12 +4,13 @@
 //! Invariants:
 //! - A record is taken only by the call that returns it. So a receiver that stops waiting loses none.
 //! - While a record could begin and receivers wait, one of them has been woken. One that stops waiting wakes the next.
+//! - A task that was woken may not be polled. So if the record is still there a moment later, all are woken.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::{PoolContext, PoolState};
 use crate::ErrorKind;
@@ -19,6 +20,9 @@ use crate::pool::task::Task;
 use crate::sync::{MutexGuard, Notify};
 use crate::workers::{HandlerError, Stoppable};
 
+/// How long a record is left to the one receiver that was woken for it.
+const ANSWER_TIME: Duration = Duration::from_millis(10);
+
 #[derive(Default)]
 pub(super) struct Receivers {
     /// The slots that were used and are free again, and the number of all that were used.
@@ -27,6 +31,13 @@ pub(super) struct Receivers {
     waiting: VecDeque<Arc<Notify>>,
     /// When the waiting receivers are woken, on the store's clock.
     due: Option<Duration>,
+    /// When all are woken if a record is still ready, in real time.
+    answer_due: Option<Instant>,
+    /// How often a receiver has asked the reader to read all that is committed, and up to which number it has done so.
+    reads_asked: u64,
+    reads_done: u64,
+    /// The number of waits during which the reader cannot do that.
+    reader_waits: usize,
     paused_until: Duration,
     to_give_up: VecDeque<(usize, Task, HandlerError)>,
     /// The reader has made its last commit.
@@ -105,31 +116,90 @@ impl PoolContext {
     /// Leaves a record to the thread of the pool, because storing a dead letter waits for the disk.
     pub(in crate::pool) fn give_up_later(&self, slot: usize, task: Task, error: HandlerError) {
         self.state.lock().receivers.to_give_up.push_back((slot, task, error));
-        self.work.notify_all();
+        self.given_up.notify_all();
     }
 
-    /// Waits for a record to give up, and meanwhile wakes the receivers when their time has come. Returns `None` when
-    /// the pool has ended.
+    /// Waits for a record to give up. Returns `None` when the pool has ended.
     pub(in crate::pool) fn next_to_give_up(&self) -> Option<(usize, Task, HandlerError)> {
+        let mut state = self.state.lock();
+        while !state.receivers.has_ended {
+            if let Some(next) = state.receivers.to_give_up.pop_front() {
+                return Some(next);
+            }
+            self.given_up.wait(&mut state);
+        }
+        None
+    }
+
+    /// Wakes the receivers whenever their time has come, until the pool has ended.
+    pub(in crate::pool) fn wake_receivers_in_time(&self) {
         loop {
-            let (changes, now) = (self.watch.changes(), self.now_or_fail());
+            let changes = self.watch.changes();
+            let now = self.now_or_fail();
             let mut state = self.state.lock();
             if state.receivers.has_ended {
-                return None;
-            } else if state.receivers.due.take_if(|due| *due <= now).is_some() {
+                return;
+            }
+            let is_pause_over = state.receivers.due.take_if(|due| *due <= now).is_some();
+            let is_answer_late = state.receivers.answer_due.take_if(|due| *due <= Instant::now()).is_some();
+            if is_pause_over || is_answer_late && state.scheduler.schedule.has_ready() {
                 self.unlock_and_wake(state, usize::MAX);
-            } else if let Some(next) = state.receivers.to_give_up.pop_front() {
-                return Some(next);
             } else if changes == self.watch.changes() {
-                let deadline = state.receivers.due.and_then(|due| self.watch.deadline(due - now));
+                let pause_end = state.receivers.due.and_then(|due| self.watch.deadline(due - now));
+                let deadline = pause_end.into_iter().chain(state.receivers.answer_due).min();
                 self.work.wait_until(&mut state, deadline);
             }
         }
     }
 
+    // ───────── reading on request
+
+    /// Asks the reader to read all records that are committed now. Returns the number for [`PoolContext::has_read`].
+    pub(in crate::pool) fn ask_to_read(&self) -> u64 {
+        let mut state = self.state.lock();
+        state.receivers.reads_asked += 1;
+        let number = state.receivers.reads_asked;
+        drop(state);
+        self.waker.wake();
+        number
+    }
+
+    /// Returns true if the reader has done what was asked, or cannot read now. The waiting receivers are woken then.
+    pub(in crate::pool) fn has_read(&self, number: u64) -> bool {
+        let receivers = &self.state.lock().receivers;
+        receivers.reads_done >= number || receivers.reader_waits > 0
+    }
+
+    /// For the reader: returns the number of the last request, if it is open.
+    pub(in crate::pool) fn asked_read(&self) -> Option<u64> {
+        let receivers = &self.state.lock().receivers;
+        if receivers.reads_done < receivers.reads_asked { Some(receivers.reads_asked) } else { None }
+    }
+
+    pub(in crate::pool) fn end_read(&self, number: u64) {
+        let mut state = self.state.lock();
+        state.receivers.reads_done = number;
+        self.unlock_and_wake(state, usize::MAX);
+    }
+
+    /// Notes that the reader waits, until the result is dropped. It may wait for the job of the receiver that asks.
+    pub(super) fn stop_reading(&self) -> impl Sized + '_ {
+        struct Waiting<'c>(&'c PoolContext);
+        impl Drop for Waiting<'_> {
+            fn drop(&mut self) {
+                self.0.state.lock().receivers.reader_waits -= 1;
+            }
+        }
+        let mut state = self.state.lock();
+        state.receivers.reader_waits += 1;
+        self.unlock_and_wake(state, usize::MAX);
+        Waiting(self)
+    }
+
     /// To be called when the reader has ended.
     pub(in crate::pool) fn end_receivers(&self) {
         self.state.lock().receivers.has_ended = true;
+        self.given_up.notify_all();
         self.wake_workers();
     }
 
@@ -138,6 +208,10 @@ impl PoolContext {
         let needs_reader = std::mem::take(&mut state.scheduler.schedule.needs_reader);
         let count = count.min(state.receivers.waiting.len());
         let woken = Vec::from_iter(state.receivers.waiting.drain(..count));
+        if count > 0 && !state.receivers.waiting.is_empty() && state.receivers.answer_due.is_none() {
+            state.receivers.answer_due = Some(Instant::now() + ANSWER_TIME);
+            self.work.notify_all();
+        }
         drop(state);
         woken.iter().for_each(|waiter| waiter.notify());
         if needs_reader {

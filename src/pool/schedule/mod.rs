@@ -419,6 +419,10 @@ impl Schedule {
         self.ranks.iter().any(|rank| !rank.ready.is_empty())
     }
 
+    pub(super) fn is_paused(&mut self, name: &TopicPartition) -> bool {
+        self.progress(name).is_some_and(|progress| progress.paused)
+    }
+
     pub(super) fn view(&self) -> Vec<PartitionSnapshot> {
         self.in_order().map(PartitionState::view).collect()
     }

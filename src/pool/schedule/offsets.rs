@@ -81,6 +81,18 @@ impl Schedule {
         self.in_order().filter_map(done).collect()
     }
 
+    /// Returns `true` if records are done whose offsets are not committed.
+    pub(in crate::pool) fn has_uncommitted(&self) -> bool {
+        self.partitions
+            .values()
+            .any(|progress| progress.committed.is_some_and(|at| Some(at) < progress.done()))
+    }
+
+    /// Returns `true` if all earlier records of this assignment of a partition are done.
+    pub(in crate::pool) fn is_oldest(&self, assignment: u64, offset: Offset) -> bool {
+        self.partitions.get(&assignment).is_some_and(|progress| progress.done() == Some(offset))
+    }
+
     // ───────── long words about done records
 
     /// See [`PartitionState::word_to_store`].

@@ -111,7 +111,12 @@ impl Storage for SimDisk {
 
     fn free_bytes(&self, _dir: &Path) -> Option<u64> {
         let inner = self.0.lock();
-        inner.capacity.map(|capacity| capacity.saturating_sub(inner.state.used()))
+        inner.limits.free_bytes(&inner.state)
+    }
+
+    fn free_inodes(&self, _dir: &Path) -> Option<u64> {
+        let inner = self.0.lock();
+        inner.limits.free_inodes(&inner.state)
     }
 
     fn has_windows_rules(&self) -> bool {

@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::crash::{CrashPoint, mix};
-use super::fault::{DueFault, FaultOp, Faults, OpCounts};
+use super::fault::{DueFault, FaultKind, FaultOp, Faults, OpCounts};
 use super::image::Image;
+use super::limits::Limits;
 use super::state::{Child, DiskState, FileOp, NameOp, ROOT, fail, parts};
 use super::windows::Uses;
 use crate::error::{Error, Result};
@@ -26,7 +27,7 @@ pub(super) struct SimInner {
     pub(super) points: Option<Vec<CrashPoint>>,
     /// The files that another program has deleted.
     pub(super) lost_files: Vec<u64>,
-    pub(super) capacity: Option<u64>,
+    pub(super) limits: Limits,
     pub(super) locks: HashMap<Vec<String>, &'static str>,
     pub(super) time_ms: Option<i64>,
     pub(super) sync_time: Duration,
@@ -94,6 +95,7 @@ impl SimInner {
     /// Creates a file. The name must be free.
     pub(super) fn create(&mut self, path: &Path) -> Result<u64> {
         let (dir, name) = self.state.find_parent(path, "create")?;
+        self.check_space_for_new(path, 0)?;
         let (now, seq) = (self.now_ms(), self.ops);
         let id = self.state.new_file();
         let file = self.state.file(id);
@@ -115,10 +117,19 @@ impl SimInner {
 
     /// Returns how long a file of `len` bytes can become if it is to grow to `end`.
     pub(super) fn room(&self, len: u64, end: u64) -> u64 {
-        match self.capacity {
-            Some(capacity) if end > len => end.min(len + capacity.saturating_sub(self.state.used())),
+        match self.limits.free_bytes(&self.state) {
+            Some(free) if end > len => end.min(self.limits.space_of(len) + free),
             _ => end,
         }
+    }
+
+    /// Returns an error if there is no inode for a new file, or no `bytes` for it.
+    fn check_space_for_new(&self, path: &Path, bytes: u64) -> Result<()> {
+        let lacks_inode = self.limits.free_inodes(&self.state) == Some(0);
+        if lacks_inode || self.room(0, bytes) < bytes {
+            return Err(Error::io(path, "create", &FaultKind::NoSpace.error()));
+        }
+        Ok(())
     }
 
     pub(super) fn sync_dir(&mut self, dir: &Path) -> Result<()> {
@@ -142,6 +153,7 @@ impl SimInner {
         self.create_dir(parent(dir))?;
         self.begin_or_fail(FaultOp::Create, dir, "create directory")?;
         let (parent_id, name) = self.state.find_parent(dir, "create directory")?;
+        self.check_space_for_new(dir, self.limits.directory_bytes())?;
         let (id, seq) = (self.state.new_dir(), self.ops);
         self.state.change(parent_id, seq, NameOp::Link { name: name.into(), child: Child::Dir(id) });
         Ok(())

@@ -12,6 +12,7 @@ mod fault;
 mod files;
 mod image;
 mod inner;
+mod limits;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -59,7 +60,7 @@ impl SimDisk {
             faults: Faults::default(),
             points: None,
             lost_files: Vec::new(),
-            capacity: None,
+            limits: limits::Limits::default(),
             locks: HashMap::new(),
             time_ms: None,
             sync_time: Duration::ZERO,
@@ -127,11 +128,11 @@ impl SimDisk {
     /// Simulates the death of the process. The returned disk has everything that was written, and no locks
     /// are held. A later power cut can still lose what was not synced. This disk is not affected.
     pub fn kill(&self) -> SimDisk {
-        let (disk, capacity) = {
+        let (disk, limits) = {
             let inner = self.0.lock();
-            (SimDisk::with(inner.state.killed(), inner.seed), inner.capacity)
+            (SimDisk::with(inner.state.killed(), inner.seed), inner.limits)
         };
-        disk.0.lock().capacity = capacity;
+        disk.0.lock().limits = limits;
         disk
     }
 
@@ -158,7 +159,30 @@ impl SimDisk {
     /// Limits the total length of all files. A write beyond the limit writes the part that fits and then
     /// fails with "no space".
     pub fn set_capacity(&self, bytes: Option<u64>) {
-        self.0.lock().capacity = bytes;
+        self.0.lock().limits.bytes = bytes;
+    }
+
+    /// Lets each file take whole blocks of this size, and each directory one, as on a real file system. That counts for
+    /// [`set_capacity`](Self::set_capacity).
+    pub fn set_block_size(&self, bytes: u64) {
+        self.0.lock().limits.block_bytes = Some(bytes.max(1));
+    }
+
+    /// Limits the number of files and directories. Creating another one fails with "no space".
+    pub fn set_max_inodes(&self, count: Option<u64>) {
+        self.0.lock().limits.inodes = count;
+    }
+
+    /// Returns the space that counts for [`set_capacity`](Self::set_capacity), also that of removed files that are
+    /// still open.
+    pub fn used_bytes(&self) -> u64 {
+        let inner = self.0.lock();
+        inner.limits.used_bytes(&inner.state)
+    }
+
+    /// Returns the number that counts for [`set_max_inodes`](Self::set_max_inodes).
+    pub fn used_inodes(&self) -> u64 {
+        limits::used_inodes(&self.0.lock().state)
     }
 
     /// Sets the modification time of files that are written from now on. Without it, a disk that simulates

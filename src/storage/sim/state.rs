@@ -289,11 +289,6 @@ impl DiskState {
         }
         state
     }
-
-    /// Returns the total length of all files that have a name or a handle.
-    pub(super) fn used(&self) -> u64 {
-        self.files.values().filter(|f| f.links > 0 || f.handles > 0).map(|f| f.now.len()).sum()
-    }
 }
 
 /// Splits a path into its names. A relative path starts at the root too, and a drive is ignored.

@@ -145,6 +145,7 @@ impl StoreInner {
         let (topic, open) = opened.inspect_err(|_| self.undo_import(catalog, name, unfinished))?;
         self.env.quota.add(topic.opened_logs().iter().map(|(_, log)| log.size_bytes()).sum());
         self.topics.insert(&topic);
+        self.size_reserve();
         Ok(open)
     }
 

@@ -13,6 +13,7 @@ use super::retention::{Cleaner, Looked, SLICE};
 use crate::error::{Result, each};
 use crate::failures::Work;
 use crate::log::env::cleaner::{CHECK_PAUSE, CleanerWork};
+use crate::log::env::reserve::is_disk_full;
 use crate::log::{Log, LogEnv, LogStartMove, RetentionDecision};
 use crate::store::{Maintenance, StoreOptions};
 use crate::sync::{Arc, Mutex, Rank, callback};
@@ -103,7 +104,9 @@ impl Checker {
             let start = crc32c::crc32c(&time.now_ms.to_le_bytes());
             deadlines.take(now, SLICE, start.into())
         });
-        unlinked.and(self.check(&checks, time, cleaner, compactor))
+        let checked = self.check(&checks, time, cleaner, compactor);
+        cleaner.restore_reserve();
+        unlinked.and(checked)
     }
 
     fn check(
@@ -144,8 +147,23 @@ impl Checker {
             }
             found.push((check, log, held, prepared));
         }
-        let (_, deleted) = cleaner.apply(&plans, false);
+        let (_, mut deleted) = cleaner.apply(&plans, false);
+        if is_disk_full(&deleted) || found.iter().any(|(.., prepared)| is_disk_full(prepared)) {
+            deleted = Ok(());
+            for (_, log, held, prepared) in &mut found {
+                let Some(held) = held else { continue };
+                let retained = cleaner.retain_on_full_disk(log, held.as_ref(), time, true);
+                deleted = deleted.and(retained.clone().map(drop));
+                // Deleting does not depend on the new segment whose time has come.
+                if is_disk_full(prepared) {
+                    *prepared = retained.map(drop);
+                }
+            }
+        }
         for (check, log, held, prepared) in found {
+            if let Some(held) = &held {
+                self.check_after(check, log.space().note_holder(held.as_ref()));
+            }
             let is_left = |(of, plan): &(Arc<Log>, LogStartMove)| {
                 Arc::ptr_eq(of, &log) && (log.log_start() < plan.to || plans.len() == 1)
             };

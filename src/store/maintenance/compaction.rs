@@ -12,7 +12,7 @@ use crate::failures::Work;
 use crate::log::compact::{CompactOptions, CompactionReport};
 use crate::log::env::cleaner::{CHECK_PAUSE, CleanerWork};
 use crate::log::env::hooks::Need;
-use crate::log::{Log, LogEnv};
+use crate::log::{Log, LogEnv, Purpose};
 use crate::sorted::SortedMap;
 use crate::store::Store;
 use crate::store::offset_files::OffsetFiles;
@@ -270,29 +270,52 @@ impl CompactionScheduler {
         queue.remove(&key)?.log.upgrade()
     }
 
-    /// Compacts logs including their active segments, because the store is near its limit. Returns `true` if one of
-    /// them became smaller. If a log cannot be compacted, the others still are.
-    pub(in crate::store) fn compact_for_room(&self, need: Need) -> bool {
+    /// Compacts the chosen logs including their active segments, because the store is near its limit or its disk is
+    /// full. Returns `true` if one of them became smaller. If a log cannot be compacted, the others still are.
+    pub(super) fn compact_for_room(&self, need: Need, is_chosen: &dyn Fn(&Log) -> bool) -> bool {
         let topics = self.topics.sorted().into_iter().filter(|topic| topic.config().cleanup.compact);
         let logs = topics.flat_map(|topic| {
             let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX);
             partitions.filter_map(move |partition| topic.log_to_clean(partition, |_| true))
         });
-        let shrink = |log: Arc<Log>| -> Result<bool> {
+        let shrink = |log: &Arc<Log>| -> Result<bool> {
             let Some(what) = log.compactor().cleanable()? else { return Ok(false) };
             let new_bytes = log.size_bytes().saturating_sub(what.clean_bytes);
             // Otherwise each commit would make the next refusal compact again.
             let few = if log.has_commits() { self.env.quota.few_commits_bytes() } else { 0 };
-            if new_bytes <= few.max(if need == Need::Now { 0 } else { what.clean_bytes / TIGHT_PARTS }) {
+            if new_bytes <= few.max(if need == Need::Soon { what.clean_bytes / TIGHT_PARTS } else { 0 }) {
                 return Ok(false);
             }
             log.wait_committed(log.log_end(), None)?;
             let _reserved = log.compaction.reserve();
-            log.roll_active()?;
-            let report = self.compact(&log, true, &|| false)?;
+            let report = if need == Need::Disk && !log.has_commits() {
+                self.compact_on_full_disk(log)?
+            } else {
+                let purpose = if log.has_commits() { Purpose::Deletion } else { Purpose::Commit };
+                self.env.reserve.write(purpose, || {
+                    log.roll_active()?;
+                    self.compact(log, true, &|| false)
+                })?
+            };
             Ok(report.is_some_and(|report| report.bytes_after < report.bytes_before))
         };
-        logs.fold(false, |any, log| shrink(log).unwrap_or(false) | any)
+        let mut has_shrunk = false;
+        for log in logs.filter(|log| is_chosen(log)) {
+            has_shrunk |= shrink(&log).unwrap_or(false);
+        }
+        has_shrunk
+    }
+
+    /// Compacts a topic of the program with the reserve. That can fail or free nothing, so it must leave enough for
+    /// commits and deletions.
+    fn compact_on_full_disk(&self, log: &Arc<Log>) -> Result<Option<CompactionReport>> {
+        let reserve = &self.env.reserve;
+        // The files of a new segment stay in any case.
+        let is_mostly_active = log.closed_bytes() < log.size_bytes() / 2;
+        if is_mostly_active && log.config().min_compaction_lag_ms == 0 {
+            reserve.write(Purpose::Tombstones, || log.roll_active())?;
+        }
+        reserve.write(Purpose::Commit, || self.compact(log, true, &|| false))
     }
 
     fn remove_replaced(&self, log: &Arc<Log>, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {

@@ -7,6 +7,7 @@ mod checks;
 pub(super) mod compaction;
 mod deadlines;
 pub(super) mod explain;
+mod full;
 mod index;
 mod reopen;
 pub(super) mod retention;
@@ -98,7 +99,7 @@ impl Job {
                 done?;
             }
             Job::Reopen => store.reopen_partitions()?,
-            Job::Room => store.env.queues.serve_tasks(),
+            Job::Room => store.env.senders.serve_tasks(),
             Job::Transactions => store.coordinator.tick()?,
             #[cfg(feature = "metrics")]
             Job::Export => store.exporter.export(store),
@@ -174,8 +175,11 @@ impl Scheduler {
     ) -> Self {
         let positions =
             options.group_positions.clone().unwrap_or_else(|| Arc::new(Positions(Arc::downgrade(groups))));
+        if options.group_positions.is_some() {
+            env.senders.set_has_own_positions();
+        }
         Scheduler {
-            cleaner: Cleaner::new(env, topics, offset_files, positions, options.compactor),
+            cleaner: Cleaner::new(env, topics, groups, offset_files, positions, options.compactor),
             checker: Checker::new(options, env, topics),
             deletes_when_due: options.maintenance == Maintenance::Threads
                 && options.retention_check_interval.is_none(),
@@ -208,7 +212,7 @@ impl Scheduler {
         };
         store.lingering.due().into_iter().for_each(|(producer, due)| add(Job::Drain(producer), Some(due)));
         add(Job::Reopen, store.env.reopening.due());
-        add(Job::Room, store.env.queues.due_in().map(|left| now + left));
+        add(Job::Room, store.env.senders.due_in().map(|left| now + left));
         add(Job::OffsetFiles, store.offset_files.due());
         add(Job::Groups, at(store.groups.due(now)));
         add(Job::Transactions, at(store.coordinator.due(now)));
@@ -265,7 +269,7 @@ impl Scheduler {
             return Ok(MaintenanceReport { next_due: watcher.next_due() });
         }
         // These are due by real time, on which the result of this call should not depend.
-        store.env.queues.serve_tasks();
+        store.env.senders.serve_tasks();
         let (jobs, _) = self.due(store);
         let done = each(jobs.iter().map(|job| job.run(store)));
         done.and(each(SlowWork::ALL.iter().map(|work| work.run_slice(self, &|| false))))?;

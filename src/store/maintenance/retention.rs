@@ -1,7 +1,7 @@
 //! The work that frees disk space: retention, `delete_records`, and removing files after
 //! `file.delete.delay.ms`.
 //!
-//! It is done by the [checks](super::checks) of partitions, and immediately by a thread that needs space.
+//! It is done by the [checks](super::checks) of partitions, and immediately by a thread that needs space (`full.rs`).
 //!
 //! Invariants:
 //! - Only one thread does this at a time (`turn`). That is not a lock, because the user's
@@ -10,32 +10,34 @@
 //!   removed last.
 //! - An error in one partition does not prevent the work in others.
 
+use std::cell::Cell;
 use std::fmt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::compaction::{CompactionScheduler, CompactorOptions};
+use super::compaction::CompactorOptions;
 use crate::config::TopicConfig;
-use crate::error::{Error, ErrorKind, HeldSpace, Result, each};
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::{Error, Result, each};
 use crate::failures::Work;
-use crate::group::OFFSETS_TOPIC;
+use crate::group::Groups;
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::compact::CompactOptions;
 use crate::log::env::hooks::Need;
+use crate::log::env::reserve::is_disk_full;
 use crate::log::retention::Held;
-use crate::log::{Ages, GroupPositions, Log, LogEnv, LogStartMove, RemovedSegments};
+use crate::log::{Ages, GroupPositions, Log, LogEnv, LogStartMove, Purpose, RemovedSegments};
 use crate::metrics::span;
 use crate::record::BatchHeader;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::time_index;
-use crate::sorted::sort_by_key;
 use crate::storage::{EntryKind, Open};
 use crate::store::Store;
 use crate::store::dirs::holds_log;
 use crate::store::offset_files::OffsetFiles;
-use crate::store::space;
 use crate::store::stats::size;
-use crate::sync::{Arc, Mutex, MutexGuard, Rank, Turn, callback};
+use crate::sync::{Arc, Mutex, MutexGuard, Rank, Turn, Weak, callback};
 use crate::time::CheckedTime;
 use crate::topic::{TopicInner, Topics};
 use crate::types::Offset;
@@ -43,14 +45,8 @@ use crate::types::Offset;
 /// The number of partitions in a slice. Their new starts are saved with a single write of the store's file.
 pub(super) const SLICE: usize = 64;
 
-/// After a failed attempt to free space, how long to wait before the next one.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
-
 /// How long a thread that needs space spends on the older records of the keys that it deletes.
 const REPLACING_WAIT_MAX: Duration = Duration::from_secs(30);
-
-/// How many partitions the error of a full store names.
-const NAMED_MAX: usize = 5;
 
 /// The result of [`Store::run_retention_now`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -88,7 +84,7 @@ impl RetentionRun {
         self.bytes += gone.bytes;
     }
 
-    fn plus(&mut self, other: RetentionRun) {
+    pub(super) fn plus(&mut self, other: RetentionRun) {
         self.partitions += other.partitions;
         self.segments += other.segments;
         self.bytes += other.bytes;
@@ -98,20 +94,24 @@ impl RetentionRun {
 
 /// Applies retention to all partitions of a store.
 pub(in crate::store) struct Cleaner {
-    env: Arc<LogEnv>,
-    topics: Arc<Topics>,
+    pub(super) env: Arc<LogEnv>,
+    pub(super) topics: Arc<Topics>,
+    pub(super) groups: Weak<Groups>,
     offset_files: Arc<OffsetFiles>,
     /// Knows how far groups have read.
     positions: Arc<dyn GroupPositions>,
     compactor: CompactorOptions,
-    state: Mutex<CleanerState>,
+    pub(super) attempts: Mutex<Attempts>,
     pub(super) turn: Turn,
 }
 
+/// The attempts to free space that have failed. Times are on the monotonic clock.
 #[derive(Debug, Default)]
-struct CleanerState {
-    /// The last attempt to free space, if it failed.
-    failed_attempt: Option<Attempt>,
+pub(super) struct Attempts {
+    /// The last attempt, if it failed.
+    pub(super) failed: Option<Attempt>,
+    /// When the program's compacted topics may be compacted again on a full disk.
+    pub(super) compacts_from: Duration,
 }
 
 /// What [`Cleaner::look`] has found.
@@ -124,26 +124,20 @@ pub(super) enum Looked {
 
 /// An attempt to free space.
 #[derive(Clone, Copy, Debug)]
-struct Attempt {
-    /// On the monotonic clock.
-    at: Duration,
-    need: Need,
+pub(super) struct Attempt {
+    pub(super) at: Duration,
+    pub(super) need: Need,
     /// How much of the store's limit was used.
-    used: u64,
-}
-
-impl Attempt {
-    /// Returns `true` if this attempt would fail like an earlier one.
-    fn repeats(&self, failed: Attempt) -> bool {
-        let is_same = self.need == Need::Soon || (self.need, self.used) == (failed.need, failed.used);
-        is_same && self.at < failed.at + RETRY_PAUSE
-    }
+    pub(super) used: u64,
+    /// Changes with each commit.
+    pub(super) commits: u64,
 }
 
 impl Cleaner {
     pub(super) fn new(
         env: &Arc<LogEnv>,
         topics: &Arc<Topics>,
+        groups: &Arc<Groups>,
         offset_files: &Arc<OffsetFiles>,
         positions: Arc<dyn GroupPositions>,
         compactor: CompactorOptions,
@@ -151,10 +145,11 @@ impl Cleaner {
         Cleaner {
             env: Arc::clone(env),
             topics: Arc::clone(topics),
+            groups: Arc::downgrade(groups),
             offset_files: Arc::clone(offset_files),
             positions,
             compactor,
-            state: Mutex::ranked(Rank::Cleaner, CleanerState::default()),
+            attempts: Mutex::ranked(Rank::Cleaner, Attempts::default()),
             turn: Turn::default(),
         }
     }
@@ -165,7 +160,7 @@ impl Cleaner {
 
     /// Checks all partitions now. If space is needed, also removes files that are still waiting for
     /// `file.delete.delay.ms`.
-    fn clean_all(&self, in_need: bool) -> Result<RetentionRun> {
+    pub(super) fn clean_all(&self, in_need: bool) -> Result<RetentionRun> {
         let mut waiting = Vec::new();
         let first = self.clean_once(in_need, Some(&mut waiting));
         if waiting.is_empty() {
@@ -230,6 +225,7 @@ impl Cleaner {
             // With `file.delete.delay.ms`, no space is released before this.
             done = done.and(self.unlink_due(true).1);
         }
+        self.restore_reserve();
         done.map(|()| run)
     }
 
@@ -241,62 +237,12 @@ impl Cleaner {
             self.topics.known(topic).map(|topic| self.retain(&[(topic, partition)], Some(&mut Vec::new())));
     }
 
-    /// Frees space for a thread that waits for it. Returns `true` if any was freed.
-    pub(in crate::store) fn free_space(&self, need: Need, compactor: &CompactionScheduler) -> bool {
-        let quota = &self.env.quota;
-        let attempt = Attempt { at: self.env.clock.monotonic(), need, used: quota.used() };
-        if self.state.lock().failed_attempt.is_some_and(|failed| attempt.repeats(failed))
-            && self.env.cleaner.next_delete().is_none()
-        {
-            return false;
+    /// Takes back the space that a deletion has freed, before another program does.
+    pub(super) fn restore_reserve(&self) {
+        if self.env.reserve.is_short() {
+            // The reserve reports its own failure.
+            let _ = self.env.reserve.restore();
         }
-        let has_shrunk = || quota.used() < attempt.used;
-        let free = || self.clean_all(true).is_ok_and(|run| run.bytes > 0) || has_shrunk();
-        // Records that are not committed yet cannot be deleted.
-        let mut freed = free() || self.commit_deletable() && free();
-        // On a full disk there is no space for new segments, so this is only for the limit of the store.
-        if !freed && quota.limit().is_some() {
-            freed = self.close_deleted() && free() || compactor.compact_for_room(need) || has_shrunk();
-        }
-        // The indexes of deleted records are gone too.
-        if quota.take_measurement() {
-            space::measure(&self.env, &self.topics);
-            freed |= has_shrunk();
-        }
-        if quota.is_tight() || need == Need::Now && quota.limit().is_some() {
-            quota.set_held(self.space_held());
-        }
-        self.state.lock().failed_attempt = (!freed).then_some(attempt);
-        freed
-    }
-
-    /// Closes the active segments that contain only deleted records. Returns `true` if there were any.
-    fn close_deleted(&self) -> bool {
-        let logs = self.topics.sorted().into_iter().flat_map(|topic| topic.opened_logs());
-        let deleted = logs.filter(|(_, log)| log.log_start() == log.log_end() && log.size_bytes() > 0);
-        // If this fails, the users of the partition get the error.
-        deleted.fold(false, |any, (_, log)| log.roll_active().is_ok() | any)
-    }
-
-    /// Commits the logs of offsets, and those in which retention can then delete something. Returns `true` if there
-    /// were any. If the sync of a partition fails, its users get the error.
-    fn commit_deletable(&self) -> bool {
-        let mut any = false;
-        for topic in self.topics.sorted() {
-            for (partition, log) in topic.opened_logs() {
-                let end = log.log_end();
-                let frees_space = || {
-                    let held = self.held(&topic, partition, &topic.config());
-                    let mut input = log.retention().input(self.env.checked_now(), held);
-                    input.rules.high_watermark = end;
-                    log.retention().decide(&input, false).is_ok_and(|all| all.iter().any(|it| it.fate.goes()))
-                };
-                any |= log.high_watermark() < end
-                    && (log.topic() == OFFSETS_TOPIC || frees_space())
-                    && log.wait_committed(end, None).is_ok();
-            }
-        }
-        any
     }
 
     /// Removes the files whose delay has passed, or all waiting files. The first result is the size of their
@@ -324,29 +270,84 @@ impl Cleaner {
         mut waiting: Option<&mut Vec<Arc<Log>>>,
     ) -> (RetentionRun, Result<()>) {
         let trusted = self.env.checked_now();
-        let mut plans = Vec::new();
-        let mut done = Ok(());
+        let mut logs = Vec::new();
         for (topic, partition) in partitions {
-            let Looked::Open(log) = self.look(topic, *partition, trusted) else { continue };
-            let input = log.retention().input(trusted, self.held(topic, *partition, &topic.config()));
-            let mut plan = log.plan_retention(&input);
+            if let Looked::Open(log) = self.look(topic, *partition, trusted) {
+                logs.push((topic, log, self.held(topic, *partition, &topic.config())));
+            }
+        }
+        let keeps_order = waiting.is_some();
+        let mut plans = Vec::new();
+        let mut planned = Ok(());
+        for (topic, log, held) in &logs {
+            let mut plan = plan(log, held.as_ref(), trusted);
             if let (Ok(Some(whole)), Some(waiting)) = (plan.clone(), &mut waiting) {
-                plan = Cleaner::in_order_of_keys(topic, &log, Some(whole));
+                plan = Cleaner::in_order_of_keys(topic, log, Some(whole));
                 if !matches!(plan, Ok(Some(plan)) if plan == whole) {
-                    waiting.push(Arc::clone(&log));
+                    waiting.push(Arc::clone(log));
                 }
             }
             match plan {
-                Ok(Some(plan)) => plans.push((log, plan)),
-                Ok(None) => {}
+                Ok(plan) => plans.extend(plan.map(|plan| (Arc::clone(log), plan))),
                 // Users of the partition get this error.
                 Err(_) if log.failure().is_some() || log.is_closed() => {}
-                Err(error) => done = done.and(Err(error)),
+                Err(error) => planned = planned.and(Err(error)),
             }
         }
-        let (mut run, carried) = self.apply(&plans, false);
+        let (mut run, applied) = self.apply(&plans, false);
+        let mut done = planned.clone().and(applied.clone());
+        if is_disk_full(&planned) || is_disk_full(&applied) {
+            done = Ok(());
+            for (_, log, held) in &logs {
+                let retained = self.retain_on_full_disk(log, held.as_ref(), trusted, keeps_order);
+                done = done.and(retained.map(|more| run.plus(more)));
+            }
+        }
+        for (_, log, held) in &logs {
+            log.space().note_holder(held.as_ref());
+        }
         run.clock_ahead = Duration::from_millis(trusted.ahead_ms);
-        (run, done.and(carried))
+        (run, done)
+    }
+
+    /// Applies retention to one log. So the reserve only has to be enough for one, which then frees space for the next.
+    /// `keeps_order`: see [`Cleaner::in_order_of_keys`].
+    pub(super) fn retain_on_full_disk(
+        &self,
+        log: &Arc<Log>,
+        held: Option<&Held>,
+        time: CheckedTime,
+        keeps_order: bool,
+    ) -> Result<RetentionRun> {
+        let Ok(topic) = self.topics.known(log.topic()) else { return Ok(RetentionRun::default()) };
+        let plan_in_order = || {
+            let whole = plan(log, held, time)?;
+            if keeps_order { Cleaner::in_order_of_keys(&topic, log, whole) } else { Ok(whole) }
+        };
+        self.delete_with_reserve(log, &plan_in_order, false)
+    }
+
+    /// Plans and applies a move of a log's start, also on a full disk. See [`Cleaner::apply`] for `wait`.
+    fn delete_with_reserve(
+        &self,
+        log: &Arc<Log>,
+        plan: &dyn Fn() -> Result<Option<LogStartMove>>,
+        wait: bool,
+    ) -> Result<RetentionRun> {
+        let new_start = Cell::new(log.log_start());
+        let delete = || {
+            let Some(plan) = plan()? else { return Ok(RetentionRun::default()) };
+            new_start.set(plan.to);
+            let (run, done) = self.apply(&[(Arc::clone(log), plan)], wait);
+            done.map(|()| run)
+        };
+        let deleted = self.env.reserve.write(Purpose::Deletion, delete);
+        if !is_disk_full(&deleted) {
+            return deleted;
+        }
+        // The store has no reserve. Nothing depends on the indexes of the records that are being deleted.
+        log.remove_index_files(new_start.get())?;
+        self.offset_files.write_for_deletion(delete)
     }
 
     /// If the topic keeps records for groups, returns the group for which most is kept.
@@ -356,16 +357,17 @@ impl Cleaner {
         partition: i32,
         config: &TopicConfig,
     ) -> Option<Held> {
-        Held::by(&config.retention.hold, |group| {
-            let mut found = Ok(None);
-            // This calls the user's code. It must not wait for the store, and a panic must not end this
-            // thread.
-            callback::run(|| found = self.positions.position(group, topic.name.as_str(), partition));
-            let place = format_args!("{}-{partition} for group {group:?}", topic.name);
-            self.env.failures.report(Work::Retention, place, &found);
-            // Without a position, all records are kept.
-            found.ok().flatten()
-        })
+        Held::by(&config.retention.hold, |group| self.position(group, topic, partition))
+    }
+
+    /// Returns `None` if the group has no position, or if it cannot be read. Then all records are kept.
+    pub(super) fn position(&self, group: &str, topic: &TopicInner, partition: i32) -> Option<Offset> {
+        let mut found = Ok(None);
+        // This calls the user's code. It must not wait for the store, and a panic must not end this thread.
+        callback::run(|| found = self.positions.position(group, topic.name.as_str(), partition));
+        let place = format_args!("{}-{partition} for group {group:?}", topic.name);
+        self.env.failures.report(Work::Retention, place, &found);
+        found.ok().flatten()
     }
 
     /// Returns the log of a partition. If it is not open, it is only opened if there may be work in it.
@@ -448,22 +450,17 @@ impl Cleaner {
                 Err(error) => done = done.and(Err(error)),
             }
         }
-        locked.retain(|(log, plan, _)| {
-            match self
-                .with_space_freed(|| log.retention().begin_move(*plan), || log.retention().drop_hints(*plan))
-            {
-                Ok(()) => true,
-                Err(error) => {
-                    done = std::mem::replace(&mut done, Ok(())).and(Err(error));
-                    false
-                }
+        locked.retain(|(log, plan, _)| match log.retention().begin_move(*plan) {
+            Ok(()) => true,
+            Err(error) => {
+                done = std::mem::replace(&mut done, Ok(())).and(Err(error));
+                false
             }
         });
         if locked.is_empty() {
             return (run, done);
         }
-        let free = || locked.iter().for_each(|(log, plan, _)| log.retention().drop_hints(*plan));
-        if let Err(error) = self.with_space_freed(|| self.move_log_starts(&locked), free) {
+        if let Err(error) = self.move_log_starts(&locked) {
             return (run, done.and(Err(error)));
         }
         let mut told = Vec::new();
@@ -480,17 +477,6 @@ impl Cleaner {
         (run, done)
     }
 
-    /// Calls `write`. If the disk is full, calls `free` and tries again.
-    fn with_space_freed(&self, write: impl Fn() -> Result<()>, free: impl FnOnce()) -> Result<()> {
-        match write() {
-            Err(error) if matches!(error.kind(), ErrorKind::Full { .. }) => {
-                free();
-                self.offset_files.with_reserve(write)
-            }
-            written => written,
-        }
-    }
-
     /// Saves the new starts in the store's file, and then makes them visible to readers.
     fn move_log_starts(&self, moves: &[(&Arc<Log>, LogStartMove, MutexGuard<'_, ()>)]) -> Result<()> {
         let publish = || moves.iter().for_each(|(log, plan, _)| log.retention().publish_start(*plan));
@@ -500,34 +486,13 @@ impl Cleaner {
         }
         self.offset_files.raise_log_starts(moves.iter().map(|(log, plan, _)| (log.key(), plan.to)), publish)
     }
+}
 
-    /// Returns the largest partitions, and why their data is kept.
-    fn space_held(&self) -> Vec<HeldSpace> {
-        let now = self.env.checked_now();
-        let mut all: Vec<_> = (partitions(&self.topics).into_iter())
-            .map(|(topic, partition)| {
-                let log = topic.opened_log(partition);
-                (partition_bytes(&topic, partition), topic, partition, log)
-            })
-            .collect();
-        sort_by_key(&mut all, |(bytes, ..)| std::cmp::Reverse(*bytes));
-        all.truncate(NAMED_MAX);
-        let named = all.into_iter().map(|(bytes, topic, partition, log)| {
-            let held = self.held(&topic, partition, &topic.config());
-            let is_unread = |held: &Held| log.as_ref().is_none_or(|log| held.position < log.log_end());
-            let has_unread = held.as_ref().is_some_and(is_unread);
-            let decisions = log.map(|log| log.retention().decide(&log.retention().input(now, held), false));
-            let why = match decisions {
-                Some(Ok(decisions)) => decisions.last().map(|oldest| oldest.fate.to_string()),
-                Some(Err(error)) => Some(error.to_string()),
-                None => Some("it is not opened".to_owned()),
-            };
-            let (name, config) = (topic.name.as_str(), topic.config());
-            let is_deletable =
-                config.cleanup.delete && !config.append_only && config.check_has_no_keys(name).is_ok();
-            HeldSpace::new(name, partition, bytes, why.unwrap_or_default(), is_deletable && !has_unread)
-        });
-        named.filter(|held| held.bytes > 0).collect()
+/// Plans what retention removes now. The users of a partition that has failed or is closed get its error.
+fn plan(log: &Arc<Log>, held: Option<&Held>, time: CheckedTime) -> Result<Option<LogStartMove>> {
+    match log.plan_retention(&log.retention().input(time, held.cloned())) {
+        Err(_) if log.failure().is_some() || log.is_closed() => Ok(None),
+        planned => planned,
     }
 }
 
@@ -554,11 +519,10 @@ impl Store {
     /// Runs retention for all topics now, without waiting for their deadlines. [`Store::explain_retention`]
     /// tells what is kept and why.
     ///
-    /// Before [retention](crate::guide::retention) deletes segments, it writes two files of a few kilobytes. If there
-    /// is no space even for them, it first removes the indexes of these segments, and then the store's file of high
-    /// watermarks, which is written again later. Changing and deleting a topic make room with that file too, and
-    /// `Store::delete_records` also with the indexes of the segment in which the log then starts. If that is not
-    /// enough, or another program takes the space, they return `ErrorKind::Full`.
+    /// Before [retention](crate::guide::retention) deletes segments, it writes files of a few kilobytes. On a full
+    /// disk their space comes from the store's reserve. A store without one removes the indexes of these segments and
+    /// its file of high watermarks, which are written again later. If that is not enough, this returns
+    /// `ErrorKind::Full`.
     ///
     /// Readers in other processes see the new start within a second, and close the deleted files within five. With
     /// `Maintenance::Manual` they must call `Store::maintain` for that.
@@ -627,13 +591,9 @@ impl Store {
                 }
             }
             log.retention().close_before_deleting(before)?;
-            let plan = log.retention().plan_to(before)?;
-            let apply = || self.shared().scheduler.cleaner.apply(&[(Arc::clone(&log), plan)], true).1;
-            match apply() {
-                // A start inside a segment needs one more file, and there may be no segment to remove.
-                Err(full) if full.is_full() => log.remove_index_files(before).and_then(|()| apply())?,
-                done => done?,
-            }
+            let cleaner = &self.shared().scheduler.cleaner;
+            cleaner.delete_with_reserve(&log, &|| log.retention().plan_to(before).map(Some), true)?;
+            cleaner.restore_reserve();
             // A deleted segment may have kept expired ones after it.
             self.shared().env.cleaner.request_check(log.key(), Duration::ZERO);
         }
@@ -659,7 +619,7 @@ impl Store {
     }
 }
 
-fn partitions(topics: &Topics) -> Vec<(Arc<TopicInner>, i32)> {
+pub(super) fn partitions(topics: &Topics) -> Vec<(Arc<TopicInner>, i32)> {
     let of = |topic: Arc<TopicInner>| {
         let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(0);
         partitions.map(move |partition| (Arc::clone(&topic), partition))

@@ -102,6 +102,12 @@ pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
+/// Returns how many files can still be created there. A file system without a limit reports no inodes at all.
+pub(crate) fn free_inodes(dir: &Path) -> Option<u64> {
+    let found = uninterrupted(|| rustix::fs::statvfs(dir)).ok()?;
+    if found.f_files == 0 { None } else { Some(found.f_favail) }
+}
+
 /// Creates a private directory.
 pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
     uninterrupted(|| rustix::fs::mkdir(dir, Mode::RWXU))

@@ -111,6 +111,11 @@ pub(crate) fn set_len(file: &File, len: u64) -> io::Result<()> {
     file.set_len(len)
 }
 
+/// The number of files has no limit of its own here.
+pub(crate) fn free_inodes(_dir: &Path) -> Option<u64> {
+    None
+}
+
 /// Returns how many bytes this user can still write to the volume of a directory.
 pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
     use std::os::windows::ffi::OsStrExt;

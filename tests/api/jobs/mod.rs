@@ -10,6 +10,7 @@ mod progress;
 mod promises;
 mod queues;
 mod receivers;
+mod stopping;
 mod timer_faults;
 mod timers;
 

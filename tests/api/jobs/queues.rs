@@ -47,13 +47,22 @@ fn a_stop_leaves_a_dead_letter_without_room_to_the_next_pool() {
 }
 
 #[test]
-fn a_large_job_can_send_one_job_of_its_size_to_its_full_queue() {
+fn a_large_job_can_send_one_job_of_its_size_to_its_full_queue_and_the_oldest_job_more() {
     let (world, value) = (World::new(), [0; 33_000]);
     assert_eq!(fill(&world, &value), 3);
     let producer = world.store.producer_with(ProducerConfig::default().max_block_ms(0)).unwrap();
-    let job = next(&world.store.group("g").jobs(["q"], PoolConfig::default()).unwrap());
-    job.send(&producer, Record::to("q").value(&value)).unwrap().wait().unwrap();
-    assert!(job.send(&producer, Record::to("q").value(&value)).unwrap_err().is_full());
+    let jobs = world.store.group("g").jobs(["q"], PoolConfig::default().order_by(OrderBy::Key)).unwrap();
+    let [oldest, later] = [(); 2].map(|()| next(&jobs));
+    let large = Record::to("q").value(&value);
+    later.send(&producer, large).unwrap().wait().unwrap();
+    assert!(later.send(&producer, large).unwrap_err().is_full());
+
+    // Three times the limit are nine such records.
+    for _ in 4..9 {
+        oldest.send(&producer, large).unwrap().wait().unwrap();
+    }
+    assert!(oldest.send(&producer, large).unwrap_err().is_full());
+    assert!(producer.send(Record::to("q").value("small")).unwrap_err().is_full());
 }
 
 #[test]

@@ -1,7 +1,10 @@
 //! Bounded queues and full stores: what each kind of sender gets, and that readers can always make room.
 
+mod draining;
+mod limits_model;
 mod model;
 mod readers;
+mod reserve;
 mod senders;
 
 use std::time::Duration;

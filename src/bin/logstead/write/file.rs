@@ -77,6 +77,7 @@ struct Checked {
     rows: u64,
     oldest_ms: Option<i64>,
     last_partition: Option<i32>,
+    has_keys: bool,
     /// Of the rows and the topic.
     hash: u128,
     notes: Notes,
@@ -163,6 +164,7 @@ impl Input<'_> {
                 return Err(refused(line, PIPE_IS_TOO_LARGE));
             }
             checked.rows += 1;
+            checked.has_keys |= row.key.is_some();
             checked.oldest_ms = checked.oldest_ms.into_iter().chain(row.time_ms.filter(|ms| *ms >= 0)).min();
             checked.last_partition = checked.last_partition.max(row.partition);
             Ok(())
@@ -184,12 +186,11 @@ impl Input<'_> {
         }
         let name = format!("write-{:032x}", checked.hash);
         let producer = Outlet::open(inbox, topic, Some(&name), compression)?;
-        self.send(
-            inbox,
-            checked,
-            &mut Sender::numbering(producer, topic, &stop.map(|stop| stop.done).unwrap_or_default())?,
-            run,
-        )?;
+        let mut sender = Sender::numbering(producer, topic, &stop.map(|stop| stop.done).unwrap_or_default())?;
+        if !checked.has_keys && checked.last_partition.is_none() {
+            sender.spread_if_short(checked.rows);
+        }
+        self.send(inbox, checked, &mut sender, run)?;
         if run.stop.is_none() {
             inbox.forget_producer(&name)?;
         }

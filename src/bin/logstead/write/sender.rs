@@ -5,6 +5,7 @@
 
 use std::fmt::Write as _;
 
+use logstead::inbox::command::any_partition;
 use logstead::inspect::decode_headers;
 use logstead::{Record, Topic, header};
 
@@ -70,6 +71,19 @@ impl Sender {
         };
         let done = partitions(topic).map(next).collect::<Result<_, _>>()?;
         Ok(Sender { digits: Some(String::new()), ..Sender::new(producer, topic, done, 0) })
+    }
+
+    /// Lets a short file without keys go to any partition. Otherwise all such files would go to the same one. Its rows
+    /// stay together, so a later run finds their partition.
+    pub(super) fn spread_if_short(&mut self, rows: u64) {
+        if rows > RUN {
+            return;
+        }
+        let partition = match self.done.iter().position(|next| *next > 0) {
+            Some(begun) => begun as i32,
+            None => any_partition(&self.topic),
+        };
+        self.keyless = Some((0, partition));
     }
 
     pub(super) fn send(&mut self, row: &Row<'_>) -> logstead::Result<()> {

@@ -1,0 +1,304 @@
+//! How threads and async tasks wait for room. Both repeat their attempt when they are woken, until their time is over.
+//!
+//! Invariants:
+//! - A sender is listed before space is freed for it, so it misses no commit.
+//! - Commits, deletions, new settings and closing wake the senders. Only positions that the program keeps move without
+//!   a sign, so with these a sender also looks at short intervals.
+//! - A thread frees space itself. For a task, maintenance does that and then wakes it.
+
+use std::task::Waker;
+use std::time::{Duration, Instant};
+
+use super::Space;
+use crate::error::Result;
+use crate::log::Log;
+use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, Notify, OnceLock, Ordering};
+
+/// How often a sender looks without being woken. That also finds out whether its queue stands still.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns when to look again for room whose arrival is not reported, after waiting this long.
+pub(crate) fn room_pause(waited: Duration) -> Duration {
+    (waited / 8).clamp(Duration::from_millis(1), Duration::from_millis(100))
+}
+
+/// The bytes for which senders wait in one log, in the order of the senders.
+#[derive(Debug, Default)]
+pub(super) struct Claims(Mutex<Vec<Claim>>);
+
+#[derive(Clone, Copy, Debug)]
+struct Claim {
+    sender: u64,
+    bytes: u64,
+}
+
+impl Claims {
+    /// Returns how much the senders before this one wait for. One that does not wait comes last.
+    pub(super) fn bytes_before(&self, wait: Option<&RoomWait>) -> u64 {
+        let own = wait.and_then(|wait| wait.waiter.get()).map_or(u64::MAX, |waiter| waiter.number);
+        let claims = self.0.lock();
+        claims.iter().take_while(|claim| claim.sender < own).map(|claim| claim.bytes).sum()
+    }
+
+    fn add(&self, new: Claim) {
+        let mut claims = self.0.lock();
+        let place = claims.partition_point(|claim| claim.sender < new.sender);
+        claims.insert(place, new);
+    }
+
+    fn remove(&self, sender: u64) {
+        self.0.lock().retain(|claim| claim.sender != sender);
+    }
+}
+
+impl Space<'_> {
+    pub(super) fn wake_first_if_it_fits(&self) {
+        let senders = &self.log.env.senders;
+        if !senders.any.load(Ordering::SeqCst) || self.log.check_process().is_err() {
+            return;
+        }
+        let Some(first) = self.log.demand.claims.0.lock().first().copied() else { return };
+        // The claims of the others do not count for the first sender.
+        let fits_queue = self.log.queue_bytes().is_none_or(|limit| self.taken_bytes() + first.bytes <= limit);
+        if fits_queue && self.log.env.quota.has_room(first.bytes) {
+            senders.wake();
+        }
+    }
+}
+
+/// One call of a sender, from its first attempt to its last.
+#[derive(Debug)]
+pub(crate) struct RoomWait {
+    patience: Duration,
+    is_of_task: bool,
+    /// The current attempt is the last one.
+    is_over: AtomicBool,
+    /// Set when it first has to wait.
+    waiter: OnceLock<Arc<Waiter>>,
+}
+
+/// A sender that waits.
+#[derive(Debug)]
+struct Waiter {
+    /// The log for which it has waited first, and through which it reaches the store.
+    log: Arc<Log>,
+    number: u64,
+    began: Instant,
+    is_task: bool,
+    notify: Notify,
+    state: Mutex<WaiterState>,
+}
+
+#[derive(Debug, Default)]
+struct WaiterState {
+    /// The logs in which it needs room, and how much. A record without a key can take any of them.
+    needs: Vec<(Arc<Log>, u64)>,
+    /// When maintenance has to free space for a task and wake it. Like `max.block.ms`, this is real time.
+    due: Option<Instant>,
+}
+
+impl RoomWait {
+    pub(crate) fn of_thread(patience: Duration) -> RoomWait {
+        let is_over = AtomicBool::new(patience.is_zero());
+        RoomWait { patience, is_of_task: false, is_over, waiter: OnceLock::new() }
+    }
+
+    /// Even with no time to wait, a task gives maintenance one chance to delete what was read.
+    pub(crate) fn of_task(patience: Duration) -> RoomWait {
+        RoomWait { patience, is_of_task: true, is_over: AtomicBool::new(false), waiter: OnceLock::new() }
+    }
+
+    pub(crate) fn is_of_task(&self) -> bool {
+        self.is_of_task
+    }
+
+    pub(super) fn has_begun(&self) -> bool {
+        self.waiter.get().is_some()
+    }
+
+    /// Begins or continues to wait for room in a log. Returns false if the time is over.
+    pub(super) fn join(&self, log: &Arc<Log>, bytes: u64) -> bool {
+        if self.is_over.load(Ordering::Relaxed) {
+            return false;
+        }
+        let waiter = self.waiter.get_or_init(|| log.env.senders.add(log, self.is_of_task));
+        let mut state = waiter.state.lock();
+        if state.needs.iter().any(|(known, _)| Arc::ptr_eq(known, log)) {
+            return true;
+        }
+        state.needs.push((Arc::clone(log), bytes));
+        drop(state);
+        log.demand.claims.add(Claim { sender: waiter.number, bytes });
+        true
+    }
+
+    /// Stops waiting for a log, because that cannot help.
+    pub(crate) fn leave(&self, log: &Arc<Log>) {
+        let Some(waiter) = self.waiter.get() else { return };
+        waiter.state.lock().needs.retain(|(known, _)| !Arc::ptr_eq(known, log));
+        log.demand.claims.remove(waiter.number);
+    }
+
+    /// For a thread: repeats `attempt` while it finds no room, and waits in between.
+    pub(crate) fn repeat<T>(&self, attempt: impl Fn() -> Result<T>) -> Result<T> {
+        loop {
+            let full = match attempt() {
+                Err(full) if full.is_full() => full,
+                done => return done,
+            };
+            let Some(waiter) = self.waiter_with_needs() else { return Err(full) };
+            waiter.notify.wait_until(self.next_look(waiter));
+            self.note_time();
+        }
+    }
+
+    /// For a task, before each attempt.
+    pub(crate) fn prepare_task(&self, task: &Waker) {
+        if let Some(waiter) = self.waiter.get() {
+            waiter.notify.wake_task(task);
+            self.note_time();
+        }
+    }
+
+    /// For a task whose attempt has found no room. Returns true if it will be woken for another one.
+    pub(crate) fn park_task(&self, task: &Waker, is_first: bool) -> bool {
+        let Some(waiter) = self.waiter_with_needs() else { return false };
+        if is_first {
+            waiter.notify.wake_task(task);
+        }
+        waiter.serve_by(if is_first { Instant::now() } else { self.next_look(waiter) });
+        true
+    }
+
+    fn waiter_with_needs(&self) -> Option<&Arc<Waiter>> {
+        let waiter = self.waiter.get()?;
+        if self.is_over.load(Ordering::Relaxed) || waiter.state.lock().needs.is_empty() {
+            return None;
+        }
+        Some(waiter)
+    }
+
+    fn next_look(&self, waiter: &Waiter) -> Instant {
+        let waited = waiter.began.elapsed();
+        let is_polling = waiter.log.env.senders.has_own_positions.load(Ordering::Relaxed);
+        let pause = if is_polling { room_pause(waited) } else { LOOK_INTERVAL };
+        Instant::now() + pause.min(self.patience.saturating_sub(waited))
+    }
+
+    fn note_time(&self) {
+        if self.waiter.get().is_some_and(|waiter| waiter.began.elapsed() >= self.patience) {
+            self.is_over.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for RoomWait {
+    fn drop(&mut self) {
+        let Some(waiter) = self.waiter.get() else { return };
+        if waiter.log.env.check_process().is_err() {
+            return;
+        }
+        waiter.log.env.senders.remove(waiter);
+        let needs = std::mem::take(&mut waiter.state.lock().needs);
+        for (log, _) in needs {
+            log.demand.claims.remove(waiter.number);
+            log.space().wake_first_if_it_fits();
+        }
+    }
+}
+
+impl Waiter {
+    fn serve_by(&self, time: Instant) {
+        let mut state = self.state.lock();
+        state.due = Some(state.due.map_or(time, |due| due.min(time)));
+        drop(state);
+        self.log.env.flush.timer.wake();
+    }
+}
+
+/// The senders of a store that wait for room.
+#[derive(Debug, Default)]
+pub(crate) struct WaitingSenders {
+    waiters: Mutex<Vec<Arc<Waiter>>>,
+    any: AtomicBool,
+    next_number: AtomicU64,
+    has_own_positions: AtomicBool,
+}
+
+impl WaitingSenders {
+    /// Notes that the program keeps the positions of groups.
+    pub(crate) fn set_has_own_positions(&self) {
+        self.has_own_positions.store(true, Ordering::Relaxed);
+    }
+
+    fn add(&self, log: &Arc<Log>, is_task: bool) -> Arc<Waiter> {
+        let waiter = Arc::new(Waiter {
+            log: Arc::clone(log),
+            number: self.next_number.fetch_add(1, Ordering::Relaxed),
+            began: Instant::now(),
+            is_task,
+            notify: Notify::default(),
+            state: Mutex::default(),
+        });
+        let mut waiters = self.waiters.lock();
+        waiters.push(Arc::clone(&waiter));
+        self.any.store(true, Ordering::SeqCst);
+        waiter
+    }
+
+    fn remove(&self, waiter: &Arc<Waiter>) {
+        let mut waiters = self.waiters.lock();
+        waiters.retain(|other| !Arc::ptr_eq(other, waiter));
+        self.any.store(!waiters.is_empty(), Ordering::SeqCst);
+    }
+
+    fn all(&self) -> Vec<Arc<Waiter>> {
+        if self.any.load(Ordering::SeqCst) { self.waiters.lock().clone() } else { Vec::new() }
+    }
+
+    /// Lets all senders try again. This calls no code of the user.
+    pub(crate) fn wake(&self) {
+        for waiter in self.all() {
+            if waiter.is_task {
+                waiter.serve_by(Instant::now());
+            } else {
+                waiter.notify.notify();
+            }
+        }
+    }
+
+    /// Wakes the tasks too without freeing space, so that they find out that their producer is closed.
+    pub(crate) fn wake_at_once(&self) {
+        for waiter in self.all() {
+            waiter.notify.notify();
+        }
+    }
+
+    /// Returns the time until [`WaitingSenders::serve_tasks`] is due.
+    pub(crate) fn due_in(&self) -> Option<Duration> {
+        let first = self.all().iter().filter_map(|waiter| waiter.state.lock().due).min()?;
+        Some(first.saturating_duration_since(Instant::now()))
+    }
+
+    /// Frees space for the tasks, and lets them try again.
+    pub(crate) fn serve_tasks(&self) {
+        let mut tasks = self.all();
+        tasks.retain(|waiter| waiter.state.lock().due.take().is_some());
+        let mut needs: Vec<(Arc<Log>, u64)> = Vec::new();
+        for task in &tasks {
+            let own = task.state.lock().needs.clone();
+            for (log, bytes) in own {
+                match needs.iter_mut().find(|(known, _)| Arc::ptr_eq(known, &log)) {
+                    Some((_, total)) => *total += bytes,
+                    None => needs.push((log, bytes)),
+                }
+            }
+        }
+        for (log, bytes) in needs {
+            log.space().make_room(bytes, true);
+        }
+        for task in tasks {
+            task.notify.notify();
+        }
+    }
+}

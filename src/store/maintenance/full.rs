@@ -1,0 +1,221 @@
+//! Frees space for a sender that has found a queue, the store or the disk full.
+//!
+//! The cheap steps come first, and each one is only taken if the earlier ones have freed nothing. Nothing is synced
+//! unless something can be deleted afterwards.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use super::compaction::CompactionScheduler;
+use super::retention::{Attempt, Cleaner, partition_bytes, partitions};
+use crate::error::HeldSpace;
+use crate::log::env::cleaner::CHECK_PAUSE;
+use crate::log::env::hooks::Need;
+use crate::log::retention::Held;
+use crate::log::{Log, Purpose, bytes_from};
+use crate::sorted::sort_by_key;
+use crate::store::space;
+use crate::sync::Arc;
+use crate::topic::TopicInner;
+use crate::types::{Offset, TopicPartition};
+
+/// After a failed attempt to free space, how long to wait before the next one.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// How many partitions the error of a full store names.
+const NAMED_MAX: usize = 5;
+
+/// Returns `true` if an attempt would fail like an earlier one.
+fn repeats(attempt: Attempt, failed: Attempt) -> bool {
+    let is_unchanged =
+        attempt.need == failed.need && attempt.used == failed.used && attempt.commits == failed.commits;
+    (attempt.need == Need::Soon || is_unchanged) && attempt.at < failed.at + RETRY_PAUSE
+}
+
+impl Cleaner {
+    /// See [`StoreHooks::trim_queue`](crate::log::env::hooks::StoreHooks::trim_queue).
+    pub(in crate::store) fn trim_queue(&self, topic: &str, partition: i32, is_enough: &dyn Fn() -> bool) {
+        self.clean_one(topic, partition);
+        if is_enough() {
+            return;
+        }
+        let Ok(queue) = self.topics.known(topic) else { return };
+        let Some(log) = queue.opened_log(partition) else { return };
+        if self.commit_offsets_for(&queue, &log) {
+            self.clean_one(topic, partition);
+        }
+    }
+
+    /// Frees space for a thread that waits for it. Returns `true` if any was freed.
+    pub(in crate::store) fn free_space(&self, need: Need, compactor: &CompactionScheduler) -> bool {
+        let quota = &self.env.quota;
+        let at = self.env.clock.monotonic();
+        let attempt = Attempt { at, need, used: quota.used(), commits: quota.commits() };
+        let failed = self.attempts.lock().failed;
+        if failed.is_some_and(|failed| repeats(attempt, failed)) && self.env.cleaner.next_delete().is_none() {
+            return false;
+        }
+
+        let has_shrunk = || quota.used() < attempt.used;
+        let delete = || self.clean_all(true).is_ok_and(|run| run.bytes > 0) || has_shrunk();
+        let mut freed = delete();
+        if !freed && self.commit_deletable() {
+            freed = delete();
+        }
+        // The next steps write new segments, for which a full disk without a reserve has no space.
+        let can_write = need != Need::Disk || self.env.reserve.is_wanted();
+        if !freed && can_write && self.close_deleted() {
+            freed = delete();
+        }
+        if !freed && can_write {
+            freed = self.compact(attempt, compactor) || has_shrunk();
+            self.restore_reserve();
+        }
+        if !freed && self.env.reserve.is_short() {
+            let sizes =
+                partitions(&self.topics).into_iter().map(|(topic, number)| partition_bytes(&topic, number));
+            freed = self.env.reserve.remove_if_small(sizes.sum());
+        }
+
+        // The indexes of deleted records are gone too.
+        if quota.take_measurement() {
+            space::measure(&self.env, &self.topics);
+            freed |= has_shrunk();
+        }
+        if quota.is_tight() || need == Need::Now {
+            quota.set_held(self.space_held());
+        }
+        self.attempts.lock().failed = if freed { None } else { Some(attempt) };
+        freed
+    }
+
+    /// Returns `true` if a log became smaller.
+    fn compact(&self, attempt: Attempt, compactor: &CompactionScheduler) -> bool {
+        if attempt.need != Need::Disk {
+            return compactor.compact_for_room(attempt.need, &|_| true);
+        }
+        // Commits must go on, and their logs are small.
+        if compactor.compact_for_room(Need::Disk, &|log| log.has_commits()) {
+            return true;
+        }
+        // Other compactions can read much before they find that their output does not fit.
+        if attempt.at < self.attempts.lock().compacts_from {
+            return false;
+        }
+        let has_shrunk = compactor.compact_for_room(Need::Disk, &|log| !log.has_commits());
+        if !has_shrunk {
+            self.attempts.lock().compacts_from = attempt.at + CHECK_PAUSE;
+        }
+        has_shrunk
+    }
+
+    /// Closes the active segments that contain only deleted records. Returns `true` if there were any.
+    fn close_deleted(&self) -> bool {
+        let mut has_closed = false;
+        for topic in self.topics.sorted() {
+            for (_, log) in topic.opened_logs() {
+                if log.log_start() == log.log_end() && log.size_bytes() > 0 {
+                    // If this fails, the users of the partition get the error.
+                    has_closed |= self.env.reserve.write(Purpose::Commit, || log.roll_active()).is_ok();
+                }
+            }
+        }
+        has_closed
+    }
+
+    /// Commits the records and the offsets after which retention can delete something. Returns `true` if there were
+    /// any. If the sync of a partition fails, its users get the error.
+    fn commit_deletable(&self) -> bool {
+        let mut has_committed = false;
+        for topic in self.topics.sorted() {
+            for (partition, log) in topic.opened_logs() {
+                has_committed |= self.commit_offsets_for(&topic, &log);
+                let end = log.log_end();
+                if log.high_watermark() < end
+                    && self.would_delete(&log, end, self.held(&topic, partition, &topic.config()))
+                {
+                    has_committed |= log.wait_committed(end, None).is_ok();
+                }
+            }
+        }
+        has_committed
+    }
+
+    /// Syncs the newest offsets of the groups that hold the records of a log, if a segment can then be deleted. Returns
+    /// `true` if it did.
+    fn commit_offsets_for(&self, topic: &TopicInner, log: &Arc<Log>) -> bool {
+        let config = topic.config();
+        let hold = &config.retention.hold;
+        let Some(groups) = self.groups.upgrade() else { return false };
+        let mut unsynced = Vec::new();
+        for group in &hold.groups {
+            let at = TopicPartition { topic: topic.name.shared(), partition: log.partition() };
+            if let Some(offset) = groups.unsynced_offset(group, &at) {
+                unsynced.push((group, offset));
+            }
+        }
+        if unsynced.is_empty() {
+            return false;
+        }
+        let held = Held::by(hold, |group| match unsynced.iter().find(|(name, _)| *name == group) {
+            // An offset that was not remembered can be as high as the end.
+            Some((_, newest)) => Some(newest.offset.unwrap_or_else(|| log.log_end())),
+            None => self.position(group, topic, log.partition()),
+        });
+        if !self.would_delete(log, log.high_watermark(), held) {
+            return false;
+        }
+        unsynced.iter().all(|(_, newest)| newest.log.wait_committed(newest.end, None).is_ok())
+    }
+
+    /// Returns `true` if retention would delete a segment with this high watermark and this slowest group.
+    fn would_delete(&self, log: &Arc<Log>, high_watermark: Offset, held: Option<Held>) -> bool {
+        let mut input = log.retention().input(self.env.checked_now(), held);
+        input.rules.high_watermark = high_watermark;
+        let decisions = log.retention().decide(&input, false);
+        decisions.is_ok_and(|decisions| decisions.iter().any(|decision| decision.fate.goes()))
+    }
+
+    /// Returns the largest partitions, and why their data is kept.
+    fn space_held(&self) -> Vec<HeldSpace> {
+        let mut sizes = Vec::new();
+        for (topic, partition) in partitions(&self.topics) {
+            let bytes = partition_bytes(&topic, partition);
+            if bytes > 0 {
+                sizes.push((bytes, topic, partition));
+            }
+        }
+        sort_by_key(&mut sizes, |(bytes, ..)| Reverse(*bytes));
+        sizes.truncate(NAMED_MAX);
+        sizes.iter().map(|(bytes, topic, partition)| self.explain_held(topic, *partition, *bytes)).collect()
+    }
+
+    fn explain_held(&self, topic: &TopicInner, partition: i32, bytes: u64) -> HeldSpace {
+        let name = topic.name.as_str();
+        let config = topic.config();
+        let held = self.held(topic, partition, &config);
+        let allows_deleting =
+            config.cleanup.delete && !config.append_only && config.check_has_no_keys(name).is_ok();
+        let Some(log) = topic.opened_log(partition) else {
+            let is_deletable = allows_deleting && held.is_none();
+            return HeldSpace::new(name, partition, bytes, "it is not opened".to_owned(), is_deletable);
+        };
+
+        let live_bytes = bytes_from(&log, log.log_start());
+        if live_bytes < bytes / 2 {
+            let why = format!(
+                "{} of them are deleted records in a segment that also has later ones; a smaller segment.bytes frees \
+                 such space sooner",
+                bytes - live_bytes
+            );
+            return HeldSpace::new(name, partition, bytes, why, false);
+        }
+        let has_unread = held.as_ref().is_some_and(|held| held.position < log.log_end());
+        let input = log.retention().input(self.env.checked_now(), held);
+        let why = match log.retention().decide(&input, false) {
+            Ok(decisions) => decisions.last().map(|oldest| oldest.fate.to_string()).unwrap_or_default(),
+            Err(error) => error.to_string(),
+        };
+        HeldSpace::new(name, partition, bytes, why, allows_deleting && !has_unread)
+    }
+}

@@ -1,0 +1,128 @@
+//! Which stores keep a reserve for a full disk, and which writes go on with it.
+
+use std::time::Duration;
+
+use logstead::{Acks, Error, ErrorKind, Record, TopicConfig};
+
+use super::{Site, job};
+use crate::common::manual;
+
+const RESERVE: &str = "/s/logstead-reserve";
+
+fn reserve_bytes(site: &Site) -> Option<usize> {
+    site.disk.read_file(RESERVE).ok().map(|bytes| bytes.len())
+}
+
+fn write(site: &Site, bytes: usize) -> Result<(), Error> {
+    site.partition("t").append([Record::to("t").value(&vec![1; bytes])], None, Acks::All).map(drop)
+}
+
+/// Returns a store with a reserve, whose disk is full.
+fn full_site(prepare: impl Fn(&Site)) -> Site {
+    let site = Site::manual();
+    site.disk.set_block_size(4_096);
+    prepare(&site);
+    for _ in 0..7 {
+        write(&site, 100_000).unwrap();
+    }
+    site.disk.set_capacity(Some(site.disk.used_bytes()));
+    site.fill("t");
+    site
+}
+
+#[test]
+fn a_small_store_and_a_run_that_only_reads_get_no_reserve() {
+    let mut site = Site::manual();
+    for _ in 0..5 {
+        write(&site, 100_000).unwrap();
+    }
+    assert_eq!(reserve_bytes(&site), None);
+    write(&site, 100_000).unwrap();
+    site.store.close().unwrap();
+    assert!(site.disk.read_file(RESERVE).is_err());
+
+    site.store = manual(&site.clock).disk(&site.disk).open("/s").unwrap();
+    assert_eq!(site.partition("t").scan(0).map(|records| records.unwrap().len()).sum::<usize>(), 6);
+    site.store.maintain().unwrap();
+    assert_eq!(reserve_bytes(&site), None);
+    write(&site, 1).unwrap();
+    assert_eq!(reserve_bytes(&site), Some(192 * 1024));
+
+    site.store.create_topic("many", TopicConfig::keep_all().partitions(64)).unwrap();
+    write(&site, 1).unwrap();
+    assert_eq!(reserve_bytes(&site), Some(320 * 1024));
+}
+
+#[test]
+fn new_records_are_refused_until_the_reserve_is_whole_and_the_statistics_say_so() {
+    let site = full_site(|_| {});
+    site.store.group("g").commit_offsets([("t", 0, 1)]).unwrap();
+    site.disk.set_capacity(Some(site.disk.used_bytes() + 8_192));
+    let error = write(&site, 1).unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::Full { .. }), "{error}");
+    let is_listed = || site.store.stats().failures.iter().any(|failure| failure.place == "the reserve");
+    assert!(is_listed());
+
+    site.disk.set_capacity(None);
+    write(&site, 1).unwrap();
+    assert_eq!(reserve_bytes(&site), Some(192 * 1024));
+    assert!(!is_listed());
+}
+
+#[test]
+fn commits_that_are_larger_than_the_reserve_go_on_and_leave_enough_for_a_deletion() {
+    let site = full_site(|_| {});
+    let group = site.store.group("g");
+    for number in 0..200 {
+        let offset = logstead::OffsetAndMetadata::from(1).metadata(format!("{number:3000}"));
+        group.commit_offsets([("t", 0, offset)]).unwrap();
+    }
+    site.disk.set_capacity(Some(site.disk.used_bytes()));
+    site.store.delete_records("t", 0, -1).unwrap();
+    write(&site, 100_000).unwrap();
+}
+
+#[test]
+fn timers_are_cancelled_on_a_full_disk_but_not_set() {
+    let site = full_site(|site| {
+        let timers = site.store.timers("later").unwrap();
+        for id in 0..100 {
+            timers.send_after(&id.to_string(), Duration::from_secs(60), job("t")).unwrap();
+        }
+    });
+    let timers = site.store.timers("later").unwrap();
+    for id in 0..100 {
+        assert!(timers.cancel(&id.to_string()).unwrap());
+    }
+    assert!(
+        timers
+            .send_after("new", Duration::from_secs(60), job("t").value(&[0; 200_000]))
+            .unwrap_err()
+            .is_full()
+    );
+}
+
+#[test]
+fn a_store_that_has_become_small_takes_records_although_its_reserve_does_not_fit() {
+    let site = full_site(|_| {});
+    site.store.group("g").commit_offsets([("t", 0, 1)]).unwrap();
+    site.store.delete_topic("t").unwrap();
+    site.store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    site.disk.set_capacity(Some(site.disk.used_bytes()));
+    site.clock.advance(Duration::from_secs(2));
+    write(&site, 50_000).unwrap();
+    assert_eq!(reserve_bytes(&site), None);
+}
+
+#[test]
+fn a_name_gives_a_topic_no_more_room() {
+    let mut ends = Vec::new();
+    for name in ["egg.alarms", "egg.timers"] {
+        let site = Site::with(|options| options.max_store_bytes(400_000));
+        let config = TopicConfig::default().cleanup_policy(logstead::CleanupPolicy::COMPACT);
+        let partition = site.store.create_topic(name, config).unwrap().partition(0).unwrap();
+        let append = |key: u32| partition.append([job(name).key(&key.to_be_bytes())], None, Acks::Leader);
+        ends.push((0..1_000).take_while(|key| append(*key).is_ok()).count());
+    }
+    assert_eq!(ends[0], ends[1]);
+}
