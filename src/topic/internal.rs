@@ -272,6 +272,28 @@ impl ReadOrigin {
     pub(crate) fn removal(&self, partition: i32, offset: Offset) -> Result<Option<Removal>> {
         self.mark.removal(&*self.topic.log(partition)?, offset)
     }
+
+    /// Looks the partition up once, for a reader that asks about each of many records.
+    #[cfg(feature = "stream")]
+    pub(crate) fn in_partition(&self, partition: i32) -> Result<PartitionOrigin> {
+        Ok(PartitionOrigin { log: self.topic.log(partition)?, mark: self.mark })
+    }
+}
+
+/// A [`ReadOrigin`] with the log of its partition.
+#[cfg(feature = "stream")]
+pub(crate) struct PartitionOrigin {
+    log: Arc<Log>,
+    mark: ReadMark,
+}
+
+#[cfg(feature = "stream")]
+impl PartitionOrigin {
+    /// See [`ReadMark::removal`].
+    #[inline]
+    pub(crate) fn removal(&self, offset: Offset) -> Result<Option<Removal>> {
+        self.mark.removal(&self.log, offset)
+    }
 }
 
 /// The log of a partition from one opening to the next. Unlike those of a [`Partition`], its answers belong together

@@ -19,6 +19,7 @@ use super::topics::numbers;
 use crate::stream::clock::TIME_MAX;
 use crate::stream::ids::TopicId;
 use crate::stream::messages::{Message, Messages};
+use crate::topic::internal::{PartitionOrigin, Removal};
 use crate::{
     Assignor, Consumer, ConsumerConfig, ErrorKind, GroupSpec, Offset, PartitionIndex, RecordRef, Records,
     Result, Topic,
@@ -53,6 +54,8 @@ struct Input {
     taken: usize,
     /// The poll that returned them.
     polled: Rc<Records>,
+    /// Tells whether the log still has them.
+    origin: Option<PartitionOrigin>,
     /// The greatest timestamp that was allowed then.
     latest: i64,
     /// The offset after what was read. `None` until the consumer has told it.
@@ -161,6 +164,7 @@ impl<'a> Inputs<'a> {
                 offsets: Vec::new(),
                 taken: 0,
                 polled: Rc::default(),
+                origin: None,
                 latest: i64::MAX,
                 read_to: None,
                 until: Offset::MAX,
@@ -270,26 +274,43 @@ impl<'a> Inputs<'a> {
         Ok(true)
     }
 
-    /// Returns the next record, or `None` if all partitions are at their ends.
+    /// Returns the next record, or `None` if all partitions are at their ends. A record that was removed from its log
+    /// since the poll is left out.
     #[inline(always)]
     pub(super) fn next(&mut self) -> Result<Option<InputRecord<'_>>> {
-        let head = match self.last.and_then(|index| self.inputs[index].head(index)) {
-            // The heap changes only if another input has the oldest record.
-            Some(head) if !self.have_grown => match self.heads.peek_mut() {
-                Some(mut oldest) if oldest.0 < head => Some(std::mem::replace(&mut oldest.0, head)),
-                _ => Some(head),
-            },
-            _ => self.read_and_take_oldest()?,
+        let (topic, offset, index) = loop {
+            let Some((.., topic, offset, index)) = self.take_oldest()? else { return Ok(None) };
+            self.last = Some(index);
+            let input = &mut self.inputs[index];
+            let removal = match &input.origin {
+                Some(origin) => origin.removal(offset)?,
+                None => None,
+            };
+            input.taken += 1;
+            match removal {
+                None => break (topic, offset, index),
+                Some(Removal::Deleted) => self.context.count(|dropped| dropped.missed += 1),
+                Some(Removal::Rewritten) => {}
+            }
         };
-        let Some((.., topic, offset, index)) = head else { return Ok(None) };
-        self.last = Some(index);
-        let input = &mut self.inputs[index];
-        input.taken += 1;
+        let input = &self.inputs[index];
         Ok(input.messages.get(input.taken - 1).map(|message| InputRecord {
             is_too_new: message.time > input.latest,
             origin: Origin { polled: Rc::clone(&input.polled), topic, partition: input.number, offset },
             message,
         }))
+    }
+
+    #[inline(always)]
+    fn take_oldest(&mut self) -> Result<Option<Head>> {
+        match self.last.and_then(|index| self.inputs[index].head(index)) {
+            // The heap changes only if another input has the oldest record.
+            Some(head) if !self.have_grown => match self.heads.peek_mut() {
+                Some(mut oldest) if oldest.0 < head => Ok(Some(std::mem::replace(&mut oldest.0, head))),
+                _ => Ok(Some(head)),
+            },
+            _ => self.read_and_take_oldest(),
+        }
     }
 
     /// Removes the oldest record from the heap, after the inputs without a record were read.
@@ -315,7 +336,9 @@ impl<'a> Inputs<'a> {
             }
             input.messages.clear();
             input.offsets.clear();
-            (input.taken, input.polled) = (0, Rc::default());
+            input.taken = 0;
+            input.polled = Rc::default();
+            input.origin = None;
             if input.read_to.is_none_or(|read_to| read_to < input.until) {
                 self.consumer.resume(input.topic.name(), input.number)?;
             }
@@ -412,6 +435,13 @@ impl<'a> Inputs<'a> {
             }
             (input.polled, input.latest) = (Rc::clone(&polled), latest);
             filled.push(index);
+        }
+        for (name, origin) in self.consumer.take_origins() {
+            let range = self.by_name.get(&*name.topic).cloned();
+            if let Some(index) = range.and_then(|mut range| range.nth(name.partition.unsigned_abs() as usize))
+            {
+                self.inputs[index].origin = Some(origin.in_partition(name.partition)?);
+            }
         }
         filled.sort_unstable();
         filled.dedup();

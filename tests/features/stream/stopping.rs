@@ -41,6 +41,25 @@ fn after_a_stop_each_thread_gets_at_most_200_records_and_the_next_run_gets_the_r
 }
 
 #[test]
+fn records_that_are_deleted_after_the_application_has_read_them_are_not_processed() {
+    const RECORDS: u64 = 5_000;
+    let store = store(&[("in", 1)]);
+    store.producer().unwrap().send_all((0..RECORDS).map(|_| Record::to("in").key("k").value("v"))).unwrap();
+    let calls = Arc::default();
+    let own = store.clone();
+    let app = counting("app", &calls, move |call| {
+        if call == 1 {
+            own.delete_records("in", 0, RECORDS as i64 - 10).unwrap();
+        }
+    });
+    let running = run(app, &store, AppConfig::default());
+    // The records of the round that has begun are processed.
+    let processed = calls.load(SeqCst);
+    assert!((11..1_000).contains(&processed), "{processed}");
+    assert_eq!(running.dropped().missed, RECORDS - processed);
+}
+
+#[test]
 fn records_of_aborted_transactions_are_read_only_if_the_program_asks_for_them() {
     let store = store(&[("in", 1)]);
     let txn = store.producer().unwrap().begin().unwrap();
