@@ -534,6 +534,10 @@ impl Log {
         // These files belong to the existing segments, so they are written before readers see the new one. A
         // crash may lose them.
         if base > old.base() {
+            if self.log_start() >= base {
+                // All records of the old segment are deleted, so a recovery removes it as soon as the new one exists.
+                self.producers.keep(base)?;
+            }
             let _ = self.producers.take_snapshot(false);
             old.flush_aborted(false)?;
             let is_remembered =

@@ -304,6 +304,19 @@ fn a_named_producer_outlives_its_deleted_records() -> Result<()> {
 }
 
 #[test]
+fn a_named_producer_outlives_a_segment_that_is_closed_after_all_its_records_were_deleted() -> Result<()> {
+    let prepare = |store: &Store| {
+        store.create_topic("t", small())?;
+        send_named(store, "t", 0)?;
+        store.delete_records("t", 0, 1).map(drop)
+    };
+    walk(prepare, |store| {
+        append(store, "a", &padded("a"))?;
+        store.run_retention_now().map(drop)
+    })
+}
+
+#[test]
 fn a_named_producer_outlives_a_compaction_before_the_close() -> Result<()> {
     let prepare = |store: &Store| {
         store.create_topic("t", small().cleanup_policy(CleanupPolicy::COMPACT))?;

@@ -32,7 +32,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::record::{EndMarker, Sealed};
 use crate::segment::{AbortedTxn, Segment, name};
 use crate::sorted::{SortedSet, sort_by_key};
-use crate::storage::{Open, read_small, remove_if_there};
+use crate::storage::{Open, read_small, remove_if_there, replace};
 use crate::sync::{Arc, AtomicBool, Mutex, MutexGuard, Ordering, Rank};
 use crate::types::Offset;
 use aborted::SegmentTransactions;
@@ -455,7 +455,10 @@ impl Producers {
 
     fn write_snapshot(&self, at: Offset, bytes: &[u8], sync: bool) -> Result<()> {
         let (storage, path) = (&self.env.storage, self.dir.join(name::snapshot(at)));
-        // A snapshot that exists already stays if it cannot be opened.
+        // The segments before a snapshot that exists may count as deleted already, so no failure may destroy it.
+        if sync && self.known.lock().snapshots.contains(&at) {
+            return replace(storage.as_ref(), &path, bytes);
+        }
         let file = storage.open(&path, Open::Truncate)?;
         let written = if sync {
             file.write_at(bytes, 0).and_then(|()| file.sync_data()).and_then(|()| storage.sync_dir(&self.dir))

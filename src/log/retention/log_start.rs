@@ -51,6 +51,8 @@ pub(crate) struct LogStartMove {
     settled: Offset,
     /// The new start is inside the first segment of a log of this crate, so Kafka's files are written later.
     pub(crate) is_inside: bool,
+    /// No record was left after the new start.
+    is_at_end: bool,
     /// The position of the group that holds records and is furthest behind.
     held_at: Option<Offset>,
 }
@@ -164,10 +166,11 @@ impl<'l> Retention<'l> {
             self.log.sync_all()?;
         }
         let records_end = records_end(self.log, to, IsolationLevel::ReadCommitted);
+        let is_at_end = to == self.log.log_end();
         let settled = self.sync_closed()?;
         let base = self.log.segments.of(to).map(|chosen| chosen.segment.base()).filter(|base| *base < to);
         let is_inside = self.log.contiguous && base.is_some() && base == self.log.segments.first_base();
-        Ok(LogStartMove { to, records_end, settled, is_inside, held_at: None })
+        Ok(LogStartMove { to, records_end, settled, is_inside, is_at_end, held_at: None })
     }
 
     /// Checks the argument of delete-records. Returns the new start, or `None` if nothing changes.
@@ -261,6 +264,10 @@ impl<'l> Retention<'l> {
         let last_going = self.segments_to_remove(plan).last().map(|last| last.base());
         if let Some(first) = last_going.and_then(|last| self.log.segments.next_base(last)) {
             self.log.producers.keep(first)?;
+        }
+        if plan.is_inside && plan.is_at_end {
+            // Another thread can begin the next segment before it sees the new start.
+            self.log.producers.keep(plan.to)?;
         }
         if plan.is_inside && plan.to <= self.log.log_start() {
             // Another thread has moved the start further meanwhile.
