@@ -103,16 +103,47 @@ pub use store::{Store, StoreOptions, Transaction};
 pub use topic::{Partition, Record, Topic};
 pub use types::{Acks, Compression, Durability, Offset, TopicPartition};
 
-// The items of these modules can also be imported from the root, where they were first.
+// These items can also be imported from the root, as in earlier versions. New items get only the path of their module.
+#[doc(hidden)]
+pub use admin::{
+    Checkpoint, Finding, Maintenance, MaintenanceReport, OpenTransaction, PartitionReport,
+    ProducerDescription, RecoveryEvent, RecoveryReport, TransactionDescription, TransactionState,
+    TransferReport, VerifyReport,
+};
+#[doc(hidden)]
+pub use assignor::{AssignmentStrategy, Assignor, GroupSpec, MemberSpec, PartitionIndex, TopicSpec};
+#[doc(hidden)]
+pub use clock::{Clock, ManualClock, SystemClock};
+#[doc(hidden)]
+pub use groups::{
+    GroupDescription, GroupLag, GroupMetadata, GroupState, MemberDescription, OffsetAndMetadata, OffsetMove,
+    PartitionLag, RebalanceListener, ResetPlan, ResetTo,
+};
+#[doc(hidden)]
+pub use pool::{
+    BreakerState, DeadLetter, DeadLetterTopic, HandlerError, InFlight, Job, Jobs, OnError, OrderBy, Origin,
+    PartitionProgress, PoolConfig, PoolProgress, RefusedLetter, SendBackReport, StopHandle, WorkerPool,
+    current_attempt,
+};
+#[doc(hidden)]
+pub use reading::{
+    BatchRef, Batches, ControlType, Gap, HeaderIter, KeyRecords, ReadVisibility, RecordsIter, Scan,
+    SendTarget, SharedRecord, StoredBatch, StoredBatches, Waker,
+};
+#[doc(hidden)]
+pub use retention::{
+    AgeBasis, CompactionReport, GroupPositions, HeldSpace, PartitionRetention, RetentionDecision,
+    RetentionReport, RetentionRun, SegmentRetention,
+};
 #[doc(hidden)]
 pub use stats::{
     ArchiveStats, FailedPool, PartitionMetrics, PartitionStats, Stats, SyncTimes, TopicStats, Traffic,
 };
 #[cfg(feature = "testing")]
 #[doc(hidden)]
-pub use testing::*;
+pub use testing::{CrashPoint, FaultKind, FaultOp, OpCounts, SimDisk};
 #[doc(hidden)]
-pub use {admin::*, assignor::*, clock::*, groups::*, pool::*, reading::*, retention::*, writing::*};
+pub use writing::{BatchReceipt, Partitioner, TimestampType, TopicRef, Writer};
 
 // The earlier names of types.
 #[doc(hidden)]
