@@ -29,9 +29,9 @@ struct Device {
 
 impl Device {
     /// Returns false if a record was refused.
-    fn send(&mut self, producer: &Producer, topic: &str) -> bool {
-        let keys = Vec::from_iter((self.sent..self.sent + 32).map(u64::to_le_bytes));
-        self.sent += 32;
+    fn send(&mut self, producer: &Producer, topic: &str, count: u64) -> bool {
+        let keys = Vec::from_iter((self.sent..self.sent + count).map(u64::to_le_bytes));
+        self.sent += count;
         match producer.send_all(keys.iter().map(|key| Record::to(topic).key(key).value(&[7; 4_000]))) {
             Ok(_) => true,
             Err(error) if error.is_full() => {
@@ -53,7 +53,7 @@ impl Device {
         let topic = if random.one_in(2) { "readings" } else { "jobs" };
         let began = Instant::now();
         // On a slow machine, readings can expire as fast as they are written.
-        while self.send(&producer, topic) && began.elapsed() < 3 * RETENTION {}
+        while self.send(&producer, topic, 32) && began.elapsed() < 3 * RETENTION {}
 
         let other_file = disk.join("other");
         if random.one_in(2) {
@@ -74,7 +74,8 @@ impl Device {
                 Received::NoneNow => {}
                 Received::Stopped => panic!("{}", jobs.progress()),
             }
-            has_written = self.send(&producer, "readings");
+            // The other program may have left room for only a few records.
+            has_written = self.send(&producer, "readings", 1);
             assert!(refused_since.elapsed() < REFUSED_MAX, "no write succeeds: {:?}", store.stats().failures);
             if !has_written {
                 assert!(jobs.recv_timeout(Duration::from_millis(50)).unwrap().is_none());
