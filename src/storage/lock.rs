@@ -393,6 +393,7 @@ mod tests {
     /// Not a test: this is the program of the child process. It prints `held` or the error, and waits for its
     /// input to end.
     #[test]
+    #[ignore = "the child process of another test"]
     fn child() {
         let Ok(path) = std::env::var("LOGSTEAD_TEST_LOCK") else { return };
         let path = PathBuf::from(path);
@@ -413,7 +414,13 @@ mod tests {
 
     fn spawn(path: &Path, posix_only: bool) -> (Child, String) {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "storage::lock::tests::child", "--nocapture", "--test-threads=1"]);
+        command.args([
+            "--ignored",
+            "--exact",
+            "storage::lock::tests::child",
+            "--nocapture",
+            "--test-threads=1",
+        ]);
         command.env("LOGSTEAD_TEST_LOCK", path).stdin(Stdio::piped()).stdout(Stdio::piped());
         if posix_only {
             command.env("LOGSTEAD_TEST_POSIX", "1");

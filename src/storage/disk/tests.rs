@@ -355,6 +355,7 @@ fn errors_name_the_file_where_it_is_now() {
 /// Not a test: this is the program of the child process in `without_free_descriptors_the_pool_closes_some`.
 #[cfg(unix)]
 #[test]
+#[ignore = "the child process of another test"]
 fn child() {
     let Ok(dir) = std::env::var("LOGSTEAD_TEST_EMFILE") else { return };
     let dir = Path::new(&dir);
@@ -388,7 +389,7 @@ fn child() {
 fn without_free_descriptors_the_pool_closes_some() {
     let dir = tempfile::tempdir().unwrap();
     let mut command = std::process::Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "storage::disk::tests::child", "--test-threads=1"]);
+    command.args(["--ignored", "--exact", "storage::disk::tests::child", "--test-threads=1"]);
     let out = command.env("LOGSTEAD_TEST_EMFILE", dir.path()).output().unwrap();
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stdout));
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 200);
