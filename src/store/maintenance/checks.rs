@@ -154,9 +154,9 @@ impl Checker {
                 let Some(held) = held else { continue };
                 let retained = cleaner.retain_on_full_disk(log, held.as_ref(), time, true);
                 deleted = deleted.and(retained.clone().map(drop));
-                // Deleting does not depend on the new segment whose time has come.
-                if is_disk_full(prepared) {
-                    *prepared = retained.map(drop);
+                // A deletion has made room for the new segment whose time has come, or has made that segment.
+                if is_disk_full(prepared) && retained.is_ok_and(|run| run.partitions > 0) {
+                    *prepared = Ok(());
                 }
             }
         }
