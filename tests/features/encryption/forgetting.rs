@@ -295,8 +295,10 @@ fn no_reader_gets_the_value_of_a_forgotten_subject_that_it_has_read_ahead() {
     assert_eq!(next_stream(), "last");
 }
 
-#[test]
-fn a_subject_that_is_forgotten_during_a_transaction_is_in_no_later_result_or_dead_letter() {
+/// Runs a transactional pool over four records. The handler of the first one forgets the subject of the second, and
+/// deletes all records if `deletes` is set. The handler of the last one forgets its subject and fails. Returns the
+/// results and the dead letters as one text each, with `-` for no value, and the headers of the dead letters.
+fn forget_during_a_transaction(deletes: bool) -> ([String; 2], Vec<String>) {
     let disk = SimDisk::new(1);
     let keys = SubjectKeys::open(&vault(&disk, "/vault")).unwrap();
     let (store, _) = shop(&disk, &keys);
@@ -310,7 +312,12 @@ fn a_subject_that_is_forgotten_during_a_transaction_is_in_no_later_result_or_dea
     let config = PoolConfig::default().batch_records(2).on_error(OnError::dead_letter("dead"));
     let pool = group.run_transactional_with(consumer, config, move |record, txn| {
         match record.offset() {
-            0 => _ = (keys.forget("ada")?, store.delete_records("t", 0, -1)?),
+            0 => {
+                keys.forget("ada")?;
+                if deletes {
+                    store.delete_records("t", 0, -1)?;
+                }
+            }
             3 => {
                 keys.forget("eve")?;
                 return Err(HandlerError::permanent("\"eve\" is no number"));
@@ -326,10 +333,28 @@ fn a_subject_that_is_forgotten_during_a_transaction_is_in_no_later_result_or_dea
             records.iter().map(|record| String::from_utf8_lossy(record.value().unwrap_or(b"-"))),
         )
     });
+    let letters = dead.unwrap().partition(0).unwrap().read(0, 1 << 20).unwrap();
+    let mut headers = Vec::new();
+    for letter in letters.iter() {
+        for header in letter.headers().iter() {
+            headers.push(String::from_utf8_lossy(header.value.unwrap()).into_owned());
+        }
+    }
+    (values, headers)
+}
+
+#[test]
+fn a_subject_that_is_forgotten_during_a_transaction_is_in_no_later_result_or_dead_letter() {
+    let (values, headers) = forget_during_a_transaction(false);
     assert_eq!(values, ["first-bob", "-"]);
-    let letter = dead.unwrap().partition(0).unwrap().get(0).unwrap().unwrap();
-    let mut headers = letter.record().headers().iter();
-    assert!(headers.all(|header| !String::from_utf8_lossy(header.value.unwrap()).contains("\"eve")));
+    assert!(!headers.is_empty());
+    assert!(headers.iter().all(|header| !header.contains("\"eve")), "{headers:?}");
+}
+
+#[test]
+fn records_that_are_deleted_during_a_transaction_are_in_no_later_result_or_dead_letter() {
+    let (values, _) = forget_during_a_transaction(true);
+    assert_eq!(values, ["first", ""]);
 }
 
 #[test]
