@@ -61,6 +61,8 @@ pub(crate) struct CompactOptions<'o> {
     pub(crate) bytes_per_second: Option<u64>,
     /// Whether to wait if another pass is running. A pass that does not wait also gives way to a [`Reservation`].
     pub(crate) wait: bool,
+    /// Whether a pass runs only to merge the empty segments that the last one has left. That frees their inodes.
+    pub(crate) merges: bool,
     /// Called between batches. If it returns `true`, the pass ends without leaving anything incomplete.
     pub(crate) stop: &'o (dyn Fn() -> bool + Sync),
 }
@@ -245,6 +247,19 @@ impl<'l> Compactor<'l> {
         Ok(Some(plan::cleanable(&self.view(&closed)?, &config, now.now_ms)))
     }
 
+    /// Returns true if `min.compaction.lag.ms` allows compacting the active segment once it is closed.
+    pub(crate) fn is_active_old_enough(&self) -> Result<bool> {
+        let log = self.log;
+        let lag_ms = i64::try_from(log.config().min_compaction_lag_ms).unwrap_or(i64::MAX);
+        if lag_ms == 0 {
+            return Ok(true);
+        }
+        let active = log.segments.all().pop().ok_or(ErrorKind::Closed)?;
+        let now = log.env.checked_now();
+        let youngest = Ages::new(&log.env, &log.dir, now).youngest(&active)?;
+        Ok(youngest.ms <= now.now_ms.saturating_sub(lag_ms))
+    }
+
     fn view<'v>(&self, closed: &'v ClosedSegments) -> Result<CleanerView<'v>> {
         Ok(CleanerView {
             closed: &closed.pieces,
@@ -362,7 +377,8 @@ impl<'l> Compactor<'l> {
         }
         let has_old_tombstones =
             what.clean_bytes > 0 && self.log.compaction.progress().first_horizon <= now.now_ms;
-        if what.cleanable_bytes == 0 && !has_old_tombstones {
+        let merges = options.merges && pass.can_merge_empty_segments(&what);
+        if what.cleanable_bytes == 0 && !has_old_tombstones && !merges {
             return Ok(None);
         }
         // A caller that waits wants everything compacted.

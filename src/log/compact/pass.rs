@@ -132,6 +132,17 @@ impl<'p> CompactionPass<'p> {
         groups.into_iter().map(|group| segments.start + group.start..segments.start + group.end).collect()
     }
 
+    /// Returns true if a pass would merge an empty segment of the compacted part with another one.
+    pub(super) fn can_merge_empty_segments(&self, what: &Cleanable) -> bool {
+        let pieces = &self.closed.pieces;
+        let clean = pieces.partition_point(|piece| piece.base < what.first_dirty);
+        let has_empty = |group: &Range<usize>| {
+            pieces.get(group.clone()).is_some_and(|merged| merged.iter().any(|piece| piece.bytes == 0))
+        };
+        let groups = self.groups(0..clean, what.first_uncleanable, u64::MAX);
+        groups.iter().any(|group| group.len() > 1 && has_empty(group))
+    }
+
     /// Counts bytes that were read or written. Returns an error if the pass must end, because it was told to,
     /// because retention has removed its segments, or because the log is closed or has failed.
     pub(super) fn check_progress(&mut self, bytes: u64) -> Result<(), Stopped> {

@@ -17,7 +17,7 @@ const HINTS: OpenHints =
     OpenHints { recovery_point: None, log_start: None, clean: false, contiguous: true, cleaned_to: None };
 
 fn options(stop: &(dyn Fn() -> bool + Sync)) -> CompactOptions<'_> {
-    CompactOptions { map_bytes: 1 << 20, bytes_per_second: None, wait: false, stop }
+    CompactOptions { map_bytes: 1 << 20, bytes_per_second: None, wait: false, merges: false, stop }
 }
 
 fn try_compact(log: &Arc<Log>, map_bytes: usize) -> Result<Option<CompactionReport>> {

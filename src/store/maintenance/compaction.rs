@@ -57,10 +57,14 @@ pub(in crate::store) struct CompactorOptions {
     pub(in crate::store) bytes_per_second: Option<u64>,
 }
 
+/// Segments are merged by the sizes that they had before a pass. So the first one frees blocks, and the second inodes.
+const PASSES_ON_FULL_DISK: usize = 2;
+
 impl CompactorOptions {
     pub(super) fn for_pass<'o>(&self, wait: bool, stop: &'o (dyn Fn() -> bool + Sync)) -> CompactOptions<'o> {
         CompactOptions {
             wait,
+            merges: false,
             map_bytes: self.dedupe_buffer_bytes,
             bytes_per_second: self.bytes_per_second,
             stop,
@@ -283,20 +287,21 @@ impl CompactionScheduler {
             let new_bytes = log.size_bytes().saturating_sub(what.clean_bytes);
             // Otherwise each commit would make the next refusal compact again.
             let few = if log.has_commits() { self.env.quota.few_commits_bytes() } else { 0 };
-            if new_bytes <= few.max(if need == Need::Soon { what.clean_bytes / TIGHT_PARTS } else { 0 }) {
+            let least = if need == Need::Soon { what.clean_bytes / TIGHT_PARTS } else { 0 };
+            let is_for_disk = need == Need::Disk && !log.has_commits();
+            if new_bytes <= few.max(least) && !is_for_disk {
                 return Ok(false);
             }
             log.wait_committed(log.log_end(), None)?;
             let _reserved = log.compaction.reserve();
-            let report = if need == Need::Disk && !log.has_commits() {
-                self.compact_on_full_disk(log)?
-            } else {
-                let purpose = if log.has_commits() { Purpose::Deletion } else { Purpose::Commit };
-                self.env.reserve.write(purpose, || {
-                    log.roll_active()?;
-                    self.compact(log, true, &|| false)
-                })?
-            };
+            if is_for_disk {
+                return self.compact_on_full_disk(log);
+            }
+            let purpose = if log.has_commits() { Purpose::Deletion } else { Purpose::Commit };
+            let report = self.env.reserve.write(purpose, || {
+                log.roll_active()?;
+                self.compact(log, true, &|| false)
+            })?;
             Ok(report.is_some_and(|report| report.bytes_after < report.bytes_before))
         };
         let mut has_shrunk = false;
@@ -307,15 +312,24 @@ impl CompactionScheduler {
     }
 
     /// Compacts a topic of the program with the reserve. That can fail or free nothing, so it must leave enough for
-    /// commits and deletions.
-    fn compact_on_full_disk(&self, log: &Arc<Log>) -> Result<Option<CompactionReport>> {
+    /// commits and deletions. Returns `true` if the log has fewer bytes or fewer files afterwards.
+    fn compact_on_full_disk(&self, log: &Arc<Log>) -> Result<bool> {
         let reserve = &self.env.reserve;
         // The files of a new segment stay in any case.
         let is_mostly_active = log.closed_bytes() < log.size_bytes() / 2;
-        if is_mostly_active && log.config().min_compaction_lag_ms == 0 {
+        if is_mostly_active && log.compactor().is_active_old_enough()? {
             reserve.write(Purpose::Tombstones, || log.roll_active())?;
         }
-        reserve.write(Purpose::Commit, || self.compact(log, true, &|| false))
+        let options = CompactOptions { merges: true, ..self.options.for_pass(true, &|| false) };
+        let mut has_shrunk = false;
+        for _ in 0..PASSES_ON_FULL_DISK {
+            let Some(report) = reserve.write(Purpose::Commit, || self.compact_with(log, &options))? else {
+                break;
+            };
+            has_shrunk |= report.bytes_after < report.bytes_before;
+            has_shrunk |= report.segments_after < report.segments_before;
+        }
+        Ok(has_shrunk)
     }
 
     fn remove_replaced(&self, log: &Arc<Log>, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
@@ -358,7 +372,11 @@ impl CompactionScheduler {
         wait: bool,
         stop: &(dyn Fn() -> bool + Sync),
     ) -> Result<Option<CompactionReport>> {
-        let compacted = self.compact_in_topic(log, &self.options.for_pass(wait, stop));
+        self.compact_with(log, &self.options.for_pass(wait, stop))
+    }
+
+    fn compact_with(&self, log: &Arc<Log>, options: &CompactOptions<'_>) -> Result<Option<CompactionReport>> {
+        let compacted = self.compact_in_topic(log, options);
         if !matches!(compacted, Ok(None)) {
             log.report(Work::Compaction, &compacted);
         }

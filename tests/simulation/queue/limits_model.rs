@@ -113,7 +113,9 @@ impl Device {
                 disk.set_capacity(Some(disk.used_bytes() + small_files + SPACE + random.below(20) * BLOCK));
             }
             Limit::Inodes => {
-                disk.set_max_inodes(Some(disk.used_inodes() + partitions + 300 + random.below(20)))
+                // A compaction frees inodes only by merging, so each partition gets several segments.
+                let each = if case.way == Way::Compaction { 20 } else { 1 };
+                disk.set_max_inodes(Some(disk.used_inodes() + partitions * each + 300 + random.below(20)));
             }
             Limit::StoreBytes | Limit::Queue => {}
         }
