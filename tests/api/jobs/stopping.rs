@@ -17,7 +17,7 @@ fn number_now(jobs: &Jobs) -> Option<u32> {
         Received::Job(job) => {
             let number = number(job.record());
             job.ack();
-            Some(number as u32)
+            Some(number)
         }
         Received::NoneNow => None,
         Received::Stopped => panic!("the pool has stopped"),
