@@ -41,7 +41,8 @@ impl Store {
     /// Opening the store does not repair what this reports. [`Repair`](crate::archive::Repair) does.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::NotAStore`] if the directory is empty or contains something else, or an error if it cannot
+    /// Returns [`NotAStore`](crate::ErrorKind::NotAStore) if the directory is empty or contains something else,
+    /// or an error if it cannot
     /// be read. Damage is not an error, but part of the report.
     pub fn verify(dir: impl AsRef<Path>) -> Result<VerifyReport> {
         StoreOptions::default().verify(dir)
