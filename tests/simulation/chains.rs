@@ -307,10 +307,10 @@ fn a_named_producer_outlives_its_deleted_records() -> Result<()> {
 fn a_named_producer_outlives_a_segment_that_is_closed_after_all_its_records_were_deleted() -> Result<()> {
     let prepare = |store: &Store| {
         store.create_topic("t", small())?;
-        send_named(store, "t", 0)?;
-        store.delete_records("t", 0, 1).map(drop)
+        send_named(store, "t", 0)
     };
     walk(prepare, |store| {
+        store.delete_records("t", 0, 1)?;
         append(store, "a", &padded("a"))?;
         store.run_retention_now().map(drop)
     })
