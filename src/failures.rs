@@ -75,7 +75,7 @@ pub enum Work {
     Inbox,
     /// Closing a handle that was dropped. The place names it.
     Close,
-    /// Making room in a partition of a queue that stands still. The error names the group and the offset that hold it.
+    /// Freeing space in a full queue whose slowest group makes no progress. The error names that group and its offset.
     Queue,
 }
 

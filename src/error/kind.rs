@@ -995,7 +995,7 @@ pub enum ErrorKind {
     },
 }
 
-/// The group and the record on which the room of a queue depends: see [`ErrorKind::QueueFull`].
+/// The slowest group of a queue, and the offset that it has to commit next: see [`ErrorKind::QueueFull`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueueHolder {

@@ -137,7 +137,7 @@ impl Group {
         self.groups.env.queues.is_read_by(&self.id)
     }
 
-    /// Lets the senders that wait for room try again, because their answer from this group's pool has changed.
+    /// Wakes the senders that wait for space. A pool calls this when it has committed, or was told to stop.
     pub(crate) fn wake_senders(&self) {
         self.groups.env.senders.wake();
     }

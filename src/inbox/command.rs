@@ -22,7 +22,7 @@ const FEED_BYTES: usize = 4 << 20;
 /// A request takes at most the limit of a queue divided by this, so that it fits before the queue is empty.
 const QUEUE_PARTS: u64 = 4;
 
-/// Returns a partition for rows without a key. It differs from run to run, and has room if the topic is a queue.
+/// Returns a partition for rows without a key. It is chosen at random. In a queue, emptier ones are preferred.
 pub fn any_partition(topic: &Topic) -> i32 {
     super::records::any_partition(topic, random_turn())
 }

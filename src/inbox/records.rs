@@ -32,7 +32,7 @@ pub(super) fn check_topic(topic: &Topic) -> Result<()> {
 }
 
 /// Returns a partition for records without a key. `turn` spreads them. In a queue it is the next one that is at most
-/// half full, or the one with the most room.
+/// half full. If there is none, it is the smallest one.
 pub(super) fn any_partition(topic: &Topic, turn: u32) -> i32 {
     let count = topic.partitions().max(1);
     let first = turn % count;

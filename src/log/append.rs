@@ -130,7 +130,7 @@ impl Log {
     /// A batch that its producer has sent before is not appended again. It gets the offsets that it has in
     /// the log.
     ///
-    /// The caller has reserved [room](super::Room) for the batches, if the topic or the store has a limit.
+    /// If the topic or the store has a size limit, the caller must hold a [`Room`](super::Room) for the batches.
     pub(crate) fn append(
         self: &Arc<Self>,
         batches: &mut [Sealed],
@@ -509,8 +509,8 @@ impl Log {
         Ok(true)
     }
 
-    /// Makes room on a full disk: removes the index files of the segments up to the one with this offset. They are
-    /// written again when there is space.
+    /// Removes the index files of all segments up to the one that contains this offset, to free space on a full disk.
+    /// They are written again when there is space.
     pub(crate) fn remove_index_files(self: &Arc<Self>, offset: Offset) -> Result<()> {
         // Syncs write these files.
         let _lead = self.lead_until(None).ok_or(ErrorKind::Closed)?;

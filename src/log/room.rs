@@ -226,7 +226,12 @@ impl Space<'_> {
 
     fn lacks_room_for_refused(&self) -> bool {
         let refused = self.log.demand.refused.load(Ordering::Relaxed);
-        refused > 0 && self.log.queue_bytes().is_some_and(|limit| self.taken_bytes() + refused > limit)
+        refused > 0 && self.would_exceed_queue(refused)
+    }
+
+    /// Returns true if this is a queue, and so many more bytes would exceed its limit. Waiting senders do not count.
+    fn would_exceed_queue(&self, bytes: u64) -> bool {
+        self.log.queue_bytes().is_some_and(|limit| self.taken_bytes() + bytes > limit)
     }
 
     /// Returns an error if this is a queue that cannot take so much even when it is empty.

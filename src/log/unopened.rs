@@ -22,7 +22,7 @@ impl UnopenedStats {
     pub(crate) fn read(env: &LogEnv, dir: &Path, hints: &OpenHints) -> Result<UnopenedStats> {
         // Opening the partition reports the files that cannot be read.
         let marks = Marks::read(env.storage.as_ref(), dir, &hints.now(env)?, Listing::Once)?;
-        let logs = marks.logs.get(marks.deleted_logs()..).unwrap_or_default();
+        let logs = marks.live_logs();
         let log_start = marks.log_start();
         let last_base = logs.last().map(|(base, _)| *base);
         // A writer can allocate more space for the last segment than it has used.

@@ -234,17 +234,17 @@ impl Writer {
             let log = self.partition.log()?;
             self.appended.leave_all_but(&log)?;
             self.appender.follow(&log, self.identity.as_ref())?;
-            let count =
-                match self.appender.append(|batches| log.append_making_room(batches, None, Purpose::Records))
-                {
-                    Err(error) if concerns_one(&error) => {
-                        // This batch will never be accepted, and would block all later ones.
-                        self.appender.give_up_first();
-                        self.discarded.get_or_insert(error);
-                        continue;
-                    }
-                    appended => appended?,
-                };
+            let appended =
+                self.appender.append(|batches| log.append_making_room(batches, None, Purpose::Records));
+            let count = match appended {
+                Err(error) if concerns_one(&error) => {
+                    // This batch will never be accepted, and would block all later ones.
+                    self.appender.give_up_first();
+                    self.discarded.get_or_insert(error);
+                    continue;
+                }
+                appended => appended?,
+            };
             for (batch, _) in self.appender.take(count) {
                 self.end = batch.header().next_offset();
                 self.appender.recycle(batch);

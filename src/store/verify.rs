@@ -42,8 +42,7 @@ impl Store {
     ///
     /// # Errors
     /// Returns [`NotAStore`](crate::ErrorKind::NotAStore) if the directory is empty or contains something else,
-    /// or an error if it cannot
-    /// be read. Damage is not an error, but part of the report.
+    /// or an error if it cannot be read. Damage is not an error, but part of the report.
     pub fn verify(dir: impl AsRef<Path>) -> Result<VerifyReport> {
         StoreOptions::default().verify(dir)
     }

@@ -324,7 +324,8 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
         }
         let (mut oldest, mut open, mut leaving) = (i64::MAX, [false; 2], Vec::new());
         waiting.scan(task, |stored_key, row, value| {
-            let (time, side) = (row.time, usize::from(row.is_left));
+            let time = row.time;
+            let side = usize::from(row.is_left);
             let stays = time + self.later[side] + self.grace >= now;
             let is_in_time = self.semantics.ends_joins_in_time();
             let goes_on = if is_in_time { time + later + self.grace < now } else { open != [true; 2] };

@@ -23,10 +23,8 @@ use crate::{
 #[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
 use crate::{error::ErrorKind, storage::Storage, sync::Weak};
 
-pub(crate) use crate::log::{Handling, JobSource, Purpose};
-
 pub(crate) use crate::log::compact::Removal;
-pub(crate) use crate::log::{Cursor, Found};
+pub(crate) use crate::log::{Cursor, Found, Handling, JobSource, Purpose};
 #[cfg(feature = "events")]
 pub(crate) use crate::log::{SearchTerm, record_sum};
 

@@ -6,8 +6,7 @@
 
 use super::codec::{self, StateValue};
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::Purpose;
-use crate::log::{Cursor, Found, Log, LogEnv, ReadOptions};
+use crate::log::{Cursor, Found, Log, LogEnv, Purpose, ReadOptions};
 use crate::record::fields::{Malformed, partition_of};
 use crate::record::{BatchBuilder, Compression, Sealed, header};
 use crate::sorted::SortedMap;

@@ -32,14 +32,14 @@ impl TopicConfig {
     ///
     /// The handlers of the group's pools may together exceed the limit by 1.25 segments, or by one larger batch, so
     /// that jobs can send further jobs to a full queue. If these need more space, the handlers wait like other senders.
-    /// Only the oldest unfinished job of a partition gets more, up to three times the limit, because no room becomes
-    /// free before it is done.
+    /// The oldest unfinished job of a partition may fill the queue to three times the limit, because the queue cannot
+    /// delete any record until that job is done.
     ///
     /// Apart from that, the files stay within the limit plus 10 %, without an index by keys, if handlers send no batch
     /// of more than a sixteenth of the limit. A queue of less than 10 MB can exceed that by 400 KiB of small files.
     ///
-    /// A record without a key goes to a partition that has room. A queue that has refused a sender, and whose slowest
-    /// group has not moved for ten seconds since, is listed in [`Stats::failures`](crate::stats::Stats::failures).
+    /// A record without a key goes to a partition that is not full. If a queue refuses a record, and its slowest group
+    /// then makes no progress for ten seconds, [`Stats::failures`](crate::stats::Stats::failures) lists the queue.
     ///
     /// This sets `logstead.queue.max.bytes` (at least 1,024), `retention.ms` to -1, `retention.bytes` to 0, and
     /// [`TopicConfig::hold_for`], with which you can name several groups.

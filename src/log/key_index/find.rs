@@ -450,7 +450,8 @@ impl Search {
 
     /// Returns the record at a place, if it is one that is searched for.
     fn read(&mut self, place: RecordLocation) -> Result<Option<SharedRecord>> {
-        let (offset, level) = (place.0, self.visible.level());
+        let offset = place.0;
+        let level = self.visible.level();
         if let Some(batch) = self.batch.as_mut().filter(|batch| batch.offsets.contains(&offset)) {
             let found = match &batch.found {
                 Some(found) => found,

@@ -22,10 +22,11 @@ impl Opening<'_> {
         if !self.hints.contiguous {
             return Ok(SortedSet::new());
         }
-        let (storage, sparse_below) = (self.env.storage.as_ref(), self.marks.cleaned.sparse_below);
+        let storage = self.env.storage.as_ref();
+        let sparse_below = self.marks.cleaned.sparse_below;
+        let bases = self.marks.bases();
         let lost = self.marks.lost_logs();
         let Marks { entries, logs, cleaned, .. } = &mut self.marks;
-        let bases: Vec<Offset> = logs.iter().map(|log| log.0).collect();
         let names: SortedSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
         let mut found = CompactedPart::default();
         if sparse_below > 0 && origin::is_of_ours(storage, &self.env.root)? {

@@ -171,6 +171,11 @@ impl Marks {
         }
     }
 
+    /// Returns the bases and lengths of the other segments.
+    pub(crate) fn live_logs(&self) -> &[(Offset, u64)] {
+        self.logs.get(self.deleted_logs()..).unwrap_or_default()
+    }
+
     /// Returns true if this crate or a broker has begun an exchange of segments, and not ended it.
     pub(crate) fn has_exchange(&self) -> bool {
         self.cleaned.swap.is_some() || self.entries.iter().any(|entry| entry.name.ends_with(compact::SWAP))
@@ -185,7 +190,7 @@ impl Marks {
         self.entries.iter().any(|entry| entry.name == name)
     }
 
-    fn bases(&self) -> Vec<Offset> {
+    pub(super) fn bases(&self) -> Vec<Offset> {
         self.logs.iter().map(|(base, _)| *base).collect()
     }
 

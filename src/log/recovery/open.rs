@@ -512,8 +512,10 @@ impl<'c> Opening<'c> {
                 Found::End => {
                     // A whole batch that is not known to be in its place may still have the offsets that it
                     // claims.
-                    let claimed =
-                        last_whole.filter(|_| !bad_end.is_empty()).map_or(0, |last| last.next_offset);
+                    let claimed = match last_whole {
+                        Some(last) if !bad_end.is_empty() => last.next_offset,
+                        _ => 0,
+                    };
                     let next_offset = expected.max(claimed);
                     return Ok(ScannedSegment {
                         end: batches.position(),

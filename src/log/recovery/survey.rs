@@ -82,7 +82,7 @@ impl Opening<'_> {
                 self.marks.cleaned.write(storage.as_ref(), &self.dir)?;
             }
         }
-        let bases: Vec<Offset> = self.marks.logs.iter().map(|log| log.0).collect();
+        let bases = self.marks.bases();
         let lost = self.survey_compacted()?;
         let is_leftover = |base: &Offset| bases.binary_search(base).is_err() && !lost.contains(base);
         leftovers.extend(indexes.into_iter().filter(|(base, _)| is_leftover(base)).map(|(_, name)| name));

@@ -59,8 +59,7 @@ impl Space<'_> {
         }
         let Some(first) = self.log.demand.claims.0.lock().first().copied() else { return };
         // The claims of the others do not count for the first sender.
-        let fits_queue = self.log.queue_bytes().is_none_or(|limit| self.taken_bytes() + first.bytes <= limit);
-        if fits_queue && self.log.env.quota.has_room(first.bytes) {
+        if !self.would_exceed_queue(first.bytes) && self.log.env.quota.has_room(first.bytes) {
             senders.wake();
         }
     }

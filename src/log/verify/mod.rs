@@ -128,7 +128,7 @@ fn verify_files(
     marks: Marks,
     report: &mut VerifyReport,
 ) -> Result<()> {
-    let logs = marks.logs.get(marks.deleted_logs()..).unwrap_or_default().to_vec();
+    let logs = marks.live_logs().to_vec();
     let first = logs.first().map_or(0, |log| log.0);
     let cleaned = marks.cleaned;
     let proven = marks.proven_end.unwrap_or(0);
@@ -482,7 +482,8 @@ impl Verifying<'_> {
     fn batches<'f>(&mut self, piece: Piece, file: &'f dyn File, end: u64) -> Result<Batches<'f>> {
         let slot_end =
             self.slot.filter(|slot| slot.segment_base == piece.base && u64::from(slot.position) == end);
-        let at_stop = Some(self.proven).filter(|_| self.claims.hints.clean && piece.next_base.is_none());
+        let is_last_at_stop = self.claims.hints.clean && piece.next_base.is_none();
+        let at_stop = if is_last_at_stop { Some(self.proven) } else { None };
         let range = OffsetRange {
             base: piece.base,
             contiguous: piece.contiguous,
@@ -592,7 +593,9 @@ impl Verifying<'_> {
         if header.magic > NEWEST_FORMAT {
             return Err(Invalid::Field { name: "format", why: "it is unknown" });
         }
-        if let Some(epochs) = self.marks.epochs.as_ref().filter(|_| self.claims.hints.contiguous) {
+        if self.claims.hints.contiguous
+            && let Some(epochs) = &self.marks.epochs
+        {
             let epoch = epochs.iter().rev().find(|(_, start)| *start <= header.base_offset);
             if epoch.is_some_and(|(epoch, _)| *epoch != header.leader_epoch) {
                 return Err(Invalid::Field {
