@@ -35,7 +35,9 @@ impl Copies {
             self.position = durable;
             self.bytes.drain(..count);
         }
-        batches.iter().for_each(|batch| self.bytes.extend_from_slice(batch.bytes()));
+        for batch in batches.iter() {
+            self.bytes.extend_from_slice(batch.bytes());
+        }
     }
 
     /// Returns the position and the bytes of all that is not durable in the segment, if it is here.

@@ -95,7 +95,9 @@ pub(super) fn keep_only(storage: &dyn Storage, root: &Path, entries: &[Entry<'_>
     } else {
         let mut frame = FrameBuilder::default();
         frame.clear();
-        entries.iter().for_each(|entry| frame.push(entry));
+        for entry in entries.iter() {
+            frame.push(entry);
+        }
         let frame = frame.finish(mark);
         replace(storage, &first, &[&Header::encode(mark, FIRST_FRAME + frame.len()), frame].concat())?;
     }
@@ -301,8 +303,10 @@ fn read_all(file: &dyn File, path: &Path) -> Result<(Vec<u8>, bool)> {
     };
     let mut bytes = vec![0; len];
     let is_whole = read(&mut bytes, 0)?;
-    for (number, block) in bytes.chunks_mut(FIRST_FRAME).enumerate().filter(|_| !is_whole) {
-        read(block, number * FIRST_FRAME)?;
+    if !is_whole {
+        for (number, block) in bytes.chunks_mut(FIRST_FRAME).enumerate() {
+            read(block, number * FIRST_FRAME)?;
+        }
     }
     Ok((bytes, is_whole))
 }

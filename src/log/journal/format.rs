@@ -69,12 +69,17 @@ impl Header {
     pub(super) fn decode(file: &[u8]) -> Header {
         let check_sum = |rest: &mut Input<'_>| {
             let sum = crc32fast::hash(file.get(..file.len() - rest.0.len())?);
-            (rest.number() == Some(sum)).then_some(())
+            if rest.number() == Some(sum) { Some(()) } else { None }
         };
         let decode = || {
             let mut rest = Input(file);
-            let (name, version, mark) = (rest.array()?, rest.number()?, rest.array()?);
-            check_sum(&mut rest).filter(|()| name == *NAME)?;
+            let name = rest.array()?;
+            let version = rest.number()?;
+            let mark = rest.array()?;
+            check_sum(&mut rest)?;
+            if name != *NAME {
+                return None;
+            }
             match version {
                 1 => Some(Header::Valid { mark, len: None }),
                 2..=VERSION => {
@@ -122,13 +127,16 @@ impl<'b> Entry<'b> {
             _ => None,
         };
         let topic = std::str::from_utf8(rest.counted::<u8>()?).ok()?;
-        let (partition, base, position) = (rest.number()?, rest.number()?, rest.number::<u32>()?.into());
-        let (next_offset, bytes) = (rest.number()?, rest.counted::<u32>()?);
+        let partition = rest.number()?;
+        let base = rest.number()?;
+        let position = rest.number::<u32>()?.into();
+        let next_offset = rest.number()?;
+        let bytes = rest.counted::<u32>()?;
         let entry = Entry { tag, topic, partition, base, position, next_offset, bytes };
         let is_valid =
             partition >= 0 && (0..=next_offset).contains(&base) && entry.end() <= SEGMENT_BYTES_MAX;
         // The name becomes a part of a path.
-        (is_valid && TopicName::new(topic).is_ok()).then_some(entry)
+        if is_valid && TopicName::new(topic).is_ok() { Some(entry) } else { None }
     }
 }
 
@@ -193,7 +201,8 @@ pub(super) struct Frame<'b> {
 
 /// Returns the whole frames of a file, including those after a damaged one.
 pub(super) fn frames(file: &[u8], mark: Mark) -> Vec<Frame<'_>> {
-    let (mut frames, mut at) = (Vec::new(), FIRST_FRAME);
+    let mut frames = Vec::new();
+    let mut at = FIRST_FRAME;
     while let Some((header, rest)) = file.get(at..).and_then(<[u8]>::split_first_chunk) {
         let Some((bytes, sum)) = entries_after(header, rest, mark) else {
             at += ALIGNMENT;
@@ -201,7 +210,9 @@ pub(super) fn frames(file: &[u8], mark: Mark) -> Vec<Frame<'_>> {
         };
         let range = at..at + FRAME_HEADER_BYTES + bytes.len();
         at = range.end.next_multiple_of(ALIGNMENT);
-        if let Some(entries) = (crc32fast::hash(bytes) == sum).then(|| decode_entries(bytes)).flatten() {
+        if crc32fast::hash(bytes) == sum
+            && let Some(entries) = decode_entries(bytes)
+        {
             frames.push(Frame { range, header: *header, entries });
         }
     }
@@ -222,13 +233,16 @@ pub(super) fn has_gap(file: &[u8], frames: &[Frame<'_>]) -> bool {
 /// Returns the bytes that belong to a valid header of a frame, and the checksum that they should have.
 fn entries_after<'b>(header: &FrameHeader, rest: &'b [u8], mark: Mark) -> Option<(&'b [u8], u32)> {
     let mut fields = Input(header.strip_prefix(&mark)?);
-    let [len, sum, own_sum]: [u32; 3] = [fields.number()?, fields.number()?, fields.number()?];
+    let len: u32 = fields.number()?;
+    let sum: u32 = fields.number()?;
+    let own_sum: u32 = fields.number()?;
     let bytes = rest.get(..usize::try_from(len).ok()?)?;
-    (own_sum == crc32fast::hash(&header[..16])).then_some((bytes, sum))
+    if own_sum == crc32fast::hash(&header[..16]) { Some((bytes, sum)) } else { None }
 }
 
 fn decode_entries(bytes: &[u8]) -> Option<Vec<Entry<'_>>> {
-    let (mut rest, mut entries) = (Input(bytes), Vec::new());
+    let mut rest = Input(bytes);
+    let mut entries = Vec::new();
     while !rest.0.is_empty() {
         entries.push(Entry::decode(&mut rest)?);
     }

@@ -22,7 +22,8 @@ pub(crate) fn journal(data: &[u8]) {
 }
 
 fn check(journal: &[u8]) {
-    let (disk, root) = (SimDisk::new(1), Path::new("/s"));
+    let disk = SimDisk::new(1);
+    let root = Path::new("/s");
     let segment = root.join("t-0").join(name::log(0));
     disk.write_file(&segment, b"what the segment has").expect("planted");
     disk.write_file(&files::paths(root)[0], journal).expect("planted");

@@ -19,7 +19,10 @@ const SPACE_SHARE: u64 = 16;
 impl Journal {
     /// Notes that a commit has needed this many syncs more than with a journal.
     pub(crate) fn note_extra_syncs(&self, env: &LogEnv, syncs: usize) {
-        let Some(options) = self.options.filter(|_| syncs > 0 && !self.takes_frames()) else { return };
+        let Some(options) = self.options else { return };
+        if syncs == 0 || self.takes_frames() {
+            return;
+        }
         let now = env.clock.monotonic();
         let mut state = self.state.lock();
         let Phase::Absent { saved, since } = state.phase else { return };
@@ -42,16 +45,20 @@ impl Journal {
     /// fails, the store goes on without a journal.
     pub(crate) fn create(&self, env: &LogEnv, announce: impl FnOnce() -> Result<()>) {
         let Some(options) = self.options else { return };
-        let (now, needed) = (env.clock.monotonic(), 2 * options.file_bytes as u64 * SPACE_SHARE);
+        let now = env.clock.monotonic();
+        let needed = 2 * options.file_bytes as u64 * SPACE_SHARE;
         let limits = [env.storage.free_bytes(&env.root), env.quota.limit()];
         let has_space = limits.into_iter().flatten().all(|bytes| bytes >= needed);
-        let created = has_space.then(|| {
+        let create = || {
             // Tests compare the files of two runs.
             let mark = if options.is_eager { *b"for test" } else { files::new_mark()? };
             let files = files::create(env.storage.as_ref(), &env.root, options.file_bytes, mark)?;
             announce().map(|()| (files, mark))
-        });
-        created.iter().for_each(|created| env.failures.report(Work::Journal, "", created));
+        };
+        let created = if has_space { Some(create()) } else { None };
+        if let Some(created) = &created {
+            env.failures.report(Work::Journal, "", created);
+        }
         let mut state = self.state.lock();
         match created {
             Some(Ok((files, mark))) => {

@@ -232,8 +232,9 @@ impl Journal {
 
     /// Returns the device of the journal, if it has room for more than a few frames.
     fn device_if_free(&self) -> Option<u64> {
-        let (place, file_bytes) = (self.place()?, self.options?.file_bytes);
-        (place.room >= file_bytes / 4).then_some(place.device)
+        let place = self.place()?;
+        let file_bytes = self.options?.file_bytes;
+        if place.room >= file_bytes / 4 { Some(place.device) } else { None }
     }
 
     // ───────── when it exists
@@ -272,7 +273,9 @@ impl Journal {
         let kept =
             kept.into_iter().map(|(topic, partition)| Kept { topic, partition, log: None, written_to: None });
         let mut state = self.state.lock();
-        (state.phase, state.kept, state.used_at) = (Phase::Closing, kept.collect(), now);
+        state.phase = Phase::Closing;
+        state.kept = kept.collect();
+        state.used_at = now;
     }
 
     /// Has the entries of a log that was poisoned written again at once.

@@ -24,7 +24,8 @@ pub(crate) struct Replayed {
 pub(crate) fn replay_all(storage: &dyn Storage, root: &Path, threads: usize) -> Result<Replayed> {
     // A frame must not be used before it is durable, because a later replay has to find it again.
     let content = Content::read(storage, root, |file| file.sync_data().and_then(|()| file.drop_cache()))?;
-    let (damaged, entries) = (content.judge(storage, root)?, content.entries());
+    let damaged = content.judge(storage, root)?;
+    let entries = content.entries();
     // If an id cannot be read, its partition fails below.
     let is_foreign = |entries: &&[Entry<'_>]| is_of_other_topic(storage, root, entries).unwrap_or(false);
     if let Some(entries) = format::by_partition(&entries).find(is_foreign) {
@@ -87,7 +88,9 @@ pub(super) fn other_topic(root: &Path, entry: &Entry<'_>) -> Error {
 /// digest was compacted, so only a journal that was copied at another time has entries for it.
 pub(super) fn target<'l>(listed: &'l [storage::Entry], entry: &Entry<'_>) -> Option<&'l storage::Entry> {
     let find = |name: String| listed.iter().find(|file| file.name == name);
-    find(name::log(entry.base)).filter(|_| find(name::digest(entry.base)).is_none())
+    let log = find(name::log(entry.base))?;
+    let is_compacted = find(name::digest(entry.base)).is_some();
+    if is_compacted { None } else { Some(log) }
 }
 
 /// Returns true if the `.log` of an entry is missing although it was the last one, which is never removed.
@@ -98,10 +101,11 @@ fn is_lost(listed: &[storage::Entry], entry: &Entry<'_>) -> bool {
 
 /// Returns the end of the last of the sorted entries of a partition, if `logstead-committed` is behind it.
 pub(super) fn later_end(storage: &dyn Storage, dir: &Path, entries: &[Entry<'_>]) -> Option<Committed> {
-    let (last, told) = (entries.last()?, committed_file::read_settled(storage, dir).ok()??);
+    let last = entries.last()?;
+    let told = committed_file::read_settled(storage, dir).ok()??;
     let position = u32::try_from(last.end()).ok()?;
     let end = Committed { segment_base: last.base, position, end_offset: last.next_offset };
-    end.is_later_than(&told).then_some(end)
+    if end.is_later_than(&told) { Some(end) } else { None }
 }
 
 /// Writes the sorted entries of one partition, durably. `journal_ms` is when the journal was last written.

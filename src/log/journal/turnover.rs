@@ -39,7 +39,9 @@ impl Journal {
         let poisoned = std::mem::take(&mut self.state.lock().poisoned);
         for (log, error) in poisoned {
             // The files of a closed log may belong to the next one.
-            if let Some(_lead) = log.lead_until(None).filter(|_| !log.is_closed()) {
+            if let Some(_lead) = log.lead_until(None)
+                && !log.is_closed()
+            {
                 log.sync_failed(&error);
             }
         }
@@ -54,7 +56,8 @@ impl Journal {
             let _ = turnover.release_kept(|_| true)?;
         } else if self.state.lock().files.is_empty() {
             // The replay may have had no room for the note.
-            let (storage, root) = (env.storage.as_ref(), &env.root);
+            let storage = env.storage.as_ref();
+            let root = &env.root;
             files::note_damage(
                 storage,
                 root,
@@ -99,7 +102,9 @@ impl Journal {
         if self.has_kept(is_meant) {
             let _turnover = self.begin_turnover(env);
             let mut state = self.state.lock();
-            state.kept.iter_mut().filter(|kept| is_meant(kept)).for_each(|kept| kept.written_to = Some(0));
+            for kept in state.kept.iter_mut().filter(|kept| is_meant(kept)) {
+                kept.written_to = Some(0);
+            }
         }
         self.release_kept(env, is_meant)
     }
@@ -125,12 +130,9 @@ impl Journal {
         if opened.0.log_end() >= written_to {
             return Ok(opened);
         }
-        self.state
-            .lock()
-            .kept
-            .iter_mut()
-            .filter(|kept| is_meant(kept))
-            .for_each(|kept| kept.written_to = None);
+        for kept in self.state.lock().kept.iter_mut().filter(|kept| is_meant(kept)) {
+            kept.written_to = None;
+        }
         Err(full)
     }
 
@@ -190,12 +192,15 @@ impl Turnover<'_> {
             if is_open && state.files[1].logs.is_empty() {
                 state.files.swap(0, 1);
             }
-            let older = state.files.get(1).filter(|_| is_open);
+            let older = if is_open { state.files.get(1) } else { None };
             older.map(|older| (Arc::clone(&older.file), older.end, older.logs.values().cloned().collect()))
         };
         let Some((file, end, members)) = older else { return self.stop() };
-        let cleared = self.sync(members)?.is_empty().then(|| files::clear(file.as_ref(), end));
-        cleared.iter().for_each(|cleared| self.env.failures.report(Work::Journal, "", cleared));
+        let is_all_synced = self.sync(members)?.is_empty();
+        let cleared = if is_all_synced { Some(files::clear(file.as_ref(), end)) } else { None };
+        if let Some(cleared) = &cleared {
+            self.env.failures.report(Work::Journal, "", cleared);
+        }
         if !matches!(cleared, Some(Ok(()))) {
             let now = self.env.clock.monotonic();
             self.journal.give_up(&mut self.journal.state.lock(), now);
@@ -212,7 +217,8 @@ impl Turnover<'_> {
 
     /// Takes no more frames. Replaces the files by ones that have only the entries of logs that cannot be synced.
     fn stop(&self) -> Result<()> {
-        let (mut members, mut ends) = (Vec::new(), Vec::new());
+        let mut members = Vec::new();
+        let mut ends = Vec::new();
         {
             let mut no_frame = self.journal.frame.lock();
             *no_frame = Default::default();
@@ -240,7 +246,9 @@ impl Turnover<'_> {
             let now = self.env.clock.monotonic();
             self.journal.state.lock().not_before = now + IDLE_TIME;
             let mut content = Content::read(self.env.storage.as_ref(), &self.env.root, |_| Ok(()))?;
-            ends.into_iter().for_each(|(number, mark, end)| content.truncate(number, mark, end));
+            for (number, mark, end) in ends {
+                content.truncate(number, mark, end);
+            }
             // The users of these logs have got an error already, and this is tried again.
             let _ = self.write_again(&content, &mut kept, |_| true);
             self.remove_written(&content, &mut kept)?;
@@ -278,10 +286,16 @@ impl Turnover<'_> {
         kept: &mut [Kept],
         is_meant: impl Fn(&Kept) -> bool,
     ) -> Result<()> {
-        let (storage, root, entries) = (self.env.storage.as_ref(), &self.env.root, content.entries());
+        let storage = self.env.storage.as_ref();
+        let root = &self.env.root;
+        let entries = content.entries();
         each(kept.iter_mut().filter(|kept| kept.written_to.is_none() && is_meant(kept)).map(|kept| {
             // The cache keeps pages that are mapped, also if the device lacks them.
-            kept.log.iter().flat_map(|log| log.segments.all()).for_each(|segment| segment.unmap_log());
+            if let Some(log) = &kept.log {
+                for segment in log.segments.all() {
+                    segment.unmap_log();
+                }
+            }
             let entries = kept.part(&entries);
             replay::write_partition(storage, root, entries, content.modified_ms)?;
             kept.written_to = Some(entries.last().map_or(0, |last| last.next_offset));
@@ -294,7 +308,9 @@ impl Turnover<'_> {
 
     /// Replaces the files by ones that have only the entries that are not written yet.
     fn remove_written(&self, content: &Content, kept: &mut Vec<Kept>) -> Result<()> {
-        let (storage, root, entries) = (self.env.storage.as_ref(), &self.env.root, content.entries());
+        let storage = self.env.storage.as_ref();
+        let root = &self.env.root;
+        let entries = content.entries();
         files::note_damage(storage, root, &content.judge(storage, root)?)?;
         let waiting = kept.iter().filter(|kept| kept.written_to.is_none());
         files::keep_only(

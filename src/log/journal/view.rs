@@ -86,7 +86,8 @@ impl JournalView {
             Err(error) if !error.is_not_permitted() => Err(error),
             _ => file.drop_cache(),
         })?;
-        let (entries, witnesses) = (content.entries(), witnesses(&content));
+        let entries = content.entries();
+        let witnesses = witnesses(&content);
         let mut patches = SortedMap::new();
         for entries in format::by_partition(&entries) {
             if is_of_other_topic(disk, &self.root, entries)? {
@@ -220,7 +221,10 @@ fn lay_over(into: &mut [u8], position: u64, bytes: &[u8], at: u64) {
 impl Storage for JournalView {
     fn list(&self, dir: &Path) -> Result<Vec<storage::Entry>> {
         let mut entries = self.disk.list(dir)?;
-        for entry in entries.iter_mut().filter(|_| self.patches.exist.load(Ordering::SeqCst)) {
+        for entry in &mut entries {
+            if !self.patches.exist.load(Ordering::SeqCst) {
+                continue;
+            }
             if let Some(patch) = self.patches.of(&dir.join(&entry.name), entry.file) {
                 // If a writer has replayed the journal meanwhile, the length that was listed can be too old.
                 entry.len = match self.patch(&dir.join(&entry.name), entry.file)? {
