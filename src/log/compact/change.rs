@@ -54,7 +54,8 @@ impl Compactor<'_> {
         let before = self.log.log_start();
         let has_deleted =
             !self.log.env.is_read_only() && self.log.segments.first_base().is_some_and(|base| base < before);
-        if let Some(last) = offsets.last().copied().max(has_deleted.then_some(before - 1)) {
+        let last_deleted = if has_deleted { Some(before - 1) } else { None };
+        if let Some(last) = offsets.last().copied().max(last_deleted) {
             self.change(Change::Erase(Erased { before, offsets }), last, &AT_ONCE)?;
         }
         {
@@ -72,7 +73,8 @@ impl Compactor<'_> {
         if self.log.env.is_read_only() {
             return Ok(());
         }
-        let (storage, dir) = (self.log.env.storage.as_ref(), &self.log.dir);
+        let storage = self.log.env.storage.as_ref();
+        let dir = &self.log.dir;
         let _names = self.log.file_names.lock();
         self.log.check_writable()?;
         for file in storage.list(dir)? {
@@ -119,7 +121,8 @@ impl Compactor<'_> {
     fn change_once(&self, change: Change<'_>, options: &CompactOptions<'_>) -> Result<(), Stopped> {
         // Checked after the pass has started: from now on, closing the log waits for it.
         self.log.check_writable()?;
-        let (config, now) = (self.log.config(), self.log.env.checked_now());
+        let config = self.log.config();
+        let now = self.log.env.checked_now();
         let mut closed = self.closed(&config, now, true)?;
         closed.keep_synced(self.log);
         let aborted = self.log.producers.aborted_in(self.log.log_start()..closed.active_base)?;
@@ -195,8 +198,9 @@ impl CompactionPass<'_> {
             };
             let mut source = BatchReader::open(segment, self.closed.next_base(index), segment.base())?;
             while let Some(batch) = source.next()? {
-                let first = RecordIter::new(&batch.section).next().filter(|_| !batch.header.is_control());
-                if let Some(first) = first {
+                if !batch.header.is_control()
+                    && let Some(first) = RecordIter::new(&batch.section).next()
+                {
                     return Ok(batch.header.base_offset + Offset::from(first.offset_delta) < before);
                 }
             }

@@ -171,7 +171,7 @@ impl CompactionState {
         if known.as_ref().map_or(0, |known| known.exchanges) != cleaned.exchanges {
             self.rewrites.fetch_add(1, Ordering::AcqRel);
         }
-        *known = (cleaned != Cleaned::default()).then(|| Box::new(cleaned));
+        *known = if cleaned == Cleaned::default() { None } else { Some(Box::new(cleaned)) };
     }
 
     pub(crate) fn cleaned_to(&self) -> Option<Offset> {
@@ -274,7 +274,8 @@ impl<'l> Compactor<'l> {
 
     /// Returns the closed segments. What only merging and replacing them needs is set if `for_pass` is true.
     fn closed(&self, config: &TopicConfig, now: CheckedTime, for_pass: bool) -> Result<ClosedSegments> {
-        let (log, mut segments) = (self.log, self.log.segments.all());
+        let log = self.log;
+        let mut segments = self.log.segments.all();
         let Some(active) = segments.pop() else {
             return Err(ErrorKind::Closed.into());
         };
@@ -295,8 +296,9 @@ impl<'l> Compactor<'l> {
             if is_dirty && config.min_compaction_lag_ms > 0 {
                 piece.largest_timestamp = ages.youngest(segment)?.ms;
             }
-            if let Some(span_ms) =
-                span_ms(config).filter(|_| is_dirty && config.get_max_compaction_lag().is_some())
+            if is_dirty
+                && config.get_max_compaction_lag().is_some()
+                && let Some(span_ms) = span_ms(config)
             {
                 piece.first_timestamp = Some(ages.oldest(segment, span_ms)?);
             }
@@ -304,7 +306,10 @@ impl<'l> Compactor<'l> {
                 piece.index_bytes = len(name::offset_index(piece.base));
                 piece.time_index_bytes = len(name::time_index(piece.base));
             }
-            if let Some(span_ms) = retention_span_ms(config).filter(|_| for_pass && piece.bytes > 0) {
+            if for_pass
+                && piece.bytes > 0
+                && let Some(span_ms) = retention_span_ms(config)
+            {
                 let youngest = ages.youngest(segment)?;
                 piece.generation =
                     Some((youngest.ms.div_euclid(span_ms.cast_signed()), youngest.by == AgeBasis::Records));
@@ -330,9 +335,10 @@ impl<'l> Compactor<'l> {
         // This can run user code, so it comes before other threads can wait for the pass.
         self.sync_closed()?;
         let _frozen = self.log.env.freeze_clock();
-        let running = match options.wait {
-            true => Some(self.log.compaction.running.lock()),
-            false => self.log.compaction.running.try_lock(),
+        let running = if options.wait {
+            Some(self.log.compaction.running.lock())
+        } else {
+            self.log.compaction.running.try_lock()
         };
         let Some(_running) = running else { return Ok(None) };
         match self.compact_once(options) {
@@ -354,7 +360,8 @@ impl<'l> Compactor<'l> {
     fn compact_once(&self, options: &CompactOptions<'_>) -> Result<Option<CompactionReport>, Stopped> {
         // Checked after the pass has started: from now on, closing the log waits for it.
         self.log.check_writable()?;
-        let (config, now) = (self.log.config(), self.log.env.checked_now());
+        let config = self.log.config();
+        let now = self.log.env.checked_now();
         // The policy may have changed while this pass has waited for another.
         if !config.cleanup.compact {
             return Ok(None);
@@ -382,7 +389,9 @@ impl<'l> Compactor<'l> {
             return Ok(None);
         }
         // A caller that waits wants everything compacted.
-        what.paused = what.paused.filter(|_| !options.wait);
+        if options.wait {
+            what.paused = None;
+        }
         let began = Instant::now();
         let aborted = self.log.producers.aborted_in(self.log.log_start()..what.first_uncleanable)?;
         let producers = self.log.producers.last_of_each()?;

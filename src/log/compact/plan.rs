@@ -144,8 +144,11 @@ pub(crate) fn groups(closed: &[SegmentInfo], limits: Limits, first_uncleanable: 
     let mut rest = 0..closed.len();
     while let Some(first) = rest.next() {
         let Some(head) = closed.get(first) else { break };
-        let (mut bytes, mut index, mut times) = (head.bytes, head.index_bytes, head.time_index_bytes);
-        let (mut end, mut generation) = (first + 1, head.generation);
+        let mut bytes = head.bytes;
+        let mut index = head.index_bytes;
+        let mut times = head.time_index_bytes;
+        let mut end = first + 1;
+        let mut generation = head.generation;
         while let Some(piece) = closed.get(end) {
             // An empty segment can always join. Otherwise one would remain for every 2^31 offsets.
             let last = closed.get(end + 1).map_or(first_uncleanable, |next| next.base) - 1;

@@ -57,7 +57,8 @@ impl Progress {
         }
         let replaced_to = lines.clone().find_map(|line| line.strip_prefix("replaced-to ")?.parse().ok());
         let mut field = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ')?.parse::<i64>().ok();
-        let (cleaned_to, first_horizon) = (field("cleaned-to")?, field("horizon")?);
+        let cleaned_to = field("cleaned-to")?;
+        let first_horizon = field("horizon")?;
         let paused = match field("paused-end") {
             Some(end) => Some(Paused {
                 end,

@@ -53,8 +53,9 @@ impl<'s> BatchReader<'s> {
                 Err(fault) => return Err(damage(segment, from..next_base, fault)),
             }
         };
-        let (region, copy) = (None, MappedVec::new());
-        let file = (position < segment.visible()).then(|| segment.file(Open::Read)).transpose()?;
+        let region = None;
+        let copy = MappedVec::new();
+        let file = if position < segment.visible() { Some(segment.file(Open::Read)?) } else { None };
         let pass = file.map(|file| ReadOnce::begin(file.as_ref(), position..segment.visible()));
         Ok(BatchReader { segment, next_base, position, expected, region, copy, piece_at: position, pass })
     }
@@ -65,14 +66,15 @@ impl<'s> BatchReader<'s> {
 
     /// Returns the next batch, or `None` after the last one.
     pub(super) fn next(&mut self) -> Result<Option<Batch<'_>>> {
-        let (segment, position) = (self.segment, self.position);
+        let segment = self.segment;
+        let position = self.position;
         let end = segment.visible();
         if position >= end {
             // In a compacted segment the missing records would look like removed ones.
-            return match segment.lacks_end(self.expected, self.next_base) {
-                true => Err(corrupt(segment, position, self.expected..self.next_base, END_IS_MISSING)),
-                false => Ok(None),
-            };
+            if segment.lacks_end(self.expected, self.next_base) {
+                return Err(corrupt(segment, position, self.expected..self.next_base, END_IS_MISSING));
+            }
+            return Ok(None);
         }
         let offsets = self.expected..self.next_base;
         let bad = |why| corrupt(segment, position, offsets.clone(), why);
@@ -82,7 +84,8 @@ impl<'s> BatchReader<'s> {
             let have = usize::try_from(end - position).unwrap_or(usize::MAX);
             return Err(bad(Invalid::Short { have, need: size }));
         }
-        let (expected, next_base) = (self.expected, self.next_base);
+        let expected = self.expected;
+        let next_base = self.next_base;
         let bytes = self.bytes(size as u64)?;
         check(segment, position, bytes, expected, next_base)
             .map_err(|fault| damage(segment, expected..next_base, fault))?;
@@ -108,7 +111,8 @@ impl<'s> BatchReader<'s> {
     fn read_piece(&mut self, len: u64) -> Result<()> {
         // After an error the piece is empty.
         let mut copy = std::mem::replace(&mut self.copy, MappedVec::new());
-        (self.region, self.piece_at) = (None, self.position);
+        self.region = None;
+        self.piece_at = self.position;
         match self.pass.as_mut().filter(|pass| pass.is_cold()) {
             // Pages that are read through the map cannot be released.
             Some(pass) => {
@@ -187,7 +191,8 @@ pub(super) fn damage(segment: &Segment, offsets: Range<Offset>, fault: Fault) ->
 
 #[cold]
 fn corrupt(segment: &Segment, position: u64, offsets: Range<Offset>, why: Invalid) -> Error {
-    let (file, resume_at) = (segment.path(), offsets.end);
+    let file = segment.path();
+    let resume_at = offsets.end;
     match why {
         Invalid::CodecMissing(codec) => ErrorKind::CodecMissing { codec },
         Invalid::TooLarge { needed, limit } => ErrorKind::UnpackedTooLarge { file, position, needed, limit },

@@ -95,18 +95,20 @@ impl Cleaned {
     fn of_lines(mut lines: Lines<'_>) -> Option<Cleaned> {
         let number = |text: &str| text.parse::<Offset>().ok().filter(|n| *n >= 0);
         let mut field = |name: &str| number(lines.next()?.strip_prefix(name)?.strip_prefix(' ')?);
-        let (sparse_below, needed_to) = (field("sparse-below")?, field("needed-to")?);
+        let sparse_below = field("sparse-below")?;
+        let needed_to = field("needed-to")?;
         let exchanges = field("exchanges")?.unsigned_abs();
         let swap = match lines.next().map(|line| line.split(' ').collect::<Vec<_>>()).as_deref() {
             None => None,
             Some(["swap", base, end, bytes, sum]) => {
-                let (bytes, sum) = (bytes.parse().ok()?, u32::from_str_radix(sum, 16).ok()?);
+                let bytes = bytes.parse().ok()?;
+                let sum = u32::from_str_radix(sum, 16).ok()?;
                 Some(Swap { base: number(base)?, end: number(end)?, bytes, sum })
             }
             Some(_) => return None,
         };
         let is_valid = lines.next().is_none() && swap.is_none_or(|swap| swap.base < swap.end);
-        is_valid.then_some(Cleaned { sparse_below, needed_to, exchanges, swap })
+        if is_valid { Some(Cleaned { sparse_below, needed_to, exchanges, swap }) } else { None }
     }
 
     /// Returns the content of the file.
@@ -199,7 +201,8 @@ pub(super) fn exchange(
     swap: Swap,
     needed_to: Offset,
 ) -> Result<Vec<String>, Exchange> {
-    let (storage, dir) = (files.storage, files.dir);
+    let storage = files.storage;
+    let dir = files.dir;
     let begun = Cleaned {
         sparse_below: cleaned.sparse_below.max(swap.end),
         needed_to: cleaned.needed_to.max(needed_to),
@@ -289,14 +292,16 @@ fn ending<'n>(
 ) -> impl Iterator<Item = &'n str> {
     names.iter().filter_map(move |name| {
         let (base, plain, has) = name::split_suffix(name)?;
-        (has == suffix && bases.contains(&base)).then_some(plain)
+        if has == suffix && bases.contains(&base) { Some(plain) } else { None }
     })
 }
 
 /// Completes an exchange, wherever it has stopped. If it is complete, nothing changes. `named` is true if the
 /// new `.log` may already have its regular name.
 fn roll_forward(files: &mut SwapFiles<'_>, swap: Swap, named: bool) -> Result<()> {
-    let (storage, dir, base) = (files.storage, files.dir, swap.base);
+    let storage = files.storage;
+    let dir = files.dir;
+    let base = swap.base;
     for plain in files.ending(CLEANED, base..base + 1) {
         files.rename(&format!("{plain}{CLEANED}"), plain + SWAP)?;
     }
@@ -487,9 +492,10 @@ fn settle_brokers(
             storage.remove_file(&dir.join(format!("{plain}{SWAP}")))?;
         }
         storage.sync_dir(dir)?;
-        let why = match whole {
-            true => "the original files still have all its records".to_owned(),
-            false => "it is damaged, and the original files still exist".to_owned(),
+        let why = if whole {
+            "the original files still have all its records".to_owned()
+        } else {
+            "it is damaged, and the original files still exist".to_owned()
         };
         events.push(RecoveryEvent::SwapUndone { file: dir.join(format!("{log}{SWAP}")), why });
     }
