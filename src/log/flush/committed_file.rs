@@ -93,10 +93,9 @@ impl Committed {
             position: u32::from_be_bytes(bytes[8..12].try_into().ok()?),
             end_offset: Offset::from_be_bytes(bytes[12..20].try_into().ok()?),
         };
-        (sum == crc32fast::hash(&bytes[..20])
-            && 0 <= committed.segment_base
-            && committed.segment_base <= committed.end_offset)
-            .then_some(committed)
+        let is_valid = sum == crc32fast::hash(&bytes[..20])
+            && (0..=committed.end_offset).contains(&committed.segment_base);
+        if is_valid { Some(committed) } else { None }
     }
 
     /// Returns true if a file with these bytes names an earlier end, or has lost its end in a crash. One that was
@@ -207,7 +206,7 @@ impl Stop {
     fn decode(bytes: &[u8; Self::BYTES]) -> Option<Stop> {
         let number = |at: usize| Some(u32::from_be_bytes(*bytes.get(at..)?.first_chunk()?));
         let stop = Stop { end: Committed::decode(&bytes[..24])?, last: number(24)?, sum: number(28)? };
-        (number(32)? == crc32fast::hash(&bytes[..32])).then_some(stop)
+        if number(32)? == crc32fast::hash(&bytes[..32]) { Some(stop) } else { None }
     }
 
     /// Reads what the last orderly stop has written. A program that does not know this file may have
@@ -229,7 +228,7 @@ impl Stop {
             return Ok(None);
         };
         let agrees = recovery_point.is_none_or(|point| point == stop.end.end_offset);
-        Ok((agrees || stop.is_of(storage, dir)?).then_some(stop))
+        Ok(if agrees || stop.is_of(storage, dir)? { Some(stop) } else { None })
     }
 
     /// Returns true if the last segment in the directory is the one of this stop, unchanged.
@@ -310,7 +309,9 @@ impl CommittedFile {
     pub(in crate::log) fn touch(&self) {
         // Only the locks of the disk are taken under this one.
         let mut found = self.found.lock_apart();
-        found.take().into_iter().for_each(|slot| self.write_slot(slot));
+        if let Some(slot) = found.take() {
+            self.write_slot(slot);
+        }
         self.is_untouched.store(false, Ordering::Release);
     }
 
@@ -342,7 +343,10 @@ impl CommittedFile {
 
     /// Returns the place of the committed end, for a commit that writes those of many logs.
     pub(in crate::log) fn map(&self) -> Option<&HintMap> {
-        let file = self.file.get().filter(|_| !self.is_untouched())?;
+        let file = self.file.get()?;
+        if self.is_untouched() {
+            return None;
+        }
         self.map.get_or_init(|| file.map_hint(Committed::BYTES)).as_ref()
     }
 
@@ -363,7 +367,10 @@ impl CommittedFile {
     }
 
     pub(in crate::log) fn sync(&self) -> Result<()> {
-        self.file.get().filter(|_| !self.is_untouched()).map_or(Ok(()), |file| file.sync_data())
+        match self.file.get() {
+            Some(file) if !self.is_untouched() => file.sync_data(),
+            _ => Ok(()),
+        }
     }
 
     /// Writes down how the log ended, for the next open. Without this, the next open may miss some damage.

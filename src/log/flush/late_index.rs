@@ -45,7 +45,9 @@ impl LateIndex {
         let _one_at_a_time = self.writing.take_turn();
         let segment = self.segment.lock().take();
         // The files of a log that has failed may belong to the next one.
-        if let Some(segment) = segment.filter(|_| log.failure().is_none()) {
+        if let Some(segment) = segment
+            && log.failure().is_none()
+        {
             segment.close_index();
             log.flush.unsynced.remove_unfinished(&segment);
         }

@@ -88,7 +88,8 @@ impl Unsynced {
     /// Notes that the active segment, which has these offsets, is going to be sealed. Returns true if this log has
     /// given its end to the offset file.
     pub(in crate::log) fn add_unfinished(&self, offsets: Range<Offset>, of_store: &UnsyncedLogs) -> bool {
-        let (mut unfinished, end) = (self.unfinished.lock(), offsets.end);
+        let mut unfinished = self.unfinished.lock();
+        let end = offsets.end;
         unfinished.push((offsets, Arc::clone(&of_store.unfinished)));
         self.remembered.load(Ordering::Relaxed) >= end
     }
@@ -229,7 +230,7 @@ impl Log {
         let now = self.env.clock.monotonic();
         let due_ms = u64::try_from((now + wait).as_millis()).unwrap_or(u64::MAX - 1);
         let since_ms = due_ms.saturating_sub(self.settings.flush_ms()) + 1;
-        let is_later = |before: u64| (before == 0 || before > since_ms).then_some(since_ms);
+        let is_later = |before: u64| if before == 0 || before > since_ms { Some(since_ms) } else { None };
         if self.flush.unsynced.since_ms.fetch_update(Ordering::SeqCst, Ordering::SeqCst, is_later).is_ok() {
             self.env.flush.timer.wake_by(now, now + wait);
         }
@@ -247,7 +248,7 @@ impl Log {
             AT_ONCE => 0,
             since => (since - 1).saturating_add(self.settings.flush_ms()),
         };
-        self.failure().is_none().then_some(Duration::from_millis(due))
+        if self.failure().is_none() { Some(Duration::from_millis(due)) } else { None }
     }
 
     /// Called after an append whose caller does not wait for the commit, and may hold a lock of its own. Has the
