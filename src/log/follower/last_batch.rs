@@ -46,20 +46,22 @@ impl LastBatch {
         let Some(segment) = segments.iter().rfind(|segment| segment.base() <= self.last_offset) else {
             return Ok(false);
         };
-        let differs = match is_shorter {
+        let differs = if is_shorter {
             // The published end can be behind the file.
-            true => match storage.open(&opening.dir.join(name::log(self.segment_base)), Open::Read) {
+            match storage.open(&opening.dir.join(name::log(self.segment_base)), Open::Read) {
                 Err(error) if error.is_not_found() => true,
                 file => !self.is_in(file?.as_ref())?,
-            },
-            false if segment.base() < opening.marks.cleaned.sparse_below => false,
-            false => match segment.find(self.last_offset) {
+            }
+        } else if segment.base() < opening.marks.cleaned.sparse_below {
+            false
+        } else {
+            match segment.find(self.last_offset) {
                 Ok(found) => found.is_some_and(|found| {
                     found.header.base_offset <= self.last_offset && found.header.crc != self.crc
                 }),
                 Err(Fault::Disk(error)) if !error.is_moved() => return Err(error),
                 Err(_) => false,
-            },
+            }
         };
         // A compaction may have replaced the file since the segments were found.
         Ok(differs && compact::readable(storage, &opening.dir)?.exchanges == opening.marks.cleaned.exchanges)

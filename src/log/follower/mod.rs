@@ -156,9 +156,10 @@ impl<'l> Follower<'l> {
         let _frozen = env.freeze_clock();
         let mut state = self.follow.state.lock();
         let reloads = state.reloads;
-        match error.is_moved() {
-            true => self.reload(&mut state, Reload::Moved)?,
-            false => self.refresh_locked(&mut state, Duration::ZERO)?,
+        if error.is_moved() {
+            self.reload(&mut state, Reload::Moved)?;
+        } else {
+            self.refresh_locked(&mut state, Duration::ZERO)?;
         }
         if state.reloads != reloads {
             return Ok(true);
@@ -201,10 +202,11 @@ impl<'l> Follower<'l> {
     /// read.
     pub(crate) fn release_deleted(&self) -> Result<()> {
         let has_lost_name = |segment: &Arc<Segment>| segment.check_name().is_err();
-        match self.log.segments.all().iter().any(has_lost_name) {
-            true => self.refresh_within(Duration::ZERO),
-            false => Ok(()),
+        let segments = self.log.segments.all();
+        if segments.iter().any(has_lost_name) {
+            self.refresh_within(Duration::ZERO)?;
         }
+        Ok(())
     }
 
     /// Makes all known records durable.
@@ -244,7 +246,8 @@ impl<'l> Follower<'l> {
 
     /// Adds what comes after the known end, or returns why the files must be opened again.
     fn take_new_batches(&self, state: &mut FollowerProgress) -> Result<Option<Reload>> {
-        (state.has_committed_end, state.lacks_committed_end) = (false, false);
+        state.has_committed_end = false;
+        state.lacks_committed_end = false;
         if !self.log.contiguous || self.log.env.shows(ReadVisibility::Written) {
             return self.take_written(state);
         }
@@ -300,7 +303,8 @@ impl<'l> Follower<'l> {
             return Ok(None);
         }
         let Some(active) = self.log.segments.last() else { return Ok(Some(Reload::Names)) };
-        let (from, to) = (active.written(), u64::from(committed.position));
+        let from = active.written();
+        let to = u64::from(committed.position);
         // A file that is too short for its committed end was replaced by another one.
         if committed.segment_base != active.base() || to <= from || active.file(Open::Read)?.len()? < to {
             return Ok(Some(Reload::Names));
@@ -332,7 +336,8 @@ impl<'l> Follower<'l> {
             Err(error) if error.is_not_found() && active.written() == 0 => return Ok(None),
             file => file?,
         };
-        let (from, len) = (active.written(), file.len()?);
+        let from = active.written();
+        let len = file.len()?;
         if len < from || (len > from && self.is_overwritten(state)?) {
             return Ok(Some(Reload::Cut));
         }
@@ -421,8 +426,8 @@ impl<'l> Follower<'l> {
         state.compared_at = self.log.env.clock.monotonic();
         // This comes first, because the files of a deleted topic would look like those of another compaction.
         self.check_identity(state)?;
-        let (now, known) =
-            (compact::readable(self.log.env.storage.as_ref(), &self.log.dir)?, self.log.compaction.cleaned());
+        let now = compact::readable(self.log.env.storage.as_ref(), &self.log.dir)?;
+        let known = self.log.compaction.cleaned();
         // The other fields are not known if the file is lost.
         if (now.exchanges, now.swap) != (known.exchanges, known.swap) {
             return Ok(Some(Reload::Moved));
@@ -478,7 +483,7 @@ impl<'l> Follower<'l> {
                 return Ok(Some(Reload::Names));
             }
         }
-        Ok(is_longer.then_some(Reload::Names))
+        Ok(if is_longer { Some(Reload::Names) } else { None })
     }
 
     /// Takes over the log's start from the writer's files. Returns false if they disagree, because the writer
@@ -560,7 +565,8 @@ impl<'l> Follower<'l> {
             if state.is_copy && checkpoint::is_unfinished(&self.log.env) {
                 return Ok(());
             }
-            let (hints, config) = (self.hints(why)?, self.log.config());
+            let hints = self.hints(why)?;
+            let config = self.log.config();
             let found = Opening::new(
                 &self.log.env,
                 &self.log.topic,

@@ -160,9 +160,10 @@ impl DirectorySnapshot<'_> {
             let name = entry.name.clone();
             files.push(SnapshotFile { entry: Entry { name: shown, ..entry }, name, kept });
         }
-        let is_compacted = cleaned != Cleaned::default();
-        let cleaned = Cleaned { swap: None, ..cleaned }.encode();
-        files.extend(is_compacted.then(|| small_file(compact::FILE_NAME, cleaned, 0)));
+        if cleaned != Cleaned::default() {
+            let bytes = Cleaned { swap: None, ..cleaned }.encode();
+            files.push(small_file(compact::FILE_NAME, bytes, 0));
+        }
         files.extend(committed.map(|bytes| small_file(committed_file::FILE_NAME, bytes, i64::MAX)));
         Ok(Some(files))
     }
@@ -170,9 +171,12 @@ impl DirectorySnapshot<'_> {
     /// Lists the files with the names that they have when no exchange of segments is under way. Returns `None`
     /// if some were created, renamed or removed during the listing, so that it may lack others.
     fn list(&self, cleaned: &Cleaned) -> Result<Option<SortedMap<String, Entry>>> {
-        let (before, entries) = (self.storage.list(self.dir)?, self.storage.list(self.dir)?);
-        let is_unchanged = compact::readable(self.storage.as_ref(), self.dir)? == *cleaned;
-        Ok(is_unchanged.then(|| agreed(&before, entries, cleaned.swap)).flatten())
+        let before = self.storage.list(self.dir)?;
+        let entries = self.storage.list(self.dir)?;
+        if compact::readable(self.storage.as_ref(), self.dir)? != *cleaned {
+            return Ok(None);
+        }
+        Ok(agreed(&before, entries, cleaned.swap))
     }
 
     /// Opens a file so that it can be read after the writer has removed it.
@@ -230,7 +234,10 @@ fn agreed(before: &[Entry], mut entries: Vec<Entry>, swap: Option<Swap>) -> Opti
     // in the second listing does not count.
     entries.retain(|entry| !is_log(entry) || is_known(entry));
     let logs = |entries: &[Entry]| entries.iter().filter(|entry| is_log(entry)).count();
-    (logs(&entries) == logs(before)).then(|| match swap {
+    if logs(&entries) != logs(before) {
+        return None;
+    }
+    Some(match swap {
         Some(swap) => settled(swap, entries),
         None => entries.into_iter().map(|entry| (entry.name.clone(), entry)).collect(),
     })
@@ -241,7 +248,8 @@ fn agreed(before: &[Entry], mut entries: Vec<Entry>, swap: Option<Swap>) -> Opti
 fn settled(swap: Swap, entries: Vec<Entry>) -> SortedMap<String, Entry> {
     let log = name::log(swap.base);
     let has = |suffix| entries.iter().any(|entry| entry.name == format!("{log}{suffix}"));
-    let (is_moving, is_begun) = (has(compact::SWAP), !has(compact::CLEANED));
+    let is_moving = has(compact::SWAP);
+    let is_begun = !has(compact::CLEANED);
     let mut shown = SortedMap::new();
     for entry in entries {
         let Some((base, plain, suffix)) = name::split_suffix(&entry.name) else {
@@ -266,7 +274,8 @@ fn is_aside(name: &str) -> bool {
 }
 
 fn small_file(name: &str, bytes: Vec<u8>, modified_ms: i64) -> SnapshotFile {
-    let (len, name) = (bytes.len() as u64, name.to_owned());
+    let len = bytes.len() as u64;
+    let name = name.to_owned();
     let entry = Entry { name: name.clone(), kind: EntryKind::File, len, file: (0, 0), links: 1, modified_ms };
     SnapshotFile { entry, name, kept: Kept::Bytes(bytes.into()) }
 }

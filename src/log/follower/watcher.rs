@@ -149,7 +149,8 @@ impl Watcher {
 
     /// Wakes a task once, within [`UNREPORTED_INTERVAL`]. It must be waiting for a log.
     pub(crate) fn remind(&self, notify: &Arc<Notify>) {
-        let (mut state, notify) = (self.state.lock(), Arc::downgrade(notify));
+        let mut state = self.state.lock();
+        let notify = Arc::downgrade(notify);
         state.reminders.retain(|other| other.strong_count() > 0 && !other.ptr_eq(&notify));
         state.reminders.push(notify);
     }
@@ -160,7 +161,9 @@ impl Watcher {
             state.reminded_at = Some(Instant::now());
             std::mem::take(&mut state.reminders)
         };
-        reminders.iter().filter_map(Weak::upgrade).for_each(|notify| callback::notify(notify));
+        for notify in reminders.iter().filter_map(Weak::upgrade) {
+            callback::notify(notify);
+        }
     }
 
     /// Watches a log. Returns `false` if it must be checked regularly instead.
@@ -211,7 +214,10 @@ impl Watcher {
     /// Like [`Watcher::quiet_logs`], but keeps nothing watched.
     pub(crate) fn known_quiet(&self) -> Option<Arc<QuietLogs>> {
         let has_any = !self.state.lock().quiet.0.is_empty();
-        (has_any && !self.watch().has_reports()).then(|| Arc::clone(&self.state.lock().quiet))
+        if !has_any || self.watch().has_reports() {
+            return None;
+        }
+        Some(Arc::clone(&self.state.lock().quiet))
     }
 
     /// Refreshes the logs that are not quiet, and watches them if there are many.
@@ -249,7 +255,9 @@ impl Watcher {
                     return;
                 }
                 let reported = state.take(changes);
-                reported.iter().for_each(|(log, _)| state.end_quiet(log));
+                for (log, _) in reported.iter() {
+                    state.end_quiet(log);
+                }
                 reported
             };
             self.watch().set_handled();
@@ -278,7 +286,9 @@ impl Watcher {
     pub(crate) fn check_unwatched(&self) {
         let mut awaited = Vec::new();
         self.state.lock().others.retain(|log| keep_if_awaited(log, &mut awaited));
-        awaited.iter().for_each(|log| _ = check_for_waiters(log, NAMES_AGE));
+        for log in awaited.iter() {
+            let _ = check_for_waiters(log, NAMES_AGE);
+        }
         if self.has_no_thread()
             && self.state.lock().reminded_at.is_none_or(|at| at.elapsed() >= UNREPORTED_INTERVAL)
         {
@@ -298,7 +308,9 @@ impl Watcher {
             state.watched.retain(|_, log| keep_if_awaited(log, &mut awaited));
             state.is_idle = state.watched.is_empty();
         }
-        awaited.iter().for_each(|log| _ = check_for_waiters(log, NAMES_AGE_ASLEEP));
+        for log in awaited.iter() {
+            let _ = check_for_waiters(log, NAMES_AGE_ASLEEP);
+        }
     }
 
     /// Checks the watched logs that are not quiet, and a few others. Returns false if no logs can be quiet now.
@@ -318,7 +330,8 @@ impl Watcher {
         if !is_wanted || !logs.first().is_some_and(|log| self.finds_quiet_logs(&log.env.root, logs.len())) {
             return false;
         }
-        let (mut now_quiet, turn) = (QuietLogs::clone(&quiet), turn % logs.len());
+        let mut now_quiet = QuietLogs::clone(&quiet);
+        let turn = turn % logs.len();
         for (i, log) in logs.iter().cycle().skip(turn).take(logs.len()).enumerate() {
             if i < CHECKED_MAX || !quiet.contains(log) {
                 let end = log.log_end();
@@ -358,7 +371,7 @@ impl Watcher {
     /// Returns when the next check is due, if there is no thread for it.
     pub(crate) fn next_due(&self) -> Option<Duration> {
         let state = self.state.lock();
-        (state.thread.is_none() && !state.others.is_empty()).then_some(FOLLOW_INTERVAL)
+        if state.thread.is_none() && !state.others.is_empty() { Some(FOLLOW_INTERVAL) } else { None }
     }
 }
 
@@ -366,7 +379,9 @@ impl Watcher {
 /// announce it again.
 fn keep_if_awaited(log: &Weak<Log>, awaited: &mut Vec<Arc<Log>>) -> bool {
     let Some(log) = log.upgrade() else { return false };
-    if let Some(follow) = log.follow.as_ref().filter(|_| !log.waiters.are_waiting()) {
+    if let Some(follow) = &log.follow
+        && !log.waiters.are_waiting()
+    {
         follow.announced.store(false, Ordering::SeqCst);
         // A reader that has just seen it announced relies on this list.
         if !log.waiters.are_waiting() || follow.announced.swap(true, Ordering::SeqCst) {
