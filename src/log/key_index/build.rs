@@ -19,7 +19,9 @@ pub(super) type EntrySink<'t> = dyn FnMut(&mut Vec<Entry>, Offset, Mark) -> Resu
 impl IndexSpec {
     fn add(&self, record: &RecordRef<'_>, position: u32, entries: &mut Vec<Entry>) {
         let offset = record.offset();
-        if let Some(key) = record.key().filter(|_| self.by.keys) {
+        if self.by.keys
+            && let Some(key) = record.key()
+        {
             entries.push(Entry { hash: self.hasher.key(key), offset, position });
         }
         if self.by.headers.is_empty() {
@@ -48,11 +50,13 @@ pub(super) fn index_records(
     let piece = log.env.index_memory.run_entries.min(PIECE);
     let mut entries = Vec::new();
     // Keys are not encrypted.
-    let options = match spec.by.headers.is_empty() {
-        true => ReadOptions { decrypt_to: 0, ..ReadOptions::for_replay() },
-        false => ReadOptions::for_replay(),
+    let options = if spec.by.headers.is_empty() {
+        ReadOptions { decrypt_to: 0, ..ReadOptions::for_replay() }
+    } else {
+        ReadOptions::for_replay()
     };
-    let (mut at, mut mark) = (offsets.start, Mark::NONE);
+    let mut at = offsets.start;
+    let mut mark = Mark::NONE;
     while at < offsets.end {
         if !log.env.is_read_only() && log.is_closed() {
             return Err(ErrorKind::Closed.into());

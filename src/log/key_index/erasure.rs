@@ -16,7 +16,8 @@ impl KeyIndex<'_> {
         if !self.load()? {
             return Ok(());
         }
-        let (keys, storage) = (self.keys(), self.log.env.storage.as_ref());
+        let keys = self.keys();
+        let storage = self.log.env.storage.as_ref();
         let _work = keys.work.lock();
         if !keys.is_erasing.load(Ordering::Relaxed) {
             storage.open(&self.log.dir.join(ERASURE_MARK), Open::Truncate)?;
@@ -31,8 +32,10 @@ impl KeyIndex<'_> {
         if !self.load()? || !self.keys().is_erasing.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let (log, keys) = (self.log, self.keys());
-        let (_merging, _work) = (keys.merging.lock(), keys.work.lock());
+        let log = self.log;
+        let keys = self.keys();
+        let _merging = keys.merging.lock();
+        let _work = keys.work.lock();
         keys.remove_deleted(log);
         let runs = || Arc::clone(&keys.state.read().runs);
         while keys.rebuild_compacted(log, &runs())? {}

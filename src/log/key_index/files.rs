@@ -39,8 +39,9 @@ pub(super) fn write_entries(
     head: Head,
     entries: impl ExactSizeIterator<Item = Entry> + Clone,
 ) -> Result<Run> {
-    let storage = (may_write_index(log) && head.last != Mark::NONE).then_some(log.env.storage.as_ref());
-    let run = Run::write(storage.map(|storage| (storage, &*log.dir)), head, entries)?;
+    let goes_to_file = may_write_index(log) && head.last != Mark::NONE;
+    let target = if goes_to_file { Some((log.env.storage.as_ref(), &*log.dir)) } else { None };
+    let run = Run::write(target, head, entries)?;
     if run.memory_bytes() > 0 && log.env.index_memory.is_full() {
         return Err(index_is_behind(log, head.from));
     }
@@ -77,6 +78,7 @@ pub(super) fn remove_unused(log: &Log, used: &[Arc<Run>]) -> Result<()> {
 }
 
 fn index_is_behind(log: &Log, indexed_to: Offset) -> Error {
-    let (topic, partition) = (log.topic.to_string(), log.partition);
+    let topic = log.topic.to_string();
+    let partition = log.partition;
     ErrorKind::IndexBehind { topic, partition, indexed_to, end: log.high_watermark() }.into()
 }

@@ -130,9 +130,10 @@ impl Locations {
             let Some(place) = place else { break };
             // A record has several entries with one hash if it has a header twice.
             if self.offsets.contains(&place.0) {
-                match from_back {
-                    true => self.offsets.end = place.0,
-                    false => self.offsets.start = place.0 + 1,
+                if from_back {
+                    self.offsets.end = place.0;
+                } else {
+                    self.offsets.start = place.0 + 1;
                 }
                 return Ok(Some(place));
             }
@@ -202,7 +203,8 @@ impl KeyIndex<'_> {
             let state = self.up_to_date()?;
             state.spec.as_ref().and_then(|spec| {
                 let latest = state.tail.recent.back(wanted.hash(spec)).next()?;
-                spec.unread.within(&(latest.offset..Offset::MAX)).is_empty().then_some(latest)
+                let unread_after = spec.unread.within(&(latest.offset..Offset::MAX));
+                if unread_after.is_empty() { Some(latest) } else { None }
             })
         };
         // Usually the latest entry leads to the record, and the others need not be collected.
@@ -270,7 +272,8 @@ impl KeyIndex<'_> {
             batch: None,
             repairs: 0,
         };
-        let (mut searches, mut next) = (VecDeque::new(), offsets.start);
+        let mut searches = VecDeque::new();
+        let mut next = offsets.start;
         for unread in state.spec.iter().flat_map(|spec| spec.unread.within(&offsets)) {
             searches
                 .extend([search(next..unread.start, true), search(unread.clone(), false)].map(Source::One));
@@ -332,7 +335,8 @@ impl IndexState {
         let runs = Arc::clone(&self.runs);
         let first = runs.partition_point(|run| run.head.to <= offsets.start);
         let end = runs.partition_point(|run| run.head.from < offsets.end);
-        let (spec, left) = (self.spec.clone(), first..end.max(first));
+        let spec = self.spec.clone();
+        let left = first..end.max(first);
         Locations { spec, hash, offsets, runs, left, front: None, back: None, recent }
     }
 }

@@ -40,14 +40,17 @@ impl KeyIndex<'_> {
             return Ok(MaintenanceResult::default());
         }
         if !config.index.is_on() {
-            self.log.key_index.loaded.get().into_iter().for_each(|keys| keys.discard(self.log));
+            if let Some(keys) = self.log.key_index.loaded.get() {
+                keys.discard(self.log);
+            }
             return Ok(MaintenanceResult::default());
         }
         let keys = self.keys();
         let end = self.log.high_watermark();
         // A search may have to wait for one step. An index that lags behind by less than half a file is left to it.
         let run_entries = keys.memory.run_entries as Offset;
-        let (behind_min, step) = (run_entries / 2, run_entries * 4);
+        let behind_min = run_entries / 2;
+        let step = run_entries * 4;
         let has_grown = keys.maintained_to.swap(end, Ordering::Relaxed) != end;
         let indexed = keys.indexed_to(&config.index).map(|to| to.max(self.log.log_start()));
         let is_behind = indexed.is_none_or(|to| end - to >= behind_min);
@@ -136,7 +139,9 @@ impl LoadedIndex {
             let Some(at) = exchanged.iter().position(|offsets| offsets.start < end) else { return Ok(false) };
             let offsets = exchanged.swap_remove(at);
             // The rest waits until its entries are in a full run.
-            exchanged.extend((offsets.end > end).then_some(end..offsets.end));
+            if offsets.end > end {
+                exchanged.push(end..offsets.end);
+            }
             offsets.start..offsets.end.min(end)
         };
         let first = runs.partition_point(|run| run.head.to <= offsets.start);
@@ -145,7 +150,8 @@ impl LoadedIndex {
         // Reading a run takes much less time than reading its records.
         let part = |run: &Run| {
             let part = offsets.start.max(run.head.from)..offsets.end.min(run.head.to);
-            (part.end - part.start < (run.head.to - run.head.from) / 2).then_some(part)
+            let is_small = part.end - part.start < (run.head.to - run.head.from) / 2;
+            if is_small { Some(part) } else { None }
         };
         for runs in old.chunk_by(|one, next| part(one).is_none() && part(next).is_none()) {
             self.rebuild(log, runs, part(&runs[0])).inspect_err(|_| self.note_exchange(offsets.clone()))?;
@@ -156,9 +162,12 @@ impl LoadedIndex {
     /// Replaces neighbouring runs by new ones. Of a single run, it can be enough to index a `part` again.
     fn rebuild(&self, log: &Arc<Log>, old: &[Arc<Run>], part: Option<Range<Offset>>) -> Result<()> {
         let (Some(first), Some(last)) = (old.first(), old.last()) else { return Ok(()) };
-        let (spec, offsets) = (self.spec()?, first.head.from.max(log.log_start())..last.head.to);
+        let spec = self.spec()?;
+        let offsets = first.head.from.max(log.log_start())..last.head.to;
         let mut patched = None;
-        if let Some(part) = part.filter(|_| spec.unread.within(&offsets).is_empty()) {
+        if let Some(part) = part
+            && spec.unread.within(&offsets).is_empty()
+        {
             let parts = self.build(log, &spec, part.clone())?;
             if may_write_index(log) && parts.iter().all(|new| new.head.secret == first.head.secret) {
                 let stop = || !log.is_in_use();
@@ -166,7 +175,10 @@ impl LoadedIndex {
             }
             remove_runs(log, &parts);
         }
-        let new = patched.map_or_else(|| self.build(log, &spec, offsets), |run| Ok(vec![Arc::new(run)]))?;
+        let new = match patched {
+            Some(run) => vec![Arc::new(run)],
+            None => self.build(log, &spec, offsets)?,
+        };
         self.replace(log, old, new);
         Ok(())
     }
@@ -177,7 +189,8 @@ impl LoadedIndex {
         let runs = Arc::clone(&self.state.read().runs);
         let tier = |run: &Run| (run.head.count as usize / self.memory.run_entries).max(1).ilog(MERGED as _);
         let are_alike = |runs: &&[Arc<Run>]| {
-            let (first, last) = (&runs[0].head, &runs[runs.len() - 1].head);
+            let first = &runs[0].head;
+            let last = &runs[runs.len() - 1].head;
             last.to - first.from <= 1 << 32
                 && runs.iter().all(|run| tier(run) == tier(&runs[0]))
                 && runs.windows(2).all(|pair| pair[0].head.to == pair[1].head.from)
@@ -203,7 +216,7 @@ impl LoadedIndex {
             let at = state.runs.iter().position(|run| old.first().is_some_and(|old| Arc::ptr_eq(run, old)));
             let there = at.and_then(|at| state.runs.get(at..at + old.len())).unwrap_or_default();
             let are_there = !there.is_empty() && there.iter().zip(old).all(|(a, b)| Arc::ptr_eq(a, b));
-            if let Some(at) = at.filter(|_| are_there) {
+            if are_there && let Some(at) = at {
                 let mut runs = Vec::clone(&state.runs);
                 runs.splice(at..at + old.len(), new.iter().cloned());
                 state.runs = Arc::new(runs);
@@ -222,7 +235,8 @@ impl LoadedIndex {
 
     /// Removes the whole index, because it was switched off.
     fn discard(&self, log: &Log) {
-        let (_merging, mut place) = (self.merging.lock(), self.work.lock());
+        let _merging = self.merging.lock();
+        let mut place = self.work.lock();
         if log.config().index.is_on() || !may_write_index(log) || self.is_discarded.load(Ordering::Relaxed) {
             return;
         }

@@ -31,7 +31,8 @@ impl IndexMemory {
     pub(crate) fn new(bytes_max: usize, run_entries: usize) -> Self {
         let bytes_max = bytes_max.max(BYTES_MIN);
         let backlog_entries = (bytes_max / BUILDERS / BUILT_ENTRY_BYTES).clamp(run_entries, run_entries * 4);
-        let (used, logs) = (AtomicUsize::new(0), Mutex::default());
+        let used = AtomicUsize::new(0);
+        let logs = Mutex::default();
         IndexMemory { run_entries, backlog_entries, bytes_max, used, logs }
     }
 
@@ -64,9 +65,10 @@ impl IndexMemory {
             let oldest = self.logs.lock().pop_front();
             let Some(oldest) = oldest.and_then(|oldest| oldest.upgrade()) else { break };
             let Some(keys) = oldest.key_index.loaded.get() else { continue };
-            match Arc::ptr_eq(&oldest, log) {
-                true => keys.release_tail(log),
-                false => keys.release(&oldest),
+            if Arc::ptr_eq(&oldest, log) {
+                keys.release_tail(log);
+            } else {
+                keys.release(&oldest);
             }
         }
     }

@@ -272,14 +272,15 @@ impl LoadedIndex {
     /// Returns the end of what is indexed, or `None` if the index must be loaded, or has a gap.
     fn indexed_to(&self, by: &IndexedBy) -> Option<Offset> {
         let state = self.state.read();
-        state.is_ready(by, 0).then(|| state.tail.recent.to())
+        if state.is_ready(by, 0) { Some(state.tail.recent.to()) } else { None }
     }
 
     /// Uses the files that are there and still right. None of their entries are read yet.
     fn load(&self, log: &Log, by: &IndexedBy) -> Result<()> {
         self.is_discarded.store(false, Ordering::Relaxed);
         self.exchanged.lock().clear();
-        let (storage, log_start) = (log.env.storage.as_ref(), log.log_start());
+        let storage = log.env.storage.as_ref();
+        let log_start = log.log_start();
         let checksum = by.checksum();
         let mut entries = storage.list(&log.dir)?;
         if may_write_index(log) && entries.iter().any(|entry| entry.name == ERASURE_MARK) {
@@ -294,7 +295,8 @@ impl LoadedIndex {
             entries.into_iter().filter_map(|e| Some((range_of(&e.name)?, e.name))).collect();
         // If a merge was interrupted, its result begins where its first part does, and is longer.
         sort_by_key(&mut files, |(range, _)| (range.start, std::cmp::Reverse(range.end)));
-        let (mut runs, unread): (Vec<Arc<Run>>, UnreadRanges) = Default::default();
+        let mut runs: Vec<Arc<Run>> = Vec::new();
+        let unread = UnreadRanges::default();
         for (range, name) in files {
             let covered = runs.last().map_or(log_start, |run| run.head.to);
             let follows = range.end > covered && (runs.is_empty() || range.start >= covered);
@@ -307,7 +309,7 @@ impl LoadedIndex {
                     && secret.is_none_or(|secret| secret == run.head.secret)
                     && matches_log(log, &run)?
                     && unread.take_over(log, &run);
-                Ok(is_usable.then_some(run))
+                Ok(if is_usable { Some(run) } else { None })
             };
             let opened = if follows { open() } else { Ok(None) };
             // After any error the records are indexed again, but one that passes is no reason to remove the file.
@@ -593,7 +595,9 @@ impl<'l> KeyIndex<'l> {
         if !by.is_on() || !self.log.is_in_use() {
             return 0;
         }
-        let (keys, start, end) = (self.keys(), self.log.log_start(), self.log.log_end());
+        let keys = self.keys();
+        let start = self.log.log_start();
+        let end = self.log.log_end();
         let sampled = start.saturating_add(SAMPLE).min(self.log.high_watermark());
         if keys.indexed_to(by).is_none_or(|to| to < sampled) {
             // Without a sample, each record is taken to have each indexed field once.
@@ -602,7 +606,8 @@ impl<'l> KeyIndex<'l> {
         let state = keys.state.read();
         let recent = &state.tail.recent;
         let parts = state.runs.iter().map(|run| (run.head.from..run.head.to, u64::from(run.head.count)));
-        let (mut entries, mut per_record) = (0.0, (usize::from(by.keys) + by.headers.len()) as f64);
+        let mut entries = 0.0;
+        let mut per_record = (usize::from(by.keys) + by.headers.len()) as f64;
         for (offsets, count) in parts.chain([(recent.from()..recent.to(), recent.len() as u64)]) {
             if !offsets.is_empty() {
                 per_record = count as f64 / (offsets.end - offsets.start) as f64;
@@ -615,7 +620,8 @@ impl<'l> KeyIndex<'l> {
 
     /// Brings the index up to date, and returns its state.
     fn up_to_date(&self) -> Result<impl Deref<Target = IndexState> + use<'l>> {
-        let (keys, config) = (self.keys(), self.log.config());
+        let keys = self.keys();
+        let config = self.log.config();
         loop {
             keys.update(self.log, &config.index, self.log.high_watermark())?;
             let state = keys.state.read();
@@ -630,8 +636,10 @@ impl<'l> KeyIndex<'l> {
     /// that is about to be closed.
     pub(super) fn save(&self) {
         let config = self.log.config();
-        let is_kept = may_write_index(self.log) && config.index.is_on();
-        let Some(keys) = self.log.key_index.loaded.get().filter(|_| is_kept) else { return };
+        if !may_write_index(self.log) || !config.index.is_on() {
+            return;
+        }
+        let Some(keys) = self.log.key_index.loaded.get() else { return };
         // Only committed records are indexed. If this fails, closing the log returns the error.
         let behind = self.log.log_end() - keys.state.read().tail.recent.to();
         if behind <= BEHIND_MAX && self.log.sync_all().is_ok() {

@@ -29,7 +29,8 @@ pub(super) struct RecentMatches {
 
 impl RecentMatches {
     pub(super) fn new(recent: &Recent, hash: u64, offsets: &Range<Offset>) -> RecentMatches {
-        let (front, back) = (VecDeque::new(), VecDeque::new());
+        let front = VecDeque::new();
+        let back = VecDeque::new();
         let unlisted = offsets.start.max(recent.from())..offsets.end;
         let mut matches = RecentMatches { front, unlisted, back, part: FIRST_PART };
         if !matches.unlisted.is_empty() {
@@ -58,9 +59,10 @@ impl RecentMatches {
             return false;
         }
         self.part = (self.part * 2).min(PART_MAX);
-        match from_back {
-            true => self.list_back(recent, hash),
-            false => self.list_front(recent, hash),
+        if from_back {
+            self.list_back(recent, hash);
+        } else {
+            self.list_front(recent, hash);
         }
         true
     }

@@ -24,7 +24,9 @@ impl RecentEntries {
     pub(super) fn add(&mut self, entries: &mut Vec<Entry>, to: Offset, mark: Mark) -> bool {
         let first = self.recent.from();
         let fitting = entries.partition_point(|entry| entry.offset - first <= Offset::from(u32::MAX));
-        entries.drain(..fitting).for_each(|entry| self.recent.push(entry));
+        for entry in entries.drain(..fitting) {
+            self.recent.push(entry);
+        }
         if mark != Mark::NONE {
             self.mark = mark;
         }

@@ -47,9 +47,9 @@ impl UnreadRanges {
         if entries.iter().any(|entry| log.read(entry.offset, ReadOptions::max_bytes(1)).is_ok()) {
             return false;
         }
-        entries
-            .iter()
-            .for_each(|entry| self.add(entry.offset..entry.offset.saturating_add(entry.position.into())));
+        for entry in &entries {
+            self.add(entry.offset..entry.offset.saturating_add(entry.position.into()));
+        }
         true
     }
 }
@@ -88,7 +88,8 @@ pub(super) fn search_unread(
         SearchTerm::Header(..) => ReadOptions::max_bytes(READ_BYTES),
     };
     let options = ReadOptions { isolation_level, up_to: offsets.end, ..options };
-    let (mut found, mut at) = (VecDeque::new(), offsets.start.max(log.log_start()));
+    let mut found = VecDeque::new();
+    let mut at = offsets.start.max(log.log_start());
     while at < offsets.end {
         match log.read(at, options) {
             Ok(records) => {
