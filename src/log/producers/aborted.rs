@@ -66,7 +66,9 @@ fn unknown(doubt: &Doubt, offsets: Range<Offset>) -> Error {
         "the end of the transaction with these offsets may have been there, so it is not known whether they \
                are committed"
             .to_owned();
-    let (file, position, resume_at) = (doubt.file.clone(), doubt.position, offsets.end);
+    let file = doubt.file.clone();
+    let position = doubt.position;
+    let resume_at = offsets.end;
     ErrorKind::Corrupt { file, position, offsets, resume_at, why }.into()
 }
 
@@ -98,7 +100,8 @@ impl SegmentTransactions {
         header: &BatchHeader,
         marker: &EndMarker,
     ) -> Result<()> {
-        let (id, offset) = (header.producer_id, header.base_offset);
+        let id = header.producer_id;
+        let offset = header.base_offset;
         let mut found = state.apply(header, Some(marker), true);
         if !marker.is_abort && is_for_transactions(id) {
             // This crate continues with a higher epoch after an abort. So there was none in the damaged part.
@@ -142,7 +145,8 @@ impl SegmentTransactions {
             if listed.iter().any(|entry| entry.producer_id == producer_id && entry.first_offset <= first) {
                 state.end_without_marker(producer_id);
             } else {
-                let (offsets, file) = (first..lost.start, segment.path());
+                let offsets = first..lost.start;
+                let file = segment.path();
                 self.doubts.push(Doubt { producer_id, epoch, offsets, file, position });
             }
         }
@@ -181,7 +185,8 @@ impl Producers {
         let overlaps = |range: Range<Offset>| range.start < offsets.end && range.end > offsets.start;
         let matters =
             |segment: &Segment| segment.may_have_aborted() || !segment.has_no_findings_from(offsets.start);
-        let (mut aborted, mut unknown) = (Vec::new(), Vec::new());
+        let mut aborted = Vec::new();
+        let mut unknown = Vec::new();
         // The marker of a transaction may be in a later segment than its records.
         for chosen in &self.segments.overlapping(offsets.start..Offset::MAX, matters) {
             let segment = &chosen.segment;
@@ -210,19 +215,19 @@ impl Producers {
     /// Reads a segment, and corrects its entries and its file.
     #[cold]
     fn compare(&self, chosen: &Chosen, is_read_once: bool) -> Result<()> {
-        let (segment, mut walked) =
-            (&chosen.segment, SegmentTransactions { is_read_once, ..SegmentTransactions::default() });
+        let segment = &chosen.segment;
+        let mut walked = SegmentTransactions { is_read_once, ..SegmentTransactions::default() };
         let mut state = self.open_at(segment.base())?;
         let is_closed = chosen.next_base != Offset::MAX;
         self.walk_batches(chosen, &mut state, Offset::MAX, &mut walked)?;
         // Appends add entries under this lock, so only what they have added meanwhile is read with it.
-        let appends = (!is_closed).then(|| self.known.lock());
+        let appends = if is_closed { None } else { Some(self.known.lock()) };
         if appends.is_some() && state.end() < self.ends.log_end() {
             walked.is_read_once = false;
             self.walk_batches(chosen, &mut state, Offset::MAX, &mut walked)?;
         }
         segment.set_aborted(&walked.aborted)?;
-        let open = is_closed.then(|| open_in(&state));
+        let open = if is_closed { Some(open_in(&state)) } else { None };
         segment.set_compared(segment.base(), Some(Findings { open, doubts: walked.doubts }));
         drop(appends);
         self.store_aborted(chosen);
@@ -250,11 +255,13 @@ impl Producers {
         state: &mut ProducerState,
         end: Offset,
     ) -> Result<()> {
-        let (segment, from) = (&chosen.segment, state.end());
+        let segment = &chosen.segment;
+        let from = state.end();
         let continues = from > segment.base();
-        let doubts = segment.findings().filter(|_| continues).map(|findings| findings.doubts.clone());
-        let mut walked =
-            SegmentTransactions { doubts: doubts.unwrap_or_default(), ..SegmentTransactions::default() };
+        let mut walked = SegmentTransactions::default();
+        if continues && let Some(findings) = segment.findings() {
+            walked.doubts = findings.doubts.clone();
+        }
         self.walk_batches(chosen, state, end, &mut walked)?;
         if !continues || !walked.aborted.is_empty() {
             let mut aborted = if continues { segment.aborted()? } else { Vec::new() };
@@ -263,7 +270,11 @@ impl Producers {
             segment.set_aborted(&aborted)?;
             self.store_aborted(chosen);
         }
-        let findings = (!walked.doubts.is_empty()).then_some(Findings { open: None, doubts: walked.doubts });
+        let findings = if walked.doubts.is_empty() {
+            None
+        } else {
+            Some(Findings { open: None, doubts: walked.doubts })
+        };
         segment.set_compared(from, findings);
         Ok(())
     }
@@ -287,11 +298,13 @@ impl Producers {
         walked: &mut SegmentTransactions,
     ) -> Result<()> {
         let from = state.end().max(segment.base());
-        let (bytes, end) = (segment.written(), end.min(*next_base));
+        let bytes = segment.written();
+        let end = end.min(*next_base);
         let first = (0, segment.base(), true);
-        let (position, next_offset, follows) = match from > segment.base() {
-            false => first,
-            true => match segment.find(from) {
+        let (position, next_offset, follows) = if from <= segment.base() {
+            first
+        } else {
+            match segment.find(from) {
                 Ok(Some(FoundBatch { position, expected_base: Some(expected), .. })) => {
                     (position, expected, true)
                 }
@@ -300,19 +313,23 @@ impl Producers {
                 Ok(None) => (segment.visible().min(bytes), from, false),
                 Err(Fault::Bytes { .. }) => first,
                 Err(Fault::Disk(error)) => return Err(error),
-            },
+            }
         };
         let file = match segment.file(Open::Read) {
             // If there is no file, nothing was ever written.
             Err(error) if error.is_not_found() && bytes == 0 => return Ok(()),
             file => file?,
         };
-        let mut pass = walked.is_read_once.then(|| ReadOnce::begin(file.as_ref(), position..bytes));
+        let mut pass =
+            if walked.is_read_once { Some(ReadOnce::begin(file.as_ref(), position..bytes)) } else { None };
         let mut batches = segment.batches(file.as_ref(), position..bytes, next_offset, follows)?;
         // The offset after the last batch, and the position of damage behind it.
-        let (mut next, mut damage) = (from, None);
+        let mut next = from;
+        let mut damage = None;
         loop {
-            pass.iter_mut().for_each(|pass| pass.reach(batches.position()));
+            if let Some(pass) = &mut pass {
+                pass.reach(batches.position());
+            }
             match batches.next()? {
                 Found::Batch { header, .. } if header.base_offset < from => damage = None,
                 Found::Batch { position, header } => {
@@ -322,9 +339,10 @@ impl Producers {
                     if header.base_offset >= end {
                         return Ok(());
                     }
-                    let marker = match header.is_control() && !header.is_legacy() {
-                        true => EndMarker::of(&header, batches.batch(position, &header)?),
-                        false => None,
+                    let marker = if header.is_control() && !header.is_legacy() {
+                        EndMarker::of(&header, batches.batch(position, &header)?)
+                    } else {
+                        None
                     };
                     match marker {
                         Some(marker) => walked.take_marker(segment, state, &header, &marker)?,
@@ -336,9 +354,13 @@ impl Producers {
                 Found::Damage { position, .. } => damage = damage.or(Some(position)),
                 Found::End => {
                     let is_short = *next_base != Offset::MAX && segment.lacks_end(next, *next_base);
-                    let position = damage.or(is_short.then_some(bytes));
-                    return position
-                        .map_or(Ok(()), |position| walked.pass(segment, state, position, next..end));
+                    if is_short {
+                        damage = damage.or(Some(bytes));
+                    }
+                    if let Some(position) = damage {
+                        walked.pass(segment, state, position, next..end)?;
+                    }
+                    return Ok(());
                 }
             }
         }

@@ -87,8 +87,14 @@ pub(crate) fn show_commits(
 ) {
     {
         let _frozen = env.freeze_clock();
-        let show_markers = || markers.iter().for_each(|markers| markers.log.producers.show(&markers.offsets));
+        let show_markers = || {
+            for markers in markers {
+                markers.log.producers.show(&markers.offsets);
+            }
+        };
         env.producers.outcomes.show(producers, show_markers);
     }
-    markers.iter().for_each(|markers| markers.log.notify_appended(!markers.offsets.is_empty()));
+    for markers in markers {
+        markers.log.notify_appended(!markers.offsets.is_empty());
+    }
 }

@@ -178,9 +178,10 @@ impl Producers {
     fn up_to_date<'k>(&self, known: &'k mut ProducerCache) -> Result<&'k mut ProducerState> {
         // In a read-only store, the state follows the writer when it is needed. If the writer has cut its
         // log, the state is loaded again.
-        let end = match self.env.is_read_only() {
-            true => self.ends.high_watermark(),
-            false => known.state.as_ref().map_or_else(|| self.ends.log_end(), ProducerState::end),
+        let end = if self.env.is_read_only() {
+            self.ends.high_watermark()
+        } else {
+            known.state.as_ref().map_or_else(|| self.ends.log_end(), ProducerState::end)
         };
         match &mut known.state {
             Some(state) if state.end() == end => {}
@@ -226,7 +227,8 @@ impl Producers {
             // In a broker's log, compaction depends on which producers are known. They expire after the
             // replay: a transaction that is open in the snapshot keeps its producer, but may have ended
             // since.
-            let (now_ms, env) = (self.env.clock.now_ms(), &self.env);
+            let env = &self.env;
+            let now_ms = env.clock.now_ms();
             state.expire(now_ms, env.producers.expiration_ms, |id| env.producers.names.is_in_use(id));
         }
         Ok(state)
@@ -454,7 +456,8 @@ impl Producers {
     }
 
     fn write_snapshot(&self, at: Offset, bytes: &[u8], sync: bool) -> Result<()> {
-        let (storage, path) = (&self.env.storage, self.dir.join(name::snapshot(at)));
+        let storage = &self.env.storage;
+        let path = self.dir.join(name::snapshot(at));
         // The segments before a snapshot that exists may count as deleted already, so no failure may destroy it.
         if sync && self.known.lock().snapshots.contains(&at) {
             return replace(storage.as_ref(), &path, bytes);
@@ -559,10 +562,11 @@ impl Appending<'_> {
     /// Returns what to do with the first of the batches to append.
     pub(super) fn check(&self, batch: &Sealed) -> Result<FirstBatch, Refused> {
         let header = batch.header();
-        let Some(state) = self.known.state.as_ref().filter(|_| header.producer_id >= 0) else {
+        if header.producer_id < 0 {
             return Ok(FirstBatch::Append);
-        };
-        let marker = header.is_control().then(|| EndMarker::of(header, batch.bytes())).flatten();
+        }
+        let Some(state) = &self.known.state else { return Ok(FirstBatch::Append) };
+        let marker = if header.is_control() { EndMarker::of(header, batch.bytes()) } else { None };
         Ok(match state.check(header, marker.as_ref())? {
             SequenceCheck::Append => FirstBatch::Append,
             SequenceCheck::Duplicate(original) => {
@@ -576,7 +580,7 @@ impl Appending<'_> {
         let Some(state) = &mut self.known.state else { return };
         for batch in batches {
             let header = batch.header();
-            let marker = header.is_control().then(|| EndMarker::of(header, batch.bytes())).flatten();
+            let marker = if header.is_control() { EndMarker::of(header, batch.bytes()) } else { None };
             if let Some(aborted) = state.apply(header, marker.as_ref(), false) {
                 active.add_aborted(&aborted);
             }
@@ -595,7 +599,8 @@ pub(super) fn refusal(refused: Refused, topic: &str, partition: i32) -> Error {
             ErrorKind::OutOfOrderSequence { topic, partition, producer_id, expected, actual }
         }
         Refused::Fenced { producer_id, epoch, current } => {
-            let (epoch, current) = (i32::from(epoch), i32::from(current));
+            let epoch = i32::from(epoch);
+            let current = i32::from(current);
             ErrorKind::InvalidProducerEpoch { topic, partition, producer_id, epoch, current }
         }
         Refused::CoordinatorFenced { producer_id, epoch, current } => {

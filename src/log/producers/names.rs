@@ -157,7 +157,9 @@ impl NameEntry {
 
     fn remove(&mut self, name: &str) -> Option<Identity> {
         let identity = self.by_name.remove(name)?;
-        identity.ids().iter().for_each(|id| drop(self.by_id.remove(id)));
+        for id in identity.ids().iter() {
+            self.by_id.remove(id);
+        }
         Some(identity)
     }
 }
@@ -181,7 +183,9 @@ impl ProducerNames {
             spare => spare.ok().flatten().unwrap_or_default(),
         };
         // The last assigned epoch is not known. After the largest possible one, each name gets a new id.
-        known.by_name.values_mut().for_each(|identity| identity.epoch = i16::MAX);
+        for identity in known.by_name.values_mut() {
+            identity.epoch = i16::MAX;
+        }
         let is_missed = !known.by_name.is_empty();
         *self.known.lock() = known;
         let why = "it is missing, although there were producers with names".to_owned();
@@ -214,13 +218,11 @@ impl ProducerNames {
 
     /// Updates a file in which only this line is missing.
     fn write(&self, file: &mut Ledger, storage: &dyn Storage, path: &Path, line: String) -> Result<()> {
-        match file.add(storage, path, line)? {
-            true => Ok(()),
-            false => {
-                let text = text(&self.known.lock());
-                file.replace(storage, path, text)
-            }
+        if file.add(storage, path, line)? {
+            return Ok(());
         }
+        let text = text(&self.known.lock());
+        file.replace(storage, path, text)
     }
 
     /// Returns the last identity that was assigned to a name.
@@ -259,7 +261,7 @@ impl ProducerNames {
     /// Returns the content of the file without its checksum, or `None` if there are no names.
     pub(crate) fn text(&self) -> Option<String> {
         let known = self.known.lock();
-        (!known.by_name.is_empty()).then(|| text(&known))
+        if known.by_name.is_empty() { None } else { Some(text(&known)) }
     }
 
     /// Replaces the files that older versions cannot read.

@@ -41,8 +41,10 @@ const BULK_SYNC_BYTES: u64 = 7 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct RestartPoints {
-    /// The base of the segment with the last point, and its position there.
-    last: (Offset, u64),
+    /// The base of the segment with the last point.
+    last_base: Offset,
+    /// The position of the last point in that segment.
+    last_position: u64,
     /// The first and the last state whose records are not synced yet. A sync beside a busy writer reaches only the
     /// first, and the last one is near the end when the writer stops.
     waiting: Vec<ProducerState>,
@@ -58,18 +60,21 @@ impl Producers {
     /// Keeps the state at `position`, the end of an append, if the last point is far enough behind.
     #[inline]
     pub(super) fn note_restart_point(&self, known: &mut ProducerCache, active: &Segment, position: u64) {
-        let RestartPoints { last, waiting, .. } = &mut known.restart;
-        let is_same_segment = last.0 == active.base();
-        let is_due = position >= if is_same_segment { last.1 } else { 0 } + self.interval_bytes();
+        let RestartPoints { last_base, last_position, waiting, .. } = &mut known.restart;
+        let is_same_segment = *last_base == active.base();
+        let previous = if is_same_segment { *last_position } else { 0 };
+        let is_due = position >= previous + self.interval_bytes();
         if is_due && self.contiguous {
-            *last = (active.base(), position);
+            *last_base = active.base();
+            *last_position = position;
             waiting.truncate(usize::from(is_same_segment));
             waiting.extend(known.state.clone());
             self.has_restart_point.store(true, Ordering::Release);
         }
     }
 
-    /// Writes the point that has waited for a sync, which covered `bytes`. The caller has its turn of `file_sync`.
+    /// Writes the latest restart point whose records are synced. It is called after a sync of `bytes` bytes, while the
+    /// caller still holds `file_sync`.
     pub(in crate::log) fn write_restart_point(&self, bytes: u64) {
         if !self.has_restart_point.load(Ordering::Acquire) {
             return;
@@ -133,11 +138,11 @@ impl Producers {
         from: Offset,
         end: Offset,
     ) -> Result<Option<ProducerState>> {
-        let segment = self.segments.of(from).map(|chosen| chosen.segment);
-        let Some(segment) = segment.filter(|it| it.is_contiguous() && it.written() >= self.interval_bytes())
-        else {
+        let Some(chosen) = self.segments.of(from) else { return Ok(None) };
+        let segment = chosen.segment;
+        if !segment.is_contiguous() || segment.written() < self.interval_bytes() {
             return Ok(None);
-        };
+        }
         let bytes = match read_small(self.env.storage.as_ref(), &self.dir.join(FILE_NAME)) {
             Err(error) if error.is_corrupt() || error.is_unreadable() => None,
             bytes => bytes?,
@@ -149,14 +154,17 @@ impl Producers {
         };
         segment.set_aborted(&proof.aborted)?;
         segment.set_compared(compared_from, None);
-        known.restart.last = (segment.base(), proof.position);
+        known.restart.last_base = segment.base();
+        known.restart.last_position = proof.position;
         Ok(Some(state))
     }
 }
 
 fn decode(bytes: &[u8]) -> Option<(ProducerState, Offset, u32)> {
     let mut fields = Input(frame::decode(VERSION, bytes).or_else(|| body_without_version(bytes))?);
-    let (end, compared_from, sum) = (fields.number()?, fields.number()?, fields.number()?);
+    let end = fields.number()?;
+    let compared_from = fields.number()?;
+    let sum = fields.number()?;
     Some((snapshot::decode(fields.0, end).ok()?, compared_from, sum))
 }
 
@@ -175,9 +183,12 @@ struct Proof {
 
 /// Returns `None` if no batch of the segment ends at this offset.
 fn proof(segment: &Segment, end: Offset) -> Result<Option<Proof>> {
-    let last = match (end > segment.base()).then(|| segment.find(end - 1)) {
-        Some(Ok(Some(last))) if last.header.next_offset() == end => last,
-        Some(Err(Fault::Disk(error))) => return Err(error),
+    if end <= segment.base() {
+        return Ok(None);
+    }
+    let last = match segment.find(end - 1) {
+        Ok(Some(last)) if last.header.next_offset() == end => last,
+        Err(Fault::Disk(error)) => return Err(error),
         _ => return Ok(None),
     };
     let mut aborted = segment.aborted()?;

@@ -65,17 +65,22 @@ pub(crate) fn decode(bytes: &[u8], offset: Offset) -> Result<ProducerState, &'st
 }
 
 fn entry(fields: &mut Input<'_>) -> Option<ProducerEntry> {
-    let (epoch, last_sequence, last_offset) = (fields.number()?, fields.number()?, fields.number()?);
-    let (offset_delta, timestamp) = (fields.number::<i32>()?, fields.number()?);
-    let (coordinator_epoch, txn_first) = (fields.number()?, fields.number()?);
+    let epoch = fields.number()?;
+    let last_sequence = fields.number()?;
+    let last_offset = fields.number()?;
+    let offset_delta = fields.number::<i32>()?;
+    let timestamp = fields.number()?;
+    let coordinator_epoch = fields.number()?;
+    let txn_first = fields.number()?;
     let last = BatchMeta { last_sequence, last_offset, offset_delta: offset_delta.max(0), timestamp };
     let entry = ProducerEntry {
         coordinator_epoch,
         last_timestamp: timestamp,
-        txn_first: (txn_first >= 0).then_some(txn_first),
+        txn_first: if txn_first >= 0 { Some(txn_first) } else { None },
         ..ProducerEntry::new(epoch)
     };
-    Some(entry.with_last((last_offset >= 0).then_some(last)))
+    let last = if last_offset >= 0 { Some(last) } else { None };
+    Some(entry.with_last(last))
 }
 
 /// Returns which of these snapshots must be removed when a log is opened that has these segments, start and

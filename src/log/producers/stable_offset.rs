@@ -26,7 +26,9 @@ pub(crate) fn stable_ends(env: &LogEnv, logs: &[Option<Arc<Log>>]) -> Vec<Option
     };
     if !env.is_read_only() {
         // Loading the state of the producers can take long. Nobody must wait for that.
-        known().for_each(|log| drop(log.producers.prepare()));
+        for log in known() {
+            let _ = log.producers.prepare();
+        }
         let _frozen = env.freeze_clock();
         return env.producers.outcomes.at_one_moment(|| ends(None));
     }

@@ -111,9 +111,12 @@ impl ProducerEntry {
     }
 
     fn duplicate(&self, header: &BatchHeader) -> Option<&BatchMeta> {
-        let (first, last) = (header.base_sequence, header.last_sequence());
-        let is_it = |known: &&BatchMeta| (known.first_sequence(), known.last_sequence) == (first, last);
-        self.batches.iter().find(is_it).filter(|_| self.epoch == header.producer_epoch)
+        if self.epoch != header.producer_epoch {
+            return None;
+        }
+        let first = header.base_sequence;
+        let last = header.last_sequence();
+        self.batches.iter().find(|known| known.first_sequence() == first && known.last_sequence == last)
     }
 }
 
@@ -204,11 +207,15 @@ impl ProducerState {
         header: &BatchHeader,
         marker: Option<&EndMarker>,
     ) -> Result<SequenceCheck, Refused> {
-        let (producer_id, epoch) = (header.producer_id, header.producer_epoch);
-        let Some(known) = self.get(producer_id).filter(|_| producer_id >= 0) else {
+        let producer_id = header.producer_id;
+        let epoch = header.producer_epoch;
+        if producer_id < 0 {
             return Ok(SequenceCheck::Append);
-        };
-        if let Some(original) = known.duplicate(header).filter(|_| !header.is_control()) {
+        }
+        let Some(known) = self.get(producer_id) else { return Ok(SequenceCheck::Append) };
+        if !header.is_control()
+            && let Some(original) = known.duplicate(header)
+        {
             return Ok(SequenceCheck::Duplicate(*original));
         }
         if epoch < known.epoch {
@@ -222,7 +229,8 @@ impl ProducerState {
                 _ => Ok(SequenceCheck::Append),
             };
         }
-        let (expected, actual) = (known.expected_sequence(epoch), header.base_sequence);
+        let expected = known.expected_sequence(epoch);
+        let actual = header.base_sequence;
         if known.epoch != NO_EPOCH && actual != expected {
             return Err(Refused::OutOfOrder { producer_id, expected, actual });
         }
@@ -265,7 +273,8 @@ impl ProducerState {
         marker: &EndMarker,
         is_shown: bool,
     ) -> Option<AbortedTxn> {
-        let (producer_id, last_offset) = (header.producer_id, header.base_offset);
+        let producer_id = header.producer_id;
+        let last_offset = header.base_offset;
         let entry = self.producers.entry(producer_id).or_insert_with(|| ProducerEntry::new(NO_EPOCH));
         entry.set_epoch(header.producer_epoch);
         entry.coordinator_epoch = marker.coordinator_epoch;
@@ -276,9 +285,11 @@ impl ProducerState {
         if !is_shown {
             self.hidden.push((first_offset, producer_id, last_offset));
         }
+        if !marker.is_abort {
+            return None;
+        }
         let last_stable_offset = self.open.keys().next().copied().unwrap_or(last_offset + 1);
-        let aborted = AbortedTxn { producer_id, first_offset, last_offset, last_stable_offset };
-        marker.is_abort.then_some(aborted)
+        Some(AbortedTxn { producer_id, first_offset, last_offset, last_stable_offset })
     }
 
     /// Shows the outcomes of the transactions that these markers have ended.
@@ -356,7 +367,9 @@ impl ProducerState {
         let mut closed: Vec<(Offset, i64)> = closed.map(|(id, entry)| (entry.last_offset(), *id)).collect();
         if let Some(surplus) = closed.len().checked_sub(CLOSED_MAX).filter(|surplus| *surplus > 0) {
             closed.select_nth_unstable(surplus);
-            closed.iter().take(surplus).for_each(|(_, id)| drop(self.producers.remove(id)));
+            for (_, id) in closed.iter().take(surplus) {
+                self.producers.remove(id);
+            }
         }
         self.threshold = EvictionThreshold(2 * self.producers.len().max(CLOSED_MAX));
     }
