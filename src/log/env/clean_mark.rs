@@ -53,7 +53,8 @@ impl CleanMark {
     fn remove_once(&self) -> Result<()> {
         self.disk.check_process()?;
         // Only the locks of the disk are taken under this one.
-        let (mut sync_failed, path) = (self.sync_failed.lock_apart(), self.root.join(CLEAN_MARK));
+        let mut sync_failed = self.sync_failed.lock_apart();
+        let path = self.root.join(CLEAN_MARK);
         if self.is_kept() {
             if *sync_failed {
                 // Another sync alone would prove nothing, so the directory is changed again.
@@ -112,10 +113,13 @@ impl Storage for MarkedDisk {
 
     fn remove_file(&self, path: &Path) -> Result<()> {
         // A file that does not exist is no change.
-        match self.mark.covers(path).then(|| self.disk.open(path, Open::Read).map(drop)) {
-            Some(Err(missing)) if missing.is_not_found() => Err(missing),
-            _ => self.to_change(path)?.remove_file(path),
+        if self.mark.covers(path)
+            && let Err(error) = self.disk.open(path, Open::Read)
+            && error.is_not_found()
+        {
+            return Err(error);
         }
+        self.to_change(path)?.remove_file(path)
     }
 
     fn remove_dir(&self, dir: &Path) -> Result<()> {

@@ -144,7 +144,8 @@ pub(crate) struct ProducerRegistry {
 impl LogEnv {
     pub(crate) fn new(options: EnvOptions) -> LogEnv {
         let EnvOptions { storage, clock, root, keyring, mode, max_open_files, index_memory, .. } = options;
-        let (names, expiration_ms) = (options.producer_names, options.producer_id_expiration_ms);
+        let names = options.producer_names;
+        let expiration_ms = options.producer_id_expiration_ms;
         let checked_clock = CheckedClock::default();
         let journal = Journal::new(match mode {
             Mode::Writer { journal, .. } => journal,
@@ -274,7 +275,10 @@ impl LogEnv {
         &self,
         read: impl FnOnce() -> Result<()>,
     ) -> Result<Option<DecisionWindow>> {
-        let Some(store) = self.is_read_only().then(|| self.hooks()).flatten() else { return Ok(None) };
+        if !self.is_read_only() {
+            return Ok(None);
+        }
+        let Some(store) = self.hooks() else { return Ok(None) };
         // If the decisions cannot be read, readers wait for the markers.
         let before = store.decided().unwrap_or_default();
         read()?;

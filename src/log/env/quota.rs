@@ -20,6 +20,22 @@ const OTHER_FILES_PARTS: u64 = 20;
 /// What a new segment adds besides its records: two indexes, a snapshot, and the rest of its last block.
 const SEGMENT_FILES_BYTES: u64 = 16 * 1024;
 
+/// A store is tight if less than its limit divided by this is left.
+const TIGHT_PARTS: u64 = 16;
+
+/// The other files are measured again after the free space divided by this is written.
+const STEPS_IN_FREE_SPACE: u64 = 16;
+/// They are not measured more often than this while a store fills up to its limit.
+const STEPS_IN_LIMIT: u64 = 64;
+
+/// See [`Quota::few_commits_bytes`], which is at most the limit divided by this.
+const FEW_COMMITS_PARTS: u64 = 16;
+
+/// Returns the size above which a store with this limit is tight.
+fn tight_above(limit: u64) -> u64 {
+    limit - limit / TIGHT_PARTS
+}
+
 /// How many bytes a store may have, and how many it has.
 #[derive(Debug, Default)]
 pub(crate) struct Quota {
@@ -72,9 +88,10 @@ impl Quota {
 
     /// Returns how much may be written between two measurements.
     fn step(&self) -> i64 {
-        let step =
-            |limit: u64| (limit.saturating_sub(self.used()) / 16).max(limit / 64).max(SEGMENT_FILES_BYTES);
-        self.limit().map_or(0, step).cast_signed()
+        let Some(limit) = self.limit() else { return 0 };
+        let free = limit.saturating_sub(self.used());
+        let step = (free / STEPS_IN_FREE_SPACE).max(limit / STEPS_IN_LIMIT).max(SEGMENT_FILES_BYTES);
+        step.cast_signed()
     }
 
     /// Sets what the store needs besides its records.
@@ -82,7 +99,7 @@ impl Quota {
         let Some(limit) = self.limit() else { return };
         self.other_files.store(bytes.saturating_sub(limit / OTHER_FILES_PARTS), Ordering::Relaxed);
         self.unmeasured.store(self.step(), Ordering::Relaxed);
-        self.tight.store(self.used() > limit - limit / 16, Ordering::Relaxed);
+        self.tight.store(self.used() > tight_above(limit), Ordering::Relaxed);
     }
 
     pub(crate) fn add_segment(&self) {
@@ -101,7 +118,7 @@ impl Quota {
         if let Some(limit) = self.limit() {
             self.used.fetch_add(bytes, Ordering::Relaxed);
             self.unmeasured.fetch_sub(bytes.cast_signed(), Ordering::Relaxed);
-            if self.used() > limit - limit / 16 {
+            if self.used() > tight_above(limit) {
                 self.tight.store(true, Ordering::Relaxed);
             }
         }
@@ -133,7 +150,7 @@ impl Quota {
             if bytes > 0 && self.other_files.load(Ordering::Relaxed) > 0 {
                 self.unmeasured.store(-1, Ordering::Relaxed);
             }
-            if self.used() <= limit - limit / 16 {
+            if self.used() <= tight_above(limit) {
                 self.tight.store(false, Ordering::Relaxed);
             }
         }
@@ -185,14 +202,15 @@ impl Quota {
         self.excess.load(Ordering::Relaxed) >= EXCESS_BYTES && self.excess.swap(0, Ordering::Relaxed) > 0
     }
 
-    /// Returns how many new bytes a log of commits may have without being compacted for room.
+    /// Returns how many bytes an internal topic of commits may gain before it is worth compacting it to free space.
     pub(crate) fn few_commits_bytes(&self) -> u64 {
-        self.limit().map_or(u64::MAX, |limit| limit / 16).min(EXCESS_BYTES / 2)
+        self.limit().map_or(u64::MAX, |limit| limit / FEW_COMMITS_PARTS).min(EXCESS_BYTES / 2)
     }
 
     #[cold]
     pub(in crate::log) fn full(&self) -> Error {
-        let (max_store_bytes, held) = (self.limit().unwrap_or(u64::MAX), Arc::clone(&self.held.lock()));
+        let max_store_bytes = self.limit().unwrap_or(u64::MAX);
+        let held = Arc::clone(&self.held.lock());
         ErrorKind::StoreFull { max_store_bytes, used_bytes: self.taken(), held }.into()
     }
 

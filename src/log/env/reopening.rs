@@ -27,7 +27,7 @@ impl Reopening {
 
     pub(crate) fn due(&self) -> Option<Duration> {
         let state = self.0.lock();
-        (!state.partitions.is_empty()).then(|| state.tried_at + state.pause)
+        if state.partitions.is_empty() { None } else { Some(state.tried_at + state.pause) }
     }
 
     pub(crate) fn take(&self, now: Duration) -> SortedSet<(String, i32)> {
