@@ -100,8 +100,8 @@ impl<'a> Ages<'a> {
         claimed: Option<i64>,
         modified_ms: impl FnOnce() -> Result<i64>,
     ) -> Result<Stamp> {
-        let (claimed, modified_ms) =
-            (claimed.map(|ms| self.corrected(ms)), || Ok(self.corrected(modified_ms()?)));
+        let claimed = claimed.map(|ms| self.corrected(ms));
+        let modified_ms = || Ok(self.corrected(modified_ms()?));
         let own = stamp(claimed, modified_ms, self.env.opened_ms, self.now.now_ms)?;
         if own.by != AgeBasis::Opened {
             return Ok(own);
@@ -113,7 +113,8 @@ impl<'a> Ages<'a> {
 
     /// Returns the time of a segment's newest record.
     pub(super) fn youngest(&self, segment: &Segment) -> Result<Stamp> {
-        let claimed = readable(segment.youngest())?.filter(|_| !segment.is_damaged());
+        let youngest = readable(segment.youngest())?;
+        let claimed = if segment.is_damaged() { None } else { youngest };
         self.judge(segment.base(), claimed, || segment.modified_ms())
     }
 

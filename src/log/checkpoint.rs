@@ -131,7 +131,8 @@ impl PendingSnapshot {
             pending.position = pending.segments.last().map_or(0, |last| last.written());
             pending.end = log.log_end();
             // Retention and compaction change these before they change the list.
-            (pending.log_start, pending.cleaned) = (log.log_start(), log.compaction.cleaned());
+            pending.log_start = log.log_start();
+            pending.cleaned = log.compaction.cleaned();
             let whole_from = pending.log_start.max(pending.cleaned.sparse_below);
             if pending.producers.as_ref().is_ok_and(|producers| producers.end() < whole_from) {
                 pending.producers = log.producers.state();
@@ -235,9 +236,12 @@ impl LogSnapshot {
     /// Returns the content of `logstead-committed` for a log that ends here, unless a broker has made the log. A copy
     /// has it whatever the durability: if its directory is restored into a store, it shows where the log ends.
     pub(crate) fn committed(&self) -> Option<Vec<u8>> {
+        if !self.log.contiguous {
+            return None;
+        }
         let position = u32::try_from(self.position).unwrap_or(u32::MAX);
         let committed = Committed { segment_base: self.last.base(), position, end_offset: self.end };
-        self.log.contiguous.then(|| committed.encode().to_vec())
+        Some(committed.encode().to_vec())
     }
 
     /// Returns the error that says why the partition cannot be copied.
@@ -278,7 +282,8 @@ impl LogSnapshot {
                 return Err(log.damaged(why));
             }
         };
-        (pending.end, pending.producers) = (end, log.producers.state_at(end));
+        pending.end = end;
+        pending.producers = log.producers.state_at(end);
         pending.finish().map(Some)
     }
 }

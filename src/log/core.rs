@@ -145,9 +145,10 @@ impl LogCore {
     /// Returns the durability of committed records below `end`. If the topic was changed to `Disk`, older
     /// records are committed but may still wait for their sync.
     pub(crate) fn durability(&self, end: Offset) -> Durability {
-        match !self.is_in_memory() && self.settings.on_disk() && self.is_durable(end) {
-            true => Durability::Disk,
-            false => Durability::PageCache,
+        if !self.is_in_memory() && self.settings.on_disk() && self.is_durable(end) {
+            Durability::Disk
+        } else {
+            Durability::PageCache
         }
     }
 
@@ -319,7 +320,9 @@ impl LogCore {
             "a write has failed; the offsets {start}..{end} are safe in the journal, and can be read again when the \
              store has written them from there"
         );
-        let (topic, partition, from) = (self.topic.to_string(), self.partition, self.high_watermark());
+        let topic = self.topic.to_string();
+        let partition = self.partition;
+        let from = self.high_watermark();
         ErrorKind::Poisoned { topic, partition, from, why }.into()
     }
 

@@ -52,7 +52,8 @@ impl Cursor {
             return Ok(Some(Found::Reopened));
         }
         // Taken before the read, so that a gap never covers records that are committed meanwhile.
-        let (from, end) = (self.next, log.read_end(options.isolation_level)?.min(options.up_to));
+        let from = self.next;
+        let end = log.read_end(options.isolation_level)?.min(options.up_to);
         if from >= end {
             return Ok(None);
         }

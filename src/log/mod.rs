@@ -263,7 +263,9 @@ impl Log {
         drop(self.lead_until(None));
         drop(self.flush.file_sync.take_turn());
         self.close_late_index();
-        self.segments.all().iter().for_each(|segment| segment.unmap());
+        for segment in self.segments.all().iter() {
+            segment.unmap();
+        }
         // This list would keep the files open.
         self.env.flush.unsynced.forget(self);
         self.env.failures.end_in_partition(&self.core);

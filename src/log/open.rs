@@ -82,10 +82,11 @@ impl Log {
         let Opening { dir, hints, mut events, marks, proven, has_markers, .. } = opening;
         let Marks { committed: slot, cleaned, stop, .. } = marks;
         let compaction = compact::CompactionState::new(cleaned, hints.cleaned_to);
-        let (segments, ends) =
-            (Arc::new(Segments::new(segments)), Arc::new(Ends::new(log_start, next_offset)));
+        let segments = Arc::new(Segments::new(segments));
+        let ends = Arc::new(Ends::new(log_start, next_offset));
         let producers = Producers::new(env, &dir, hints.contiguous, &segments, &ends, producers);
-        let (read, has_events) = (TrafficCounter::default(), false.into());
+        let read = TrafficCounter::default();
+        let has_events = false.into();
         let source = Source { topic: topic.shared(), partition, instance, pins, read, has_events };
         source.configure(config);
         let log = Arc::new(Log {
@@ -113,8 +114,12 @@ impl Log {
             compaction,
             // A reader cannot know whether its writer has crashed.
             key_index: LazyKeyIndex::new(if env.is_read_only() { Offset::MAX } else { proven }),
-            follow: env.is_read_only().then(Box::default),
-            encryption: config.encrypted.then(|| Box::new(Encryption::new(&env.keyring, topic, partition))),
+            follow: if env.is_read_only() { Some(Box::default()) } else { None },
+            encryption: if config.encrypted {
+                Some(Box::new(Encryption::new(&env.keyring, topic, partition)))
+            } else {
+                None
+            },
         });
         let ends_as_closed = stop
             .is_some_and(|stop| (stop.end.segment_base, stop.end.end_offset) == (active.base(), next_offset));
@@ -136,7 +141,8 @@ impl Log {
         may_lack_aborts: bool,
         has_committed_end: bool,
     ) -> Result<Vec<RecoveryEvent>> {
-        let (env, config) = (&self.env, self.config());
+        let env = &self.env;
+        let config = self.config();
         if config.cleanup.compact {
             self.compaction.load_progress(env.storage.as_ref(), &self.dir);
         }

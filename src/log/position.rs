@@ -36,34 +36,43 @@ pub(crate) fn read_up_to(log: &Log, position: Offset, level: IsolationLevel) -> 
     if from >= log.high_watermark() || batch_with(log, from).is_some_and(is_record) {
         return from;
     }
+    let Ok(next) = log.position_from(from, i64::MIN, level) else { return from };
     // A search steps over records that are deleted meanwhile.
-    let next = log.position_from(from, i64::MIN, level).ok().filter(|_| log.log_start() <= from);
-    next.map_or(from, |next| next.max(from))
+    if log.log_start() > from {
+        return from;
+    }
+    next.max(from)
 }
 
 /// Returns the size of the batches that a reader at `position` has not read to their end.
 pub(crate) fn bytes_from(log: &Log, position: Offset) -> u64 {
     let from = read_up_to(log, position.max(log.log_start()), IsolationLevel::ReadCommitted);
-    let unread = |segment: &Segment| match (segment.base() < from).then(|| segment.find(from)) {
-        Some(Ok(found)) => {
-            let read = found.map_or(segment.visible(), |batch| batch.position);
-            segment.written().saturating_sub(read)
+    let unread = |segment: &Segment| {
+        if segment.base() >= from {
+            return segment.written();
         }
         // What cannot be read counts as unread.
-        Some(Err(_)) | None => segment.written(),
+        let Ok(found) = segment.find(from) else { return segment.written() };
+        let read = found.map_or(segment.visible(), |batch| batch.position);
+        segment.written().saturating_sub(read)
     };
-    log.segments.overlapping(from..Offset::MAX, |_| true).iter().map(|it| unread(&it.segment)).sum()
+    let segments = log.segments.overlapping(from..Offset::MAX, |_| true);
+    segments.iter().map(|chosen| unread(&chosen.segment)).sum()
 }
 
 /// Returns the lowest position that has read everything up to `end`.
 pub(crate) fn records_end(log: &Log, end: Offset, level: IsolationLevel) -> Offset {
-    let (mut low, mut high, mut step) = (0, end, 1);
+    let mut low = 0;
+    let mut high = end;
+    let mut step = 1;
     while low < high {
         // It is usually near the end.
         let position = (high - step).max(low.midpoint(high));
-        match read_up_to(log, position, level) >= end {
-            true => (high, step) = (position, step.saturating_mul(2)),
-            false => low = position + 1,
+        if read_up_to(log, position, level) >= end {
+            high = position;
+            step = step.saturating_mul(2);
+        } else {
+            low = position + 1;
         }
     }
     high
@@ -94,5 +103,5 @@ pub(crate) fn sync_below(log: &Arc<Log>, position: Offset) -> Result<()> {
 
 fn batch_with(log: &Log, offset: Offset) -> Option<BatchHeader> {
     let found = log.segment_of(offset)?.segment.find(offset).ok()??;
-    (found.header.base_offset <= offset).then_some(found.header)
+    if found.header.base_offset <= offset { Some(found.header) } else { None }
 }

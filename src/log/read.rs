@@ -150,7 +150,7 @@ impl Log {
                 None => at = chosen.next_base.min(end),
                 // The segment is read to its end, and the caller wants more.
                 Some(next) if next >= chosen.next_base && records.stored_bytes() < options.max_bytes => {
-                    at = next
+                    at = next;
                 }
                 Some(next) if next > at && !options.keeps_stored && records.are_compacted_away() => at = next,
                 Some(_) => break,
@@ -165,10 +165,12 @@ impl Log {
     fn readable_end(&self, offsets: Range<Offset>) -> Result<Offset> {
         let waiting = self.awaits_rewrite();
         let first = waiting.start.max(offsets.start);
-        match first < waiting.end.min(offsets.end) {
-            false => Ok(offsets.end),
-            true if first > offsets.start => Ok(first),
-            true => Err(self.not_rewritten()),
+        if first >= waiting.end.min(offsets.end) {
+            Ok(offsets.end)
+        } else if first > offsets.start {
+            Ok(first)
+        } else {
+            Err(self.not_rewritten())
         }
     }
 
@@ -278,11 +280,15 @@ impl Log {
         timestamp: i64,
         level: IsolationLevel,
     ) -> Result<Option<(Offset, i64)>> {
-        let (mut at, wanted_end) = (self.log_start().max(from), self.read_end(level)?);
+        let mut at = self.log_start().max(from);
+        let wanted_end = self.read_end(level)?;
         let end = self.readable_end(at..wanted_end)?;
         loop {
             at = self.segments.skip_older(at, timestamp);
-            let Some(chosen) = self.segment_of(at).filter(|_| at < end) else { break };
+            let Some(chosen) = self.segment_of(at) else { break };
+            if at >= end {
+                break;
+            }
             if at < chosen.segment.base() && at < self.log_start() {
                 at = self.log_start();
                 continue;
@@ -348,10 +354,11 @@ impl Log {
     }
 
     pub(super) fn segment_of(&self, offset: Offset) -> Option<Chosen> {
-        let chosen = self.segments.of(offset);
-        chosen.inspect(|chosen| {
-            self.follower().iter().for_each(|follower| follower.record_read(&chosen.segment))
-        })
+        let chosen = self.segments.of(offset)?;
+        if let Some(follower) = self.follower() {
+            follower.record_read(&chosen.segment);
+        }
+        Some(chosen)
     }
 
     /// Repeats a read that failed only because files have changed meanwhile, by retention or by another process.
@@ -359,7 +366,10 @@ impl Log {
         let mut left = RETRIES_MAX;
         loop {
             let result = read();
-            let Some(error) = result.as_ref().err().filter(|_| left > 0) else { return result };
+            let Err(error) = &result else { return result };
+            if left == 0 {
+                return result;
+            }
             left -= 1;
             let may_succeed = match self.follower() {
                 Some(follower) => follower.reload_after(error, left == 0)?,
@@ -395,7 +405,8 @@ impl Log {
         let next = self.read_from(chosen, landing, from, end, options, records)?;
         match (cursor, next) {
             (Some(cursor), Some((position, offset))) if cursor.is_of(&chosen.segment) => {
-                (cursor.position, cursor.offset) = (position, offset);
+                cursor.position = position;
+                cursor.offset = offset;
             }
             (cursor, next) => {
                 let segment = Arc::downgrade(&chosen.segment);
@@ -447,9 +458,10 @@ impl Log {
             match walk.next(records) {
                 Ok(Some(part)) => {
                     if options.keeps_stored {
-                        let file = chosen.segment.file(Open::Read).ok().filter(|_| is_mapped);
+                        let file = chosen.segment.file(Open::Read).ok();
+                        let mapped_file = if is_mapped { file.cloned().map(SharedFile) } else { None };
                         let bytes = walk.region.slice(walk.last_at..walk.at);
-                        records.keep_stored(&part, bytes, file.cloned().map(SharedFile));
+                        records.keep_stored(&part, bytes, mapped_file);
                     }
                     if options.counts_unpacked { records.push_unpacked(part) } else { records.push(part) }
                 }
@@ -473,7 +485,8 @@ impl Log {
         records: &mut Records,
         fault: Fault,
     ) -> Result<()> {
-        let (from, end) = (offsets.start, offsets.end);
+        let from = offsets.start;
+        let end = offsets.end;
         if let Some(error) = self.not_damage(chosen, &fault) {
             return Err(error);
         }
@@ -550,14 +563,19 @@ impl Log {
             Fault::Disk(error) => Some(error.clone()),
             // This crate writes no old formats, so in its own logs they are damage.
             Fault::Bytes { position, why: Invalid::Magic(magic) } if !self.contiguous => {
-                let (file, position, magic) = (chosen.segment.path(), *position, *magic);
+                let file = chosen.segment.path();
+                let position = *position;
+                let magic = *magic;
                 Some(ErrorKind::UnsupportedMagic { file, position, magic }.into())
             }
             Fault::Bytes { why: Invalid::CodecMissing(codec), .. } => {
                 Some(ErrorKind::CodecMissing { codec }.into())
             }
             Fault::Bytes { position, why: Invalid::TooLarge { needed, limit } } => {
-                let (file, position, needed, limit) = (chosen.segment.path(), *position, *needed, *limit);
+                let file = chosen.segment.path();
+                let position = *position;
+                let needed = *needed;
+                let limit = *limit;
                 Some(ErrorKind::UnpackedTooLarge { file, position, needed, limit }.into())
             }
             Fault::Bytes { .. } => None,
@@ -573,7 +591,8 @@ impl Log {
             }
             Fault::Bytes { position, why } => (position, why.to_string()),
         };
-        let (file, resume_at) = (chosen.segment.path(), offsets.end);
+        let file = chosen.segment.path();
+        let resume_at = offsets.end;
         self.located(ErrorKind::Corrupt { file, position, offsets, resume_at, why }.into())
     }
 
@@ -592,7 +611,9 @@ impl Log {
     }
 
     fn missing(&self, chosen: &Chosen, position: u64, offsets: Range<Offset>) -> Error {
-        let (file, resume_at, why) = (chosen.segment.path(), offsets.end, "records are missing".to_owned());
+        let file = chosen.segment.path();
+        let resume_at = offsets.end;
+        let why = "records are missing".to_owned();
         self.located(ErrorKind::Corrupt { file, position, offsets, resume_at, why }.into())
     }
 }
@@ -616,14 +637,18 @@ fn record_start(
         return before(skipped);
     }
     // A compaction has removed records, so the number of the wanted one is not known.
-    let (mut found, mut low, mut high) = (RecordStart::default(), 0, count);
+    let mut found = RecordStart::default();
+    let mut low = 0;
+    let mut high = count;
     while high - low > LINEAR_SEARCH_MAX {
         let middle = low + (high - low) / 2;
         let start = before(middle);
         let record = RecordIter::new(section.bytes().get(start.position..).unwrap_or_default()).next();
-        match record.is_some_and(|record| header.base_offset + Offset::from(record.offset_delta) <= from) {
-            true => (found, low) = (start, middle),
-            false => high = middle,
+        if record.is_some_and(|record| header.base_offset + Offset::from(record.offset_delta) <= from) {
+            found = start;
+            low = middle;
+        } else {
+            high = middle;
         }
     }
     found
@@ -720,14 +745,16 @@ impl BatchWalk<'_> {
             segment.check_digest(position, batch)?;
         }
         let start = self.at;
-        (self.last_at, self.at) = (start, start + size);
+        self.last_at = start;
+        self.at = start + size;
         self.expected = Some(header.next_offset());
         if header.max_timestamp < self.not_older_than
             || self.is_aborted(&header).map_err(|error| self.log.located(error))?
         {
             return Ok(Step::LeftOut(header.next_offset()));
         }
-        let (segment, batch) = (&self.chosen.segment, &self.region.bytes()[start..start + size]);
+        let segment = &self.chosen.segment;
+        let batch = &self.region.bytes()[start..start + size];
         let (header, section) = if header.is_legacy() {
             let (header, section) = unpack(&header, batch).map_err(fault)?;
             // The first offset of a wrapper (old message formats) is known only now.
@@ -749,7 +776,8 @@ impl BatchWalk<'_> {
         }
         // Markers are not encrypted, so this bit would hide records without an error.
         if self.log.encryption.is_some() && header.is_control() && !is_marker(&header, batch) {
-            let (topic, partition) = (self.log.topic.to_string(), self.log.partition);
+            let topic = self.log.topic.to_string();
+            let partition = self.log.partition;
             return Err(Fault::Disk(
                 ErrorKind::Forged { topic, partition, offset: self.from.max(header.base_offset) }.into(),
             ));
@@ -760,9 +788,10 @@ impl BatchWalk<'_> {
         {
             return self.decrypt(encryption, (position, header), section.bytes());
         }
-        let known = match section.is_mapped() {
-            true => record_start(segment, position, &header, &section, self.from),
-            false => RecordStart::default(),
+        let known = if section.is_mapped() {
+            record_start(segment, position, &header, &section, self.from)
+        } else {
+            RecordStart::default()
         };
         Ok(Step::Part(Part::new(&self.log.source, (position, header), section, self.from, known)))
     }

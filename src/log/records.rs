@@ -65,7 +65,8 @@ impl Part {
         from: Offset,
         known: RecordStart,
     ) -> Self {
-        let (next, len) = (header.next_offset(), u32::try_from(header.count).unwrap_or(0));
+        let next = header.next_offset();
+        let len = u32::try_from(header.count).unwrap_or(0);
         let position = u32::try_from(position).unwrap_or(u32::MAX);
         let part =
             Part { source: Arc::clone(source), header, section, start: 0, len, next, position, keys: None };
@@ -75,9 +76,10 @@ impl Part {
         }
         let start = u32::try_from(known.position).unwrap_or(u32::MAX);
         let part = Part { start, len: len - known.number.min(len), ..part };
-        match part.header.is_full() {
-            true => part.behind(before - known.number.min(before)),
-            false => part.split(|record| record.offset() < from).1,
+        if part.header.is_full() {
+            part.behind(before - known.number.min(before))
+        } else {
+            part.split(|record| record.offset() < from).1
         }
     }
 
@@ -110,7 +112,9 @@ impl Part {
     /// Splits the records in two, before the first one that does not satisfy `in_front`.
     fn split(self, mut in_front: impl FnMut(&RecordRef<'_>) -> bool) -> (Part, Part) {
         let mut records = RecordIter::new(self.bytes());
-        let (mut count, mut rest, mut next) = (0, records.rest().len(), self.next);
+        let mut count = 0;
+        let mut rest = records.rest().len();
+        let mut next = self.next;
         while count < self.len
             && let Some(raw) = records.next()
         {
@@ -308,14 +312,20 @@ impl Records {
         if count >= self.len {
             return std::mem::take(self);
         }
-        let (mut whole, mut room) = (0, count);
+        let mut whole = 0;
+        let mut room = count;
         while let Some(left) = self.parts.get(whole).and_then(|part| room.checked_sub(part.visible_len())) {
-            (whole, room) = (whole + 1, left);
+            whole += 1;
+            room = left;
         }
         let mut front = Records::default();
-        self.parts.drain(..whole).for_each(|part| front.push(part));
+        for part in self.parts.drain(..whole) {
+            front.push(part);
+        }
         self.bytes -= front.bytes;
-        if let Some(first) = self.parts.first_mut().filter(|_| room > 0) {
+        if room > 0
+            && let Some(first) = self.parts.first_mut()
+        {
             // It has more than `room` records, whose number fits in 32 bits.
             let (here, back) = first.clone().split_at(room as u32);
             front.push(here);
@@ -629,13 +639,16 @@ impl SharedRecord {
         if !self.may_be_forgotten(keyring)? {
             return Ok(None);
         }
-        let (delta, ids) =
-            (self.record().raw.offset_delta, self.part.keys.as_ref().map_or(&[][..], |keys| &keys.ids));
+        let delta = self.record().raw.offset_delta;
+        let ids = self.part.keys.as_ref().map_or(&[][..], |keys| &keys.ids);
         let Some((_, id)) = ids[..ids.partition_point(|(from, _)| *from <= delta)].last() else {
             return Ok(None);
         };
-        let erased = || UsedKeys { erased: vec![delta], ..UsedKeys::default() };
-        Ok(keyring.has_deleted(*id)?.then(|| SharedRecord { part: self.part.clone().decrypted(erased()) }))
+        if !keyring.has_deleted(*id)? {
+            return Ok(None);
+        }
+        let erased = UsedKeys { erased: vec![delta], ..UsedKeys::default() };
+        Ok(Some(SharedRecord { part: self.part.clone().decrypted(erased) }))
     }
 
     /// Returns the record.
@@ -644,7 +657,8 @@ impl SharedRecord {
         let mut record = RecordRef { part: &self.part, raw };
         // After `forgotten` the bytes still have both.
         if record.is_erased() {
-            (record.raw.value, record.raw.headers) = (None, Headers::default());
+            record.raw.value = None;
+            record.raw.headers = Headers::default();
         }
         record
     }
@@ -689,8 +703,10 @@ impl SharedRecord {
 impl SharedRecord {
     /// Returns the first record of a batch that is not compressed, as it would be read from this log.
     pub(crate) fn unstored(log: &super::Log, batch: &crate::record::Sealed) -> SharedRecord {
-        let (header, records) = (*batch.header(), &batch.bytes()[crate::limits::BATCH_HEADER_BYTES..]);
-        let (section, start) = (Region::heap(records.to_vec()), RecordStart::default());
+        let header = *batch.header();
+        let records = &batch.bytes()[crate::limits::BATCH_HEADER_BYTES..];
+        let section = Region::heap(records.to_vec());
+        let start = RecordStart::default();
         SharedRecord::first_of(Part::new(&log.source, (0, header), section, header.base_offset, start))
     }
 }

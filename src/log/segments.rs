@@ -93,7 +93,10 @@ impl Segments {
         let list = self.list.read();
         let first = list.partition_point(|segment| segment.base() <= at).saturating_sub(1);
         let found = self.maxima.first_as_young(&list, first, timestamp);
-        list.get(found).filter(|_| found > first).map_or(at, |segment| segment.base())
+        match list.get(found) {
+            Some(segment) if found > first => segment.base(),
+            _ => at,
+        }
     }
 
     /// Adds the new active segment. It replaces an empty active segment of the same base, whose indexes were full.

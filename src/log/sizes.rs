@@ -35,35 +35,52 @@ const SPAN_MS_MIN: u64 = 1_000;
 /// Unless a limit needs it, a segment is not closed before it has this size. Closing it costs several files and syncs.
 pub(super) const WORTH_CLOSING: u64 = 1024 * 1024;
 
+// The `segment.bytes` with which internal topics can be stored.
+const OFFSETS_SEGMENT_BYTES: u64 = 100 * 1024 * 1024;
+const TRANSACTIONS_SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
+const VIEW_SEGMENT_BYTES: u64 = 64 * 1024 * 1024;
+
 /// Returns `true` if the program has not chosen the size of the segments. Internal topics can be stored
 /// with these fixed sizes, which no program has chosen.
 pub(super) fn is_automatic(topic: &str, config: &TopicConfig) -> bool {
     match config.segment_bytes {
         TopicConfig::SEGMENT_BYTES => true,
-        104_857_600 => TopicRole::Offsets.fits(topic),
-        16_777_216 => TopicRole::Transactions.fits(topic),
-        67_108_864 => config.cleanup.compact && TopicRole::View.fits(topic),
+        OFFSETS_SEGMENT_BYTES => TopicRole::Offsets.fits(topic),
+        TRANSACTIONS_SEGMENT_BYTES => TopicRole::Transactions.fits(topic),
+        VIEW_SEGMENT_BYTES => config.cleanup.compact && TopicRole::View.fits(topic),
         _ => false,
     }
 }
 
 /// Returns the largest segment that the limits in bytes allow. `closed_bytes` is the size of the other segments.
 fn within_limits(config: &TopicConfig, max_store_bytes: Option<u64>, closed_bytes: u64) -> u64 {
-    let (retention, hold) = (&config.retention, &config.retention.hold);
+    let retention = &config.retention;
+    let hold = &config.retention.hold;
     // A hold keeps more than `retention.bytes`, which alone would divide that into thousands of files.
     let of_held =
         (closed_bytes / PARTS).max(WORTH_CLOSING).min(hold.max_bytes.unwrap_or(u64::MAX) / FINE_PARTS);
     let of_held = if hold.groups.is_empty() { 0 } else { of_held };
-    let of_retention = retention.bytes.map(|bytes| (bytes / PARTS).max(of_held));
-    let of_topic = of_retention.into_iter().chain(hold.max_bytes.map(|bytes| bytes / PARTS)).min();
-    let of_topic = of_topic.filter(|_| config.cleanup.delete);
-    let of_store = max_store_bytes.filter(|_| !config.append_only).map(|bytes| bytes / FINE_PARTS);
-    of_topic
-        .into_iter()
-        .chain(of_store)
-        .chain((config.cleanup.compact || config.append_only).then_some(COMPACTED_BYTES_MAX))
-        .map(|bytes| bytes.max(BYTES_MIN))
-        .fold(config.segment_bytes, u64::min)
+    let mut largest = config.segment_bytes;
+    let mut limit_to = |bytes: u64| largest = largest.min(bytes.max(BYTES_MIN));
+    if config.cleanup.delete
+        && let Some(bytes) = retention.bytes
+    {
+        limit_to((bytes / PARTS).max(of_held));
+    }
+    if config.cleanup.delete
+        && let Some(bytes) = hold.max_bytes
+    {
+        limit_to(bytes / PARTS);
+    }
+    if !config.append_only
+        && let Some(bytes) = max_store_bytes
+    {
+        limit_to(bytes / FINE_PARTS);
+    }
+    if config.cleanup.compact || config.append_only {
+        limit_to(COMPACTED_BYTES_MAX);
+    }
+    largest
 }
 
 /// Returns the size that no segment with several batches exceeds under these settings, whatever the log holds.
@@ -94,7 +111,10 @@ pub(super) fn queue_segment_bytes(limit: u64) -> u64 {
 
 /// Returns the part of `retention.ms` by which the records of one segment may differ in age.
 pub(super) fn retention_span_ms(config: &TopicConfig) -> Option<u64> {
-    config.retention.ms.filter(|_| config.cleanup.delete).map(|ms| (ms / PARTS).max(SPAN_MS_MIN))
+    if !config.cleanup.delete {
+        return None;
+    }
+    config.retention.ms.map(|ms| (ms / PARTS).max(SPAN_MS_MIN))
 }
 
 /// Returns how long after its first write a segment is closed, or `None` if nothing depends on that.
@@ -102,7 +122,12 @@ pub(super) fn span_ms(config: &TopicConfig) -> Option<u64> {
     if config.segment_ms != TopicConfig::WEEK_MS {
         return Some(config.roll_ms());
     }
-    retention_span_ms(config).into_iter().chain(config.cleanup.compact.then(|| config.roll_ms())).min()
+    let of_retention = retention_span_ms(config);
+    if !config.cleanup.compact {
+        return of_retention;
+    }
+    let roll_ms = config.roll_ms();
+    Some(of_retention.map_or(roll_ms, |ms| ms.min(roll_ms)))
 }
 
 /// When the active segment is closed, besides the topic's settings.
@@ -126,11 +151,13 @@ impl LogCore {
     }
 
     pub(super) fn roll_limits(&self, config: &TopicConfig) -> RollLimits {
-        let bytes = match self.has_automatic_sizes(config) {
-            true => roll_bytes(config, self.env.quota.limit(), self.segments.closed_bytes()),
-            false => config.segment_bytes,
+        let bytes = if self.has_automatic_sizes(config) {
+            roll_bytes(config, self.env.quota.limit(), self.segments.closed_bytes())
+        } else {
+            config.segment_bytes
         };
-        // Jobs may exceed the limit of a store by less than that of a queue of its size.
+        // Jobs may exceed the limit of a store by less than they may exceed that of a queue. So for the size of its
+        // segments, a queue counts as at most half of the store.
         let of_store = self.env.quota.limit().map_or(u64::MAX, |limit| limit / 2);
         let of_queue = config.retention.queue_bytes.map(|limit| queue_segment_bytes(limit.min(of_store)));
         RollLimits { bytes: bytes.min(of_queue.unwrap_or(bytes)), span_ms: span_ms(config) }
@@ -138,9 +165,10 @@ impl LogCore {
 
     /// Returns up to which size closed segments are merged.
     pub(super) fn merged_bytes(&self, config: &TopicConfig) -> u64 {
-        match self.has_automatic_sizes(config) {
-            true => within_limits(config, self.env.quota.limit(), self.segments.closed_bytes()),
-            false => config.segment_bytes,
+        if self.has_automatic_sizes(config) {
+            within_limits(config, self.env.quota.limit(), self.segments.closed_bytes())
+        } else {
+            config.segment_bytes
         }
     }
 

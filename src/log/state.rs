@@ -73,12 +73,12 @@ pub(crate) struct RecoveryMark<'s> {
 impl<'s> RecoveryMark<'s> {
     /// Called just before the lock is taken. Errors are ignored, because a store must open on a full disk.
     pub(crate) fn set_if_crashed(storage: &'s dyn Storage, root: &Path) -> Self {
-        let has_crashed = matches!(StoreState::of(storage, root), Ok(StoreState::Crashed));
-        let path = has_crashed.then(|| root.join(RECOVERY_MARK));
-        if let Some(path) = &path {
-            let _ = storage.open(path, Open::New);
+        if !matches!(StoreState::of(storage, root), Ok(StoreState::Crashed)) {
+            return RecoveryMark { storage, path: None };
         }
-        RecoveryMark { storage, path }
+        let path = root.join(RECOVERY_MARK);
+        let _ = storage.open(&path, Open::New);
+        RecoveryMark { storage, path: Some(path) }
     }
 
     /// Removes the file, also if another process has left it. This must succeed before anything is appended.

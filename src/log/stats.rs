@@ -32,7 +32,9 @@ impl LogStats {
     pub(crate) fn of(log: &Log) -> LogStats {
         let unstable = log.producers.first_unstable_now();
         // Read in this order, so that each end is at or after the one before it.
-        let (log_start, high_watermark, log_end) = (log.log_start(), log.high_watermark(), log.log_end());
+        let log_start = log.log_start();
+        let high_watermark = log.high_watermark();
+        let log_end = log.log_end();
         let (segments, bytes) = log.segments.size();
         LogStats {
             instance: log.source.instance,

@@ -27,7 +27,7 @@ impl Log {
         // A compaction merges segments.
         let longest = span.saturating_mul(if config.cleanup.compact { 2 } else { 1 });
         let is_long = times.start >= 0 && times.start.saturating_add_unsigned(longest) < times.end;
-        (is_long && written <= times.end.saturating_add_unsigned(span)).then_some(span / 2)
+        if is_long && written <= times.end.saturating_add_unsigned(span) { Some(span / 2) } else { None }
     }
 
     /// Returns true if a segment of this size is larger than these settings make one.
@@ -51,16 +51,22 @@ impl Log {
     /// segment is only deleted whole, which is also so if it cannot be read.
     pub(crate) fn excess_inside(self: &Arc<Self>, input: &RetentionInput) -> Option<Offset> {
         let rules = &input.rules;
-        let limit = rules.retention_bytes.filter(|_| rules.delete)?;
+        if !rules.delete {
+            return None;
+        }
+        let limit = rules.retention_bytes?;
         let at = self.retention().decide(input, false).ok()?.len().checked_sub(1)?;
-        let (segment, view) = (input.segments.get(at)?, input.views.get(at)?);
+        let segment = input.segments.get(at)?;
+        let view = input.views.get(at)?;
         if !Log::is_oversized(&self.config(), view.bytes) || rules.high_watermark < view.end {
             return None;
         }
         let total: u64 = input.views.iter().skip(at).map(|view| view.bytes).sum();
         // Searches for the first batch without which less than `bytes` would remain.
         let first_within = |bytes: u64| {
-            let (excess, mut low, mut high) = (total.saturating_sub(bytes), view.base, view.end);
+            let excess = total.saturating_sub(bytes);
+            let mut low = view.base;
+            let mut high = view.end;
             while low < high {
                 let middle = low + (high - low) / 2;
                 match segment.find(middle).ok()? {
@@ -81,10 +87,15 @@ impl Log {
     /// segment is only deleted whole, which is also so if it cannot be read.
     pub(crate) fn expired_inside(self: &Arc<Self>, input: &RetentionInput) -> Option<(Offset, i64)> {
         let rules = &input.rules;
-        let ms = rules.retention_ms.filter(|_| rules.delete)?;
+        if !rules.delete {
+            return None;
+        }
+        let ms = rules.retention_ms?;
         let decisions = self.retention().decide(input, false).ok()?;
         let at = decisions.len().checked_sub(1)?;
-        let (decision, segment, view) = (decisions.get(at)?, input.segments.get(at)?, input.views.get(at)?);
+        let decision = decisions.get(at)?;
+        let segment = input.segments.get(at)?;
+        let view = input.views.get(at)?;
         let stamp = decision.stamp.filter(|stamp| stamp.by == AgeBasis::Records)?;
         let first = segment.first_timestamp().ok()?.filter(|first| is_believed(*first, rules.now_ms))?;
         // The search below compares timestamps as they are, which are too low if the clock was set back then.
@@ -94,8 +105,10 @@ impl Log {
         // For a segment of an earlier run, this time is an estimate that assumes the current settings.
         let began = segment.began_ms().filter(|began| *began >= self.env.opened_ms);
         let first = began.map_or(first, |began| began.max(first));
-        let slack = Log::expiry_slack_ms(&self.config(), first..stamp.ms, segment.modified_ms().ok()?)
-            .filter(|_| decision.fate == RetentionDecision::Young)?;
+        let slack = Log::expiry_slack_ms(&self.config(), first..stamp.ms, segment.modified_ms().ok()?)?;
+        if decision.fate != RetentionDecision::Young {
+            return None;
+        }
         let first_within = |ms: u64| {
             let found =
                 self.find_time(rules.now_ms.saturating_sub_unsigned(ms), IsolationLevel::ReadUncommitted);

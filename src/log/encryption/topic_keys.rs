@@ -47,11 +47,10 @@ impl Encryption {
         cipher.check_keyring()?;
         let before = checked.unknown.lock().clone();
         let mut search = KeySearch { cipher, unknown: SortedSet::new() };
-        let is_known = match before.is_empty() {
-            true => search.topic(&log.env, &log.topic)?,
-            false => search.any_of(before)?,
-        };
-        let Some(key) = search.unknown.first().filter(|_| !is_known).map(KeyId::to_string) else {
+        let is_known =
+            if before.is_empty() { search.topic(&log.env, &log.topic)? } else { search.any_of(before)? };
+        let unknown = if is_known { None } else { search.unknown.first() };
+        let Some(key) = unknown.map(KeyId::to_string) else {
             checked.is_accepted.store(true, Ordering::Release);
             return Ok(());
         };
@@ -62,21 +61,22 @@ impl Encryption {
     /// Notes a key if a record with the key `id` is about to be written, and is the topic's first since the store was
     /// opened.
     pub(super) fn record_first_key(&self, log: &LogCore, id: Option<KeyId>) {
-        if let Some(id) = id.filter(|_| !self.checked.is_noted.load(Ordering::Relaxed))
-            && log.check_writable().is_ok()
-        {
-            self.checked.is_noted.store(true, Ordering::Relaxed);
-            if log.env.keyring.is_first_use(log.topic()) {
-                // If this fails, the records tell the key.
-                let _ = write(&log.env, &log.topic, self.cipher.key_for(None).map_or(id, |key| key.id()));
-            }
+        let Some(id) = id else { return };
+        if self.checked.is_noted.load(Ordering::Relaxed) || log.check_writable().is_err() {
+            return;
+        }
+        self.checked.is_noted.store(true, Ordering::Relaxed);
+        if log.env.keyring.is_first_use(log.topic()) {
+            // If this fails, the records tell the key.
+            let _ = write(&log.env, &log.topic, self.cipher.key_for(None).map_or(id, |key| key.id()));
         }
     }
 }
 
 /// Returns the keys of all records in the files of the log. This reads all of them, and needs no keyring.
 pub(crate) fn keys_in_use(log: &Arc<Log>) -> Result<SortedSet<KeyId>> {
-    let (snapshot, mut ids) = (LogSnapshot::take(log)?, SortedSet::new());
+    let snapshot = LogSnapshot::take(log)?;
+    let mut ids = SortedSet::new();
     let _names = snapshot.keep_file_names()?;
     let sealed = snapshot.sealed.iter().map(|segment| (segment, segment.written()));
     for (segment, len) in sealed.chain([(&snapshot.last, snapshot.position)]).filter(|(_, len)| *len > 0) {

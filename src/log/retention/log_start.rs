@@ -128,7 +128,8 @@ impl<'l> Retention<'l> {
         let ages = Ages::new(&self.log.env, &self.log.dir, input.now);
         retention::decide(&input.rules, &input.views, all, |i| {
             let segment = input.segments.get(i).ok_or(ErrorKind::Closed)?;
-            let (stamp, now_ms) = (ages.youngest(segment)?, input.now.now_ms);
+            let stamp = ages.youngest(segment)?;
+            let now_ms = input.now.now_ms;
             let is_too_old = |ms: &u64| input.keeps_new && stamp.ms.saturating_add_unsigned(*ms) < now_ms;
             let Some(ms) = input.rules.retention_ms.filter(is_too_old) else { return Ok(stamp) };
             let written_ms = Some(segment.modified_ms()?).filter(|ms| *ms <= now_ms.saturating_add(1_000));
@@ -154,7 +155,8 @@ impl<'l> Retention<'l> {
             (None, None) => return Ok(None),
         };
         let plan = self.plan_to(to)?;
-        Ok((to > self.log.log_start() || !self.segments_to_remove(plan).is_empty()).then_some(plan))
+        let changes_something = to > self.log.log_start() || !self.segments_to_remove(plan).is_empty();
+        Ok(if changes_something { Some(plan) } else { None })
     }
 
     pub(crate) fn plan_to(&self, to: Offset) -> Result<LogStartMove> {
@@ -183,10 +185,12 @@ impl<'l> Retention<'l> {
         }
         config.check_has_no_keys(self.log.topic.as_str())?;
         if !config.cleanup.delete {
-            let (topic, policy) = (self.log.topic.to_string(), config.cleanup.to_string());
+            let topic = self.log.topic.to_string();
+            let policy = config.cleanup.to_string();
             return Err(ErrorKind::NotDeletable { topic, policy }.into());
         }
-        let (start, end) = (self.log.log_start(), self.log.high_watermark());
+        let start = self.log.log_start();
+        let end = self.log.high_watermark();
         match before {
             // The high watermark, as in Kafka.
             -1 => Ok(Some(end).filter(|end| *end > start)),
@@ -332,9 +336,13 @@ impl<'l> Retention<'l> {
         LogStartMove { to, records_end, held_at, is_inside, .. }: LogStartMove,
     ) {
         let before = self.log.ends.log_start.fetch_max(to, Ordering::AcqRel);
-        let (failures, place) = (&self.log.env.failures, &self.log.core);
+        let failures = &self.log.env.failures;
+        let place = &self.log.core;
         failures.end_damage_before(place, to);
-        if let Some(unread) = held_at.map(|at| at.max(before)..records_end).filter(|it| !it.is_empty()) {
+        if let Some(held_at) = held_at
+            && held_at.max(before) < records_end
+        {
+            let unread = held_at.max(before)..records_end;
             failures.warn(format_args!(
                 "{place}: the offsets {unread:?} were deleted unread, at the limit of the hold"
             ));
@@ -401,7 +409,8 @@ impl<'l> Retention<'l> {
             self.log.env.quota.subtract(bytes);
         }
         if !names.is_empty() {
-            let (log, bytes) = (Arc::downgrade(self.log), if has_records { bytes } else { 0 });
+            let log = Arc::downgrade(self.log);
+            let bytes = if has_records { bytes } else { 0 };
             let due = self.log.env.clock.monotonic() + pause;
             self.log.env.cleaner.add_delete(PendingDelete { due, log, names, bytes });
         }
