@@ -97,7 +97,7 @@ impl<'f> Batches<'f> {
 
     /// Returns the offset that the next batch must have, or `None` if there is damage before it.
     pub(crate) fn expected(&self) -> Option<Offset> {
-        (self.follows && self.damage.is_none()).then_some(self.next_offset)
+        if self.follows && self.damage.is_none() { Some(self.next_offset) } else { None }
     }
 
     /// Returns the bytes of the batch that was found last.
@@ -113,7 +113,8 @@ impl<'f> Batches<'f> {
             Step::Bad { position, why } => (position, why, None),
             Step::Batch { position, header } => match self.place(position, &header)? {
                 Ok(()) => {
-                    (self.next_offset, self.follows) = (header.next_offset(), true);
+                    self.next_offset = header.next_offset();
+                    self.follows = true;
                     return Ok(Found::Batch { position, header });
                 }
                 Err(why) => (position, why, Some(header.size() as u64)),
@@ -176,7 +177,7 @@ impl<'f> Batches<'f> {
         let Some(first) = self.scan.seek(damage + 1, &offsets)? else { return Ok(None) };
         let is_next =
             first < told && self.scan.base_at(first)? == Some(next_offset) && self.is_in_place(first)?;
-        Ok(is_next.then_some(first))
+        Ok(if is_next { Some(first) } else { None })
     }
 
     fn is_in_place(&mut self, position: u64) -> Result<bool> {
@@ -237,7 +238,8 @@ impl<'f> Batches<'f> {
 
     /// Returns true if something near a batch confirms its base offset.
     fn is_confirmed(&mut self, position: u64, header: &BatchHeader) -> Result<bool> {
-        let (behind, next) = (position + header.size() as u64, header.next_offset());
+        let behind = position + header.size() as u64;
+        let next = header.next_offset();
         if !self.range.contiguous {
             // Offsets may have gaps, but the next whole batch never has a lower offset.
             let goes_back =

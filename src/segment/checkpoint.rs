@@ -29,8 +29,10 @@ pub(crate) struct SegmentCheck {
 impl Segment {
     /// Checks that these bytes are whole batches in their places, and that they end at the offset `end`.
     pub(crate) fn check(&self, bytes: Range<u64>, end: Offset) -> Result<SegmentCheck> {
-        let (mut index, mut damage) = (IndexDraft::new(self.base, self.config), None);
-        let (mut next, mut has_markers) = (self.base, false);
+        let mut index = IndexDraft::new(self.base, self.config);
+        let mut damage = None;
+        let mut next = self.base;
+        let mut has_markers = false;
         if !bytes.is_empty() {
             let file = self.file(Open::Read)?.as_ref();
             let mut pass = ReadOnce::begin(file, bytes.clone());

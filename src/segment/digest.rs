@@ -151,17 +151,18 @@ impl Digested {
             Err(error) if error.is_not_found() => return Ok(None),
             file => file?,
         };
-        let (len, mut end) = (file.len()?, [0; Self::WITHOUT_GAPS_BYTES]);
+        let len = file.len()?;
+        let mut end = [0; Self::WITHOUT_GAPS_BYTES];
         let Some(position) = len.checked_sub(end.len() as u64) else { return Ok(None) };
         file.read_at(&mut end, position)?;
         if position == 0 {
-            return Ok((end[..] == without_gaps(base)).then_some(Digested::WithoutGaps));
+            return Ok(if end[..] == without_gaps(base) { Some(Digested::WithoutGaps) } else { None });
         }
         let told = end.last_chunk::<TAIL_BYTES>().and_then(|tail| tail.first_chunk());
         let told = told.map_or(u64::MAX, |told| u64::from_be_bytes(*told));
         let is_valid = told == log_bytes
             || told <= SEGMENT_BYTES_MAX && load(storage, &path, base, told, false)?.is_some();
-        Ok(is_valid.then_some(Digested::Compacted(told)))
+        Ok(if is_valid { Some(Digested::Compacted(told)) } else { None })
     }
 
     /// Writes that the offsets from `base` to the next segment have no gaps. The caller syncs the directory.
@@ -250,7 +251,10 @@ fn load(
             Region::heap(bytes)
         }
     };
-    Ok(is_whole(region.bytes(), base, log_bytes).then_some(Digest { region }))
+    if !is_whole(region.bytes(), base, log_bytes) {
+        return Ok(None);
+    }
+    Ok(Some(Digest { region }))
 }
 
 impl Segment {

@@ -42,11 +42,18 @@ pub(super) struct GrowingIndex {
     pub(super) max_timestamp_offset: Offset,
     pub(super) first_timestamp: Option<i64>,
     /// The number of bytes of each index that are already in the files.
-    pub(super) flushed: (usize, usize),
+    pub(super) flushed: PerFile<usize>,
     /// The same when each file was last synced.
-    synced: (Option<usize>, Option<usize>),
+    synced: PerFile<Option<usize>>,
     /// The only time entry of a small segment, which a clean stop has written. It stays until the index is written.
     closing_entry: Option<[u8; time_index::ENTRY_BYTES]>,
+}
+
+/// A value for each of the two index files.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct PerFile<T> {
+    offsets: T,
+    times: T,
 }
 
 impl GrowingIndex {
@@ -59,8 +66,8 @@ impl GrowingIndex {
             max_timestamp: -1,
             max_timestamp_offset: base,
             first_timestamp: None,
-            flushed: (0, 0),
-            synced: (None, None),
+            flushed: PerFile::default(),
+            synced: PerFile::default(),
             closing_entry: None,
         }
     }
@@ -82,17 +89,19 @@ impl GrowingIndex {
     }
 
     /// Returns for each file whether it has all entries durably.
-    fn is_synced(&self) -> (bool, bool) {
-        let (offsets, times) = (self.offsets.bytes(), self.times.bytes());
-        (
-            self.synced.0 == Some(offsets.len()),
-            self.synced.1 == Some(times.len()) || self.closing_entry.is_some_and(|entry| entry == times),
-        )
+    fn is_synced(&self) -> PerFile<bool> {
+        let offsets = self.offsets.bytes();
+        let times = self.times.bytes();
+        let is_closing_entry = self.closing_entry.is_some_and(|entry| entry == times);
+        PerFile {
+            offsets: self.synced.offsets == Some(offsets.len()),
+            times: self.synced.times == Some(times.len()) || is_closing_entry,
+        }
     }
 
     /// Returns true if many entries are only in memory, so that they should be written to the files.
     pub(super) fn has_many_unflushed(&self) -> bool {
-        let unflushed = (self.offsets.bytes().len() - self.flushed.0) / offset_index::ENTRY_BYTES;
+        let unflushed = (self.offsets.bytes().len() - self.flushed.offsets) / offset_index::ENTRY_BYTES;
         unflushed >= UNFLUSHED_ENTRIES_MAX
     }
 }
@@ -238,9 +247,10 @@ impl Segment {
     pub(crate) fn settle_index(&self) -> bool {
         self.end_index();
         let is_written = self.sync_index().is_ok();
-        match is_written {
-            true => self.index.lacks_files.store(false, Ordering::Release),
-            false => self.remove_index_files(),
+        if is_written {
+            self.index.lacks_files.store(false, Ordering::Release);
+        } else {
+            self.remove_index_files();
         }
         is_written
     }
@@ -250,7 +260,9 @@ impl Segment {
         self.index.lacks_files.store(true, Ordering::Release);
         match &mut *self.index.entries.write() {
             Index::Growing(growing) => {
-                (growing.flushed, growing.synced, growing.closing_entry) = Default::default()
+                growing.flushed = PerFile::default();
+                growing.synced = PerFile::default();
+                growing.closing_entry = None;
             }
             // A map would keep the space of its file.
             other => *other = Index::NotLoaded,
@@ -273,24 +285,26 @@ impl Segment {
         if !all && !self.index.is_due.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let (offsets, times, flushed, (keeps_offsets, keeps_times)) = match &*self.index.entries.read() {
+        let (offsets, times, flushed, is_synced) = match &*self.index.entries.read() {
             Index::Growing(growing) if all || growing.has_many_unflushed() => (
-                growing.offsets.bytes().get(growing.flushed.0..).unwrap_or_default().to_vec(),
-                growing.times.bytes().get(growing.flushed.1..).unwrap_or_default().to_vec(),
+                growing.offsets.bytes().get(growing.flushed.offsets..).unwrap_or_default().to_vec(),
+                growing.times.bytes().get(growing.flushed.times..).unwrap_or_default().to_vec(),
                 growing.flushed,
                 growing.is_synced(),
             ),
             _ => return Ok(()),
         };
-        if !keeps_times {
-            self.write_index(&name::time_index(self.base), &times, flushed.1)?.sync_data()?;
+        if !is_synced.times {
+            self.write_index(&name::time_index(self.base), &times, flushed.times)?.sync_data()?;
         }
-        if !keeps_offsets {
-            self.write_index(&name::offset_index(self.base), &offsets, flushed.0)?;
+        if !is_synced.offsets {
+            self.write_index(&name::offset_index(self.base), &offsets, flushed.offsets)?;
         }
         if let Index::Growing(growing) = &mut *self.index.entries.write() {
-            growing.flushed = (flushed.0 + offsets.len(), flushed.1 + times.len());
-            (growing.synced.1, growing.closing_entry) = (Some(growing.flushed.1), None);
+            growing.flushed.offsets = flushed.offsets + offsets.len();
+            growing.flushed.times = flushed.times + times.len();
+            growing.synced.times = Some(growing.flushed.times);
+            growing.closing_entry = None;
             self.index.is_due.store(growing.has_many_unflushed(), Ordering::Relaxed);
         }
         Ok(())
@@ -299,15 +313,17 @@ impl Segment {
     /// Completes the time index of a sealed segment in its file, without a sync.
     pub(crate) fn write_time_index(&self) -> Result<()> {
         let (times, at) = match &*self.index.entries.read() {
-            Index::Growing(growing) if !growing.is_synced().1 => (
-                growing.times.bytes().get(growing.flushed.1..).unwrap_or_default().to_vec(),
-                growing.flushed.1,
+            Index::Growing(growing) if !growing.is_synced().times => (
+                growing.times.bytes().get(growing.flushed.times..).unwrap_or_default().to_vec(),
+                growing.flushed.times,
             ),
             _ => return Ok(()),
         };
         self.write_index(&name::time_index(self.base), &times, at)?;
         if let Index::Growing(growing) = &mut *self.index.entries.write() {
-            (growing.flushed.1, growing.synced.1, growing.closing_entry) = (at + times.len(), None, None);
+            growing.flushed.times = at + times.len();
+            growing.synced.times = None;
+            growing.closing_entry = None;
         }
         Ok(())
     }
@@ -315,12 +331,12 @@ impl Segment {
     /// Makes the index files complete and durable.
     pub(crate) fn sync_index(&self) -> Result<()> {
         self.flush_index(true)?;
-        if matches!(&*self.index.entries.read(), Index::Growing(growing) if growing.is_synced().0) {
+        if matches!(&*self.index.entries.read(), Index::Growing(growing) if growing.is_synced().offsets) {
             return Ok(());
         }
         self.storage.open(&self.dir.join(name::offset_index(self.base)), Open::Write)?.sync_data()?;
         if let Index::Growing(growing) = &mut *self.index.entries.write() {
-            growing.synced.0 = Some(growing.flushed.0);
+            growing.synced.offsets = Some(growing.flushed.offsets);
         }
         Ok(())
     }
@@ -394,7 +410,7 @@ impl Segment {
     /// Returns the largest timestamp if it is known and no records are missing. Never reads from the disk.
     pub(crate) fn known_youngest(&self) -> Option<i64> {
         let youngest = self.age.youngest.load(Ordering::Relaxed);
-        (youngest != NOT_ASKED && self.age.complete.load(Ordering::Relaxed)).then_some(youngest)
+        if youngest != NOT_ASKED && self.age.complete.load(Ordering::Relaxed) { Some(youngest) } else { None }
     }
 
     pub(crate) fn has_index_in_memory(&self) -> bool {
@@ -590,10 +606,13 @@ impl Segment {
                 }
             }
         }
-        let lens = (offsets.as_ref().map_or(0, Vec::len), times.as_ref().map_or(0, Vec::len));
+        let offsets_len = offsets.as_ref().map_or(0, Vec::len);
+        let times_len = times.as_ref().map_or(0, Vec::len);
         let is_durable = clean && offsets.is_some() && times.is_some();
-        let closing_entry =
-            times.as_deref().filter(|_| is_durable && lens.0 == 0).and_then(|it| it.try_into().ok());
+        let closing_entry = match times.as_deref() {
+            Some(times) if is_durable && offsets_len == 0 => times.try_into().ok(),
+            _ => None,
+        };
         let resumed = match (offsets, times) {
             (Some(offsets), Some(times)) => self.confirmed(&offsets, &times, proven, len, clean)?,
             // If one file is missing, the other one alone is not enough.
@@ -601,16 +620,19 @@ impl Segment {
         };
         let (mut growing, resume) =
             resumed.unwrap_or_else(|| (GrowingIndex::new(self.base, &self.config), (0, self.base)));
-        growing.flushed = (growing.offsets.bytes().len(), growing.times.bytes().len());
+        growing.flushed =
+            PerFile { offsets: growing.offsets.bytes().len(), times: growing.times.bytes().len() };
         if is_durable {
-            growing.synced = (Some(growing.flushed.0), closing_entry.is_none().then_some(growing.flushed.1));
+            growing.synced.offsets = Some(growing.flushed.offsets);
+            growing.synced.times = if closing_entry.is_none() { Some(growing.flushed.times) } else { None };
             growing.closing_entry = closing_entry;
         }
         // Without offset entries, no recovery uses the time index.
-        if !read_only && lens != (0, time_index::ENTRY_BYTES) {
+        let has_only_one_time = offsets_len == 0 && times_len == time_index::ENTRY_BYTES;
+        if !read_only && !has_only_one_time {
             // This order preserves the first invariant of this module.
-            self.cut_index(&name::offset_index(self.base), lens.0, growing.flushed.0)?;
-            self.cut_index(&name::time_index(self.base), lens.1, growing.flushed.1)?;
+            self.cut_index(&name::offset_index(self.base), offsets_len, growing.flushed.offsets)?;
+            self.cut_index(&name::time_index(self.base), times_len, growing.flushed.times)?;
         }
         *self.index.entries.write() = Index::Growing(growing);
         Ok(resume)

@@ -586,11 +586,15 @@ impl Segment {
     /// reader at the end of a log does not pass all batches since the last entry of the index again and again.
     fn near_last_found(&self, map: Option<&Arc<Map>>, offset: Offset, visible: u64) -> Option<Hint> {
         let found = self.index.last_found.load(Ordering::Relaxed);
-        let (first, position) = (self.base.checked_add_unsigned(found >> 32)?, found & u64::from(u32::MAX));
+        let first = self.base.checked_add_unsigned(found >> 32)?;
+        let position = found & u64::from(u32::MAX);
         let is_near =
             (1..visible).contains(&position) && (0..NEAR_OFFSETS).contains(&offset.checked_sub(first)?);
-        let header = is_near.then(|| self.header_at(map, position, visible))?.ok()?;
-        (header.base_offset == first).then_some(Hint::Batch { position, header })
+        if !is_near {
+            return None;
+        }
+        let header = self.header_at(map, position, visible).ok()?;
+        if header.base_offset == first { Some(Hint::Batch { position, header }) } else { None }
     }
 
     /// Returns the batch that contains `offset` if it has an index entry, which is the case for large batches.

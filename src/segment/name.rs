@@ -22,7 +22,9 @@ pub(crate) enum SegmentFile {
 impl SegmentFile {
     /// Returns `None` for names that logs ignore, as Kafka's `LogLoader` does.
     pub(crate) fn parse(name: &str) -> Option<SegmentFile> {
-        if let Some((base, _, suffix)) = split_suffix(name).filter(|_| name.starts_with(DIGEST_PREFIX)) {
+        if name.starts_with(DIGEST_PREFIX)
+            && let Some((base, _, suffix)) = split_suffix(name)
+        {
             return match suffix {
                 "" => Some(SegmentFile::Digest(base)),
                 ".deleted" => Some(SegmentFile::Deleted),
@@ -75,7 +77,10 @@ pub(crate) fn split_suffix(name: &str) -> Option<(Offset, &str, &str)> {
         .find(|kind| rest.strip_prefix(**kind).is_some_and(|s| s.is_empty() || s.starts_with('.')))?;
     let suffix = rest.strip_prefix(kind)?;
     let plain = name.strip_suffix(suffix)?;
-    matches!(suffix, "" | ".cleaned" | ".swap" | DELETED_SUFFIX).then_some((base, plain, suffix))
+    match suffix {
+        "" | ".cleaned" | ".swap" | DELETED_SUFFIX => Some((base, plain, suffix)),
+        _ => None,
+    }
 }
 
 pub(crate) fn log(base: Offset) -> String {

@@ -126,7 +126,8 @@ pub(crate) fn lookup_near(bytes: &[u8], base: Offset, target: Offset) -> Option<
         at.checked_sub(1).and_then(|at| entries.get(at)).map_or(base - 1, |e| decode(e, base).offset);
     let end = entries.get(at + 1).map_or(entry.position, |next| decode(next, base).position);
     let bytes = u64::from(end.saturating_sub(entry.position)).saturating_sub(BATCH_HEADER_BYTES as u64);
-    let (records, skipped) = ((entry.offset - before) as u64, (target - before - 1) as u64);
+    let records = (entry.offset - before) as u64;
+    let skipped = (target - before - 1) as u64;
     let ahead = (bytes * skipped).checked_div(records).unwrap_or(0);
     Some((entry, usize::try_from(ahead).unwrap_or(0)))
 }

@@ -40,11 +40,12 @@ pub(super) struct Requests {
 impl Segment {
     /// Prepares a read of the record at this offset.
     pub(crate) fn will_read_offset(&self, offset: Offset) {
+        if !self.config.maps {
+            return;
+        }
         let end = self.visible();
         let around = |offsets: &[u8], _: &[u8]| offset_index::lookup_around(offsets, self.base, offset, end);
-        let Some(Ok([before, here, after])) = self.config.maps.then(|| self.with_index(around)) else {
-            return;
-        };
+        let Ok([before, here, after]) = self.with_index(around) else { return };
         if here == end || here.saturating_sub(before) <= SMALL_BATCHES_BYTES {
             self.request_once(before..after);
         } else if self.request_once(here..after)

@@ -55,10 +55,11 @@ impl Preallocation {
     /// Notes how much new data a sync has covered, and how many truncations came before it.
     pub(super) fn record_sync(&self, bytes: u64, cuts: u64) {
         self.synced_cuts.fetch_max(cuts, Ordering::AcqRel);
-        match bytes <= SMALL_SYNC_BYTES {
-            true => self.small_syncs.fetch_add(1, Ordering::Relaxed),
-            false => self.small_syncs.swap(0, Ordering::Relaxed),
-        };
+        if bytes <= SMALL_SYNC_BYTES {
+            self.small_syncs.fetch_add(1, Ordering::Relaxed);
+        } else {
+            self.small_syncs.store(0, Ordering::Relaxed);
+        }
     }
 
     pub(super) fn has_unsynced_cut(&self) -> bool {

@@ -146,8 +146,11 @@ impl Segment {
     /// Returns whether the batch of `len` bytes at `position` was read from the map before and found correct.
     /// The bytes of the map do not change while the segment is open.
     pub(crate) fn was_checked(&self, position: u64, len: usize) -> bool {
+        if len < KIB {
+            return false;
+        }
         let kib = kib(position);
-        let word = self.map.checked.get().filter(|_| len >= KIB).and_then(|checked| checked.get(kib / 64));
+        let word = self.map.checked.get().and_then(|checked| checked.get(kib / 64));
         word.is_some_and(|word| word.load(Ordering::Relaxed) >> (kib % 64) & 1 == 1)
     }
 
@@ -181,7 +184,8 @@ impl Segment {
     pub(crate) fn find_checked(&self, offset: Offset) -> Option<CheckedBatch> {
         let near = |offsets: &[u8], _: &[u8]| offset_index::lookup_near(offsets, self.base, offset);
         let (entry, ahead) = self.with_loaded_index(near)??;
-        let (position, visible) = (u64::from(entry.position), self.visible());
+        let position = u64::from(entry.position);
+        let visible = self.visible();
         let map = self.map(visible).ok()??;
         let bytes = map.slice(position..visible)?;
         let record = BATCH_HEADER_BYTES + ahead;
@@ -261,10 +265,11 @@ impl Segment {
         if self.map.none.load(Ordering::Relaxed) {
             return Ok(None);
         }
-        let len = match self.is_sealed() {
-            true => self.written().max(end),
+        let len = if self.is_sealed() {
+            self.written().max(end)
+        } else {
             // The map doubles each time, so a growing file needs few of them.
-            false => end.saturating_mul(2).max(ROOM_MIN),
+            end.saturating_mul(2).max(ROOM_MIN)
         };
         // The file may have been cut already.
         let map = if file.len()? < end { None } else { file.map(end, len)? };
@@ -325,7 +330,8 @@ fn record_before(
         record_starts(starts, position, section);
     }
     // The numbers rise. A KiB in which no record starts can only make the search start earlier.
-    let (mut low, mut high) = (first, end);
+    let mut low = first;
+    let mut high = end;
     while low < high {
         let middle = low + (high - low) / 2;
         if start_in(middle).is_none_or(|start| start.number <= number) {
@@ -338,9 +344,10 @@ fn record_before(
     let Some((kib, start)) = before.find(|(_, start)| start.number <= number) else {
         return RecordStart::default();
     };
-    let next = match kib + 1 < end {
-        true => start_in(kib + 1),
-        false => Some(RecordStart { number: count, position: section.len() }),
+    let next = if kib + 1 < end {
+        start_in(kib + 1)
+    } else {
+        Some(RecordStart { number: count, position: section.len() })
     };
     match next {
         Some(next) if value(kib) & EVEN != 0 && (start.number..next.number).contains(&number) => {
@@ -375,7 +382,9 @@ fn record_starts(starts: &RecordStarts, position: u64, section: &[u8]) {
         let start = position + (section.len() - records.rest().len()) as u64;
         let is_first = next < end && kib(start) >= next;
         if is_first {
-            (next..kib(start).min(end)).for_each(|kib| set(kib, NONE));
+            for kib in next..kib(start).min(end) {
+                set(kib, NONE);
+            }
             next = kib(start) + 1;
         }
         let before = records.rest().len();

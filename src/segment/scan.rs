@@ -200,7 +200,8 @@ impl<'f> Scan<'f> {
     /// message formats) may contain messages in plain form. They are not batches of the log, and are
     /// recognized by their offsets, which are not larger than that of the wrapper.
     pub(super) fn offsets_behind(&mut self, position: u64) -> Result<Range<Offset>> {
-        let (legacy, offsets) = (self.legacy, self.offsets.clone());
+        let legacy = self.legacy;
+        let offsets = self.offsets.clone();
         let damaged = self.bytes(position, BATCH_HEADER_BYTES)?;
         Ok(match wrapper_offset(damaged).filter(|offset| legacy && offsets.contains(offset)) {
             Some(last) => last + 1..offsets.end,
@@ -234,8 +235,9 @@ impl<'f> Scan<'f> {
 /// already requested, and the file ends at `end`.
 fn to_ask(asked: u64, position: u64, end: u64) -> Option<Range<u64>> {
     let far = asked >= position.saturating_add(AHEAD_BYTES);
-    let next = asked.max(position)..asked.max(position).saturating_add(AHEAD_BYTES).min(end);
-    (!far && !next.is_empty()).then_some(next)
+    let start = asked.max(position);
+    let next = start..start.saturating_add(AHEAD_BYTES).min(end);
+    if far || next.is_empty() { None } else { Some(next) }
 }
 
 fn have_len(end: u64, from: u64) -> usize {

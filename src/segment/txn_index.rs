@@ -173,7 +173,10 @@ impl Segment {
         into: &mut Vec<AbortedTxn>,
     ) -> Result<Option<bool>> {
         self.with_entries(usize::MAX, |bytes, is_sane| {
-            let all = is_sane.then_some(bytes.as_chunks::<ENTRY_BYTES>().0)?;
+            if !is_sane {
+                return None;
+            }
+            let (all, _) = bytes.as_chunks::<ENTRY_BYTES>();
             let first = all.partition_point(|entry| AbortedTxn::decode(entry).last_offset < from);
             for entry in all[first..].iter().map(AbortedTxn::decode) {
                 if entry.first_offset < upper {
@@ -212,7 +215,7 @@ impl Segment {
         let is_sane = is_sane(&bytes, self.base);
         let answer = ask(&bytes, is_sane);
         if !self.is_sealed() || bytes.len() <= kept_max {
-            let in_file = bytes.len().is_multiple_of(ENTRY_BYTES).then_some(bytes.len());
+            let in_file = if bytes.len().is_multiple_of(ENTRY_BYTES) { Some(bytes.len()) } else { None };
             self.aborted.is_due.store(in_file.is_none(), Ordering::Release);
             *aborted = Aborted::Known { bytes, in_file, is_sane };
         }
@@ -316,15 +319,14 @@ impl Segment {
             },
             (_, Some(_)) => self.storage.open(&path, Open::Write)?,
         };
-        match sync {
-            true => {
-                file.write_at(&bytes, from as u64)?;
-                file.sync_data()?;
-                if from == 0 {
-                    self.storage.sync_dir(&self.dir)?;
-                }
+        if sync {
+            file.write_at(&bytes, from as u64)?;
+            file.sync_data()?;
+            if from == 0 {
+                self.storage.sync_dir(&self.dir)?;
             }
-            false => file.write_hint(&bytes, from as u64)?,
+        } else {
+            file.write_hint(&bytes, from as u64)?;
         }
         if let Aborted::Known { bytes: known, in_file, .. } = &mut *self.aborted.entries.write()
             && sync
