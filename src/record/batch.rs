@@ -78,10 +78,8 @@ impl BatchHeader {
 #[inline]
 pub(crate) fn verify_crc(batch: &[u8], header: &BatchHeader) -> Result<(), Invalid> {
     let batch = whole(batch, header)?;
-    header.check_crc(match header.is_legacy() {
-        true => legacy::checksum(batch),
-        false => crc32c(&batch[at::CHECKSUMMED..]),
-    })
+    let sum = if header.is_legacy() { legacy::checksum(batch) } else { crc32c(&batch[at::CHECKSUMMED..]) };
+    header.check_crc(sum)
 }
 
 /// Returns the decompressed records section of `batch`, which must hold a whole batch of format 2.

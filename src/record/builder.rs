@@ -60,7 +60,7 @@ impl BatchFields {
             transactional: header.is_transactional(),
             control: header.is_control(),
             delete_horizon: header.delete_horizon(),
-            append_time: is_append_time.then_some(header.max_timestamp),
+            append_time: if is_append_time { Some(header.max_timestamp) } else { None },
             last_offset_delta: Some(header.last_offset_delta),
         }
     }
@@ -284,7 +284,9 @@ impl BatchBuilder {
             writer.varint(header.is_some().into());
         }
         if let Some(header) = header {
-            header.into_iter().for_each(|part| write_nullable(&mut writer, part));
+            for part in header {
+                write_nullable(&mut writer, part);
+            }
         }
         let len = writer.len();
         self.count_in(len, offset_delta, timestamp);

@@ -96,7 +96,7 @@ impl BatchHeader {
     /// Returns the time after which compaction may remove the batch's tombstones and markers, if it was set.
     #[inline]
     pub(crate) fn delete_horizon(&self) -> Option<i64> {
-        (self.attributes & at::DELETE_HORIZON != 0).then_some(self.base_timestamp)
+        if self.attributes & at::DELETE_HORIZON != 0 { Some(self.base_timestamp) } else { None }
     }
 
     /// Returns the sequence number of the last record that the batch was written with, or -1 if it has none.

@@ -56,13 +56,11 @@ fn get<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
 /// Returns the range of a field of `length` bytes that starts at `from`, or `Some(None)` for a null field.
 /// Returns `None` if the field does not end at or before `end`.
 fn field(length: i32, from: usize, end: usize) -> Option<Option<Range<usize>>> {
-    match length {
-        -1 => (from <= end).then_some(None),
-        _ => {
-            let to = from.checked_add(usize::try_from(length).ok()?)?;
-            (to <= end).then_some(Some(from..to))
-        }
+    if length == -1 {
+        return if from <= end { Some(None) } else { None };
     }
+    let to = from.checked_add(usize::try_from(length).ok()?)?;
+    if to <= end { Some(Some(from..to)) } else { None }
 }
 
 /// Parses the header of a message of format 0 or 1. `bytes` may end after the header.
@@ -77,7 +75,9 @@ pub(super) fn parse(bytes: &[u8]) -> Result<BatchHeader, Invalid> {
     else {
         return Err(short(size_of_fields(0)));
     };
-    let (offset, length, magic) = (i64::from_be_bytes(offset), i32::from_be_bytes(length), magic as i8);
+    let offset = i64::from_be_bytes(offset);
+    let length = i32::from_be_bytes(length);
+    let magic = magic as i8;
     let fields = size_of_fields(magic);
     let size = usize::try_from(length).map_or(0, |length| length + at::UNCOUNTED);
     if size < fields || size > BATCH_BYTES_MAX {
@@ -156,7 +156,10 @@ pub(crate) fn parse_zeroed(bytes: &[u8]) -> Option<BatchHeader> {
 pub(crate) fn wrapper_offset(bytes: &[u8]) -> Option<i64> {
     let [magic, attributes] = get(bytes, at::MAGIC)?;
     let packed = (1..=Compression::Lz4.id()).contains(&(attributes & at::CODEC_MASK as u8));
-    (magic < at::MAGIC_V2 as u8 && packed).then_some(i64::from_be_bytes(get(bytes, at::BASE_OFFSET)?))
+    if magic >= at::MAGIC_V2 as u8 || !packed {
+        return None;
+    }
+    Some(i64::from_be_bytes(get(bytes, at::BASE_OFFSET)?))
 }
 
 /// Computes the checksum of `message`, which must be a whole message.
@@ -188,7 +191,8 @@ impl Message {
             from = field.as_ref().map_or(from + 4, |field| field.end);
             Ok(field.map(|field| start + field.start..start + field.end))
         };
-        let (key, value) = (next("key")?, next("value")?);
+        let key = next("key")?;
+        let value = next("value")?;
         Ok(Message { header, key, value, end: start + end })
     }
 }
@@ -266,8 +270,9 @@ fn is_relative(outer: &BatchHeader, wrapped: bool) -> bool {
 /// Converts a sequence of messages that passed `check_sequence` into the records of a batch with this header,
 /// in place.
 fn convert(header: &BatchHeader, run: &mut Vec<u8>, wrapped: bool) -> Result<(), Invalid> {
-    let (mut from, mut to) = (0, 0);
-    let mut base = (!is_relative(header, wrapped)).then_some(header.base_offset);
+    let mut from = 0;
+    let mut to = 0;
+    let mut base = if is_relative(header, wrapped) { None } else { Some(header.base_offset) };
     while from < run.len() {
         let Message { header: message, key, value, end } = Message::at(run, from)?;
         let base = *base.get_or_insert(message.base_offset);
@@ -278,7 +283,8 @@ fn convert(header: &BatchHeader, run: &mut Vec<u8>, wrapped: bool) -> Result<(),
         };
         // A field that fits in a message has a length that fits in an `i32`.
         let len = |field: &Option<Range<usize>>| field.as_ref().map_or(-1, |f| f.len() as i32);
-        let (key_len, value_len) = (len(&key), len(&value));
+        let key_len = len(&key);
+        let value_len = len(&value);
         let bytes = key_len.max(0) as usize + value_len.max(0) as usize + 1;
         let mut head = [0; 2 * varint::WINDOW];
         let mut head_writer = Writer::new(&mut head);

@@ -111,19 +111,19 @@ impl Layout {
     #[inline(never)]
     fn count(self, section: &[u8], max: i32, last: i32) -> (i32, i32) {
         // Offsets are compared as they are stored, which is twice their value.
-        let (mut count, mut last) = (0, last as u32 * 2);
+        let mut count = 0;
+        let mut last = last as u32 * 2;
         for record in section.chunks_exact(self.size).take(max as usize) {
             let (Some(start), Some(value)) =
                 (record.first_chunk(), record.get(self.value_at..).and_then(<[u8]>::first_chunk))
             else {
                 break;
             };
-            let (start, value) = (u64::from_le_bytes(*start), u32::from_le_bytes(*value));
+            let start = u64::from_le_bytes(*start);
+            let value = u32::from_le_bytes(*value);
             let stored = (start >> self.offset_at) as u32;
-            let offset = match self.is_offset_long {
-                true => stored & 0x7f | stored >> 1 & 0x3f80,
-                false => stored & 0x7f,
-            };
+            let offset =
+                if self.is_offset_long { stored & 0x7f | stored >> 1 & 0x3f80 } else { stored & 0x7f };
             if start & self.start.mask != self.start.bits
                 || value & self.value.mask != self.value.bits
                 || record.last() != Some(&0)

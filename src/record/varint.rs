@@ -178,7 +178,8 @@ impl<'a> Writer<'a> {
     /// Writes the length, the attributes and both deltas of a record whose other fields take `payload` bytes.
     #[inline(always)]
     pub(super) fn prefix(&mut self, payload: usize, timestamp_delta: i64, offset_delta: i32) {
-        let (timestamp, offset) = (zigzag_64(timestamp_delta), u64::from(zigzag_32(offset_delta)));
+        let timestamp = zigzag_64(timestamp_delta);
+        let offset = u64::from(zigzag_32(offset_delta));
         if timestamp | offset | (payload as u64 + 5) << 1 < 1 << 14 {
             // Each field takes one or two bytes, so they are combined in a register and stored at once.
             let ((timestamp, timestamp_len), (offset, offset_len)) = (short(timestamp), short(offset));

@@ -62,7 +62,8 @@ pub(super) fn size(packed: &[u8]) -> Option<u64> {
     if !packed.starts_with(&MAGIC) {
         return decompress_len(packed).ok().map(|len| len as u64);
     }
-    let (mut rest, mut size) = (packed, 0_u64);
+    let mut rest = packed;
+    let mut size = 0_u64;
     while !rest.is_empty() {
         if rest.starts_with(&MAGIC) {
             rest = rest.get(HEADER.len()..)?;

@@ -99,7 +99,8 @@ fn fill(env: &mut DCtx<'static>, packed: &[u8], most: usize, out: &mut Output) -
 /// the real size, because usually all blocks except the last are full. Returns `None` if `packed` does not consist of
 /// valid frames.
 pub(super) fn size_at_most(packed: &[u8]) -> Option<u64> {
-    let (mut rest, mut size) = (packed, 0_u64);
+    let mut rest = packed;
+    let mut size = 0_u64;
     while !rest.is_empty() {
         let (magic, after) = rest.split_first_chunk::<4>()?;
         let magic = u32::from_le_bytes(*magic);
@@ -108,7 +109,10 @@ pub(super) fn size_at_most(packed: &[u8]) -> Option<u64> {
             rest = after.get(u32::from_le_bytes(*len) as usize..)?;
             continue;
         }
-        let (&descriptor, after) = after.split_first().filter(|_| magic == FRAME)?;
+        if magic != FRAME {
+            return None;
+        }
+        let (&descriptor, after) = after.split_first()?;
         // A frame with a single segment has no window byte, but always a content size.
         let single = descriptor & 0x20 != 0;
         let content_size = match descriptor >> 6 {
