@@ -49,11 +49,12 @@ pub(crate) fn read_small(storage: &dyn Storage, path: &Path) -> Result<Option<Ve
         Err(error) => return Err(error),
     };
     let len = file.len()?;
-    let Some(len) = usize::try_from(len).ok().filter(|_| len <= SMALL_FILE_BYTES_MAX) else {
-        return Err(Error::bad_file(
-            path,
-            format!("it has {len} bytes, but at most {SMALL_FILE_BYTES_MAX} are allowed"),
-        ));
+    let len = match usize::try_from(len) {
+        Ok(fitting) if len <= SMALL_FILE_BYTES_MAX => fitting,
+        _ => {
+            let why = format!("it has {len} bytes, but at most {SMALL_FILE_BYTES_MAX} are allowed");
+            return Err(Error::bad_file(path, why));
+        }
     };
     let mut bytes = vec![0; len];
     let read = file.read_at(&mut bytes, 0)?;
@@ -93,7 +94,8 @@ pub(crate) fn copy_range(from: &dyn File, to: &dyn File, range: Range<u64>, path
 /// Returns the CRC-32 of the first `len` bytes of a file, or `None` if it is shorter.
 pub(crate) fn sum_of(file: &dyn File, len: u64) -> Result<Option<u32>> {
     const PIECE_BYTES: u64 = 256 * 1024;
-    let (mut sum, mut piece) = (crc32fast::Hasher::new(), Buffer::zeroed(PIECE_BYTES as usize));
+    let mut sum = crc32fast::Hasher::new();
+    let mut piece = Buffer::zeroed(PIECE_BYTES as usize);
     for at in (0..len).step_by(piece.len()) {
         let (piece, _) = piece.split_at_mut((len - at).min(PIECE_BYTES) as usize);
         if file.read_at(piece, at)? < piece.len() {
@@ -108,7 +110,8 @@ pub(crate) fn sum_of(file: &dyn File, len: u64) -> Result<Option<u32>> {
 pub(crate) fn detach(storage: &dyn Storage, path: &Path, len: u64) -> Result<()> {
     // If a crash leaves this copy behind, the next start removes it because of this suffix.
     let copy = beside(path, ".cleaned");
-    let (from, to) = (storage.open(path, Open::Read)?, storage.open(&copy, Open::Truncate)?);
+    let from = storage.open(path, Open::Read)?;
+    let to = storage.open(&copy, Open::Truncate)?;
     copy_range(from.as_ref(), to.as_ref(), 0..len, path)?;
     // By this time recovery decides whether the machine has restarted since the file was written.
     to.set_modified_ms(from.modified_ms()?)?;

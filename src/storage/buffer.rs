@@ -45,7 +45,8 @@ impl Buffer {
 
     /// Adds this many bytes, and returns them for the caller to fill.
     pub(crate) fn grow(&mut self, added: usize) -> &mut [u8] {
-        let (at, len) = (self.len, self.len + added);
+        let at = self.len;
+        let len = self.len + added;
         if len > self.map.as_ref().map_or(0, |map| map.len()) {
             let mut larger = map(len.max(2 * at).max(Buffer::usual_bytes()));
             larger.split_at_mut(at).0.copy_from_slice(self);

@@ -204,7 +204,8 @@ impl Storage for RawDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        let (from, to) = (absolute(from)?, absolute(to)?);
+        let from = absolute(from)?;
+        let to = absolute(to)?;
         self.check_locks(&to)?;
         self.pool.writer.leave(&from);
         self.pool.rename(from, to)

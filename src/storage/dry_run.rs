@@ -41,7 +41,8 @@ impl Storage for DryRun {
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             entries.retain(|entry| entry.name != name);
             if let Some(file) = file {
-                let (len, modified_ms) = (file.len()?, file.modified_ms()?);
+                let len = file.len()?;
+                let modified_ms = file.modified_ms()?;
                 entries.push(Entry {
                     name,
                     kind: EntryKind::File,

@@ -17,7 +17,10 @@ pub(crate) struct HintMap {
 
 impl HintMap {
     pub(super) fn new(file: &std::fs::File, len: usize, permit: MapPermit) -> Option<HintMap> {
-        let raw = Scatter::works_for(file).then(|| MmapOptions::new().len(len).map_raw(file))?.ok()?;
+        if !Scatter::works_for(file) {
+            return None;
+        }
+        let raw = MmapOptions::new().len(len).map_raw(file).ok()?;
         Some(HintMap { raw, _permit: permit })
     }
 }
@@ -38,7 +41,8 @@ impl HintWriter {
         if maps.is_empty() {
             return false;
         }
-        self.0 = self.0.take().or_else(|| Scatter::new(root)).and_then(|it| it.write(&maps, &bytes));
+        let scatter = self.0.take().or_else(|| Scatter::new(root));
+        self.0 = scatter.and_then(|scatter| scatter.write(&maps, &bytes));
         self.0.as_ref().is_some_and(|scatter| !scatter.is_watched())
     }
 }

@@ -130,8 +130,10 @@ fn add_to_sum(sum: u32, bytes: &[u8]) -> u32 {
 /// Returns the lines without the checksums, and the end of the file if all of it is valid.
 fn parse(bytes: &[u8]) -> Result<(String, Option<End>), &'static str> {
     const WRONG: &str = "its checksum is wrong";
-    let (mut text, mut end) = (String::new(), End { whole: 0, len: 0, sum: 0 });
-    let (mut begin, mut at) = (0, 0);
+    let mut text = String::new();
+    let mut end = End { whole: 0, len: 0, sum: 0 };
+    let mut begin = 0;
+    let mut at = 0;
     for line in bytes.split_inclusive(|byte| *byte == b'\n') {
         let lines = bytes.get(begin..at).unwrap_or_default();
         at += line.len();
@@ -152,13 +154,17 @@ fn parse(bytes: &[u8]) -> Result<(String, Option<End>), &'static str> {
     if begin == 0 {
         return Err(WRONG);
     }
-    Ok((text, (begin == bytes.len()).then_some(end)))
+    let end = if begin == bytes.len() { Some(end) } else { None };
+    Ok((text, end))
 }
 
 /// Returns the checksum that a line contains, or `None` if it is not a checksum line.
 fn sum_in(line: &[u8]) -> Option<u32> {
     let hex = std::str::from_utf8(line).ok()?.trim_end().strip_prefix(SUM)?;
-    u32::from_str_radix(hex, 16).ok().filter(|_| hex.len() == 8)
+    if hex.len() != 8 {
+        return None;
+    }
+    u32::from_str_radix(hex, 16).ok()
 }
 
 #[cfg(test)]

@@ -83,7 +83,9 @@ impl Drop for DirLock {
         }
         let mut held = held().lock();
         let file = self.file.lock();
-        self.claims.drain(..).for_each(|claim| claim.release());
+        for claim in self.claims.drain(..) {
+            claim.release();
+        }
         file.release();
         held.remove(&self.root);
         held.remove(&file.id);
@@ -204,9 +206,12 @@ pub(super) fn may_be_locked(path: &Path) -> bool {
     let held = held().lock();
     let is_unknown = |error: io::Error| error.kind() != io::ErrorKind::NotFound;
     // Closing another descriptor of a file could release the lock that this process holds.
-    let is_file_locked = |info: FileInfo| match !info.is_file || is_held(&held, info.id) {
-        true => Ok(true),
-        false => sys::fs::open(path, OpenMode::Read).and_then(|file| sys::lock::is_locked(&file)),
+    let is_file_locked = |info: FileInfo| {
+        if !info.is_file || is_held(&held, info.id) {
+            Ok(true)
+        } else {
+            sys::fs::open(path, OpenMode::Read).and_then(|file| sys::lock::is_locked(&file))
+        }
     };
     info_of_target(parent(path)).map_or_else(is_unknown, |root| is_held(&held, root.id))
         || info_of_name(path).and_then(is_file_locked).unwrap_or_else(is_unknown)
@@ -350,7 +355,10 @@ fn read_holder(file: &File) -> Option<String> {
     let read = sys::fs::read_at(file, &mut bytes, 0).ok()?;
     let text = String::from_utf8_lossy(&bytes[..read]);
     let line = text.lines().next()?.trim();
-    (!line.is_empty() && !line.contains(char::is_control)).then(|| line.to_owned())
+    if line.is_empty() || line.contains(char::is_control) {
+        return None;
+    }
+    Some(line.to_owned())
 }
 
 fn in_use<'a>(path: &'a Path, holder: &'a str) -> impl Fn(DirInUse) -> Error + 'a {

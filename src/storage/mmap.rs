@@ -64,7 +64,8 @@ impl MapPermit {
             return None;
         }
         let total = mapped.bytes.checked_add(bytes).filter(|total| sys::may_map(*total))?;
-        live.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < cap).then_some(n + 1)).ok()?;
+        let one_more = |count| if count < cap { Some(count + 1) } else { None };
+        live.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
         mapped.bytes = total;
         *mapped.files.entry(file).or_default() += 1;
         Some(MapPermit { live: Arc::clone(live), file, bytes })
@@ -136,7 +137,8 @@ impl Map {
             return None;
         }
         // Both values fit: the end is at most the length of the map, which is a `usize`.
-        let (start, len) = (range.start as usize, (range.end - range.start) as usize);
+        let start = range.start as usize;
+        let len = (range.end - range.start) as usize;
         // SAFETY: `start + len` is at most the published end, which `publish` keeps within the map, so the
         // pointer and the length stay inside one live mapping, and `self` keeps it mapped for the slice's
         // life. Bytes below the published end were written before the Release store that the Acquire load

@@ -148,9 +148,11 @@ impl Drop for Pool {
 impl Pool {
     pub(super) fn new(cap: usize, shares: bool) -> Arc<Pool> {
         SHARING.fetch_add(usize::from(shares), Ordering::Relaxed);
-        let (tick, descriptors) =
-            (AtomicU64::new(1), Mutex::ranked(Rank::Descriptors, Descriptors::default()));
-        let (writer, access, maps) = (Writer::new(), AccessRules::default(), Arc::default());
+        let tick = AtomicU64::new(1);
+        let descriptors = Mutex::ranked(Rank::Descriptors, Descriptors::default());
+        let writer = Writer::new();
+        let access = AccessRules::default();
+        let maps = Arc::default();
         let pool = Arc::new(Pool { cap: cap.max(1), shares, tick, descriptors, writer, access, maps });
         let mut pools = POOLS.lock();
         pools.retain(|pool| pool.strong_count() > 0);
@@ -159,9 +161,10 @@ impl Pool {
     }
 
     pub(super) fn cap(&self) -> usize {
-        match self.shares {
-            true => (self.cap / SHARING.load(Ordering::Relaxed).max(1)).max(SHARE_MIN),
-            false => self.cap,
+        if self.shares {
+            (self.cap / SHARING.load(Ordering::Relaxed).max(1)).max(SHARE_MIN)
+        } else {
+            self.cap
         }
     }
 

@@ -51,7 +51,8 @@ impl Region {
     /// Creates a region of a range of a map. Returns `None` if the range is not published.
     pub(crate) fn map(map: Arc<Map>, range: Range<u64>) -> Option<Region> {
         map.slice(range.clone())?;
-        let (start, end) = (usize::try_from(range.start).ok()?, usize::try_from(range.end).ok()?);
+        let start = usize::try_from(range.start).ok()?;
+        let end = usize::try_from(range.end).ok()?;
         Some(Region { owner: Owner::Map(map), start, end })
     }
 

@@ -57,10 +57,10 @@ impl SnapshotStorage {
     }
 
     fn check_outside(&self, path: &Path) -> Result<()> {
-        match path.starts_with(&self.dir) {
-            true => Err(ErrorKind::ReadOnly { path: path.to_owned() }.into()),
-            false => Ok(()),
+        if path.starts_with(&self.dir) {
+            return Err(ErrorKind::ReadOnly { path: path.to_owned() }.into());
         }
+        Ok(())
     }
 }
 
@@ -71,9 +71,10 @@ fn gone(path: &Path) -> Error {
 
 impl Storage for SnapshotStorage {
     fn list(&self, dir: &Path) -> Result<Vec<Entry>> {
-        match dir == &*self.dir {
-            true => Ok(self.files.values().map(|file| file.entry.clone()).collect()),
-            false => self.disk.list(dir),
+        if dir == &*self.dir {
+            Ok(self.files.values().map(|file| file.entry.clone()).collect())
+        } else {
+            self.disk.list(dir)
         }
     }
 

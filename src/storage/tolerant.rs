@@ -140,7 +140,8 @@ impl<S: RawStorage> Tolerant<S> {
     /// Replaces a file that is in use.
     #[cold]
     fn replace_in_two_steps(&self, from: &Path, to: &Path) -> Result<()> {
-        let (_replacing, old) = (self.replacing.lock(), trash::replaced(to));
+        let _replacing = self.replacing.lock();
+        let old = trash::replaced(to);
         self.patiently(|| self.raw.rename(to, &old))?;
         if let Err(error) = self.patiently(|| self.raw.rename(from, to)) {
             // If this fails too, the old file counts under the name that it has now.
@@ -202,8 +203,10 @@ impl<S: RawStorage> Tolerant<S> {
         let is_own = self.locked_dir_of(dir).is_some();
         let replaced: Vec<Entry> =
             entries.extract_if(.., |entry| trash::name_before(&entry.name).is_some()).collect();
-        for entry in entries.extract_if(.., |entry| trash::is_trash(&entry.name)).filter(|_| is_own) {
-            self.delete(dir.join(entry.name));
+        for entry in entries.extract_if(.., |entry| trash::is_trash(&entry.name)) {
+            if is_own {
+                self.delete(dir.join(entry.name));
+            }
         }
         for old in replaced {
             self.may_be_replacing.store(true, Ordering::Release);
@@ -226,13 +229,10 @@ fn crosses_devices(error: &Error) -> bool {
 impl<S: RawStorage> Storage for Tolerant<S> {
     fn list(&self, dir: &Path) -> Result<Vec<Entry>> {
         let entries = self.patiently(|| self.raw.list(dir))?;
-        match entries
+        let has_leftovers = entries
             .iter()
-            .any(|entry| trash::is_trash(&entry.name) || trash::name_before(&entry.name).is_some())
-        {
-            true => self.without_leftovers(dir, entries),
-            false => Ok(entries),
-        }
+            .any(|entry| trash::is_trash(&entry.name) || trash::name_before(&entry.name).is_some());
+        if has_leftovers { self.without_leftovers(dir, entries) } else { Ok(entries) }
     }
 
     fn open(&self, path: &Path, how: Open) -> Result<Arc<dyn File>> {
@@ -286,9 +286,10 @@ impl<S: RawStorage> Storage for Tolerant<S> {
 
     fn remove_file(&self, path: &Path) -> Result<()> {
         self.settle(path)?;
-        match self.raw.has_windows_rules() && self.kind(path)? == Some(EntryKind::File) {
-            true => self.discard(path),
-            false => self.raw.remove_file(path),
+        if self.raw.has_windows_rules() && self.kind(path)? == Some(EntryKind::File) {
+            self.discard(path)
+        } else {
+            self.raw.remove_file(path)
         }
     }
 
@@ -306,8 +307,11 @@ impl<S: RawStorage> Storage for Tolerant<S> {
     }
 
     fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>> {
-        let (raw, dir) = (self.patiently(|| self.raw.lock(path))?, Arc::from(parent(path)));
-        self.note.inspect(|note| raw.note(note));
+        let raw = self.patiently(|| self.raw.lock(path))?;
+        let dir = Arc::from(parent(path));
+        if let Some(note) = self.note {
+            raw.note(note);
+        }
         let mut locked = self.locked.lock();
         locked.retain(|dir| dir.strong_count() > 0);
         locked.push(Arc::downgrade(&dir));

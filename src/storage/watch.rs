@@ -154,10 +154,12 @@ mod tests {
     #[test]
     fn a_directory_can_be_watched_again_at_once() {
         let home = tempfile::tempdir().unwrap();
-        let (watch, file) = (of_the_system(), std::fs::File::create(home.path().join("f")).unwrap());
+        let watch = of_the_system();
+        let file = std::fs::File::create(home.path().join("f")).unwrap();
         let (go, goes) = mpsc::channel();
         std::thread::scope(|scope| {
-            let (watch, file) = (&watch, &file);
+            let watch = &watch;
+            let file = &file;
             scope.spawn(move || {
                 for len in goes {
                     // The second write happens while the report of the first one ends the watch.
@@ -187,7 +189,8 @@ mod tests {
     #[test]
     fn every_kind_of_change_is_reported_once_until_it_is_watched_again() {
         let home = tempfile::tempdir().unwrap();
-        let (dir, other) = (home.path().join("a"), home.path().join("b"));
+        let dir = home.path().join("a");
+        let other = home.path().join("b");
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::create_dir_all(&other).unwrap();
         let watch = of_the_system();

@@ -82,7 +82,8 @@ impl CrashPoint {
     pub fn states(&self, limit: usize, seed: u64) -> impl Iterator<Item = SimDisk> {
         let units = self.units();
         let mut plans = self.plans(&units, seed).into_iter();
-        let (mut seen, mut yielded) = (HashSet::new(), 0);
+        let mut seen = HashSet::new();
+        let mut yielded = 0;
         std::iter::from_fn(move || {
             while yielded < limit {
                 let state = self.realize(&units, plans.next()?);
@@ -228,7 +229,8 @@ impl CrashPoint {
             }
             list[unit.index] = self.fate(units, i, plan);
         }
-        let (mut files, mut dirs) = (SortedMap::new(), SortedMap::new());
+        let mut files = SortedMap::new();
+        let mut dirs = SortedMap::new();
         let mut todo = vec![ROOT];
         while let Some(id) = todo.pop() {
             let Some(dir) = self.state.dirs.get(&id) else { continue };
@@ -254,7 +256,9 @@ impl CrashPoint {
         let mut hasher = DefaultHasher::new();
         for (id, dir) in &state.dirs {
             (id, dir.now.len()).hash(&mut hasher);
-            dir.now.iter().for_each(|name| name.hash(&mut hasher));
+            for name in dir.now.iter() {
+                name.hash(&mut hasher);
+            }
         }
         for (id, file) in &state.files {
             id.hash(&mut hasher);
@@ -344,7 +348,8 @@ fn garbage(file: &FileNode, len: usize, seed: u64) -> Vec<u8> {
 fn cuts(position: u64, len: usize) -> Vec<usize> {
     const PAGE_BYTES: u64 = PAGE as u64;
     let end = position + len as u64;
-    let (first, last) = (position / PAGE_BYTES, (end - 1) / PAGE_BYTES);
+    let first = position / PAGE_BYTES;
+    let last = (end - 1) / PAGE_BYTES;
     let step = ((last - first) / 8).max(1);
     let pages = (first + 1..=last).step_by(step as usize).map(|page| page * PAGE_BYTES);
     let sectors =

@@ -278,7 +278,8 @@ impl File for SimFile {
             let now = inner.now_ms();
             let file = inner.state.file(self.id);
             file.modified_ms = now;
-            let (mut at, mut left) = (position, allowed);
+            let mut at = position;
+            let mut left = allowed;
             for part in parts {
                 let part = &part[..part.len().min(left)];
                 file.now.write(part, at);
@@ -315,7 +316,8 @@ impl File for SimFile {
         }
         let mut inner = self.disk.lock();
         let struck = inner.begin(FaultOp::SyncData);
-        let (seq, can_crash) = (inner.ops, inner.state.can_crash);
+        let seq = inner.ops;
+        let can_crash = inner.state.can_crash;
         if can_crash {
             let file = inner.state.file(self.id);
             match &struck {
@@ -359,7 +361,10 @@ impl File for SimFile {
     /// Only the rules of Windows need maps. There they cover whole files that do not change, so a copy will do.
     fn map(&self, _there: u64, len: u64) -> Result<Option<Arc<Map>>> {
         let mut inner = self.disk.lock();
-        let file = inner.state.files.get(&self.id).filter(|_| inner.state.has_windows_rules);
+        if !inner.state.has_windows_rules {
+            return Ok(None);
+        }
+        let file = inner.state.files.get(&self.id);
         let whole = file.filter(|file| file.now.len() == len && !file.unreadable);
         let map = whole.and_then(|file| Map::with_copy(&file.now.to_vec())).map(Arc::new);
         Ok(map.inspect(|map| inner.uses.add_map(self.id, map)))

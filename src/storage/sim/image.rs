@@ -52,7 +52,8 @@ impl Image {
         if len < self.len {
             let pages = Arc::make_mut(&mut self.pages);
             pages.truncate(usize::try_from(len.div_ceil(PAGE as u64)).unwrap_or(usize::MAX));
-            let (last, at) = ((len / PAGE as u64) as usize, (len % PAGE as u64) as usize);
+            let last = (len / PAGE as u64) as usize;
+            let at = (len % PAGE as u64) as usize;
             if let Some(Some(page)) = pages.get_mut(last) {
                 Arc::make_mut(page)[at..].fill(0);
             }
@@ -79,7 +80,8 @@ impl Image {
     pub(super) fn hash_changes(&self, base: &Image, hasher: &mut impl Hasher) {
         self.len.hash(hasher);
         for i in 0..self.pages.len().max(base.pages.len()) as u64 {
-            let (ours, theirs) = (self.page(i), base.page(i));
+            let ours = self.page(i);
+            let theirs = base.page(i);
             let same = match (ours, theirs) {
                 (Some(a), Some(b)) => Arc::ptr_eq(a, b) || a == b,
                 (Some(page), None) | (None, Some(page)) => **page == [0; PAGE],

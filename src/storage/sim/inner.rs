@@ -78,7 +78,8 @@ impl SimInner {
     }
 
     pub(super) fn walk(&self) -> Vec<(PathBuf, u64)> {
-        let (mut files, mut todo) = (Vec::new(), vec![(String::new(), ROOT)]);
+        let mut files = Vec::new();
+        let mut todo = vec![(String::new(), ROOT)];
         while let Some((path, id)) = todo.pop() {
             for (name, child) in self.state.dirs.get(&id).iter().flat_map(|dir| &dir.now) {
                 // The separator is the same on all systems.
@@ -96,17 +97,21 @@ impl SimInner {
     pub(super) fn create(&mut self, path: &Path) -> Result<u64> {
         let (dir, name) = self.state.find_parent(path, "create")?;
         self.check_space_for_new(path, 0)?;
-        let (now, seq) = (self.now_ms(), self.ops);
+        let now = self.now_ms();
+        let seq = self.ops;
         let id = self.state.new_file();
         let file = self.state.file(id);
-        (file.links, file.modified_ms) = (1, now);
+        file.links = 1;
+        file.modified_ms = now;
         self.state.change(dir, seq, NameOp::Link { name: name.into(), child: Child::File(id) });
         Ok(id)
     }
 
     /// Changes a file. A disk that simulates crashes also records the change as pending.
     pub(super) fn change(&mut self, id: u64, op: FileOp) {
-        let (seq, now, can_crash) = (self.ops, self.now_ms(), self.state.can_crash);
+        let seq = self.ops;
+        let now = self.now_ms();
+        let can_crash = self.state.can_crash;
         let file = self.state.file(id);
         file.modified_ms = now;
         if can_crash {
@@ -154,7 +159,8 @@ impl SimInner {
         self.begin_or_fail(FaultOp::Create, dir, "create directory")?;
         let (parent_id, name) = self.state.find_parent(dir, "create directory")?;
         self.check_space_for_new(dir, self.limits.directory_bytes())?;
-        let (id, seq) = (self.state.new_dir(), self.ops);
+        let id = self.state.new_dir();
+        let seq = self.ops;
         self.state.change(parent_id, seq, NameOp::Link { name: name.into(), child: Child::Dir(id) });
         Ok(())
     }
@@ -187,7 +193,8 @@ impl SimInner {
             }
             _ => {}
         }
-        let (seq, to_name) = (self.ops, to_name.into());
+        let seq = self.ops;
+        let to_name = to_name.into();
         if from_dir == to_dir {
             let op = NameOp::Rename { from: from_name.into(), to: to_name, child };
             self.state.change(from_dir, seq, op);

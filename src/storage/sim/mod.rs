@@ -104,7 +104,7 @@ impl SimDisk {
 
     /// Starts to record the state before every operation, discarding earlier records, or stops recording.
     pub fn record_states(&self, on: bool) {
-        self.0.lock().points = on.then(Vec::new);
+        self.0.lock().points = if on { Some(Vec::new()) } else { None };
     }
 
     /// Returns the states before each operation since [`record_states`](Self::record_states), and the current
@@ -266,7 +266,8 @@ impl SimDisk {
     pub fn write_file(&self, path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> Result<()> {
         let path = path.as_ref();
         let mut inner = self.0.lock();
-        let (now, state) = (inner.now_ms(), &mut inner.state);
+        let now = inner.now_ms();
+        let state = &mut inner.state;
         let names = parts(path, "plant")?;
         let (name, dirs) =
             names.split_last().ok_or_else(|| fail(path, "plant", io::ErrorKind::InvalidInput))?;
@@ -298,7 +299,8 @@ impl SimDisk {
         file.now.set_len(0);
         file.now.write(bytes.as_ref(), 0);
         file.lost.clear();
-        (file.links, file.modified_ms) = (file.links.max(1), now);
+        file.links = file.links.max(1);
+        file.modified_ms = now;
         if can_crash {
             file.sync();
         }

@@ -42,10 +42,10 @@ impl Uses {
 
     /// Returns an error if a file cannot be opened at all.
     pub(super) fn check_open(&self, file: u64, path: &Path, op: &'static str) -> Result<()> {
-        match self.deleted.contains_key(&file) {
-            true => Err(fail(path, op, io::ErrorKind::PermissionDenied)),
-            false => Ok(()),
+        if self.deleted.contains_key(&file) {
+            return Err(fail(path, op, io::ErrorKind::PermissionDenied));
         }
+        Ok(())
     }
 
     /// Returns an error if a file can neither be written nor lose its name now.
