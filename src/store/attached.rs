@@ -62,7 +62,8 @@ impl Store {
         key: usize,
         make: impl FnOnce() -> Result<T>,
     ) -> Result<Arc<T>> {
-        let (values, key) = (&self.shared().attached.values, (TypeId::of::<T>(), key));
+        let values = &self.shared().attached.values;
+        let key = (TypeId::of::<T>(), key);
         let upgrade = |value: &Weak<dyn Attachment>| {
             let value: Arc<dyn Any + Send + Sync> = value.upgrade()?;
             value.downcast::<T>().ok()

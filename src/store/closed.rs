@@ -126,7 +126,8 @@ impl ClosedStore {
     /// Locks and marks a directory that is new or empty. What an interrupted restore has left is removed, except for
     /// the files in `wanted`. Those of them that do not exist are removed from the set.
     pub(crate) fn begin_restore(&self, wanted: &mut SortedSet<PathBuf>) -> Result<Box<dyn LockGuard>> {
-        let (storage, root) = (self.storage.as_ref(), &self.root);
+        let storage = self.storage.as_ref();
+        let root = &self.root;
         storage.use_for_copy(root);
         let restoring = Marker { is_restoring: true, ..Marker::default() };
         let leftovers = || -> Result<_> {
@@ -154,9 +155,12 @@ impl ClosedStore {
                 _ if parse_dir(entry).is_some() => {
                     let files = storage.list(&path)?.into_iter().map(|file| path.join(file.name));
                     let (stay, others): (Vec<_>, Vec<_>) = files.partition(|file| wanted.contains(file));
-                    match stay.is_empty() {
-                        true => remove_partition_dir(storage, &path).1?,
-                        false => others.iter().try_for_each(|file| storage.remove_file(file))?,
+                    if stay.is_empty() {
+                        remove_partition_dir(storage, &path).1?;
+                    } else {
+                        for file in &others {
+                            storage.remove_file(file)?;
+                        }
                     }
                     kept.extend(stay);
                 }

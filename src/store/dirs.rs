@@ -136,7 +136,8 @@ pub(super) fn remove_partition_dir(storage: &dyn Storage, dir: &Path) -> (u64, R
         Ok(entries) => entries,
         Err(error) => return (0, Err(error)),
     };
-    let (mut given_back, mut has_folders) = (0, false);
+    let mut given_back = 0;
+    let mut has_folders = false;
     let removed = each(entries.iter().map(|entry| {
         match storage.remove_file(&dir.join(&entry.name)) {
             Err(_) if entry.kind == EntryKind::Directory => has_folders = true,

@@ -20,7 +20,9 @@ impl Store {
     /// use logstead::encryption::Key;
     /// use logstead::{Acks, Record, Store, TopicConfig};
     ///
-    /// let (dir, old, new) = (tempfile::tempdir().unwrap(), Key::random()?, Key::random()?);
+    /// let dir = tempfile::tempdir().unwrap();
+    /// let old = Key::random()?;
+    /// let new = Key::random()?;
     /// let store = Store::options().keyring(old.clone()).open(dir.path())?;
     /// let topic = store.create_topic("t", TopicConfig::default().encrypted())?;
     /// topic.partition(0)?.append([Record::to(&topic).value("v")], None, Acks::All)?;
@@ -74,7 +76,8 @@ impl Store {
     /// use logstead::encryption::Key;
     /// use logstead::{Record, Store, TopicConfig};
     ///
-    /// let (dir, key) = (tempfile::tempdir().unwrap(), Key::random()?);
+    /// let dir = tempfile::tempdir().unwrap();
+    /// let key = Key::random()?;
     /// let store = Store::options().keyring(key.clone()).open(dir.path())?;
     /// store.create_topic("notes", TopicConfig::default().encrypted())?;
     /// store.producer()?.send(Record::to("notes").value("v"))?.wait()?;

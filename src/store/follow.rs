@@ -55,7 +55,9 @@ impl StoreInner {
         }
         // The next step wakes async tasks of the user's, so no lock may be held.
         drop(catalog);
-        gone.iter().for_each(|topic| topic.delete());
+        for topic in gone.iter() {
+            topic.delete();
+        }
         Ok(())
     }
 
@@ -75,7 +77,8 @@ impl StoreInner {
     /// Returns true if there are the same directories as before, so that a store with many partitions does not
     /// have to be opened again when its topics are listed.
     fn has_same_dirs(&self, catalog: &Catalog) -> bool {
-        let (storage, root) = (self.env.storage.as_ref(), &self.env.root);
+        let storage = self.env.storage.as_ref();
+        let root = &self.env.root;
         let entries = list_root(storage, root);
         let dirs = entries.and_then(|entries| partition_dirs(storage, root, &entries, catalog));
         dirs.is_ok_and(|dirs| Some(dirs) == *self.dirs.lock())

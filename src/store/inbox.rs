@@ -116,15 +116,20 @@ impl InboxRole {
         open: impl Fn(Duration) -> Result<T>,
     ) -> Result<T> {
         let must_exist = opener == Opener::Tool { may_create: false } && !env.is_read_only();
-        let (dir, is_server) = (InboxDir::new(&env.storage, &env.root), matches!(self, InboxRole::Server(_)));
-        let (began, mut visited) = (Instant::now(), Duration::ZERO);
-        let (mut asking, mut has_warned, mut timeout) = (dir.asking(), false, Duration::ZERO);
+        let dir = InboxDir::new(&env.storage, &env.root);
+        let is_server = matches!(self, InboxRole::Server(_));
+        let began = Instant::now();
+        let mut visited = Duration::ZERO;
+        let mut asking = dir.asking();
+        let mut has_warned = false;
+        let mut timeout = Duration::ZERO;
         loop {
             if must_exist && StoreState::of(env.storage.as_ref(), &env.root)? == StoreState::NoStore {
                 let why = "it does not exist, or is empty".to_owned();
                 return Err(ErrorKind::NotAStore { path: env.root.clone(), why }.into());
             }
-            let (opened, waited) = (open(timeout), began.elapsed());
+            let opened = open(timeout);
+            let waited = began.elapsed();
             let Err(ErrorKind::Locked { path, holder }) = opened.as_ref().map_err(Error::kind) else {
                 return opened;
             };
@@ -157,7 +162,8 @@ impl InboxRole {
                     .warn(format_args!("waiting for the store, which is in use by {holder}{failure}"));
                 env.failures.log_waiting();
             }
-            (visited, timeout) = (waited, Duration::ZERO);
+            visited = waited;
+            timeout = Duration::ZERO;
             std::thread::sleep((waited / 100).clamp(Duration::from_millis(1), Duration::from_millis(20)));
         }
     }

@@ -31,13 +31,15 @@ impl Default for JournalLock {
 /// Replays the journal if the store, which is locked and has these files, has one. Returns its files that are missing
 /// or damaged. A partition that cannot be written returns the error when it is opened.
 pub(super) fn replay(env: &LogEnv, entries: &[Entry]) -> Result<Vec<PathBuf>> {
-    let (storage, root) = (env.storage.as_ref(), &env.root);
+    let storage = env.storage.as_ref();
+    let root = &env.root;
     let has = |name: &str| entries.iter().any(|entry| entry.name == name);
     let mut damaged = Vec::new();
     if has(DIR_NAME) || is_named(storage, root)? {
-        let replayed = match env.journal.replays() {
-            true => replay_all(storage, root, env.pool.threads_max())?,
-            false => Default::default(),
+        let replayed = if env.journal.replays() {
+            replay_all(storage, root, env.pool.threads_max())?
+        } else {
+            Default::default()
         };
         let kept = replayed.failed.into_iter().map(|(partition, _)| partition).collect();
         env.journal.take_over(kept, env.clock.monotonic());
@@ -79,7 +81,8 @@ impl StoreInner {
 
     /// Does the work for the journal that is due.
     pub(super) fn maintain_journal(&self) -> Result<()> {
-        let (env, now) = (&*self.env, self.env.clock.monotonic());
+        let env = &*self.env;
+        let now = env.clock.monotonic();
         let done = self.with_journal(|| match env.journal.next_work().filter(|(_, due)| *due <= now) {
             Some((JournalWork::Create, _)) => {
                 self.create_journal();

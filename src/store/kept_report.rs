@@ -31,10 +31,10 @@ pub(super) fn keep(env: &LogEnv, report: &RecoveryReport) -> bool {
     let written = read(env).and_then(|earlier| {
         let all = earlier.clone().map_or_else(|| report.clone(), |earlier| merged(earlier, report));
         let bytes = encode(&all, &env.root);
-        match earlier.is_some_and(|earlier| bytes.len() > BYTES_MAX || encode(&earlier, &env.root) == bytes) {
-            true => Ok(()),
-            false => replace(env.storage.as_ref(), &env.root.join(FILE_NAME), &bytes),
+        if earlier.is_some_and(|earlier| bytes.len() > BYTES_MAX || encode(&earlier, &env.root) == bytes) {
+            return Ok(());
         }
+        replace(env.storage.as_ref(), &env.root.join(FILE_NAME), &bytes)
     });
     env.failures.report(Work::Files, FILE_NAME, &written);
     written.is_ok()
@@ -45,7 +45,9 @@ pub(super) fn add_to(env: &LogEnv, report: &mut RecoveryReport) -> bool {
     let kept = read(env).inspect_err(|error| env.failures.warn(format_args!("{error}")));
     let Ok(Some(mut kept)) = kept else { return false };
     *report = merged(kept.clone(), report);
-    kept.partitions.iter_mut().for_each(|partition| partition.events.retain(RecoveryEvent::is_loss));
+    for partition in &mut kept.partitions {
+        partition.events.retain(RecoveryEvent::is_loss);
+    }
     warn_of(env, &kept.partitions);
     true
 }
@@ -71,7 +73,9 @@ fn merged(mut earlier: RecoveryReport, later: &RecoveryReport) -> RecoveryReport
     earlier.unreadable_files.extend_from_slice(&later.unreadable_files);
     earlier.add(later.partitions.clone());
     remove_repeats(&mut earlier.unreadable_files);
-    earlier.partitions.iter_mut().for_each(|partition| remove_repeats(&mut partition.events));
+    for partition in &mut earlier.partitions {
+        remove_repeats(&mut partition.events);
+    }
     earlier
 }
 
@@ -147,7 +151,9 @@ fn encode(report: &RecoveryReport, root: &Path) -> Vec<u8> {
     let mut out = Writer(Vec::new());
     out.i8(report.clean.into());
     out.count(report.unreadable_files.len());
-    report.unreadable_files.iter().for_each(|file| path(&mut out, file));
+    for file in &report.unreadable_files {
+        path(&mut out, file);
+    }
     out.count(report.partitions.len());
     for PartitionReport { topic, partition, events } in &report.partitions {
         let rows = Vec::from_iter(events.iter().filter_map(Row::of));
@@ -158,9 +164,13 @@ fn encode(report: &RecoveryReport, root: &Path) -> Vec<u8> {
             out.i8(row.kind);
             path(&mut out, &row.file);
             out.i8(row.quarantine.is_some().into());
-            row.quarantine.iter().for_each(|file| path(&mut out, file));
+            if let Some(file) = &row.quarantine {
+                path(&mut out, file);
+            }
             out.bytes(row.text.as_bytes());
-            row.numbers.into_iter().for_each(|number| out.i64(number));
+            for number in row.numbers {
+                out.i64(number);
+            }
         }
     }
     frame::encode(VERSION, &out.0)
@@ -175,19 +185,21 @@ fn decode(bytes: &[u8], root: &Path) -> Result<RecoveryReport, Malformed> {
         report.unreadable_files.push(path(from)?);
     }
     for _ in 0..from.count()? {
-        let (topic, partition, mut events) = (text(from)?, from.number()?, Vec::new());
+        let topic = text(from)?;
+        let partition = from.number()?;
+        let mut events = Vec::new();
         for _ in 0..from.count()? {
-            let (kind, file) = (from.number()?, path(from)?);
-            let quarantine = (from.number::<i8>()? != 0).then(|| path(from)).transpose()?;
+            let kind = from.number()?;
+            let file = path(from)?;
+            let has_quarantine = from.number::<i8>()? != 0;
+            let quarantine = if has_quarantine { Some(path(from)?) } else { None };
             let row =
                 Row { kind, file, quarantine, text: text(from)?, numbers: [from.number()?, from.number()?] };
             events.push(row.into_event()?);
         }
-        report.partitions.extend((!events.is_empty()).then_some(PartitionReport {
-            topic,
-            partition,
-            events,
-        }));
+        if !events.is_empty() {
+            report.partitions.push(PartitionReport { topic, partition, events });
+        }
     }
     Ok(report)
 }

@@ -22,7 +22,8 @@ pub(super) fn ensure(storage: &dyn Storage, root: &Path, for_others: bool) -> Re
     // The name of the store's directory may not be durable yet, whoever created it. So it is synced before
     // the file exists.
     sync_above(storage, root)?;
-    let (cluster, directory) = (TopicId::random()?, TopicId::random()?);
+    let cluster = TopicId::random()?;
+    let directory = TopicId::random()?;
     let comment = if for_others { FOR_OTHERS } else { "" };
     let text = format!("{comment}{FIRST_LINES}{cluster}\ndirectory.id={directory}\n");
     replace(storage, &path, text.as_bytes())

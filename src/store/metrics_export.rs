@@ -135,7 +135,9 @@ impl MetricsExporter {
         let failed = now.topics.iter().flat_map(|t| &t.partitions).filter(|p| p.failure.is_some()).count();
         for archive in &now.archives {
             let labels = [root.clone(), Label::new("archive", archive.location.clone())];
-            archive.age.into_iter().for_each(|age| set(ARCHIVE_AGE, &labels, age.as_secs_f64()));
+            if let Some(age) = archive.age {
+                set(ARCHIVE_AGE, &labels, age.as_secs_f64());
+            }
             set(ARCHIVE_FAILING, &labels, archive.failure.is_some().into());
         }
         let earlier = before.iter().flat_map(|before| &before.failed_pools).map(|pool| (pool, 0.0));
@@ -166,7 +168,8 @@ fn describe() {
 
 /// `changed` is the same partition, with counters that cover the time since the last export.
 fn export_partition(partition: &PartitionStats, changed: &PartitionStats, labels: &[Label]) {
-    let (figures, changed) = (&partition.figures, &changed.figures);
+    let figures = &partition.figures;
+    let changed = &changed.figures;
     let count = |name: &'static str, more| ::metrics::counter!(name, labels.iter()).increment(more);
     count(RECORDS_WRITTEN, changed.written.records);
     count(BYTES_WRITTEN, changed.written.bytes);

@@ -49,9 +49,13 @@ impl OffsetFiles {
     pub(super) fn due(&self) -> Option<Duration> {
         let (_, written_at) = *self.saved.try_lock()?;
         let flush = &self.env.flush;
-        let soon = flush.offset_files_due.load(Ordering::SeqCst).then_some(OFFSET_FILES_INTERVAL);
-        let later = (flush.committed_bytes.load(Ordering::SeqCst) > 0).then_some(FEW_COMMITS_INTERVAL);
-        soon.or(later).map(|interval| written_at + interval)
+        if flush.offset_files_due.load(Ordering::SeqCst) {
+            Some(written_at + OFFSET_FILES_INTERVAL)
+        } else if flush.committed_bytes.load(Ordering::SeqCst) > 0 {
+            Some(written_at + FEW_COMMITS_INTERVAL)
+        } else {
+            None
+        }
     }
 
     /// Writes the files whose offsets have changed.
@@ -65,7 +69,8 @@ impl OffsetFiles {
     }
 
     fn write_with(&self, is_last: bool) -> Result<()> {
-        let (_frozen, is_due) = (self.env.freeze_clock(), &self.env.flush.offset_files_due);
+        let _frozen = self.env.freeze_clock();
+        let is_due = &self.env.flush.offset_files_due;
         let (saved, written_at) = &mut *self.saved.lock();
         // Clear the flag before the logs are read, so that later changes cause another write.
         self.env.flush.committed_bytes.store(0, Ordering::SeqCst);
@@ -77,7 +82,9 @@ impl OffsetFiles {
     }
 
     fn write_changed(&self, saved: &mut SavedOffsets, is_last: bool) -> Result<()> {
-        let (storage, root, mut new) = (self.env.storage.as_ref(), &self.env.root, saved.clone());
+        let storage = self.env.storage.as_ref();
+        let root = &self.env.root;
+        let mut new = saved.clone();
         let logs = Vec::from_iter(self.topics.sorted().iter().flat_map(|topic| topic.opened_logs()));
         let epochs = each(logs.iter().map(|(_, log)| log.retention().update_epochs()));
         for (_, log) in &logs {

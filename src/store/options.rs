@@ -162,7 +162,8 @@ impl StoreOptions {
     /// partition returns `ErrorKind::Full` until there is some.
     #[must_use]
     pub fn journal(mut self, on: bool) -> Self {
-        (self.uses_journal, self.journal) = (Some(on), JournalOptions::default());
+        self.uses_journal = Some(on);
+        self.journal = JournalOptions::default();
         self
     }
 
@@ -375,8 +376,8 @@ impl StoreOptions {
     #[doc(hidden)]
     #[must_use]
     pub fn eager_journal(mut self, file_bytes: usize, replays: bool) -> Self {
-        (self.uses_journal, self.journal) =
-            (Some(true), JournalOptions { file_bytes, is_eager: true, replays });
+        self.uses_journal = Some(true);
+        self.journal = JournalOptions { file_bytes, is_eager: true, replays };
         self
     }
 
@@ -489,7 +490,7 @@ impl StoreOptions {
 
     pub(super) fn journal_options(&self) -> Option<JournalOptions> {
         let is_on = self.uses_journal.unwrap_or(self.maintenance == Maintenance::Threads);
-        (is_on && !self.in_memory).then_some(self.journal)
+        if is_on && !self.in_memory { Some(self.journal) } else { None }
     }
 
     pub(super) fn replays_journal(&self) -> bool {

@@ -37,12 +37,10 @@ pub(super) fn make_partitions(
         return Ok(());
     }
     env.journal.release_names(env, name.as_str(), &partitions)?;
-    let (partitions, dirs): (Vec<u32>, _) = (partitions.collect(), Dirs::new(env, name, id));
+    let partitions: Vec<u32> = partitions.collect();
+    let dirs = Dirs::new(env, name, id);
     in_parallel(env.pool.threads_max(), &partitions, |partition| {
-        match dirs.belongs_to_other_topic(*partition)? {
-            true => Err(taken(name)),
-            false => dirs.make(*partition),
-        }
+        if dirs.belongs_to_other_topic(*partition)? { Err(taken(name)) } else { dirs.make(*partition) }
     })?;
     env.storage.sync_dir(&env.root)
 }
@@ -134,7 +132,8 @@ impl<'c> Dirs<'c> {
     }
 
     fn make(&self, partition: u32) -> Result<()> {
-        let (storage, dir) = (self.env.storage.as_ref(), partition_dir(self.env, self.name, partition));
+        let storage = self.env.storage.as_ref();
+        let dir = partition_dir(self.env, self.name, partition);
         storage.create_dir(&dir)?;
         write_new(storage, &dir.join(METADATA), self.id.metadata().as_bytes())?;
         write_new(storage, &dir.join(LEADER_EPOCHS), epochs_text(&[(0, 0)]).as_bytes())?;
@@ -149,7 +148,8 @@ impl<'c> Dirs<'c> {
 
     /// Returns `true` if the directory of a partition exists and belongs to another topic or program.
     fn belongs_to_other_topic(&self, partition: u32) -> Result<bool> {
-        let (storage, dir) = (self.env.storage.as_ref(), partition_dir(self.env, self.name, partition));
+        let storage = self.env.storage.as_ref();
+        let dir = partition_dir(self.env, self.name, partition);
         let metadata = match read_small(storage, &dir.join(METADATA)) {
             Err(error) if error.is_corrupt() => return Ok(true),
             metadata => metadata?,

@@ -68,7 +68,8 @@ impl Store {
                 let storage = shared.env.storage.as_ref();
                 Some(shared.env.producers.names.claim(storage, &shared.env.root, name)?)
             }
-            None => config.is_idempotent().then(|| shared.env.producers.names.unnamed()).transpose()?,
+            None if config.is_idempotent() => Some(shared.env.producers.names.unnamed()?),
+            None => None,
         };
         Ok(self.enter(config, identity))
     }
@@ -77,8 +78,12 @@ impl Store {
     /// producers claim a name at the same time, at most one of them can still append when either call
     /// returns.
     fn enter(&self, config: ProducerConfig, identity: Option<Identity>) -> Producer {
-        let (shared, name, known) = (self.shared(), config.name.clone(), identity.clone());
-        let (env, topics, lingering) = (&shared.env, &shared.topics, &shared.lingering);
+        let shared = self.shared();
+        let name = config.name.clone();
+        let known = identity.clone();
+        let env = &shared.env;
+        let topics = &shared.topics;
+        let lingering = &shared.lingering;
         let (producer, watched) = Producer::new(config, env, topics, self.keep(), identity, None, lingering);
         shared.producers.lock().push(name.as_deref(), &watched);
         if let (Some(name), Some(identity)) = (name, known) {
@@ -146,7 +151,11 @@ impl Store {
                 last_sequence: entry.last().map_or(-1, |last| last.last_sequence),
                 last_offset: entry.last().map_or(-1, |last| last.last_offset),
                 last_timestamp_ms: entry.last_timestamp,
-                coordinator_epoch: (entry.coordinator_epoch >= 0).then_some(entry.coordinator_epoch),
+                coordinator_epoch: if entry.coordinator_epoch >= 0 {
+                    Some(entry.coordinator_epoch)
+                } else {
+                    None
+                },
                 current_transaction_start_offset: entry.txn_first,
             })
             .collect())

@@ -81,7 +81,8 @@ fn a_failed_sync_wakes_everyone_with_the_error() {
         disk.fail_nth(crate::storage::FaultOp::SyncData, 1, crate::storage::FaultKind::Io, false);
         let threads: Vec<_> = (0..2)
             .map(|_| {
-                let (producer, topic) = (producer.clone(), topic.clone());
+                let producer = producer.clone();
+                let topic = topic.clone();
                 shuttle::thread::spawn(move || {
                     producer.send(Record::to(&topic).value("v")).and_then(|d| d.wait()).is_err()
                 })
@@ -119,9 +120,12 @@ fn opening_a_partition_never_moves_back_an_offset_that_is_committed_afterwards()
         check(move || {
             let (store, topic, _disk) = store(Durability::PageCache);
             let other = store.clone();
-            let opener = shuttle::thread::spawn(move || match reopen {
-                true => assert_eq!(other.recover("t", 0).unwrap(), None),
-                false => drop(other.topic("t").unwrap().partition(0).unwrap()),
+            let opener = shuttle::thread::spawn(move || {
+                if reopen {
+                    assert_eq!(other.recover("t", 0).unwrap(), None)
+                } else {
+                    drop(other.topic("t").unwrap().partition(0).unwrap())
+                }
             });
             // Both calls fail if they meet the partition while it is closed.
             let appended =
@@ -141,7 +145,11 @@ fn a_commit_does_not_repeat_itself_while_another_thread_asks_to_open_its_partiti
     check_some(100, || {
         let (store, _, _disk) = store(Durability::PageCache);
         let topic = store.shared().topics.get("t").unwrap();
-        let opener = shuttle::thread::spawn(move || (0..200).for_each(|_| drop(topic.open(0).unwrap())));
+        let opener = shuttle::thread::spawn(move || {
+            for _ in 0..200 {
+                topic.open(0).unwrap();
+            }
+        });
         store.group("g").commit_offsets([("t", 0, 0)]).unwrap();
         opener.join().unwrap();
     });
@@ -177,8 +185,11 @@ fn recovering_a_partition_does_not_change_the_outcome_of_running_transactions() 
         let (store, _, disk) = store(Durability::Disk);
         store.create_topic("u", TopicConfig::default().partitions(2)).unwrap();
         let other = store.clone();
-        let recovery =
-            shuttle::thread::spawn(move || (0..3).for_each(|_| drop(other.recover("u", 0).unwrap())));
+        let recovery = shuttle::thread::spawn(move || {
+            for _ in 0..3 {
+                other.recover("u", 0).unwrap();
+            }
+        });
         let done: Vec<_> = ["no", "yes"].into_iter().filter(|v| transact(&store, v, *v == "yes")).collect();
         recovery.join().unwrap();
         store.close().unwrap();
@@ -243,7 +254,8 @@ fn members_that_sleep_are_woken_by_each_other_and_by_records() {
         let threads: Vec<_> = consumers
             .into_iter()
             .map(|mut consumer| {
-                let (wakers, seen) = (wakers.clone(), std::sync::Arc::clone(&seen));
+                let wakers = wakers.clone();
+                let seen = std::sync::Arc::clone(&seen);
                 shuttle::thread::spawn(move || {
                     while let Ok(records) = consumer.poll(Duration::from_secs(1_000)) {
                         consumer.commit_async().unwrap();
@@ -257,7 +269,9 @@ fn members_that_sleep_are_woken_by_each_other_and_by_records() {
         for p in 0..2 {
             topic.partition(p).unwrap().append([Record::to(&topic).value("v")], None, Acks::All).unwrap();
         }
-        threads.into_iter().for_each(|thread| thread.join().unwrap());
+        for thread in threads {
+            thread.join().unwrap();
+        }
         assert_eq!(seen.load(Ordering::SeqCst), 2);
         assert_eq!(store.group("g").lag().unwrap().total, 0);
     });

@@ -26,11 +26,13 @@ pub(super) fn measure(env: &LogEnv, topics: &Topics) {
     if env.quota.limit().is_none() {
         return;
     }
-    let (mut small, mut derived) = (0, 0);
+    let mut small = 0;
+    let mut derived = 0;
     for topic in topics.sorted() {
         for partition in 0..topic.partitions().cast_signed() {
-            let found = beside_records(&topic, partition);
-            (small, derived) = (small + found.0, derived + found.1);
+            let (own_small, own_derived) = beside_records(&topic, partition);
+            small += own_small;
+            derived += own_derived;
         }
     }
     env.quota.set_other_files(small.saturating_sub(SEGMENTS_BYTES) + derived);
@@ -44,7 +46,9 @@ fn beside_records(topic: &TopicInner, partition: i32) -> (u64, u64) {
     // The users of a partition that cannot be listed get the error.
     let entries = topic.env.storage.list(&dir).unwrap_or_default();
     let records: u64 = entries.iter().filter(|entry| holds_log(&entry.name)).map(|entry| entry.len).sum();
-    let (mut files, mut index_files, mut database) = (0, 0, 0);
+    let mut files = 0;
+    let mut index_files = 0;
+    let mut database = 0;
     for entry in &entries {
         let blocks = entry.len.next_multiple_of(BLOCK_BYTES);
         match entry.name.as_str() {

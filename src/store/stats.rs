@@ -210,7 +210,8 @@ impl Stats {
             for partition in &mut topic.partitions {
                 let same = |p: &&PartitionStats| p.opened && p.instance == partition.instance;
                 if let Some(before) = before.partition(partition.partition).filter(same) {
-                    let (now, before) = (&mut partition.figures, &before.figures);
+                    let now = &mut partition.figures;
+                    let before = &before.figures;
                     now.written = now.written.since(before.written);
                     now.read = now.read.since(before.read);
                     now.deleted = now.deleted.since(before.deleted);
@@ -283,8 +284,9 @@ impl PartitionStats {
         match found {
             PartitionStatus::NotOpened(None) => {}
             PartitionStatus::NotOpened(Some(rest)) => {
-                (stats.log_start, stats.high_watermark, stats.log_end) =
-                    (rest.log_start, rest.log_end, rest.log_end);
+                stats.log_start = rest.log_start;
+                stats.high_watermark = rest.log_end;
+                stats.log_end = rest.log_end;
                 stats.last_stable_offset = rest.log_end;
                 stats.figures = PartitionMetrics {
                     bytes: rest.bytes,
@@ -297,8 +299,9 @@ impl PartitionStats {
                 stats.opened = true;
                 stats.failure = log.failure;
                 stats.instance = log.instance;
-                (stats.log_start, stats.high_watermark, stats.log_end) =
-                    (log.log_start, log.high_watermark, log.log_end);
+                stats.log_start = log.log_start;
+                stats.high_watermark = log.high_watermark;
+                stats.log_end = log.log_end;
                 stats.last_stable_offset = log.last_stable_offset;
                 stats.figures = PartitionMetrics {
                     bytes: log.bytes,
@@ -465,11 +468,13 @@ pub(super) fn table<const N: usize>(
             if column > 0 {
                 f.write_str("  ")?;
             }
-            match words.contains(&column) {
+            if !words.contains(&column) {
+                write!(f, "{cell:>width$}")?;
+            } else if column + 1 < N {
+                write!(f, "{cell:<width$}")?;
+            } else {
                 // The last column needs no padding.
-                true if column + 1 == N => f.write_str(cell)?,
-                true => write!(f, "{cell:<width$}")?,
-                false => write!(f, "{cell:>width$}")?,
+                f.write_str(cell)?;
             }
         }
     }
@@ -477,12 +482,14 @@ pub(super) fn table<const N: usize>(
 }
 
 pub(super) fn size(bytes: f64) -> String {
-    let (mut amount, mut units) = (bytes, ["B", "KiB", "MiB", "GiB", "TiB"].iter());
+    let mut amount = bytes;
+    let mut units = ["B", "KiB", "MiB", "GiB", "TiB"].iter();
     let mut unit = units.next().unwrap_or(&"");
     while amount >= 1_024.0
         && let Some(larger) = units.next()
     {
-        (amount, unit) = (amount / 1_024.0, larger);
+        amount /= 1_024.0;
+        unit = larger;
     }
     if bytes < 1_024.0 { format!("{amount:.0} {unit}") } else { format!("{amount:.1} {unit}") }
 }

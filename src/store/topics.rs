@@ -100,9 +100,10 @@ impl Store {
             };
             let differs = ErrorKind::TopicDiffers { topic: name.to_owned(), settings };
             let instead = "it cannot be changed in this way, so create another topic, or open it without these settings";
-            return Err(match self.shared().refuses_update(&topic.inner, &wanted) {
-                true => Error::with_advice(differs, instead),
-                false => differs.into(),
+            return Err(if self.shared().refuses_update(&topic.inner, &wanted) {
+                Error::with_advice(differs, instead)
+            } else {
+                differs.into()
             });
         }
     }
@@ -176,10 +177,12 @@ impl Store {
         callback::check_outside(call)?;
         self.shared().env.check_process()?;
         let grows = change(&topic.config()).is_ok_and(|new| new.partitions > topic.partitions());
-        let pause = grows.then(|| topic.pause_senders());
+        let pause = if grows { Some(topic.pause_senders()) } else { None };
         if grows {
             // An append can need the catalog, so this comes before it is locked.
-            self.shared().live_producers().iter().for_each(|producer| producer.append_queued(&topic));
+            for producer in &self.shared().live_producers() {
+                producer.append_queued(&topic);
+            }
         }
         let change_topic = || self.shared().change_topic(call, name, change);
         if grows {
@@ -283,9 +286,10 @@ impl Store {
 /// compaction, as in Kafka, because retention would delete positions of groups and decisions. They are always
 /// synced, because a commit that has returned must survive a power failure.
 fn effective_config(name: &TopicName, config: TopicConfig) -> TopicConfig {
-    match [OFFSETS_TOPIC, STATE_TOPIC].contains(&name.as_str()) {
-        true => config.cleanup_policy(CleanupPolicy::COMPACT).durability(Durability::Disk),
-        false => config,
+    if [OFFSETS_TOPIC, STATE_TOPIC].contains(&name.as_str()) {
+        config.cleanup_policy(CleanupPolicy::COMPACT).durability(Durability::Disk)
+    } else {
+        config
     }
 }
 
@@ -321,10 +325,11 @@ impl StoreInner {
     pub(super) fn change_catalog(&self, call: &'static str) -> Result<CatalogGuard<'_>> {
         callback::check_outside(call)?;
         self.env.check_process()?;
-        let (hold, still) = (callback::DelayedNotifications::begin(), self.env.freeze_clock());
+        let hold = callback::DelayedNotifications::begin();
+        let frozen = self.env.freeze_clock();
         let catalog = self.catalog.lock();
         self.check_writable()?;
-        Ok(CatalogGuard { catalog, _frozen: still, _hold: hold })
+        Ok(CatalogGuard { catalog, _frozen: frozen, _hold: hold })
     }
 
     /// Checks that a topic with this name can be created. Removes what is left of a deleted one.
@@ -373,7 +378,8 @@ impl StoreInner {
             return Err(error);
         }
         let hints = vec![Some(NEW.clone()); entry.config.partitions as usize];
-        let (index, env) = (self.topics.next_index(), Arc::clone(&self.env));
+        let index = self.topics.next_index();
+        let env = Arc::clone(&self.env);
         let topic = Arc::new(TopicInner::new(index, name, Some(entry.id), entry.config, env, hints));
         self.topics.insert(&topic);
         self.size_reserve();
@@ -399,7 +405,8 @@ impl StoreInner {
         before.partitions = topic.partitions();
         let config = change(&before)?;
         config.validate()?;
-        let (name, mut config) = (topic.name.as_str(), effective_config(&topic.name, config));
+        let name = topic.name.as_str();
+        let mut config = effective_config(&topic.name, config);
         let partitions = before.partitions..config.partitions;
         config.check_stays_append_only(&before)?;
         config.check_keeps_keys(name)?;
@@ -420,7 +427,8 @@ impl StoreInner {
             return Err(transactions::refused_topic("the number of its partitions cannot be changed"));
         }
         if config.partitions < partitions.start {
-            let (value, why) = (config.partitions.to_string(), "partitions can be added, but not removed");
+            let value = config.partitions.to_string();
+            let why = "partitions can be added, but not removed";
             return Err(ErrorKind::InvalidConfig { name: "num.partitions", value, why }.into());
         }
         Ok(config)
@@ -430,7 +438,8 @@ impl StoreInner {
         let mut catalog = self.change_catalog(call)?;
         let topic = self.topics.get(name)?;
         let config = self.changed_config(&catalog, &topic, change)?;
-        let (before, partitions) = (topic.config(), topic.partitions()..config.partitions);
+        let before = topic.config();
+        let partitions = topic.partitions()..config.partitions;
         dirs::check_free(&self.env, &topic.name, partitions.clone())?;
 
         let old = self.entry_of(&catalog, &topic)?;
@@ -484,7 +493,8 @@ impl StoreInner {
         let mut entry = CatalogEntry { state: TopicState::Deleting, ..self.entry_of(&catalog, &topic)? };
         // A broker may have added partitions since the entry was written.
         entry.config.partitions = topic.partitions();
-        let (id, is_noted) = (entry.id, self.note_deletion(&catalog, entry.id));
+        let id = entry.id;
+        let is_noted = self.note_deletion(&catalog, entry.id);
         catalog.topics.insert(topic.name.clone(), entry);
         if let Err(error) = self.write_for_deletion(&mut catalog, &topic.name) {
             match before {
@@ -496,7 +506,9 @@ impl StoreInner {
         }
         self.topics.remove(name);
         topic.delete();
-        self.live_producers().iter().for_each(|producer| producer.leave_deleted(&topic));
+        for producer in self.live_producers().iter() {
+            producer.leave_deleted(&topic);
+        }
         let left = self.finish_deletion(&mut catalog, &topic.name)?;
         // Delete the offsets before a new topic with this name can exist, because groups will commit offsets
         // for it. If this fails, it is repeated when such a topic is created.

@@ -113,7 +113,8 @@ impl Producer {
             let _ = session.slot.abort(&closed, false);
             return Err(closed);
         }
-        let (producer, store) = (self.clone(), Arc::clone(store.shared()));
+        let producer = self.clone();
+        let store = Arc::clone(store.shared());
         Ok(Transaction {
             session: Some(session),
             producer,
@@ -306,7 +307,8 @@ impl Transaction {
     pub async fn commit_async(mut self) -> Result<()> {
         callback::check_outside("Transaction::commit_async")?;
         let session = self.begin_commit()?;
-        let (store, outcome) = (Arc::clone(&self.store), Arc::new(Oneshot::default()));
+        let store = Arc::clone(&self.store);
+        let outcome = Arc::new(Oneshot::default());
         let reply = Reply { to: Arc::clone(&outcome), id: session.slot.id.clone(), outcome: None };
         let offsets = self.request_offsets(true);
         Committer(store).add(Box::new(QueuedCommit { offsets, session, transaction: self, reply }));
@@ -497,7 +499,11 @@ impl TransactionDescription {
             producer_id: state.producer_id,
             producer_epoch: state.epoch,
             age: listed.age,
-            timeout: u64::try_from(state.timeout_ms).ok().filter(|_| is_live).map(Duration::from_millis),
+            timeout: if is_live {
+                u64::try_from(state.timeout_ms).ok().map(Duration::from_millis)
+            } else {
+                None
+            },
             partitions: state.partitions.into_iter().flat_map(partition).collect(),
         }
     }
@@ -567,8 +573,11 @@ impl Store {
         config.acks = Acks::All;
         let timeout = Duration::from_millis(config.transaction_timeout_ms);
         let slot = shared.coordinator.claim(owner, timeout)?;
-        let (identity, in_slot) = (Some(slot.identity.clone()), Some(Arc::clone(&slot)));
-        let (env, topics, lingering) = (&shared.env, &shared.topics, &shared.lingering);
+        let identity = Some(slot.identity.clone());
+        let in_slot = Some(Arc::clone(&slot));
+        let env = &shared.env;
+        let topics = &shared.topics;
+        let lingering = &shared.lingering;
         let (producer, watched) =
             Producer::new(config, env, topics, self.keep(), identity, in_slot, lingering);
         shared.producers.lock().push(None, &watched);

@@ -46,7 +46,9 @@ impl Archivers {
 
     pub(super) fn stop(&self) -> Result<()> {
         let all = self.all();
-        all.iter().for_each(|archiver| archiver.begin_stop());
+        for archiver in all.iter() {
+            archiver.begin_stop();
+        }
         each(all.iter().map(|archiver| archiver.join()))
     }
 }
@@ -66,10 +68,14 @@ impl ArchivedStore {
 
     /// Returns true if a path leads into the directory of the store, also through links.
     pub(crate) fn contains(&self, path: &Path) -> bool {
-        let (storage, root) = (self.env().storage.as_ref(), &self.env().root);
-        let found = || path.ancestors().find_map(|there| storage.canonical(there).ok());
-        path.is_absolute()
-            && storage.canonical(root).is_ok_and(|root| found().is_some_and(|it| it.starts_with(root)))
+        let storage = self.env().storage.as_ref();
+        let root = &self.env().root;
+        if !path.is_absolute() {
+            return false;
+        }
+        let Ok(root) = storage.canonical(root) else { return false };
+        let existing = path.ancestors().find_map(|there| storage.canonical(there).ok());
+        existing.is_some_and(|existing| existing.starts_with(root))
     }
 
     /// Returns false if the store is as it was at the last call on this value.

@@ -1,20 +1,43 @@
 //! Tells an archiver that its store has not changed, without reading the files of its partitions.
 
 use crate::config::TopicConfig;
+use crate::log::Log;
 use crate::log::producers::names;
 use crate::storage::{LOCK_FILE, Open};
 use crate::store::StoreInner;
 use crate::sync::Arc;
 use crate::topic::catalog;
+use crate::types::Offset;
 
 /// If two revisions are equal, no record, start, topic, setting or named producer has changed between them.
 #[derive(PartialEq)]
 pub(super) struct Revision {
     topics: Vec<SameConfig>,
-    logs: Vec<[u64; 5]>,
+    logs: Vec<LogRevision>,
     names: Option<String>,
     /// Only in a read-only store.
     writer: Option<Writer>,
+}
+
+#[derive(PartialEq)]
+struct LogRevision {
+    instance: u64,
+    start: Offset,
+    end: Offset,
+    size_bytes: u64,
+    exchanges: u64,
+}
+
+impl LogRevision {
+    fn of(log: &Log) -> Self {
+        LogRevision {
+            instance: log.instance(),
+            start: log.log_start(),
+            end: log.log_end(),
+            size_bytes: log.size_bytes(),
+            exchanges: log.compaction.exchanges(),
+        }
+    }
 }
 
 struct SameConfig(Arc<TopicConfig>);
@@ -29,50 +52,70 @@ impl PartialEq for SameConfig {
 struct Writer {
     /// When it ends, its journal can add records.
     may_run: bool,
-    /// The inode, length and time of the catalog and of the names of producers.
-    files: [Option<(u64, u64, i64)>; 2],
+    /// The file of the catalog.
+    catalog: Option<FileStamp>,
+    /// The file with the names of producers.
+    names: Option<FileStamp>,
+}
+
+#[derive(PartialEq)]
+struct FileStamp {
+    inode: u64,
+    len: u64,
+    modified_ms: i64,
 }
 
 impl StoreInner {
     /// Returns `None` if a change could go unnoticed, or if a cut is as cheap.
     pub(super) fn revision(&self, before: Option<&Revision>) -> Option<Revision> {
-        let writer = self.env.is_read_only().then(|| self.writer());
+        let writer = if self.env.is_read_only() { Some(self.writer()) } else { None };
         if let Some(watcher) = self.env.watcher() {
             if before.is_none_or(|before| before.writer != writer) {
                 self.follow_topics(None).ok()?;
             }
             let partitions = self.topics.sorted().iter().map(|topic| topic.partitions() as usize).sum();
-            watcher.finds_changes_cheaply(&self.env.root, partitions).then_some(())?;
+            if !watcher.finds_changes_cheaply(&self.env.root, partitions) {
+                return None;
+            }
         }
-        let (topics, mut logs) = (self.topics.sorted(), Vec::new());
+        let topics = self.topics.sorted();
+        let mut logs = Vec::new();
         for topic in &topics {
             for partition in 0..topic.partitions().cast_signed() {
                 let log = topic.opened_log(partition).or_else(|| topic.log(partition).ok())?;
                 // A broker adds topics without a catalog.
-                logs.push(Some(log).filter(|log| log.is_in_use() && log.is_contiguous())?);
+                if !log.is_in_use() || !log.is_contiguous() {
+                    return None;
+                }
+                logs.push(log);
             }
         }
-        self.env.watcher().map_or(Ok(()), |watcher| watcher.refresh_changed(&logs)).ok()?;
+        if let Some(watcher) = self.env.watcher() {
+            watcher.refresh_changed(&logs).ok()?;
+        }
         Some(Revision {
             topics: topics.iter().map(|topic| SameConfig(topic.config())).collect(),
-            logs: Vec::from_iter(logs.iter().map(|log| {
-                let [start, end] = [log.log_start(), log.log_end()].map(i64::cast_unsigned);
-                [log.instance(), start, end, log.size_bytes(), log.compaction.exchanges()]
-            })),
+            logs: logs.iter().map(|log| LogRevision::of(log)).collect(),
             names: self.env.producers.names.text(),
             writer,
         })
     }
 
     fn writer(&self) -> Writer {
-        let (storage, root) = (self.env.storage.as_ref(), &self.env.root);
+        let storage = self.env.storage.as_ref();
+        let root = &self.env.root;
         let stamp = |name| {
             let file = storage.open(&root.join(name), Open::Read).ok()?;
-            Some((file.id().1, file.len().ok()?, file.modified_ms().ok()?))
+            Some(FileStamp {
+                inode: file.id().1,
+                len: file.len().ok()?,
+                modified_ms: file.modified_ms().ok()?,
+            })
         };
         Writer {
             may_run: storage.may_be_locked(&root.join(LOCK_FILE)),
-            files: [catalog::FILE_NAME, names::FILE_NAME].map(stamp),
+            catalog: stamp(catalog::FILE_NAME),
+            names: stamp(names::FILE_NAME),
         }
     }
 }

@@ -50,7 +50,8 @@ pub(super) fn find(storage: &dyn Storage, root: &Path, topic: &TopicName) -> Res
     }
     sort_by_key(&mut logs, |(base, _)| *base);
 
-    let (name, mut found) = (as_stored(topic), InCluster::Missing);
+    let name = as_stored(topic);
+    let mut found = InCluster::Missing;
     let mut next = snapshot.map_or(0, |(end, _)| end);
     let logs = logs.into_iter().map(|(_, file)| (file, true));
     for (entry, is_log) in snapshot.map(|(_, file)| (file, false)).into_iter().chain(logs) {
@@ -72,7 +73,10 @@ pub(super) fn find(storage: &dyn Storage, root: &Path, topic: &TopicName) -> Res
             let Ok(records) = decompress(&header, scan.batch(position, &header)?) else {
                 return Ok(InCluster::Unknown);
             };
-            for record in RecordIter::new(&records).filter(|_| !header.is_control()) {
+            if header.is_control() {
+                continue;
+            }
+            for record in RecordIter::new(&records) {
                 found = record.value.and_then(|value| changed(found, &name, value)).unwrap_or(found);
             }
         }
@@ -101,9 +105,9 @@ fn changed(before: InCluster, name: &[u8], value: &[u8]) -> Option<InCluster> {
         (PARTITION, InCluster::Exists { id, partitions }) => {
             let (number, rest) = fields.split_first_chunk()?;
             let partitions = partitions.max(u32::from_be_bytes(*number).saturating_add(1));
-            (id_in(rest)? == id).then_some(InCluster::Exists { id, partitions })
+            if id_in(rest)? == id { Some(InCluster::Exists { id, partitions }) } else { None }
         }
-        (DELETION, InCluster::Exists { id, .. }) => (id_in(fields)? == id).then_some(InCluster::Missing),
+        (DELETION, InCluster::Exists { id, .. }) if id_in(fields)? == id => Some(InCluster::Missing),
         _ => None,
     }
 }

@@ -273,7 +273,8 @@ impl Broker<'_> {
     }
 
     fn exchange_one(&self, one: &Prepared) -> Result<()> {
-        let (storage, dir) = (self.storage, self.dir(one.partition));
+        let storage = self.storage;
+        let dir = self.dir(one.partition);
         for file in self.files(one.partition)?.iter().filter(|file| file.kind == EntryKind::File) {
             if file.name != METADATA && !file.name.ends_with(CLEANED) {
                 storage.remove_file(&dir.join(&file.name))?;
@@ -302,7 +303,8 @@ impl Broker<'_> {
 }
 
 fn piece(segment: &Segment, len: u64) -> Result<SegmentSource<'_>> {
-    let (path, contiguous) = (segment.path(), segment.is_contiguous());
+    let path = segment.path();
+    let contiguous = segment.is_contiguous();
     Ok(SegmentSource {
         file: segment.file(Open::Read)?.as_ref(),
         path,

@@ -97,7 +97,8 @@ impl StoreInner {
         self.check_new(&mut catalog, name)?;
         let broker = Broker::lock(&self.env, dir, name)?;
         let found = broker.check_source()?;
-        let (partitions, mut done) = (found.partitions, found.report());
+        let partitions = found.partitions;
+        let mut done = found.report();
         let config = broker.protected(config.partitions(partitions))?;
         config.validate()?;
         let id = found.id.map_or_else(TopicId::random, Ok)?;
@@ -161,9 +162,10 @@ impl StoreInner {
         self.env.storage.sync_dir(&self.env.root)?;
         self.offset_files.forget(name)?;
         self.offset_files.raise_log_starts(starts, || ())?;
-        let (index, env) = (self.topics.next_index(), Arc::clone(&self.env));
-        let (id, hints) =
-            ((entry.state == TopicState::Ready).then_some(entry.id), hints.into_iter().map(Some));
+        let index = self.topics.next_index();
+        let env = Arc::clone(&self.env);
+        let id = if entry.state == TopicState::Ready { Some(entry.id) } else { None };
+        let hints = hints.into_iter().map(Some);
         let topic = TopicInner::new(index, name.clone(), id, entry.config.clone(), env, hints.collect());
         let partitions: Vec<u32> = (0..entry.config.partitions).collect();
         in_parallel(self.env.pool.threads_max(), &partitions, |partition| {
@@ -188,7 +190,9 @@ impl StoreInner {
             && let Ok(left) = self.finish_deletion(catalog, name)
         {
             // The next open removes what could not be removed now.
-            left.iter().for_each(|dir| drop(remove_partition_dir(self.env.storage.as_ref(), dir)));
+            for dir in &left {
+                let _ = remove_partition_dir(self.env.storage.as_ref(), dir);
+            }
         }
     }
 }
@@ -243,7 +247,8 @@ impl Broker<'_> {
         to: &Path,
         done: &mut TransferReport,
     ) -> Result<()> {
-        let (storage, from) = (self.storage, self.dir(partition));
+        let storage = self.storage;
+        let from = self.dir(partition);
         let files = self.files(partition)?;
         let mut logs: Vec<(Offset, &Entry)> = Vec::new();
         for file in &files {

@@ -89,7 +89,8 @@ pub(super) struct Found {
 impl Found {
     /// Returns the report of a copy that is about to begin.
     pub(super) fn report(&self) -> TransferReport {
-        let (partitions, may_lack_partitions) = (self.partitions, !self.is_certain);
+        let partitions = self.partitions;
+        let may_lack_partitions = !self.is_certain;
         TransferReport { partitions, may_lack_partitions, ..TransferReport::default() }
     }
 }
@@ -180,7 +181,10 @@ impl<'s> Broker<'s> {
         if let Some(known) = known.filter(|known| *known > partitions) {
             return self.lacks(partitions, &format!(", because the topic has {known} partitions"));
         }
-        for name in [RECOVERY_POINTS, HIGH_WATERMARKS].into_iter().filter(|_| !is_certain) {
+        if is_certain {
+            return Ok(Some(Found { partitions, id, is_certain }));
+        }
+        for name in [RECOVERY_POINTS, HIGH_WATERMARKS] {
             // These files are only hints, so a damaged one is no reason to refuse the copy.
             let offsets = read_offsets(self.storage, &self.root.join(name)).unwrap_or_default();
             let is_beyond =
@@ -265,7 +269,8 @@ impl SegmentCopier<'_> {
         let mut floor = self.expected.unwrap_or(from.base).max(from.base);
         let file = self.broker.storage.open(to, Open::Truncate)?;
         let mut scan = Scan::new(from.file, 0, from.len).of_broker(from.base);
-        let (mut out, mut written) = (Vec::new(), 0);
+        let mut out = Vec::new();
+        let mut written = 0;
         loop {
             let (position, header) = match scan.next(true)? {
                 Step::Batch { position, header } => (position, header),
@@ -291,7 +296,8 @@ impl SegmentCopier<'_> {
         file.sync_data()?;
         self.done.segments += 1;
         self.done.bytes += from.len;
-        (self.expected, self.contiguous) = (Some(floor), from.contiguous);
+        self.expected = Some(floor);
+        self.contiguous = from.contiguous;
         Ok(())
     }
 

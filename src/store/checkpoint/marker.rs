@@ -76,22 +76,23 @@ impl Marker {
         lines.extend(self.renames.iter().map(|(file, end)| (file.clone(), (*end, 0))));
         lines.extend(self.catalog_ms.map(|ms| (CATALOG_TIME.to_owned(), (ms, 0))));
         lines.extend(self.deletions.map(|count| (DELETIONS.to_owned(), (count, 0))));
-        lines.extend(self.is_mixed.then(|| (MIXED.to_owned(), (0, 0))));
-        lines.extend(self.is_restoring.then(|| (RESTORING.to_owned(), (0, 0))));
+        if self.is_mixed {
+            lines.insert(MIXED.to_owned(), (0, 0));
+        }
+        if self.is_restoring {
+            lines.insert(RESTORING.to_owned(), (0, 0));
+        }
         let lines: String =
             lines.iter().map(|(name, (base, bytes))| format!("{name} {base} {bytes}\n")).collect();
-        FILE.write(
-            storage,
-            root,
-            &format!("{}\n{lines}", if self.complete { "complete" } else { INCOMPLETE }),
-        )
+        let state = if self.complete { "complete" } else { INCOMPLETE };
+        FILE.write(storage, root, &format!("{state}\n{lines}"))
     }
 
     /// Returns the directory of the partition whose files are being renamed.
     pub(in crate::store) fn renamed_partition(&self) -> Option<&str> {
         let (dir, _) = self.renames.keys().next()?.split_once('/')?;
         let (topic, number) = dir.rsplit_once('-')?;
-        (TopicName::new(topic).is_ok() && number.parse::<u32>().is_ok()).then_some(dir)
+        if TopicName::new(topic).is_ok() && number.parse::<u32>().is_ok() { Some(dir) } else { None }
     }
 
     /// Returns the error for using the checkpoint in `root` while it is incomplete.
@@ -122,7 +123,9 @@ fn parse(mut lines: Lines<'_>) -> Option<Marker> {
     let mut marker = Marker { complete: state != INCOMPLETE, ..Marker::default() };
     for line in lines {
         let mut words = line.split(' ');
-        let (name, base, bytes) = (words.next()?, words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        let name = words.next()?;
+        let base = words.next()?.parse().ok()?;
+        let bytes = words.next()?.parse().ok()?;
         match (name, name.strip_suffix(DAMAGED)) {
             (CATALOG_TIME, _) => marker.catalog_ms = Some(base),
             (DELETIONS, _) => marker.deletions = Some(base),

@@ -186,7 +186,9 @@ impl CheckpointWriter<'_> {
         let dir = format!("{}-{partition}", topic.name);
         let before = &self.target.marker;
         self.marker.tails.extend(before.tails.get(&dir).map(|tail| (dir.clone(), *tail)));
-        self.marker.damaged.extend(before.damaged.contains(&dir).then(|| dir.clone()));
+        if before.damaged.contains(&dir) {
+            self.marker.damaged.insert(dir.clone());
+        }
         // The other partitions can have transactions that this one lacks.
         self.marker.is_mixed |= before.is_mixed;
         self.ends.keep(&self.target.ends, &(topic.name.to_string(), partition));
@@ -228,7 +230,9 @@ impl CheckpointWriter<'_> {
         if snapshot.log_start > 0 {
             self.ends.log_starts.insert(key, snapshot.log_start);
         }
-        self.marker.damaged.extend(copied.damage.is_some().then(|| dir.clone()));
+        if copied.damage.is_some() {
+            self.marker.damaged.insert(dir.clone());
+        }
         self.marker.tails.insert(dir, (snapshot.last.base(), snapshot.position));
         self.stale.extend(copied.stale);
         self.damage = self.damage.take().or(copied.damage);
@@ -287,7 +291,8 @@ impl<'s> Checkpointer<'s> {
         may_repeat: bool,
     ) -> Result<Option<Checkpoint>> {
         renames::complete(target.storage, &target.root, &mut target.marker)?;
-        let (catalog_ms, deletions) = (self.catalog_ms()?, Some(DeletedTopics::read(self.env)?.count));
+        let catalog_ms = self.catalog_ms()?;
+        let deletions = Some(DeletedTopics::read(self.env)?.count);
         let Cut { mut topics, mut catalog, clean } = self.cut(busy)?;
         for (topic, _) in &topics {
             // If the source has lost the settings of a topic, the copy keeps them.
@@ -367,7 +372,8 @@ impl<'s> Checkpointer<'s> {
         target: &Target<'_>,
         kept: &SortedMap<TopicName, CatalogEntry>,
     ) -> Result<()> {
-        let (storage, root) = (self.env.storage.as_ref(), &self.env.root);
+        let storage = self.env.storage.as_ref();
+        let root = &self.env.root;
         let is_missing =
             |name: &&TopicName| !kept.contains_key(*name) && !self.topics.contains(name.as_str());
         match target.catalog.topics.keys().find(is_missing) {
@@ -446,10 +452,10 @@ impl<'s> Checkpointer<'s> {
 
     /// Returns true if a topic was deleted after the cut.
     fn is_gone(&self, topic: &Arc<TopicInner>) -> bool {
-        match self.env.is_read_only() {
-            true => topic.is_deleted_elsewhere(),
-            // A topic is removed from this list before its directories are removed or reused.
-            false => !self.topics.get(topic.name.as_str()).is_ok_and(|now| Arc::ptr_eq(&now, topic)),
+        if self.env.is_read_only() {
+            return topic.is_deleted_elsewhere();
         }
+        // A topic is removed from this list before its directories are removed or reused.
+        !self.topics.get(topic.name.as_str()).is_ok_and(|now| Arc::ptr_eq(&now, topic))
     }
 }

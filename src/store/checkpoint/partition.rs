@@ -85,7 +85,8 @@ impl<'s> PartitionCopier<'s> {
 
     /// Returns an error if the store lacks records that the directory `to` has of the same topic. Nothing is changed.
     pub(super) fn check_continues(&self, to: &Path, snapshot: &LogSnapshot, known: Tail) -> Result<()> {
-        let (here, there) = (Names::new(), names(self.storage, to)?);
+        let here = Names::new();
+        let there = names(self.storage, to)?;
         DirectoryPair {
             here: &here,
             storage: self.storage,
@@ -110,7 +111,9 @@ impl<'s> PartitionCopier<'s> {
         known: Option<Tail>,
         was_damaged: bool,
     ) -> Result<CopiedPartition> {
-        let (storage, root, source) = (self.storage, self.root, snapshot.storage());
+        let storage = self.storage;
+        let root = self.root;
+        let source = snapshot.storage();
         let here = names(source, from)?;
         let metadata = match id {
             Some(id) => Some(id.metadata().into_bytes()),
@@ -210,7 +213,8 @@ impl PartitionCopy<'_, '_> {
                 self.copier.done.segments_kept += 1;
             }
             Step::Put => {
-                let (tmp, log) = (self.write_log(piece)?, name::log(base));
+                let tmp = self.write_log(piece)?;
+                let log = name::log(base);
                 // If the copy has the segment, the log comes first, so that the indexes never refer to missing data.
                 // For a new segment the indexes come first, so that the log never lacks them.
                 let is_new = !self.there.contains_key(&log);
@@ -287,7 +291,7 @@ impl PartitionCopy<'_, '_> {
         file.release(from..piece.len);
         self.copier.done.segments_copied += 1;
         self.copier.done.bytes_copied += piece.len - from;
-        Ok(piece.copied.is_none().then_some(tmp))
+        Ok(if piece.copied.is_none() { Some(tmp) } else { None })
     }
 
     /// Gives a closed segment a second name in the copy. Returns `false` if it has to be copied instead.
@@ -309,8 +313,11 @@ impl PartitionCopy<'_, '_> {
     /// Replaces segments with the compacted one that was made of them. This works like the exchange in the
     /// log itself, so after a crash either the old ones or the new one are there.
     fn exchange(&mut self, piece: &mut SegmentPart<'_>) -> Result<()> {
-        let (segment, storage) = (piece.segment, self.copier.storage);
-        let (base, index, aborted) = (segment.base(), index_of(piece)?, self.aborted(piece)?);
+        let segment = piece.segment;
+        let storage = self.copier.storage;
+        let base = segment.base();
+        let index = index_of(piece)?;
+        let aborted = self.aborted(piece)?;
         let others = [
             (name::offset_index(base), Some(index.offsets.as_slice())),
             (name::time_index(base), Some(index.times.as_slice())),
@@ -337,9 +344,10 @@ impl PartitionCopy<'_, '_> {
     fn aborted(&self, piece: &SegmentPart<'_>) -> Result<Option<Vec<u8>>> {
         let encoded = || -> Result<_> {
             let aborted = self.snapshot.aborted(piece.segment)?;
-            Ok((!aborted.is_empty()).then(|| txn_index::encoded(&aborted)))
+            Ok(if aborted.is_empty() { None } else { Some(txn_index::encoded(&aborted)) })
         };
-        let (listed, name) = (encoded()?, name::txn_index(piece.segment.base()));
+        let listed = encoded()?;
+        let name = name::txn_index(piece.segment.base());
         let is_there = match &listed {
             Some(listed) => has_content(self.storage(), &self.to.join(name), listed)?,
             None => !self.there.contains_key(&name),
@@ -384,7 +392,8 @@ impl PartitionCopy<'_, '_> {
 
     /// Writes both indexes of a segment, durably.
     fn put_indexes(&mut self, piece: &mut SegmentPart<'_>) -> Result<()> {
-        let (base, index) = (piece.segment.base(), index_of(piece)?);
+        let base = piece.segment.base();
+        let index = index_of(piece)?;
         self.put(&name::offset_index(base), &index.offsets)?;
         self.put(&name::time_index(base), &index.times)?;
         self.settle()

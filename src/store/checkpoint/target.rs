@@ -60,10 +60,8 @@ impl<'s> Target<'s> {
     /// Checks an existing directory. Returns an error if it is not empty and not a checkpoint of this source.
     pub(super) fn open(storage: &'s dyn Storage, root: &Path, source_meta: &[u8]) -> Result<Target<'s>> {
         let refuse = |why| Err(not_a_checkpoint(root, why));
-        let readable = |error: Error| match error.is_corrupt() {
-            true => not_a_checkpoint(root, error.to_string()),
-            false => error,
-        };
+        let readable =
+            |error: Error| if error.is_corrupt() { not_a_checkpoint(root, error.to_string()) } else { error };
         let root = root.to_owned();
         let Some(marker) = Marker::read(storage, &root).map_err(readable)? else {
             let others = storage.list(&root)?;
@@ -75,7 +73,9 @@ impl<'s> Target<'s> {
                 );
                 return refuse(why);
             }
-            let (catalog, marker, ends) = (Catalog::empty(&root), Marker::default(), Ends::default());
+            let catalog = Catalog::empty(&root);
+            let marker = Marker::default();
+            let ends = Ends::default();
             return Ok(Target { storage, catalog, marker, ends, root });
         };
         match read_small(storage, &root.join(meta::FILE_NAME))? {
@@ -95,7 +95,8 @@ impl<'s> Target<'s> {
 
     /// Prepares the directory, so that what must not be visible during the copy is hidden from now on.
     pub(super) fn prepare(&mut self, source: &Entries, meta: &[u8], clean: bool) -> Result<()> {
-        let (storage, root) = (self.storage, self.root.as_path());
+        let storage = self.storage;
+        let root = self.root.as_path();
         if !self.marker.complete {
             self.marker = Marker::default();
             self.marker.write(storage, root)?;
@@ -161,7 +162,8 @@ impl<'s> Target<'s> {
     ) -> Result<()> {
         // Removes topics that were deleted in the meantime.
         self.forget_gone(source)?;
-        let (storage, root) = (self.storage, self.root.as_path());
+        let storage = self.storage;
+        let root = self.root.as_path();
         let files =
             [(LOG_STARTS, &ends.log_starts), (RECOVERY_POINTS, &ends.ends), (HIGH_WATERMARKS, &ends.ends)];
         for (name, offsets) in files {

@@ -58,7 +58,8 @@ impl Store {
 impl StoreInner {
     fn restore_topic(&self, name: &TopicName, source: &StoreInner) -> Result<()> {
         let refused = |why: &str| -> Error {
-            let (topic, path) = (name.to_string(), source.env.root.clone());
+            let topic = name.to_string();
+            let path = source.env.root.clone();
             ErrorKind::TransferRefused { topic, path, why: why.to_owned() }.into()
         };
         if name.as_str().starts_with("__") {

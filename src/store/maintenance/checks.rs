@@ -94,7 +94,8 @@ impl Checker {
         }
         let _frozen = self.env.freeze_clock();
         let _turn = cleaner.turn.take();
-        let (now, time) = (self.env.clock.monotonic(), self.env.checked_now());
+        let now = self.env.clock.monotonic();
+        let time = self.env.checked_now();
         let needs_space = self.env.cleaner.take_request(CleanerWork::FreeSpace);
         let (_, unlinked) = cleaner.unlink_due(needs_space);
         let checks = self.with_deadlines(|deadlines| {
@@ -116,12 +117,16 @@ impl Checker {
         cleaner: &Cleaner,
         compactor: &CompactionScheduler,
     ) -> Result<()> {
-        let (mut plans, mut found, mut results) = (Vec::new(), Vec::new(), Vec::new());
+        let mut plans = Vec::new();
+        let mut found = Vec::new();
+        let mut results = Vec::new();
         for check in checks {
             let Ok(topic) = self.topics.known(&check.topic) else {
                 self.deadlines.lock().remove_topic(&check.topic);
                 // A topic with this name may just have been created.
-                self.topics.known(&check.topic).into_iter().for_each(|topic| topic.request_check());
+                if let Ok(topic) = self.topics.known(&check.topic) {
+                    topic.request_check();
+                }
                 continue;
             };
             let log = match cleaner.look(&topic, check.partition, time) {
@@ -134,7 +139,11 @@ impl Checker {
                 Looked::Open(_) | Looked::Nothing => continue,
             };
             let closed = log.roll_if_due().map(|left| self.check_after(check, left));
-            let held = check.may_delete.then(|| cleaner.held(&topic, check.partition, &topic.config()));
+            let held = if check.may_delete {
+                Some(cleaner.held(&topic, check.partition, &topic.config()))
+            } else {
+                None
+            };
             let input = held.clone().map(|held| log.retention().input(time, held).keeping_new());
             let plan = input.map_or(Ok(None), |input| log.plan_retention(&input));
             let plan = plan.and_then(|plan| Cleaner::in_order_of_keys(&topic, &log, plan));
@@ -143,7 +152,9 @@ impl Checker {
             if let Err(error) = prepared.clone() {
                 self.check_after(check, Some(CHECK_PAUSE));
                 // Deleting does not depend on a new segment, for which a full disk has no space.
-                results.extend((log.is_in_use() && !error.is_full()).then_some(Err(error)));
+                if log.is_in_use() && !error.is_full() {
+                    results.push(Err(error));
+                }
             }
             found.push((check, log, held, prepared));
         }

@@ -135,7 +135,8 @@ impl Store {
         let topic = shared.topics.get(topic)?;
         let config = topic.config();
         if !config.cleanup.compact {
-            let (name, value) = ("cleanup.policy", config.cleanup.to_string());
+            let name = "cleanup.policy";
+            let value = config.cleanup.to_string();
             let why = "it must include compact";
             return Err(ErrorKind::InvalidConfig { name, value, why }.into());
         }
@@ -223,11 +224,11 @@ impl CompactionScheduler {
             self.queue.lock().insert(log.key(), Queued { urgency, log: Arc::downgrade(log) });
             self.env.cleaner.wake_compaction.wake_always();
         }
-        what.next_ms
-            .map(|at_ms| time.until(at_ms))
-            .into_iter()
-            .chain(what.is_blocked.then_some(CHECK_PAUSE))
-            .min()
+        let next = what.next_ms.map(|at_ms| time.until(at_ms));
+        if what.is_blocked {
+            return Some(next.map_or(CHECK_PAUSE, |next| next.min(CHECK_PAUSE)));
+        }
+        next
     }
 
     /// Returns true if older records of a log's keys have to be removed from other partitions. If that is not known,
@@ -243,9 +244,10 @@ impl CompactionScheduler {
 
     /// Compacts the queued log that needs it most. `stop` cancels the compaction without leaving it half done.
     pub(super) fn run_slice(&self, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
-        let Some(log) = (!callback::is_inside()).then(|| self.take_most_urgent()).flatten() else {
+        if callback::is_inside() {
             return Ok(());
-        };
+        }
+        let Some(log) = self.take_most_urgent() else { return Ok(()) };
         // This comes first, so that the log is queued again whatever happens.
         self.env.cleaner.request_check(log.key(), CHECK_PAUSE);
         // It may have been queued while it was being compacted.

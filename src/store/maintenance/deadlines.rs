@@ -66,7 +66,9 @@ impl Deadlines {
         let deadlines = self.topics.entry(topic).or_default();
         deadlines
             .resize(partitions as usize, Deadline { due, last: None, deletes_from: self.first_deletion });
-        deadlines.iter_mut().for_each(|deadline| deadline.due = deadline.due.min(due));
+        for deadline in deadlines.iter_mut() {
+            deadline.due = deadline.due.min(due);
+        }
         self.first = self.first.min(due);
     }
 
@@ -94,7 +96,8 @@ impl Deadlines {
             deadline.last.is_none() || self.interval.is_some() && deadline.deletes_from == self.first_deletion
         };
         for deadline in self.topics.values_mut().flatten().filter(|deadline| all || is_first(deadline)) {
-            (deadline.due, deadline.deletes_from) = (Duration::ZERO, Duration::ZERO);
+            deadline.due = Duration::ZERO;
+            deadline.deletes_from = Duration::ZERO;
             self.first = Duration::ZERO;
         }
     }
@@ -106,9 +109,10 @@ impl Deadlines {
             self.first = Duration::MAX;
             for (topic, deadlines) in &self.topics {
                 for (partition, deadline) in deadlines.iter().enumerate() {
-                    match deadline.due <= now {
-                        true => self.waiting.push_back((topic.clone(), partition)),
-                        false => self.first = self.first.min(deadline.due),
+                    if deadline.due <= now {
+                        self.waiting.push_back((topic.clone(), partition));
+                    } else {
+                        self.first = self.first.min(deadline.due);
                     }
                 }
             }
@@ -122,7 +126,7 @@ impl Deadlines {
                 continue;
             };
             let may_delete = deadline.deletes_from <= now;
-            if let Some(interval) = self.interval.filter(|_| may_delete) {
+            if may_delete && let Some(interval) = self.interval {
                 deadline.deletes_from = now.saturating_add(interval);
             }
             deadline.due =

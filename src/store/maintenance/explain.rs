@@ -100,7 +100,8 @@ impl Store {
 }
 
 fn explain(cleaner: &Cleaner, topic: &TopicInner) -> Result<RetentionReport> {
-    let (config, trusted) = (topic.config(), topic.env.checked_now());
+    let config = topic.config();
+    let trusted = topic.env.checked_now();
     let mut partitions = Vec::new();
     for partition in 0..i32::try_from(topic.partitions()).unwrap_or(0) {
         let log = match topic.log(partition) {
@@ -207,9 +208,12 @@ fn span(ms: u64) -> String {
 
 /// Formats a time as date and time in UTC.
 fn date(ms: i64) -> String {
-    let (days, ms) = (ms.div_euclid(86_400_000), ms.rem_euclid(86_400_000));
+    let days = ms.div_euclid(86_400_000);
+    let ms = ms.rem_euclid(86_400_000);
     let (year, month, day) = civil(days);
-    let (hour, minute, second) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1_000 % 60);
+    let hour = ms / 3_600_000;
+    let minute = ms / 60_000 % 60;
+    let second = ms / 1_000 % 60;
     format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}")
 }
 
@@ -219,7 +223,8 @@ fn civil(days: i64) -> (i64, i64, i64) {
     const ERA_DAYS: i64 = 146_097; // 400 years
     // Days since 0000-03-01.
     let days = days + 719_468;
-    let (era, day) = (days.div_euclid(ERA_DAYS), days.rem_euclid(ERA_DAYS));
+    let era = days.div_euclid(ERA_DAYS);
+    let day = days.rem_euclid(ERA_DAYS);
     let year = (day - day / 1_460 + day / 36_524 - day / (ERA_DAYS - 1)) / 365;
     let day = day - (365 * year + year / 4 - year / 100);
     // From March on, the lengths of the months repeat every five months: 31, 30, 31, 30, 31 days.

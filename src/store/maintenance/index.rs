@@ -66,7 +66,8 @@ impl Indexer {
         let topics = self.topics.sorted();
         let logs = topics.iter().flat_map(|topic| topic.opened_logs()).map(|(_, log)| log);
         let logs: Vec<Arc<Log>> = logs.filter(|log| log.key_index().exists()).collect();
-        let (mut has_grown, mut has_more) = (false, false);
+        let mut has_grown = false;
+        let mut has_more = false;
         let done = each(logs.iter().map(|log| {
             let result = log.key_index().maintain();
             log.report(Work::Indexing, &result);
@@ -86,10 +87,7 @@ impl Indexer {
                 watch.notify.wake_task(&Arc::new(RequestIndexing(Arc::downgrade(&self.env))).into());
                 watch.add(&logs);
                 // Records that were committed before this registration have woken nobody.
-                match logs.iter().any(|log| log.key_index().has_grown()) {
-                    true => PAUSE,
-                    false => Duration::MAX,
-                }
+                if logs.iter().any(|log| log.key_index().has_grown()) { PAUSE } else { Duration::MAX }
             }
         };
         *self.due.lock() = now.saturating_add(pause);

@@ -206,11 +206,12 @@ impl Scheduler {
             Some(due) => next = Some(next.map_or(due - now, |next| next.min(due - now))),
             None => {}
         };
-        let at = |(is_due, left): (bool, Option<Duration>)| match is_due {
-            true => Some(now),
-            false => left.map(|left| now.saturating_add(left)),
+        let at = |(is_due, left): (bool, Option<Duration>)| {
+            if is_due { Some(now) } else { left.map(|left| now.saturating_add(left)) }
         };
-        store.lingering.due().into_iter().for_each(|(producer, due)| add(Job::Drain(producer), Some(due)));
+        for (producer, due) in store.lingering.due() {
+            add(Job::Drain(producer), Some(due));
+        }
         add(Job::Reopen, store.env.reopening.due());
         add(Job::Room, store.env.senders.due_in().map(|left| now + left));
         add(Job::OffsetFiles, store.offset_files.due());
@@ -219,13 +220,18 @@ impl Scheduler {
         let (together, alone): (Vec<_>, Vec<_>) =
             logs.iter().cloned().partition(|log| store.env.journal.can_take(log));
         let alone = if together.len() < 2 { logs } else { alone };
-        alone.into_iter().for_each(|log| add(Job::Sync(log), Some(now)));
-        let together_due = (together.len() >= 2).then_some(now);
-        add(Job::SyncTogether(together), together_due);
+        for log in alone {
+            add(Job::Sync(log), Some(now));
+        }
+        if together.len() >= 2 {
+            add(Job::SyncTogether(together), Some(now));
+        }
         add(Job::Journal, store.journal_due());
         // The timer is not woken for this, because it does no harm if it happens late.
         let expiration = *self.expired_at.lock() + EXPIRATION_INTERVAL;
-        add(Job::ExpireProducers, (expiration <= now).then_some(now));
+        if expiration <= now {
+            add(Job::ExpireProducers, Some(now));
+        }
         #[cfg(feature = "metrics")]
         add(Job::Export, store.exporter.due());
         (jobs, next)
@@ -235,7 +241,9 @@ impl Scheduler {
     fn expire_producers(&self, store: &StoreInner) {
         *self.expired_at.lock() = store.env.clock.monotonic();
         for topic in store.topics.sorted() {
-            topic.opened_logs().iter().for_each(|(_, log)| log.producers.expire());
+            for (_, log) in topic.opened_logs().iter() {
+                log.producers.expire();
+            }
         }
         expire_ids(store);
     }

@@ -68,12 +68,10 @@ impl fmt::Display for RetentionRun {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let RetentionRun { partitions, segments, bytes, clock_ahead } = self;
         write!(f, "deleted {segments} segments ({}) of {partitions} partitions", size(*bytes as f64))?;
-        match clock_ahead.is_zero() {
-            true => Ok(()),
-            false => {
-                write!(f, "; the system clock has jumped ahead by {clock_ahead:?} and is ignored")
-            }
+        if !clock_ahead.is_zero() {
+            write!(f, "; the system clock has jumped ahead by {clock_ahead:?} and is ignored")?;
         }
+        Ok(())
     }
 }
 
@@ -155,7 +153,9 @@ impl Cleaner {
     }
 
     pub(in crate::store) fn failure(&self) -> Option<Error> {
-        self.env.failures.current().into_iter().find(|it| it.work == Work::Retention).map(|it| it.error)
+        let failure =
+            self.env.failures.current().into_iter().find(|failure| failure.work == Work::Retention)?;
+        Some(failure.error)
     }
 
     /// Checks all partitions now. If space is needed, also removes files that are still waiting for
@@ -372,7 +372,8 @@ impl Cleaner {
 
     /// Returns the log of a partition. If it is not open, it is only opened if there may be work in it.
     pub(super) fn look(&self, topic: &TopicInner, partition: i32, time: CheckedTime) -> Looked {
-        let (config, mut due_ms) = (topic.config(), None);
+        let config = topic.config();
+        let mut due_ms = None;
         let log = topic.log_to_clean(partition, |dir| {
             due_ms = self.first_deletion_ms(dir, &config, time);
             config.cleanup.compact || due_ms.is_some_and(|due_ms| due_ms <= time.now_ms)
@@ -473,13 +474,19 @@ impl Cleaner {
         // A `tracing` subscriber is the user's code, so the locks are released first.
         drop(locked);
         drop(still);
-        told.iter().for_each(|(log, start, gone)| log.retention().trace_deletion(*start, *gone));
+        for (log, start, gone) in told.iter() {
+            log.retention().trace_deletion(*start, *gone);
+        }
         (run, done)
     }
 
     /// Saves the new starts in the store's file, and then makes them visible to readers.
     fn move_log_starts(&self, moves: &[(&Arc<Log>, LogStartMove, MutexGuard<'_, ()>)]) -> Result<()> {
-        let publish = || moves.iter().for_each(|(log, plan, _)| log.retention().publish_start(*plan));
+        let publish = || {
+            for (log, plan, _) in moves {
+                log.retention().publish_start(*plan);
+            }
+        };
         if moves.iter().all(|(_, plan, _)| plan.is_inside) {
             publish();
             return Ok(());

@@ -97,7 +97,9 @@ impl Threads {
 
 fn wake_all(env: &LogEnv) {
     env.flush.timer.wake_always();
-    SlowWork::ALL.iter().for_each(|work| work.timer(env).wake_always());
+    for work in SlowWork::ALL.iter() {
+        work.timer(env).wake_always();
+    }
 }
 
 impl Tasks {
@@ -122,7 +124,9 @@ impl Tasks {
         };
         let next = next.into_iter().chain(paused.first().map(|_| RETRY)).min();
         let pause = if due.is_empty() { next.map_or(IDLE, |next| next.clamp(TICK, IDLE)) } else { TICK };
-        due.into_iter().for_each(|job| self.add(job));
+        for job in due {
+            self.add(job);
+        }
         Some(timer.sleep_time(now, pause))
     }
 
@@ -154,7 +158,8 @@ impl Tasks {
         }
         let StoreInner { env, scheduler, .. } = &*self.store;
         work.timer(env).prepare_sleep();
-        let (due, now) = (work.due(scheduler), env.clock.monotonic());
+        let due = work.due(scheduler);
+        let now = env.clock.monotonic();
         if due > now {
             return Some(work.timer(env).sleep_time(now, sleep_for(due - now).min(IDLE)));
         }

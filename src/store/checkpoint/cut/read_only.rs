@@ -93,8 +93,8 @@ impl Checkpointer<'_> {
         let mut room = storage.max_open_files() / 2;
         for (topic, partition) in others {
             self.check_open()?;
-            let (key, mut snapshot) =
-                (key(topic, partition), snapshot(topic, partition, between.as_ref(), &mut room));
+            let key = key(topic, partition);
+            let mut snapshot = snapshot(topic, partition, between.as_ref(), &mut room);
             if let Ok(Some(LogSnapshot { log_start, .. })) = snapshot
                 && starts.insert(key.clone(), log_start).unwrap_or(0) < log_start
                 && offsets.is_some()
@@ -128,9 +128,10 @@ impl Checkpointer<'_> {
     }
 
     fn has_transactions_now(&self) -> Result<bool> {
-        match self.outlasts_close {
-            true => self.store.follow_topics_while_closing(None)?,
-            false => self.store.follow_topics(None)?,
+        if self.outlasts_close {
+            self.store.follow_topics_while_closing(None)?;
+        } else {
+            self.store.follow_topics(None)?;
         }
         Ok(self.topics.contains(STATE_TOPIC))
     }
@@ -149,7 +150,8 @@ impl Checkpointer<'_> {
             let of = |name: &str| opened(topics.iter().filter(|topic| topic.name.as_str() == name));
             let is_other =
                 |topic: &&Arc<TopicInner>| ![STATE_TOPIC, OFFSETS_TOPIC].contains(&topic.name.as_str());
-            let (states, groups) = (of(STATE_TOPIC), of(OFFSETS_TOPIC));
+            let states = of(STATE_TOPIC);
+            let groups = of(OFFSETS_TOPIC);
             let others = opened(topics.iter().filter(is_other));
             let mut between = EndsBetweenDecisions { ends: ends_of(&states)?, states };
             between.ends.extend(ends_of(&groups)?);

@@ -12,7 +12,8 @@ impl PartitionCopy<'_, '_> {
     /// reason to fail: whoever opens the copy indexes the records again.
     pub(super) fn key_index(&mut self, here: &Names) {
         // An index that was made after the cut lacks the records that were removed since.
-        let (is_valid, end) = (self.snapshot.is_still_in_log(), self.snapshot.end);
+        let is_valid = self.snapshot.is_still_in_log();
+        let end = self.snapshot.end;
         let is_index = |name: &str| is_valid && range_of(name).is_some_and(|range| range.end <= end);
         let there = self.there.values().filter(|there| range_of(&there.name).is_some());
         let (kept, stale): (Vec<&Entry>, Vec<&Entry>) = there.partition(|there| {
@@ -36,7 +37,8 @@ impl PartitionCopy<'_, '_> {
 
     /// The file gets its name when it is durable, because a later refresh does not read it.
     fn put_key_index(&mut self, name: &str, tmp: &Path) -> Result<()> {
-        let (storage, from) = (self.copier.storage, self.from.join(name));
+        let storage = self.copier.storage;
+        let from = self.from.join(name);
         // A crash can have left an incomplete file in the source.
         if Run::open(storage, self.from, name)?.is_none_or(|run| run.check().is_err()) {
             return Ok(());

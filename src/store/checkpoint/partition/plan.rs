@@ -74,7 +74,8 @@ impl DirectoryPair<'_> {
         if let Some(why) = self.why_behind(snapshot, &logs)? {
             return Err(refuse(why));
         }
-        let (mut plan, mut room) = (Plan { pieces: Vec::new(), damage: None }, INDEX_BYTES_MAX);
+        let mut plan = Plan { pieces: Vec::new(), damage: None };
+        let mut room = INDEX_BYTES_MAX;
         let first = snapshot.sealed.first().unwrap_or(&snapshot.last).base();
         if (logs.is_empty() || self.rechecks) && snapshot.log_start < first {
             plan.damage = Some(format!("the offsets {}..{first} are missing", snapshot.log_start));
@@ -86,13 +87,14 @@ impl DirectoryPair<'_> {
                 let damage = segment.check(0..piece.len, end)?.damage;
                 if damage.is_none() && piece.step != Step::Exchange && self.is_damaged(segment)? {
                     let is_put = segment.is_contiguous() || Arc::ptr_eq(segment, &snapshot.last);
-                    (piece.step, piece.copied) = (if is_put { Step::Put } else { Step::Exchange }, None);
+                    piece.step = if is_put { Step::Put } else { Step::Exchange };
+                    piece.copied = None;
                 }
                 plan.damage = plan.damage.or(damage);
             }
             if matches!(piece.step, Step::Put | Step::Exchange) {
                 // A link replaces all bytes of the copy.
-                let from = piece.copied.filter(|_| !piece.can_link).unwrap_or(0);
+                let from = if piece.can_link { 0 } else { piece.copied.unwrap_or(0) };
                 let checked = segment.check(from..piece.len, end)?;
                 piece.has_markers = checked.has_markers;
                 match checked.damage {
@@ -101,7 +103,8 @@ impl DirectoryPair<'_> {
                 }
                 let left = room.checked_sub(checked.index.offsets.len() + checked.index.times.len());
                 if let (0, Some(left)) = (from, left) {
-                    (piece.index, room) = (Some(checked.index), left);
+                    piece.index = Some(checked.index);
+                    room = left;
                 }
             }
             plan.pieces.push(piece);
@@ -135,21 +138,27 @@ impl DirectoryPair<'_> {
         let ends = all().skip(1).map(|next| next.base()).chain([snapshot.end]);
         let same = all().zip(ends).find(|(segment, _)| segment.base() == base && segment.is_contiguous());
         let is_there = self.there.get(&name::log(base)).is_some_and(|there| there.len >= known);
-        let Some((segment, end)) = same.filter(|_| is_there) else { return Ok(None) };
+        if !is_there {
+            return Ok(None);
+        }
+        let Some((segment, end)) = same else { return Ok(None) };
         let len = if Arc::ptr_eq(segment, &snapshot.last) { snapshot.position } else { segment.written() };
         // If one of the two is damaged, that explains the difference.
         let is_other = !self.ends_alike(segment, known)?
             && !self.is_damaged(segment)?
             && segment.check(0..len, end)?.damage.is_none();
-        Ok(is_other.then(|| format!("it has other records than the checkpoint has in {}", name::log(base))))
+        if !is_other {
+            return Ok(None);
+        }
+        Ok(Some(format!("it has other records than the checkpoint has in {}", name::log(base))))
     }
 
     /// Returns true if the copy and the source have the same bytes just before a position.
     fn ends_alike(&self, segment: &Segment, position: u64) -> Result<bool> {
         let copy = self.storage.open(&self.to.join(name::log(segment.base())), Open::Read)?;
         let from = position.saturating_sub(COMPARED_BYTES);
-        let (mut ours, mut theirs) =
-            (vec![0; (position - from) as usize], vec![0; (position - from) as usize]);
+        let mut ours = vec![0; (position - from) as usize];
+        let mut theirs = vec![0; (position - from) as usize];
         let read = segment.file(Open::Read)?.read_at(&mut theirs, from)?;
         Ok(copy.read_at(&mut ours, from)? == read && ours == theirs)
     }
@@ -176,8 +185,12 @@ impl DirectoryPair<'_> {
         end: Offset,
         logs: &[(Offset, &Entry)],
     ) -> Result<SegmentPart<'m>> {
-        let (base, is_last) = (segment.base(), Arc::ptr_eq(segment, &snapshot.last));
-        let here = self.here.get(&name::log(base)).filter(|_| snapshot.has_name(segment));
+        let base = segment.base();
+        let is_last = Arc::ptr_eq(segment, &snapshot.last);
+        let here = match self.here.get(&name::log(base)) {
+            Some(here) if snapshot.has_name(segment) => Some(here),
+            _ => None,
+        };
         let len = if is_last { snapshot.position } else { segment.written() };
         let there = self.there.get(&name::log(base)).filter(|there| there.len == len);
         let has_indexes = [name::offset_index(base), name::time_index(base)]
@@ -225,7 +238,7 @@ impl DirectoryPair<'_> {
         if !self.there.get(&log).is_some_and(|there| there.len >= known && there.links == 1) {
             return Ok(None);
         }
-        Ok(self.ends_alike(segment, known)?.then_some(known))
+        Ok(if self.ends_alike(segment, known)? { Some(known) } else { None })
     }
 
     /// Returns true if the copy has this segment, and it is damaged there.
