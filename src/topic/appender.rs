@@ -64,7 +64,7 @@ impl<O> Appender<O> {
         }
     }
 
-    /// Notes the size limit under which the records of the batch that was sealed last were accepted.
+    /// Stores in the newest batch which size limit applied when its records were accepted.
     pub(crate) fn accept_last(&mut self, limit: usize) {
         if let Some(batch) = self.batches.last_mut() {
             batch.accepted_bytes = limit;
@@ -82,7 +82,10 @@ impl<O> Appender<O> {
     /// Takes over the next sequence number from this log. If some of the waiting batches are already in the
     /// log, all keep their numbers, so that the log detects the duplicates.
     pub(crate) fn follow(&mut self, log: &Arc<Log>, identity: Option<&Identity>) -> Result<()> {
-        let Some(identity) = identity.filter(|_| self.log != Some(log.instance())) else { return Ok(()) };
+        let Some(identity) = identity else { return Ok(()) };
+        if self.log == Some(log.instance()) {
+            return Ok(());
+        }
         self.next = log.producers.next_sequence(identity.id, identity.epoch)?;
         self.log = Some(log.instance());
         if let Some(first) = self.batches.first().map(|first| first.header().base_sequence) {

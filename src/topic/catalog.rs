@@ -244,7 +244,8 @@ impl Catalog {
             Err(error) if error.is_corrupt() || error.is_unreadable() => error.to_string(),
             Err(error) => return Err(error),
         };
-        (catalog.topics, catalog.file) = (copy, Ledger::default());
+        catalog.topics = copy;
+        catalog.file = Ledger::default();
         catalog.damage = Some((FILE_NAME, why));
         Ok(catalog)
     }
@@ -436,7 +437,8 @@ fn parse_line(line: &str) -> Option<(TopicName, CatalogEntry)> {
     let id = TopicId::parse(words.next()?)?;
     let state = TopicState::parse(words.next()?)?;
     // Versions that wrote no retention settings deleted nothing. So without a setting nothing is deleted.
-    let (mut config, mut seen) = (TopicConfig::default(), Vec::new());
+    let mut config = TopicConfig::default();
+    let mut seen = Vec::new();
     config.retention.ms = None;
     for word in words {
         let (property, value) = word.split_once('=')?;

@@ -173,7 +173,8 @@ impl Partition {
 
     #[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
     pub(crate) fn directory(&self) -> Result<PartitionDirectory> {
-        let (topic, log) = (&self.topic().inner, Arc::downgrade(&self.log()?));
+        let topic = &self.topic().inner;
+        let log = Arc::downgrade(&self.log()?);
         let path = topic.env.root.join(format!("{}-{}", topic.name, self.number()));
         Ok(PartitionDirectory { storage: Arc::clone(&topic.env.storage), path, log })
     }
@@ -237,10 +238,7 @@ impl Partition {
     pub(crate) async fn committed(&self, end: Offset) -> Result<()> {
         let log = self.log()?;
         // A recovery has cut the log if it ends earlier. The blocking call returns that error at once.
-        match end <= log.log_end() {
-            true => log.committed(end).await,
-            false => self.wait_committed(end, None).map(drop),
-        }
+        if end <= log.log_end() { log.committed(end).await } else { self.wait_committed(end, None).map(drop) }
     }
 }
 

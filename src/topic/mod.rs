@@ -281,7 +281,7 @@ impl TopicInner {
     pub(crate) fn log(&self, partition: i32) -> Result<Arc<Log>> {
         let slot = self.slot(partition)?;
         // In a read-only store a log does not know that it was closed.
-        let first = slot.first_log.get().filter(|_| !self.env.is_read_only()).and_then(Weak::upgrade);
+        let first = if self.env.is_read_only() { None } else { slot.first_log.get().and_then(Weak::upgrade) };
         let open = first.filter(|log| log.is_in_use()).or_else(|| match &*slot.state.read() {
             PartitionState::Open(log) => Some(Arc::clone(log)),
             _ => None,
@@ -319,7 +319,9 @@ impl TopicInner {
     fn reread_config(&self) -> Result<bool> {
         let new = self.reread_entry()?.filter(|entry| entry.config != *self.config());
         let changed = new.is_some();
-        new.into_iter().for_each(|entry| self.set_config(entry.config));
+        if let Some(entry) = new {
+            self.set_config(entry.config);
+        }
         Ok(changed)
     }
 
@@ -387,7 +389,8 @@ impl TopicInner {
             PartitionState::Absent => return Err(self.unknown(partition)),
             _ => return Err(ErrorKind::Closed.into()),
         };
-        let (env, config) = (&self.env, self.config());
+        let env = &self.env;
+        let config = self.config();
         match open_snapshot(env, &self.name, partition, config, &hints, room) {
             Ok(log) => self.check_directory(partition).map(|()| log),
             Err(error) if error.is_transient() => Err(error),
@@ -406,8 +409,8 @@ impl TopicInner {
                 if self.is_deleted_elsewhere() {
                     return Err(self.deleted());
                 }
-                let (topic, why) =
-                    (self.name.to_string(), "its directory belongs to another topic".to_owned());
+                let topic = self.name.to_string();
+                let why = "its directory belongs to another topic".to_owned();
                 Err(ErrorKind::Damaged { topic, partition, why }.into())
             }
             _ => Ok(()),
@@ -429,7 +432,10 @@ impl TopicInner {
     }
 
     pub(crate) fn report(&self, partition: i32, events: Vec<RecoveryEvent>) -> Option<PartitionReport> {
-        (!events.is_empty()).then(|| PartitionReport { topic: self.name.to_string(), partition, events })
+        if events.is_empty() {
+            return None;
+        }
+        Some(PartitionReport { topic: self.name.to_string(), partition, events })
     }
 
     /// Closes the log of a partition and opens it again from what the device holds. Returns what recovery
@@ -491,8 +497,12 @@ impl TopicInner {
             | PartitionState::Deleted => return None,
         }
         let dir = self.env.root.join(format!("{}-{partition}", self.name));
+        if !is_worth_it(&dir) {
+            return None;
+        }
         // An error is returned to the next caller that uses the partition.
-        is_worth_it(&dir).then(|| self.open(partition).ok().map(|(log, _)| log)).flatten()
+        let (log, _) = self.open(partition).ok()?;
+        Some(log)
     }
 
     /// Returns the log of a partition like [`TopicInner::log`], but does not compare committed offsets with the ends

@@ -35,14 +35,13 @@ impl TableIndexes {
     const FREE: usize = 64;
 
     fn take(&mut self) -> u32 {
-        match self.free.len() > Self::FREE {
-            true => self.free.pop_front(),
-            false => None,
+        if self.free.len() > Self::FREE
+            && let Some(index) = self.free.pop_front()
+        {
+            return index;
         }
-        .unwrap_or_else(|| {
-            self.next += 1;
-            self.next - 1
-        })
+        self.next += 1;
+        self.next - 1
     }
 }
 

@@ -41,7 +41,9 @@ impl TopicInner {
     /// Returns offsets and sizes of a partition that is not open. After a clean stop they are determined once, because
     /// the files do not change before the partition is opened. In a read-only store another process can change them.
     fn unopened(&self, number: i32, slot: &PartitionSlot, hints: &OpenHints) -> Option<UnopenedStats> {
-        if let Some(known) = slot.unopened.get().filter(|_| hints.clean) {
+        if hints.clean
+            && let Some(known) = slot.unopened.get()
+        {
             return Some(**known);
         }
         let dir = self.env.root.join(format!("{}-{number}", self.name));

@@ -64,14 +64,16 @@ fn parse(lines: Lines<'_>) -> Option<GrowthFile> {
             continue;
         }
         let mut words = line.strip_prefix("partitions ")?.split(' ');
-        let (from, to): (u32, u32) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        let from: u32 = words.next()?.parse().ok()?;
+        let to: u32 = words.next()?.parse().ok()?;
         let ends: Vec<Offset> =
             words.map(|end| end.parse().ok().filter(|end| *end >= 0)).collect::<Option<_>>()?;
         let before = file.growths.last().map_or(1, |last| last.to);
         if !(before..to).contains(&from) || ![0, from as usize].contains(&ends.len()) {
             return None;
         }
-        file.growths.push(Growth { from, to, ends: Some(ends).filter(|ends| !ends.is_empty()) });
+        let ends = if ends.is_empty() { None } else { Some(ends) };
+        file.growths.push(Growth { from, to, ends });
     }
     Some(file)
 }

@@ -93,7 +93,7 @@ impl Period {
         self.ends.as_ref().map_or(Offset::MAX, |ends| ends.get(partition as usize).copied().unwrap_or(0))
     }
 
-    /// The greatest number of partitions by which a key with this hash can have come into a partition.
+    /// Returns the greatest number of partitions in this period with which a key of this hash belongs in `partition`.
     pub(crate) fn count_for(&self, hash: u32, partition: i32) -> Option<u32> {
         self.counts
             .iter()
@@ -145,7 +145,8 @@ impl History {
     /// Returns the other partitions that had the key of a record before it was written, each with the end that it had
     /// then. There are none if the key has not chosen the record's partition.
     pub(crate) fn earlier_ends(&self, record: RecordRef<'_>) -> impl Iterator<Item = (i32, Offset)> {
-        let (hash, partition) = (record.key().map_or(0, murmur2), record.partition());
+        let hash = record.key().map_or(0, murmur2);
+        let partition = record.partition();
         let own = self.periods.iter().position(|period| record.offset() < period.end(partition));
         let own = own
             .filter(|own| record.key().is_some() && self.periods[*own].count_for(hash, partition).is_some());
@@ -158,7 +159,9 @@ impl History {
     /// Returns where the records of a key can be, in groups. Those of a group were written before those of the next
     /// one. Within a group only timestamps tell the order, and the partition that has got the key last comes last.
     pub(super) fn ranges_of(&self, key: &[u8]) -> Vec<Vec<KeyRange>> {
-        let (hash, mut groups, mut before) = (murmur2(key), Vec::new(), None::<&Period>);
+        let hash = murmur2(key);
+        let mut groups = Vec::new();
+        let mut before = None::<&Period>;
         // For each partition, the last number that has certainly put the key there, or 0.
         let mut ranks = SortedMap::<i32, u32>::new();
         for period in &self.periods {
@@ -199,7 +202,8 @@ impl TopicInner {
     }
 
     fn read_growths(&self, partitions: u32) -> Result<GrowthFile> {
-        let (storage, dir) = (self.env.storage.as_ref(), self.partition_dir(0));
+        let storage = self.env.storage.as_ref();
+        let dir = self.partition_dir(0);
         let mut file = GrowthFile::read(storage, &dir)?;
         file.growths.retain(|growth| growth.to <= partitions);
         file.producers.extend(GrowthFile::read_old(storage, &dir)?);
@@ -214,11 +218,13 @@ impl TopicInner {
         let GrowthFile { growths, producers } = self.read_growths(partitions)?;
         let first = growths.first().map_or(partitions, |first| first.from);
         let created = self.id.map(|id| id.first_partitions()).filter(|created| (1..=first).contains(created));
-        let (config, mut least) = (self.config(), created.unwrap_or(1));
+        let config = self.config();
+        let mut least = created.unwrap_or(1);
         let has_grown = !growths.is_empty()
             || created.is_some_and(|created| created < partitions)
             || !config.index.earlier_partitions.is_empty();
-        let (mut periods, mut period) = (Vec::new(), Period::default());
+        let mut periods = Vec::new();
+        let mut period = Period::default();
         for Growth { from, to, ends } in
             growths.into_iter().chain([Growth { from: partitions, to: 0, ends: None }])
         {

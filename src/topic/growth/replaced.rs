@@ -107,7 +107,7 @@ impl TopicInner {
         } else {
             history.has_grown && !self.has_deleted_all_before_growth(&history)
         };
-        Ok(matters.then_some(history))
+        Ok(if matters { Some(history) } else { None })
     }
 
     fn has_deleted_all_before_growth(&self, history: &History) -> bool {
@@ -171,7 +171,7 @@ impl TopicInner {
         let start = log.log_start();
         self.with_state(log, |state| {
             let to = state.wanted_to.max(cleaned_to);
-            (state.searched_to.max(start) < to).then_some(to)
+            if state.searched_to.max(start) < to { Some(to) } else { None }
         })
     }
 
