@@ -106,7 +106,9 @@ impl Drop for Background {
             while state.wake_worker() {}
             std::mem::take(&mut state.threads)
         };
-        threads.into_iter().for_each(|thread| drop(thread.join()));
+        for thread in threads {
+            let _ = thread.join();
+        }
     }
 }
 
@@ -227,7 +229,9 @@ impl TaskQueue {
             state.sleeping.push(Arc::clone(&own));
             let place = |state: &QueueState| state.sleeping.iter().position(|other| Arc::ptr_eq(other, &own));
             own.wait_while_for(&mut state, |state| place(state).is_some(), self.idle);
-            if let Some(place) = place(&state).filter(|_| state.workers > 1) {
+            if state.workers > 1
+                && let Some(place) = place(&state)
+            {
                 state.sleeping.remove(place);
                 state.workers -= 1;
                 return;

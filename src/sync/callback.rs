@@ -98,7 +98,7 @@ pub(crate) fn run(function: impl FnOnce()) {
 
 /// Calls a user's function for its result. If this thread is [`Busy`], calls that wait return an error in it.
 pub(crate) fn ask<T>(function: impl FnOnce() -> T) -> T {
-    let _inside = (!may_wait()).then(Inside::begin);
+    let _inside = if may_wait() { None } else { Some(Inside::begin()) };
     function()
 }
 

@@ -207,7 +207,8 @@ mod checked {
         pub(in crate::sync) fn note(self) -> Held {
             #[cfg(test)]
             let _ = TAKEN.try_with(|taken| taken.borrow_mut().push(Location::caller()));
-            let (held, bit) = (held(), 1 << self.0 as u32);
+            let held = held();
+            let bit = 1 << self.0 as u32;
             hold(held | bit);
             // Only `try_lock` can give a thread two locks of one rank. The first of them is noted.
             Held(bit & !held)
@@ -278,8 +279,9 @@ mod tests {
 
     #[test]
     fn locks_are_taken_in_the_order_of_their_ranks() {
-        let (first, second, last) =
-            (Mutex::ranked(Rank::PartitionQueue, ()), RwLock::ranked(Rank::LogEnd, ()), Mutex::new(()));
+        let first = Mutex::ranked(Rank::PartitionQueue, ());
+        let second = RwLock::ranked(Rank::LogEnd, ());
+        let last = Mutex::new(());
         let held = (first.lock(), second.read(), last.lock());
         drop(held);
         drop((second.write(), last.lock()));
@@ -289,7 +291,8 @@ mod tests {
     #[test]
     #[should_panic(expected = "PartitionQueue is locked by a thread that holds a later lock")]
     fn a_wrong_order_panics() {
-        let (first, second) = (Mutex::ranked(Rank::PartitionQueue, ()), RwLock::ranked(Rank::LogEnd, ()));
+        let first = Mutex::ranked(Rank::PartitionQueue, ());
+        let second = RwLock::ranked(Rank::LogEnd, ());
         let _second = second.read();
         drop(first.lock());
     }
@@ -297,7 +300,8 @@ mod tests {
     #[test]
     #[should_panic(expected = "Other is locked by a thread that holds a later lock")]
     fn nothing_is_locked_under_a_lock_without_a_rank() {
-        let (one, other) = (Mutex::new(()), Mutex::new(()));
+        let one = Mutex::new(());
+        let other = Mutex::new(());
         let _one = one.lock();
         drop(other.lock());
     }
@@ -305,14 +309,17 @@ mod tests {
     #[test]
     #[should_panic(expected = "PartitionQueue is locked by a thread that holds a later lock")]
     fn a_thread_waits_only_on_the_last_lock_that_it_took() {
-        let (first, second) = (Mutex::ranked(Rank::PartitionQueue, ()), Mutex::new(()));
-        let (mut first, _second) = (first.lock(), second.lock());
+        let first = Mutex::ranked(Rank::PartitionQueue, ());
+        let second = Mutex::new(());
+        let mut first = first.lock();
+        let _second = second.lock();
         Condvar::new().wait_until(&mut first, std::time::Instant::now());
     }
 
     #[test]
     fn a_lock_that_is_only_tried_may_be_taken_in_any_order() {
-        let (first, second) = (Mutex::ranked(Rank::PartitionQueue, ()), Mutex::ranked(Rank::LogEnd, ()));
+        let first = Mutex::ranked(Rank::PartitionQueue, ());
+        let second = Mutex::ranked(Rank::LogEnd, ());
         let _second = second.lock();
         assert!(first.try_lock().is_some());
     }

@@ -50,7 +50,8 @@ impl OpenStore {
         let owner = |open: u64| Process((open >> 32) as u32);
         let add = |open: u64| match open as u32 {
             0 => Some(u64::from(process.0) << 32 | 1),
-            _ => (owner(open) == process).then_some(open + 1),
+            _ if owner(open) == process => Some(open + 1),
+            _ => None,
         };
         OPEN_STORES.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add).map_err(|open| {
             let parent = owner(open).0;

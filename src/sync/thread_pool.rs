@@ -74,7 +74,9 @@ impl ThreadPool {
     /// Creates a pool whose threads end by themselves when it is dropped.
     pub(crate) fn new(name: &'static str, threads_max: usize) -> ThreadPool {
         let (sender, receiver) = unbounded();
-        let (threads, calls, process) = (Arc::default(), Arc::default(), Process::current());
+        let threads = Arc::default();
+        let calls = Arc::default();
+        let process = Process::current();
         ThreadPool { name, sender, receiver, threads, calls, process, threads_max, idle: IDLE }
     }
 
@@ -171,7 +173,9 @@ impl ThreadPool {
     }
 
     fn add_thread(&self, count: &mut usize) -> io::Result<()> {
-        let (receiver, threads, idle) = (self.receiver.clone(), Arc::clone(&self.threads), self.idle);
+        let receiver = self.receiver.clone();
+        let threads = Arc::clone(&self.threads);
+        let idle = self.idle;
         super::spawn(self.name, move || {
             loop {
                 // Also ends when the pool is dropped, because the sender is dropped then.

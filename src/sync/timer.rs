@@ -111,10 +111,11 @@ impl Task for Repeated {
         let Some(time) = catch_unwind(AssertUnwindSafe(&self.work)).unwrap_or(Some(AFTER_PANIC)) else {
             return;
         };
-        let (task, mut phase) = (Arc::clone(&self), self.phase.lock());
+        let task = Arc::clone(&self);
+        let mut phase = self.phase.lock();
         match *phase {
             Phase::Running if !time.is_zero() => {
-                *phase = Phase::Sleeping(self.queue.submit_after(time, task))
+                *phase = Phase::Sleeping(self.queue.submit_after(time, task));
             }
             _ => self.queue.submit(task),
         }

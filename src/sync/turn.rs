@@ -20,7 +20,7 @@ impl Turn {
     /// Returns `None` if the turn is taken.
     pub(crate) fn try_take_owned(self: &Arc<Self>) -> Option<OwnedTurn> {
         let was_taken = std::mem::replace(&mut *self.is_taken.lock(), true);
-        (!was_taken).then(|| OwnedTurn(Arc::clone(self)))
+        if was_taken { None } else { Some(OwnedTurn(Arc::clone(self))) }
     }
 
     pub(crate) fn take(&self) -> TurnGuard<'_> {
