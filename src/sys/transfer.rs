@@ -74,7 +74,8 @@ mod linux {
         }
         // SAFETY: the call has no preconditions.
         let page = u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).map_err(io::Error::other)?;
-        let (mut found, mut flags) = (Vec::<Range<u64>>::new(), Vec::new());
+        let mut found = Vec::<Range<u64>>::new();
+        let mut flags = Vec::new();
         for start in (range.start / page * page..range.end).step_by(LOOK_BYTES as usize) {
             let len = (range.end - start).min(LOOK_BYTES);
             let map = memmap2::MmapOptions::new().offset(start).len(len as usize).map_raw_read_only(file)?;

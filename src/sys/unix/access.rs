@@ -55,7 +55,10 @@ impl AccessRules {
             place.map(|(_, access)| access.clone())
         };
         place.unwrap_or_else(|| Access {
-            owner: path.parent().filter(|_| self.copies.is_near(path)).and_then(owner_for_root),
+            owner: match path.parent() {
+                Some(dir) if self.copies.is_near(path) => owner_for_root(dir),
+                _ => None,
+            },
             mode: self.mode.get().copied().unwrap_or(PRIVATE.mode),
             acl: None,
         })
@@ -79,7 +82,8 @@ impl AccessRules {
             Access { owner: owner_for_root(dir).or(access.owner), ..access }
         });
         if let (Some(&mode), true) = (self.mode.get(), is_own) {
-            (access.mode, access.acl) = (mode, None);
+            access.mode = mode;
+            access.acl = None;
             // `spread` changes these files last, so if all have the mode, the partitions have it too.
             if files.iter().any(|(_, meta)| meta.mode() & 0o777 != mode) {
                 access.spread(dir, &files)?;
@@ -131,7 +135,8 @@ impl Access {
         let failed = |op, errno: Errno| Error::io(path, op, &errno.into());
         let meta = file.metadata().map_err(|error| Error::io(path, "stat", &error))?;
         if let Some((uid, gid)) = self.owner.filter(|owner| *owner != (meta.uid(), meta.gid())) {
-            let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
+            let uid = Uid::from_raw(uid);
+            let gid = Gid::from_raw(gid);
             // If the owner cannot be set, set at least the group: its members may need to read the file.
             let given = rustix::fs::fchown(file, Some(uid), Some(gid))
                 .or_else(|_| rustix::fs::fchown(file, None, Some(gid)));
@@ -151,10 +156,7 @@ impl Access {
                 return Ok(());
             }
         }
-        let mode = match meta.is_dir() {
-            true => meta.mode() & 0o7000 | dir_mode(self.mode),
-            false => self.mode,
-        };
+        let mode = if meta.is_dir() { meta.mode() & 0o7000 | dir_mode(self.mode) } else { self.mode };
         if mode == meta.mode() & 0o7777 {
             return Ok(());
         }
@@ -171,7 +173,8 @@ impl Access {
         for entry in super::fs::read_dir(root).map_err(failed)? {
             let entry = entry.map_err(failed)?;
             // A partition's name contains a dash. Others, such as `lost+found`, are not the store's.
-            let (dir, name) = (entry.path(), entry.file_name());
+            let dir = entry.path();
+            let name = entry.file_name();
             if !name.to_string_lossy().contains('-') || !dir.is_dir() {
                 continue;
             }
@@ -202,8 +205,11 @@ impl Access {
 
 /// Returns the user and the group of a directory if this process is root's, and the directory is not.
 fn owner_for_root(dir: &Path) -> Option<(u32, u32)> {
-    let meta = rustix::process::geteuid().is_root().then(|| std::fs::metadata(dir).ok())??;
-    (meta.uid() != 0).then(|| (meta.uid(), meta.gid()))
+    if !rustix::process::geteuid().is_root() {
+        return None;
+    }
+    let meta = std::fs::metadata(dir).ok()?;
+    if meta.uid() == 0 { None } else { Some((meta.uid(), meta.gid())) }
 }
 
 /// Returns the mode of a directory whose files have this mode, so that their readers can list it.

@@ -43,10 +43,10 @@ pub(super) fn read_file_size_limit() -> u64 {
 /// Returns an error if the process may not write up to `end`. The system would end it with SIGXFSZ.
 #[inline]
 pub(super) fn check_file_size(end: u64) -> io::Result<()> {
-    match end <= FILE_BYTES_MAX.load(Ordering::Relaxed) || end <= read_file_size_limit() {
-        true => Ok(()),
-        false => Err(Errno::FBIG.into()),
+    if end > FILE_BYTES_MAX.load(Ordering::Relaxed) && end > read_file_size_limit() {
+        return Err(Errno::FBIG.into());
     }
+    Ok(())
 }
 
 /// The first descriptor after standard input, output and error.

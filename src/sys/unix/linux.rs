@@ -83,7 +83,8 @@ impl WipedPage {
         // because `rustix` reads it from the auxiliary vector, which is not valid under valgrind: the program
         // would crash.
         let mut page = memmap2::MmapMut::map_anon(1).ok()?;
-        let (start, len) = (page.as_mut_ptr().cast(), page.len());
+        let start = page.as_mut_ptr().cast();
+        let len = page.len();
         // SAFETY: the range is exactly one private and anonymous map, created above. The advice changes nothing
         // in this process.
         unsafe { rustix::mm::madvise(start, len, rustix::mm::Advice::LinuxWipeOnFork) }.ok()?;
@@ -126,7 +127,7 @@ impl Drop for Notifier {
 
 impl Notifier {
     pub(crate) fn new() -> Option<Notifier> {
-        let one_more = |count| (count < NOTIFIERS_MAX).then_some(count + 1);
+        let one_more = |count| if count < NOTIFIERS_MAX { Some(count + 1) } else { None };
         one_more(NOTIFIERS.load(Ordering::Relaxed))?;
         let events = new_descriptor(|| inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)).ok()?;
         let wakes = new_descriptor(|| eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)).ok()?;
@@ -147,7 +148,8 @@ impl Notifier {
         let mut events = inotify::Reader::new(&self.events, &mut buffer);
         // The loop ends with "would block". After any other error there are no events to read either.
         while let Ok(event) = events.next() {
-            let (number, what) = (event.wd(), event.events());
+            let number = event.wd();
+            let what = event.events();
             if what.contains(ReadFlags::QUEUE_OVERFLOW) {
                 ending.clear();
                 return None;

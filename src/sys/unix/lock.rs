@@ -63,7 +63,7 @@ impl Claim {
         let Ok(dir) = super::fs::open_dir(dir) else { return Ok(None) };
         let claim = Claim(dir);
         let is_taken = variant::lock_dir(&claim.0, use_).inspect_err(|_| claim.release())?;
-        Ok(is_taken.then_some(claim))
+        Ok(if is_taken { Some(claim) } else { None })
     }
 
     /// Returns true if a store has reserved this directory as its root. It does not disturb that store.

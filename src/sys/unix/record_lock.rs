@@ -64,8 +64,9 @@ fn request(kind: Kind, (start, len): Bytes) -> Request {
         Kind::Shared => libc::F_RDLCK,
         Kind::Unlocked => libc::F_UNLCK,
     } as libc::c_short;
-    (request.l_whence, request.l_start, request.l_len) =
-        (libc::SEEK_SET as libc::c_short, start.into(), len.into());
+    request.l_whence = libc::SEEK_SET as libc::c_short;
+    request.l_start = start.into();
+    request.l_len = len.into();
     request
 }
 

@@ -51,7 +51,8 @@ impl Scatter {
         for (maps, bytes) in maps.chunks(PIPE_BYTES / N).zip(bytes.chunks(PIPE_BYTES / N)) {
             let target =
                 |map: &&MmapRaw| libc::iovec { iov_base: map.as_mut_ptr().cast(), iov_len: N.min(map.len()) };
-            let (targets, bytes) = (Vec::from_iter(maps.iter().map(target)), bytes.as_flattened());
+            let targets = Vec::from_iter(maps.iter().map(target));
+            let bytes = bytes.as_flattened();
             rustix::io::write(&self.to, bytes).ok().filter(|written| *written == bytes.len())?;
             // SAFETY: the pointer and the count are those of `targets`. Each target lies inside a map that is borrowed
             // for this call, and to whose bytes no reference exists.

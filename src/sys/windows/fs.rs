@@ -42,7 +42,8 @@ fn information(file: &File) -> io::Result<BY_HANDLE_FILE_INFORMATION> {
 /// `T` must be the structure of `class`.
 unsafe fn query<T: Default>(file: &File, class: FILE_INFO_BY_HANDLE_CLASS) -> io::Result<T> {
     let mut found = T::default();
-    let (into, size) = ((&raw mut found).cast(), size_of::<T>() as u32);
+    let into = (&raw mut found).cast();
+    let size = size_of::<T>() as u32;
     // SAFETY: the handle is open, and the call writes a `T` of at most `size` bytes.
     match unsafe { GetFileInformationByHandleEx(file.as_raw_handle(), class, into, size) } {
         0 => Err(io::Error::last_os_error()),
@@ -120,7 +121,8 @@ pub(crate) fn free_inodes(_dir: &Path) -> Option<u64> {
 pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
     use std::os::windows::ffi::OsStrExt;
     let name: Vec<u16> = dir.as_os_str().encode_wide().chain([0]).collect();
-    let (mut free, unwanted) = (0, std::ptr::null_mut());
+    let mut free = 0;
+    let unwanted = std::ptr::null_mut();
     // SAFETY: the name ends with a zero, the first pointer leads to a number, and the others may be null.
     match unsafe { GetDiskFreeSpaceExW(name.as_ptr(), &raw mut free, unwanted, unwanted) } {
         0 => Err(io::Error::last_os_error()),
@@ -187,10 +189,7 @@ pub(crate) fn handle_for_sync(file: &File, id: (u64, u64)) -> io::Result<Option<
     // SAFETY: the handle is new, so nothing else owns it.
     let second = unsafe { File::from_raw_handle(handle) };
     // Wine opens the file by the name that it once had.
-    match info_of(&second)?.id == id {
-        true => Ok(Some(second)),
-        false => Err(io::ErrorKind::NotFound.into()),
-    }
+    if info_of(&second)?.id == id { Ok(Some(second)) } else { Err(io::ErrorKind::NotFound.into()) }
 }
 
 /// Syncs data and metadata once.

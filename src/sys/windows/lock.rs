@@ -96,10 +96,7 @@ impl Claim {
         let event =
             unsafe { HandleOrNull::from_raw_handle(CreateEventW(std::ptr::null(), 0, 0, own.as_ptr())) };
         let existed = last_error_is(ERROR_ALREADY_EXISTS);
-        let is_used = |other: &DirUse| match *other == use_ {
-            true => existed,
-            false => exists(&name(*other)),
-        };
+        let is_used = |other: &DirUse| if *other == use_ { existed } else { exists(&name(*other)) };
         match OwnedHandle::try_from(event) {
             Ok(_) if use_.conflicts().iter().any(is_used) => Err(DirInUse),
             Ok(event) => Ok(Some(Claim { _event: event })),
