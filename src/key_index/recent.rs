@@ -71,7 +71,8 @@ impl Recent {
 
     /// Removes all entries and continues at `from`. The memory is kept.
     pub(crate) fn restart(&mut self, from: Offset) {
-        (self.from, self.to) = (from, from);
+        self.from = from;
+        self.to = from;
         self.links.truncate(0);
         if self.linked > 0 {
             self.last.fill(0);
@@ -118,10 +119,13 @@ impl Recent {
             let slot = self.slot(self.links[number].hash);
             let before = std::mem::replace(&mut self.last[slot], number as u32 + 1);
             let mut skip = before;
-            while let Some(earlier) = self.numbered(skip).filter(|_| rank(skip) < rank(number as u32 + 1)) {
+            while let Some(earlier) = self.numbered(skip)
+                && rank(skip) < rank(number as u32 + 1)
+            {
                 skip = earlier.skip;
             }
-            (self.links[number].before, self.links[number].skip) = (before, skip);
+            self.links[number].before = before;
+            self.links[number].skip = skip;
         }
         self.linked = self.links.len();
     }

@@ -39,9 +39,10 @@ pub(crate) fn range_of(name: &str) -> Option<Range<Offset>> {
     let (from, to) = name.strip_prefix(PREFIX)?.split_once('-')?;
     let number = |text: &str| {
         let is_number = text.len() == 20 && text.bytes().all(|byte| byte.is_ascii_digit());
-        is_number.then(|| text.parse::<Offset>().ok()).flatten()
+        if is_number { text.parse::<Offset>().ok() } else { None }
     };
-    Some(number(from)?..number(to)?).filter(|range| !range.is_empty())
+    let range = number(from)?..number(to)?;
+    if range.is_empty() { None } else { Some(range) }
 }
 
 /// The last batch that was indexed. As long as the log has it, the log also has what was indexed before it.
@@ -106,7 +107,7 @@ impl Head {
         };
         let sum = crc32c::crc32c(&bytes[..HEAD_BYTES - SUM_BYTES]);
         let is_range = 0 <= head.from && head.from < head.to;
-        (magic == MAGIC && rest == sum.to_le_bytes() && is_range).then_some(head)
+        if magic == MAGIC && rest == sum.to_le_bytes() && is_range { Some(head) } else { None }
     }
 
     pub(crate) fn name(&self) -> String {
@@ -206,7 +207,8 @@ impl Run {
     /// Returns the numbers of the entries with this hash whose offsets are in `offsets`. Their offsets rise.
     pub(crate) fn find(&self, hash: u64, offsets: &Range<Offset>) -> Result<Range<usize>> {
         let Head { from, to, .. } = self.head;
-        let (start, end) = (offsets.start.clamp(from, to), offsets.end.clamp(from, to));
+        let start = offsets.start.clamp(from, to);
+        let end = offsets.end.clamp(from, to);
         if start >= end || self.head.count == 0 {
             return Ok(0..0);
         }
@@ -235,7 +237,8 @@ impl Run {
 
     /// Returns the first entry in `among` whose number is at least `least`.
     fn first_from(&self, least: u64, among: Range<usize>) -> Result<usize> {
-        let (mut low, mut high) = (among.start, among.end);
+        let mut low = among.start;
+        let mut high = among.end;
         while low < high {
             let middle = low + (high - low) / 2;
             if self.read_entry(middle)?.0 < least { low = middle + 1 } else { high = middle }
@@ -249,7 +252,8 @@ impl Run {
         if self.head.has_full_directory() {
             let mut bytes = self.body(bucket * 4..bucket * 4 + 8, &mut copy)?;
             let mut number = || take(&mut bytes).map_or(0, u32::from_le_bytes) as usize;
-            let (begin, end) = (number(), number());
+            let begin = number();
+            let end = number();
             return if begin <= end && end <= count { Ok(begin..end) } else { Err(self.damaged()) };
         }
         let begin = self.first_in_bucket(bucket, 0)?;
@@ -264,16 +268,20 @@ impl Run {
         const ESTIMATES: usize = 8;
         let count = self.head.count as usize;
         let entries_of = |buckets: usize| (buckets as u64 * count as u64 / BUCKETS as u64) as usize;
-        let (mut high, mut estimate) = (count, if low == 0 { entries_of(bucket) } else { low });
-        let (mut copy, mut steps) = (Vec::new(), 0);
+        let mut high = count;
+        let mut estimate = if low == 0 { entries_of(bucket) } else { low };
+        let mut copy = Vec::new();
+        let mut steps = 0;
         while low < high {
             let at = if steps < ESTIMATES { estimate.clamp(low, high - 1) } else { low + (high - low) / 2 };
             let mut bytes = self.body(at * 2..at * 2 + 2, &mut copy)?;
             let found = usize::from(take(&mut bytes).map_or(0, u16::from_le_bytes));
             if found < bucket {
-                (low, estimate) = (at + 1, at + entries_of(bucket - found));
+                low = at + 1;
+                estimate = at + entries_of(bucket - found);
             } else {
-                (high, estimate) = (at, at.saturating_sub(entries_of(found - bucket)));
+                high = at;
+                estimate = at.saturating_sub(entries_of(found - bucket));
             }
             steps += 1;
         }
@@ -303,7 +311,9 @@ impl Run {
         for bits in bytes.as_chunks().0 {
             starts[usize::from(u16::from_le_bytes(*bits)) + 1] += 1;
         }
-        (0..BUCKETS).for_each(|bucket| starts[bucket + 1] += starts[bucket]);
+        for bucket in 0..BUCKETS {
+            starts[bucket + 1] += starts[bucket];
+        }
         Ok(starts)
     }
 
@@ -335,19 +345,23 @@ impl Run {
         let found = match &self.source {
             Source::Region(region) => {
                 for block in blocks {
-                    let (word, bit) = (self.checked.get(block / 64), 1 << (block % 64));
+                    let word = self.checked.get(block / 64);
+                    let bit = 1 << (block % 64);
                     if word.is_some_and(|word| word.load(Ordering::Relaxed) & bit != 0) {
                         continue;
                     }
                     let inside = self.block(block);
                     let sum = region.bytes().get(self.sum_at(block)..).and_then(<[u8]>::first_chunk);
                     self.compare(region.bytes().get(inside), sum)?;
-                    word.inspect(|word| _ = word.fetch_or(bit, Ordering::Relaxed));
+                    if let Some(word) = word {
+                        word.fetch_or(bit, Ordering::Relaxed);
+                    }
                 }
                 region.bytes().get(HEAD_BYTES + range.start..HEAD_BYTES + range.end)
             }
             Source::File(file) => {
-                let (first, end) = (blocks.start * BLOCK_BYTES, blocks.end * BLOCK_BYTES);
+                let first = blocks.start * BLOCK_BYTES;
+                let end = blocks.end * BLOCK_BYTES;
                 copy.resize(end.min(self.head.body_bytes()).saturating_sub(first), 0);
                 if file.read_at(copy, (HEAD_BYTES + first) as u64)? < copy.len() {
                     return Err(self.damaged());

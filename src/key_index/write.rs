@@ -66,7 +66,10 @@ fn sums(bytes: &[u8]) -> impl Iterator<Item = u8> + '_ {
 fn fill_directory(directory: &mut [u8], head: &Head, starts: &[u32]) {
     if head.has_full_directory() {
         let places = directory.as_chunks_mut().0.iter_mut();
-        return places.zip(starts).for_each(|(place, start)| *place = start.to_le_bytes());
+        for (place, start) in places.zip(starts) {
+            *place = start.to_le_bytes();
+        }
+        return;
     }
     for (bucket, range) in starts.windows(2).enumerate().filter(|(_, range)| range[0] < range[1]) {
         directory.as_chunks_mut().0[range[0] as usize..range[1] as usize].fill((bucket as u16).to_le_bytes());
@@ -192,12 +195,17 @@ impl Run {
 fn encode(head: &Head, entries: impl Iterator<Item = Entry> + Clone) -> MappedVec<u8> {
     let bucket = |entry: &Entry| (entry.hash >> 32) as usize % BUCKETS;
     let starts = &mut *MappedVec::filled(0, BUCKETS + 1);
-    entries.clone().for_each(|entry| starts[bucket(&entry) + 1] += 1);
-    (0..BUCKETS).for_each(|bucket| starts[bucket + 1] += starts[bucket]);
+    for entry in entries.clone() {
+        starts[bucket(&entry) + 1] += 1;
+    }
+    for bucket in 0..BUCKETS {
+        starts[bucket + 1] += starts[bucket];
+    }
     file_of(head, |body| {
         let (directory, places) = body.split_at_mut(head.directory_bytes());
         fill_directory(directory, head, starts);
-        let (places, ends) = (places.as_chunks_mut().0, starts);
+        let places = places.as_chunks_mut().0;
+        let ends = starts;
         for found in entries {
             let end = &mut ends[bucket(&found)];
             places[*end as usize] = entry(number(found.hash, found.offset - head.from), found.position);
@@ -219,7 +227,9 @@ fn file_of(head: &Head, fill: impl FnOnce(&mut [u8])) -> MappedVec<u8> {
     bytes[..HEAD_BYTES].copy_from_slice(&head.encode());
     let (body, rest) = bytes[HEAD_BYTES..].split_at_mut(head.body_bytes());
     fill(body);
-    rest.iter_mut().zip(sums(body)).for_each(|(place, byte)| *place = byte);
+    for (place, byte) in rest.iter_mut().zip(sums(body)) {
+        *place = byte;
+    }
     bytes
 }
 
@@ -227,7 +237,12 @@ fn file_of(head: &Head, fill: impl FnOnce(&mut [u8])) -> MappedVec<u8> {
 impl Head {
     /// Returns a file with correct checksums, whose directory and entries begin with any bytes.
     pub(crate) fn file_with(&self, bytes: &[u8]) -> Vec<u8> {
-        file_of(self, |body| body.iter_mut().zip(bytes).for_each(|(place, byte)| *place = *byte)).to_vec()
+        let file = file_of(self, |body| {
+            for (place, byte) in body.iter_mut().zip(bytes) {
+                *place = *byte;
+            }
+        });
+        file.to_vec()
     }
 }
 
@@ -254,7 +269,8 @@ struct Input<'r> {
 impl<'r> Input<'r> {
     /// `from` is the first offset of the merged run.
     fn new(run: &'r Run, from: Offset) -> Result<Self> {
-        let (starts, shift) = (run.directory()?, (run.head.from - from) as u64);
+        let starts = run.directory()?;
+        let shift = (run.head.from - from) as u64;
         Ok(Input { run, starts, shift, next: 0, piece: Vec::new(), piece_at: 0, left_out: None })
     }
 
@@ -307,7 +323,9 @@ fn merge_into(
 ) -> Result<()> {
     let mut starts = MappedVec::filled(0, BUCKETS + 1);
     for input in &inputs {
-        starts.iter_mut().zip(input.kept()).for_each(|(all, own)| *all += own);
+        for (all, own) in starts.iter_mut().zip(input.kept()) {
+            *all += own;
+        }
     }
     let mut directory = MappedVec::filled(0, head.directory_bytes());
     fill_directory(&mut directory, head, &starts);
