@@ -178,7 +178,8 @@ impl<K, V> SortedMap<K, V> {
             return Err(Place::start_of(0));
         }
         // The key belongs to the last chunk that does not begin after it, or else to the first.
-        let (mut chunk, mut end) = (0, self.chunks.len());
+        let mut chunk = 0;
+        let mut end = self.chunks.len();
         while end - chunk > 1 {
             let middle = (chunk + end) / 2;
             match self.at(Place::start_of(middle)).0.borrow().cmp(key) {
@@ -186,7 +187,8 @@ impl<K, V> SortedMap<K, V> {
                 _ => chunk = middle,
             }
         }
-        let (mut index, mut end) = (0, self.chunks[chunk].len());
+        let mut index = 0;
+        let mut end = self.chunks[chunk].len();
         while index < end {
             let middle = Place { chunk, index: (index + end) / 2 };
             match self.at(middle).0.borrow().cmp(key) {
