@@ -100,20 +100,18 @@ pub(crate) fn compare<T: Serialize>(value: &T, read: &T) -> Result<(), CodecErro
 
 /// Returns an error if two values are different variants. Untagged ones can serialize to the same parts.
 pub(crate) fn compare_variants<T>(value: &T, read: &T) -> Result<(), CodecError> {
-    match std::mem::discriminant(value) == std::mem::discriminant(read) {
-        true => Ok(()),
-        false => Err(Fixed::error("its JSON would be read as another variant")),
+    if std::mem::discriminant(value) != std::mem::discriminant(read) {
+        return Err(Fixed::error("its JSON would be read as another variant"));
     }
+    Ok(())
 }
 
 /// Returns an error if JSON is nested too deeply to be decoded.
 pub(crate) fn check_levels(json: &[u8]) -> Result<(), CodecError> {
-    match json.len() <= JSON_LEVELS_MAX || levels(json) <= JSON_LEVELS_MAX {
-        true => Ok(()),
-        false => {
-            Err(Fixed::error(format!("it has more than {JSON_LEVELS_MAX} levels of arrays and objects")))
-        }
+    if json.len() > JSON_LEVELS_MAX && levels(json) > JSON_LEVELS_MAX {
+        return Err(Fixed::error(format!("it has more than {JSON_LEVELS_MAX} levels of arrays and objects")));
     }
+    Ok(())
 }
 
 #[cold]
@@ -128,7 +126,9 @@ fn decode_deep<T: DeserializeOwned>(json: &[u8]) -> Result<T, CodecError> {
 
 /// Returns the greatest number of arrays and objects that are open at the same time.
 fn levels(json: &[u8]) -> usize {
-    let (mut open, mut most, mut is_text) = (0_usize, 0, false);
+    let mut open = 0_usize;
+    let mut most = 0;
+    let mut is_text = false;
     let mut bytes = json.iter();
     while let Some(byte) = bytes.next() {
         match byte {

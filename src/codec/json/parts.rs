@@ -139,10 +139,14 @@ impl<P: Parts> Walk<'_, P> {
 
     #[inline]
     fn float(self, number: f64, bytes: usize) -> Result<(), Error> {
-        let class = match number.is_finite() {
-            true => 0,
-            false if number.is_nan() => 1,
-            false => 2 + usize::from(number < 0.0),
+        let class = if number.is_finite() {
+            0
+        } else if number.is_nan() {
+            1
+        } else if number > 0.0 {
+            2
+        } else {
+            3
         };
         self.part(Step::Float, bytes << 2 | class, || if number.is_nan() { 0 } else { number.to_bits() })
     }
