@@ -41,7 +41,8 @@ pub(super) fn parse_iso(text: &str) -> Option<Duration> {
 fn add_parts(mut text: &str, mut units: &[(char, u64)]) -> Option<Duration> {
     let mut total = Duration::ZERO;
     while let Some(at) = text.find(|c: char| c.is_ascii_alphabetic()) {
-        let (number, unit) = (text.get(..at)?, text[at..].chars().next()?);
+        let number = text.get(..at)?;
+        let unit = text[at..].chars().next()?;
         text = text.get(at + 1..)?;
         let place = units.iter().position(|(known, _)| *known == unit)?;
         let (_, seconds) = units.get(place)?;
@@ -59,7 +60,7 @@ fn add_parts(mut text: &str, mut units: &[(char, u64)]) -> Option<Duration> {
             total = total.checked_add(Duration::from_nanos(format!("{fraction:0<9}").parse().ok()?))?;
         }
     }
-    text.is_empty().then_some(total)
+    if text.is_empty() { Some(total) } else { None }
 }
 
 #[cfg(test)]

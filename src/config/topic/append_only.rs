@@ -45,7 +45,8 @@ impl TopicConfig {
     pub(super) fn validate_append_only(&self) -> Result<()> {
         let why = "the topic is append-only, so nothing may delete its records; it needs \
                    retention.ms=-1, retention.bytes=-1 and cleanup.policy=delete";
-        let (ms, bytes) = (self.retention.ms, self.retention.bytes);
+        let ms = self.retention.ms;
+        let bytes = self.retention.bytes;
         let keeps = |limit: Option<u64>| !self.append_only || !self.cleanup.delete || limit.is_none();
         check(!self.append_only || !self.cleanup.compact, "cleanup.policy", self.cleanup, why)?;
         check(keeps(ms), "retention.ms", ms.unwrap_or_default(), why)?;
@@ -63,7 +64,7 @@ impl TopicConfig {
     /// The property, where it is used. Other topics do not have it, so that older versions can open their
     /// stores.
     pub(super) fn append_only_property(&self) -> Option<(&'static str, String)> {
-        self.append_only.then(|| (APPEND_ONLY, true.to_string()))
+        if self.append_only { Some((APPEND_ONLY, true.to_string())) } else { None }
     }
 }
 

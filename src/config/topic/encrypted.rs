@@ -73,6 +73,6 @@ impl TopicConfig {
 
     /// The property, where it is used. Other topics do not have it, so that older versions can open their stores.
     pub(super) fn encrypted_property(&self) -> Option<(&'static str, String)> {
-        self.encrypted.then(|| (ENCRYPTED, true.to_string()))
+        if self.encrypted { Some((ENCRYPTED, true.to_string())) } else { None }
     }
 }

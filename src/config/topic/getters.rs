@@ -25,7 +25,7 @@ impl TopicConfig {
     pub(crate) fn sync_after_ms(&self) -> Option<u64> {
         let is_set =
             || self.named.set.contains("flush.ms") || self.flush_ms != TopicConfig::default().flush_ms;
-        (self.durability == Durability::Disk || is_set()).then_some(self.flush_ms)
+        if self.durability == Durability::Disk || is_set() { Some(self.flush_ms) } else { None }
     }
 
     /// Returns the setting of [`TopicConfig::partitions`].
@@ -172,5 +172,5 @@ impl TopicConfig {
 }
 
 fn limit(ms: u64) -> Option<Duration> {
-    (ms < NO_LIMIT_MS).then(|| Duration::from_millis(ms))
+    if ms < NO_LIMIT_MS { Some(Duration::from_millis(ms)) } else { None }
 }

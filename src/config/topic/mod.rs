@@ -220,17 +220,21 @@ impl TopicConfig {
     /// Returns, for an error message, the settings that the program set here and that have different values in
     /// `topic`. `None` if there are none.
     pub(crate) fn difference(&self, topic: &TopicConfig) -> Option<String> {
-        let (wanted, found) = (self.values(), topic.values());
+        let wanted = self.values();
+        let found = topic.values();
         let value = |properties: &[(&'static str, String)], setting: &str| {
             let property = properties.iter().find(|(name, value)| *name == setting && !value.is_empty());
             property.map_or_else(|| "none".to_owned(), |(_, value)| value.clone())
         };
-        let named = self.named.compared.iter();
-        let values = named.map(|setting| (setting, value(&wanted, setting), value(&found, setting)));
-        let others = values.filter(|(_, wanted, found)| wanted != found);
-        let others: Vec<String> =
-            others.map(|(setting, wanted, found)| format!("{setting} is {found}, not {wanted}")).collect();
-        (!others.is_empty()).then(|| others.join("; "))
+        let mut differences = Vec::new();
+        for setting in self.named.compared.iter() {
+            let wanted = value(&wanted, setting);
+            let found = value(&found, setting);
+            if wanted != found {
+                differences.push(format!("{setting} is {found}, not {wanted}"));
+            }
+        }
+        if differences.is_empty() { None } else { Some(differences.join("; ")) }
     }
 
     /// Returns whether retention never deletes records of the topic.
@@ -553,8 +557,11 @@ impl TopicConfig {
     /// `flush_bytes` for the data that is being synced, the same for the data written since, and one batch
     /// for each that exceeds it.
     pub(crate) fn unsynced_window(&self) -> Option<u64> {
+        if self.durability != Durability::Disk {
+            return None;
+        }
         let batches = 2 * self.max_message_bytes as u64;
-        (self.durability == Durability::Disk).then_some(2 * self.flush_bytes + batches)
+        Some(2 * self.flush_bytes + batches)
     }
 
     /// Returns `true` if a record may have this timestamp. -1, which means none, is always allowed.

@@ -74,7 +74,8 @@ impl TopicConfig {
 
     /// Refuses settings with which a queue would drop unread records, or keep those that were read.
     pub(super) fn validate_queue(&self) -> Result<()> {
-        let (retention, hold) = (&self.retention, &self.retention.hold);
+        let retention = &self.retention;
+        let hold = &self.retention.hold;
         let Some(bytes) = retention.queue_bytes else { return Ok(()) };
         let needs = |is_met, why| check(is_met, Self::QUEUE_MAX_BYTES, bytes, why);
         needs(bytes >= 1_024, "it must be at least 1024, or -1 for a topic that is no queue")?;

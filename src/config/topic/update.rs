@@ -64,10 +64,11 @@ impl TopicConfig {
         for (name, value) in changes.every_property() {
             if changes.named.compared.contains(name) {
                 new.set(name, &value)?;
-                match changes.named.set.contains(name) {
-                    true => new.named.set.insert(name),
-                    false => new.named.set.remove(name),
-                };
+                if changes.named.set.contains(name) {
+                    new.named.set.insert(name);
+                } else {
+                    new.named.set.remove(name);
+                }
             }
         }
         // As in a new topic, the default retention does not apply.
@@ -110,8 +111,12 @@ impl TopicConfig {
         for Setting { name, value, is_named, is_set } in settings {
             let (name, _) = known.iter().find(|(known, _)| known == name).ok_or_else(|| unknown(name))?;
             config.set(name, value)?;
-            config.named.compared.extend(is_named.then_some(*name));
-            config.named.set.extend(is_set.then_some(*name));
+            if *is_named {
+                config.named.compared.insert(*name);
+            }
+            if *is_set {
+                config.named.set.insert(*name);
+            }
         }
         Ok(config)
     }
