@@ -38,7 +38,10 @@ impl Cause {
                 io.raw_os_error().map_or_else(with_text, io::Error::from_raw_os_error),
             ));
         }
-        let cause = error.source().filter(|_| room > 1).map(|source| Cause::copy(source, room - 1));
+        let cause = match error.source() {
+            Some(source) if room > 1 => Some(Cause::copy(source, room - 1)),
+            _ => None,
+        };
         Cause::Other(Box::new(Copied { text: error.to_string(), cause }))
     }
 

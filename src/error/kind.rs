@@ -1041,9 +1041,10 @@ impl fmt::Display for HeldSpace {
 
 /// Puts a value in quotes if it would not be recognized as one without them.
 fn quoted(value: &str) -> Cow<'_, str> {
-    match value.is_empty() || value.contains(char::is_whitespace) {
-        true => format!("{value:?}").into(),
-        false => value.into(),
+    if value.is_empty() || value.contains(char::is_whitespace) {
+        format!("{value:?}").into()
+    } else {
+        value.into()
     }
 }
 

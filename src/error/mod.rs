@@ -135,7 +135,9 @@ impl Error {
     /// Notes the partition in which records are damaged. Other errors stay as they are.
     pub(crate) fn in_partition(self, partition: TopicPartition) -> Self {
         let ErrorKind::Corrupt { file, position, offsets, resume_at, why } = self.kind() else { return self };
-        let (file, offsets, why) = (file.clone(), offsets.clone(), why.clone());
+        let file = file.clone();
+        let offsets = offsets.clone();
+        let why = why.clone();
         let kind = ErrorKind::Corrupt { file, position: *position, offsets, resume_at: *resume_at, why };
         Error(Arc::new(Details { partition: Some(partition), ..Details::of(kind) }))
     }
