@@ -43,9 +43,10 @@ impl DeadLetters {
         handler: &'static str,
         reads: impl Fn(&str) -> bool,
     ) -> Result<Self> {
-        let (store, group) = (group.store().clone(), group.id().to_owned());
-        let (topic, producer) =
-            (store.topic(topic)?, store.producer_with(ProducerConfig::default().driven())?);
+        let store = group.store().clone();
+        let group = group.id().to_owned();
+        let topic = store.topic(topic)?;
+        let producer = store.producer_with(ProducerConfig::default().driven())?;
         let letters = DeadLetters { store, producer, topic, group, handler };
         let topics = letters.store.topics();
         topics
@@ -127,8 +128,10 @@ impl DeadLetters {
         form: RecordForm,
         send: &SendRecord<'_>,
     ) -> Result<()> {
-        let (partition, offset) = (record.partition().to_string(), record.offset().to_string());
-        let (timestamp, worker) = (record.timestamp_ms().to_string(), failed.worker.to_string());
+        let partition = record.partition().to_string();
+        let offset = record.offset().to_string();
+        let timestamp = record.timestamp_ms().to_string();
+        let worker = failed.worker.to_string();
         let message = truncate(&failed.error.to_string());
         let trace = trace(failed.error, &message);
         let origin = [
@@ -166,9 +169,12 @@ impl DeadLetters {
             dead = dead.copied_headers(record.headers());
         }
         let name = format!("{}-{partition}-{offset}", record.topic());
-        let own_key = record.key().filter(|_| form.parts != Parts::Origin);
-        if let Some(key) = own_key.or((!form.own_key).then_some(name.as_bytes())) {
+        if form.parts != Parts::Origin
+            && let Some(key) = record.key()
+        {
             dead = dead.key(key);
+        } else if !form.own_key {
+            dead = dead.key(name.as_bytes());
         }
         if let Some(value) = record.value() {
             // A record without a value would be a tombstone in a compacted topic.
