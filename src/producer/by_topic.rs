@@ -32,7 +32,8 @@ impl TopicQueues {
     fn new(shared: &Arc<ProducerShared>, topic: &Arc<TopicInner>, now_ms: i64) -> Self {
         let seed = u64::try_from(now_ms).unwrap_or(1) ^ (topic.index as u64) << 32;
         let sticky = Sticky::new(seed, topic.partitions());
-        let (shared, topic) = (Arc::clone(shared), Arc::clone(topic));
+        let shared = Arc::clone(shared);
+        let topic = Arc::clone(topic);
         TopicQueues {
             shared,
             topic,

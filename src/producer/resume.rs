@@ -38,7 +38,7 @@ impl PartitionCounts {
     /// Returns the number of partitions over which this producer distributes keys.
     pub(super) fn among(&self, shared: &ProducerShared, topic: &TopicInner) -> Result<u32> {
         let partitions = topic.partitions();
-        let Some(identity) = shared.identity.as_ref().filter(|_| shared.config.name.is_some()) else {
+        let (Some(identity), Some(_name)) = (&shared.identity, &shared.config.name) else {
             return Ok(partitions);
         };
         let mut found = self.found.lock();
@@ -60,7 +60,8 @@ impl PartitionCounts {
     }
 
     fn check_resumed(&self, shared: &ProducerShared, topic: &TopicInner) -> Result<()> {
-        let (before, partitions) = (self.among(shared, topic)?, topic.partitions());
+        let before = self.among(shared, topic)?;
+        let partitions = topic.partitions();
         if before == partitions {
             return Ok(());
         }
@@ -105,11 +106,9 @@ impl Producer {
             return Err(shared.closed_error());
         }
         let Some(identity) = &shared.identity else {
-            let (name, value, why) = (
-                "enable.idempotence",
-                "false".to_owned(),
-                "a producer without it does not know its last offset",
-            );
+            let name = "enable.idempotence";
+            let value = "false".to_owned();
+            let why = "a producer without it does not know its last offset";
             return Err(ErrorKind::InvalidConfig { name, value, why }.into());
         };
         let topic = self.0.topics.get(topic)?;
@@ -158,7 +157,8 @@ impl Producer {
 
     /// Returns over how many partitions [`Producer::partition_for_key`] distributes keys.
     pub(crate) fn partitions_for_keys(&self, topic: &str) -> Result<u32> {
-        let (shared, topic) = (&self.0.shared, self.0.topics.get(topic)?);
+        let shared = &self.0.shared;
+        let topic = self.0.topics.get(topic)?;
         self.0.by_topic.get_or_make(shared, &topic)?.partition_counts.among(shared, &topic)
     }
 }
@@ -187,7 +187,8 @@ pub(crate) fn named_producers_of(topic: &TopicInner, open: &[Arc<ProducerShared>
     if read_small(env.storage.as_ref(), &env.root.join(names::FILE_NAME))?.is_none() {
         return Ok(Vec::new());
     }
-    let (mut known, partitions) = (Vec::new(), topic.partitions());
+    let mut known = Vec::new();
+    let partitions = topic.partitions();
     // The open producers are checked before the logs. A producer that appends its records and is closed in
     // between is found in the log.
     for producer in open.iter().filter(|producer| producer.config.name.is_some() && producer.sends_to(topic))

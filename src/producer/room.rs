@@ -89,11 +89,8 @@ impl PartitionQueue {
     /// Counts a batch that a transaction has appended to a queue.
     pub(super) fn count_for_transaction(&self, log: &Arc<Log>, batch: &BatchHeader) {
         if batch.is_transactional() && log.queue_bytes().is_some() {
-            if log
-                .producers
-                .first_of_transaction(batch.producer_id)
-                .is_ok_and(|it| it == Some(batch.base_offset))
-            {
+            let first = log.producers.first_of_transaction(batch.producer_id);
+            if first.is_ok_and(|first| first == Some(batch.base_offset)) {
                 self.transaction_bytes.store(0, Ordering::Relaxed);
             }
             let bytes = log.space().stored_bound(batch.size(), batch.count.unsigned_abs());
@@ -126,7 +123,9 @@ impl ProducerShared {
     /// them yet.
     fn append_accepted(&self) {
         let queues = if callback::may_wait() { self.lingering.lock().clone() } else { Vec::new() };
-        // A batch that cannot be appended now stays in its queue.
-        queues.iter().for_each(|queue| drop(queue.try_drain(Batches::All(None))));
+        for queue in &queues {
+            // A batch that cannot be appended now stays in its queue.
+            let _ = queue.try_drain(Batches::All(None));
+        }
     }
 }

@@ -13,9 +13,12 @@ thread_local! {
     static THREAD: Arc<()> = Arc::new(());
 }
 
-/// The errors that flushes have returned: their number, and the last one.
+/// The errors that flushes have returned.
 #[derive(Debug, Default)]
-pub(super) struct TakenErrors(AtomicU64, Mutex<Option<Error>>);
+pub(super) struct TakenErrors {
+    count: AtomicU64,
+    last: Mutex<Option<Error>>,
+}
 
 /// One more than the number of [`TakenErrors`] at the first send of a clone since its last flush, or 0.
 #[derive(Debug, Default)]
@@ -29,22 +32,22 @@ impl Clone for FirstSend {
 
 impl TakenErrors {
     fn add(&self, error: &Error) {
-        *self.1.lock() = Some(error.clone());
-        self.0.fetch_add(1, Ordering::SeqCst);
+        *self.last.lock() = Some(error.clone());
+        self.count.fetch_add(1, Ordering::SeqCst);
     }
 
     #[inline]
     pub(super) fn note_send(&self, first: &FirstSend) {
         if first.0.load(Ordering::Relaxed) == 0 {
-            first.0.store(self.0.load(Ordering::SeqCst) + 1, Ordering::Relaxed);
+            first.0.store(self.count.load(Ordering::SeqCst) + 1, Ordering::Relaxed);
         }
     }
 
     /// Returns an error that was taken since the first send of a clone, which has flushed now.
     pub(super) fn end_flush(&self, first: &FirstSend) -> Option<Error> {
-        (1..=self.0.load(Ordering::SeqCst))
-            .contains(&first.0.swap(0, Ordering::Relaxed))
-            .then(|| self.1.lock().clone())?
+        let count = self.count.load(Ordering::SeqCst);
+        let first = first.0.swap(0, Ordering::Relaxed);
+        if (1..=count).contains(&first) { self.last.lock().clone() } else { None }
     }
 }
 

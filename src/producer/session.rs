@@ -125,7 +125,8 @@ impl Producer {
     /// Returns the settings, and the identity of a producer with a name.
     pub(crate) fn origin(&self) -> (&crate::config::ProducerConfig, Option<&Identity>) {
         let shared = &self.0.shared;
-        (&shared.config, shared.identity.as_ref().filter(|_| shared.config.name.is_some()))
+        let identity = if shared.config.name.is_some() { shared.identity.as_ref() } else { None };
+        (&shared.config, identity)
     }
 
     /// The value that keeps the store open.

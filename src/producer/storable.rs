@@ -14,7 +14,9 @@ pub(crate) fn check_storable(topic: &Topic, partition: i32, record: &Record<'_>)
     topic.check_user_topic()?;
     topic.check_record(record)?;
     let log = topic.log(partition)?;
-    let (key, value, headers) = (record.key, record.value, record.all_headers());
+    let key = record.key;
+    let value = record.value;
+    let headers = record.all_headers();
     let bytes = BatchBuilder::size_bound(key, value, headers);
     log.space().check_fits_queue(log.space().stored_bound(bytes + BATCH_HEADER_BYTES, 1))?;
     let mut builder = BatchBuilder::new(bytes);

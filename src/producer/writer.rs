@@ -71,15 +71,16 @@ impl Partition {
     pub fn writer(&self, config: ProducerConfig) -> Result<Writer> {
         config.validate()?;
         if let Some(name) = &config.name {
-            let (value, why) = (name.to_string(), "a writer cannot have a name; use a producer");
+            let value = name.to_string();
+            let why = "a writer cannot have a name; use a producer";
             return Err(ErrorKind::InvalidConfig { name: "producer.name", value, why }.into());
         }
         self.topic().inner.check_user_topic()?;
         self.topic().inner.env.check_process()?;
         let log = self.log()?;
         log.check_writable()?;
-        let identity =
-            config.is_idempotent().then(|| self.topic().inner.env.producers.names.unnamed()).transpose()?;
+        let names = &self.topic().inner.env.producers.names;
+        let identity = if config.is_idempotent() { Some(names.unnamed()?) } else { None };
         let end = log.log_end();
         let (codec, largest) = self.topic().inner.codec_and_largest_batch(&config);
         Ok(Writer {
@@ -119,7 +120,8 @@ impl Writer {
             return Err(ErrorKind::RecordTooLarge { bytes, limit, setting: "max.request.size" }.into());
         }
         self.partition.topic().inner.check_record(&record)?;
-        let (total, count) = (self.builder.bytes() + bytes, self.builder.count() + 1);
+        let total = self.builder.bytes() + bytes;
+        let count = self.builder.count() + 1;
         let fits = total <= self.batch_size
             && self.room.as_mut().is_none_or(|room| room.grow_to(total, count, Purpose::Records));
         if !fits && !self.builder.is_empty() {
@@ -136,7 +138,8 @@ impl Writer {
             }
             self.limit = self.partition.topic().inner.batch_limit();
             let (codec, largest) = self.partition.topic().inner.codec_and_largest_batch(&self.config);
-            (self.codec, self.batch_size) = (codec, self.config.batch_size.min(largest));
+            self.codec = codec;
+            self.batch_size = self.config.batch_size.min(largest);
         }
         let timestamp = record.timestamp_ms.unwrap_or_else(|| self.clock.now_ms());
         if let Err(error) = self.builder.push(timestamp, record.key, record.value, record.all_headers()) {
