@@ -108,8 +108,10 @@ impl Consumer {
             let value = "true".to_owned();
             return Err(ErrorKind::InvalidConfig { name: "enable.auto.commit", value, why }.into());
         }
-        let (groups, cell) = (Arc::clone(&member.groups), Arc::clone(&member.cell));
-        let (read, taken) = (self.assigned_by_hand().into(), groups.moment());
+        let groups = Arc::clone(&member.groups);
+        let cell = Arc::clone(&member.cell);
+        let read = self.assigned_by_hand().into();
+        let taken = groups.moment();
         Ok(GroupMetadata {
             groups,
             cell,
@@ -259,17 +261,18 @@ impl Consumer {
             })
         }));
         for advance in advances.iter().filter(|advance| advance.committed != Some(advance.position)) {
-            advance
-                .topic
-                .log(advance.partition)?
-                .follower()
-                .map_or(Ok(()), |follower| follower.check_not_replaced())?;
+            let log = advance.topic.log(advance.partition)?;
+            if let Some(follower) = log.follower() {
+                follower.check_not_replaced()?;
+            }
         }
         commit(&member.cell.id, &advances)?;
         let offsets =
             self.committed(self.assigned.iter().map(|one| (one.topic.name.as_str(), one.partition)))?;
         for (assigned, offset) in self.assigned.iter_mut().zip(offsets) {
-            if let Some(now) = offset.filter(|_| assigned.is_started) {
+            if assigned.is_started
+                && let Some(now) = offset
+            {
                 assigned.committed = Some(now.offset);
                 assigned.start_at(now.offset);
             }

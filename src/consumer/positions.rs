@@ -38,7 +38,8 @@ impl Consumer {
     /// use std::time::Duration;
     /// use logstead::{Record, Store, TopicConfig};
     /// # let home = tempfile::tempdir().unwrap();
-    /// # let (dir, file) = (home.path().join("data"), home.path().join("report.position"));
+    /// # let dir = home.path().join("data");
+    /// # let file = home.path().join("report.position");
     /// # let writer = Store::open(&dir)?;
     /// # writer.open_topic("orders", TopicConfig::keep_all())?;
     /// # writer.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
@@ -81,7 +82,8 @@ impl Consumer {
             let last = records_end(&log, position, IsolationLevel::ReadUncommitted) - 1;
             let sum = log.get(last, IsolationLevel::ReadUncommitted).ok().flatten();
             let last = sum.map(|found| format!(" {last} {:08x}", record_sum(&found.record())));
-            let (topic, partition) = (&assigned.topic, assigned.partition);
+            let topic = &assigned.topic;
+            let partition = assigned.partition;
             text += &format!(
                 "{} {} {partition} {position}{}\n",
                 topic.name,
@@ -123,7 +125,8 @@ impl Consumer {
         let mut positions = Vec::new();
         for assigned in &mut self.assigned {
             let Some((id, of_topic)) = saved.get(assigned.topic.name.as_str()) else { continue };
-            let position = of_topic.get(&assigned.partition).filter(|_| *id == id_of(&assigned.topic));
+            let position =
+                if *id == id_of(&assigned.topic) { of_topic.get(&assigned.partition) } else { None };
             let log = assigned.log()?;
             if let Some((_, Some((last, sum)))) = position
                 // A reader must be able to continue after damage, and after a key was lost.
@@ -181,8 +184,10 @@ fn parse(text: &str) -> Option<Saved<'_>> {
     let mut saved = Saved::new();
     for line in FILE.after_version(text).ok()? {
         let mut words = line.split(' ');
-        let (topic, id) = (words.next()?, words.next()?);
-        let (partition, offset) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        let topic = words.next()?;
+        let id = words.next()?;
+        let partition = words.next()?.parse().ok()?;
+        let offset = words.next()?.parse().ok()?;
         let (_, offsets) = saved.entry(topic).or_insert_with(|| (id, HashMap::new()));
         let mut last = || Some((words.next()?.parse().ok()?, u32::from_str_radix(words.next()?, 16).ok()?));
         offsets.insert(partition, (Some(offset).filter(|offset| *offset >= 0)?, last()));

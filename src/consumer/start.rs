@@ -28,7 +28,8 @@ impl Consumer {
     fn choose_starts(&mut self) -> Result<()> {
         use AutoOffsetReset::{Earliest, Latest};
         use GroupStart::{Added, Committed, New, Noted, Open, Stored};
-        let (config, member) = (&self.config, self.member.as_deref());
+        let config = &self.config;
+        let member = self.member.as_deref();
         let reset = config.auto_offset_reset.unwrap_or_default();
         let wants_added = matches!(config.auto_offset_reset, None | Some(Earliest));
         let by_hand = if self.whole.is_empty() { Route::Partitions } else { Route::WholeTopics };
@@ -36,16 +37,20 @@ impl Consumer {
         let open = || self.assigned.iter().filter(|assigned| !assigned.is_started);
         let partitions: Vec<_> = open().map(|assigned| (&*assigned.topic, assigned.partition)).collect();
         let known = member.map(|member| member.groups.starts_of(&member.cell, route, &partitions));
-        let awaited = member.filter(|_| wants_added && matches!(known, Some(Ok(_))));
-        let awaited = awaited.map(|member| member.awaited(&self.topics)).unwrap_or_default();
+        let awaited = match (member, &known) {
+            (Some(member), Some(Ok(_))) if wants_added => member.awaited(&self.topics),
+            _ => Default::default(),
+        };
         let known = known.unwrap_or_else(|| Ok(vec![Ok(Open); partitions.len()]));
         let known = known.unwrap_or_else(|error| vec![Err(error); partitions.len()]);
         let needs_end = |known: &Result<_>| reset == Latest && matches!(known, Ok(Open | Added));
-        let logs =
-            open().zip(&known).map(|(assigned, known)| needs_end(known).then(|| assigned.log().ok())?);
+        let logs = open()
+            .zip(&known)
+            .map(|(assigned, known)| if needs_end(known) { assigned.log().ok() } else { None });
         let ends = self.ends_at_one_moment(&logs.collect::<Vec<_>>());
         let is_held_for_group = |log: &Log| member.is_some_and(|member| log.is_held_for(&member.cell.id));
-        let (mut outcome, mut to_store) = (Ok(()), Vec::new());
+        let mut outcome = Ok(());
+        let mut to_store = Vec::new();
         let open = self.assigned.iter_mut().filter(|assigned| !assigned.is_started);
         for ((assigned, known), end) in open.zip(known).zip(ends) {
             let sought = assigned.known_position();
@@ -86,7 +91,8 @@ impl Consumer {
             let Some(start) = start else { continue };
             assigned.start_at(sought.unwrap_or(start));
             assigned.began_at = Some(start);
-            let (topic, partition) = (Arc::clone(&assigned.topic), assigned.partition);
+            let topic = Arc::clone(&assigned.topic);
+            let partition = assigned.partition;
             if let Some((member, handle)) = member.and_then(|member| Some((member, member.handle.as_ref()?)))
             {
                 member.signal.positions.lock().insert((topic.index, partition), assigned.show());
@@ -96,7 +102,9 @@ impl Consumer {
                 to_store.push((topic, partition, start));
             }
         }
-        if let Some(member) = member.filter(|_| !to_store.is_empty() || !awaited.is_empty()) {
+        if let Some(member) = member
+            && (!to_store.is_empty() || !awaited.is_empty())
+        {
             // Reading must be possible on a full disk. The next commit writes the positions or returns the error.
             let _ = member.groups.store_starts(&member.cell, route, &to_store, &awaited);
         }

@@ -51,7 +51,8 @@ impl Consumer {
         self.assign_added()?;
         let all = whole.iter().flat_map(|(topic, count)| (0..*count as i32).map(|p| (Arc::clone(topic), p)));
         self.assign_these(all.collect())?;
-        let look_at = self.topics.env.is_read_only().then(|| Instant::now() + LOOK_INTERVAL);
+        let look_at =
+            if self.topics.env.is_read_only() { Some(Instant::now() + LOOK_INTERVAL) } else { None };
         self.whole = WholeTopics { topics: whole, look_at };
         self.topics.changes().add(&self.notify);
         Ok(())
