@@ -144,7 +144,8 @@ struct State {
 
 impl Failures {
     pub(crate) fn new(root: &Path, has_threads: bool) -> Failures {
-        let (root, process) = (root.to_owned(), Process::current());
+        let root = root.to_owned();
+        let process = Process::current();
         let (failing, state, logged) = Default::default();
         Failures(Arc::new(Shared { root, has_threads, process, failing, state, logged }))
     }
@@ -204,7 +205,9 @@ impl Failures {
         };
         self.change(|state| {
             let gone = state.current.values().filter(is_gone).map(|it| (it.work, it.place.clone()));
-            Vec::from_iter(gone).iter().for_each(|key| state.end(key));
+            for key in Vec::from_iter(gone).iter() {
+                state.end(key);
+            }
         });
     }
 
@@ -291,9 +294,10 @@ impl State {
     }
 
     fn add(&mut self, level: Level, message: String) {
-        match self.messages.len() < MESSAGES_MAX {
-            true => self.messages.push_back((level, message)),
-            false => self.left_out += 1,
+        if self.messages.len() < MESSAGES_MAX {
+            self.messages.push_back((level, message));
+        } else {
+            self.left_out += 1;
         }
     }
 

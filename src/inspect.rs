@@ -164,10 +164,11 @@ pub fn describe_batch(bytes: &[u8], position: u64, detail: Detail, lines: &mut V
 pub fn batch_json(bytes: &[u8], position: u64, detail: Detail) -> Value {
     let Some(header) = header_of(bytes) else { return json!({ "position": position, "valid": false }) };
     let mut is_sound = verify_crc(bytes, &header).is_ok();
+    let timestamp_type = if header.magic > 0 { Some(header.timestamp_type().to_string()) } else { None };
     let mut batch = json!({
         "position": position, "bytes": header.size(), "magic": header.magic, "crc": header.crc,
         "last_offset": header.last_offset(), "max_timestamp": header.max_timestamp,
-        "timestamp_type": (header.magic > 0).then(|| header.timestamp_type().to_string()),
+        "timestamp_type": timestamp_type,
         "compression": header.compression().to_string(),
     });
     if !header.is_legacy() {
@@ -190,7 +191,8 @@ pub fn batch_json(bytes: &[u8], position: u64, detail: Detail) -> Value {
         if let Err((_, why)) =
             each_record(&header, bytes, |record| records.push(record_json(&header, record, detail)))
         {
-            (batch["damage"], is_sound) = (why.into(), false);
+            batch["damage"] = why.into();
+            is_sound = false;
         }
         batch["records"] = records.into();
     }

@@ -220,7 +220,10 @@ impl SyncTimes {
     /// Returns the average duration, or `None` if there was no sync.
     pub fn mean(&self) -> Option<Duration> {
         let count = self.count();
-        (count > 0).then(|| Duration::from_secs_f64(self.total.as_secs_f64() / count as f64))
+        if count == 0 {
+            return None;
+        }
+        Some(Duration::from_secs_f64(self.total.as_secs_f64() / count as f64))
     }
 
     /// Returns the time within which `percent` of the syncs ended, or `None` if there was no sync. `percent`
@@ -230,10 +233,13 @@ impl SyncTimes {
     pub fn percentile(&self, percent: f64) -> Option<Duration> {
         let rank = (self.count() as f64 * percent.clamp(0.0, 100.0) / 100.0).ceil().max(1.0);
         let mut below = 0;
-        self.buckets().find_map(|(end, count)| {
+        for (end, count) in self.buckets() {
             below += count;
-            (below as f64 >= rank).then_some(end)
-        })
+            if below as f64 >= rank {
+                return Some(end);
+            }
+        }
+        None
     }
 
     /// Returns the end of each bucket that is not empty, in ascending order, with the number of syncs in it.

@@ -91,7 +91,9 @@ impl ManualClock {
 
     fn wake(&self) {
         let waiters = self.waiters.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        waiters.iter().filter_map(Weak::upgrade).for_each(|wake| wake());
+        for wake in waiters.iter().filter_map(Weak::upgrade) {
+            wake();
+        }
     }
 }
 
@@ -130,10 +132,13 @@ pub(crate) struct ClockWatch {
 impl ClockWatch {
     /// Calls `wake` after each change of the clock, for as long as `owner` exists.
     pub(crate) fn start<T: Send + Sync + 'static>(&self, clock: &dyn Clock, owner: &Arc<T>, wake: fn(&T)) {
-        let (changes, owner) = (Arc::clone(&self.changes), Arc::downgrade(owner));
+        let changes = Arc::clone(&self.changes);
+        let owner = Arc::downgrade(owner);
         let wake: Arc<Wake> = Arc::new(move || {
             changes.fetch_add(1, Ordering::SeqCst);
-            owner.upgrade().iter().for_each(|owner| wake(owner));
+            if let Some(owner) = owner.upgrade() {
+                wake(&owner);
+            }
         });
         if clock.wake_on_change(Arc::downgrade(&wake)) {
             self.wake.get_or_init(|| wake);
@@ -185,7 +190,9 @@ pub(crate) struct ClockFreeze {
 
 impl ClockFreeze {
     pub(crate) fn begin(clock: &dyn Clock) -> ClockFreeze {
-        let (now_ms, monotonic, steady) = (clock.now_ms(), clock.monotonic(), clock.steady());
+        let now_ms = clock.now_ms();
+        let monotonic = clock.monotonic();
+        let steady = clock.steady();
         ClockFreeze::at(Some(FrozenTime { now_ms, monotonic, steady }))
     }
 
@@ -251,7 +258,7 @@ impl CheckedTime {
         let age = self.now_ms.saturating_sub(stamp_ms);
         let is_early = self.now_ms >= FIRST_STORES_MS && stamp_ms < FIRST_STORES_MS;
         let is_late = self.ahead_ms == 0 && self.now_ms >= FIRST_STORES_MS && age < -FUTURE_MS;
-        (!is_early && !is_late).then_some(age)
+        if is_early || is_late { None } else { Some(age) }
     }
 
     /// Returns how long it is until a time, or zero if that has passed.
@@ -325,7 +332,8 @@ impl CheckedClock {
         let mut readings = self.0.lock();
         readings.note_setback(seen);
         let (trusted, agreed) = trust(readings.agreed, seen);
-        (readings.agreed, readings.last) = (Some(agreed), seen.steady);
+        readings.agreed = Some(agreed);
+        readings.last = seen.steady;
         trusted
     }
 
@@ -346,7 +354,8 @@ impl CheckedClock {
 fn trust(agreed: Option<ClockReading>, seen: ClockReading) -> (CheckedTime, ClockReading) {
     let sure = CheckedTime { now_ms: seen.wall_ms, ahead_ms: 0 };
     let Some(agreed) = agreed else { return (sure, seen) };
-    let (expected, tolerance) = (agreed.expected_at(seen.steady), to_ms(CLOCK_TOLERANCE));
+    let expected = agreed.expected_at(seen.steady);
+    let tolerance = to_ms(CLOCK_TOLERANCE);
     match seen.wall_ms.saturating_sub(expected) {
         ahead if ahead > tolerance => {
             (CheckedTime { now_ms: expected, ahead_ms: ahead.unsigned_abs() }, agreed)

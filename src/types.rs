@@ -42,7 +42,8 @@ impl FromStr for Durability {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let (name, why) = ("logstead.durability", "it must be disk or page-cache");
+        let name = "logstead.durability";
+        let why = "it must be disk or page-cache";
         match text {
             "disk" => Ok(Durability::Disk),
             "page-cache" => Ok(Durability::PageCache),
@@ -79,7 +80,8 @@ impl FromStr for Acks {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let (name, why) = ("acks", "it must be 0, 1 or all");
+        let name = "acks";
+        let why = "it must be 0, 1 or all";
         match text.trim() {
             "0" => Ok(Acks::None),
             "1" => Ok(Acks::Leader),
