@@ -170,7 +170,8 @@ impl LogCore {
     /// The log start for the offset file, if anything was deleted. Kafka stores it only if it is inside a
     /// segment. Here it also tells which files of an interrupted deletion must be removed.
     pub(crate) fn log_start_to_remember(&self) -> Option<Offset> {
-        Some(self.log_start()).filter(|start| *start > 0)
+        let start = self.log_start();
+        if start > 0 { Some(start) } else { None }
     }
 
     /// Returns the total length of the `.log` files.

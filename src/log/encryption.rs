@@ -92,7 +92,8 @@ impl Log {
     /// Returns [`ErrorKind::WrongKey`] if the topic has keys, and the keyring knows none of them.
     #[cfg(feature = "encryption")]
     pub(crate) fn check_keyring(&self) -> Result<()> {
-        self.encryption.as_ref().map_or(Ok(()), |encryption| encryption.check_keyring(self))
+        let Some(encryption) = &self.encryption else { return Ok(()) };
+        encryption.check_keyring(self)
     }
 
     /// Chooses the keys for records with these record keys, for callers that append under a lock.

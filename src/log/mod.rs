@@ -167,7 +167,8 @@ impl Log {
 
     /// In a read-only store, takes over what the writer has done since the last call.
     pub(crate) fn refresh(&self) -> Result<()> {
-        self.follower().map_or(Ok(()), |follower| follower.refresh())
+        let Some(follower) = self.follower() else { return Ok(()) };
+        follower.refresh()
     }
 
     /// Returns the recovery point for the offset file. A broker repairs only the segment that contains it and

@@ -192,7 +192,9 @@ impl Log {
         {
             return Ok(Some(record));
         }
-        self.segments.of(offset).inspect(|chosen| chosen.segment.will_read_offset(offset));
+        if let Some(chosen) = self.segments.of(offset) {
+            chosen.segment.will_read_offset(offset);
+        }
         let options = ReadOptions {
             isolation_level,
             decrypt_to: offset.saturating_add(1),
@@ -734,8 +736,9 @@ impl BatchWalk<'_> {
         let Some((batch, behind)) = rest.split_at_checked(size) else {
             return self.ends_short(rest.len(), size);
         };
-        // The header of the next batch.
-        behind.first().into_iter().for_each(prefetch);
+        if let Some(next_header) = behind.first() {
+            prefetch(next_header);
+        }
         let segment = &self.chosen.segment;
         let is_known = self.region.is_mapped() && segment.was_checked(position, size);
         if !is_known {

@@ -35,9 +35,10 @@ pub(crate) fn should_roll(check: &RollCheck) -> bool {
     let believed = |timestamp: &i64| is_believed(*timestamp, check.now_ms);
     let waited = match check.first_timestamp.filter(believed) {
         // If records have timestamps, these count. So a replay of old data is split as the original was.
-        Some(first) => {
-            Some(check.incoming_max_timestamp).filter(believed).unwrap_or(check.now_ms).saturating_sub(first)
+        Some(first) if believed(&check.incoming_max_timestamp) => {
+            check.incoming_max_timestamp.saturating_sub(first)
         }
+        Some(first) => check.now_ms.saturating_sub(first),
         None => check.now_ms.saturating_sub(check.began_ms),
     };
     let is_longer = |ms: u64| i128::from(waited) > i128::from(ms);

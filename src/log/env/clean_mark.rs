@@ -24,8 +24,12 @@ pub(crate) struct CleanMark {
 
 impl CleanMark {
     pub(super) fn new(disk: &Arc<dyn Storage>, root: &Path) -> Arc<CleanMark> {
-        let (is_kept, sync_failed) = Default::default();
-        Arc::new(CleanMark { disk: Arc::clone(disk), root: root.to_owned(), is_kept, sync_failed })
+        Arc::new(CleanMark {
+            disk: Arc::clone(disk),
+            root: root.to_owned(),
+            is_kept: Default::default(),
+            sync_failed: Default::default(),
+        })
     }
 
     /// Returns the disk through which the store has to reach its files.

@@ -152,11 +152,13 @@ pub(in crate::log) fn sync_unproven(
         return Ok(());
     }
     let proven = segments.partition_point(|segment| segment.base() <= recovery_point).saturating_sub(1);
-    let mut unproven = segments.iter().skip(proven).filter(|segment| segment.written() > 0);
-    match unproven
-        .try_for_each(|segment| segment.file(Open::Read)?.sync_data())
-        .and_then(|()| storage.sync_dir(dir))
-    {
+    let sync = || {
+        for segment in segments.iter().skip(proven).filter(|segment| segment.written() > 0) {
+            segment.file(Open::Read)?.sync_data()?;
+        }
+        storage.sync_dir(dir)
+    };
+    match sync() {
         // On a read-only disk, everything is durable.
         Err(error) if error.is_not_permitted() => Ok(()),
         synced => synced,

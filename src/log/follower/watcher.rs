@@ -178,7 +178,9 @@ impl Watcher {
                     self.watch().ask_for_reports(&log.env.root);
                     state.requested_at = Some(Instant::now());
                 }
-                state.watched.insert(number, Arc::downgrade(log)).inspect(|before| state.end_quiet(before));
+                if let Some(before) = state.watched.insert(number, Arc::downgrade(log)) {
+                    state.end_quiet(&before);
+                }
                 if std::mem::take(&mut state.is_idle) {
                     self.watch().wake();
                 }
@@ -223,12 +225,15 @@ impl Watcher {
     /// Refreshes the logs that are not quiet, and watches them if there are many.
     pub(crate) fn refresh_changed(self: &Arc<Self>, logs: &[Arc<Log>]) -> Result<()> {
         let quiet = self.quiet_logs().unwrap_or_default();
-        logs.iter().filter(|log| !quiet.contains(log)).try_for_each(|log| {
+        for log in logs.iter().filter(|log| !quiet.contains(log)) {
             if logs.len() > CHECKED_MAX {
                 self.announce(log);
             }
-            log.follower().map_or(Ok(()), |follower| follower.refresh_within(Duration::ZERO))
-        })
+            if let Some(follower) = log.follower() {
+                follower.refresh_within(Duration::ZERO)?;
+            }
+        }
+        Ok(())
     }
 
     fn start(self: &Arc<Self>) {

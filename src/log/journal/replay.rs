@@ -150,9 +150,11 @@ fn write_segment(storage: &dyn Storage, path: &Path, entries: &[Entry<'_>], jour
     file.sync_data()?;
     file.drop_cache()?;
     keeping_time(storage, file.as_ref(), journal_ms, || {
-        entries.chunk_by(|one, next| one.end() == next.position).try_for_each(|run| {
-            file.write_all_at(&run.iter().map(|entry| entry.bytes).collect::<Vec<_>>(), run[0].position)
-        })
+        for run in entries.chunk_by(|one, next| one.end() == next.position) {
+            let parts: Vec<_> = run.iter().map(|entry| entry.bytes).collect();
+            file.write_all_at(&parts, run[0].position)?;
+        }
+        Ok(())
     })?;
     file.sync_data()
 }

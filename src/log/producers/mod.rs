@@ -141,7 +141,9 @@ impl Producers {
         if self.lacks_aborted.load(Ordering::Acquire) {
             let _one_thread = self.known.lock();
             if self.lacks_aborted.load(Ordering::Acquire) {
-                self.segments.last().map_or(Ok(()), |active| active.rewrite_aborted())?;
+                if let Some(active) = self.segments.last() {
+                    active.rewrite_aborted()?;
+                }
                 self.lacks_aborted.store(false, Ordering::Release);
             }
         }
@@ -195,9 +197,11 @@ impl Producers {
             }
             _ => {
                 let state = self.read(known, end)?;
-                if !self.env.is_read_only() {
+                if !self.env.is_read_only()
+                    && let Some(active) = self.segments.last()
+                {
                     // Appends add to these entries.
-                    self.segments.last().map_or(Ok(()), |active| active.load_aborted(end))?;
+                    active.load_aborted(end)?;
                 }
                 known.state = Some(state);
                 self.ready.store(!self.env.is_read_only(), Ordering::Release);
@@ -516,10 +520,11 @@ impl Producers {
             self.ends.log_end(),
         );
         // If a crash brings one back, it is still true.
-        old.into_iter().try_for_each(|at| {
+        for at in old {
             self.forget_snapshot(at);
-            remove_if_there(self.env.storage.as_ref(), &self.dir.join(name::snapshot(at))).map(drop)
-        })
+            remove_if_there(self.env.storage.as_ref(), &self.dir.join(name::snapshot(at)))?;
+        }
+        Ok(())
     }
 
     /// Returns the encoded state at an earlier end, or `None` if the state was not needed since a clean stop.

@@ -102,7 +102,10 @@ impl Outcomes {
 
     /// Returns an error if [`Outcomes::is_committed`] may not know about a commit.
     pub(crate) fn check_readable(&self) -> Result<()> {
-        self.unreadable.lock().clone().map_or(Ok(()), Err)
+        match self.unreadable.lock().clone() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// Shows the transactions of these producers (ids and epochs) as committed, at one moment with what `also` shows.

@@ -109,8 +109,8 @@ impl Producers {
         if !self.contiguous || active.written() < self.interval_bytes() {
             return Ok(());
         }
-        let state = self.known.lock().state.clone();
-        state.map_or(Ok(()), |state| self.store_point(active, &state))
+        let Some(state) = self.known.lock().state.clone() else { return Ok(()) };
+        self.store_point(active, &state)
     }
 
     fn store_point(&self, active: &Segment, state: &ProducerState) -> Result<()> {

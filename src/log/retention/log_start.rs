@@ -193,8 +193,8 @@ impl<'l> Retention<'l> {
         let end = self.log.high_watermark();
         match before {
             // The high watermark, as in Kafka.
-            -1 => Ok(Some(end).filter(|end| *end > start)),
-            before if (0..=end).contains(&before) => Ok(Some(before).filter(|before| *before > start)),
+            -1 => Ok(if end > start { Some(end) } else { None }),
+            before if (0..=end).contains(&before) => Ok(if before > start { Some(before) } else { None }),
             requested if (end..=self.log.log_end()).contains(&requested) => {
                 let (topic, partition) = self.log.key();
                 let kind = ErrorKind::OffsetOutOfRange { topic, partition, requested, valid: start..end };
