@@ -494,7 +494,10 @@ impl Segment {
 
     /// Returns an error if another program has deleted the `.log` while it was in use.
     pub(crate) fn check_name(&self) -> Result<()> {
-        let checked = self.log.get().map_or(Ok(()), |file| file.check_name());
+        let checked = match self.log.get() {
+            Some(file) => file.check_name(),
+            None => Ok(()),
+        };
         self.has_lost_name.store(checked.is_err(), Ordering::Relaxed);
         checked
     }

@@ -189,9 +189,16 @@ impl Segment {
         let map = self.map(visible).ok()??;
         let bytes = map.slice(position..visible)?;
         let record = BATCH_HEADER_BYTES + ahead;
-        [record, 0, record + CACHE_LINE].into_iter().filter_map(|at| bytes.get(at)).for_each(prefetch);
-        let start = self.map.starts.get().and_then(|starts| starts.get(kib(position + record as u64)));
-        start.into_iter().for_each(prefetch);
+        for at in [record, 0, record + CACHE_LINE] {
+            if let Some(byte) = bytes.get(at) {
+                prefetch(byte);
+            }
+        }
+        if let Some(starts) = self.map.starts.get()
+            && let Some(start) = starts.get(kib(position + record as u64))
+        {
+            prefetch(start);
+        }
         // A batch that was not read yet may not be in memory. See `point_read`.
         if !self.was_checked(position, KIB) {
             return None;
