@@ -58,7 +58,8 @@ impl<C: Contents> File for C {
     }
 
     fn sync_data(&self) -> Result<()> {
-        self.source().map_or(Ok(()), File::sync_data)
+        let Some(source) = self.source() else { return Ok(()) };
+        source.sync_data()
     }
 
     fn drop_cache(&self) -> Result<()> {

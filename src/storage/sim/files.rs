@@ -367,7 +367,10 @@ impl File for SimFile {
         let file = inner.state.files.get(&self.id);
         let whole = file.filter(|file| file.now.len() == len && !file.unreadable);
         let map = whole.and_then(|file| Map::with_copy(&file.now.to_vec())).map(Arc::new);
-        Ok(map.inspect(|map| inner.uses.add_map(self.id, map)))
+        if let Some(map) = &map {
+            inner.uses.add_map(self.id, map);
+        }
+        Ok(map)
     }
 
     fn is_mapped(&self) -> bool {
