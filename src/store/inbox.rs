@@ -180,7 +180,9 @@ impl Asking<'_> {
     pub(crate) fn ask(&mut self) -> Result<()> {
         if !self.has_asked {
             // The owner of the store must be able to remove the file, whoever has started this process.
-            self.dir.path.parent().map_or(Ok(()), |root| self.dir.storage.follow_access(root))?;
+            if let Some(root) = self.dir.path.parent() {
+                self.dir.storage.follow_access(root)?;
+            }
             self.has_asked = true;
         }
         self.dir.create(WANTED)

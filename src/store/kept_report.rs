@@ -29,7 +29,10 @@ pub(super) fn keep(env: &LogEnv, report: &RecoveryReport) -> bool {
         return true;
     }
     let written = read(env).and_then(|earlier| {
-        let all = earlier.clone().map_or_else(|| report.clone(), |earlier| merged(earlier, report));
+        let all = match &earlier {
+            Some(earlier) => merged(earlier.clone(), report),
+            None => report.clone(),
+        };
         let bytes = encode(&all, &env.root);
         if earlier.is_some_and(|earlier| bytes.len() > BYTES_MAX || encode(&earlier, &env.root) == bytes) {
             return Ok(());

@@ -107,7 +107,10 @@ impl fmt::Display for ArchiveStats {
             Some(age) => write!(f, "archive {}: up to date {} ago", self.location, seconds(age))?,
             None => write!(f, "archive {}: no round has succeeded yet", self.location)?,
         }
-        self.failure.iter().try_for_each(|failure| write!(f, "; FAILED: {failure}"))
+        if let Some(failure) = &self.failure {
+            write!(f, "; FAILED: {failure}")?;
+        }
+        Ok(())
     }
 }
 
@@ -414,7 +417,10 @@ impl fmt::Display for Stats {
         for failure in self.failures.iter().filter(|f| !printed.contains(&(f.work, f.place.clone()))) {
             write!(f, "\n{failure}")?;
         }
-        self.archives.iter().try_for_each(|archive| write!(f, "\n{archive}"))
+        for archive in &self.archives {
+            write!(f, "\n{archive}")?;
+        }
+        Ok(())
     }
 }
 

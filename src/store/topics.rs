@@ -352,7 +352,10 @@ impl StoreInner {
         let storage = self.env.storage.as_ref();
         // A call that failed may have left directories with the id of this entry.
         let begun = catalog.topics.get(&name).filter(|entry| entry.state == TopicState::Creating);
-        let id = begun.map_or_else(|| TopicId::for_partitions(config.partitions), |entry| Ok(entry.id))?;
+        let id = match begun {
+            Some(entry) => entry.id,
+            None => TopicId::for_partitions(config.partitions)?,
+        };
         let entry = CatalogEntry { id, state: TopicState::Creating, config };
         let partitions = 0..entry.config.partitions;
         catalog.topics.insert(name.clone(), entry.clone());

@@ -339,9 +339,13 @@ impl Transaction {
     /// Writes everything that belongs to the transaction. It is not synced yet.
     fn write(&self, session: &Session, offsets: Vec<PendingOffsets>) -> Result<()> {
         // This comes first, because deferred records can take turns that the queued transactions need.
-        offsets.iter().for_each(PendingOffsets::wait_for_turn);
+        for pending in &offsets {
+            pending.wait_for_turn();
+        }
         let deferred = self.deferred.lock().clone();
-        deferred.iter().try_for_each(|(_, records)| records.send(session.producer()))?;
+        for (_, records) in &deferred {
+            records.send(session.producer())?;
+        }
         session.write()?;
         let slot = &session.slot;
         for mut done in offsets {

@@ -120,9 +120,9 @@ impl Broker<'_> {
     /// Returns an error unless the broker's topic is an empty counterpart of this one.
     fn check_target(&self, topic: &TopicInner) -> Result<Found> {
         self.expects_no_collision()?;
-        OFFSET_FILES
-            .iter()
-            .try_for_each(|name| read_offsets(self.storage, &self.root.join(name)).map(drop))?;
+        for name in OFFSET_FILES {
+            read_offsets(self.storage, &self.root.join(name))?;
+        }
         let here = topic.partitions();
         let Some(found) = self.find_topic()? else {
             return self.refuse(format!(
@@ -251,7 +251,10 @@ impl Broker<'_> {
         let starts = prepared.iter().filter(|one| one.inside);
         let starts = starts.map(|one| ((self.topic.to_string(), one.partition as i32), one.start)).collect();
         self.forget_offsets(&starts)?;
-        prepared.iter().try_for_each(|one| self.exchange_one(one))
+        for one in prepared {
+            self.exchange_one(one)?;
+        }
+        Ok(())
     }
 
     /// Removes the topic from the offset files. If a log starts inside a segment, its start is recorded
@@ -289,16 +292,19 @@ impl Broker<'_> {
             storage.rename(&dir.join(log.clone() + from), &dir.join(log + to))
         };
         let Some((first, others)) = one.bases.split_first() else { return Ok(()) };
-        others.iter().rev().try_for_each(|base| rename(*base, CLEANED, SWAP))?;
+        for base in others.iter().rev() {
+            rename(*base, CLEANED, SWAP)?;
+        }
         storage.sync_dir(&dir)?;
         rename(*first, CLEANED, SWAP)?;
         storage.sync_dir(&dir)?;
         // The files are renamed in order. When it starts, the broker removes files with final names that
         // follow a segment whose swap is not complete.
-        one.bases.iter().try_for_each(|base| {
+        for base in &one.bases {
             rename(*base, SWAP, "")?;
-            storage.sync_dir(&dir)
-        })
+            storage.sync_dir(&dir)?;
+        }
+        Ok(())
     }
 }
 

@@ -70,11 +70,11 @@ impl fmt::Display for TransferReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let TransferReport { partitions, segments, batches, bytes, open_transaction, .. } = self;
         write!(f, "{partitions} partitions, {segments} segments, {batches} batches, {bytes} bytes")?;
-        open_transaction.iter().try_for_each(|open| {
-            let OpenTransaction { partition, producer_id, first_offset } = *open;
+        if let Some(OpenTransaction { partition, producer_id, first_offset }) = *open_transaction {
             let event = RecoveryEvent::OpenTransaction { producer_id, first_offset };
-            write!(f, "; in partition {partition} {event}")
-        })
+            write!(f, "; in partition {partition} {event}")?;
+        }
+        Ok(())
     }
 }
 

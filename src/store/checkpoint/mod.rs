@@ -314,9 +314,16 @@ impl<'s> Checkpointer<'s> {
         self.env.producers.names.copy(target.storage, &target.root)?;
         let root = target.root.clone();
         let copier = PartitionCopier::new(target.storage, &root);
-        let (ends, stale, left, damage) = Default::default();
         let marker = Marker { complete: true, catalog_ms, deletions, ..Marker::default() };
-        let mut writer = CheckpointWriter { target, copier, ends, marker, stale, left, damage };
+        let mut writer = CheckpointWriter {
+            target,
+            copier,
+            ends: Default::default(),
+            marker,
+            stale: Vec::new(),
+            left: Vec::new(),
+            damage: None,
+        };
         let is_offsets = |topic: &TopicInner| topic.name.as_str() == OFFSETS_TOPIC;
         sort_by_key(&mut topics, |(topic, _)| is_offsets(topic));
         for (topic, snapshots) in topics {

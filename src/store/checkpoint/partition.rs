@@ -153,13 +153,17 @@ impl<'s> PartitionCopier<'s> {
             None
         };
         copy.deferred = marker.as_ref().map(|_| Renames::default());
-        pieces.iter_mut().try_for_each(|piece| copy.piece(piece))?;
+        for piece in &mut pieces {
+            copy.piece(piece)?;
+        }
         copy.other_files(&pieces, &here)?;
         if let Some((renames, marker)) = copy.deferred.take().zip(marker) {
             renames.apply(storage, (root, to), marker, (snapshot.last.base(), snapshot.position))?;
             copy.there = names(storage, to)?;
         }
-        pieces.iter().try_for_each(|piece| copy.note_without_gaps(piece.segment))?;
+        for piece in &pieces {
+            copy.note_without_gaps(piece.segment)?;
+        }
         copy.key_index(&here);
         copy.settle()?;
         let mut kept: SortedSet<Offset> = pieces.iter().map(|piece| piece.segment.base()).collect();

@@ -193,7 +193,9 @@ impl<'s> Target<'s> {
             remove_if_there(self.storage, path)?;
             dirs.extend(path.parent());
         }
-        dirs.into_iter().try_for_each(|dir| self.storage.sync_dir(dir))?;
+        for dir in dirs {
+            self.storage.sync_dir(dir)?;
+        }
         let entries = self.storage.list(&self.root)?;
         for (topic, partitions) in partition_dirs(self.storage, &self.root, &entries, &self.catalog)? {
             // The last one first, so that what a crash leaves still counts as partitions.

@@ -95,10 +95,12 @@ impl StoreInner {
                 let to = partition_dir(&self.env, name, partition);
                 let copied =
                     copier.copy_partition(snapshot.dir(), &to, Some(entry.id), snapshot, None, false)?;
-                copied.damage.map_or(Ok(()), Err)?;
+                if let Some(damage) = copied.damage {
+                    return Err(damage);
+                }
                 Ok(OpenHints {
                     recovery_point: Some(snapshot.end),
-                    log_start: Some(snapshot.log_start).filter(|start| *start > 0),
+                    log_start: if snapshot.log_start > 0 { Some(snapshot.log_start) } else { None },
                     contiguous: entry.state == TopicState::Ready,
                     ..OpenHints::default()
                 })

@@ -266,7 +266,10 @@ impl CompactionScheduler {
             failed.insert(log.key(), (now + pause, pause));
         }
         drop(failed);
-        compacted?.map_or(Ok(()), |_| self.offset_files.write())
+        if compacted?.is_some() {
+            self.offset_files.write()?;
+        }
+        Ok(())
     }
 
     fn take_most_urgent(&self) -> Option<Arc<Log>> {

@@ -636,9 +636,10 @@ pub(super) fn partitions(topics: &Topics) -> Vec<(Arc<TopicInner>, i32)> {
 
 /// Returns the size of the records of a partition, whether it is open or not.
 pub(in crate::store) fn partition_bytes(topic: &TopicInner, partition: i32) -> u64 {
-    topic
-        .opened_log(partition)
-        .map_or_else(|| bytes_in_directory(topic, partition).unwrap_or(0), |log| log.size_bytes())
+    match topic.opened_log(partition) {
+        Some(log) => log.size_bytes(),
+        None => bytes_in_directory(topic, partition).unwrap_or(0),
+    }
 }
 
 /// Returns the size of all records, including those whose files are about to be removed.

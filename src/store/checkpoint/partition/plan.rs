@@ -114,7 +114,10 @@ impl DirectoryPair<'_> {
 
     /// Returns [`ErrorKind::Damaged`](crate::ErrorKind::Damaged) if the source lacks records of the copy.
     pub(super) fn check_continues(&self, snapshot: &LogSnapshot) -> Result<()> {
-        self.why_behind(snapshot, &self.logs())?.map_or(Ok(()), |why| Err(snapshot.damaged(why)))
+        match self.why_behind(snapshot, &self.logs())? {
+            Some(why) => Err(snapshot.damaged(why)),
+            None => Ok(()),
+        }
     }
 
     fn logs(&self) -> Vec<(Offset, &Entry)> {
