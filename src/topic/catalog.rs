@@ -199,8 +199,14 @@ struct SecondFile {
 
 impl Catalog {
     pub(crate) fn empty(root: &Path) -> Self {
-        let (file, copy, topics) = Default::default();
-        Catalog { root: root.to_owned(), file, copy, topics, has_journal: false, damage: None }
+        Catalog {
+            root: root.to_owned(),
+            file: Ledger::default(),
+            copy: Default::default(),
+            topics: Entries::default(),
+            has_journal: false,
+            damage: None,
+        }
     }
 
     /// Reads the catalog of a store. Without its files it is empty. The file of a later version is not
@@ -421,7 +427,10 @@ pub(crate) fn parse<'t>(text: &'t str, topics: &mut Entries) -> Result<(), &'t s
     }
     for line in lines {
         match line.split_once(' ') {
-            Some((name, GONE)) => drop(topics.remove(&TopicName::new(name).map_err(|_| line)?)),
+            Some((name, GONE)) => {
+                let name = TopicName::new(name).map_err(|_| line)?;
+                topics.remove(&name);
+            }
             _ => {
                 let (name, entry) = parse_line(line).ok_or(line)?;
                 topics.insert(name, entry);

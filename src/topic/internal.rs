@@ -145,7 +145,10 @@ impl Partition {
 
     /// Returns the error that has stopped the appends to this partition, if there is one.
     pub(crate) fn check_not_failed(&self) -> Result<()> {
-        self.log()?.failure().cloned().map_or(Ok(()), Err)
+        match self.log()?.failure() {
+            Some(failure) => Err(failure.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Returns the sequence number that the next batch of a producer gets.

@@ -698,9 +698,9 @@ impl Topic {
         callback::check_outside("Topic::sync")?;
         self.inner.env.check_writable()?;
         let synced = self.inner.sync_all();
-        synced.and(
-            (0..self.partitions() as i32).try_for_each(|number| self.inner.log(number)?.check_writable()),
-        )
+        let writable =
+            (0..self.partitions() as i32).try_for_each(|number| self.inner.log(number)?.check_writable());
+        synced.and(writable)
     }
 }
 

@@ -152,8 +152,10 @@ impl Topics {
     pub(crate) fn check_writers(&self) -> Result<()> {
         let found =
             self.sorted().into_iter().find(|topic| topic.unflushed_writers.load(Ordering::SeqCst) > 0);
-        found
-            .map_or(Ok(()), |topic| Err(ErrorKind::WriterNotFlushed { topic: topic.name.to_string() }.into()))
+        match found {
+            Some(topic) => Err(ErrorKind::WriterNotFlushed { topic: topic.name.to_string() }.into()),
+            None => Ok(()),
+        }
     }
 
     /// Closes all partitions. Returns the first error.
