@@ -56,8 +56,10 @@ impl DelayedNotifications {
 
 impl Drop for DelayedNotifications {
     fn drop(&mut self) {
-        let listener = replace_held(self.0.take());
-        listener.into_iter().flatten().for_each(notify);
+        let listeners = replace_held(self.0.take());
+        for listener in listeners.into_iter().flatten() {
+            notify(listener);
+        }
         do_deferred();
     }
 }
@@ -82,8 +84,10 @@ impl Notifications {
     }
 
     pub(crate) fn notify(&self) {
-        let listener = std::mem::take(&mut *self.0.lock());
-        listener.into_iter().for_each(notify);
+        let listeners = std::mem::take(&mut *self.0.lock());
+        for listener in listeners {
+            notify(listener);
+        }
     }
 }
 

@@ -111,7 +111,7 @@ impl<T, F: Fn(&T) -> Result<()>> ParallelFor<T, F> {
             let mut state = self.state.lock();
             match result {
                 Ok(Err(error)) if state.failed.as_ref().is_none_or(|(first, _)| number < *first) => {
-                    state.failed = Some((number, error))
+                    state.failed = Some((number, error));
                 }
                 Ok(_) => {}
                 Err(panic) => state.panic = state.panic.take().or(Some(panic)),
@@ -135,6 +135,9 @@ impl<T, F: Fn(&T) -> Result<()>> ParallelFor<T, F> {
             drop(state);
             resume_unwind(panic);
         }
-        state.failed.take().map_or(Ok(()), |(_, error)| Err(error))
+        match state.failed.take() {
+            Some((_, error)) => Err(error),
+            None => Ok(()),
+        }
     }
 }

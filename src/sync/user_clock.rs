@@ -16,15 +16,24 @@ pub(crate) struct UserClock<C>(pub(crate) C);
 
 impl<C: Clock> Clock for UserClock<C> {
     fn now_ms(&self) -> i64 {
-        ClockFreeze::frozen().map_or_else(|| callback::ask(|| self.0.now_ms()), |frozen| frozen.now_ms)
+        match ClockFreeze::frozen() {
+            Some(frozen) => frozen.now_ms,
+            None => callback::ask(|| self.0.now_ms()),
+        }
     }
 
     fn monotonic(&self) -> Duration {
-        ClockFreeze::frozen().map_or_else(|| callback::ask(|| self.0.monotonic()), |frozen| frozen.monotonic)
+        match ClockFreeze::frozen() {
+            Some(frozen) => frozen.monotonic,
+            None => callback::ask(|| self.0.monotonic()),
+        }
     }
 
     fn steady(&self) -> Duration {
-        ClockFreeze::frozen().map_or_else(|| callback::ask(|| self.0.steady()), |frozen| frozen.steady)
+        match ClockFreeze::frozen() {
+            Some(frozen) => frozen.steady,
+            None => callback::ask(|| self.0.steady()),
+        }
     }
 
     fn wake_on_change(&self, wake: Weak<dyn Fn() + Send + Sync>) -> bool {
