@@ -183,7 +183,10 @@ impl Access {
             }
             mode_only.give(&dir, &open_dir(&dir)?, true)?;
         }
-        files.iter().try_for_each(|(path, _)| mode_only.give_path(path))
+        for (path, _) in files {
+            mode_only.give_path(path)?;
+        }
+        Ok(())
     }
 
     fn give_path(&self, path: &Path) -> Result<()> {

@@ -17,7 +17,8 @@ pub(crate) fn open_files_max() -> Option<u64> {
 }
 
 pub(in crate::sys) fn memory_limits() -> MemoryLimits {
-    let [data, address_space] = [Resource::Data, Resource::As].map(|of| getrlimit(of).current);
+    let data = getrlimit(Resource::Data).current;
+    let address_space = getrlimit(Resource::As).current;
     MemoryLimits { data, address_space }
 }
 
