@@ -330,7 +330,9 @@ fn merge_into(
     let mut directory = MappedVec::filled(0, head.directory_bytes());
     fill_directory(&mut directory, head, &starts);
     let mut output = Output::new(file);
-    directory.chunks(BUFFER_BYTES).try_for_each(|piece| output.put(piece))?;
+    for piece in directory.chunks(BUFFER_BYTES) {
+        output.put(piece)?;
+    }
     for bucket in 0..BUCKETS {
         if bucket % 256 == 0 && stop() {
             return Err(ErrorKind::Closed.into());
