@@ -378,7 +378,9 @@ impl ConsumerConfig {
             check(fits, name, text.as_deref().unwrap_or_default(), "it must have 1 to 32000 bytes")?;
         }
         let at_least_1 = |ms: u64, name| check(ms > 0, name, ms, "it must be at least 1");
-        self.max_poll_interval_ms.map_or(Ok(()), |ms| at_least_1(ms, "max.poll.interval.ms"))?;
+        if let Some(ms) = self.max_poll_interval_ms {
+            at_least_1(ms, "max.poll.interval.ms")?;
+        }
         at_least_1(self.session_timeout_ms, "session.timeout.ms")?;
         check(
             !self.assignment_strategies.is_empty(),
