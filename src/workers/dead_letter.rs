@@ -49,10 +49,9 @@ impl DeadLetters {
         let producer = store.producer_with(ProducerConfig::default().driven())?;
         let letters = DeadLetters { store, producer, topic, group, handler };
         let topics = letters.store.topics();
-        topics
-            .iter()
-            .filter(|topic| reads(topic.name()))
-            .try_for_each(|topic| letters.check_encryption(topic))?;
+        for topic in topics.iter().filter(|topic| reads(topic.name())) {
+            letters.check_encryption(topic)?;
+        }
         Ok(letters)
     }
 

@@ -34,7 +34,10 @@ impl StopSignal {
 
     /// Returns the first error, if there was one.
     pub(crate) fn result(&self) -> Result<()> {
-        self.error.get().cloned().map_or(Ok(()), Err)
+        match self.error.get() {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Returns the place of the first error, which outlives the threads.
@@ -138,7 +141,9 @@ impl<C: Stoppable> ThreadGroup<C> {
         if self.process.is_current() {
             return Ok(());
         }
-        self.threads.drain(..).for_each(std::mem::forget);
+        for thread in self.threads.drain(..) {
+            std::mem::forget(thread);
+        }
         Err(self.process.refusal())
     }
 }
