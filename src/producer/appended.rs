@@ -35,9 +35,12 @@ impl Appended {
 
     fn leave(&mut self, is_gone: impl Fn(&Arc<Log>) -> bool) -> Result<()> {
         let before = self.0.take_if(|(log, _)| is_gone(log));
-        match before.filter(|(log, end)| log.high_watermark() < *end) {
-            Some((log, _)) => log.failure().map_or(Ok(()), |failure| Err(failure.clone())),
-            None => Ok(()),
+        if let Some((log, end)) = before
+            && log.high_watermark() < end
+            && let Some(failure) = log.failure()
+        {
+            return Err(failure.clone());
         }
+        Ok(())
     }
 }

@@ -78,7 +78,9 @@ impl PartitionQueue {
             return Err(self.shared.closed_error());
         }
         let Some(slot) = &self.shared.slot else { return Ok(()) };
-        slot.aborted().cloned().map_or(Ok(()), Err)?;
+        if let Some(error) = slot.aborted() {
+            return Err(error.clone());
+        }
         log.space().check_transaction_fits(
             slot.identity.id,
             self.transaction_bytes.load(Ordering::Relaxed),

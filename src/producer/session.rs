@@ -88,10 +88,11 @@ impl Session {
         // One record names all partitions.
         let logs = queues.iter().map(|queue| queue.log()).collect::<Result<Vec<_>>>()?;
         self.slot.enlist(&logs)?;
-        queues.iter().try_for_each(|queue| {
+        for queue in &queues {
             queue.drain_in_bounds(None)?;
-            queue.take_failure()
-        })
+            queue.take_failure()?;
+        }
+        Ok(())
     }
 }
 

@@ -29,7 +29,9 @@ impl Tasks {
                 }
             }
         };
-        before.into_iter().for_each(callback::drop_user_value);
+        if let Some(before) = before {
+            callback::drop_user_value(before);
+        }
         self.any.swap(true, Ordering::AcqRel);
     }
 
