@@ -189,8 +189,11 @@ fn parse(text: &str) -> Option<Saved<'_>> {
         let partition = words.next()?.parse().ok()?;
         let offset = words.next()?.parse().ok()?;
         let (_, offsets) = saved.entry(topic).or_insert_with(|| (id, HashMap::new()));
+        if offset < 0 {
+            return None;
+        }
         let mut last = || Some((words.next()?.parse().ok()?, u32::from_str_radix(words.next()?, 16).ok()?));
-        offsets.insert(partition, (Some(offset).filter(|offset| *offset >= 0)?, last()));
+        offsets.insert(partition, (offset, last()));
     }
     Some(saved)
 }
