@@ -1,4 +1,4 @@
-//! Derives the purpose of a topic from its name.
+//! Makes the name of a topic for a purpose, and derives the purpose of a topic from its name.
 //!
 //! A name can fit several roles, as `bank.view.audit-changelog` does, and a program can give such a name to a topic of
 //! its own. So a caller asks for the roles that it is interested in.
@@ -84,10 +84,21 @@ impl TopicRole {
         self.pattern().1
     }
 
+    /// Returns the name of the topic with this role that begins with `stem`. See [`TopicRole::stem`].
+    pub fn name(self, stem: &str) -> String {
+        self.name_with(stem, "")
+    }
+
+    /// Like [`TopicRole::name`], for a role whose names go on after its text, as that of a view does.
+    pub fn name_with(self, stem: &str, rest: &str) -> String {
+        format!("{stem}{}{rest}", self.text())
+    }
+
     /// Returns what a name has before the text of this role, or `None` if it does not fit the role.
     pub fn stem(self, topic: &str) -> Option<&str> {
         match self.pattern() {
-            (Form::Text, text) => (topic == text).then_some(""),
+            (Form::Text, text) if topic == text => Some(""),
+            (Form::Text, _) => None,
             (Form::OwnerText | Form::OwnerAnyText, text) => topic.strip_suffix(text),
             (Form::OwnerTextAny, text) => topic.rsplit_once(text).map(|(stem, _)| stem),
         }
