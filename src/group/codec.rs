@@ -199,10 +199,12 @@ impl GroupValue {
         for _ in 0..reader.count()? {
             let member_id = reader.string()?;
             let instance_id = if version >= 3 { reader.nullable_string()? } else { None };
-            let (client_id, client_host) = (reader.string()?, reader.string()?);
+            let client_id = reader.string()?;
+            let client_host = reader.string()?;
             let before = if version >= 1 { Some(reader.number::<i32>()?) } else { None };
             let session_timeout_ms = reader.number::<i32>()?;
-            let (subscription, assignment) = (reader.bytes()?, reader.bytes()?);
+            let subscription = reader.bytes()?;
+            let assignment = reader.bytes()?;
             reader.tags()?;
             members.push(MemberValue {
                 member_id,
@@ -225,7 +227,9 @@ pub(crate) fn subscription<'t>(topics: impl ExactSizeIterator<Item = &'t str>) -
     let mut writer = Writer::default();
     writer.i16(3);
     writer.count(topics.len());
-    topics.for_each(|topic| writer.string(Some(topic)));
+    for topic in topics {
+        writer.string(Some(topic));
+    }
     writer.i32(-1); // no user data
     writer.count(0); // nothing owned
     writer.i32(-1); // no generation
@@ -241,7 +245,9 @@ pub(crate) fn assignment<'t>(topics: impl ExactSizeIterator<Item = (&'t str, Vec
     for (topic, partitions) in topics {
         writer.string(Some(topic));
         writer.count(partitions.len());
-        partitions.into_iter().for_each(|partition| writer.i32(partition));
+        for partition in partitions {
+            writer.i32(partition);
+        }
     }
     writer.i32(-1); // no user data
     writer.0

@@ -149,7 +149,8 @@ impl Groups {
             let known = read.iter().find(|topic| topic.name.as_str() == name).cloned();
             let known = known.or_else(|| self.topics.known(name).ok());
             let topic = known.as_ref().map_or_else(|| name.into(), |topic| topic.name.shared());
-            let (at, instance) = (TopicPartition { topic, partition }, known.map(|topic| topic.index));
+            let at = TopicPartition { topic, partition };
+            let instance = known.map(|topic| topic.index);
             NewOffset { at, instance, offset: offset.into(), is_position: false, added: None }
         };
         offsets.into_iter().map(new).collect()
@@ -215,7 +216,8 @@ impl Groups {
         // A position may be durable because another member has committed the same records. So a transaction needs
         // all its partitions, also those for which nothing has to be written.
         let needed = if txn.is_some() { offsets } else { &[] };
-        let (all, mut offsets) = (offsets, self.without_durable(cell, by, offsets)?);
+        let all = offsets;
+        let mut offsets = self.without_durable(cell, by, offsets)?;
         loop {
             cell.without_reset(by, &mut offsets);
             let commit_ms = self.env.clock.now_ms();
@@ -248,7 +250,8 @@ impl Groups {
             };
             let changes: Vec<Change> = accepted.iter().map(change).collect();
             let mut batches = encode(&cell.id, &changes, commit_ms, sequence.transpose()?)?;
-            let (time, mut wakeups) = (self.time(), Wakeups::default());
+            let (now, now_ms) = self.time();
+            let mut wakeups = Wakeups::default();
             let end = writing(cell, &log, |written| {
                 // If the topics and logs are still the same, two other operations come after this append and see
                 // it: deleting the offsets of a removed topic, and comparing offsets with the end of a reopened
@@ -257,19 +260,21 @@ impl Groups {
                     return Ok(None);
                 }
                 let owned = accepted.iter().map(|one| one.new).chain(needed);
-                self.check_committer(cell, by, owned, time, &mut wakeups)?;
+                self.check_committer(cell, by, owned, (now, now_ms), &mut wakeups)?;
                 let end = written.append(&log, &changes, &mut batches)?;
                 if matches!(by, Committer::Forced) {
                     let mut state = cell.state.lock();
                     for Accepted { new: NewOffset { at, .. }, .. } in &accepted {
-                        state.reset(&at.topic, at.partition, time.0, &mut wakeups);
+                        state.reset(&at.topic, at.partition, now, &mut wakeups);
                     }
                 }
                 match txn {
                     Some(_) => written.undecided += 1,
-                    None => accepted.iter().for_each(|Accepted { new, topic, .. }| {
-                        written.remember(&new.at, topic.index, &new.offset, end);
-                    }),
+                    None => {
+                        for Accepted { new, topic, .. } in &accepted {
+                            written.remember(&new.at, topic.index, &new.offset, end);
+                        }
+                    }
                 }
                 Ok(Some(end))
             });
@@ -306,7 +311,8 @@ impl Groups {
         cell: &GroupCell,
         offsets: &[&'o NewOffset],
     ) -> (Vec<Accepted<'o>>, Result<()>) {
-        let (mut accepted, mut refused) = (Vec::with_capacity(offsets.len()), Ok(()));
+        let mut accepted = Vec::with_capacity(offsets.len());
+        let mut refused = Ok(());
         for new in offsets {
             match self.check_offset(&cell.id, new) {
                 Ok(one) => accepted.push(one),
@@ -318,13 +324,17 @@ impl Groups {
 
     /// Checks that an offset is valid for its partition, and waits until the records below it are committed.
     fn check_offset<'o>(&self, group: &str, new: &'o NewOffset) -> Result<Accepted<'o>> {
-        let (name, partition, wanted) = (&*new.at.topic, new.at.partition, &new.offset);
+        let name = &*new.at.topic;
+        let partition = new.at.partition;
+        let wanted = &new.offset;
         let topic = self.topics.get(name)?;
         if new.instance.is_some_and(|instance| instance != topic.index) {
             return Err(ErrorKind::TopicDeleted { topic: name.to_owned() }.into());
         }
         if wanted.metadata.len() > OFFSET_METADATA_BYTES_MAX {
-            let (group, topic, bytes) = (group.to_owned(), name.to_owned(), wanted.metadata.len());
+            let group = group.to_owned();
+            let topic = name.to_owned();
+            let bytes = wanted.metadata.len();
             return Err(ErrorKind::OffsetMetadataTooLarge { group, topic, partition, bytes }.into());
         }
         let log = topic.log(partition)?;
@@ -383,7 +393,10 @@ impl Groups {
                 checked.map_err(|gone| handle.error(gone))?.or_else(|| offsets.find(came_back).map(name))
             }
         };
-        not_owned.map_or(Ok(()), |(topic, partition)| Err(cell.not_owner(topic, partition)))
+        match not_owned {
+            Some((topic, partition)) => Err(cell.not_owner(topic, partition)),
+            None => Ok(()),
+        }
     }
 }
 
@@ -392,7 +405,8 @@ impl GroupCell {
     /// were some.
     fn without_reset(&self, by: &Committer, offsets: &mut Vec<&NewOffset>) -> bool {
         let Committer::Member(member) = by else { return false };
-        let (state, before) = (self.state.lock(), offsets.len());
+        let state = self.state.lock();
+        let before = offsets.len();
         offsets.retain(|new| !state.is_reset(member.no, &new.at.topic, new.at.partition));
         offsets.len() < before
     }

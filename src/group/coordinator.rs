@@ -61,7 +61,9 @@ impl Wakeups {
     /// Must be called with no lock held: a waker is code of an async runtime, and dropping an assignor runs
     /// the user's code.
     pub(crate) fn notify(self) {
-        self.signals.iter().for_each(|signal| signal.notify.notify());
+        for signal in &self.signals {
+            signal.notify.notify();
+        }
         callback::drop_user_value(self.dropped);
     }
 }
@@ -425,9 +427,9 @@ impl Coordinator {
     fn free_unwanted(&mut self, no: MemberNo, now: Duration, wakeups: &mut Wakeups) {
         let Some(member) = self.members.get_mut(&no) else { return };
         let unwanted: Vec<PartitionRef> = member.reserved.difference(&member.target).copied().collect();
-        unwanted.iter().for_each(|place| {
+        for place in &unwanted {
             member.reserved.remove(place);
-        });
+        }
         self.free(&unwanted, now, wakeups);
     }
 
@@ -474,7 +476,9 @@ impl Coordinator {
         self.wake_all(now, wakeups);
         self.unwritten = true;
         if self.members.is_empty() {
-            (self.target_epoch, self.assignor, self.state_ms) = (self.epoch, None, now_ms);
+            self.target_epoch = self.epoch;
+            self.assignor = None;
+            self.state_ms = now_ms;
             self.slots.clear();
             self.topics_seen = None;
         }
@@ -577,7 +581,9 @@ impl Coordinator {
 
     fn wake_all(&mut self, now: Duration, wakeups: &mut Wakeups) {
         let all: Vec<MemberNo> = self.members.keys().copied().collect();
-        all.into_iter().for_each(|no| self.wake(no, now, wakeups));
+        for no in all {
+            self.wake(no, now, wakeups);
+        }
     }
 
     /// Returns `true` if no target has to be computed: the target is current, or a thread is computing one.
@@ -610,7 +616,8 @@ impl Coordinator {
             for place in &target {
                 *self.slots.heir(*place) = Some(no);
             }
-            (member.target, member.targeted) = (target, self.epoch);
+            member.target = target;
+            member.targeted = self.epoch;
             if !member.reserved.is_empty() {
                 keeping.push(no);
             }
@@ -623,8 +630,12 @@ impl Coordinator {
                 concerned.push(no);
             }
         }
-        concerned.into_iter().for_each(|no| self.wake(no, now, wakeups));
-        keeping.into_iter().for_each(|no| self.free_unwanted(no, now, wakeups));
+        for no in concerned {
+            self.wake(no, now, wakeups);
+        }
+        for no in keeping {
+            self.free_unwanted(no, now, wakeups);
+        }
         self.unwritten = true;
     }
 

@@ -175,10 +175,11 @@ impl Coordinator {
             }
         };
         let members: Vec<MemberValue> = self.members.values().map(member).collect();
+        let protocol = if members.is_empty() { None } else { self.assignor.as_deref() };
         GroupValue {
             protocol_type: "consumer".to_owned(),
             generation: self.epoch,
-            protocol: self.assignor.as_deref().filter(|_| !members.is_empty()).map(str::to_owned),
+            protocol: protocol.map(str::to_owned),
             leader: members.first().map(|member| member.member_id.clone()),
             state_ms: if members.is_empty() && self.state_ms >= 0 { self.state_ms } else { now_ms },
             members,
@@ -281,7 +282,7 @@ impl Groups {
                 || owner.is_some()
                 || from_beginning
                 || has_pattern == Some(true);
-            let stored = stored.filter(|_| !from_beginning);
+            let stored = if from_beginning { None } else { stored };
             let first = stored.map_or(if is_read_whole { start } else { end }, |stored| stored.offset);
             let next = committed.or(owner.and_then(|owner| owner.position)).unwrap_or(first).max(start);
             let is_read = |log: Arc<Log>| read_up_to(&log, next, IsolationLevel::ReadCommitted) >= end;
@@ -308,7 +309,8 @@ impl fmt::Display for GroupLag {
         for partition in &self.partitions {
             let name = partition.partition.to_string();
             let committed = partition.committed.map_or_else(|| "-".to_owned(), |offset| offset.to_string());
-            let (end, lag) = (partition.end_offset, partition.lag);
+            let end = partition.end_offset;
+            let lag = partition.lag;
             let owner = partition.owner.as_deref().unwrap_or("-");
             match &partition.unavailable {
                 Some(why) => {

@@ -73,7 +73,9 @@ impl UncomparedLogs {
 
     /// Forgets the logs of a deleted topic.
     pub(super) fn forget(&mut self, topic: &str) {
-        self.logs.values_mut().for_each(|logs| logs.retain(|(_, log)| *log.topic != *topic));
+        for logs in self.logs.values_mut() {
+            logs.retain(|(_, log)| *log.topic != *topic);
+        }
     }
 }
 
@@ -135,7 +137,9 @@ impl Groups {
         if again {
             // A commit that was checked against the old log may still be running. It is written once the lock
             // of its group is free.
-            self.known_cells().iter().for_each(|cell| drop(cell.commits.lock()));
+            for cell in &self.known_cells() {
+                drop(cell.commits.lock());
+            }
         }
         for partition in 0..partitions {
             let replay = topic.log_as_it_is(partition).and_then(|log| {
@@ -147,11 +151,14 @@ impl Groups {
             match replay {
                 Ok(replay) => {
                     // Both locks stay held, so that another thread finds either the ends or the moved offsets.
-                    let (replay, mut maintenance) = (replay.lock(), self.maintenance.lock());
+                    let replay = replay.lock();
+                    let mut maintenance = self.maintenance.lock();
                     for log in maintenance.uncompared.take(partition, up_to) {
                         for (group, value) in replay.behind(&log.topic, log.partition, log.end) {
-                            let (from, to) = (value.done_to(), value.offset.min(log.end));
-                            let (group, topic) = (Arc::clone(group), Arc::clone(&log.topic));
+                            let from = value.done_to();
+                            let to = value.offset.min(log.end);
+                            let group = Arc::clone(group);
+                            let topic = Arc::clone(&log.topic);
                             let moved = Moved { group, topic, partition: log.partition, from, to };
                             maintenance.unreported.push(moved.report());
                             maintenance.moved.push(Arc::new(moved));
@@ -181,17 +188,20 @@ impl Groups {
         let Some(first) = moved.first() else { return Ok(()) };
         let decide = |group: &GroupOffsets, _: &Written| {
             let pending = self.maintenance.lock().moved.clone();
-            let is_pending = |entry: &&Arc<Moved>| pending.iter().any(|other| Arc::ptr_eq(other, entry));
-            let now = |moved: &Moved| {
-                let value = group.offset(&moved.topic, moved.partition)?;
-                (value.done_to() == moved.from).then(|| value.clone())
-            };
-            let changes = moved.iter().filter(is_pending).filter_map(|moved| {
-                let value = now(moved)?.moved_back_to(moved.to);
-                let (topic, partition) = (Arc::clone(&moved.topic), moved.partition);
-                Some(Change::Offset { topic, partition, value: Some(value) })
-            });
-            Ok(changes.collect())
+            let mut changes = Vec::new();
+            for entry in moved {
+                if !pending.iter().any(|other| Arc::ptr_eq(other, entry)) {
+                    continue;
+                }
+                if let Some(stored) = group.offset(&entry.topic, entry.partition)
+                    && stored.done_to() == entry.from
+                {
+                    let value = stored.clone().moved_back_to(entry.to);
+                    let topic = Arc::clone(&entry.topic);
+                    changes.push(Change::Offset { topic, partition: entry.partition, value: Some(value) });
+                }
+            }
+            Ok(changes)
         };
         self.rewrite_as_written(&*self.cell(&first.group)?, decide)?;
         let is_done = |entry: &Arc<Moved>| moved.iter().any(|done| Arc::ptr_eq(done, entry));

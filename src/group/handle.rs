@@ -212,7 +212,8 @@ impl Group {
     /// # Errors
     /// Returns [`ErrorKind::UnknownTopic`], [`ErrorKind::OffsetsDamaged`], or the error of opening a partition.
     pub fn unread_bytes(&self, topic: &str) -> Result<u64> {
-        let (found, positions) = (self.groups.topics.get(topic)?, Positions(Arc::downgrade(&self.groups)));
+        let found = self.groups.topics.get(topic)?;
+        let positions = Positions(Arc::downgrade(&self.groups));
         let unread = |partition| {
             let log = found.log(partition)?;
             Ok(bytes_from(&log, positions.position(&self.id, topic, partition)?.unwrap_or(0)))

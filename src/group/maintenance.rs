@@ -69,12 +69,15 @@ impl Groups {
         let has_offsets = self.has_offsets();
         let mut at: Option<Duration> = None;
         let mut sooner = |other: Duration| at = Some(at.map_or(other, |at| at.min(other)));
-        let (mut unwritten, mut without_members) = (false, false);
+        let mut unwritten = false;
+        let mut without_members = false;
         for cell in self.known_cells() {
             let state = cell.state.lock();
             unwritten |= state.unwritten;
             without_members |= state.is_empty();
-            state.next_look(now).into_iter().for_each(&mut sooner);
+            if let Some(next) = state.next_look(now) {
+                sooner(next);
+            }
         }
         let maintenance = self.maintenance.lock();
         if has_offsets && without_members {
@@ -106,7 +109,9 @@ impl Groups {
             check
         };
         let cells = self.known_cells();
-        cells.iter().for_each(|cell| self.with_state(cell, |_, _, _| ()));
+        for cell in &cells {
+            self.with_state(cell, |_, _, _| ());
+        }
         if !self.has_offsets() {
             return Ok(());
         }

@@ -237,10 +237,12 @@ impl Groups {
     /// Adds a member.
     pub(crate) fn join(&self, cell: &Arc<GroupCell>, joining: JoinSettings) -> Result<MemberHandle> {
         self.check_writable()?;
-        let (instance, losses) = (joining.instance_id.clone(), Arc::clone(&joining.signal.losses));
+        let instance = joining.instance_id.clone();
+        let losses = Arc::clone(&joining.signal.losses);
         let names: Vec<Arc<str>> = joining.assignors.iter().map(|a| Arc::clone(&a.name)).collect();
-        let check = |name: &Arc<str>| check_text("partition.assignment.strategy", name, GROUP_TEXT_BYTES_MAX);
-        names.iter().try_for_each(check)?;
+        for name in &names {
+            check_text("partition.assignment.strategy", name, GROUP_TEXT_BYTES_MAX)?;
+        }
         let no = self.with_state(cell, |state, now, wakeups| {
             let no = state.join(joining, now, &|name| self.look(name), wakeups)?;
             state.member(no).map(|(id, _)| (no, Arc::clone(id)))
@@ -307,7 +309,8 @@ impl Groups {
                 Ok(())
             }
             Installed::Wrong(why) => {
-                let (group, assignor) = (cell.id.to_string(), plan.name.to_string());
+                let group = cell.id.to_string();
+                let assignor = plan.name.to_string();
                 Err(ErrorKind::InvalidAssignment { group, assignor, why }.into())
             }
         }
@@ -366,7 +369,8 @@ fn check_text(name: &'static str, text: &str, bytes_max: usize) -> Result<()> {
     if text.len() <= bytes_max {
         return Ok(());
     }
-    let (value, why) = (format!("{} bytes", text.len()), "it must have at most 32,000 bytes");
+    let value = format!("{} bytes", text.len());
+    let why = "it must have at most 32,000 bytes";
     Err(ErrorKind::InvalidConfig { name, value, why }.into())
 }
 

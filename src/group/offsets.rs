@@ -89,6 +89,14 @@ pub(crate) struct UnsyncedOffset {
     pub(crate) end: Offset,
 }
 
+/// The commit of a transaction with offsets of the group.
+#[derive(Debug)]
+pub(super) struct PendingCommit {
+    pub(super) number: u64,
+    /// Whether it waits for the thread that writes it.
+    pub(super) is_queued: bool,
+}
+
 /// What was appended for a group since it was loaded: the log, the end of the last append, and the offsets.
 #[derive(Debug, Default)]
 pub(super) struct Written {
@@ -97,9 +105,8 @@ pub(super) struct Written {
     /// The partitions whose offsets were written to `log`, or read from it by their owners. `None` if a commit of the
     /// same offset would change something, or if that is not known.
     offsets: HashMap<TopicPartition, Option<LastOffset>>,
-    /// The transactions with offsets of the group whose commit was asked for and has not ended, by their numbers. The
-    /// flag is set while one waits for the thread that writes it.
-    pub(super) pending: Vec<(u64, bool)>,
+    /// The transactions with offsets of the group whose commit was asked for and has not ended, by their numbers.
+    pub(super) pending: Vec<PendingCommit>,
     /// The number of the next one.
     pub(super) next_pending: u64,
     /// How many of them have written their offsets.
@@ -159,7 +166,11 @@ impl Written {
         new: &OffsetAndMetadata,
         end: Offset,
     ) {
-        let last = new.metadata.is_empty().then_some(LastOffset { instance, offset: new.offset, end });
+        let last = if new.metadata.is_empty() {
+            Some(LastOffset { instance, offset: new.offset, end })
+        } else {
+            None
+        };
         self.offsets.insert(at.clone(), last);
     }
 
@@ -182,7 +193,8 @@ impl Written {
     /// Returns the offset of a partition if it is known to be durable in `log`, and has no metadata.
     pub(super) fn durable(&self, log: &Arc<Log>, at: &TopicPartition, instance: usize) -> Option<Offset> {
         let last = self.offsets.get(at)?.as_ref().filter(|last| last.instance == instance)?;
-        (self.is_of(log) && last.end <= log.high_watermark()).then_some(last.offset)
+        let is_durable = self.is_of(log) && last.end <= log.high_watermark();
+        if is_durable { Some(last.offset) } else { None }
     }
 
     /// Returns the partitions of a topic for which offsets were written. The log may not show them yet.

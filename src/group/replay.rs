@@ -94,8 +94,13 @@ struct Damage {
     over: bool,
 }
 
-/// A record whose transaction has not ended yet: its offset, key and value.
-type Pending = (Offset, Option<Vec<u8>>, Option<Vec<u8>>);
+/// A record whose transaction has not ended yet.
+#[derive(Debug)]
+struct Pending {
+    at: Offset,
+    key: Option<Vec<u8>>,
+    value: Option<Vec<u8>>,
+}
 
 /// The replay of one partition of the offsets topic.
 #[derive(Debug, Default)]
@@ -184,7 +189,8 @@ impl Replay {
         end: Offset,
     ) -> impl Iterator<Item = (&Arc<str>, &OffsetValue)> {
         let highest = self.highest.get(topic).and_then(|partitions| partitions.get(&partition));
-        let groups = highest.is_some_and(|highest| *highest > end).then_some(&self.groups);
+        let is_any_behind = highest.is_some_and(|highest| *highest > end);
+        let groups = if is_any_behind { Some(&self.groups) } else { None };
         groups.into_iter().flatten().filter_map(move |(id, group)| {
             Some((id, group.offset(topic, partition).filter(|value| value.done_to() > end)?))
         })
@@ -203,16 +209,21 @@ impl Replay {
                 None if batch.is_transactional() => {
                     let owned = |bytes: Option<&[u8]>| bytes.map(<[u8]>::to_vec);
                     let pending = self.pending.entry((producer_id, batch.producer_epoch())).or_default();
-                    let records = batch.records();
-                    pending.extend(records.map(|r| (r.offset(), owned(r.key()), owned(r.value()))));
+                    for record in batch.records() {
+                        pending.push(Pending {
+                            at: record.offset(),
+                            key: owned(record.key()),
+                            value: owned(record.value()),
+                        });
+                    }
                 }
                 None => {
-                    batch.records().for_each(|record| {
+                    for record in batch.records() {
                         if record.value().is_none() {
                             self.forget_pending(record.key());
                         }
                         self.apply(record.offset(), record.key(), record.value());
-                    });
+                    }
                 }
             }
         }
@@ -226,14 +237,16 @@ impl Replay {
     pub(super) fn end_transactions(&mut self, is_committed: impl Fn(i64, i16) -> bool) {
         let committed = self.pending.extract_if(|(id, epoch), _| is_committed(*id, *epoch));
         let committed: Vec<Pending> = committed.flat_map(|(_, records)| records).collect();
-        for (at, key, value) in committed {
+        for Pending { at, key, value } in committed {
             self.apply(at, key.as_deref(), value.as_deref());
         }
     }
 
     /// Removes what open transactions have written before for a key that is deleted now, as in Kafka.
     fn forget_pending(&mut self, key: Option<&[u8]>) {
-        self.pending.values_mut().for_each(|records| records.retain(|(_, other, _)| other.as_deref() != key));
+        for records in self.pending.values_mut() {
+            records.retain(|record| record.key.as_deref() != key);
+        }
     }
 
     /// Applies one record. If two records have the same key, the one with the higher offset counts, in
@@ -311,7 +324,9 @@ impl Replay {
             None => Ok(None),
             Some(Entry { value: Ok(value), .. }) => Ok(Some(value)),
             Some(Entry { at, value: Err(why) }) => {
-                let (group, topic, file) = (group.to_owned(), topic.to_owned(), super::OFFSETS_TOPIC.into());
+                let group = group.to_owned();
+                let topic = topic.to_owned();
+                let file = super::OFFSETS_TOPIC.into();
                 let why = format!("the record at offset {at} is invalid: {why}");
                 Err(ErrorKind::OffsetsDamaged { group, topic, partition, file, position: 0, why }.into())
             }
@@ -357,7 +372,9 @@ impl Damage {
 
     fn error(&self, group: &str, topic: &str, partition: i32) -> Error {
         let why = format!("offsets {}..{} cannot be read", self.offsets.start, self.offsets.end);
-        let (group, topic, file) = (group.to_owned(), topic.to_owned(), self.file.clone());
+        let group = group.to_owned();
+        let topic = topic.to_owned();
+        let file = self.file.clone();
         ErrorKind::OffsetsDamaged { group, topic, partition, file, position: self.position, why }.into()
     }
 }

@@ -90,7 +90,8 @@ fn plan(group: &Group, cell: &GroupCell, topic: &str, to: ResetTo) -> Result<Res
         // A damaged offset counts as none, because a reset is the way to repair it.
         let from = committed.ok().flatten().map(|committed| committed.offset);
         let log = inner.log(partition)?;
-        let (start, end) = (log.log_start(), log.read_end(IsolationLevel::ReadUncommitted)?);
+        let start = log.log_start();
+        let end = log.read_end(IsolationLevel::ReadUncommitted)?;
         let to = match to {
             ResetTo::Earliest => start,
             ResetTo::Latest => end,

@@ -142,6 +142,10 @@ impl Slots {
     }
 
     pub(super) fn forget_heirs(&mut self) {
-        self.topics.iter_mut().for_each(|slot| slot.heirs.iter_mut().for_each(|heir| *heir = None));
+        for slot in &mut self.topics {
+            for heir in &mut slot.heirs {
+                *heir = None;
+            }
+        }
     }
 }

@@ -59,7 +59,8 @@ impl Groups {
         let names: Vec<_> = partitions.iter().map(|(topic, number)| (topic.name.as_str(), *number)).collect();
         // If the log is opened again meanwhile, what is noted for this one is never used.
         let log = self.log_of(&cell.id)?;
-        let (stored, mut read) = (self.stored(cell, &names)?, SortedSet::new());
+        let stored = self.stored(cell, &names)?;
+        let mut read = SortedSet::new();
         for ((topic, partition), stored) in partitions.iter().zip(&stored) {
             let (Some(log), Ok(Some(stored))) = (&log, stored) else { continue };
             read.insert(topic.index);
@@ -76,7 +77,9 @@ impl Groups {
                     let value = group.offset(topic.name.as_str(), partition);
                     route != Route::Partitions || value.is_none_or(|value| value.metadata != START)
                 };
-                read.extend(group.partitions(topic.name.as_str()).any(counts).then_some(topic.index));
+                if group.partitions(topic.name.as_str()).any(counts) {
+                    read.insert(topic.index);
+                }
             }
             Some(group.awaits(OFFSETS_TOPIC))
         })?;
@@ -86,8 +89,11 @@ impl Groups {
             route == Route::Pattern && *slots.had_pattern.get_or_insert(had_pattern == Some(Some(true)));
         let start =
             |((topic, partition), stored): (&(&TopicInner, i32), Result<Option<OffsetAndMetadata>>)| {
-                let mut slot =
-                    slots.find_mut(topic.name.as_str(), topic.index).filter(|_| route >= Route::Names);
+                let mut slot = if route >= Route::Names {
+                    slots.find_mut(topic.name.as_str(), topic.index)
+                } else {
+                    None
+                };
                 let was_read = by_pattern || read.contains(&topic.index);
                 let was_read = slot.as_mut().map_or(was_read, |slot| *slot.was_read.get_or_insert(was_read));
                 Ok(match (stored?, slot.as_ref().and_then(|slot| slot.starts.get(partition).copied())) {
@@ -133,8 +139,11 @@ impl Groups {
                 let is_pending = written.undecided > 0 && written.partitions(&topic).any(|p| p == partition);
                 let is_there =
                     group.topics.get(&topic).is_some_and(|of_topic| of_topic.contains_key(&partition));
+                if is_pending || is_there {
+                    return None;
+                }
                 let value = cell.value(&OffsetAndMetadata::from(offset).metadata(metadata), commit_ms);
-                (!is_pending && !is_there).then_some(Change::Offset { topic, partition, value: Some(value) })
+                Some(Change::Offset { topic, partition, value: Some(value) })
             });
             Ok(changes.collect())
         };

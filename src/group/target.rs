@@ -61,7 +61,8 @@ impl Coordinator {
             members.into_iter().map(|(no, m)| (*no, m)).unzip();
         // `join` checked that all members have an assignor in common.
         let chosen = choose(&members)?;
-        let (assignor, name) = (Arc::clone(&chosen.assignor), Arc::clone(&chosen.name));
+        let assignor = Arc::clone(&chosen.assignor);
+        let name = Arc::clone(&chosen.name);
         // Sorted by name.
         let topics: Vec<usize> = self.wanted().iter().filter_map(|name| self.slots.find(name)).collect();
         // Maps the group's index of a topic to its index in `spec`.
@@ -152,7 +153,8 @@ fn check(spec: &GroupSpec, answer: &[Vec<PartitionIndex>]) -> Result<(), String>
                 return Err(format!("it contains {}-{} twice", name(), index.partition));
             }
             if member.topics.binary_search(&index.topic).is_err() {
-                let (member, partition) = (&member.member_id, index.partition);
+                let member = &member.member_id;
+                let partition = index.partition;
                 return Err(format!(
                     "it gives {}-{partition} to {member}, which does not subscribe to that topic",
                     name()

@@ -11,6 +11,7 @@
 use std::collections::HashSet;
 
 use super::commit::{GroupMetadata, InTransaction, NewOffset};
+use super::offsets::PendingCommit;
 use super::{GroupCell, Groups, Moment};
 use crate::error::{ErrorKind, Result};
 use crate::log::Log;
@@ -29,7 +30,9 @@ impl TxnOffsets {
     /// Offsets that the program names.
     pub(crate) fn named(member: GroupMetadata, mut offsets: Vec<NewOffset>) -> Self {
         let now = member.groups.moment();
-        offsets.iter_mut().for_each(|new| new.added = Some(now));
+        for new in &mut offsets {
+            new.added = Some(now);
+        }
         TxnOffsets { member, offsets, are_positions: false }
     }
 
@@ -90,9 +93,10 @@ impl TxnOffsets {
     pub(crate) fn request(self, is_queued: bool) -> PendingOffsets {
         let number = {
             let written = &mut *self.member.cell.commits.lock();
-            written.pending.push((written.next_pending, is_queued));
+            let number = written.next_pending;
+            written.pending.push(PendingCommit { number, is_queued });
             written.next_pending += 1;
-            written.next_pending - 1
+            number
         };
         PendingOffsets { offsets: self, number, is_queued, is_written: false }
     }
@@ -120,8 +124,10 @@ impl PendingOffsets {
         let GroupMetadata { groups, cell, by, .. } = &self.offsets.member;
         self.is_written = groups.append_commit(cell, by, &self.offsets.offsets, Some(txn))?.end.is_some();
         if self.is_queued {
-            for (number, is_queued) in &mut cell.commits.lock().pending {
-                *is_queued &= *number != self.number;
+            for commit in &mut cell.commits.lock().pending {
+                if commit.number == self.number {
+                    commit.is_queued = false;
+                }
             }
             cell.decided.notify_all();
         }
@@ -137,7 +143,7 @@ impl PendingOffsets {
             match outcome {
                 Ok(markers) => {
                     written.undecided = written.undecided.saturating_sub(1);
-                    written.pending.retain(|(number, _)| *number != self.number);
+                    written.pending.retain(|commit| commit.number != self.number);
                     // The offsets count from the marker on, so whoever reads them must see it.
                     let marker = markers
                         .iter()
@@ -157,7 +163,7 @@ impl Drop for PendingOffsets {
     fn drop(&mut self) {
         let GroupMetadata { groups, cell, .. } = &self.offsets.member;
         if !self.is_written && groups.env.check_process().is_ok() {
-            cell.commits.lock().pending.retain(|(number, _)| *number != self.number);
+            cell.commits.lock().pending.retain(|commit| commit.number != self.number);
             cell.decided.notify_all();
         }
     }
@@ -168,7 +174,7 @@ impl GroupCell {
     pub(super) fn wait_for_queued(&self) {
         let mut written = self.commits.lock();
         let next = written.next_pending;
-        while written.pending.iter().any(|(number, is_queued)| *is_queued && *number < next)
+        while written.pending.iter().any(|commit| commit.is_queued && commit.number < next)
             && !callback::is_inside()
         {
             self.decided.wait(&mut written);
@@ -179,7 +185,7 @@ impl GroupCell {
     pub(super) fn wait_for_transactions(&self) -> Result<()> {
         let mut written = self.commits.lock();
         let next = written.next_pending;
-        while written.pending.first().is_some_and(|(number, _)| *number < next) {
+        while written.pending.first().is_some_and(|commit| commit.number < next) {
             if let Some((_, doubt)) = written.doubts.first() {
                 return Err(doubt.clone());
             }

@@ -87,7 +87,8 @@ impl MemberSpec {
     #[must_use]
     pub fn owned(mut self, mut owned: Vec<PartitionIndex>, generation: i32) -> Self {
         owned.sort_unstable();
-        (self.owned, self.generation) = (owned, generation);
+        self.owned = owned;
+        self.generation = generation;
         self
     }
 }

@@ -15,7 +15,8 @@ pub(super) fn assign(group: &GroupSpec) -> Vec<Vec<PartitionIndex>> {
     let mut shares = vec![Vec::new(); group.members.len()];
     for (topic, members) in wanting.iter().enumerate().filter(|(_, members)| !members.is_empty()) {
         let mut partitions = group.partitions(topic);
-        let (each, more) = (partitions.len() / members.len(), partitions.len() % members.len());
+        let each = partitions.len() / members.len();
+        let more = partitions.len() % members.len();
         for (at, &member) in members.iter().enumerate() {
             shares[member].extend(partitions.by_ref().take(each + usize::from(at < more)));
         }

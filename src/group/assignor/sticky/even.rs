@@ -21,7 +21,8 @@ pub(super) fn assign(
         }
     }
     // Every member gets at least `least` partitions, and `more` members get one more.
-    let (least, more) = (all.len() / shares.len(), all.len() % shares.len());
+    let least = all.len() / shares.len();
+    let more = all.len() % shares.len();
     let most = least + usize::from(more > 0);
     let mut with_more = 0;
     let mut under = Vec::new();
@@ -50,12 +51,11 @@ pub(super) fn assign(
     // one more.
     let mut turn = 0;
     for partition in all.iter().filter(|partition| !kept[places.of(partition)]) {
-        let member = match under.is_empty() {
-            true => exact.pop_front(),
-            false => {
-                turn %= under.len();
-                Some(under[turn])
-            }
+        let member = if under.is_empty() {
+            exact.pop_front()
+        } else {
+            turn %= under.len();
+            Some(under[turn])
         };
         let Some(member) = member else { break };
         shares[member].push(*partition);

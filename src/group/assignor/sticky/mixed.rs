@@ -170,7 +170,8 @@ impl<'g> Balance<'g> {
     fn undo_swaps(&mut self) {
         let mut went: HashMap<(usize, usize, usize), Vec<usize>> = HashMap::new();
         for partition in &self.order {
-            let (topic, place) = (partition.topic, self.places.of(partition));
+            let topic = partition.topic;
+            let place = self.places.of(partition);
             let (Some(from), Some(to)) = (self.owned.by[place], self.owner[place]) else { continue };
             if from == to {
                 continue;

@@ -31,10 +31,8 @@ pub(super) fn assign(group: &GroupSpec) -> Outcome {
     let places = PartitionNumbers::new(group);
     let owned = Owned::new(group, &places);
     let even = group.members.windows(2).all(|pair| pair[0].topics == pair[1].topics);
-    let mut assignment = match even {
-        true => even::assign(group, &places, &owned),
-        false => mixed::assign(group, &places, &owned),
-    };
+    let mut assignment =
+        if even { even::assign(group, &places, &owned) } else { mixed::assign(group, &places, &owned) };
     let mut transferring = Vec::new();
     for (member, share) in assignment.iter_mut().enumerate() {
         share.sort_unstable();
