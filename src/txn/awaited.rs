@@ -57,7 +57,8 @@ impl Task for Committer {
     fn run(self: Arc<Self>) {
         let _next = NextRound(&self);
         let waiting = std::mem::take(&mut self.coordinator().awaited.0.lock().waiting);
-        let (mut written, mut slots) = (Vec::new(), Vec::new());
+        let mut written = Vec::new();
+        let mut slots = Vec::new();
         for mut commit in waiting {
             match commit.write() {
                 Ok(slot) => {

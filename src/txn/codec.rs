@@ -87,7 +87,9 @@ impl StateValue {
         for (topic, partitions) in &self.partitions {
             writer.string(Some(topic));
             writer.count(partitions.len());
-            partitions.iter().for_each(|partition| writer.i32(*partition));
+            for partition in partitions {
+                writer.i32(*partition);
+            }
         }
         writer.i64(self.updated_ms);
         writer.i64(self.started_ms);
@@ -97,8 +99,9 @@ impl StateValue {
     pub(crate) fn decode(bytes: &[u8]) -> Result<StateValue> {
         let mut reader = Reader::new(bytes);
         reader.version(1, 1)?;
-        let (producer_id, epoch, timeout_ms) =
-            (reader.number::<i64>()?, reader.number::<i16>()?, reader.number::<i32>()?);
+        let producer_id = reader.number::<i64>()?;
+        let epoch = reader.number::<i16>()?;
+        let timeout_ms = reader.number::<i32>()?;
         let status = Status::of(reader.number::<i8>()?).ok_or(Malformed::Null)?;
         let mut partitions = Vec::new();
         for _ in 0..reader.nullable_count()?.unwrap_or(0) {
@@ -110,7 +113,8 @@ impl StateValue {
             reader.tags()?;
             partitions.push((topic, numbers));
         }
-        let (updated_ms, started_ms) = (reader.number::<i64>()?, reader.number::<i64>()?);
+        let updated_ms = reader.number::<i64>()?;
+        let started_ms = reader.number::<i64>()?;
         reader.tags()?;
         let first_offsets = Vec::new();
         Ok(StateValue {

@@ -28,7 +28,8 @@ impl Coordinator {
             // The last record of an id may be lost.
             return Ok(());
         }
-        let (log, now) = (self.states.log()?, self.env.checked_now());
+        let log = self.states.log()?;
+        let now = self.env.checked_now();
         let unused = known.by_id.iter().filter(|(_, (partition, state))| {
             let is_own = *partition == log.partition() && is_for_transactions(state.producer_id);
             is_own && !state.status.is_open() && now.age_ms(state.updated_ms) >= Some(EXPIRATION_MS)

@@ -106,7 +106,8 @@ impl Coordinator {
         }
         self.env.read_journal()?;
         let before = files()?;
-        let (topic, mut last) = (TopicName::new(STATE_TOPIC)?, DecisionCache::default());
+        let topic = TopicName::new(STATE_TOPIC)?;
+        let mut last = DecisionCache::default();
         for log in logs {
             last.read(&open_written(&self.env, &topic, log.partition(), log.config())?)?;
         }
@@ -132,9 +133,11 @@ impl Coordinator {
 
 /// Returns the id of the producer, and the decision, if this state says that a transaction of this crate is committed.
 fn decision(at: Offset, state: StateValue) -> Option<(i64, Decision)> {
-    let is_commit = state.is_our_commit();
+    if !state.is_our_commit() {
+        return None;
+    }
     let StateValue { producer_id, epoch, partitions, first_offsets, .. } = state;
-    is_commit.then_some((producer_id, Decision { epoch, partitions, first_offsets, at }))
+    Some((producer_id, Decision { epoch, partitions, first_offsets, at }))
 }
 
 impl DecisionCache {

@@ -204,7 +204,9 @@ impl Coordinator {
         {
             sooner(*self.tried_at.lock() + RETRY);
         }
-        slots.iter().filter_map(|slot| slot.deadline()).for_each(&mut sooner);
+        for deadline in slots.iter().filter_map(|slot| slot.deadline()) {
+            sooner(deadline);
+        }
         (at.is_some_and(|at| at <= now), at.map(|at| at.saturating_sub(now)))
     }
 
@@ -244,8 +246,9 @@ impl Coordinator {
     /// Aborts the open transaction of this id. Returns false if there is none here.
     pub(crate) fn abort(&self, id: &str) -> Result<bool> {
         let slot = self.ids.lock().slot(id).cloned();
-        let now = (self.env.clock.monotonic(), self.env.clock.now_ms());
-        let Some(slot) = slot.filter(|slot| slot.describe(now.0, now.1).is_some()) else { return Ok(false) };
+        let now = self.env.clock.monotonic();
+        let now_ms = self.env.clock.now_ms();
+        let Some(slot) = slot.filter(|slot| slot.describe(now, now_ms).is_some()) else { return Ok(false) };
         let why = "Store::abort_transaction was called".to_owned();
         slot.abort(&ErrorKind::TransactionAborted { transactional_id: id.to_owned(), why }.into(), false)?;
         Ok(true)
@@ -253,7 +256,8 @@ impl Coordinator {
 
     /// Returns the transactions of this process that are not complete.
     pub(crate) fn list(&self) -> Vec<Listed> {
-        let (now, now_ms) = (self.env.clock.monotonic(), self.env.clock.now_ms());
+        let now = self.env.clock.monotonic();
+        let now_ms = self.env.clock.now_ms();
         let describe = |slot: &Arc<TxnSlot>| {
             let described = slot.describe(now, now_ms)?;
             Some(Listed { id: slot.id.clone(), state: described.state, age: described.age })

@@ -92,14 +92,18 @@ impl Coordinator {
         let mut places: SortedSet<PartitionKey> = named.collect();
         match look {
             RecoveryScope::Except(others) => {
-                places.extend(self.all_places().filter(|it| !others.contains(it)))
+                places.extend(self.all_places().filter(|place| !others.contains(place)));
             }
-            RecoveryScope::In(log) => drop(places.insert((log.topic().to_owned(), log.partition()))),
+            RecoveryScope::In(log) => {
+                places.insert((log.topic().to_owned(), log.partition()));
+            }
         }
         let mut failure = None;
         for place in places {
             match self.log_of(&place) {
-                Ok(Some(log)) => drop(logs.insert(place, log)),
+                Ok(Some(log)) => {
+                    logs.insert(place, log);
+                }
                 // The topic was deleted.
                 Ok(None) => {}
                 Err(error) => {
@@ -267,7 +271,9 @@ impl Coordinator {
         for (topic, numbers) in &state.partitions {
             for number in numbers {
                 let Some(log) = self.log_of(&(topic.clone(), *number))? else { continue };
-                end_in(&log, |id, _| (id == state.producer_id).then_some((ControlType::Abort, state.epoch)))?;
+                end_in(&log, |id, _| {
+                    if id == state.producer_id { Some((ControlType::Abort, state.epoch)) } else { None }
+                })?;
             }
         }
         note(Status::CompleteAbort, Vec::new())?;

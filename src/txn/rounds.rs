@@ -96,7 +96,12 @@ impl Coordinator {
     pub(super) fn commit_all(&self, slots: &[Arc<TxnSlot>]) -> Vec<Result<()>> {
         let commits: Vec<_> = slots.iter().map(Commit::of).collect();
         self.take_part(&commits.iter().flatten().cloned().collect::<Vec<_>>());
-        commits.into_iter().map(|commit| commit.map_or(Ok(()), |commit| commit.wait())).collect()
+        let wait = |commit: Option<Arc<Commit>>| match commit {
+            Some(commit) => commit.wait(),
+            // The transaction was empty.
+            None => Ok(()),
+        };
+        commits.into_iter().map(wait).collect()
     }
 
     /// Joins the next round, and leads it if nobody else does.
@@ -146,11 +151,17 @@ impl Coordinator {
             self.rounds.let_next_begin();
         }
         match progress {
-            Progress::Syncing | Progress::Synced => open.for_each(|commit| commit.fail(error.clone())),
+            Progress::Syncing | Progress::Synced => {
+                for commit in open {
+                    commit.fail(error.clone());
+                }
+            }
             Progress::InJournal(states) | Progress::Deciding(states) => {
                 // The next recovery of this log finds out which decisions it has.
                 let error = states.poison(&error);
-                open.for_each(|commit| commit.set_in_doubt(&states, Offset::MAX, &error));
+                for commit in open {
+                    commit.set_in_doubt(&states, Offset::MAX, &error);
+                }
             }
         }
     }
@@ -162,7 +173,8 @@ impl Coordinator {
         logs: &[Arc<Log>],
         progress: &mut Progress,
     ) -> Option<()> {
-        let (states, commits) = (self.states.log().ok()?, Vec::from_iter(round));
+        let states = self.states.log().ok()?;
+        let commits = Vec::from_iter(round);
         let _undisturbed = self.decisions.read();
         let mut batches = self.states.seal(&self.decisions_of(&commits)).ok()?;
         *progress = Progress::InJournal(Arc::clone(&states));
@@ -175,7 +187,9 @@ impl Coordinator {
         match decided {
             Ok(()) => mark(&self.env, &commits),
             Err(error) => {
-                commits.iter().for_each(|commit| commit.set_in_doubt(&states, Offset::MAX, &error));
+                for commit in &commits {
+                    commit.set_in_doubt(&states, Offset::MAX, &error);
+                }
                 self.states.retry_later();
             }
         }
@@ -190,7 +204,12 @@ impl Coordinator {
     fn decide(&self, commits: &[&Arc<Commit>], progress: &mut Progress) {
         let states = match self.states.log() {
             Ok(states) => states,
-            Err(error) => return commits.iter().for_each(|commit| commit.fail(error.clone())),
+            Err(error) => {
+                for commit in commits {
+                    commit.fail(error.clone());
+                }
+                return;
+            }
         };
         let _undisturbed = self.decisions.read();
         let decisions = self.decisions_of(commits);
@@ -210,7 +229,11 @@ impl Coordinator {
         }
         match states.wait_committed(written.end, None) {
             Ok(_) => mark(&self.env, decided),
-            Err(error) => decided.iter().for_each(|commit| commit.set_in_doubt(&states, written.end, &error)),
+            Err(error) => {
+                for commit in decided {
+                    commit.set_in_doubt(&states, written.end, &error);
+                }
+            }
         }
     }
 }
@@ -255,8 +278,13 @@ impl Commit {
         if slot.end_if_empty() {
             return None;
         }
-        let (slot, logs) = (Arc::clone(slot), slot.logs());
-        Some(Arc::new(Commit { slot, logs, outcome: Mutex::default(), ended: Condvar::new() }))
+        let logs = slot.logs();
+        Some(Arc::new(Commit {
+            slot: Arc::clone(slot),
+            logs,
+            outcome: Mutex::default(),
+            ended: Condvar::new(),
+        }))
     }
 
     fn wait(&self) -> Result<()> {
@@ -280,7 +308,8 @@ impl Commit {
     }
 
     fn set_in_doubt(&self, states: &Log, end: Offset, cause: &Error) {
-        let (transactional_id, why) = (self.slot.id.clone(), cause.to_string());
+        let transactional_id = self.slot.id.clone();
+        let why = cause.to_string();
         let error = Error::caused_by(ErrorKind::TransactionInDoubt { transactional_id, why }, cause);
         self.slot.set_in_doubt(states, end, &error);
         self.end(Err(error));

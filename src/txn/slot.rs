@@ -179,28 +179,32 @@ impl TxnSlot {
         }
         let states = self.states.log()?;
         let clock = &self.states.env.clock;
-        let now = (clock.monotonic(), clock.now_ms());
+        let now = clock.monotonic();
+        let now_ms = clock.now_ms();
         let begins = self.change(&states, |state| {
             if !state.takes_records() {
                 return Err(self.refusal());
             }
-            let (known, begins) = (state.parts.len(), state.started.is_none());
+            let known = state.parts.len();
+            let begins = state.started.is_none();
             for log in logs {
                 if !state.has(log) {
                     state.parts.push(TxnPartition { log: Arc::clone(log), marker: None });
                 }
             }
-            state.started.get_or_insert(now);
-            let value = self.value(state, Status::Ongoing, now.1);
+            state.started.get_or_insert((now, now_ms));
+            let value = self.value(state, Status::Ongoing, now_ms);
             let written = self.states.write_quietly(&states, &self.id, &value);
             if written.is_err() {
                 state.parts.truncate(known);
-                state.started = state.started.filter(|_| !begins);
+                if begins {
+                    state.started = None;
+                }
             }
             written.map(|_| begins)
         })?;
         if begins {
-            self.states.env.flush.timer.wake_by(now.0, now.0 + self.timeout);
+            self.states.env.flush.timer.wake_by(now, now + self.timeout);
         }
         Ok(())
     }
@@ -273,7 +277,9 @@ impl TxnSlot {
             self.changed.notify_all();
             state.on_end.clone()
         };
-        on_end.iter().for_each(|call| call(Err(why.clone())));
+        for call in &on_end {
+            call(Err(why.clone()));
+        }
     }
 
     // ───────── anybody
@@ -340,14 +346,19 @@ impl TxnSlot {
         let markers: Vec<MarkerEnd> =
             parts.iter().filter_map(|part| Some((Arc::clone(&part.log), part.marker?))).collect();
         // Offsets of an aborted transaction never count, so nobody has to wait for its markers.
-        let missing = marked.as_ref().err().filter(|_| kind == ControlType::Commit);
+        let missing = if kind == ControlType::Commit { marked.as_ref().err() } else { None };
         let on_end = {
             let mut state = self.state.lock();
             state.parts = parts;
             state.is_busy = false;
             if missing.is_none() { std::mem::take(&mut state.on_end) } else { state.on_end.clone() }
         };
-        on_end.iter().for_each(|call| call(missing.map_or(Ok(&markers), |error| Err(error.clone()))));
+        for call in &on_end {
+            match missing {
+                Some(error) => call(Err(error.clone())),
+                None => call(Ok(&markers)),
+            }
+        }
         marked?;
         if kind == ControlType::Abort { self.complete_abort() } else { Ok(()) }
     }
@@ -454,7 +465,9 @@ impl TxnSlot {
 
     /// Syncs everything that the id waits for before its next transaction.
     pub(crate) fn settle(&self) -> Result<()> {
-        self.unsynced().iter().try_for_each(|log| log.sync_all())?;
+        for log in self.unsynced() {
+            log.sync_all()?;
+        }
         if self.prepare_next()? != Awaits::Nothing {
             let states = self.states.log()?;
             states.wait_committed(states.log_end(), None)?;
@@ -493,8 +506,11 @@ impl TxnSlot {
     /// Returns when the open transaction times out, on the monotonic clock.
     pub(super) fn deadline(&self) -> Option<Duration> {
         let state = self.state.lock();
-        let (started, _) = state.started.filter(|_| state.phase == Phase::Open)?;
-        (self.timeout < NO_TIMEOUT).then(|| started + self.timeout)
+        if state.phase != Phase::Open || self.timeout >= NO_TIMEOUT {
+            return None;
+        }
+        let (started, _) = state.started?;
+        Some(started + self.timeout)
     }
 
     pub(super) fn timed_out(&self) -> Error {
