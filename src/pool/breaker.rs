@@ -66,8 +66,11 @@ impl CircuitBreaker {
     /// Marks the beginning of an attempt. Returns `true` if its outcome decides whether the breaker closes.
     pub(super) fn begin(&mut self, now: Duration, config: &PoolConfig) -> bool {
         let longest = Duration::from_millis(config.breaker_pause_max_ms);
-        self.open_until = self.open_until.map(|_| now.saturating_add(longest));
-        (self.new_from, self.trying) = (None, self.open_until.is_some());
+        if self.open_until.is_some() {
+            self.open_until = Some(now.saturating_add(longest));
+        }
+        self.new_from = None;
+        self.trying = self.open_until.is_some();
         self.trying
     }
 
@@ -96,7 +99,9 @@ impl CircuitBreaker {
             None if config.breaker_failures == 0 || self.failures < config.breaker_failures => return,
             None => first,
         };
-        (self.pause, self.open_until, self.trying) = (pause, Some(now + pause), false);
+        self.pause = pause;
+        self.open_until = Some(now + pause);
+        self.trying = false;
     }
 
     /// Notes that the trial which has just failed was a retry, and will be tried again.

@@ -14,14 +14,16 @@ impl Amount {
     /// Counts a record, unless it is set aside.
     pub(super) fn add(&mut self, item: &Item) {
         if !item.is_aside {
-            (self.records, self.bytes) = (self.records + 1, self.bytes + item.memory);
+            self.records += 1;
+            self.bytes += item.memory;
         }
     }
 
     /// Undoes [`Amount::add`].
     pub(super) fn remove(&mut self, item: &Item) {
         if !item.is_aside {
-            (self.records, self.bytes) = (self.records - 1, self.bytes - item.memory);
+            self.records -= 1;
+            self.bytes -= item.memory;
         }
     }
 
@@ -44,9 +46,11 @@ pub(super) struct Share {
 impl Share {
     pub(super) fn new(config: &PoolConfig, partitions: usize) -> Share {
         let part = |all: usize| (all / partitions.max(1)).max(1);
-        let least = match config.batch_limits() {
-            (1, _) => Amount { records: 1, bytes: 1 },
-            (records, bytes) => Amount { records: records.saturating_mul(2), bytes: bytes.saturating_mul(2) },
+        let batch = config.batch_limits();
+        let least = if batch.records == 1 {
+            Amount { records: 1, bytes: 1 }
+        } else {
+            Amount { records: batch.records.saturating_mul(2), bytes: batch.bytes.saturating_mul(2) }
         };
         let of_buffer = Amount { records: part(config.buffered_records), bytes: part(config.buffered_bytes) };
         Share { of_buffer, least }

@@ -65,6 +65,13 @@ pub struct PoolConfig {
 /// How many records a batch has at most, unless the settings say it.
 pub(super) const BATCH_RECORDS: usize = 500;
 
+/// How much a thread takes at once at most.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct BatchLimits {
+    pub(super) records: usize,
+    pub(super) bytes: usize,
+}
+
 impl Default for PoolConfig {
     fn default() -> Self {
         PoolConfig {
@@ -335,9 +342,12 @@ impl PoolConfig {
                 "it must be 0 or at least 2, because one crash does not show which record has caused it";
             return Err(ErrorKind::InvalidConfig { name: "crash_limit", value: "1".to_owned(), why }.into());
         }
-        let at_most = |name, value: u64, max: u64, why| match value > max {
-            true => Err(ErrorKind::InvalidConfig { name, value: value.to_string(), why }),
-            false => Ok(()),
+        let at_most = |name, value: u64, max: u64, why| {
+            if value > max {
+                Err(ErrorKind::InvalidConfig { name, value: value.to_string(), why })
+            } else {
+                Ok(())
+            }
         };
         let why = "it must be at most retry.backoff.max.ms";
         at_most("retry.backoff.ms", self.retry_backoff_ms, self.retry_backoff_max_ms, why)?;
@@ -355,19 +365,20 @@ impl PoolConfig {
 
     /// Returns how many crashes are allowed for a record, if they are counted.
     pub(super) fn crashes_max(&self) -> Option<u32> {
-        let default = matches!(self.on_error, OnError::DeadLetter(_)).then_some(3);
+        const DEFAULT_WITH_DEAD_LETTERS: u32 = 3;
+        let has_dead_letters = matches!(self.on_error, OnError::DeadLetter(_));
+        let default = if has_dead_letters { Some(DEFAULT_WITH_DEAD_LETTERS) } else { None };
         self.crash_limit.or(default).filter(|limit| *limit > 0)
     }
 
-    /// Returns how many records and bytes a thread takes at once at most.
-    pub(super) fn batch_limits(&self) -> (usize, usize) {
+    pub(super) fn batch_limits(&self) -> BatchLimits {
         let within = |limit: usize, rate: Option<u64>| {
             rate.and_then(|rate| usize::try_from(rate).ok()).map_or(limit, |rate| limit.min(rate))
         };
-        (
-            within(self.batch_records.unwrap_or(1), self.records_per_second),
-            within(self.batch_bytes, self.bytes_per_second),
-        )
+        BatchLimits {
+            records: within(self.batch_records.unwrap_or(1), self.records_per_second),
+            bytes: within(self.batch_bytes, self.bytes_per_second),
+        }
     }
 
     /// Returns the place of a topic among the preferred ones. All other topics share the place after them.

@@ -149,7 +149,7 @@ impl PoolContext {
             if let Some((task, outcome)) = last.take() {
                 self.end_attempt(&mut state, thread, task, outcome, now);
             }
-            let next = (!self.is_stopping()).then(|| state.scheduler.next(now));
+            let next = if self.is_stopping() { None } else { Some(state.scheduler.next(now)) };
             if let Some(Next::Run(task)) = &next {
                 state.begin_attempt(thread, task, now);
             }
@@ -196,8 +196,11 @@ impl PoolContext {
         let is_open = state.scheduler.breaker.view() != BreakerState::Closed;
         if (was_open || is_open) && !is_released && !self.is_stopping() {
             let advice = "the pool pauses between attempts until one succeeds, so fix the cause";
-            let outage = failed.filter(|_| is_open).map(|kind| Error::with_advice(kind, advice));
-            self.report_to_store(Step::Breaker, &outage.map_or(Ok(()), Err));
+            let outcome = match failed {
+                Some(kind) if is_open => Err(Error::with_advice(kind, advice)),
+                _ => Ok(()),
+            };
+            self.report_to_store(Step::Breaker, &outcome);
         }
         if frees_others {
             self.work.notify_all();
@@ -212,13 +215,13 @@ impl PoolContext {
     }
 
     pub(super) fn handler_failed(&self, task: &Task, why: String) -> ErrorKind {
-        let (record, attempts) = (task.first().record.record(), task.first().attempts);
+        let record = task.first().record.record();
         ErrorKind::HandlerFailed {
             group: self.group.id().to_owned(),
             topic: record.topic().to_owned(),
             partition: record.partition(),
             offset: record.offset(),
-            attempts,
+            attempts: task.first().attempts,
             why,
         }
     }
@@ -265,7 +268,8 @@ impl PoolContext {
     pub(super) fn pause_after(&self, step: Step, error: &Error) {
         self.report::<()>(step, &Err(error.clone()));
         let _unavailable = self.stop_reading();
-        let (deadline, mut state) = (Instant::now() + Duration::from_secs(1), self.state.lock());
+        let deadline = Instant::now() + Duration::from_secs(1);
+        let mut state = self.state.lock();
         state.watchers += 1;
         while !self.is_stopping() && self.moved.wait_until(&mut state, deadline) {}
         state.watchers -= 1;
@@ -365,8 +369,10 @@ impl PoolContext {
         });
         let Counts { handled, failures, panics, skipped, dead_lettered, missed, damaged } =
             state.scheduler.counts;
-        let (in_hand, views) = (running.collect(), state.scheduler.schedule.view());
-        let (breaker, last_error) = (state.scheduler.breaker.view(), state.scheduler.last_error.clone());
+        let in_hand = running.collect();
+        let views = state.scheduler.schedule.view();
+        let breaker = state.scheduler.breaker.view();
+        let last_error = state.scheduler.last_error.clone();
         drop(state);
         let partitions = views.into_iter().map(|view| PartitionProgress {
             end: self.end_of(&view.name).unwrap_or_else(|_| view.done.unwrap_or(0)),
@@ -393,7 +399,7 @@ impl PoolContext {
             breaker,
             in_hand,
             last_error,
-            ended: self.is_stopping().then(why),
+            ended: if self.is_stopping() { Some(why()) } else { None },
             missing_topics: Vec::new(),
         }
     }

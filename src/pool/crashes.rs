@@ -122,9 +122,11 @@ impl CrashNotes {
         if to <= done {
             return String::new();
         }
-        let running = self.running.iter().filter(|_| !is_last).map(|(_, range)| range);
-        let mut ranges =
-            Vec::from_iter(self.suspects.iter().chain(running).filter(|range| range.last >= done).copied());
+        let mut ranges = Vec::from_iter(self.suspects.iter().copied());
+        if !is_last {
+            ranges.extend(self.running.iter().map(|(_, range)| *range));
+        }
+        ranges.retain(|range| range.last >= done);
         if ranges.len() > RANGES_MAX {
             // One range for all records with the fewest crashes only makes more of them run alone.
             sort_by_key(&mut ranges, |range| std::cmp::Reverse(range.crashes));

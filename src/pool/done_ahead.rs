@@ -63,7 +63,8 @@ impl DoneAhead {
     pub(super) fn read(metadata: &str, is_same: impl FnOnce(&LastDone) -> bool) -> Option<DoneAhead> {
         let word = metadata.split(' ').find_map(|word| word.strip_prefix(DONE_AHEAD))?;
         let mut parts = word.split(';');
-        let (word, topic) = (parts.next()?, parts.next().and_then(|sum| sum.parse().ok()));
+        let word = parts.next()?;
+        let topic = parts.next().and_then(|sum| sum.parse().ok());
         let mut held = SortedMap::default();
         for part in parts {
             let (key, offset) = part.split_once(',')?;
@@ -72,15 +73,18 @@ impl DoneAhead {
         let numbers = word.split(',').map(|number| number.parse().ok().filter(|number| *number >= 0));
         let numbers: Vec<Offset> = numbers.collect::<Option<_>>()?;
         let ([[last, sum], ranges @ ..], []) = numbers.as_chunks() else { return None };
-        let (mut earlier, mut end) = (Vec::new(), 0);
+        let mut earlier = Vec::new();
+        let mut end = 0;
         for [gap, length] in ranges {
             let start = gap.checked_add(end)?;
             end = start.checked_add(*length)?;
             earlier.push(start..end);
         }
         let sum = u32::try_from(*sum).ok()?;
-        let counts = end - 1 <= *last && is_same(&LastDone { offset: *last, sum, topic });
-        counts.then_some(DoneAhead { earlier, held, last: Some((*last, sum)), topic, stored: None })
+        if end - 1 > *last || !is_same(&LastDone { offset: *last, sum, topic }) {
+            return None;
+        }
+        Some(DoneAhead { earlier, held, last: Some((*last, sum)), topic, stored: None })
     }
 
     /// Sets `<topic>` for the words that are written.
@@ -144,7 +148,10 @@ impl DoneAhead {
         read: Range<Offset>,
         open: &mut dyn Iterator<Item = Offset>,
     ) -> bool {
-        let Some((last, sum)) = self.last.filter(|_| self.has_any_from(read.start)) else { return true };
+        let Some((last, sum)) = self.last else { return true };
+        if !self.has_any_from(read.start) {
+            return true;
+        }
         let separator = if metadata.is_empty() { "" } else { " " };
         metadata.push_str(&format!("{separator}{DONE_AHEAD}{last},{sum}"));
         let open = open.filter(|offset| read.contains(offset));
@@ -157,15 +164,20 @@ impl DoneAhead {
         let own = open.chain([read.end]).map(|end| std::mem::replace(&mut start, end + 1)..end.min(last + 1));
         let unread = unread.iter().map(|range| range.start.max(read.end)..range.end);
         let mut end = 0;
-        let fits = own.chain(unread).filter(|range| !range.is_empty()).all(|range| {
+        let mut fits = true;
+        for range in own.chain(unread).filter(|range| !range.is_empty()) {
             let text = format!(",{},{}", range.start - end, range.end - range.start);
+            if metadata.len() + text.len() + rest.len() > bytes_max {
+                fits = false;
+                break;
+            }
+            metadata.push_str(&text);
             end = range.end;
-            let fits = metadata.len() + text.len() + rest.len() <= bytes_max;
-            metadata.extend(fits.then_some(text));
-            fits
-        });
+        }
         // Without a range, the keys say nothing.
-        metadata.extend((metadata.len() + rest.len() <= bytes_max).then_some(rest));
+        if metadata.len() + rest.len() <= bytes_max {
+            metadata.push_str(&rest);
+        }
         fits
     }
 }

@@ -120,8 +120,14 @@ pub(super) fn commit_notes(
     let (noted, member) = context.schedule(|schedule| (note(schedule), schedule.member.clone()));
     let offsets =
         Vec::from_iter(noted.iter().map(|(name, offset)| (&*name.topic, name.partition, offset.clone())));
-    if let Some(member) = member.filter(|_| !offsets.is_empty()) {
+    if let Some(member) = member
+        && !offsets.is_empty()
+    {
         context.report(Step::Commit, &member.commit_async(&offsets));
-        context.schedule(|schedule| noted.iter().for_each(|(name, _)| schedule.note_committed(name)));
+        context.schedule(|schedule| {
+            for (name, _) in &noted {
+                schedule.note_committed(name);
+            }
+        });
     }
 }

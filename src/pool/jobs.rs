@@ -58,7 +58,8 @@ impl Group {
     /// Returns the errors of [`Group::run_with`].
     pub fn jobs_with(&self, consumer: Consumer, mut config: PoolConfig) -> Result<Jobs> {
         config.validate_for_single_records()?;
-        (config.threads, config.has_jobs) = (config.buffered_records.min(SLOTS_MAX), true);
+        config.threads = config.buffered_records.min(SLOTS_MAX);
+        config.has_jobs = true;
         let pool = WorkerPool::start(self, consumer, config, None, "logstead::pool::Job")?;
         Ok(Jobs(Arc::new(Shared { pool, process: Process::current(), suspect_checks: AtomicU32::new(0) })))
     }
@@ -160,7 +161,8 @@ impl Jobs {
     /// Returns the errors of [`WorkerPool::stop`].
     pub fn stop(&self) -> Result<()> {
         callback::check_outside("Jobs::stop")?;
-        let (waiter, context) = (self.waiter()?, self.context());
+        let waiter = self.waiter()?;
+        let context = self.context();
         context.stop();
         waiter.block(Duration::MAX, |waiter| context.poll_end(waiter));
         context.signal().result()
@@ -172,7 +174,8 @@ impl Jobs {
     /// # Errors
     /// Returns the errors of [`WorkerPool::stop`].
     pub async fn stop_async(&self) -> Result<()> {
-        let (waiter, context) = (self.waiter()?, self.context());
+        let waiter = self.waiter()?;
+        let context = self.context();
         context.stop();
         waiter.wait(|waiter| context.poll_end(waiter)).await;
         context.signal().result()
@@ -201,9 +204,10 @@ impl Jobs {
     }
 
     fn waiter(&self) -> Result<Waiter<'_>> {
-        match self.0.process.is_current() {
-            true => Ok(Waiter { context: self.context(), notify: None }),
-            false => Err(self.0.process.refusal()),
+        if self.0.process.is_current() {
+            Ok(Waiter { context: self.context(), notify: None })
+        } else {
+            Err(self.0.process.refusal())
         }
     }
 
@@ -238,7 +242,8 @@ impl Jobs {
 
     /// Does what a worker thread does before it calls the handler. Where that would wait, the record is put back.
     fn prepare(&self, slot: usize, task: Task) -> Option<Job> {
-        let (context, checks) = (self.context(), &self.0.suspect_checks);
+        let context = self.context();
+        let checks = &self.0.suspect_checks;
         // From here on the record gets an outcome even if the user's keyring panics.
         let mut job = Job { task: Some(task), slot, turn: None, jobs: self.clone() };
         let task = job.task.as_mut()?;
@@ -325,7 +330,9 @@ impl Waiter<'_> {
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        self.notify.iter().for_each(|notify| self.context.stop_waiting(notify));
+        if let Some(notify) = &self.notify {
+            self.context.stop_waiting(notify);
+        }
     }
 }
 
@@ -409,10 +416,12 @@ impl Job {
     }
 
     fn end(&mut self, ending: Ending) {
-        let (context, slot) = (self.jobs.context(), self.slot);
-        let Some(mut task) = self.task.take().filter(|_| self.jobs.0.process.is_current()) else {
+        let context = self.jobs.context();
+        let slot = self.slot;
+        let mut task = match self.task.take() {
+            Some(task) if self.jobs.0.process.is_current() => task,
             // In a forked process no lock may be taken.
-            return std::mem::forget(self.turn.take());
+            _ => return std::mem::forget(self.turn.take()),
         };
         if task.needs_note {
             commit_notes(context, |schedule| schedule.note_end(slot, &task));

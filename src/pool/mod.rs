@@ -235,7 +235,8 @@ impl Group {
     {
         config.validate()?;
         if config.order == OrderBy::Key {
-            let (name, value) = ("order_by", "Key".to_owned());
+            let name = "order_by";
+            let value = "Key".to_owned();
             let why = "a transactional pool handles the records of a partition one after another";
             return Err(ErrorKind::InvalidConfig { name, value, why }.into());
         }
@@ -369,7 +370,9 @@ impl WorkerPool {
             _ => None,
         };
         consumer.drive_for_handlers();
-        let (clock, waker, topics) = (group.store().clock(), consumer.waker(), consumer.subscribed_topics());
+        let clock = group.store().clock();
+        let waker = consumer.waker();
+        let topics = consumer.subscribed_topics();
         let exactly_once = handler.as_ref().and_then(Handler::producer).cloned();
         let context = PoolContext::new(group, config, clock, dead_letters, exactly_once, waker)?;
         let reader = Reader::new(&context, consumer).started();

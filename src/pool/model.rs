@@ -46,7 +46,8 @@ fn bytes((partition, offset): Id) -> usize {
 }
 
 fn written() -> Vec<Vec<SharedRecord>> {
-    let (store, value) = (Store::in_memory().unwrap(), [0; RECORD_BYTES_MAX]);
+    let store = Store::in_memory().unwrap();
+    let value = [0; RECORD_BYTES_MAX];
     let keys = Vec::from_iter((0..RECORDS).map(|offset| [key(offset) as u8]));
     let write = |number: usize| {
         let topic = store.open_topic(TOPICS[number / 2], TopicConfig::default().partitions(2)).unwrap();
@@ -102,7 +103,8 @@ fn case() -> impl Strategy<Value = Case> {
     ]);
     let faults = proptest::collection::vec(((0..PARTITIONS, 0..RECORDS), kinds), 0..8);
     let restarts = proptest::collection::vec(0..200_usize, 0..4);
-    let (threads, times) = ((1..5_usize, any::<bool>(), 0..3_usize), (20..400_u64, 0..30_u64, restarts));
+    let threads = (1..5_usize, any::<bool>(), 0..3_usize);
+    let times = (20..400_u64, 0..30_u64, restarts);
     (handler, threads, batches, rates, retries, memory, faults, times).prop_map(
         |(handler, (threads, by_key, preferred), batches, rates, retries, memory, faults, times)| {
             let by_key = by_key && handler != Handler::Transactional;
@@ -118,7 +120,8 @@ fn case() -> impl Strategy<Value = Case> {
                 .buffered_records(memory.0)
                 .buffered_bytes(memory.1)
                 .waiting_bytes(memory.2);
-            config.batch_records = (!matches!(handler, Handler::Record | Handler::Jobs)).then_some(batches.0);
+            let has_batches = !matches!(handler, Handler::Record | Handler::Jobs);
+            config.batch_records = if has_batches { Some(batches.0) } else { None };
             (config.records_per_second, config.bytes_per_second) = rates;
             Case {
                 config,
@@ -258,11 +261,12 @@ impl Run<'_> {
         let calls = &mut self.known[id.0][id.1].calls;
         *calls += 1;
         match self.case.faults.iter().find(|(other, _)| *other == id)?.1 {
-            Fault::FailsTwice => (*calls <= 2).then(|| "not yet".into()),
+            Fault::FailsTwice if *calls <= 2 => Some("not yet".into()),
             Fault::FailsAfterPauses if *calls == 4 => Some("reset".into()),
-            Fault::AsksForPause | Fault::FailsAfterPauses => {
-                (*calls <= 3).then(|| HandlerError::retry_after(ASKED_PAUSE, "busy"))
+            Fault::AsksForPause | Fault::FailsAfterPauses if *calls <= 3 => {
+                Some(HandlerError::retry_after(ASKED_PAUSE, "busy"))
             }
+            Fault::FailsTwice | Fault::AsksForPause | Fault::FailsAfterPauses => None,
             Fault::Permanent => Some(HandlerError::permanent("bad")),
             Fault::AlwaysFails => Some("no answer".into()),
         }
@@ -286,8 +290,12 @@ impl Run<'_> {
         });
         for (number, id) in ids.iter().enumerate() {
             let known = &mut self.known[id.0][id.1];
-            (known.is_running, known.is_done) = (false, matches!(next, None | Some(NextAction::Skip)));
-            known.batch = matches!(next, Some(NextAction::Retry(_))).then(|| ids.clone());
+            known.is_running = false;
+            known.is_done = matches!(next, None | Some(NextAction::Skip));
+            known.batch = match next {
+                Some(NextAction::Retry(_)) => Some(ids.clone()),
+                _ => None,
+            };
             if let Some((record, error)) = &failed
                 && record.is_none_or(|record| record == number)
             {
@@ -320,7 +328,9 @@ impl Run<'_> {
         while let Some((_, call, task)) = self.running.pop() {
             self.end(call, task);
         }
-        (0..PARTITIONS).for_each(|partition| _ = self.scheduler.schedule.leave(&name(partition)));
+        for partition in 0..PARTITIONS {
+            self.scheduler.schedule.leave(&name(partition));
+        }
         self.committed.extend(self.scheduler.schedule.choose_offsets(Commit::All));
         for partition in 0..PARTITIONS {
             let last = self.committed.iter().rfind(|(other, _)| *other == name(partition));
@@ -333,13 +343,15 @@ impl Run<'_> {
             self.read[partition] = (last.offset as usize, false);
         }
         for known in self.known.iter_mut().flatten() {
-            (known.not_before, known.batch) = (Duration::ZERO, None);
+            known.not_before = Duration::ZERO;
+            known.batch = None;
         }
         self.poll_at = Some(self.now);
     }
 
     fn run(&mut self) {
-        let (must_end, mut restarts) = (self.must_end(), self.case.restarts.clone());
+        let must_end = self.must_end();
+        let mut restarts = self.case.restarts.clone();
         while !must_end.iter().all(|partition| self.known[*partition].iter().all(|known| known.is_done)) {
             assert!(self.calls.len() < CALLS_MAX, "progress: records that fail take all calls");
             if self.poll_at.is_some_and(|at| at <= self.now) {
@@ -400,11 +412,13 @@ impl Run<'_> {
     fn check_rate(&self, rate: Option<u64>, amount: fn(&(Duration, usize, usize)) -> usize) {
         let Some(rate) = rate else { return };
         // The seconds of the rate that the earlier calls have taken, and the most that was left over at one of them.
-        let (mut used, mut most_spare) = (0.0, f64::MIN);
+        let mut used = 0.0;
+        let mut most_spare = f64::MIN;
         for call in &self.calls {
             let spare = call.0.as_secs_f64() - used;
             assert!(most_spare - spare <= 0.020_1, "rate: too much until {:?}", call.0);
-            (used, most_spare) = (used + amount(call) as f64 / rate as f64, most_spare.max(spare));
+            used += amount(call) as f64 / rate as f64;
+            most_spare = most_spare.max(spare);
         }
     }
 }
@@ -429,7 +443,9 @@ proptest! {
                 calls: Vec::new(),
                 committed: Vec::new(),
             };
-            (0..PARTITIONS).for_each(|partition| run.scheduler.schedule.assign(&name(partition), Some(0), None));
+            for partition in 0..PARTITIONS {
+            run.scheduler.schedule.assign(&name(partition), Some(0), None);
+        }
             run.run();
             run.check_rate(case.config.records_per_second, |call| call.1);
             run.check_rate(case.config.bytes_per_second, |call| call.2);

@@ -59,12 +59,12 @@ impl NextAction {
         task: &Task,
         config: &PoolConfig,
     ) -> Option<NextAction> {
-        let (is_batch, pause) = (task.items.len() > 1, error.retry_wait());
+        let is_batch = task.items.len() > 1;
+        let pause = error.retry_wait();
         let tries_again = tries_again(error, task, config);
         Some(match record {
-            Some(number) if is_batch => {
-                NextAction::Isolate(number, pause.or((!tries_again).then_some(Duration::ZERO)))
-            }
+            Some(number) if is_batch && tries_again => NextAction::Isolate(number, pause),
+            Some(number) if is_batch => NextAction::Isolate(number, Some(pause.unwrap_or_default())),
             // The whole batch has had its retries, and each record that fails alone gets its own.
             _ if is_batch && task.first().is_split && pause.is_none() => NextAction::Split(Duration::ZERO),
             _ if tries_again => NextAction::Retry(pause),

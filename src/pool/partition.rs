@@ -10,12 +10,22 @@ use super::task::Item;
 use crate::topic::internal::ReadOrigin;
 use crate::{Offset, OffsetAndMetadata, TopicPartition};
 
+/// Up to this many records that are done stay in the list of added records in any case.
+const DONE_KEPT: usize = 1_024;
+
+/// A record that was added to the schedule.
+#[derive(Debug)]
+struct Added {
+    offset: Offset,
+    is_done: bool,
+}
+
 #[derive(Debug)]
 pub(super) struct PartitionState {
     pub(super) name: TopicPartition,
-    /// The records that were added, beginning with the first one that is not done. The flag says whether a record is
-    /// done. Later records that are done may be missing.
-    added: VecDeque<(Offset, bool)>,
+    /// The records that were added, beginning with the first one that is not done. Later records that are done may be
+    /// missing.
+    added: VecDeque<Added>,
     /// The offset where reading continues after the added records, or where it begins.
     pub(super) position: Option<Offset>,
     pub(super) committed: Option<Offset>,
@@ -78,15 +88,15 @@ impl PartitionState {
 
     /// Returns the lowest offset that is not done.
     pub(super) fn done(&self) -> Option<Offset> {
-        self.added.front().map(|(offset, ..)| *offset).or(self.position)
+        self.added.front().map(|first| first.offset).or(self.position)
     }
 
     pub(super) fn add(&mut self, item: &Item) {
         // Otherwise the memory would grow for as long as one record waits.
-        if self.added.len() > 1_024 + 2 * self.open {
-            self.added.retain(|(_, done)| !done);
+        if self.added.len() > DONE_KEPT + 2 * self.open {
+            self.added.retain(|record| !record.is_done);
         }
-        self.added.push_back((item.offset, false));
+        self.added.push_back(Added { offset: item.offset, is_done: false });
         self.position = Some(item.offset + 1);
         self.buffered.add(item);
         self.open += 1;
@@ -96,16 +106,17 @@ impl PartitionState {
         let offset = item.offset;
         self.ahead.finish(offset, item.record.batch_crc());
         let at = match self.added.front() {
-            Some((first, ..)) if *first == offset => Ok(0),
-            _ => self.added.binary_search_by_key(&offset, |(offset, ..)| *offset),
+            Some(first) if first.offset == offset => Ok(0),
+            _ => self.added.binary_search_by_key(&offset, |record| record.offset),
         };
-        if let Some((_, done)) = at.ok().and_then(|at| self.added.get_mut(at))
-            && !std::mem::replace(done, true)
+        if let Some(record) = at.ok().and_then(|at| self.added.get_mut(at))
+            && !record.is_done
         {
+            record.is_done = true;
             self.open -= 1;
             self.finished.now += 1;
         }
-        while self.added.front().is_some_and(|(_, done)| *done) {
+        while self.added.front().is_some_and(|first| first.is_done) {
             self.added.pop_front();
         }
     }
@@ -118,8 +129,14 @@ impl PartitionState {
     /// Returns the whole word about later records that are done, if the partition is given back and the word is too
     /// long for the metadata.
     pub(super) fn word_to_store(&self, offset: Offset) -> Option<String> {
-        let is_needed = self.leaving && !self.note(offset).1;
-        is_needed.then(|| self.ahead.whole(self.read_from(offset), &mut self.open_offsets()))
+        if !self.leaving {
+            return None;
+        }
+        let (_, is_whole) = self.note(offset);
+        if is_whole {
+            return None;
+        }
+        Some(self.ahead.whole(self.read_from(offset), &mut self.open_offsets()))
     }
 
     /// Returns the metadata, and whether it names all records that are done.
@@ -134,12 +151,13 @@ impl PartitionState {
     }
 
     fn open_offsets(&self) -> impl Iterator<Item = Offset> {
-        self.added.iter().filter(|(_, done)| !done).map(|(offset, _)| *offset)
+        self.added.iter().filter(|record| !record.is_done).map(|record| record.offset)
     }
 
     pub(super) fn view(&self) -> PartitionSnapshot {
         let PartitionState { committed, open, in_flight, paused, .. } = *self;
-        let (name, topic) = (self.name.clone(), self.ahead.topic);
+        let name = self.name.clone();
+        let topic = self.ahead.topic;
         PartitionSnapshot { name, topic, done: self.done(), committed, open, in_flight, paused }
     }
 }

@@ -107,7 +107,8 @@ impl fmt::Display for PoolProgress {
         )?;
         for p in &self.partitions {
             let name = format!("{}-{}", p.topic, p.partition);
-            let (done, committed) = (offset(p.done), offset(p.committed));
+            let done = offset(p.done);
+            let committed = offset(p.committed);
             let paused = if p.is_paused { " paused" } else { "" };
             writeln!(
                 f,
@@ -139,7 +140,12 @@ impl fmt::Display for PoolProgress {
         for topic in &self.missing_topics {
             write!(f, "\nthe topic {topic:?} does not exist")?;
         }
-        self.last_error.iter().try_for_each(|error| write!(f, "\nlast error: {error}"))?;
-        self.ended.iter().try_for_each(|why| write!(f, "\nthe pool has ended: {why}"))
+        if let Some(error) = &self.last_error {
+            write!(f, "\nlast error: {error}")?;
+        }
+        if let Some(why) = &self.ended {
+            write!(f, "\nthe pool has ended: {why}")?;
+        }
+        Ok(())
     }
 }

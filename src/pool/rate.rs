@@ -36,7 +36,8 @@ impl RateLimit {
     pub(super) fn count(&mut self, task: &mut Task, now: Duration) {
         let Some(time) = self.time_of(&task.items) else { return };
         let begin = self.due.filter(|due| now.saturating_sub(*due) <= LATENESS_MAX).unwrap_or(now);
-        (self.due, self.last) = (Some(begin.saturating_add(time)), self.last + 1);
+        self.due = Some(begin.saturating_add(time));
+        self.last += 1;
         task.number = self.last;
     }
 

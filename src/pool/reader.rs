@@ -33,10 +33,11 @@ const RETRY_PAUSE_MIN: Duration = Duration::from_millis(10);
 /// How often the reader looks whether the records of keys that have moved may begin.
 const MOVED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often it looks whether a queue has refused a sender, while records of a queue may wait for their batch.
+/// How often the reader checks whether a topic with `queue.max.bytes` is out of room. Then no more records may come, so
+/// batches must stop waiting for them.
 const QUEUE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often it looks whether a queue or the store has become tight, while it has something to commit.
+/// How often the reader checks whether a queue or the store is short of room, while it has offsets to commit.
 const TIGHT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Reader {
@@ -74,7 +75,9 @@ impl Reader {
         let all = self.context.schedule(|schedule| schedule.names());
         // The thread that stops the pool may have a job itself.
         let config = &self.context.config;
-        self.context.drain(&all, config.has_jobs.then_some(Duration::from_millis(config.revoke_timeout_ms)));
+        let timeout =
+            if config.has_jobs { Some(Duration::from_millis(config.revoke_timeout_ms)) } else { None };
+        self.context.drain(&all, timeout);
         let committed = match commit(&self.context, &mut self.consumer, None) {
             Err(error) if is_topic_gone(error.kind()) => {
                 let store = self.context.group.store();
@@ -100,7 +103,9 @@ impl Reader {
             self.pause_and_resume()?;
             let timeout = self.commit_if_due()?.min(check_in);
             let polled = self.consumer.poll(if asked_read.is_some() { Duration::ZERO } else { timeout });
-            self.consumer.take_gaps().iter().for_each(|gap| self.context.count_gap(gap, false));
+            for gap in &self.consumer.take_gaps() {
+                self.context.count_gap(gap, false);
+            }
             match polled {
                 Ok(records) => {
                     self.context.report(Step::Read, &Ok(()));
@@ -133,9 +138,10 @@ impl Reader {
 
     /// Continues after damaged records, if the settings allow it. Otherwise returns the error.
     fn skip_damage(&mut self, error: Error) -> Result<()> {
-        let Some((name, next)) = error.resume_at().filter(|_| self.context.config.skips_damaged) else {
+        if !self.context.config.skips_damaged {
             return Err(error);
-        };
+        }
+        let Some((name, next)) = error.resume_at() else { return Err(error) };
         let position = self.consumer.position(&name.topic, name.partition).ok();
         let Some(position) = position.filter(|position| *position < next) else { return Err(error) };
         self.consumer.seek(&name.topic, name.partition, next)?;
@@ -233,7 +239,8 @@ impl Reader {
         }
         let waits = !self.context.config.batch_wait.is_zero();
         let now = if waits { self.context.clock.monotonic() } else { Duration::ZERO };
-        let (config, positions) = (&self.context.config, self.consumer.take_moved_positions());
+        let config = &self.context.config;
+        let positions = self.consumer.take_moved_positions();
         let behind = match config.preferred_topics.len() {
             0 => Vec::new(),
             last => self.consumer.partitions_with_more(|topic| config.rank_of(topic) < last),
@@ -251,7 +258,9 @@ impl Reader {
                 }
             }
             // Positions also move past transaction markers and aborted records, which are not returned.
-            positions.iter().for_each(|(name, position)| schedule.read_up_to(name, *position));
+            for (name, position) in &positions {
+                schedule.read_up_to(name, *position);
+            }
             Ok(schedule.set_behind(&behind) || !records.is_empty())
         })?;
         if is_changed {
@@ -279,7 +288,9 @@ impl Reader {
         let positions = Vec::from_iter(partitions.into_iter().filter_map(with_position));
         if !positions.is_empty() {
             self.context.advance(|schedule| {
-                positions.iter().for_each(|(position, name)| schedule.read_up_to(name, *position))
+                for (position, name) in &positions {
+                    schedule.read_up_to(name, *position);
+                }
             });
         }
     }
@@ -400,14 +411,10 @@ fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartiti
             let metadata = committed.as_ref().map_or("", |committed| &committed.metadata);
             CrashNotes::read(metadata, || context.end_of(name).ok())
         });
-        let committed = committed.filter(|_| resumes);
+        let committed = if resumes { committed } else { None };
         let ahead = committed.as_ref().and_then(|committed| done_ahead(context, name, &committed.metadata));
-        (
-            name,
-            committed.map(|committed| committed.offset),
-            notes,
-            ahead.unwrap_or_default().of_topic(context.sum_of_topic(name)),
-        )
+        let ahead = ahead.unwrap_or_default().of_topic(context.sum_of_topic(name));
+        (name, committed.map(|committed| committed.offset), notes, ahead)
     }));
     context.change(|schedule| {
         for (name, offset, notes, ahead) in starts {
@@ -457,7 +464,11 @@ impl RebalanceListener for Listener {
     }
 
     fn lost(&mut self, _: &mut Consumer, partitions: &[TopicPartition]) -> Result<()> {
-        self.0.change(|schedule| partitions.iter().for_each(|name| schedule.forget(name)));
+        self.0.change(|schedule| {
+            for name in partitions {
+                schedule.forget(name);
+            }
+        });
         Ok(())
     }
 }

@@ -106,7 +106,10 @@ impl Scheduler {
         let is_search = matches!(failure.next, NextAction::Split(_) | NextAction::Isolate(..));
         let handled = self.counts.handled as u16;
         if task.failures() == 0 {
-            task.items.iter_mut().for_each(|item| (item.handled_before, item.backoffs) = (handled, 0));
+            for item in &mut task.items {
+                item.handled_before = handled;
+                item.backoffs = 0;
+            }
         }
         let have_others_succeeded = task.first().handled_before != handled;
         if failure.is_expected {
@@ -121,7 +124,9 @@ impl Scheduler {
         }
         let random = self.random();
         if matches!(failure.next, NextAction::Retry(None) | NextAction::Isolate(_, None)) {
-            task.items.iter_mut().for_each(|item| item.backoffs = item.backoffs.saturating_add(1));
+            for item in &mut task.items {
+                item.backoffs = item.backoffs.saturating_add(1);
+            }
         }
         let backoff = self.config.backoff(task.first().backoffs.into(), random);
         let after = |pause: Option<Duration>| now.saturating_add(pause.unwrap_or(backoff));

@@ -40,9 +40,10 @@ pub(super) struct Item {
     pub(super) attempts: u32,
     /// The failed attempts of its current batch.
     pub(super) failures: u32,
-    /// After how many of these the pool has chosen the pause, and not the handler.
+    /// How many of these failures named no pause of their own. Each of them doubles the backoff.
     pub(super) backoffs: u8,
-    /// The low bits of the number of handled records at the first of these failures.
+    /// The pool's count of handled records at the first of these failures, cut to 16 bits. If the count has changed
+    /// since, other records have succeeded meanwhile.
     pub(super) handled_before: u16,
     /// How often the process has ended while the handler had it, since the handler has last returned for it.
     pub(super) crashes: u32,
@@ -95,7 +96,8 @@ impl Task {
     pub(super) fn count_call(&mut self, record: Option<usize>) {
         self.handed = record.map_or(self.items.len(), |number| number + 1);
         for item in self.items.iter_mut().take(self.handed) {
-            (item.attempts, item.crashes) = (item.attempts.saturating_add(1), 0);
+            item.attempts = item.attempts.saturating_add(1);
+            item.crashes = 0;
         }
     }
 }

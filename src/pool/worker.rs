@@ -84,7 +84,7 @@ fn handle(context: &Arc<PoolContext>, thread: usize, task: &mut Task, handler: &
     let (Failed { error, record }, kind) = if let Some(error) = check_crashes(context, thread, task) {
         (Failed { error, record: None }, FailureKind::Failed)
     } else {
-        let _turn = task.is_suspect.then(|| wait_for_other_suspects(context));
+        let _turn = if task.is_suspect { Some(wait_for_other_suspects(context)) } else { None };
         let failed = match handler.call(context, thread, task) {
             Ok(count) => return Outcome::Handled(count),
             Err(failed) => failed,
@@ -199,7 +199,8 @@ pub(super) fn give_up(
         // A pool that receives records of its own dead-letter topic is about to stop.
         (OnError::DeadLetter(_), Some(dead)) if dead.topic() != record.topic() => {
             // The text of the error can quote the value.
-            let forgotten = record.is_erased().then(|| HandlerError::from("the record was forgotten"));
+            let forgotten =
+                if record.is_erased() { Some(HandlerError::from("the record was forgotten")) } else { None };
             let failure = FailureReport { error: forgotten.as_ref().unwrap_or(error), worker };
             let handling = Handling { ends_at_stop: true, ..context.handling(worker) };
             let sent = dead.send_by(record, &failure, &|letter| {
@@ -221,10 +222,8 @@ pub(super) fn give_up(
             }
         }
         _ => {
-            let (kind, advice) = (
-                context.handler_failed(task, error.to_string()),
-                error.is_permanent().then_some(AFTER_PERMANENT),
-            );
+            let kind = context.handler_failed(task, error.to_string());
+            let advice = if error.is_permanent() { Some(AFTER_PERMANENT) } else { None };
             NextAction::Stop(Error::with_cause_and_advice(kind, error.inner(), advice))
         }
     }

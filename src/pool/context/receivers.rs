@@ -213,7 +213,9 @@ impl PoolContext {
             self.work.notify_all();
         }
         drop(state);
-        woken.iter().for_each(|waiter| waiter.notify());
+        for waiter in &woken {
+            waiter.notify();
+        }
         if needs_reader {
             self.waker.wake();
         }

@@ -16,7 +16,11 @@ use std::collections::HashSet;
 use std::str::FromStr;
 
 use super::letter::Origin;
+use crate::types::TopicRole;
 use crate::{Acks, Error, ErrorKind, Offset, Partition, Producer, Record, Result, Store, TopicConfig};
+
+/// The name of the dead-letter topic is cut to this length, so that the name of its journal is not too long.
+const STEM_BYTES_MAX: usize = 230;
 
 /// Records that are being sent to one partition.
 struct Pending {
@@ -33,8 +37,11 @@ pub(super) struct Journal {
 
 impl Journal {
     pub(super) fn read(store: &Store, letters: &str) -> Result<Journal> {
-        let mut journal =
-            Journal { name: format!("{letters:.230}.sent-back"), sent: HashSet::new(), pending: None };
+        let mut journal = Journal {
+            name: TopicRole::SentBack.name(&format!("{letters:.STEM_BYTES_MAX$}")),
+            sent: HashSet::new(),
+            pending: None,
+        };
         let partition = match store.topic(&journal.name) {
             Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => return Ok(journal),
             topic => topic?.partition(0)?,
@@ -43,8 +50,8 @@ impl Journal {
             for record in &records? {
                 let entry = std::str::from_utf8(record.value().unwrap_or_default()).unwrap_or_default();
                 if journal.apply(entry).is_none() {
-                    let (offset, why) =
-                        (record.offset(), "it does not say which dead letters were sent".to_owned());
+                    let offset = record.offset();
+                    let why = "it does not say which dead letters were sent".to_owned();
                     return Err(
                         ErrorKind::Undecodable { topic: journal.name, partition: 0, offset, why }.into()
                     );
@@ -86,7 +93,7 @@ impl Journal {
     /// Returns whether a record was sent back, or `None` if an interrupted run may have sent it.
     pub(super) fn state(&self, origin: &Origin) -> Option<bool> {
         let is_pending = self.pending.as_ref().is_some_and(|pending| pending.origins.contains(origin));
-        (!is_pending).then(|| self.sent.contains(origin))
+        if is_pending { None } else { Some(self.sent.contains(origin)) }
     }
 
     fn append(&mut self, store: &Store, entry: &str) -> Result<()> {
@@ -107,9 +114,12 @@ impl Journal {
         let pairs = Vec::from_iter(
             origins.iter().map(|origin| format!("[{},{}]", origin.offset, origin.timestamp_ms)),
         );
-        let (topic, partition, records) = (to.topic().name(), to.number(), pairs.join(","));
+        let topic = to.topic().name();
+        let partition = to.number();
+        let records = pairs.join(",");
         let identity = producer.origin().1.ok_or_else(|| Error::from(ErrorKind::Closed))?;
-        let (end, sequence) = (to.try_log_end_offset()?, to.next_sequence(identity.id, identity.epoch)?);
+        let end = to.try_log_end_offset()?;
+        let sequence = to.next_sequence(identity.id, identity.epoch)?;
         let entry = format!(
             r#"{{"end":{end},"partition":{partition},"records":[{records}],"sequence":{sequence},"topic":"{topic}"}}"#
         );

@@ -112,13 +112,15 @@ impl DeadLetterTopic {
         };
         // The directory of a broker need not have all partitions.
         let is_absent = |error: &crate::Error| matches!(error.kind(), ErrorKind::UnknownPartition { .. });
-        let (mut scans, mut errors) = (Vec::new(), Vec::new());
+        let mut scans = Vec::new();
+        let mut errors = Vec::new();
         for partition in partitions {
             let scan = partition
                 .and_then(|partition| Letters::of(partition.isolation_level(IsolationLevel::ReadCommitted)));
             match scan {
                 Ok(scan) => scans.push(scan),
-                Err(error) => errors.extend((!is_absent(&error)).then_some(Err(error))),
+                Err(error) if is_absent(&error) => {}
+                Err(error) => errors.push(Err(error)),
             }
         }
         errors.into_iter().chain(scans.into_iter().flatten())

@@ -62,7 +62,8 @@ impl Original {
         let origin = letter.origin().ok_or_else(|| refuse("it does not say from where it came"))?.clone();
         let topic = store.topic(&origin.topic)?;
         check_destination(&topic)?;
-        let (partition, config) = (topic.partition(origin.partition)?, topic.config());
+        let partition = topic.partition(origin.partition)?;
+        let config = topic.config();
         let (whole, headers) = match letter.detail("omitted") {
             None => (letter.record.clone(), letter.original_headers()),
             Some(_) => {
@@ -78,17 +79,18 @@ impl Original {
         let record = whole.record();
         // A compacted dead-letter topic gives this key to a record that has none.
         let place = format!("{}-{}-{}", origin.topic, origin.partition, origin.offset);
-        let (time, now) = (origin.timestamp_ms, store.clock().now_ms());
+        let time = origin.timestamp_ms;
+        let now = store.clock().now_ms();
         // Retention could delete a record with an old time before it is read.
-        let kept_for = config.get_retention().filter(|_| config.get_cleanup_policy().delete);
+        let kept_for = if config.get_cleanup_policy().delete { config.get_retention() } else { None };
         let has_expired = kept_for
             .is_some_and(|kept| time >= 0 && i128::from(now) - i128::from(time) > kept.as_millis() as i128);
+        let keeps_time = time >= -1 && config.takes_timestamp(time, || now) && !has_expired;
         let original = Original {
             letter: (letter.record().partition(), letter.record().offset()),
             has_key: record.key() != Some(place.as_bytes()),
             headers,
-            timestamp_ms: Some(time)
-                .filter(|_| time >= -1 && config.takes_timestamp(time, || now) && !has_expired),
+            timestamp_ms: if keeps_time { Some(time) } else { None },
             origin,
             topic,
             whole,
@@ -98,9 +100,11 @@ impl Original {
     }
 
     fn record(&self) -> Record<'_> {
-        let (whole, headers) = (self.whole.record(), self.headers.get());
+        let whole = self.whole.record();
+        let headers = self.headers.get();
         let mut record = Record::to(&self.topic).partition(self.origin.partition).copied_headers(headers);
-        (record.key, record.value) = (whole.key().filter(|_| self.has_key), whole.value());
+        record.key = if self.has_key { whole.key() } else { None };
+        record.value = whole.value();
         record.timestamp_ms = self.timestamp_ms;
         record
     }
@@ -137,7 +141,8 @@ impl<'s> Sender<'s> {
         }
         match Original::of(letter, self.store) {
             Err(error) => {
-                let (partition, offset) = (letter.record().partition(), letter.record().offset());
+                let partition = letter.record().partition();
+                let offset = letter.record().offset();
                 self.report.refused.push(RefusedLetter { partition, offset, error });
             }
             Ok(original) => {

@@ -23,8 +23,8 @@ impl Schedule {
     ) -> bool {
         let Some(&assignment) = self.assigned.get(name) else { return true };
         let Some(progress) = self.partitions.get(&assignment) else { return true };
-        let (ready, by_key) =
-            (&self.ranks[self.config.rank_of(&name.topic)].ready, self.config.order == OrderBy::Key);
+        let ready = &self.ranks[self.config.rank_of(&name.topic)].ready;
+        let by_key = self.config.order == OrderBy::Key;
         let has_use = match self.batch_due.filter(|due| now < *due) {
             _ if progress.open == 0 => true,
             _ if is_failing => false,

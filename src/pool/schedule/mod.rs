@@ -24,7 +24,7 @@ use std::time::Duration;
 use siphasher::sip::SipHasher13;
 
 use super::buffer::Share;
-use super::config::{OrderBy, PoolConfig};
+use super::config::{BatchLimits, OrderBy, PoolConfig};
 use super::crashes::CrashNotes;
 use super::partition::{PartitionSnapshot, PartitionState};
 use super::task::{Item, NO_PART, QueueId, Task};
@@ -52,8 +52,7 @@ struct Rank {
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
     config: PoolConfig,
-    /// The most records and bytes of a task.
-    limits: (usize, usize),
+    limits: BatchLimits,
     share: Share,
     /// The membership of the pool's consumer, with which other threads commit.
     pub(super) member: Option<GroupMetadata>,
@@ -246,7 +245,8 @@ impl Schedule {
     /// Returns the partitions to pause, because they hold too many records, and those to resume. They are
     /// marked as paused or resumed from now on.
     pub(super) fn pauses_and_resumes(&mut self) -> (Vec<TopicPartition>, Vec<TopicPartition>) {
-        let (mut pause, mut resume) = (Vec::new(), Vec::new());
+        let mut pause = Vec::new();
+        let mut resume = Vec::new();
         for progress in self.partitions.values_mut() {
             match progress.paused {
                 false if self.share.is_full(progress.buffered) => pause.push(progress.name.clone()),
@@ -318,7 +318,10 @@ impl Schedule {
         for items in task.items.chunks_mut(half) {
             let part = self.next_number();
             for item in items {
-                (item.part, item.time, item.failures, item.is_split) = (part, due, 0, true);
+                item.part = part;
+                item.time = due;
+                item.failures = 0;
+                item.is_split = true;
             }
         }
         self.finish(task, 0);
@@ -327,10 +330,15 @@ impl Schedule {
     /// Puts the records back to be tried next. The one with this number has failed, and is tried alone from `due` on.
     pub(super) fn isolate(&mut self, mut task: Task, number: usize, due: Duration) {
         for item in &mut task.items {
-            (item.part, item.time, item.failures, item.is_split) = (NO_PART, Duration::ZERO, 0, false);
+            item.part = NO_PART;
+            item.time = Duration::ZERO;
+            item.failures = 0;
+            item.is_split = false;
         }
         if let Some(item) = task.items.get_mut(number) {
-            (item.part, item.time, item.failures) = (self.next_number(), due, 1);
+            item.part = self.next_number();
+            item.time = due;
+            item.failures = 1;
         }
         self.finish(task, 0);
     }
@@ -366,7 +374,9 @@ impl Schedule {
         let Some(rank) = items.first().map(|item| item.queue.rank) else { return };
         // In a partition's only queue, reading on would find no record that could be handled.
         if self.config.order == OrderBy::Key {
-            items.chunk_by_mut(|a, b| a.queue == b.queue).for_each(|items| self.hold_up(items));
+            for of_queue in items.chunk_by_mut(|a, b| a.queue == b.queue) {
+                self.hold_up(of_queue);
+            }
         }
         let number = self.next_number();
         self.ranks[rank].waiting.insert((due, number), items);
@@ -398,14 +408,18 @@ impl Schedule {
             // The search for a bad record is finished first.
             Some(_) => self.ranks[id.rank].ready.push_front(id),
             None => {
-                let ended = self.queues.remove(&id).filter(|_| self.spare_queues.len() < SPARE_MAX);
-                self.spare_queues.extend(ended.map(|ended| ended.items));
+                if let Some(ended) = self.queues.remove(&id)
+                    && self.spare_queues.len() < SPARE_MAX
+                {
+                    self.spare_queues.push(ended.items);
+                }
             }
         }
     }
 
     fn end(&mut self, mut task: Task) {
-        (self.tasks, self.has_suspect) = (self.tasks - 1, false);
+        self.tasks -= 1;
+        self.has_suspect = false;
         task.items.clear();
         if self.spare_tasks.len() < self.config.threads {
             self.spare_tasks.push(task.items);
@@ -460,7 +474,8 @@ fn set_aside(item: &mut Item, progress: &mut PartitionState, used: &mut usize, c
     let fits = item.waiting_bytes() <= config.waiting_bytes - *used;
     if fits {
         progress.buffered.remove(item);
-        (item.record, item.is_aside) = (item.record.detached(), true);
+        item.record = item.record.detached();
+        item.is_aside = true;
         *used += item.waiting_bytes();
     }
     fits

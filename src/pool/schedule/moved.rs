@@ -56,14 +56,19 @@ impl Schedule {
     /// Puts the withheld records that need not wait any more into their queues. Returns whether there were any, and the
     /// topics in which records wait for other members.
     pub(in crate::pool) fn release_moved(&mut self) -> (bool, SortedSet<Arc<str>>) {
-        let (mut released, mut topics) = (Vec::new(), SortedSet::default());
+        let mut released = Vec::new();
+        let mut topics = SortedSet::default();
         for (id, items) in &self.moved.withheld {
             let awaited = items.iter().enumerate().find_map(|(at, item)| Some((at, self.awaited_by(item)?)));
             let count = awaited.as_ref().map_or(items.len(), |(at, _)| *at);
-            released.extend(items.front().filter(|_| count > 0).map(|first| (first.offset, *id, count)));
-            topics.extend(
-                awaited.filter(|(_, old)| !self.assigned.contains_key(old)).map(|(_, old)| old.topic),
-            );
+            if count > 0 {
+                released.push((items[0].offset, *id, count));
+            }
+            if let Some((_, old)) = awaited
+                && !self.assigned.contains_key(&old)
+            {
+                topics.insert(old.topic);
+            }
         }
         crate::sorted::sort(&mut released);
         for &(_, id, count) in &released {
@@ -73,12 +78,16 @@ impl Schedule {
                 RecordQueue::default()
             });
             for mut item in items.drain(..count) {
-                if let Some(progress) = self.partitions.get_mut(&id.assignment).filter(|_| queue.is_held_up) {
+                if queue.is_held_up
+                    && let Some(progress) = self.partitions.get_mut(&id.assignment)
+                {
                     super::set_aside(&mut item, progress, &mut self.aside_bytes, &self.config);
                 }
                 queue.items.push_back(item);
             }
-            self.moved.withheld.extend((!items.is_empty()).then_some((id, items)));
+            if !items.is_empty() {
+                self.moved.withheld.insert(id, items);
+            }
         }
         (!released.is_empty(), topics)
     }
@@ -99,7 +108,8 @@ impl Schedule {
                         .and_then(VecDeque::front)
                         .is_none_or(|next| next.offset >= end)
             };
-            (self.done_in(&old) < end && !self.assigned.get(&old).is_some_and(is_key_done)).then_some(old)
+            let is_awaited = self.done_in(&old) < end && !self.assigned.get(&old).is_some_and(is_key_done);
+            if is_awaited { Some(old) } else { None }
         })
     }
 

@@ -63,7 +63,9 @@ impl Schedule {
         &mut self,
         which: Commit,
     ) -> Vec<(TopicPartition, OffsetAndMetadata)> {
-        self.partitions.values_mut().for_each(|progress| progress.finished.chosen = progress.finished.now);
+        for progress in self.partitions.values_mut() {
+            progress.finished.chosen = progress.finished.now;
+        }
         let done = |progress: &PartitionState| {
             let ends_note = progress.leaving && progress.notes.as_ref().is_some_and(CrashNotes::is_written);
             let is_allowed = match which {
@@ -76,7 +78,7 @@ impl Schedule {
             let has_new_notes =
                 ends_note || (progress.leaving || has_finished) && progress.ahead.has_any_from(done);
             let is_due = is_allowed && (has_new_notes || progress.committed != Some(done));
-            is_due.then(|| (progress.name.clone(), progress.with_note(done)))
+            if is_due { Some((progress.name.clone(), progress.with_note(done))) } else { None }
         };
         self.in_order().filter_map(done).collect()
     }

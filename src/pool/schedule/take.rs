@@ -39,7 +39,7 @@ impl Schedule {
             }
             let mut new = self.batch(rank);
             if new.as_ref().is_some_and(|new| now < new.due) && !self.would_be_overtaken(rank, now) {
-                self.batch_room = self.limits.0 - new.as_ref().map_or(0, |new| new.count);
+                self.batch_room = self.limits.records - new.as_ref().map_or(0, |new| new.count);
                 self.batch_due = new.take().map(|new| new.due);
             }
             let retry = (0..=rank).filter_map(|rank| Some((self.due_retry(rank, now)?, rank))).min();
@@ -48,16 +48,18 @@ impl Schedule {
                 Choice::NewFirst => new.is_none(),
                 Choice::OnlyNew => false,
             };
-            if let Some((key, rank)) = retry.filter(|_| may_retry) {
+            if may_retry && let Some((key, rank)) = retry {
                 self.has_retried = true;
                 let items = self.ranks[rank].waiting.remove(&key)?;
                 return Some(self.begin(items));
             }
-            let (count, first) = (new?.count, self.ready_queues(rank).next()?.next()?);
+            let count = new?.count;
+            let first = self.ready_queues(rank).next()?.next()?;
             if first.crashes > 0 && self.tasks > 0 {
                 return None;
             }
-            let (part, time) = (first.part, first.time);
+            let part = first.part;
+            let time = first.time;
             let items = self.take_ready(rank, count, part);
             if self.config.order == OrderBy::Key && self.ranks[rank].ready.is_empty() {
                 self.want_more();
@@ -112,11 +114,13 @@ impl Schedule {
 
     fn batch(&self, rank: usize) -> Option<Batch> {
         let at_once = |count| Some(Batch { count, due: Duration::ZERO });
-        if self.limits.0 == 1 {
+        if self.limits.records == 1 {
             return self.ranks[rank].ready.front().and(at_once(1));
         }
         let part = self.ready_queues(rank).next()?.next()?.part;
-        let (mut count, mut bytes, mut oldest) = (0, 0_usize, Duration::MAX);
+        let mut count = 0;
+        let mut bytes = 0_usize;
+        let mut oldest = Duration::MAX;
         let mut can_grow = part == NO_PART;
         for queue in self.ready_queues(rank) {
             let before = count;
@@ -126,11 +130,12 @@ impl Schedule {
                     break;
                 }
                 bytes = bytes.saturating_add(item.bytes);
-                if count > 0 && bytes > self.limits.1 {
+                if count > 0 && bytes > self.limits.bytes {
                     return at_once(count);
                 }
-                (count, oldest) = (count + 1, oldest.min(item.time));
-                if count == self.limits.0 || bytes >= self.limits.1 {
+                count += 1;
+                oldest = oldest.min(item.time);
+                if count == self.limits.records || bytes >= self.limits.bytes {
                     return at_once(count);
                 }
             }
@@ -175,11 +180,14 @@ impl Schedule {
                 needs_note |= items.iter().any(|item| notes.is_needed_for(item.offset));
             }
             progress.in_flight += items.len();
-            items.iter().for_each(|item| progress.buffered.remove(item));
+            for item in items {
+                progress.buffered.remove(item);
+            }
             self.needs_reader |= progress.paused && self.share.is_low(progress.buffered);
         }
         let is_suspect = items.first().is_some_and(|item| item.crashes > 0);
-        (self.tasks, self.has_suspect) = (self.tasks + 1, is_suspect);
+        self.tasks += 1;
+        self.has_suspect = is_suspect;
         Task { items, needs_note, is_suspect, is_trial: false, handed: 0, number: 0 }
     }
 }
