@@ -156,7 +156,9 @@ pub trait Aggregate: Clone + Default {
 /// Returns the state after these events, for tests that need no store. See [`Aggregate`].
 pub fn given<A: Aggregate>(events: impl IntoIterator<Item = A::Event>) -> A {
     let mut state = A::default();
-    events.into_iter().for_each(|event| state.apply(&event));
+    for event in events {
+        state.apply(&event);
+    }
     state
 }
 
@@ -237,7 +239,10 @@ impl Scope {
     }
 
     pub(super) fn stream_name(&self) -> Option<&str> {
-        self.query.items.first().filter(|_| self.is_stream)?.stream.as_deref()
+        if !self.is_stream {
+            return None;
+        }
+        self.query.items.first()?.stream.as_deref()
     }
 
     /// Returns the key of all its records, if they have the same one. Events without a stream can have any.
@@ -294,7 +299,8 @@ impl<A> CachedAggregate<A> {
     /// Returns how many events can be read in the time of one copy, or `None` if the state is small.
     fn copy_cost(&self) -> Option<u64> {
         let version = self.state.version;
-        (std::mem::needs_drop::<A>() && version >= LARGE_VERSION).then_some(version / COPY_SHARE)
+        let is_large = std::mem::needs_drop::<A>() && version >= LARGE_VERSION;
+        if is_large { Some(version / COPY_SHARE) } else { None }
     }
 
     fn is_shared(&self) -> bool {
@@ -337,7 +343,9 @@ impl<A: Aggregate> CachedAggregate<A> {
             }
         }
         let state = Arc::make_mut(&mut self.state.state);
-        parts.drain(..).for_each(|part| state.apply(&part));
+        for part in parts.drain(..) {
+            state.apply(&part);
+        }
         // Events of several streams are counted.
         self.state.version = if scope.is_stream { event.version() } else { self.state.version + 1 };
         self.next = event.position() + 1;
@@ -373,7 +381,8 @@ impl<A> Remembered<A> {
     /// Keeps a state for repeated requests. The distance between two states that stay grows with their age, so their
     /// number is about the logarithm of the version, and a request costs at most about as much as what came after it.
     fn keep(&mut self, known: &CachedAggregate<A>) {
-        let (version, now) = (known.state.version, self.last.state.version);
+        let version = known.state.version;
+        let now = self.last.state.version;
         let at = self.earlier().partition_point(|other| other.state.version <= version);
         let before = self.earlier()[..at].last().map_or(0, |before| before.state.version);
         // Each state that is kept costs a copy.
@@ -448,7 +457,9 @@ impl<A: Aggregate> Aggregates<A> {
     /// Returns the errors of [`Store::open_topic`](crate::Store::open_topic).
     pub fn snapshots(mut self, name: &str, every: u64) -> Result<Self> {
         let snapshots = self.events.snapshots(name)?.of_type(type_name::<A>());
-        (self.snapshots, self.every, self.codec) = (Some(snapshots), every.max(1), Arc::new(OwnEncoding));
+        self.snapshots = Some(snapshots);
+        self.every = every.max(1);
+        self.codec = Arc::new(OwnEncoding);
         Ok(self)
     }
 
@@ -492,7 +503,9 @@ impl<A: Aggregate> Aggregates<A> {
     /// # Errors
     /// Returns the errors of [`Aggregates::load`].
     pub fn load_at_time(&self, stream: &str, timestamp_ms: i64) -> Result<Loaded<A>> {
-        let (scope, mut known, mut parts) = (Scope::stream(stream), CachedAggregate::empty(None), Vec::new());
+        let scope = Scope::stream(stream);
+        let mut known = CachedAggregate::empty(None);
+        let mut parts = Vec::new();
         for event in self.events.read(&scope.query, ..)? {
             let event = event?;
             if event.timestamp_ms() > timestamp_ms {
@@ -513,10 +526,13 @@ impl<A: Aggregate> Aggregates<A> {
         let remembered = self.states.lock().get(scope).and_then(|remembered| {
             remembered.earlier().iter().chain([&remembered.last]).rev().find(fits).cloned()
         });
-        let follow = |known: Option<_>| known.map_or(Ok(None), |known| self.follow(scope, known, limit));
+        let follow = |start: Option<_>| match start {
+            Some(known) => self.follow(scope, known, limit),
+            None => Ok(None),
+        };
         // A snapshot can be nearer to an earlier version than the state that is remembered for it.
         let reached = remembered.as_ref().map_or(0, |known| known.next);
-        let nearer = (limit != Limit::NONE).then(|| self.snapshot(scope, limit, reached, epoch)).flatten();
+        let nearer = if limit == Limit::NONE { None } else { self.snapshot(scope, limit, reached, epoch) };
         for start in [nearer, remembered] {
             if let Some(known) = follow(start)? {
                 return Ok(known);
@@ -586,7 +602,10 @@ impl<A: Aggregate> Aggregates<A> {
     /// Gives `known` an equal state that nothing else uses, if the spare one can become that. Otherwise its next change
     /// makes a copy.
     pub(super) fn unshare(&self, scope: &Scope, known: &mut CachedAggregate<A>) {
-        let Some(cost) = known.copy_cost().filter(|_| known.is_shared()) else { return };
+        let Some(cost) = known.copy_cost() else { return };
+        if !known.is_shared() {
+            return;
+        }
         let fits = |spare: &mut CachedAggregate<A>| {
             let is_near =
                 spare.next <= known.next && known.state.version.abs_diff(spare.state.version) <= cost;
@@ -602,8 +621,13 @@ impl<A: Aggregate> Aggregates<A> {
     }
 
     fn snapshot_key(&self, scope: &Scope) -> Option<(&Snapshots, String)> {
-        let snapshots = self.snapshots.as_ref().filter(|_| scope.stream_name() != Some(""))?;
-        Some((snapshots, scope.stream_name().map(str::to_owned).or_else(|| snapshots.key_of(&scope.query))?))
+        let snapshots = self.snapshots.as_ref()?;
+        let key = match scope.stream_name() {
+            Some("") => return None,
+            Some(stream) => stream.to_owned(),
+            None => snapshots.key_of(&scope.query)?,
+        };
+        Some((snapshots, key))
     }
 
     /// Returns the last snapshot up to a limit, if it ends after the position `after`.
@@ -615,9 +639,10 @@ impl<A: Aggregate> Aggregates<A> {
         epoch: Option<Epoch>,
     ) -> Option<CachedAggregate<A>> {
         let (snapshots, key) = self.snapshot_key(scope)?;
-        let found = match limit == Limit::NONE {
-            true => snapshots.load(&key),
-            false => snapshots.load_earlier(&key, |version, next| limit.allows(version, next)),
+        let found = if limit == Limit::NONE {
+            snapshots.load(&key)
+        } else {
+            snapshots.load_earlier(&key, |version, next| limit.allows(version, next))
         };
         let found = found.filter(|found| found.next > after)?;
         let Snapshot { version, next, .. } = found;
@@ -641,9 +666,12 @@ impl<A: Aggregate> Aggregates<A> {
         // Another thread may have loaded a newer state.
         let last =
             other.map(|other| &other.last).filter(|last| last.next > known.next).unwrap_or(&known).clone();
-        let spare = other.and_then(|other| match other.last.state.version < last.state.version {
-            true => other.last.copy_cost().map(|_| other.last.clone()),
-            false => other.spare.clone(),
+        let spare = other.and_then(|other| {
+            if other.last.state.version < last.state.version {
+                other.last.copy_cost().map(|_| other.last.clone())
+            } else {
+                other.spare.clone()
+            }
         });
         let mut remembered =
             Remembered { last, spare, earlier: other.and_then(|other| other.earlier.clone()) };
@@ -686,7 +714,8 @@ impl<A: Aggregate> Aggregates<A> {
 
 impl<A> Clone for Aggregates<A> {
     fn clone(&self) -> Self {
-        let (events, states) = (self.events.clone(), Arc::clone(&self.states));
+        let events = self.events.clone();
+        let states = Arc::clone(&self.states);
         Aggregates {
             events,
             states,

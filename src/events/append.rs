@@ -97,7 +97,8 @@ impl Append {
         expected: impl Into<Expected>,
         events: impl IntoIterator<Item = Event>,
     ) -> Append {
-        let (stream, expected) = (stream.as_ref().into(), expected.into());
+        let stream = stream.as_ref().into();
+        let expected = expected.into();
         self.parts.push(Part {
             stream,
             has_stream: true,
@@ -111,7 +112,9 @@ impl Append {
     /// Adds events that belong to no stream. Queries find them by their tags and kinds.
     #[must_use]
     pub fn without_stream(mut self, events: impl IntoIterator<Item = Event>) -> Append {
-        let (stream, expected, events) = ("".into(), Expected::Any, Vec::from_iter(events));
+        let stream = "".into();
+        let expected = Expected::Any;
+        let events = Vec::from_iter(events);
         if !events.is_empty() {
             self.parts.push(Part { stream, has_stream: false, earlier: 0, expected, events });
         }
@@ -162,7 +165,10 @@ impl Append {
                 expected => expected,
             };
         }
-        self.events().try_for_each(|event| event.check(is_encrypted))
+        for event in self.events() {
+            event.check(is_encrypted)?;
+        }
+        Ok(())
     }
 
     pub(super) fn events(&self) -> impl Iterator<Item = &Event> {

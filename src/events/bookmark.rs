@@ -59,9 +59,10 @@ impl Bookmark {
 
     pub(super) fn check(&self, events: &Events) -> Result<()> {
         let position = self.position;
-        match events.inner.partition.still_has(position, &|record| Bookmark::of(record) == *self)? {
-            true => Ok(()),
-            false => Err(ErrorKind::UnknownBookmark { store: events.name().to_owned(), position }.into()),
+        if events.inner.partition.still_has(position, &|record| Bookmark::of(record) == *self)? {
+            Ok(())
+        } else {
+            Err(ErrorKind::UnknownBookmark { store: events.name().to_owned(), position }.into())
         }
     }
 }

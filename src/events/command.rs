@@ -282,12 +282,14 @@ impl<'a, A: Aggregate> Command<'a, A> {
             })
             .into());
         }
-        let (mut others, mut own_conflicts) = (SortedSet::new(), 0);
+        let mut others = SortedSet::new();
+        let mut own_conflicts = 0;
         let mut claim = Claim::first(wait);
         let mut turns = self.take_turns(&others, claim).await?;
         loop {
             self.wait_for_written(&others, wait).await?;
-            let (removals, began) = (store.removals(), Instant::now());
+            let removals = store.removals();
+            let began = Instant::now();
             let mut step = self.step(&mut decide, &others)?;
             claim = claim.after(began.elapsed());
             if let Step::Append(append, _) = &mut step {
@@ -358,7 +360,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
     async fn wait_for_written(&self, others: &SortedSet<String>, wait: Wait) -> Result<()> {
         let store = &self.aggregates.events;
         // The events of a request on one stream are in that stream.
-        let own = self.own_tag().filter(|_| self.scope.stream_name().is_none());
+        let own = if self.scope.stream_name().is_some() { None } else { self.own_tag() };
         let tags = own.into_iter().chain(self.across_tag()).map(|tag| Query::tags([tag]));
         let mut end = store.uncommitted_end(&self.scope.query)?;
         for query in tags.chain(others.iter().map(Query::stream)) {
@@ -455,13 +457,17 @@ impl<'a, A: Aggregate> Command<'a, A> {
 
     /// Returns the tag for the events in other streams. It does not make the id count for commands on those streams.
     fn across_tag(&self) -> Option<String> {
-        let id = self.request.as_ref().filter(|_| self.is_across)?;
+        if !self.is_across {
+            return None;
+        }
+        let id = self.request.as_ref()?;
         Some(request_tag(ONCE_ACROSS, &self.scope.query, id))
     }
 
     /// Returns the query of the command in each form that it can have had before its kinds were renamed.
     fn query_forms(&self) -> Result<Vec<Query>> {
-        let (query, types) = (&*self.scope.query, self.aggregates.events.inner.types.now());
+        let query = &*self.scope.query;
+        let types = self.aggregates.events.inner.types.now();
         let mut forms = vec![query.clone()];
         for kind in SortedSet::from_iter(query.items.iter().flat_map(|item| &item.kinds)) {
             let names = types.names_in_queries(kind);
@@ -490,11 +496,15 @@ impl<'a, A: Aggregate> Command<'a, A> {
                 self.across_tag().into_iter().map(with_tag).fold(own, Query::or)
             }
             None => {
-                let (forms, prefixes) =
-                    (self.query_forms()?, [Some(ONCE_OVER), self.is_across.then_some(ONCE_ACROSS)]);
-                let tags = |prefix| forms.iter().map(move |form| request_tag(prefix, form, id));
-                let items = prefixes.into_iter().flatten().flat_map(tags).flat_map(|tag| with_tag(tag).items);
-                Query { items: items.collect() }
+                let forms = self.query_forms()?;
+                let prefixes: &[_] = if self.is_across { &[ONCE_OVER, ONCE_ACROSS] } else { &[ONCE_OVER] };
+                let mut items = Vec::new();
+                for prefix in prefixes {
+                    for form in &forms {
+                        items.extend(with_tag(request_tag(prefix, form, id)).items);
+                    }
+                }
+                Query { items }
             }
         };
         self.aggregates.events.read(&query, ..)?.collect()
@@ -517,7 +527,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
         let position = |event: Option<&RecordedEvent>| event.map_or(0, RecordedEvent::position);
         let positions = position(recorded.first())..position(recorded.last()) + 1;
         let known = self.aggregates.known(&self.scope, Limit::end(positions.end))?;
-        let (state, mut events) = (known.state.clone(), Vec::new());
+        let state = known.state.clone();
+        let mut events = Vec::new();
         self.remember(known);
         for event in recorded.iter().filter(|event| event.stream() == self.scope.stream_name().unwrap_or(""))
         {
@@ -538,9 +549,16 @@ impl<'a, A: Aggregate> Command<'a, A> {
         events: &[A::Event],
         touched: &Touched,
     ) -> Result<(Vec<Event>, After<A>)> {
-        let (store, stream, tag) = (&self.aggregates.events, self.scope.stream_name(), self.own_tag());
-        let selector = stream.is_none().then(|| Selector::new(store, (*self.scope.query).clone()));
-        let (mut after, mut encoded, mut is_exact) = (known.clone(), Vec::with_capacity(events.len()), true);
+        let store = &self.aggregates.events;
+        let stream = self.scope.stream_name();
+        let tag = self.own_tag();
+        let selector = match stream {
+            Some(_) => None,
+            None => Some(Selector::new(store, (*self.scope.query).clone())),
+        };
+        let mut after = known.clone();
+        let mut encoded = Vec::with_capacity(events.len());
+        let mut is_exact = true;
         self.aggregates.unshare(&self.scope, &mut after);
         for event in events {
             let (mut event, decoded) = A::encode_and_decode(event);
@@ -634,7 +652,9 @@ impl<'a, A: Aggregate> Command<'a, A> {
                 (read.as_ref().map_or(after.state, |read| read.state.clone()), read)
             }
         };
-        stored.into_iter().for_each(|stored| self.remember(stored));
+        if let Some(stored) = stored {
+            self.remember(stored);
+        }
         Outcome { state, events, positions, is_repeated: false }
     }
 }

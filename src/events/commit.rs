@@ -167,10 +167,12 @@ impl Events {
         for condition in append.conditions.iter().filter(|condition| condition.query.has_kinds()) {
             self.inner.types.now().check_kinds(&condition.query)?;
         }
-        let (mut keys, mut found) = (self.prepare_keys(&append)?, Lookups::default());
+        let mut keys = self.prepare_keys(&append)?;
+        let mut found = Lookups::default();
         loop {
             if partition.are_outdated(&keys)? {
-                (keys, found) = (self.prepare_keys(&append)?, Lookups::default());
+                keys = self.prepare_keys(&append)?;
+                found = Lookups::default();
             }
             match self.attempt(&mut append, types.unwrap_or(0), &keys, &mut found)? {
                 Attempt::Again => {}
@@ -225,7 +227,8 @@ impl Events {
         self.inner.topic.check_process()?;
         let mut query = query.clone();
         let types = self.widen(&mut query);
-        let (locked, end) = (self.lock()?, self.log_end()?);
+        let locked = self.lock()?;
+        let end = self.log_end()?;
         let heads = &locked.heads;
         let end = match &query.items[..] {
             _ if heads.end != Some(end) || heads.types < types => Some(end.offset),
@@ -277,7 +280,8 @@ impl Events {
         if append.parts.iter().any(has_other_key) {
             locked.heads.invalidate();
         }
-        let (heads, end) = (&locked.heads, self.log_end()?);
+        let heads = &locked.heads;
+        let end = self.log_end()?;
         if heads.end != Some(end) {
             return Ok(Attempt::Behind { generation: heads.generation, end });
         }
@@ -313,7 +317,8 @@ impl Events {
     }
 
     fn lock(&self) -> Result<HeadsGuard<'_>> {
-        let (_hold, _frozen) = (callback::DelayedNotifications::begin(), self.inner.topic.freeze_clock());
+        let _hold = callback::DelayedNotifications::begin();
+        let _frozen = self.inner.topic.freeze_clock();
         Ok(HeadsGuard { heads: self.inner.heads.lock_yielding(), _frozen, _hold })
     }
 
@@ -327,9 +332,12 @@ impl Events {
         if !found.checked.iter().all(|checked| heads.has_events_from(*checked)) {
             return None;
         }
-        let head = |part: &Part| match part.has_stream() {
-            true => heads.of(&part.stream).or_else(|| found.heads.get(&part.stream).copied()),
-            false => Some(Head::default()),
+        let head = |part: &Part| {
+            if part.has_stream() {
+                heads.of(&part.stream).or_else(|| found.heads.get(&part.stream).copied())
+            } else {
+                Some(Head::default())
+            }
         };
         append.parts.iter().map(head).collect()
     }
@@ -370,7 +378,8 @@ impl Events {
                 Expected::Exactly(version) => Some(version),
                 Expected::Any | Expected::Exists => None,
             };
-            let (store, stream) = (self.name().to_owned(), part.stream.to_string());
+            let store = self.name().to_owned();
+            let stream = part.stream.to_string();
             let conflict = ErrorKind::VersionConflict { store, stream, expected, actual: head.version };
             return Some((conflict.into(), head.end));
         }
@@ -406,7 +415,8 @@ impl Events {
         versions: &[Head],
         keys: &Prepared,
     ) -> Result<Range<Offset>> {
-        let (topic, partition) = (&self.inner.topic, &self.inner.partition);
+        let topic = &self.inner.topic;
+        let partition = &self.inner.partition;
         let Some(end) = locked.heads.end else { return Err(ErrorKind::Closed.into()) };
         let numbered = append.parts.iter().zip(versions).flat_map(|(part, head)| {
             let version = move |count| part.version_after(head.version, count).to_string();

@@ -70,6 +70,8 @@ pub(super) fn note_append(events: &Events, positions: &Range<Offset>) {
     let is_same =
         |outer: &&mut Decision| outer.events.inner.topic.identity() == events.inner.topic.identity();
     let _ = DECISIONS.try_with(|all| {
-        all.borrow_mut().iter_mut().filter(is_same).for_each(|outer| outer.appended.push(positions.clone()));
+        for outer in all.borrow_mut().iter_mut().filter(is_same) {
+            outer.appended.push(positions.clone());
+        }
     });
 }

@@ -177,7 +177,8 @@ impl Events {
     /// event whose key is lost is an error here, and one whose key was deleted is not found.
     pub fn erase_tagged<'t>(&self, tags: impl IntoIterator<Item = &'t str>) -> Result<()> {
         self.begin_erasure()?;
-        let (mut positions, mut streams) = (Vec::new(), SortedSet::new());
+        let mut positions = Vec::new();
+        let mut streams = SortedSet::new();
         for tag in tags {
             for record in self.inner.partition.of_header(TAG, tag, ..)? {
                 if let Some(event) = RecordedEvent::new(record?) {
@@ -223,8 +224,10 @@ impl Events {
         while let Some(record) = records.next() {
             match record {
                 Ok(record) => {
-                    let (position, is_erased) = (record.record().offset(), record.record().is_erased());
-                    positions.extend((is_erased || RecordedEvent::new(record).is_some()).then_some(position));
+                    let position = record.record().offset();
+                    if record.record().is_erased() || RecordedEvent::new(record).is_some() {
+                        positions.push(position);
+                    }
                 }
                 Err(error) => {
                     let (&ErrorKind::KeyNotFound { offset, .. } | &ErrorKind::Forged { offset, .. }) =
@@ -284,7 +287,8 @@ impl Store {
         }
         let mut count = 0;
         for partition in (0..).take(topic.partitions() as usize) {
-            let (partition, mut offsets) = (topic.partition(partition)?, Vec::new());
+            let partition = topic.partition(partition)?;
+            let mut offsets = Vec::new();
             commit_written(&partition)?;
             for records in partition.scan(partition.try_log_start_offset()?) {
                 offsets.extend(

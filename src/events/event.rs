@@ -114,10 +114,12 @@ impl Event {
             return Err(ErrorKind::UnencodableEvent { event_type, why }.into());
         }
         let reserved = self.headers.iter().any(|(name, _)| [KIND, VERSION, TAG].contains(&name.as_str()));
-        let why = match reserved {
-            true => "the header names type, version and tag are reserved in event stores",
-            false if self.kind.is_empty() => "an event needs a kind",
-            false => return Ok(()),
+        let why = if reserved {
+            "the header names type, version and tag are reserved in event stores"
+        } else if self.kind.is_empty() {
+            "an event needs a kind"
+        } else {
+            return Ok(());
         };
         Err(Error::from(ErrorKind::InvalidRecord { why }))
     }
@@ -146,9 +148,10 @@ impl RecordedEvent {
 
     /// Returns the event if the selector chooses it.
     pub(super) fn chosen(self, selector: &Selector) -> Option<RecordedEvent> {
-        selector
-            .matches(&self, || self.data())
-            .then(|| RecordedEvent { chosen_by: selector.filter(), ..self })
+        if !selector.matches(&self, || self.data()) {
+            return None;
+        }
+        Some(RecordedEvent { chosen_by: selector.filter(), ..self })
     }
 
     /// Returns the position among all events of the store, which is the offset in its topic. Positions
@@ -164,7 +167,8 @@ impl RecordedEvent {
 
     /// Returns what [`Event::subject`] has set.
     pub fn subject(&self) -> Option<&str> {
-        (self.version == 0 && self.header(SUBJECT).is_some()).then(|| text(self.record.record().key()))
+        let key_is_subject = self.version == 0 && self.header(SUBJECT).is_some();
+        if key_is_subject { Some(text(self.record.record().key())) } else { None }
     }
 
     /// Returns the number of the event in its stream. The first event has version 1. It is 0 if the event has no
@@ -213,7 +217,8 @@ impl RecordedEvent {
 
     /// Returns the error for an event that the program cannot decode.
     pub(super) fn undecodable(&self, why: &CodecError) -> Error {
-        let (store, kind) = (self.record().topic().to_owned(), self.kind().to_owned());
+        let store = self.record().topic().to_owned();
+        let kind = self.kind().to_owned();
         let why = codec::reason(&**why, self.record().is_encrypted());
         ErrorKind::UnknownEvent { store, position: self.position(), kind, why }.into()
     }

@@ -117,7 +117,9 @@ impl Heads {
         events: impl Iterator<Item = RecentEvent>,
     ) {
         self.end = Some(end);
-        heads.for_each(|(stream, head)| self.streams.insert(stream, head));
+        for (stream, head) in heads {
+            self.streams.insert(stream, head);
+        }
         if self.streams.evict(|head| head.end > committed) {
             self.generation += 1;
         }

@@ -80,8 +80,8 @@ impl KnownType {
     fn disputes(&self, other: &KnownType) -> impl Iterator<Item = &'static str> {
         let renamed = self.changes.renamed;
         renamed.iter().map(|(earlier, _)| *earlier).filter(move |kind| {
-            let (own, others) =
-                (Changes::latest(renamed, kind), Changes::latest(other.changes.renamed, kind));
+            let own = Changes::latest(renamed, kind);
+            let others = Changes::latest(other.changes.renamed, kind);
             other.reads(kind) && !other.reads(own) && !(others != *kind && self.reads(others))
         })
     }
@@ -95,7 +95,9 @@ impl Attachment for KnownTypes {}
 
 impl KnownTypes {
     pub(super) fn add(&self, changes: Changes) {
-        let (kinds, convert, seen) = ((changes.kinds)(), OnceLock::new(), Mutex::default());
+        let kinds = (changes.kinds)();
+        let convert = OnceLock::new();
+        let seen = Mutex::default();
         let mut new = KnownType { changes, kinds, disputed: Vec::new(), convert, seen };
         let Types(types) = &mut *self.0.lock();
         if !types.iter().any(|known| known.changes.is(&changes)) {
@@ -154,7 +156,8 @@ impl Types {
 
     /// Returns a kind and all earlier ones that were renamed to it.
     fn names(&self, kind: &str) -> Vec<String> {
-        let (mut names, mut next) = (vec![kind.to_owned()], 0);
+        let mut names = vec![kind.to_owned()];
+        let mut next = 0;
         while let Some(name) = names.get(next).cloned() {
             let renamed = self.0.iter().flat_map(|known| known.changes.renamed);
             for (earlier, _) in renamed.filter(|(_, later)| *later == name) {
@@ -245,8 +248,9 @@ impl Selector {
         }
         let types = events.inner.types.now();
         types.widen(&mut query);
-        let candidates = types.converts().then(|| types.candidates(&query));
-        let (events, read) = (Arc::downgrade(&events.inner), Read { positions: 0..0, checked: types.len() });
+        let candidates = if types.converts() { Some(types.candidates(&query)) } else { None };
+        let events = Arc::downgrade(&events.inner);
+        let read = Read { positions: 0..0, checked: types.len() };
         Selector::ByKind(Arc::new(KindFilter { query, candidates, types, events, read: Mutex::new(read) }))
     }
 

@@ -63,7 +63,9 @@ impl<'c> OtherStreams<'c> {
         stream: &str,
         events: impl IntoIterator<Item = A::Event>,
     ) -> Result<()> {
-        let (store, complete, scope) = (self.events, self.complete, Scope::stream(stream));
+        let store = self.events;
+        let complete = self.complete;
+        let scope = Scope::stream(stream);
         let other = self.entry(aggregates, stream)?;
         let mut known = match other.load(aggregates, &scope) {
             Err(error) if matches!(error.kind(), ErrorKind::UnknownEvent { .. }) => None,

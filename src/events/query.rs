@@ -124,7 +124,9 @@ impl Query {
     #[must_use]
     pub fn with_tags(mut self, tags: impl IntoIterator<Item = impl AsRef<str>>) -> Query {
         let tags = owned(tags);
-        self.items.iter_mut().for_each(|item| item.tags.extend_from_slice(&tags));
+        for item in &mut self.items {
+            item.tags.extend_from_slice(&tags);
+        }
         self
     }
 
@@ -144,7 +146,11 @@ impl Query {
     pub(super) fn renamed(&self, kind: &str, name: &str) -> Query {
         let mut query = self.clone();
         let kinds = query.items.iter_mut().flat_map(|item| &mut item.kinds);
-        kinds.filter(|own| *own == kind).for_each(|own| name.clone_into(own));
+        for own in kinds {
+            if own == kind {
+                name.clone_into(own);
+            }
+        }
         query
     }
 

@@ -89,13 +89,20 @@ impl Events {
     fn searches(&self, item: &Item) -> Vec<Vec<SearchTerm>> {
         let header =
             |name: &str, value: &String| SearchTerm::Header(name.to_owned(), value.as_bytes().to_vec());
+        let mut searches = Vec::new();
         // An event without a stream can have any subject as its key.
-        let stream = item.stream.iter().filter(|stream| !stream.is_empty());
-        let stream = stream.map(|stream| vec![SearchTerm::Key(stream.as_bytes().to_vec())]);
-        let tags = item.tags.iter().map(|tag| vec![header(TAG, tag)]);
-        let has_kinds = self.inner.kinds_are_indexed && !item.kinds.is_empty();
-        let kinds = has_kinds.then(|| item.kinds.iter().map(|kind| header(KIND, kind)).collect());
-        stream.chain(tags).chain(kinds).collect()
+        if let Some(stream) = &item.stream
+            && !stream.is_empty()
+        {
+            searches.push(vec![SearchTerm::Key(stream.as_bytes().to_vec())]);
+        }
+        for tag in &item.tags {
+            searches.push(vec![header(TAG, tag)]);
+        }
+        if self.inner.kinds_are_indexed && !item.kinds.is_empty() {
+            searches.push(item.kinds.iter().map(|kind| header(KIND, kind)).collect());
+        }
+        searches
     }
 
     /// Returns the search with the fewest entries in the index.
@@ -357,7 +364,8 @@ struct FullScan {
 
 impl FullScan {
     fn new(partition: &Partition, positions: Range<Offset>) -> FullScan {
-        let (front, back) = (VecDeque::new(), VecDeque::new());
+        let front = VecDeque::new();
+        let back = VecDeque::new();
         FullScan { partition: partition.clone(), unread: positions, front, back }
     }
 

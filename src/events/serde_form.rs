@@ -167,15 +167,19 @@ impl Form {
             (Layout::Tag { tag, .. }, json) => json.get(tag)?.as_str()?,
             _ => return None,
         };
-        (!self.is_untagged || self.has_variant(name)).then_some(name)
+        if self.is_untagged && !self.has_variant(name) {
+            return None;
+        }
+        Some(name)
     }
 
     /// Divides the JSON of a value into its kind and its data. A variant without content has no data.
     pub(super) fn divide<T>(&self, json: Value) -> Result<(String, Option<Value>), CodecError> {
         let Some(kind) = self.variant_in(&json) else {
-            return match self.is_untagged || self.layout == Layout::TypeName {
-                true => Ok((name_of::<T>().to_owned(), Some(json))),
-                false => Err("its JSON does not name a variant".into()),
+            return if self.is_untagged || self.layout == Layout::TypeName {
+                Ok((name_of::<T>().to_owned(), Some(json)))
+            } else {
+                Err("its JSON does not name a variant".into())
             };
         };
         if self.layout != Layout::Key {
@@ -193,19 +197,22 @@ impl Form {
         let is_known = self.has_variant(kind);
         let read = |json: &Value| -> Result<T, CodecError> {
             let value = T::deserialize(json)?;
-            match is_known && self.catch_all.is_some_and(|catch_all| catch_all == variant_of(&value)) {
-                true => Err(Fixed::error("its data does not fit the variant of this name")),
-                false => Ok(value),
+            if is_known && self.catch_all.is_some_and(|catch_all| catch_all == variant_of(&value)) {
+                Err(Fixed::error("its data does not fit the variant of this name"))
+            } else {
+                Ok(value)
             }
         };
         // The first error is the one that says what is wrong with the stored data.
         let or = |error, other: Option<Value>| other.and_then(|json| read(&json).ok()).ok_or(error);
-        let (is_empty, no_fields) = (data.is_null(), || Value::Object(Map::new()));
+        let is_empty = data.is_null();
+        let no_fields = || Value::Object(Map::new());
         match self.layout {
             Layout::TypeName if !self.is_untagged && kind != name_of::<T>() => {
                 Err(Fixed::error(format!("the type reads only the kind {:?}", name_of::<T>())))
             }
-            Layout::TypeName => read(&data).or_else(|error| or(error, is_empty.then(no_fields))),
+            Layout::TypeName if is_empty => read(&data).or_else(|error| or(error, Some(no_fields()))),
+            Layout::TypeName => read(&data),
             Layout::Key if self.is_untagged && !is_known => self.untagged_value(kind, data),
             Layout::Key => read(&object(kind, data)).or_else(|error| match (is_known, is_empty) {
                 (true, true) => or(error, Some(object(kind, no_fields()))),
@@ -215,9 +222,10 @@ impl Form {
             }),
             Layout::Tag { tag, content } => read(&data).or_else(|error| {
                 let (Some(content), Value::Object(mut fields)) = (content, data) else { return Err(error) };
-                match is_known {
-                    true => drop(fields.entry(content).or_insert_with(no_fields)),
-                    false => fields.retain(|field, _| field == tag),
+                if is_known {
+                    fields.entry(content).or_insert_with(no_fields);
+                } else {
+                    fields.retain(|field, _| field == tag);
                 }
                 or(error, Some(fields.into()))
             }),

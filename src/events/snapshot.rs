@@ -24,6 +24,7 @@ use crate::sorted::SortedSet;
 use crate::store::Attachment;
 use crate::sync::{Arc, Mutex};
 use crate::topic::internal::Generation;
+use crate::types::TopicRole;
 use crate::{
     Acks, CleanupPolicy, Durability, ErrorKind, Offset, Partition, Record, RecordRef, Result, Topic,
     TopicConfig, header,
@@ -104,13 +105,16 @@ impl Snapshots {
         // A lost snapshot is no loss, so nothing waits for a sync.
         let config =
             TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).durability(Durability::PageCache);
-        let (topic, suffix) = match events.is_encrypted() {
-            true => (format!("{}.snapshots.{name}", events.name()), String::new()),
-            false => (format!("{}.snapshots", events.name()), format!("\0{name}")),
+        let (topic, suffix) = if events.is_encrypted() {
+            (TopicRole::Snapshots.name_with(events.name(), &format!(".{name}")), String::new())
+        } else {
+            (TopicRole::Snapshots.name(events.name()), format!("\0{name}"))
         };
         let topic = events.open_derived(&topic, config.index_keys(true))?;
         let partition = topic.partition(0)?;
-        let (events, suffix, name) = (events.clone(), suffix.into(), name.into());
+        let events = events.clone();
+        let suffix = suffix.into();
+        let name = name.into();
         Ok(Snapshots { events, topic, partition, suffix, name, aggregate: None })
     }
 
@@ -164,7 +168,10 @@ impl Snapshots {
 
     /// Returns the key for the snapshots of a query, if it can have some.
     pub(super) fn key_of(&self, query: &Query) -> Option<String> {
-        (!self.events.is_encrypted()).then(|| format!("\0{}", query.stable_text()))
+        if self.events.is_encrypted() {
+            return None;
+        }
+        Some(format!("\0{}", query.stable_text()))
     }
 
     fn decode(&self, record: &RecordRef<'_>, fits: &dyn Fn(u64, Offset) -> bool) -> Option<Snapshot> {
@@ -179,8 +186,12 @@ impl Snapshots {
         if !has_last_event(&self.events, record, next).ok()? {
             return None;
         }
-        let (state, omitted) = (record.value()?.to_vec(), number(record, OMITTED).unwrap_or(0));
-        self.events.has_same_keys(record).ok()?.then_some(Snapshot { version, next, state, omitted })
+        let state = record.value()?.to_vec();
+        let omitted = number(record, OMITTED).unwrap_or(0);
+        if !self.events.has_same_keys(record).ok()? {
+            return None;
+        }
+        Some(Snapshot { version, next, state, omitted })
     }
 
     /// Stores the state of a key, which follows from events that are committed. Returns `false` and stores nothing if
@@ -214,18 +225,24 @@ impl Snapshots {
         saved: &Snapshot,
         expected_end: Option<Offset>,
     ) -> Result<bool> {
-        let (key, version, next) = (self.key(key), saved.version.to_string(), saved.next.to_string());
+        let key = self.key(key);
+        let version = saved.version.to_string();
+        let next = saved.next.to_string();
         let Some(sum) = sum_before(&self.events, saved.next)? else { return Ok(false) };
-        let (sum, lost) = (sum.to_string(), self.events.lost_keys()?);
-        let omitted = (saved.omitted != 0).then(|| saved.omitted.to_string());
+        let sum = sum.to_string();
+        let lost = self.events.lost_keys()?;
+        let omitted = saved.omitted.to_string();
         let mut headers = vec![header(VERSION, &version), header(NEXT, &next), header(SUM, &sum)];
         headers.push(header(FORMAT, CURRENT_FORMAT));
         headers.extend(self.aggregate.map(|name| header(TYPE, name)));
-        headers.extend(omitted.as_ref().map(|omitted| header(OMITTED, omitted)));
+        if saved.omitted != 0 {
+            headers.push(header(OMITTED, &omitted));
+        }
         headers.extend(lost.as_ref().map(|lost| header(LOST_KEYS, lost)));
         let record = Record::to(&self.topic).key(&key).value(&saved.state).headers(&headers);
         let is_current = || Ok(sum_before(&self.events, saved.next)?.is_some());
-        let (records, to) = ([record].into_iter(), &self.partition);
+        let records = [record].into_iter();
+        let to = &self.partition;
         Ok(self.events.append_derived(to, records, expected_end, Acks::Leader, &is_current)?.is_some())
     }
 }

@@ -16,6 +16,7 @@ use super::Events;
 use super::snapshot::{FORMAT, NEXT, VERSION, has_last_event, number};
 use crate::sorted::SortedSet;
 use crate::sync::Mutex;
+use crate::types::TopicRole;
 use crate::{CleanupPolicy, ErrorKind, Offset, Partition, Result};
 
 /// With more different ends of keys than this, reading all snapshots replaces the search for each of them.
@@ -31,13 +32,19 @@ pub(super) struct Surveys(Mutex<HashMap<String, Survey>>);
 /// Describes the snapshots that earlier erasures have checked, so that later ones need not read them all.
 #[derive(Debug, Default)]
 struct Survey {
-    /// The instances of the logs of the events and of the snapshots.
-    instances: [u64; 2],
+    instances: Instances,
     /// The records before this offset were checked.
     next: Offset,
     /// In the key of a snapshot, one of these suffixes follows the name of the stream.
     suffixes: SortedSet<Vec<u8>>,
     blocks: Vec<Block>,
+}
+
+/// The instances of the two logs that a [`Survey`] holds for.
+#[derive(Debug, Default, PartialEq)]
+struct Instances {
+    events: u64,
+    snapshots: u64,
 }
 
 /// Neighbouring snapshots.
@@ -52,7 +59,8 @@ struct Block {
 /// Erases the snapshots of these streams, and the others that must go. `erased` are the ascending positions of the
 /// events that are going to be erased.
 pub(super) fn erase(events: &Events, streams: &[&str], erased: &[Offset]) -> Result<()> {
-    let (all, surveys) = (format!("{}.snapshots", events.name()), &events.inner.erasures.surveys.0);
+    let all = TopicRole::Snapshots.name(events.name());
+    let surveys = &events.inner.erasures.surveys.0;
     let streams = &streams.iter().map(|stream| stream.as_bytes()).collect();
     for topic in events.inner.store.topics() {
         let has_snapshots =
@@ -62,7 +70,10 @@ pub(super) fn erase(events: &Events, streams: &[&str], erased: &[Offset]) -> Res
         }
         let snapshots = &topic.partition(0)?;
         commit_written(snapshots)?;
-        let instances = [events.inner.partition.opened()?.instance(), snapshots.opened()?.instance()];
+        let instances = Instances {
+            events: events.inner.partition.opened()?.instance(),
+            snapshots: snapshots.opened()?.instance(),
+        };
         let mut search = Search { events, snapshots, streams, erased, found: Vec::new() };
         let known = surveys.lock().remove(topic.name());
         // The index can be off, and a search in it stops at a record whose encryption key is lost.
@@ -102,7 +113,8 @@ impl Survey {
         let Some(last) = last_event else { return };
         match self.blocks.last_mut().filter(|block| block.count < BLOCK_SNAPSHOTS) {
             Some(Block { offsets, count, positions }) => {
-                (offsets.end, *count) = (offset + 1, *count + 1);
+                offsets.end = offset + 1;
+                *count += 1;
                 *positions = positions.start.min(last)..positions.end.max(last + 1);
             }
             None => {
@@ -150,7 +162,8 @@ impl Search<'_> {
         let from = offsets.start.max(self.snapshots.try_log_start_offset()?);
         for records in self.snapshots.keys_only().scan(from) {
             for record in &records? {
-                let (offset, key) = (record.offset(), record.key().unwrap_or_default());
+                let offset = record.offset();
+                let key = record.key().unwrap_or_default();
                 if offset >= offsets.end {
                     return Ok(());
                 }
@@ -178,7 +191,9 @@ impl Search<'_> {
             }
             verdict => verdict?,
         };
-        self.found.extend(matches!(verdict, Verdict::Goes).then_some(offset));
+        if matches!(verdict, Verdict::Goes) {
+            self.found.push(offset);
+        }
         Ok(verdict)
     }
 

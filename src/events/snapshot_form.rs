@@ -45,17 +45,22 @@ pub(super) fn decode<A>(codec: &dyn SnapshotCodec<A>, snapshot: &Snapshot) -> Op
     if (again.len(), omitted) != (snapshot.state.len(), snapshot.omitted) {
         return None;
     }
+    if have_same_bytes(&again, &snapshot.state) {
+        return Some(state);
+    }
     // If a codec adds random bytes, as encryption does, only the length can be compared.
-    let is_same =
-        have_same_bytes(&again, &snapshot.state) || !have_same_bytes(&again, &encode(codec, &state).ok()??.0);
-    is_same.then_some(state)
+    let (once_more, _) = encode(codec, &state).ok()??;
+    let adds_random_bytes = !have_same_bytes(&again, &once_more);
+    if adds_random_bytes { Some(state) } else { None }
 }
 
 /// The order does not count, because a hash map returns its entries in any order.
 fn have_same_bytes(one: &[u8], other: &[u8]) -> bool {
     let counts = |bytes: &[u8]| {
         let mut counts = [0_usize; 256];
-        bytes.iter().for_each(|byte| counts[usize::from(*byte)] += 1);
+        for byte in bytes {
+            counts[usize::from(*byte)] += 1;
+        }
         counts
     };
     one == other || counts(one) == counts(other)

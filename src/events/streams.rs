@@ -44,9 +44,13 @@ impl Events {
     /// Adds the names of new records. No lock is held while they are read.
     fn collect_names(&self) -> Result<()> {
         let log = self.inner.partition.opened()?;
-        let (instance, end) = (log.instance(), log.high_watermark());
+        let instance = log.instance();
+        let end = log.high_watermark();
         let before = self.inner.stream_names.lock().end;
-        let from = before.filter(|before| before.0 == instance).map_or(log.log_start(), |before| before.1);
+        let from = match before {
+            Some((read_instance, read_to)) if read_instance == instance => read_to,
+            _ => log.log_start(),
+        };
         let keys_only = self.inner.partition.keys_only();
         let mut new = BTreeSet::<Box<str>>::new();
         for records in keys_only.scan(from) {

@@ -158,7 +158,9 @@ impl Events {
     /// [`Events::follow`].
     pub fn follow_from(&self, query: Query, after: impl Into<Option<Bookmark>>) -> Result<Subscription> {
         let after = after.into();
-        after.map_or(Ok(()), |after| after.check(self))?;
+        if let Some(after) = after {
+            after.check(self)?;
+        }
         self.follow(query, after.map(|after| after.position()))
     }
 
@@ -304,10 +306,13 @@ impl Subscription {
     ) -> Result<(Transaction, usize), E> {
         // The events count as not returned until their transaction is committed.
         self.ready.push_front(first);
-        let (txn, count) = (self.begin_transaction()?, self.ready.len().min(max.max(1)));
+        let txn = self.begin_transaction()?;
+        let count = self.ready.len().min(max.max(1));
         handler(&self.ready.make_contiguous()[..count], &txn)?;
-        let (member, next) = (self.consumer.group_metadata()?, self.ready[count - 1].position() + 1);
-        (self.must_seek, self.handled) = (true, None);
+        let member = self.consumer.group_metadata()?;
+        let next = self.ready[count - 1].position() + 1;
+        self.must_seek = true;
+        self.handled = None;
         txn.commit_offsets_of(&member, [(self.events.name(), 0, next)])?;
         Ok((txn, count))
     }
@@ -317,7 +322,8 @@ impl Subscription {
         let next = self.ready.drain(..count).next_back().map(|last| last.position() + 1);
         self.must_seek = false;
         self.mark_handled();
-        (self.committed, self.committed_at) = (next, self.events.now());
+        self.committed = next;
+        self.committed_at = self.events.now();
     }
 
     /// Returns `true` once after the waker was used, if events are left from a poll. Otherwise the next poll notices
@@ -344,7 +350,8 @@ impl Subscription {
         if self.must_seek {
             self.consumer.seek_to_committed()?;
             self.ready.clear();
-            (self.read_to, self.must_seek) = (None, false);
+            self.read_to = None;
+            self.must_seek = false;
         }
         self.discard_outdated()?;
         self.mark_handled();
@@ -385,7 +392,9 @@ impl Subscription {
         self.read_to = read_to;
         let events = shared(records).filter_map(RecordedEvent::new);
         self.ready.extend(events.filter_map(|event| event.chosen(&self.selector)));
-        if let Some(from) = read_to.filter(|_| self.ready.len() * SPARSE < records.len()) {
+        if let Some(from) = read_to
+            && self.ready.len() * SPARSE < records.len()
+        {
             // After an error the polls go on. They return it at its position, if it concerns more than the index.
             let _ = self.search_backlog(from);
         }
@@ -444,7 +453,9 @@ impl Subscription {
     /// Returns the errors of [`Consumer::commit`](crate::Consumer::commit).
     pub fn commit(&mut self) -> Result<()> {
         self.mark_handled();
-        if let Some(handled) = self.handled.filter(|_| self.name.is_some()) {
+        if self.name.is_some()
+            && let Some(handled) = self.handled
+        {
             self.consumer.commit_offsets([(self.events.name(), 0, handled)])?;
             self.committed = self.handled;
         }
@@ -480,15 +491,18 @@ impl Subscription {
 
     /// Commits the position, if it has changed. A process that is killed later continues there.
     fn store_position(&mut self) -> Result<()> {
-        let is_new = self.name.is_some() && self.committed != self.handled;
-        let Some(handled) = self.handled.filter(|_| is_new) else { return Ok(()) };
+        if self.name.is_none() || self.committed == self.handled {
+            return Ok(());
+        }
+        let Some(handled) = self.handled else { return Ok(()) };
         match self.consumer.commit_offsets_async([(self.events.name(), 0, handled)]) {
             // Another subscription has these events now. It continues at the last position that was stored.
             Err(error) if matches!(error.kind(), ErrorKind::NotOwner { .. }) => {}
             stored => stored?,
         }
         self.report_position(&Ok(()));
-        (self.committed, self.committed_at) = (self.handled, self.events.now());
+        self.committed = self.handled;
+        self.committed_at = self.events.now();
         Ok(())
     }
 }
@@ -590,7 +604,8 @@ impl AsyncSubscription {
     /// Completes the commit of a transaction, if one has begun.
     fn poll_commit(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
         let Some((commit, count)) = &mut self.committing else { return Poll::Ready(Ok(())) };
-        let (committed, count) = (ready!(commit.as_mut().poll(cx)), *count);
+        let committed = ready!(commit.as_mut().poll(cx));
+        let count = *count;
         self.committing = None;
         Poll::Ready(committed.map(|()| self.inner.end_transaction(count)))
     }
@@ -637,9 +652,10 @@ impl AsyncSubscription {
         poll_fn(|cx| self.poll_commit(cx)).await?;
         let subscription = &mut self.inner;
         subscription.mark_handled();
-        let Some(handled) = subscription.handled.filter(|_| subscription.name.is_some()) else {
+        if subscription.name.is_none() {
             return Ok(());
-        };
+        }
+        let Some(handled) = subscription.handled else { return Ok(()) };
         subscription.consumer.commit_offsets_async([(subscription.events.name(), 0, handled)])?;
         subscription.committed = Some(handled);
         subscription.events.inner.store.topic(OFFSETS_TOPIC)?.all_committed().await

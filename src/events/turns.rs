@@ -90,7 +90,8 @@ impl Turns {
 impl CommandTurn<'_> {
     /// Returns `true` if no other command has the turn.
     fn join(&self, claim: Claim) -> bool {
-        let (mut queues, ticket) = (self.turns.0.lock(), Arc::clone(&self.ticket));
+        let mut queues = self.turns.0.lock();
+        let ticket = Arc::clone(&self.ticket);
         if let Some(queue) = queues.get_mut(&self.query) {
             queue.waiting.push_back((ticket, claim));
             return false;
@@ -111,7 +112,9 @@ impl CommandTurn<'_> {
             queue.since.elapsed() >= queue.claim.length && first.is_some_and(|(first, _)| self.is(first));
         if takes {
             queue.waiting.retain(|(other, _)| !self.is(other));
-            (queue.holder, queue.claim, queue.since) = (Arc::clone(&self.ticket), claim, Instant::now());
+            queue.holder = Arc::clone(&self.ticket);
+            queue.claim = claim;
+            queue.since = Instant::now();
         }
         takes
     }
@@ -138,8 +141,13 @@ impl Drop for CommandTurn<'_> {
         if !self.is(&queue.holder) {
             return queue.waiting.retain(|(other, _)| !self.is(other));
         }
-        let Some((next, claim)) = queue.waiting.pop_front() else { return drop(queues.remove(&self.query)) };
-        (queue.holder, queue.claim, queue.since) = (Arc::clone(&next), claim, Instant::now());
+        let Some((next, claim)) = queue.waiting.pop_front() else {
+            queues.remove(&self.query);
+            return;
+        };
+        queue.holder = Arc::clone(&next);
+        queue.claim = claim;
+        queue.since = Instant::now();
         drop(queues);
         next.set(());
     }

@@ -196,15 +196,21 @@ impl RecordedEvent {
     }
 
     fn check_query<T: EventType>(&self) -> Result<()> {
-        self.chosen_by.as_ref().map_or(Ok(()), |filter| filter.check_type(changes::<T>()))
+        match &self.chosen_by {
+            Some(filter) => filter.check_type(changes::<T>()),
+            None => Ok(()),
+        }
     }
 }
 
 /// Returns the event, and the value that it is going to be read as, unless that is not one value.
 fn encode_and_decode<T: EventType>(value: &T) -> (Event, Option<T>) {
     encode(value).unwrap_or_else(|why| {
-        let (why, why_without_values) = (why.to_string(), codec::reason(&*why, true));
-        let unencodable = Unencodable { event_type: type_name::<T>(), why, why_without_values };
+        let unencodable = Unencodable {
+            event_type: type_name::<T>(),
+            why: why.to_string(),
+            why_without_values: codec::reason(&*why, true),
+        };
         (Event { unencodable: Some(Box::new(unencodable)), ..Event::new("", "") }, None)
     })
 }
@@ -290,7 +296,8 @@ fn check_listed<T: EventType>(stored: &str, data: &[u8]) -> Result<(), CodecErro
 /// Converts the data of an event to the current form, and returns the current kind.
 fn upgrade<T: EventType>(form: &Form, stored: &str, data: &mut Value) -> String {
     let tag_in = |data: &Value| Some(data.get(form.tag()?)?.as_str()?.to_owned());
-    let (mut kind, tag_before) = (stored.to_owned(), tag_in(data));
+    let mut kind = stored.to_owned();
+    let tag_before = tag_in(data);
     // No event has an empty kind, unless another program has written it.
     if !kind.is_empty() {
         T::upgrade(&mut kind, data);
@@ -303,7 +310,8 @@ fn upgrade<T: EventType>(form: &Form, stored: &str, data: &mut Value) -> String 
         kind = Changes::latest(T::RENAMED, &kind).to_owned();
     }
     // An untagged variant has the name of the type as its kind, and no tag.
-    if let Some(tag) = form.tag().filter(|_| !form.is_untagged || kind != name_of::<T>())
+    if let Some(tag) = form.tag()
+        && (!form.is_untagged || kind != name_of::<T>())
         && (data.is_object() || data.is_null())
         && data[tag] != kind
     {
@@ -325,14 +333,15 @@ fn changes<T: EventType>() -> Changes {
 /// Returns `None` if each event of the type is read as its stored kind, or as [`EventType::RENAMED`] says.
 fn converter<T: EventType>() -> Option<Convert> {
     let has_no_functions = || {
-        let (mut kind, mut data) = (String::new(), Value::Object(Map::new()));
+        let mut kind = String::new();
+        let mut data = Value::Object(Map::new());
         T::upgrade(&mut kind, &mut data);
         data == type_name::<T>() && T::split("", b"{}").is_err_and(|why| why.to_string() == type_name::<T>())
     };
     let form = Form::of::<T>();
     let converts =
         form.has_aliases || form.is_partly_untagged() || !catch_unwind(has_no_functions).unwrap_or(false);
-    converts.then_some(later_kinds::<T>)
+    if converts { Some(later_kinds::<T>) } else { None }
 }
 
 /// Returns the other kinds that the type reads an event as. An event that it fails for belongs to another type.
@@ -347,12 +356,16 @@ fn later_kinds<T: EventType>(stored: &str, data: &[u8]) -> Vec<String> {
         // The event of another type can have a field with the name of the tag.
         let unchanged = form.tag().and_then(|tag| Some(data.get(tag)?.as_str()?.to_owned()));
         let kind = upgrade::<T>(&form, stored, &mut data);
-        let mut kinds = Vec::from_iter((Some(&kind) != unchanged.as_ref()).then(|| kind.clone()));
+        let mut kinds = Vec::new();
+        if Some(&kind) != unchanged.as_ref() {
+            kinds.push(kind.clone());
+        }
         if form.is_partly_untagged() {
             // Such a type had one kind for all its events, with the whole value as their data.
-            match stored == name_of::<T>() {
-                true => kinds.extend(form.variant_in(&data).map(str::to_owned)),
-                false => kinds.extend(form.has_variant(&kind).then(|| name_of::<T>().to_owned())),
+            if stored == name_of::<T>() {
+                kinds.extend(form.variant_in(&data).map(str::to_owned));
+            } else if form.has_variant(&kind) {
+                kinds.push(name_of::<T>().to_owned());
             }
         } else if form.has_aliases {
             kinds.extend(form.value(&kind, data).and_then(|value| kind_of(&value)).ok());

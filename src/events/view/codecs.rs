@@ -91,7 +91,8 @@ impl<K: 'static, V: 'static> Codecs<K, V> {
     }
 
     fn undecodable(&self, key: &[u8], why: &dyn Display) -> Error {
-        let (view, key) = (self.topic.clone(), key.escape_ascii().to_string());
+        let view = self.topic.clone();
+        let key = key.escape_ascii().to_string();
         ErrorKind::UndecodableRow { view, key, why: why.to_string() }.into()
     }
 }

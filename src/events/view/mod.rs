@@ -37,13 +37,14 @@ use crate::codec::{self, Ordered, Plain};
 use crate::state::{KeyRange, Overlay, StateStorage};
 use crate::store::Attachment;
 use crate::sync::{Arc, Condvar, Mutex, Turn, callback};
+use crate::types::TopicRole;
 use crate::{
     Acks, CleanupPolicy, Durability, Error, ErrorKind, Offset, Partition, Record, Result, Topic, TopicConfig,
     header,
 };
 use codecs::Codecs;
 use page::Page;
-use position::{DELETED_TO, POSITION, Position, VERSION, deleted_to};
+use position::{DELETIONS_END, POSITION, Position, VERSION, deletions_end};
 use replica::{Replica, SharedReplica};
 use rows::value_of;
 
@@ -149,8 +150,8 @@ struct Cursor {
     stored: Offset,
     /// The end of the view's topic.
     end: Offset,
-    /// See [`DELETED_TO`]. `None` if the view has no database.
-    deleted_to: Option<Offset>,
+    /// See [`DELETIONS_END`]. `None` if the view has no database.
+    deletions_end: Option<Offset>,
 }
 
 impl Events {
@@ -221,27 +222,34 @@ impl Events {
             store.delete_topic(topic.name())?;
             topic = self.view_topic(name)?;
         }
-        let (partition, _version) = (topic.partition(0)?, open_version(&topic)?);
+        let partition = topic.partition(0)?;
+        let _version = open_version(&topic)?;
         drop(turn);
-        let (rows, selector) = (Rows::new(&partition), Selector::new(self, query));
-        let (cursor, no_space, deletions) = (None, None, None);
+        let rows = Rows::new(&partition);
+        let selector = Selector::new(self, query);
+        let cursor = None;
+        let no_space = None;
+        let deletions = None;
         let projector =
             Projector { apply, selector, cursor, rows, no_space, deletions, positions: POSITIONS };
         let projector = Some(Box::new(projector));
         // In a read-only store there is nothing to apply.
         let seen = if is_read_only { Offset::MAX } else { 0 };
-        let (state, events) = (Mutex::new(ViewState { seen, unstored: None, projector }), self.clone());
-        let (moved, replica) = (Condvar::new(), SharedReplica::of(self, &topic, &settings.storage)?);
+        let state = Mutex::new(ViewState { seen, unstored: None, projector });
+        let events = self.clone();
+        let moved = Condvar::new();
+        let replica = SharedReplica::of(self, &topic, &settings.storage)?;
         let inner = ViewInner { events, topic, partition, state, moved, settings, replica, _version };
         Ok(View { inner: Arc::new(inner) })
     }
 
     fn view_topic_name(&self, name: &str) -> String {
-        format!("{}.view.{name}", self.name())
+        TopicRole::View.name_with(self.name(), name)
     }
 
     fn view_topic(&self, name: &str) -> Result<Topic> {
-        let (store, name) = (&self.inner.store, self.view_topic_name(name));
+        let store = &self.inner.store;
+        let name = self.view_topic_name(name);
         match store.topic(&name) {
             Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => {
                 // What a power cut takes is calculated again, so nothing waits for a sync.
@@ -294,7 +302,9 @@ impl View {
 
     /// Selects all rows, to read them in the order of their keys.
     pub fn rows(&self) -> RowRange<String, Vec<u8>> {
-        let (topic, keys, values) = (self.inner.topic.name().to_owned(), Arc::new(Ordered), Arc::new(Plain));
+        let topic = self.inner.topic.name().to_owned();
+        let keys = Arc::new(Ordered);
+        let values = Arc::new(Plain);
         let is_encrypted = self.inner.events.is_encrypted();
         RowRange::all(self, &Arc::new(Codecs { topic, is_encrypted, keys, values, has_prefixes: true }))
     }
@@ -315,7 +325,8 @@ impl View {
             let unstored = self.prepare_read()?;
             let page = self.inner.with_replica(|replica| {
                 let end = replica.follow()?;
-                let (mut page, nothing) = (Page::default(), Overlay::default());
+                let mut page = Page::default();
+                let nothing = Overlay::default();
                 // If there is space again, the topic may have newer values than those in memory.
                 let mut is_outdated = unstored.as_ref().is_some_and(|unstored| unstored.end != end);
                 if count > 0 && !is_outdated {
@@ -329,16 +340,19 @@ impl View {
                         },
                     )?;
                 }
-                match is_outdated && unstored.is_none() && replica.follow()? == end {
-                    // Nothing newer has replaced the value that is missing, so the copy does not match the topic.
-                    true => replica.restart().map(|()| None),
-                    false => Ok((!is_outdated).then_some(page)),
+                if !is_outdated {
+                    return Ok(Some(page));
                 }
+                if unstored.is_none() && replica.follow()? == end {
+                    // Nothing newer has replaced the value that is missing, so the copy does not match the topic.
+                    replica.restart()?;
+                }
+                Ok(None)
             })?;
-            match page {
-                Some(page) => return Ok(page),
-                None => drop(self.catch_up(Storing::Changes)?),
+            if let Some(page) = page {
+                return Ok(page);
             }
+            self.catch_up(Storing::Changes)?;
         }
     }
 
@@ -356,7 +370,10 @@ impl View {
         if self.inner.settings.is_ordered {
             self.inner.with_replica(Replica::follow)?;
         }
-        no_space.map_or(Ok(()), Err)
+        match no_space {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// Applies all committed events. Returns the changes that are not in the topic.
@@ -397,23 +414,31 @@ impl View {
         // The clock and the errors of the user can panic. Other threads wait for the projector, so it must go back.
         let followed = catch_unwind(AssertUnwindSafe(|| {
             projector.follow(view, end)?;
+            let no_space = projector.no_space.take();
             // A position alone is no change.
-            Ok(projector.no_space.take().filter(|_| !projector.rows.changed.is_empty()))
+            Ok(if projector.rows.changed.is_empty() { None } else { no_space })
         }));
         if followed.is_err() {
             projector.reset();
         }
         view.state.lock().projector = Some(projector);
         view.moved.notify_all();
-        let no_space: Result<Option<Error>> = followed.unwrap_or_else(|panic| resume_unwind(panic));
+        let followed: Result<Option<Error>> = followed.unwrap_or_else(|panic| resume_unwind(panic));
+        let no_space = followed?;
         // Readers get their rows from memory, and no error.
-        no_space.inspect(|full| view.events.report(view.topic.name(), &full.clone().map_or(Ok(()), Err)))
+        let stored = match &no_space {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        };
+        view.events.report(view.topic.name(), &stored);
+        Ok(no_space)
     }
 }
 
 impl fmt::Debug for View {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (topic, seen) = (self.inner.topic.name(), self.inner.state.lock().seen);
+        let topic = self.inner.topic.name();
+        let seen = self.inner.state.lock().seen;
         f.debug_struct("View").field("topic", &topic).field("seen", &seen).finish_non_exhaustive()
     }
 }
@@ -451,7 +476,8 @@ impl ViewInner {
     fn reach(&self, seen: Offset, unstored: Option<Arc<Unstored>>) {
         let mut state = self.state.lock();
         if seen >= state.seen {
-            (state.seen, state.unstored) = (seen, unstored);
+            state.seen = seen;
+            state.unstored = unstored;
             self.moved.notify_all();
         }
     }
@@ -468,12 +494,15 @@ impl Projector {
     fn follow(&mut self, view: &ViewInner, end: Offset) -> Result<()> {
         if view.events.is_encrypted() {
             // The keys of rows can have been deleted since the last call. Such rows must not be stored again.
-            self.cursor = self.cursor.filter(|_| self.rows.changed.is_empty());
+            if !self.rows.changed.is_empty() {
+                self.cursor = None;
+            }
             self.rows.forget();
         }
         let mut batch_events = usize::MAX;
         loop {
-            (self.no_space, self.deletions) = (None, view.events.key_deletions()?);
+            self.deletions = view.events.key_deletions()?;
+            self.no_space = None;
             let followed = self.apply_events(view, end, batch_events);
             if !matches!(followed, Ok(true)) {
                 self.reset();
@@ -504,7 +533,8 @@ impl Projector {
             let now = view.events.now();
             let is_full = self.rows.changed_bytes >= CHANGED_BYTES || count >= batch_events;
             if is_full || now >= stored_at + STORE_INTERVAL {
-                (stored_at, batch_events) = (now, batch_events.max(count.saturating_mul(2)));
+                stored_at = now;
+                batch_events = batch_events.max(count.saturating_mul(2));
                 if !self.store(view, event.position() + 1)? {
                     return Ok(false);
                 }
@@ -520,13 +550,13 @@ impl Projector {
                 return Ok(false);
             }
             cursor.seen = end;
-            let unstored = || {
-                Arc::new(Unstored {
-                    changes: Overlay(self.rows.changed.clone().into_iter().collect()),
-                    end: cursor.end,
-                })
+            let unstored = if self.rows.changed.is_empty() {
+                None
+            } else {
+                let changes = Overlay(self.rows.changed.clone().into_iter().collect());
+                Some(Arc::new(Unstored { changes, end: cursor.end }))
             };
-            view.reach(end, (!self.rows.changed.is_empty()).then(unstored));
+            view.reach(end, unstored);
         }
         Ok(true)
     }
@@ -549,26 +579,30 @@ impl Projector {
     fn store(&mut self, view: &ViewInner, seen: Offset) -> Result<bool> {
         let writes =
             |cursor: &Cursor| !self.rows.changed.is_empty() || seen - cursor.stored >= self.positions;
-        let is_due = |cursor: &&mut Cursor| cursor.seen < seen || writes(cursor);
-        let Some(cursor) = self.cursor.as_mut().filter(is_due).filter(|_| self.no_space.is_none()) else {
+        let Some(cursor) = &mut self.cursor else { return Ok(true) };
+        let is_due = cursor.seen < seen || writes(cursor);
+        if !is_due || self.no_space.is_some() {
             return Ok(true);
-        };
+        }
         if writes(cursor) {
             let version = view.settings.version;
             let position = Position { seen, last: view.events.sum_before(seen)?, version }.to_string();
-            if self.rows.changed.values().any(Option::is_none) {
-                cursor.deleted_to = cursor.deleted_to.map(|_| cursor.end + self.rows.changed.len() as Offset);
+            if cursor.deletions_end.is_some() && self.rows.changed.values().any(Option::is_none) {
+                cursor.deletions_end = Some(cursor.end + self.rows.changed.len() as Offset);
             }
             let texts = [
-                (DELETED_TO, cursor.deleted_to.map(|offset| offset.to_string())),
-                (VERSION, (version > 0).then(|| version.to_string())),
+                (DELETIONS_END, cursor.deletions_end.map(|offset| offset.to_string())),
+                (VERSION, if version > 0 { Some(version.to_string()) } else { None }),
                 (LOST_KEYS, view.events.lost_keys()?),
             ];
             let headers =
                 Vec::from_iter(texts.iter().filter_map(|(name, text)| Some(header(name, text.as_ref()?))));
             let rows = self.rows.changed.iter().map(|(key, value)| {
                 let record = Record::to(&view.topic).key(key);
-                value.iter().fold(record, |record, value| record.value(value))
+                match value {
+                    Some(value) => record.value(value),
+                    None => record,
+                }
             });
             let records =
                 rows.chain([Record::to(&view.topic).key(POSITION).value(&position).headers(&headers)]);
@@ -604,11 +638,12 @@ impl Cursor {
         let end = view.partition.opened()?.log_end();
         view.partition.wait_committed(end, None)?;
         let seen = stored_position(&view.partition, view.settings.version)?;
-        let deleted_to = match view.settings.storage.is_database() {
-            true => Some(deleted_to(&view.partition)?.unwrap_or(end)),
-            false => None,
+        let deletions_end = if view.settings.storage.is_database() {
+            Some(deletions_end(&view.partition)?.unwrap_or(end))
+        } else {
+            None
         };
-        Ok(Cursor { seen, stored: seen, end, deleted_to })
+        Ok(Cursor { seen, stored: seen, end, deletions_end })
     }
 }
 

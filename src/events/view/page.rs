@@ -3,16 +3,22 @@
 #[derive(Default)]
 pub(super) struct Page {
     bytes: Vec<u8>,
-    /// Where the key of each row begins, where its value begins, and where that ends.
-    rows: Vec<[usize; 3]>,
+    rows: Vec<RowBounds>,
+}
+
+/// Where a row is in the bytes of its page. The value follows the key.
+struct RowBounds {
+    key_start: usize,
+    value_start: usize,
+    end: usize,
 }
 
 impl Page {
     pub(super) fn push(&mut self, key: &[u8], value: &[u8]) {
-        let start = self.bytes.len();
+        let key_start = self.bytes.len();
         self.bytes.extend_from_slice(key);
         self.bytes.extend_from_slice(value);
-        self.rows.push([start, start + key.len(), self.bytes.len()]);
+        self.rows.push(RowBounds { key_start, value_start: key_start + key.len(), end: self.bytes.len() });
     }
 
     pub(super) fn len(&self) -> usize {
@@ -20,6 +26,10 @@ impl Page {
     }
 
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (&[u8], &[u8])> {
-        self.rows.iter().map(|&[key, value, end]| (&self.bytes[key..value], &self.bytes[value..end]))
+        self.rows.iter().map(|row| {
+            let key = &self.bytes[row.key_start..row.value_start];
+            let value = &self.bytes[row.value_start..row.end];
+            (key, value)
+        })
     }
 }

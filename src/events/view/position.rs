@@ -14,13 +14,14 @@ pub(super) const POSITION: &[u8] = b"\xffposition";
 
 pub(super) const VERSION: &str = "version";
 
-/// The header with an offset from which the topic has no deletion of a row.
-pub(super) const DELETED_TO: &str = "deleted-to";
+/// A header of the position. Its value is an offset of the view's topic: every tombstone of a row comes before it.
+pub(super) const DELETIONS_END: &str = "deleted-to";
 
-/// Returns the latest value of [`DELETED_TO`], if it is known.
-pub(super) fn deleted_to(view: &Partition) -> Result<Option<Offset>> {
-    let found = view.last_of(POSITION)?;
-    Ok(found.and_then(|found| str::from_utf8(found.record().headers().get(DELETED_TO)?).ok()?.parse().ok()))
+/// Returns the latest value of [`DELETIONS_END`], if it is known.
+pub(super) fn deletions_end(view: &Partition) -> Result<Option<Offset>> {
+    let Some(position) = view.last_of(POSITION)? else { return Ok(None) };
+    let Some(header) = position.record().headers().get(DELETIONS_END) else { return Ok(None) };
+    Ok(str::from_utf8(header).ok().and_then(|text| text.parse().ok()))
 }
 
 /// The position that a view stores.
@@ -54,7 +55,8 @@ impl Position {
                 let version = std::str::from_utf8(version).ok()?.parse().ok()?;
                 Some(Position { seen: seen.parse().ok().filter(|seen| *seen > 0)?, last, version })
             });
-        let (topic, why) = (view.topic().name().to_owned(), "it is not the view of an event store");
+        let topic = view.topic().name().to_owned();
+        let why = "it is not the view of an event store";
         position.ok_or_else(|| ErrorKind::InvalidTopic { topic, why }.into())
     }
 
@@ -86,6 +88,9 @@ impl Position {
 impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ", self.seen)?;
-        self.last.map_or(Ok(()), |last| write!(f, "{last}"))
+        if let Some(last) = self.last {
+            write!(f, "{last}")?;
+        }
+        Ok(())
     }
 }

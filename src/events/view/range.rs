@@ -190,7 +190,9 @@ impl<K: 'static, V: 'static> Iterator for RowIter<K, V> {
                 Ok(page) => self.page = page.into_iter(),
                 Err(error) => return Some(Err(error)),
             }
-            self.rest = Some(rest).filter(|_| self.page.len() == ROWS_AT_ONCE);
+            if self.page.len() == ROWS_AT_ONCE {
+                self.rest = Some(rest);
+            }
         }
         self.page.next().map(Ok)
     }

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use super::position::{POSITION, deleted_to};
+use super::position::{POSITION, deletions_end};
 use crate::events::Events;
 use crate::state::{KeyRange, OrderedStore, StateStorage, Usage, Visit};
 use crate::store::Attachment;
@@ -87,7 +87,7 @@ fn erasures(events: &Events) -> Result<u64> {
 impl Replica {
     pub(super) fn open(events: &Events, partition: &Partition, storage: &StateStorage) -> Result<Replica> {
         let has_file = storage.is_database() && !partition.topic().is_read_only();
-        let erasures = has_file.then(|| erasures(events)).transpose()?;
+        let erasures = if has_file { Some(erasures(events)?) } else { None };
         let generation = erasures.unwrap_or(0);
         let instance = partition.opened()?.instance();
         let usage = Usage { shares: 1, generation: erasures, is_temporary: false, patience: CLOSE_WAIT_MAX };
@@ -97,12 +97,13 @@ impl Replica {
             // Otherwise the values of deleted rows would pass through the new file, and stay in its free pages.
             events.inner.store.compact_now(partition.topic().name())?;
         }
+        let exchanges = partition.generation()?.exchanges;
         Ok(Replica {
             rows,
             partition: partition.clone(),
             has_offsets: partition.topic().config().get_encrypted(),
             next: position.unwrap_or(0),
-            exchanges: position.is_none().then_some(partition.generation()?.exchanges),
+            exchanges: if position.is_none() { Some(exchanges) } else { None },
             instance,
             erasures,
             uncommitted_bytes: 0,
@@ -120,8 +121,11 @@ impl Replica {
         if !self.has_same_log()? {
             return Ok(false);
         }
-        let now = self.erasures.map(|_| erasures(events)).transpose()?;
-        let Some(now) = now.filter(|_| now != self.erasures) else { return Ok(true) };
+        let Some(before) = self.erasures else { return Ok(true) };
+        let now = erasures(events)?;
+        if now == before {
+            return Ok(true);
+        }
         self.erasures = Some(now);
         let end = self.follow()?;
         self.rows.renew(end, now)
@@ -131,7 +135,7 @@ impl Replica {
     fn may_miss_deletion(&self) -> Result<bool> {
         Ok(self.exchanges != Some(self.partition.generation()?.exchanges)
             && (self.next < self.partition.try_log_start_offset()?
-                || deleted_to(&self.partition)?.is_none_or(|end| end > self.next)))
+                || deletions_end(&self.partition)?.is_none_or(|end| end > self.next)))
     }
 
     /// Reads the topic up to its end, and returns that end.
@@ -151,7 +155,8 @@ impl Replica {
             let has_gap = usize::try_from(cursor.next - self.next) != Ok(records.len());
             if has_gap && self.may_miss_deletion()? {
                 self.restart()?;
-                (cursor, is_new) = (Cursor::default(), true);
+                cursor = Cursor::default();
+                is_new = true;
                 continue;
             }
             for record in &records {
@@ -179,7 +184,8 @@ impl Replica {
 
     /// Drops all rows, so that the topic is read from its start.
     pub(super) fn restart(&mut self) -> Result<()> {
-        (self.next, self.exchanges) = (0, Some(self.partition.generation()?.exchanges));
+        self.exchanges = Some(self.partition.generation()?.exchanges);
+        self.next = 0;
         self.rows.clear()
     }
 

@@ -25,7 +25,8 @@ pub struct Rows {
 
 impl Rows {
     pub(super) fn new(partition: &Partition) -> Rows {
-        let (changed, known) = (HashMap::new(), HashMap::new());
+        let changed = HashMap::new();
+        let known = HashMap::new();
         Rows { partition: partition.clone(), changed, changed_bytes: 0, known, known_bytes: 0 }
     }
 
@@ -76,7 +77,8 @@ impl Rows {
     pub(super) fn forget(&mut self) {
         self.changed.clear();
         self.known.clear();
-        (self.changed_bytes, self.known_bytes) = (0, 0);
+        self.changed_bytes = 0;
+        self.known_bytes = 0;
     }
 }
 

@@ -53,7 +53,7 @@ impl Events {
         let end = self.last_position()?.map_or(0, |last| last + 1);
         Ok(ViewStatus {
             version,
-            position: (seen > 0).then(|| seen - 1),
+            position: if seen > 0 { Some(seen - 1) } else { None },
             lag: (end - seen).max(0).unsigned_abs(),
         })
     }

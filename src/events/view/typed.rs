@@ -33,7 +33,8 @@ impl<K: 'static, V: 'static> ViewConfig<K, V> {
     /// Like [`ViewConfig::new`], for keys that are no [`Key`], such as the types of other crates. The rows are sorted
     /// by the bytes of their keys, and [`TypedView::prefix`] cannot be used. Equal keys must have equal bytes.
     pub fn with_keys(keys: impl Codec<K>, values: impl Codec<V>) -> Self {
-        let (keys, values) = (Arc::new(keys), Arc::new(values));
+        let keys = Arc::new(keys);
+        let values = Arc::new(values);
         let codecs = Codecs { topic: String::new(), is_encrypted: false, keys, values, has_prefixes: false };
         ViewConfig { codecs, settings: Settings { is_ordered: true, ..Settings::default() } }
     }
@@ -103,7 +104,8 @@ impl Events {
             + Send
             + 'static,
     {
-        let (topic, is_encrypted) = (self.view_topic_name(name), self.is_encrypted());
+        let topic = self.view_topic_name(name);
+        let is_encrypted = self.is_encrypted();
         let codecs = Arc::new(Codecs { topic, is_encrypted, ..config.codecs });
         let of_rows = Arc::clone(&codecs);
         let apply = move |event: &RecordedEvent, rows: &mut Rows| {
