@@ -29,22 +29,30 @@ impl Graph {
 
     /// Has the steps send what they hold only in memory.
     pub(super) fn release(&self, task: &mut Task) -> StepResult {
-        self.releases.iter().try_for_each(|release| (release.send)(task, release.to))
+        for release in &self.releases {
+            (release.send)(task, release.to)?;
+        }
+        Ok(())
     }
 
     /// Advances the clock of a state to the stream time of another task. Returns whether results may have been emitted.
     pub(super) fn catch_up(&self, task: &mut Task, state: StateId, now: i64) -> StepResult<bool> {
-        let close = self.states[state.0].close.as_ref().filter(|_| now >= task.closes_at[state.0]);
-        if let Some(close) = close {
+        let mut has_closed = false;
+        if let Some(close) = &self.states[state.0].close
+            && now >= task.closes_at[state.0]
+        {
             // The results can reach later states.
             task.closes_at[state.0..].fill(i64::MIN);
             task.closes_at[state.0] = task.guard(|task| close(task, now))?;
+            has_closed = true;
         }
         task.clock(state).now = now;
-        let mut timers =
-            self.timers.iter().filter(|timer| (timer.state, timer.clock) == (state, TimerClock::Stream));
-        timers.try_for_each(|timer| timer.fire_if_due(task, now))?;
-        Ok(close.is_some())
+        for timer in &self.timers {
+            if timer.state == state && timer.clock == TimerClock::Stream {
+                timer.fire_if_due(task, now)?;
+            }
+        }
+        Ok(has_closed)
     }
 
     /// Starts the timers that do not run yet. Stream time counts its intervals from 0, and the wall clock from `now`.

@@ -121,13 +121,17 @@ impl TestDriver {
         timestamp_ms: i64,
         headers: &[Header<'_>],
     ) -> Result<()> {
-        let (mut key_bytes, mut value_bytes) = (Vec::new(), Vec::new());
+        let mut key_bytes = Vec::new();
+        let mut value_bytes = Vec::new();
         let refused = |why: Refusal| ErrorKind::Unencodable { topic: topic.to_owned(), why: why.to_string() };
-        let key = publish(&key, &mut key_bytes).map_err(refused)?.then_some(&key_bytes[..]);
-        let value = publish(&value, &mut value_bytes).map_err(refused)?.then_some(&value_bytes[..]);
+        let has_key = publish(&key, &mut key_bytes).map_err(refused)?;
+        let has_value = publish(&value, &mut value_bytes).map_err(refused)?;
+        let key = if has_key { Some(&key_bytes[..]) } else { None };
+        let value = if has_value { Some(&value_bytes[..]) } else { None };
         let unknown = || ErrorKind::UnknownTopic { topic: topic.to_owned() };
         let topic = self.source(topic).ok_or_else(unknown)?;
-        let (mut all, mut passed) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut passed = Vec::new();
         let headers =
             Headers::collect(&mut all, || headers.iter().map(|header| (header.key.as_bytes(), header.value)));
         let headers = self.topology.passed_headers(headers, &mut passed);
@@ -162,9 +166,10 @@ impl TestDriver {
     }
 
     fn process(&mut self, message: &Message<'_>) -> StepResult {
-        match message.is_of_timer {
-            true => self.task.detached(|task| self.topology.process(task, message))?,
-            false => self.topology.process(&mut self.task, message)?,
+        if message.is_of_timer {
+            self.task.detached(|task| self.topology.process(task, message))?;
+        } else {
+            self.topology.process(&mut self.task, message)?;
         }
         self.topology.fire(&mut self.task, TimerClock::Stream, message.time)
     }
@@ -182,7 +187,10 @@ impl TestDriver {
         self.task.all_delivered();
         let detached = self.task.faults.drain(..).next();
         let fault = settled.and(done).err().map(|fault| *fault).or(detached);
-        fault.map_or(Ok(()), |fault| Err(self.error(fault)))
+        match fault {
+            Some(fault) => Err(self.error(fault)),
+            None => Ok(()),
+        }
     }
 
     /// Processes the records that the task has sent to topics that it reads itself.
@@ -193,7 +201,8 @@ impl TestDriver {
                 let Message { topic, key, value, time, is_of_timer, .. } = message;
                 let mut headers = Vec::new();
                 message.headers.append_to(&mut headers);
-                let (key, value) = (key.map(<[u8]>::to_vec), value.map(<[u8]>::to_vec));
+                let key = key.map(<[u8]>::to_vec);
+                let value = value.map(<[u8]>::to_vec);
                 RawRecord { topic, key, value, headers, time, is_of_timer }
             }));
             self.task.sent.clear();

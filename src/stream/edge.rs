@@ -63,12 +63,18 @@ impl<F: ?Sized> Edge<F> {
 
 impl<K, V> Records<K, V> {
     pub(super) fn send(&self, task: &mut Task, key: &K, value: &V, time: i64) -> StepResult {
-        self.functions().iter().try_for_each(|next| next(task, key, value, time))
+        for next in self.functions() {
+            next(task, key, value, time)?;
+        }
+        Ok(())
     }
 }
 
 impl<K, V> Changes<K, V> {
     pub(super) fn send(&self, task: &mut Task, key: &K, change: Change<'_, V>, time: i64) -> StepResult {
-        self.functions().iter().try_for_each(|next| next(task, key, change, time))
+        for next in self.functions() {
+            next(task, key, change, time)?;
+        }
+        Ok(())
     }
 }

@@ -26,6 +26,7 @@ use super::state::{Layout, Rows, StateLookup};
 use super::table::{Table, TableNode};
 use super::task::{Remembered, Task};
 use crate::HandlerError;
+use crate::types::TopicRole;
 
 /// The request of a left row to the key that it named before or names now.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -111,14 +112,17 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let app = self.app;
         self.send_old(true);
         other.send_old(true);
-        let (left_row, right_row) = (self.getter(), other.getter());
+        let left_row = self.getter();
+        let right_row = other.getter();
         let (asks, answers) = {
             let mut graph = app.graph();
             let id = graph.steps.len();
-            let asks = format!("KTABLE-FK-JOIN-SUBSCRIPTION-REGISTRATION-{id:010}-topic");
-            let answers = format!("KTABLE-FK-JOIN-SUBSCRIPTION-RESPONSE-{id:010}-topic");
-            let (asks, answers) =
-                (graph.internal_topic::<K2::Inner>(asks), graph.internal_topic::<K>(answers));
+            let asks =
+                TopicRole::ForeignKeyJoin.name(&format!("KTABLE-FK-JOIN-SUBSCRIPTION-REGISTRATION-{id:010}"));
+            let answers =
+                TopicRole::ForeignKeyJoin.name(&format!("KTABLE-FK-JOIN-SUBSCRIPTION-RESPONSE-{id:010}"));
+            let asks = graph.internal_topic::<K2::Inner>(asks);
+            let answers = graph.internal_topic::<K>(answers);
             graph.step("KTABLE-SINK", &[self.step], StepKind::Sink(asks));
             (asks, answers)
         };
@@ -129,7 +133,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let asked = Arc::new(app.memory::<Asked>());
         let noted = Arc::clone(&asked);
         self.node.out.add(Box::new(move |task, key, change, time| {
-            let (new, old) = (foreign(change.new), foreign(change.old));
+            let new = foreign(change.new);
+            let old = foreign(change.old);
             let same = bytes(&new)? == bytes(&old)?;
             let hash = change.new.as_ref().map(hash).transpose()?;
             let Asked(hashes) = task.memory(&noted);
@@ -152,7 +157,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         }));
 
         // The right side remembers who asked, and answers.
-        let (read, known) = (Arc::clone(&right_row), Arc::new(OnceLock::new()));
+        let read = Arc::clone(&right_row);
+        let known = Arc::new(OnceLock::new());
         let subscriptions: Arc<OnceLock<Subscriptions<K2::Inner, K>>> = Arc::clone(&known);
         let source = app.read_raw(asks, move |task, foreign, ask, time| {
             let subscriptions = *subscriptions.get().expect("it is set before the first record");
@@ -208,7 +214,10 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                     _ => return Ok(()),
                 }
             }
-            let result = current.filter(|_| found).and_then(|value| join(&value, answer.first.as_ref()));
+            let result = match current {
+                Some(value) if found => join(&value, answer.first.as_ref()),
+                _ => None,
+            };
             results.replace(task, &key, &result, time)
         });
         let after = [source, self.step];
@@ -282,11 +291,13 @@ fn receive<K2: Stored, K: Stored, T: Stored>(
     let mut time = time;
     if let Some(key) = foreign {
         if let Some((value, row_time)) = read(task, &key)? {
-            (row, time) = (Some(value), time.max(row_time));
+            row = Some(value);
+            time = time.max(row_time);
         }
         let subscription = Subscription { foreign: key, left: copied(&left)? };
         let stays = matches!(ask, Instruction::IfFound | Instruction::Always);
-        subscriptions.put(task, &subscription, &message.second.filter(|_| stays), time)?;
+        let hash = if stays { message.second } else { None };
+        subscriptions.put(task, &subscription, &hash, time)?;
         foreign = Some(subscription.foreign);
     }
     match ask {

@@ -12,6 +12,7 @@ use super::state::{Layout, RowChange, is_row};
 use super::task::Task;
 use crate::Headers;
 use crate::sorted::sort;
+use crate::types::TopicRole;
 
 pub(super) struct Step {
     pub(super) name: String,
@@ -215,8 +216,8 @@ impl Graph {
     /// Adds an internal topic, and a sink that writes the results of a step to it. The name of the topic begins
     /// with `prefix`.
     pub(super) fn repartition_after<K: Stored>(&mut self, prefix: &str, step: StepId) -> TopicId {
-        let topic =
-            self.internal_topic::<K>(format!("{prefix}-REPARTITION-{:010}-repartition", self.steps.len()));
+        let stem = format!("{prefix}-REPARTITION-{:010}", self.steps.len());
+        let topic = self.internal_topic::<K>(TopicRole::Repartition.name(&stem));
         self.step("KSTREAM-SINK", &[step], StepKind::Sink(topic));
         topic
     }
@@ -272,7 +273,7 @@ impl Graph {
         self.states[state.0].name = name.to_owned();
         self.states[state.0].is_named = true;
         if let Some(topic) = self.states[state.0].fed_by {
-            self.topics[topic.0].name = format!("{name}-repartition");
+            self.topics[topic.0].name = TopicRole::Repartition.name(name);
         }
         if let Some(rows) = self.states[state.0].computed_from {
             self.rename_state(rows, &format!("{name}-rows"));
@@ -287,11 +288,13 @@ impl Graph {
     pub(super) fn passed_headers<'a>(&self, headers: Headers<'a>, buffer: &'a mut Vec<u8>) -> Headers<'a> {
         let passes =
             |(name, _): &(&[u8], _)| !name.starts_with(b"logstead.") && !name.starts_with(b"logstead-");
-        match self.passes_headers {
-            false => Headers::default(),
-            true if headers.iter_bytes().all(|header| passes(&header)) => headers,
-            true => Headers::collect(buffer, || headers.iter_bytes().filter(passes)),
+        if !self.passes_headers {
+            return Headers::default();
         }
+        if headers.iter_bytes().all(|header| passes(&header)) {
+            return headers;
+        }
+        Headers::collect(buffer, || headers.iter_bytes().filter(passes))
     }
 
     /// The name of a topic in the store.
@@ -326,7 +329,8 @@ impl Graph {
         crosses: impl Fn(TopicId) -> bool,
         passes: impl Fn(StepId) -> bool,
     ) -> Vec<StepId> {
-        let (mut seen, mut open) = (vec![false; self.steps.len()], vec![step]);
+        let mut seen = vec![false; self.steps.len()];
+        let mut open = vec![step];
         while let Some(step) = open.pop() {
             if !std::mem::replace(&mut seen[step.0], true) && passes(step) {
                 open.extend(&self.steps[step.0].after);
@@ -351,17 +355,25 @@ impl Graph {
     pub(super) fn parts(&self) -> Vec<Vec<StepId>> {
         let mut part: Vec<usize> = (0..self.steps.len()).collect();
         let mut unite = |a: StepId, b: StepId| {
-            let (a, b) = (part[a.0], part[b.0]);
-            let (low, high) = (a.min(b), a.max(b));
-            part.iter_mut().filter(|p| **p == high).for_each(|p| *p = low);
+            let low = part[a.0].min(part[b.0]);
+            let high = part[a.0].max(part[b.0]);
+            for number in &mut part {
+                if *number == high {
+                    *number = low;
+                }
+            }
         };
         for (id, step) in self.steps.iter().enumerate() {
-            step.after.iter().for_each(|after| unite(StepId(id), *after));
+            for after in &step.after {
+                unite(StepId(id), *after);
+            }
         }
         for source in &self.sources {
             // Steps that read the same topic get its records from the same task.
             let first = self.sources.iter().find(|other| other.topic == source.topic);
-            first.into_iter().for_each(|first| unite(first.step, source.step));
+            if let Some(first) = first {
+                unite(first.step, source.step);
+            }
         }
         let mut parts: Vec<(usize, Vec<StepId>)> = Vec::new();
         for (id, first) in part.into_iter().enumerate() {

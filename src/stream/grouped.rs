@@ -36,17 +36,18 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         let counts: Arc<Records<K, Option<()>>> = Edge::new();
         // If only counts follow, the values are neither encoded nor decoded.
         let out: Arc<Records<K, V>> = Edge::new();
-        let (all, counted) = (Arc::clone(&out), Arc::clone(&counts));
+        let all = Arc::clone(&out);
+        let counted = Arc::clone(&counts);
         let needs_values = move || all.functions().len() > counted.functions().len();
         let topic = self.send_by_key(false, needs_values.clone());
-        let (all, counted) = (Arc::clone(&out), Arc::clone(&counts));
+        let all = Arc::clone(&out);
+        let counted = Arc::clone(&counts);
         let step = self.app.read_raw(topic, move |task, key, value, time| {
             let key = decode(key, K::Inner::load, "the key cannot be decoded")?;
-            match value.is_none() || needs_values() {
-                true => {
-                    all.send(task, &key, &decode(value, V::Inner::load, "the value cannot be decoded")?, time)
-                }
-                false => counted.send(task, &key, &Some(()), time),
+            if value.is_none() || needs_values() {
+                all.send(task, &key, &decode(value, V::Inner::load, "the value cannot be decoded")?, time)
+            } else {
+                counted.send(task, &key, &Some(()), time)
             }
         });
         GroupedStream { stream: Stream::new(self.app, step, out, false), fed_by: Some(topic), counts }
@@ -161,7 +162,8 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
     /// Returns the same records for a step that only needs to know whether they have a value.
     pub(super) fn without_values(&self) -> GroupedStream<'b, K, Option<()>> {
         let out: Arc<Records<K, Option<()>>> = Edge::new();
-        let (of_all, of_counts) = (Arc::clone(&out), Arc::clone(&out));
+        let of_all = Arc::clone(&out);
+        let of_counts = Arc::clone(&out);
         self.stream.out.add(Box::new(move |task, key, value, time| {
             of_all.send(task, key, &value.inner().map(drop), time)
         }));
@@ -200,7 +202,8 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
         let node = TableNode::new();
         let rows = node.keep_rows(app, step);
         app.graph().states[rows.state().0].method = fold.method.name().to_owned();
-        let (results, semantics) = (Arc::clone(&node), app.graph().semantics);
+        let results = Arc::clone(&node);
+        let semantics = app.graph().semantics;
         self.stream.out.add(Box::new(move |task, key, value, time| {
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
             let before = rows.get(task, key)?;

@@ -114,14 +114,17 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         if kind == Kind::Outer {
             other.send_old(true);
         }
-        let (left, right) = (self.getter(), other.getter());
+        let left = self.getter();
+        let right = other.getter();
         let step = self.app.graph().join("KTABLE-JOIN", &[self.step, other.step], StepKind::TableChange);
         if self.needs_pairs(other) {
             return self.paired_join(other, step, join);
         }
         let node = TableNode::new();
 
-        let (table, apply, get) = (Arc::clone(&node), Arc::clone(&join), Arc::clone(&right));
+        let table = Arc::clone(&node);
+        let apply = Arc::clone(&join);
+        let get = Arc::clone(&right);
         let has_expired = other.has_expired();
         self.node.out.add(Box::new(move |task, key, change, time| {
             let (row, row_time) = get(task, key)?.unzip();
@@ -136,7 +139,9 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             changed(&table, task, key, &result(change.new), || result(change.old), latest(time, row_time))
         }));
 
-        let (table, apply, get) = (Arc::clone(&node), Arc::clone(&join), Arc::clone(&left));
+        let table = Arc::clone(&node);
+        let apply = Arc::clone(&join);
+        let get = Arc::clone(&left);
         let has_expired = self.has_expired();
         other.node.out.add(Box::new(move |task, key, change, time| {
             let (row, row_time) = get(task, key)?.unzip();
@@ -151,7 +156,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             changed(&table, task, key, &result(change.new), || result(change.old), latest(time, row_time))
         }));
 
-        let (before, also) = (Rc::clone(&self.hooks), Rc::clone(&other.hooks));
+        let before = Rc::clone(&self.hooks);
+        let also = Rc::clone(&other.hooks);
         let old = Arc::clone(&node);
         let send_old = move |app: &Builder, _| {
             (before.send_old)(app, true);

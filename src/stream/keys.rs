@@ -48,7 +48,7 @@ impl SourceKey {
             id == TypeId::of::<Vec<u8>>() || K::encodings().iter().all(|name| !["", JSON].contains(name));
         let respell: Respell =
             Arc::new(|bytes, _, out| K::receive(bytes).is_ok_and(|key| key.store(out).is_ok()));
-        let respell = (K::IS_WINDOW || !is_plain).then_some(respell);
+        let respell = if K::IS_WINDOW || !is_plain { Some(respell) } else { None };
         SourceKey { id, is_typed: false, is_window: K::IS_WINDOW, respell }
     }
 

@@ -69,7 +69,9 @@ impl Messages {
             }
             self.bytes.len() - part.len()..self.bytes.len()
         };
-        let (order, key, value) = (copy(order), key.map(&mut copy), value.map(&mut copy));
+        let order = copy(order);
+        let key = key.map(&mut copy);
+        let value = value.map(&mut copy);
         let headers = self.add_headers(headers);
         self.entries.push(Entry { topic, partition, order, key, value, headers, time, erased, is_of_timer });
     }
@@ -86,11 +88,11 @@ impl Messages {
         time: i64,
     ) -> Result<(), Refusal> {
         let first = self.bytes.len();
-        let key = key(&mut self.bytes).inspect_err(|_| self.bytes.truncate(first))?;
-        let key = key.then_some(first..self.bytes.len());
+        let has_key = key(&mut self.bytes).inspect_err(|_| self.bytes.truncate(first))?;
+        let key = if has_key { Some(first..self.bytes.len()) } else { None };
         let start = self.bytes.len();
-        let value = value(&mut self.bytes).inspect_err(|_| self.bytes.truncate(first))?;
-        let value = value.then_some(start..self.bytes.len());
+        let has_value = value(&mut self.bytes).inspect_err(|_| self.bytes.truncate(first))?;
+        let value = if has_value { Some(start..self.bytes.len()) } else { None };
         let headers = self.add_headers(headers);
         self.entries.push(Entry {
             topic,
@@ -108,7 +110,9 @@ impl Messages {
 
     /// Notes that the messages from this index on follow from no single record, like those of a timer.
     pub(super) fn detach_from(&mut self, index: usize) {
-        self.entries[index..].iter_mut().for_each(|entry| entry.is_of_timer = true);
+        for entry in &mut self.entries[index..] {
+            entry.is_of_timer = true;
+        }
     }
 
     #[inline(always)]
@@ -123,7 +127,9 @@ impl Messages {
         let Entry { topic, partition, ref order, ref key, ref value, ref headers, time, erased, is_of_timer } =
             *self.entries.get(index)?;
         let part = |range: &Range<usize>| &self.bytes[range.clone()];
-        let (order, key, value) = (part(order), key.as_ref().map(part), value.as_ref().map(part));
+        let order = part(order);
+        let key = key.as_ref().map(part);
+        let value = value.as_ref().map(part);
         let headers = Headers::from_appended(part(headers));
         Some(Message { topic, partition, order, key, value, headers, time, erased, is_of_timer })
     }

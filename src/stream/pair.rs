@@ -4,6 +4,10 @@ use super::fault::Refusal;
 use super::serde::{Stored, store_some};
 use crate::HandlerError;
 
+/// The bits of the byte that says which values a pair has.
+const HAS_FIRST: u8 = 1;
+const HAS_SECOND: u8 = 2;
+
 /// A number that belongs to the step, and two values.
 pub(super) struct Pair<A, B> {
     pub(super) mark: i64,
@@ -19,7 +23,14 @@ pub(super) fn write<A: Stored, B: Stored>(
     second: Option<&B>,
 ) -> Result<(), Refusal> {
     out.extend(mark.to_be_bytes());
-    out.push(u8::from(first.is_some()) | u8::from(second.is_some()) << 1);
+    let mut present = 0;
+    if first.is_some() {
+        present |= HAS_FIRST;
+    }
+    if second.is_some() {
+        present |= HAS_SECOND;
+    }
+    out.push(present);
     write_with_length(out, first)?;
     store_some(second, out).map(drop)
 }
@@ -60,8 +71,9 @@ impl<A: Stored, B: Stored> Stored for Pair<A, B> {
             Some((i64::from_be_bytes(*mark), *present, take_with_length(&mut rest)?, rest))
         };
         let (mark, present, first, second) = read().ok_or("the row has not two values")?;
-        let first = (present & 1 != 0).then(|| A::load(first)).transpose()?;
-        Ok(Pair { mark, first, second: (present & 2 != 0).then(|| B::load(second)).transpose()? })
+        let first = if present & HAS_FIRST != 0 { Some(A::load(first)?) } else { None };
+        let second = if present & HAS_SECOND != 0 { Some(B::load(second)?) } else { None };
+        Ok(Pair { mark, first, second })
     }
 }
 

@@ -46,9 +46,10 @@ impl Remembered for Countdown {}
 fn reads_input_of(graph: &Graph, table: StepId, other: StepId) -> bool {
     // A suppression has a state only for the rows that wait.
     let has_rows = |state: &&StateSpec| state.close.is_none() || state.layout.has_windows();
-    match graph.states.iter().filter(has_rows).any(|state| state.step == table) {
-        true => graph.upstream(other, |_| false).contains(&table),
-        false => graph.steps[table.0].after.iter().any(|before| reads_input_of(graph, *before, other)),
+    if graph.states.iter().filter(has_rows).any(|state| state.step == table) {
+        graph.upstream(other, |_| false).contains(&table)
+    } else {
+        graph.steps[table.0].after.iter().any(|before| reads_input_of(graph, *before, other))
     }
 }
 
@@ -84,14 +85,16 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
             !holds_results(&self.app.graph(), side) && !own.and(windows).is_some_and(TableWindows::are_held)
         };
 
-        let (this, get) = (Arc::clone(&paired), looks_up(other.step, other.windows).then(|| other.lookup()));
+        let this = Arc::clone(&paired);
+        let get = if looks_up(other.step, other.windows) { Some(other.lookup()) } else { None };
         self.node.out.add(Box::new(move |task, key, change, time| {
             this.update(task, key, time, |task, pair| {
                 pair.first = change.new.as_ref().map(copied).transpose()?;
                 look_up(get.as_ref(), task, key, &mut pair.second)
             })
         }));
-        let (this, get) = (Arc::clone(&paired), looks_up(self.step, self.windows).then(|| self.lookup()));
+        let this = Arc::clone(&paired);
+        let get = if looks_up(self.step, self.windows) { Some(self.lookup()) } else { None };
         other.node.out.add(Box::new(move |task, key, change, time| {
             this.update(task, key, time, |task, pair| {
                 pair.second = change.new.as_ref().map(copied).transpose()?;
@@ -99,7 +102,8 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
             })
         }));
 
-        let (node, old) = (Arc::clone(&paired.table), Arc::clone(&paired.table));
+        let node = Arc::clone(&paired.table);
+        let old = Arc::clone(&paired.table);
         let getter = move |_: &Builder| -> Getter<K, R> {
             let this = Arc::clone(&paired);
             match paired.table.rows.get() {
@@ -155,7 +159,8 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
     ) -> StepResult {
         let (mut pair, before) =
             self.pairs.get(task, key)?.unwrap_or((Pair { mark: 0, first: None, second: None }, time));
-        let (old, time) = (task.of_old(|| self.row(&pair)), time.max(before));
+        let old = task.of_old(|| self.row(&pair));
+        let time = time.max(before);
         change(task, &mut pair)?;
         let new = self.row(&pair);
         self.pairs.put(
@@ -179,7 +184,8 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
         }
         // A clock moves before its step emits the windows, in their order. So later ones than `changed` may still come.
         let now = expiry.clocks.iter().map(|state| task.clock(*state).now).fold(start, i64::min);
-        let (mut expired, mut kept) = (Vec::new(), 0);
+        let mut expired = Vec::new();
+        let mut kept = 0;
         self.pairs.scan(task, |stored_key, key, _| {
             match key.window_bounds() {
                 Some((_, end)) if end.saturating_add(expiry.after) < now => {
@@ -190,13 +196,17 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
             true
         })?;
         task.memory(&expiry.countdown).0 = kept;
-        expired.iter().try_for_each(|key| self.pairs.remove_stored(task, key))
+        for key in &expired {
+            self.pairs.remove_stored(task, key)?;
+        }
+        Ok(())
     }
 }
 
 impl Expiry {
     fn new(app: &Builder, join: StepId, windows: TableWindows) -> Expiry {
-        let (countdown, graph) = (app.memory(), app.graph());
+        let countdown = app.memory();
+        let graph = app.graph();
         let before = graph.upstream(join, |_| false);
         let has_clock = |id: &StateId| {
             let state = &graph.states[id.0];

@@ -107,15 +107,21 @@ impl PartialCounts {
         let PartialCounts { counts, keys, hasher, changed } = self;
         let start = keys.len();
         key.store(keys).inspect_err(|_| keys.truncate(start))?;
-        let (key, of) = (&keys[start..], |count: &PartialCount| &keys[count.key.clone()]);
+        let key = &keys[start..];
+        let of = |count: &PartialCount| &keys[count.key.clone()];
         let hash = hasher.hash(key);
         if let Some(count) = counts.find_mut(hash, |count| of(count) == key) {
-            changed.extend(can_undo.then(|| (count.key.clone(), count.latest)));
-            (count.records, count.latest) = (count.records + 1, count.latest.max(time));
+            if can_undo {
+                changed.push((count.key.clone(), count.latest));
+            }
+            count.records += 1;
+            count.latest = count.latest.max(time);
             keys.truncate(start);
         } else {
             let count = PartialCount { key: start..keys.len(), records: 1, latest: time };
-            changed.extend(can_undo.then(|| (count.key.clone(), time)));
+            if can_undo {
+                changed.push((count.key.clone(), time));
+            }
             counts.insert_unique(hash, count, |count| hasher.hash(of(count)));
         }
         Ok(())
@@ -129,11 +135,16 @@ impl PartialCounts {
 
 impl Remembered for PartialCounts {
     fn settle(&mut self, keep: bool) {
-        for (key, latest) in self.changed.drain(..).rev().filter(|_| !keep) {
+        if keep {
+            self.changed.clear();
+            return;
+        }
+        for (key, latest) in self.changed.drain(..).rev() {
             let hash = self.hasher.hash(&self.keys[key.clone()]);
             let Ok(mut entry) = self.counts.find_entry(hash, |count| count.key == key) else { continue };
             let count = entry.get_mut();
-            (count.records, count.latest) = (count.records - 1, latest);
+            count.records -= 1;
+            count.latest = latest;
             if count.records == 0 {
                 entry.remove();
             }
@@ -152,13 +163,17 @@ fn release(task: &mut Task, place: &Memory<PartialCounts>, to: TopicId) -> StepR
     let mut counts: Vec<_> = partial.counts.drain().collect();
     counts.sort_unstable_by_key(|count| (count.latest, count.key.start, count.key.end));
     task.detached(|task| {
-        counts.into_iter().try_for_each(|count| {
+        for count in counts {
             let write = |out: &mut Vec<u8>, parts: &[&[u8]]| {
-                parts.iter().for_each(|part| out.extend_from_slice(part));
+                for part in parts {
+                    out.extend_from_slice(part);
+                }
                 Ok(true)
             };
-            let (key, records) = (&keys[count.key], count.records.to_be_bytes());
-            task.send(to, |out| write(out, &[key]), |out| write(out, &[MARK, &records]), count.latest)
-        })
+            let key = &keys[count.key];
+            let records = count.records.to_be_bytes();
+            task.send(to, |out| write(out, &[key]), |out| write(out, &[MARK, &records]), count.latest)?;
+        }
+        Ok(())
     })
 }

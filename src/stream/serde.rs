@@ -349,16 +349,18 @@ impl<T: Stored> Data for Option<T> {
 
 /// Appends the bytes for a topic of the user. Returns `false` if there is no key or no value.
 pub(super) fn publish<D: Data>(data: &D, out: &mut Vec<u8>) -> Result<bool, Refusal> {
-    match data.inner().filter(|_| D::Inner::nothing().is_none()) {
-        Some(inner) => inner.publish(out).map(|()| true),
-        None => Ok(false),
+    match data.inner() {
+        Some(inner) if D::Inner::nothing().is_none() => inner.publish(out).map(|()| true),
+        _ => Ok(false),
     }
 }
 
 /// Appends the bytes of [`Stored::store`]. Returns `false` if there is no key or no value.
 #[inline]
 pub(super) fn store_some(value: Option<&impl Stored>, out: &mut Vec<u8>) -> Result<bool, Refusal> {
-    value.map_or(Ok(false), |value| value.store(out).map(|()| true))
+    let Some(value) = value else { return Ok(false) };
+    value.store(out)?;
+    Ok(true)
 }
 
 /// Appends the bytes of a value that a state is going to keep, or refuses it if they could not be read again.

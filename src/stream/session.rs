@@ -179,7 +179,7 @@ where
             windows: Some(TableWindows {
                 closes_after: gap + grace + semantics.last_ms(),
                 shared: None,
-                held_for: self.on_close.then_some(0),
+                held_for: if self.on_close { Some(0) } else { None },
             }),
             ..table
         }
@@ -211,9 +211,11 @@ where
         let first = if self.semantics.closes_first() { closed.max(time - self.gap) } else { time - self.gap };
         let mut merged = self.rows.of_key(task, key, first, i64::MAX)?;
         merged.retain(|(Span(_, start), ..)| *start <= time + self.gap);
-        let (mut start, mut end) = (time, time);
+        let mut start = time;
+        let mut end = time;
         for (Span(old_end, old_start), ..) in &merged {
-            (start, end) = (start.min(*old_start), end.max(*old_end));
+            start = start.min(*old_start);
+            end = end.max(*old_end);
         }
         if end < closed {
             task.count_late();
@@ -223,25 +225,31 @@ where
         let deletes = (start, end) != (time, time);
         let mut result = None;
         let merge = |(span, old, _)| {
-            let sent =
-                (!self.on_close && (deletes || self.node.sends_old())).then(|| copied(&old)).transpose()?;
+            let sends_old = !self.on_close && (deletes || self.node.sends_old());
+            let sent = if sends_old { Some(copied(&old)?) } else { None };
             result = (self.merge)(result.take(), old)?;
             Ok((span, sent))
         };
         let mut merged: Vec<(Span, Option<R>)> = merged.into_iter().map(merge).collect::<StepResult<_>>()?;
         let result = (self.fold.add)(key, value, result)?;
         let has_same_times = merged.iter().any(|(span, _)| *span == Span(end, start));
-        let replaced = merged
-            .pop_if(|_| !deletes)
-            .and_then(|(_, old)| old)
-            .filter(|_| self.semantics.has_exact_old_values());
+        let mut replaced = None;
+        if !deletes
+            && let Some((_, old)) = merged.pop()
+            && self.semantics.has_exact_old_values()
+        {
+            replaced = old;
+        }
         if !merged.is_empty() {
             // Nothing undoes the result of a timer. If it fails, the sessions that it would have merged must stay.
-            result.iter().try_for_each(|result| self.rows.check(task, result))?;
+            if let Some(result) = &result {
+                self.rows.check(task, result)?;
+            }
             for (span, old) in merged {
-                match span == Span(end, start) {
-                    true => self.rows.replace(task, key, span, None, end)?,
-                    false => self.rows.put(task, key, span, None, span.0)?,
+                if span == Span(end, start) {
+                    self.rows.replace(task, key, span, None, end)?;
+                } else {
+                    self.rows.put(task, key, span, None, span.0)?;
                 }
                 if old.is_some() {
                     self.node.send(
@@ -254,15 +262,15 @@ where
                 }
             }
         }
-        match has_same_times && result.is_some() {
-            true => self.rows.replace(task, key, Span(end, start), result.as_ref(), end)?,
-            false => self.rows.put(task, key, Span(end, start), result.as_ref(), end)?,
+        if has_same_times && result.is_some() {
+            self.rows.replace(task, key, Span(end, start), result.as_ref(), end)?;
+        } else {
+            self.rows.put(task, key, Span(end, start), result.as_ref(), end)?;
         }
-        match self.on_close {
-            true => Ok(()),
-            false => {
-                self.node.send(task, &Windowed::session(copied(key)?, start, end), &result, &replaced, end)
-            }
+        if self.on_close {
+            Ok(())
+        } else {
+            self.node.send(task, &Windowed::session(copied(key)?, start, end), &result, &replaced, end)
         }
     }
 
@@ -286,9 +294,10 @@ where
     }
 
     fn emit_closed(&self, task: &mut Task, rows: Closed<K::Inner, R>) -> StepResult {
-        rows.into_iter().try_for_each(|(start, key, result, end)| {
+        for (start, key, result, end) in rows {
             let session = Windowed::session(key, start, end);
-            task.detached(|task| self.node.send(task, &session, &Some(result), &None, end))
-        })
+            task.detached(|task| self.node.send(task, &session, &Some(result), &None, end))?;
+        }
+        Ok(())
     }
 }

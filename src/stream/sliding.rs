@@ -98,11 +98,13 @@ where
         later: Option<Row<R>>,
     ) -> StepResult {
         let Some((result, time)) = later.filter(|(_, time)| *time > added.time) else { return Ok(()) };
-        let (start, result) = (added.time + 1, Some(result));
+        let start = added.time + 1;
+        let result = Some(result);
         self.rows.put_window(task, added.key, start, &result, time)?;
-        match self.results.on_close {
-            true => Ok(()),
-            false => self.results.emit(task, added.key, start, &result, &None, time),
+        if self.results.on_close {
+            Ok(())
+        } else {
+            self.results.emit(task, added.key, start, &result, &None, time)
         }
     }
 
@@ -112,10 +114,12 @@ where
         let time = added.time;
         let windows = self.rows.of_key(task, added.key, 0, time + 1)?;
         let exists: Vec<i64> = windows.iter().map(|(span, ..)| span.0).collect();
-        let (mut first, mut later, mut previous) = (None, None, None);
+        let mut first = None;
+        let mut later = None;
+        let mut previous = None;
         for (Span(start, _), result, latest) in windows {
             if start == 0 {
-                previous = (latest < time).then_some(latest);
+                previous = if latest < time { Some(latest) } else { None };
                 first = Some((result, latest));
             } else if start <= time {
                 later = Some((copied(&result)?, latest));
@@ -140,10 +144,13 @@ where
     }
 
     fn add_late(&self, task: &mut Task, added: &AddedRecord<'_, K::Inner, V>) -> StepResult {
-        let (time, size) = (added.time, self.size);
+        let time = added.time;
+        let size = self.size;
         let windows = self.rows.of_key(task, added.key, (time - 2 * size).max(0), time + 1)?;
         let exists: Vec<i64> = windows.iter().map(|(span, ..)| span.0).collect();
-        let (mut before, mut later, mut previous) = (None, None, None);
+        let mut before = None;
+        let mut later = None;
+        let mut previous = None;
         for (Span(start, _), result, latest) in windows.into_iter().rev() {
             let end = start + size;
             if start == time + 1 {
@@ -174,7 +181,8 @@ where
             self.update(task, added, previous + 1, None)?;
         }
         if !exists.contains(&(time - size)) {
-            let shared = before.filter(|_| previous.is_some_and(|previous| time - size <= previous));
+            let has_previous = previous.is_some_and(|previous| time - size <= previous);
+            let shared = if has_previous { before } else { None };
             self.update_from(task, added, time - size, (shared.map(|result| (result, time)), true))?;
         }
         if exists.contains(&(time + 1)) { Ok(()) } else { self.begin_after(task, added, later) }

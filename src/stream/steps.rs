@@ -100,9 +100,11 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
     /// Keeps only the records for which `keep` returns `true`.
     pub fn filter(&self, keep: impl Fn(&K, &V) -> bool + Send + Sync + 'static) -> Stream<'b, K, V> {
         self.step("KSTREAM-FILTER", self.rekeyed, |next| {
-            Box::new(move |task, key, value, time| match keep(key, value) {
-                true => next.send(task, key, value, time),
-                false => Ok(()),
+            Box::new(move |task, key, value, time| {
+                if keep(key, value) {
+                    next.send(task, key, value, time)?;
+                }
+                Ok(())
             })
         })
     }
@@ -139,8 +141,9 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
         map: impl Fn(&K, &V) -> Option<(K2, V2)> + Send + Sync + 'static,
     ) -> Stream<'b, K2, V2> {
         self.step("KSTREAM-FLATMAP", true, |next| {
-            Box::new(move |task, key, value, time| {
-                map(key, value).map_or(Ok(()), |(key, value)| next.send(task, &key, &value, time))
+            Box::new(move |task, key, value, time| match map(key, value) {
+                Some((key, value)) => next.send(task, &key, &value, time),
+                None => Ok(()),
             })
         })
     }
@@ -160,7 +163,10 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
     ) -> Stream<'b, K, V2> {
         self.step("KSTREAM-FLATMAPVALUES", self.rekeyed, |next| {
             Box::new(move |task, key, value, time| {
-                map(key, value).into_iter().try_for_each(|value| next.send(task, key, &value, time))
+                for value in map(key, value) {
+                    next.send(task, key, &value, time)?;
+                }
+                Ok(())
             })
         })
     }
@@ -335,7 +341,11 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             }
             let key = |out: &mut Vec<u8>| store_some(key.inner(), out);
             let value = |out: &mut Vec<u8>| {
-                store_some(value.inner().filter(|_| needs_values()), out).map(|_| value.inner().is_some())
+                let inner = value.inner();
+                if inner.is_some() && needs_values() {
+                    store_some(inner, out)?;
+                }
+                Ok(inner.is_some())
             };
             task.send(topic, key, value, time)
         }));

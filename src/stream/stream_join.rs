@@ -39,7 +39,8 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         within: JoinWithin,
         join: impl Fn(&V::Inner, &V2::Inner) -> R + Send + Sync + 'static,
     ) -> Stream<'b, K, R> {
-        self.join_as([false; 2], other, within, Arc::new(move |a, b| Some(join(a?, b?))))
+        let alone = Sides { left: false, right: false };
+        self.join_as(alone, other, within, Arc::new(move |a, b| Some(join(a?, b?))))
     }
 
     /// Like [`Stream::join`], but records of this stream without a partner give a result too, once no partner
@@ -50,7 +51,8 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         within: JoinWithin,
         join: impl Fn(&V::Inner, Option<&V2::Inner>) -> R + Send + Sync + 'static,
     ) -> Stream<'b, K, R> {
-        self.join_as([true, false], other, within, Arc::new(move |a, b| Some(join(a?, b))))
+        let alone = Sides { left: true, right: false };
+        self.join_as(alone, other, within, Arc::new(move |a, b| Some(join(a?, b))))
     }
 
     /// Like [`Stream::join`], but records without a partner give a result too, whichever stream they come
@@ -61,26 +63,27 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         within: JoinWithin,
         join: impl Fn(Option<&V::Inner>, Option<&V2::Inner>) -> R + Send + Sync + 'static,
     ) -> Stream<'b, K, R> {
-        self.join_as([true; 2], other, within, Arc::new(move |a, b| Some(join(a, b))))
+        let alone = Sides { left: true, right: true };
+        self.join_as(alone, other, within, Arc::new(move |a, b| Some(join(a, b))))
     }
 
     /// `alone` tells for both sides whether their records give a result without a partner.
     fn join_as<V2: Data, R: 'static>(
         &self,
-        alone: [bool; 2],
+        alone: Sides<bool>,
         other: &Stream<'b, K, V2>,
         within: JoinWithin,
         join: Join<V::Inner, V2::Inner, R>,
     ) -> Stream<'b, K, R> {
         let app = self.app;
         // As in Kafka Streams, a left join gets the records without a key from both sides. They advance its time.
-        let keep_all = alone.contains(&true);
+        let keep_all = alone.left || alone.right;
         let (left, _) = self.by_key(keep_all);
         // A stream that is joined with itself goes through one internal topic, not two.
         let itself = same_edge(&self.out).is_some_and(|edge| Arc::ptr_eq(&edge, &other.out));
-        let right = match same_edge(&left.out).filter(|_| itself) {
-            Some(out) => Stream::new(app, left.step, out, false),
-            None => other.by_key(keep_all).0,
+        let right = match same_edge(&left.out) {
+            Some(out) if itself => Stream::new(app, left.step, out, false),
+            _ => other.by_key(keep_all).0,
         };
         let JoinWithin { before, after, grace } = within;
         let retention = before + after + grace + app.graph().semantics.last_ms();
@@ -99,14 +102,16 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
                 graph.states[state.0].closing = Some(Closing { length, grace });
             }
             let step = graph.join("KSTREAM-MERGE", &[this, that], StepKind::Processor);
-            let waiting = alone[0].then(|| {
+            let waiting = if alone.left {
                 let state = graph.state::<Waiting<K::Inner>, Vec<u8>>(Layout::Plain, step);
                 // The bytes are values of both sides.
                 graph.states[state.0]
                     .encodings
                     .extend([V::Inner::encodings(), V2::Inner::encodings()].concat());
-                Rows::new(state)
-            });
+                Some(Rows::new(state))
+            } else {
+                None
+            };
             (step, states, waiting)
         };
         let out = Edge::new();
@@ -118,26 +123,33 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             clock: states[0],
             next: Arc::clone(&out),
             alone: Box::new(move |is_left, value| unmatched.result(is_left, value)),
-            later: [before, after],
-            shortest: if alone[1] { before.min(after) } else { after },
+            later: Sides { left: after, right: before },
+            shortest: if alone.right { before.min(after) } else { after },
             grace,
             semantics: app.graph().semantics,
         });
-        if alone[0] {
+        if alone.left {
             let context = Arc::clone(&context);
             app.graph().holds_results(states[0], move |task, now| context.close(task, now));
         }
-        let rows = (Arc::new(Spans::new(states[0], retention)), Arc::new(Spans::new(states[1], retention)));
+        let left_rows = Arc::new(Spans::new(states[0], retention));
+        let right_rows = Arc::new(Spans::new(states[1], retention));
         let this = Side {
             is_left: true,
-            mine: Arc::clone(&rows.0),
-            theirs: Arc::clone(&rows.1),
+            mine: Arc::clone(&left_rows),
+            theirs: Arc::clone(&right_rows),
             join,
-            alone: alone[0],
+            alone: alone.left,
             context: Arc::clone(&context),
         };
-        let that =
-            Side { is_left: false, mine: rows.1, theirs: rows.0, join: turned, alone: alone[1], context };
+        let that = Side {
+            is_left: false,
+            mine: right_rows,
+            theirs: left_rows,
+            join: turned,
+            alone: alone.right,
+            context,
+        };
         left.out.add(Box::new(move |task, key, value, time| this.add(task, key, value.inner(), time)));
         right.out.add(Box::new(move |task, key, value, time| that.add(task, key, value.inner(), time)));
         Stream::new(app, step, out, false)
@@ -155,15 +167,29 @@ struct UnmatchedJoin<A, B, R> {
 
 impl<A: Stored, B: Stored, R> UnmatchedJoin<A, B, R> {
     fn result(&self, is_left: bool, value: &[u8]) -> StepResult<Option<R>> {
-        match is_left {
-            true => Ok((self.left)(Some(&stored(A::load(value))?), None)),
-            false => Ok((self.right)(Some(&stored(B::load(value))?), None)),
+        if is_left {
+            Ok((self.left)(Some(&stored(A::load(value))?), None))
+        } else {
+            Ok((self.right)(Some(&stored(B::load(value))?), None))
         }
     }
 }
 
 /// Returns the result of a left or a right record without a partner, from the bytes of its value.
 type JoinUnmatched<R> = dyn Fn(bool, &[u8]) -> StepResult<Option<R>> + Send + Sync;
+
+/// A value for each side of a join.
+#[derive(Clone, Copy)]
+struct Sides<T> {
+    left: T,
+    right: T,
+}
+
+impl<T> Sides<T> {
+    fn of(self, is_left: bool) -> T {
+        if is_left { self.left } else { self.right }
+    }
+}
 
 /// The data that both sides of a join use.
 struct JoinContext<K: Data, R> {
@@ -173,8 +199,8 @@ struct JoinContext<K: Data, R> {
     clock: StateId,
     next: Arc<Records<K, R>>,
     alone: Box<JoinUnmatched<R>>,
-    /// How much later than a record its partner can be, for records of the right and of the left side.
-    later: [i64; 2],
+    /// How much later than a record its partner can be, by the side of the record.
+    later: Sides<i64>,
     /// The least of these for a side whose records wait.
     shortest: i64,
     grace: i64,
@@ -248,7 +274,8 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
         let Some(row_key) = key.inner() else {
             return if self.alone { self.emit(task, key, value, None, time) } else { Ok(()) };
         };
-        let [earlier, later] = [!self.is_left, self.is_left].map(|side| context.later[usize::from(side)]);
+        let earlier = context.later.of(!self.is_left);
+        let later = context.later.of(self.is_left);
         if !context.semantics.ends_joins_in_time() && time == now {
             context.emit_expired(task, now, later)?;
         }
@@ -322,17 +349,24 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
             task.clock(self.clock).oldest = Some(oldest);
             return Ok(());
         }
-        let (mut oldest, mut open, mut leaving) = (i64::MAX, [false; 2], Vec::new());
+        let mut oldest = i64::MAX;
+        // Whether a record of the side was found that still waits.
+        let mut open = Sides { left: false, right: false };
+        let mut leaving = Vec::new();
         waiting.scan(task, |stored_key, row, value| {
             let time = row.time;
-            let side = usize::from(row.is_left);
-            let stays = time + self.later[side] + self.grace >= now;
+            let stays = time + self.later.of(row.is_left) + self.grace >= now;
             let is_in_time = self.semantics.ends_joins_in_time();
-            let goes_on = if is_in_time { time + later + self.grace < now } else { open != [true; 2] };
-            if !is_in_time || stays && open == [false; 2] {
+            let goes_on =
+                if is_in_time { time + later + self.grace < now } else { !(open.left && open.right) };
+            if !is_in_time || (stays && !open.left && !open.right) {
                 oldest = time;
             }
-            open[side] |= stays;
+            if row.is_left {
+                open.left |= stays;
+            } else {
+                open.right |= stays;
+            }
             if goes_on && !stays {
                 leaving.push((stored_key.to_owned(), row, value));
             }

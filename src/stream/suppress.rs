@@ -88,8 +88,10 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     fn suppress(&self, rule: EmitRule<K>) -> Table<'b, K, V> {
         let step = self.app.graph().step("KTABLE-SUPPRESS", &[self.step], StepKind::TableChange);
         let rows = Rows::new(self.app.graph().state::<K, Pair<V, V>>(Layout::Plain, step));
-        let (node, semantics) = (TableNode::new(), self.app.graph().semantics);
-        let (queue, wait) = (self.app.memory(), rule.wait);
+        let node = TableNode::new();
+        let semantics = self.app.graph().semantics;
+        let queue = self.app.memory();
+        let wait = rule.wait;
         let buffer = Arc::new(Buffer { rows, queue, table: Arc::clone(&node), rule, semantics });
         let closing = Arc::clone(&buffer);
         self.app.graph().holds_results(rows.state(), move |task, now| closing.close(task, now));
@@ -112,7 +114,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         node: Arc<TableNode<K, V>>,
         waiting: Rows<K, Pair<V, V>>,
     ) -> Table<'b, K, V> {
-        let (old, before) = (Rc::clone(&self.hooks), Rc::clone(&self.hooks));
+        let old = Rc::clone(&self.hooks);
+        let before = Rc::clone(&self.hooks);
         let send_old = move |app: &Builder, force| (old.send_old)(app, force);
         let getter = move |app: &Builder| -> Getter<K, V> {
             let get = (before.getter)(app);

@@ -77,7 +77,8 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
 
 impl<K, V> Clone for Table<'_, K, V> {
     fn clone(&self) -> Self {
-        let (node, hooks) = (Arc::clone(&self.node), Rc::clone(&self.hooks));
+        let node = Arc::clone(&self.node);
+        let hooks = Rc::clone(&self.hooks);
         Table { app: self.app, step: self.step, node, hooks, windows: self.windows }
     }
 }
@@ -112,7 +113,8 @@ pub(super) type Getter<K, V> = Arc<dyn Fn(&Task, &K) -> StepResult<Option<(V, i6
 
 impl<K: Stored, V: Stored> TableNode<K, V> {
     pub(super) fn new() -> Arc<Self> {
-        let (rows, state) = (OnceLock::new(), OnceLock::new());
+        let rows = OnceLock::new();
+        let state = OnceLock::new();
         Arc::new(TableNode { out: Edge::new(), old: AtomicBool::new(false), rows, state })
     }
 
@@ -140,7 +142,10 @@ impl<K: Stored, V: Stored> TableNode<K, V> {
 
     /// Writes the row if the table has a state.
     pub(super) fn put(&self, task: &Task, key: &K, value: &Option<V>, time: i64) -> StepResult {
-        self.rows.get().map_or(Ok(()), |rows| rows.put(task, key, value, time))
+        match self.rows.get() {
+            Some(rows) => rows.put(task, key, value, time),
+            None => Ok(()),
+        }
     }
 
     /// Gives the table a state if it has none.
@@ -210,7 +215,8 @@ pub(super) fn rows_getter<K: Stored, V: Stored>(rows: Rows<K, V>) -> Getter<K, V
 impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     /// A table whose rows are replaced as a whole. It gets a state when a later step needs one.
     pub(super) fn replaced_by_records(app: &'b Builder, step: StepId, node: Arc<TableNode<K, V>>) -> Self {
-        let (old, rows) = (Arc::clone(&node), Arc::clone(&node));
+        let old = Arc::clone(&node);
+        let rows = Arc::clone(&node);
         let send_old = move |app: &Builder, force: bool| {
             if old.rows.get().is_none() && !force {
                 return false;
@@ -282,11 +288,13 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
 
     /// Keeps only the rows for which `keep` returns `true`. A row that no longer passes is deleted.
     pub fn filter(&self, keep: impl Fn(&K, &V) -> bool + Send + Sync + 'static) -> Table<'b, K, V> {
-        let (node, keep) = (TableNode::new(), Arc::new(keep));
+        let node = TableNode::new();
+        let keep = Arc::new(keep);
         if self.send_old(false) {
             node.send_old();
         }
-        let (table, passes) = (Arc::clone(&node), Arc::clone(&keep));
+        let table = Arc::clone(&node);
+        let passes = Arc::clone(&keep);
         let step = self.on_change(
             "KTABLE-FILTER",
             StepKind::TableChange,
@@ -324,7 +332,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     ) -> Table<'b, K, V2::Inner> {
         let node = TableNode::new();
         let map = Arc::new(move |key: &K, value: &V| map(key, value).into_inner());
-        let (table, apply) = (Arc::clone(&node), Arc::clone(&map));
+        let table = Arc::clone(&node);
+        let apply = Arc::clone(&map);
         let step = self.on_change(
             "KTABLE-MAPVALUES",
             StepKind::TableChange,
@@ -355,14 +364,16 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         node: Arc<TableNode<K, V2>>,
         getter: impl Fn(Getter<K, V>) -> Getter<K, V2> + 'static,
     ) -> Table<'b, K, V2> {
-        let (before, old) = (Rc::clone(&self.hooks), Arc::clone(&node));
+        let before = Rc::clone(&self.hooks);
+        let old = Arc::clone(&node);
         let send_old = move |app: &Builder, force: bool| {
             if old.rows.get().is_some() || (before.send_old)(app, force) {
                 old.send_old();
             }
             old.sends_old()
         };
-        let (before, own) = (Rc::clone(&self.hooks), Arc::clone(&node));
+        let before = Rc::clone(&self.hooks);
+        let own = Arc::clone(&node);
         let getter = move |app: &Builder| match own.rows.get() {
             Some(rows) => rows_getter(*rows),
             None => getter((before.getter)(app)),

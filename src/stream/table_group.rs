@@ -59,7 +59,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 let (key, value) = select(key, value.as_ref()?);
                 Some((key.into_inner()?, value.into_inner()?))
             };
-            let (new, old) = (group(change.new), task.of_old(|| group(change.old)));
+            let new = group(change.new);
+            let old = task.of_old(|| group(change.old));
             send(task, topic, new, old, time)
         }));
         let out = Edge::new();
@@ -95,8 +96,13 @@ fn send<K: Stored, V: Stored>(
             change(key, Some(new_value), Some(old_value))
         }
         _ => {
-            old.iter().try_for_each(|(key, value)| change(key, None, Some(value)))?;
-            new.iter().try_for_each(|(key, value)| change(key, Some(value), None))
+            if let Some((key, value)) = &old {
+                change(key, None, Some(value))?;
+            }
+            if let Some((key, value)) = &new {
+                change(key, Some(value), None)?;
+            }
+            Ok(())
         }
     }
 }

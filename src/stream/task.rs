@@ -89,7 +89,9 @@ impl Task {
 
     /// Makes this a task that goes on after a failure, and can undo the changes of a record.
     pub(super) fn skipping(self) -> Self {
-        self.states.iter().flatten().for_each(|state| state.lock().note_changes());
+        for state in self.states.iter().flatten() {
+            state.lock().note_changes();
+        }
         Task { settled: Some(self.clocks.clone()), ..self }
     }
 
@@ -106,8 +108,13 @@ impl Task {
             self.clocks.copy_from_slice(settled);
             self.closes_at.fill(i64::MIN);
         }
-        self.memories.iter_mut().flatten().for_each(|memory| memory.settle(keep));
-        self.states.iter().flatten().try_for_each(|state| state.lock().settle(keep))
+        for memory in self.memories.iter_mut().flatten() {
+            memory.settle(keep);
+        }
+        for state in self.states.iter().flatten() {
+            state.lock().settle(keep)?;
+        }
+        Ok(())
     }
 
     /// See [`Remembered::all_delivered`].
@@ -181,7 +188,8 @@ impl Task {
     /// Calls `send` for a result that follows from earlier records. It does not get the headers of the current record,
     /// and does not make that record fail: if the record were undone, the result would make the next one fail too.
     pub(super) fn detached(&mut self, send: impl FnOnce(&mut Task) -> StepResult) -> StepResult {
-        let (headers, first) = (std::mem::take(&mut self.headers), self.sent.len());
+        let headers = std::mem::take(&mut self.headers);
+        let first = self.sent.len();
         let former_times = std::mem::take(&mut self.former_times);
         let done = self.guard(send);
         self.former_times = former_times;

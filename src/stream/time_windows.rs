@@ -168,21 +168,14 @@ where
                 .graph()
                 .holds_results(state, move |task, now| aggregator.close(task, now));
         }
-        self.grouped.stream.out.add(Box::new(move |task, key, value, time| {
-            key.inner().map_or(Ok(()), |key| aggregator.add(task, key, value, time))
+        self.grouped.stream.out.add(Box::new(move |task, key, value, time| match key.inner() {
+            Some(key) => aggregator.add(task, key, value, time),
+            None => Ok(()),
         }));
         let getter = move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, key.start);
-        self.table(
-            step,
-            state,
-            node,
-            getter,
-            TableWindows {
-                closes_after: grace,
-                shared: Some((size, retention)),
-                held_for: self.on_close.then_some(0),
-            },
-        )
+        let held_for = if self.on_close { Some(0) } else { None };
+        let windows = TableWindows { closes_after: grace, shared: Some((size, retention)), held_for };
+        self.table(step, state, node, getter, windows)
     }
 
     fn sliding<R: Stored>(
@@ -193,7 +186,8 @@ where
         fold: Fold<K, V, R>,
     ) -> Table<'b, Windowed<K::Inner>, R> {
         let rows = Arc::new(Spans::<K::Inner, R>::new(state, retention));
-        let (size, grace) = (self.windows.size, self.windows.grace);
+        let size = self.windows.size;
+        let grace = self.windows.grace;
         let node = TableNode::new();
         let results = self.results(&node, fold);
         let sliding = Arc::new(SlidingAggregator { rows: Arc::clone(&rows), state, results, size, grace });
@@ -208,13 +202,8 @@ where
         let getter =
             move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.start, 0));
         let closes_after = grace + self.grouped.stream.app.graph().semantics.last_ms();
-        self.table(
-            step,
-            state,
-            node,
-            getter,
-            TableWindows { closes_after, shared: None, held_for: self.on_close.then_some(0) },
-        )
+        let held_for = if self.on_close { Some(0) } else { None };
+        self.table(step, state, node, getter, TableWindows { closes_after, shared: None, held_for })
     }
 
     fn results<R>(
@@ -258,7 +247,8 @@ where
     K::Inner: Serde,
 {
     fn add(&self, task: &mut Task, key: &K::Inner, value: &V, time: i64) -> StepResult {
-        let (size, advance) = (self.results.size, self.advance);
+        let size = self.results.size;
+        let advance = self.advance;
         let closed = task.advance(self.state, time, self.grace)?;
         if time / advance * advance + size <= closed {
             task.count_late();
@@ -289,16 +279,18 @@ where
 
     /// Returns the windows that have closed since the last call, if they wait for that.
     fn take_closed(&self, task: &mut Task, closed: i64) -> StepResult<Closed<K::Inner, R>> {
-        let (clock, size) = (task.clock(self.state), self.results.size);
+        let clock = task.clock(self.state);
+        let size = self.results.size;
         if !self.results.on_close || closed <= clock.closed {
             return Ok(Vec::new());
         }
         let first = if clock.closed == UNKNOWN { 0 } else { clock.closed - size + 1 };
         clock.closed = closed;
         // Windows begin at multiples of `advance`, so most of the time none closes.
-        match (closed - size).div_euclid(self.advance) * self.advance >= first {
-            true => self.rows.between(task, first, closed - size),
-            false => Ok(Vec::new()),
+        if (closed - size).div_euclid(self.advance) * self.advance >= first {
+            self.rows.between(task, first, closed - size)
+        } else {
+            Ok(Vec::new())
         }
     }
 }

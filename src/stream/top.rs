@@ -116,9 +116,11 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         let node = TableNode::new();
         node.set_state(self.app, state);
         let states = [rows, state];
-        let (rows, rankings) = (WindowRows::new(rows, retention), WindowRows::new(state, retention));
+        let rows = WindowRows::new(rows, retention);
+        let rankings = WindowRows::new(state, retention);
         let ranker = Arc::new(Ranker { rows, rankings, node: Arc::clone(&node), size, count, rank });
-        let (changed, all) = (Arc::clone(&ranker), Arc::clone(&ranker));
+        let changed = Arc::clone(&ranker);
+        let all = Arc::clone(&ranker);
         self.app.graph().states[state.0].compute = Some(Box::new(move |task| all.rank_all(task)));
         changes.out.add(Box::new(move |task, (), change, time| {
             // Advance the stream time of these states, because a later join uses it to expire its windows.

@@ -22,7 +22,8 @@ impl Builder {
     /// A record without a value cannot be decoded, unless the values are
     /// [optional](TypedTopic::optional_values).
     pub fn stream_of<K: 'static, V: 'static>(&self, topic: &TypedTopic<K, V>) -> Stream<'_, K, V> {
-        let (id, topic) = (self.graph().topic(topic.name()), topic.clone());
+        let id = self.graph().topic(topic.name());
+        let topic = topic.clone();
         let out: Arc<Records<K, V>> = Edge::new();
         let next = Arc::clone(&out);
         let source_key = SourceKey::of_typed(&topic);
@@ -40,7 +41,8 @@ impl<K: 'static, V: 'static> Stream<'_, K, V> {
     /// Writes the records to a typed topic, with the codecs of that topic. They keep their timestamps.
     pub fn to_topic(&self, topic: &TypedTopic<K, V>) {
         let mut graph = self.app.graph();
-        let (id, topic) = (graph.topic(topic.name()), topic.clone());
+        let id = graph.topic(topic.name());
+        let topic = topic.clone();
         graph.step("KSTREAM-SINK", &[self.step], StepKind::Sink(id));
         self.out.add(Box::new(move |task, key, value, time| {
             // Both are encoded first, so that nothing is sent if one of them fails.

@@ -139,9 +139,11 @@ impl<K: Stored, V: Stored> View<K, V> {
             Bound::Included(start) | Bound::Excluded(start) => Some(start),
             Bound::Unbounded => None,
         };
-        let (is_sorted, mut from) = (self.layout == Layout::Plain && K::is_sorted_from(start), Vec::new());
-        store_some(start.filter(|_| is_sorted), &mut from)
-            .map_err(|why| self.error(*Box::<Fault>::from(why)))?;
+        let is_sorted = self.layout == Layout::Plain && K::is_sorted_from(start);
+        let mut from = Vec::new();
+        if is_sorted {
+            store_some(start, &mut from).map_err(|why| self.error(*Box::<Fault>::from(why)))?;
+        }
         let keep_first = |rows: &mut Vec<Row<K, V>>| {
             rows.sort_by(|a, b| a.key.cmp(&b.key));
             rows.truncate(limit);
@@ -169,11 +171,11 @@ impl<K: Stored, V: Stored> View<K, V> {
     /// Calls `visit` with the rows of a partition from this key of the state on, until it returns `false`.
     fn scan(&self, state: &SharedState, from: &[u8], mut visit: impl FnMut(Row<K, V>) -> bool) -> Result<()> {
         let state = state.lock();
-        let read = state.read_all(from, |key, value, timestamp_ms| {
-            match self.layout.key_of_table(key).filter(|_| self.is_visible(key, &state)) {
-                Some((key, _)) => Ok(visit(Row { key: stored(K::load(&key))?, value, timestamp_ms })),
-                None => Ok(true),
+        let read = state.read_all(from, |key, value, timestamp_ms| match self.layout.key_of_table(key) {
+            Some((table_key, _)) if self.is_visible(key, &state) => {
+                Ok(visit(Row { key: stored(K::load(&table_key))?, value, timestamp_ms }))
             }
+            _ => Ok(true),
         });
         read.map_err(|fault| self.error(*fault))
     }
@@ -192,12 +194,15 @@ impl<K: Serde, V: Stored> View<Windowed<K>, V> {
             Bound::Excluded(before) => before.saturating_add(1),
             Bound::Unbounded => 0,
         };
-        let (from, mut rows) = (first.max(0).to_be_bytes(), Vec::new());
+        let from = first.max(0).to_be_bytes();
+        let mut rows = Vec::new();
         let (states, _moving) = self.states()?;
         for state in states {
             self.scan(&state, if is_sorted { &from } else { &[] }, |row| {
                 let is_wanted = starts.contains(&row.key.start);
-                rows.extend(is_wanted.then_some(row));
+                if is_wanted {
+                    rows.push(row);
+                }
                 is_wanted || !is_sorted
             })?;
         }

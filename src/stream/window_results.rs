@@ -84,9 +84,10 @@ where
         };
         let new = (self.fold.add)(key, value, before.map(|(result, _)| result))?;
         rows.put_window(task, key, start, &new, time)?;
-        match self.on_close || self.node.out.is_end() {
-            true => Ok(()),
-            false => self.emit(task, key, start, &new, &old, time),
+        if self.on_close || self.node.out.is_end() {
+            Ok(())
+        } else {
+            self.emit(task, key, start, &new, &old, time)
         }
     }
 

@@ -175,7 +175,8 @@ impl AppConfig {
     /// [`state_store`](AppConfig::state_store).
     #[must_use]
     pub fn storage(mut self, storage: StateStorage) -> Self {
-        (self.storage, self.open_state) = (storage, None);
+        self.storage = storage;
+        self.open_state = None;
         self
     }
 

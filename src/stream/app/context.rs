@@ -95,7 +95,8 @@ impl Status {
         loop {
             match &inner.tables {
                 Some(tables) => {
-                    let (states, keys) = (tables[id.0].clone(), inner.keys.clone());
+                    let states = tables[id.0].clone();
+                    let keys = inner.keys.clone();
                     // The keyring can be the program's code.
                     let is_outdated = MutexGuard::unlocked(&mut inner, move || keys.is_outdated())?;
                     if !is_outdated || self.signal.is_own_thread() {
@@ -123,7 +124,9 @@ impl Status {
     }
 
     fn wake(&self) {
-        self.change(|inner| inner.waker.clone()).iter().for_each(Waker::wake);
+        if let Some(waker) = self.change(|inner| inner.waker.clone()) {
+            waker.wake();
+        }
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut StatusInner) -> T) -> T {
@@ -150,10 +153,13 @@ impl AppContext {
         store: &Store,
         dead_letters: Option<DeadLetters>,
     ) -> Self {
-        let (clock, store) = (store.clock(), store.clone());
-        let (watch, status) = (ClockWatch::default(), Arc::default());
+        let clock = store.clock();
+        let store = store.clone();
+        let watch = ClockWatch::default();
+        let status = Arc::default();
         watch.start(&*clock, &status, Status::wake);
-        let (topology, is_encrypted) = (Arc::clone(&plan.topology), plan.is_encrypted());
+        let topology = Arc::clone(&plan.topology);
+        let is_encrypted = plan.is_encrypted();
         AppContext { topology, is_encrypted, config, store, clock, watch, dead_letters, status }
     }
 
@@ -236,7 +242,8 @@ impl AppContext {
     /// Waits until all records of the topics have been processed, with everything that followed from them, and the
     /// timers that were due when this was called.
     pub(super) fn wait_caught_up(&self, timeout: Duration) -> Result<bool> {
-        let (start, called_ms) = (Instant::now(), self.clock.now_ms());
+        let start = Instant::now();
+        let called_ms = self.clock.now_ms();
         let mut woken_at: Option<Instant> = None;
         loop {
             // The application can write to its own input, so the ends must not have moved while it is asked.
@@ -264,7 +271,11 @@ impl AppContext {
             {
                 woken_at = Some(Instant::now());
                 let waker = inner.waker.clone();
-                MutexGuard::unlocked(&mut inner, || waker.iter().for_each(Waker::wake));
+                MutexGuard::unlocked(&mut inner, || {
+                    if let Some(waker) = &waker {
+                        waker.wake();
+                    }
+                });
             }
             let Some(left) = timeout.checked_sub(start.elapsed()) else { return Ok(false) };
             self.status.changed.wait_for(&mut inner, left.min(CHECK_INTERVAL));

@@ -90,8 +90,10 @@ impl<'a> Engine<'a> {
         'a: 'scope,
     {
         for number in 1..self.threads() {
-            let (context, routes) = (self.context, self.routes);
-            let (waiting, finished) = (self.waiting.1.clone(), self.finished.0.clone());
+            let context = self.context;
+            let routes = self.routes;
+            let waiting = self.waiting.1.clone();
+            let finished = self.finished.0.clone();
             let work = move || {
                 context.signal().enter();
                 for mut unit in waiting {
@@ -121,13 +123,17 @@ impl<'a> Engine<'a> {
     /// Fires the timers that follow the wall clock, if they are due.
     pub(super) fn fire(&mut self, now: i64) -> Result<()> {
         let fire = |task: &mut Task| self.routes.plan.topology.fire(task, TimerClock::Wall, now);
-        self.units.iter_mut().for_each(|unit| unit.act(self.routes, fire));
+        for unit in &mut self.units {
+            unit.act(self.routes, fire);
+        }
         self.finish_round()
     }
 
     /// Processes what the tasks have sent outside of a round.
     pub(super) fn finish_acts(&mut self) -> Result<()> {
-        self.units.iter_mut().for_each(|unit| unit.act(self.routes, |_| Ok(())));
+        for unit in &mut self.units {
+            unit.act(self.routes, |_| Ok(()));
+        }
         self.finish_round()
     }
 
@@ -136,7 +142,9 @@ impl<'a> Engine<'a> {
         let topology = &self.routes.plan.topology;
         // One `count_by` can feed another, so there is one round for each of them.
         for _ in &topology.releases {
-            self.units.iter_mut().for_each(|unit| unit.act(self.routes, |task| topology.release(task)));
+            for unit in &mut self.units {
+                unit.act(self.routes, |task| topology.release(task));
+            }
             self.finish_round()?;
         }
         for unit_task in self.units.iter_mut().flat_map(|unit| &mut unit.tasks) {
@@ -153,7 +161,8 @@ impl<'a> Engine<'a> {
     /// Processes records for a short time. Returns `false` if there were none.
     pub(super) fn work(&mut self, inputs: &mut Inputs<'_>) -> Result<bool> {
         let context = self.context;
-        let (start, real_start) = (context.clock.monotonic(), Instant::now());
+        let start = context.clock.monotonic();
+        let real_start = Instant::now();
         let elapsed = || context.clock.monotonic().saturating_sub(start);
         let threads = self.threads();
         if threads == 1 {
@@ -183,10 +192,12 @@ impl<'a> Engine<'a> {
 
     /// Processes up to `size` records completely, and returns their number.
     fn round(&mut self, inputs: &mut Inputs<'_>, size: usize) -> Result<usize> {
-        let (mut bytes, mut done) = (0, 0);
+        let mut bytes = 0;
+        let mut done = 0;
         while done + self.origins.len() < size && bytes < BYTES_MAX {
             let Some(taken) = inputs.next()? else { break };
-            let (mut input, message) = (self.origins.len(), taken.message);
+            let mut input = self.origins.len();
+            let message = taken.message;
             let offset = taken.origin.offset;
             self.origins.push(taken.origin);
             if taken.is_too_new {
@@ -333,7 +344,9 @@ impl<'a> Engine<'a> {
         if self.results.is_empty() {
             std::mem::swap(&mut self.results, &mut unit.results);
         }
-        unit.results.iter().for_each(|message| self.results.push(&message));
+        for message in unit.results.iter() {
+            self.results.push(&message);
+        }
         unit.results.clear();
         if !unit.passed_on.is_empty() {
             let mut passed_on = std::mem::take(&mut unit.passed_on);
@@ -351,7 +364,7 @@ impl<'a> Engine<'a> {
         let fatal = self.failures.iter().position(|failure| self.routes.is_fatal(&failure.fault));
         let Some(failure) = fatal.map(|at| self.failures.swap_remove(at)) else { return Ok(()) };
         let plan = self.routes.plan;
-        let origin = self.origins.get(failure.input).filter(|_| !failure.is_of_timer);
+        let origin = if failure.is_of_timer { None } else { self.origins.get(failure.input) };
         let other = "a timer, a result that was held back, or a count of count_by";
         let place = origin.map_or_else(|| other.to_owned(), |origin| origin.place(plan));
         let fault = match *failure.fault {
@@ -378,7 +391,8 @@ impl<'a> Engine<'a> {
             let Some(record) = outbox::record(plan, &message, &passed_on) else { continue };
             match outbox.send_result(record) {
                 Err(error) if is_refusal(&error) => {
-                    let (input, is_of_timer) = (Order::input(message.order), message.is_of_timer);
+                    let input = Order::input(message.order);
+                    let is_of_timer = message.is_of_timer;
                     let fault = Box::new(Fault::Refused(error));
                     self.failures.push(Failure { input, is_of_timer, fault });
                 }
@@ -394,7 +408,7 @@ impl<'a> Engine<'a> {
         let mut last = None;
         for Failure { input, is_of_timer, fault } in self.failures.drain(..) {
             let Some(outbox) = &mut self.outbox else { break };
-            let origin = self.origins.get(input).filter(|_| !is_of_timer);
+            let origin = if is_of_timer { None } else { self.origins.get(input) };
             if origin.is_some() && last.replace(input) == Some(input) {
                 continue;
             }

@@ -19,27 +19,35 @@ pub(super) fn ends(
     topic: &Topic,
     starts: &[Offset],
 ) -> Result<VecDeque<Vec<Offset>>> {
-    let (topology, mut all) = (&context.topology, VecDeque::<Vec<Offset>>::new());
+    let topology = &context.topology;
+    let mut all = VecDeque::<Vec<Offset>>::new();
     if goes_by_time(topology, id) {
         return Ok(all);
     }
-    let (history, mut starts) = (topic.history()?, starts.to_vec());
+    let history = topic.history()?;
+    let mut starts = starts.to_vec();
     for period in &history.periods {
         // A copy or a repair of the store can end earlier.
         let end = |number| Ok(period.end(number).min(topic.partition(number)?.try_log_end_offset()?));
         let ends: Vec<Offset> = (0..).take(starts.len()).map(end).collect::<Result<_>>()?;
         if period.may_have_grown() && history.producers.is_empty() && is_table(topology, id) {
-            all.extend(find_ends(context, topic, period, &starts, &ends)?);
+            all.extend(ends_at_unrecorded_growth(context, topic, period, &starts, &ends)?);
         }
-        starts.iter_mut().zip(&ends).for_each(|(start, end)| *start = (*start).max(*end));
-        all.extend(period.ends.as_ref().map(|_| ends));
+        for (start, end) in starts.iter_mut().zip(&ends) {
+            *start = (*start).max(*end);
+        }
+        if period.ends.is_some() {
+            all.push_back(ends);
+        }
     }
     Ok(all)
 }
 
-/// Finds a growth that was not recorded: it came after the last record that an earlier number of partitions has placed.
+/// Returns where each partition ended at a growth that was not recorded. That is after its last record whose key was
+/// placed for a smaller number of partitions.
+///
 /// Returns `None` if the producers do not place records by the hash of their key.
-fn find_ends(
+fn ends_at_unrecorded_growth(
     context: &AppContext,
     topic: &Topic,
     period: &Period,

@@ -68,8 +68,17 @@ struct Input {
     committed: Option<Offset>,
 }
 
-/// The rank, the time, the precedence, the topic and the offset of a record, and the index of its input.
-type Head = (isize, i64, usize, TopicId, Offset, usize);
+/// The next record of an input. Records are processed in the order of these fields.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Head {
+    rank: isize,
+    time: i64,
+    precedence: usize,
+    topic: TopicId,
+    offset: Offset,
+    /// The index of the input.
+    index: usize,
+}
 
 /// A record of an input, with all that the error policy needs.
 pub(super) struct Origin {
@@ -116,7 +125,9 @@ impl Assignor for AllToOne {
             numbers(spec.partitions).map(move |partition| PartitionIndex { topic, partition })
         });
         let mut shares = vec![Vec::new(); group.members.len()];
-        shares.iter_mut().take(1).for_each(|first| first.extend(all.clone()));
+        if let Some(first) = shares.first_mut() {
+            first.extend(all);
+        }
         shares
     }
 }
@@ -150,7 +161,8 @@ impl<'a> Inputs<'a> {
         topics: impl Iterator<Item = (TopicId, &'t Topic, u32)>,
         offsets: &Offsets,
     ) -> Self {
-        let (mut inputs, mut by_name) = (Vec::new(), HashMap::new());
+        let mut inputs = Vec::new();
+        let mut by_name = HashMap::new();
         let precedence = plan.precedence();
         for (id, topic, partitions) in topics {
             by_name.insert(topic.name().to_owned(), inputs.len()..inputs.len() + partitions as usize);
@@ -200,11 +212,11 @@ impl<'a> Inputs<'a> {
                 plan.topology.sinks(*id).flat_map(|sink| plan.topology.upstream(sink, |_| true)).collect();
             let before = plan.topology.sources_of(&steps);
             let count = resume.leftovers.iter().filter(|(other, _)| before.contains(other)).count();
-            inputs
-                .inputs
-                .iter_mut()
-                .filter(|input| input.id == *id)
-                .for_each(|input| input.rank = -1 - count as isize);
+            for input in &mut inputs.inputs {
+                if input.id == *id {
+                    input.rank = -1 - count as isize;
+                }
+            }
         }
         inputs.find_growths(|input| input.committed.unwrap_or(0))?;
         inputs.fill()?;
@@ -243,7 +255,9 @@ impl<'a> Inputs<'a> {
             let mut ends = growth::ends(self.context, id, topic, &Vec::from_iter(inputs.iter().map(start)))?;
             ends.retain(|ends| inputs.iter().zip(ends).any(|(input, end)| start(input) < *end));
             if let Some(first) = ends.pop_front() {
-                inputs.iter_mut().zip(first).for_each(|(input, end)| input.grows_at = end);
+                for (input, end) in inputs.iter_mut().zip(first) {
+                    input.grows_at = end;
+                }
                 self.growths.push((range, ends));
             }
         }
@@ -279,7 +293,7 @@ impl<'a> Inputs<'a> {
     #[inline(always)]
     pub(super) fn next(&mut self) -> Result<Option<InputRecord<'_>>> {
         let (topic, offset, index) = loop {
-            let Some((.., topic, offset, index)) = self.take_oldest()? else { return Ok(None) };
+            let Some(Head { topic, offset, index, .. }) = self.take_oldest()? else { return Ok(None) };
             self.last = Some(index);
             let input = &mut self.inputs[index];
             let removal = match &input.origin {
@@ -405,7 +419,9 @@ impl<'a> Inputs<'a> {
         if polled.is_empty() {
             return Ok(Some(false));
         }
-        let (polled, mut filled, mut headers) = (Rc::new(polled), Vec::new(), Vec::new());
+        let polled = Rc::new(polled);
+        let mut filled = Vec::new();
+        let mut headers = Vec::new();
         let latest = self.context.config.latest_timestamp(self.context.clock.now_ms());
         for (topic, number, records) in polled.by_partition() {
             let index =
@@ -433,7 +449,8 @@ impl<'a> Inputs<'a> {
                     input.offsets.push(record.offset());
                 }
             }
-            (input.polled, input.latest) = (Rc::clone(&polled), latest);
+            input.polled = Rc::clone(&polled);
+            input.latest = latest;
             filled.push(index);
         }
         for (name, origin) in self.consumer.take_origins() {
@@ -490,7 +507,9 @@ impl<'a> Inputs<'a> {
             }
         }
         let done = commit(&mut self.consumer, &offsets)?;
-        self.inputs.iter_mut().for_each(|input| input.committed = input.position().or(input.committed));
+        for input in &mut self.inputs {
+            input.committed = input.position().or(input.committed);
+        }
         Ok(done)
     }
 }
@@ -499,10 +518,14 @@ impl Input {
     /// Returns the place of the next record among those of all inputs. `index` is that of this input.
     #[inline(always)]
     fn head(&self, index: usize) -> Option<Head> {
-        let time = self.messages.time(self.taken).filter(|_| self.offsets[self.taken] < self.grows_at)?;
+        let time = self.messages.time(self.taken)?;
+        if self.offsets[self.taken] >= self.grows_at {
+            return None;
+        }
         // A record with a wrong time must not make the records behind it wait.
         let time = if time > self.latest.min(TIME_MAX) { i64::MIN } else { time };
-        Some((self.rank, time, self.precedence, self.id, self.offsets[self.taken], index))
+        let offset = self.offsets[self.taken];
+        Some(Head { rank: self.rank, time, precedence: self.precedence, topic: self.id, offset, index })
     }
 
     /// The offset of the next record to process.

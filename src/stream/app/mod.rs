@@ -247,7 +247,8 @@ impl RunningApp {
     /// # Errors
     /// Returns [`ErrorKind::UnknownTable`] if no table has this name.
     pub fn table<K: Stored, V: Stored>(&self, name: &str) -> Result<View<K, V>> {
-        let (status, app) = (Arc::clone(&self.context.status), self.context.name().to_owned());
+        let status = Arc::clone(&self.context.status);
+        let app = self.context.name().to_owned();
         let states = move |state| status.states(&app, state);
         View::find(&self.context.topology, name, self.context.is_encrypted, states)
     }

@@ -25,7 +25,8 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
         let mut ids = part.states.clone();
         sort_by_key(&mut ids, |id| topology.states[id.0].layout.retention().is_none());
         for id in ids {
-            let (spec, entries) = (&topology.states[id.0], &mut states.entries[id.0]);
+            let spec = &topology.states[id.0];
+            let entries = &mut states.entries[id.0];
             start_clocks(entries);
             match part.placement_of(id) {
                 Placement::Shared if part.moved.contains(&id) => {
@@ -46,7 +47,9 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
             }
             if part.shared.contains(&id) {
                 let now = entries.iter().map(|entry| entry.clock.now).fold(UNKNOWN, i64::max);
-                entries.iter_mut().for_each(|entry| entry.clock.now = now);
+                for entry in entries.iter_mut() {
+                    entry.clock.now = now;
+                }
             } else if checks_tables && spec.shares_time {
                 level_clocks(entries);
             }
@@ -73,10 +76,11 @@ fn level_clocks(entries: &mut [RestoredState]) {
     if entries.iter().all(|entry| entry.clock.now == now) {
         let latest =
             |of: fn(&Clock) -> i64| entries.iter().map(|entry| of(&entry.clock)).fold(i64::MIN, i64::max);
-        let (closes, closed) = (latest(|clock| clock.closes), latest(|clock| clock.closed));
-        entries
-            .iter_mut()
-            .for_each(|entry| entry.clock = Clock { closes, closed, oldest: None, ..entry.clock });
+        let closes = latest(|clock| clock.closes);
+        let closed = latest(|clock| clock.closed);
+        for entry in entries.iter_mut() {
+            entry.clock = Clock { closes, closed, oldest: None, ..entry.clock };
+        }
     }
 }
 
@@ -90,7 +94,9 @@ fn move_state(
         let mut leaving = Vec::new();
         entries[from].state.lock().for_each_row(|key, row| {
             let to = task_of(key, from as i32).unsigned_abs() as usize;
-            leaving.extend((to != from).then(|| (to, key.to_owned(), row.to_owned())));
+            if to != from {
+                leaving.push((to, key.to_owned(), row.to_owned()));
+            }
         })?;
         for (to, key, row) in leaving {
             entries[from].state.lock().replace_row(layout, &key, None)?;
@@ -107,7 +113,8 @@ fn move_state(
 
 /// Returns the partitions of the keys of the latest records.
 fn recent_keys(plan: &Plan, part: &SubTopology) -> Result<KeyTasks> {
-    let (mut tasks, mut buffer) = (KeyTasks::default(), Vec::new());
+    let mut tasks = KeyTasks::default();
+    let mut buffer = Vec::new();
     for planned in
         part.inputs.iter().map(|id| &plan.topics[id.0]).filter(|topic| topic.has_own_tasks && topic.is_timed)
     {

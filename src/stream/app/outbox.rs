@@ -24,8 +24,9 @@ pub(super) struct Outbox {
 impl Outbox {
     pub(super) fn new(store: &Store, plan: &Plan, exactly_once: bool) -> Result<Self> {
         let producer = store.producer_with(ProducerConfig::default().driven())?;
-        let queues = plan.topics.iter().filter_map(|it| it.stored.as_ref()?.settings().get_queue_max_bytes());
-        let bytes_max = queues.min().filter(|_| exactly_once).map(|limit| limit / 4);
+        let topics = plan.topics.iter().filter_map(|topic| topic.stored.as_ref());
+        let smallest_queue = topics.filter_map(|topic| topic.settings().get_queue_max_bytes()).min();
+        let bytes_max = if exactly_once { smallest_queue.map(|limit| limit / 4) } else { None };
         Ok(Outbox { producer, exactly_once, transaction: None, bytes_max, bytes: 0 })
     }
 
@@ -63,7 +64,10 @@ impl Outbox {
 
     /// Appends the records of the transaction.
     pub(super) fn write(&self) -> Result<()> {
-        self.transaction.as_ref().map_or(Ok(()), Transaction::append_sent)
+        match &self.transaction {
+            Some(transaction) => transaction.append_sent(),
+            None => Ok(()),
+        }
     }
 
     /// Commits the transaction and these offsets together, after the results outside of it. Returns `false` if there

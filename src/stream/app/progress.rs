@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::topics::find_topic;
 use crate::stream::clock::Clock;
+use crate::types::TopicRole;
 use crate::{
     Acks, CleanupPolicy, ErrorKind, IsolationLevel, Offset, Partition, Record, Result, Store, Topic,
     TopicConfig,
@@ -149,7 +150,7 @@ pub(super) struct Progress {
 }
 
 pub(super) fn topic_name(app: &str) -> String {
-    format!("{app}-stream-progress")
+    TopicRole::StreamProgress.name(app)
 }
 
 pub(super) fn metadata_key(state: &str, partition: i32) -> String {
@@ -298,8 +299,10 @@ impl Description {
                 derived: Derived::NAMES.iter().find(|(_, name)| state["derived"] == *name)?.0,
             })
         };
-        let states = value["states"].as_array().filter(|_| value["format"] == FORMAT)?;
-        let states = states.iter().map(state).collect::<Option<_>>()?;
+        if value["format"] != FORMAT {
+            return None;
+        }
+        let states = value["states"].as_array()?.iter().map(state).collect::<Option<_>>()?;
         Some(Description {
             states,
             unfinished: field(value, "unfinished")?,
@@ -335,7 +338,8 @@ impl StateMetadata {
     }
 
     fn decode(value: &Value) -> Option<StateMetadata> {
-        let (now, closed) = (field(value, "now")?, field(value, "closed")?);
+        let now = field(value, "now")?;
+        let closed = field(value, "closed")?;
         // A stored record can lack this.
         let closes = field(value, "closes").unwrap_or(Clock::default().closes);
         Some(StateMetadata {

@@ -47,7 +47,8 @@ fn fill_all(
     states: &mut States<'_>,
 ) -> StepResult<bool> {
     let topology = &plan.topology;
-    let (all, is_new) = ((0..resume.starts.len()).map(StateId), |id: &StateId| resume.starts[id.0] == start);
+    let all = (0..resume.starts.len()).map(StateId);
+    let is_new = |id: &StateId| resume.starts[id.0] == start;
     let before = Vec::from_iter(all.clone().filter(is_new).flat_map(|id| steps_before(plan, id)));
     let topics = if start == Start::Rebuilt { topology.sources_of(&before) } else { Vec::new() };
     // The rows of a step that holds results back are not those that the later steps know.
@@ -63,9 +64,10 @@ fn fill_all(
     let routes = Routes::new(plan, 1, context.config.skips());
     let mut router = states.router();
     let units = Unit::all(&routes, |part, partition| {
-        let task = plan.new_task(part, |id| match is_new(&id) {
-            true => Arc::clone(&states.entries[id.0][partition.unsigned_abs() as usize].state),
-            false => {
+        let task = plan.new_task(part, |id| {
+            if is_new(&id) {
+                Arc::clone(&states.entries[id.0][partition.unsigned_abs() as usize].state)
+            } else {
                 let copy = LocalState::new(&topology.states[id.0].name, Builtin::in_memory(), false);
                 let copy = Arc::new(Mutex::new(copy));
                 router.add(part, partition, id, &copy);
@@ -81,7 +83,8 @@ fn fill_all(
     engine.release()?;
 
     for entry in tables.iter().flat_map(|id| &states.entries[id.0]) {
-        let (state, number) = (&topology.states[entry.id.0], entry.changelog.number());
+        let state = &topology.states[entry.id.0];
+        let number = entry.changelog.number();
         let Some(pass_on) = &state.pass_on else { continue };
         let copy = engine.task(entry.part, number);
         let changes = copy.state(entry.id).changes_to(&entry.state.lock(), state.layout)?;

@@ -69,11 +69,14 @@ impl Resume {
             let mut topics = plan.topics.iter().filter_map(|topic| topic.stored.as_ref());
             topics.any(|topic| state.sources.contains_key(topic.name()) && topic.config().get_encrypted())
         };
-        states
-            .iter()
-            .filter(|state| is_encrypted(state))
-            .try_for_each(|state| comparison.check_encrypted(state))?;
-        states.iter().try_for_each(|state| comparison.check_owner(state))?;
+        for state in &states {
+            if is_encrypted(state) {
+                comparison.check_encrypted(state)?;
+            }
+        }
+        for state in &states {
+            comparison.check_owner(state)?;
+        }
         let before = match &comparison.stored.description {
             Some(description) => description.states.clone(),
             None => comparison.adopt(&states)?,
@@ -85,17 +88,22 @@ impl Resume {
             }
         }
         let is_kept = |state: &StateDescription| kept.iter().any(|kept| kept.name == state.name);
-        let starts = states.iter().map(|state| match is_kept(state) {
-            true => Start::Changelog,
-            false if state.derived != Derived::Never && comparison.has_read(state) => Start::Rebuilt,
-            false => Start::Empty,
-        });
-        let starts = starts.collect();
+        let start_of = |state: &StateDescription| {
+            if is_kept(state) {
+                Start::Changelog
+            } else if state.derived != Derived::Never && comparison.has_read(state) {
+                Start::Rebuilt
+            } else {
+                Start::Empty
+            }
+        };
+        let starts = states.iter().map(start_of).collect();
 
         let not_kept = |states: &[StateDescription]| -> Vec<String> {
             states.iter().filter(|state| !is_kept(state)).map(|state| state.name.clone()).collect()
         };
-        let (gone, unfinished) = (not_kept(&before), not_kept(&states));
+        let gone = not_kept(&before);
+        let unfinished = not_kept(&states);
         let interrupted = comparison.stored.description.iter().flat_map(|stored| &stored.unfinished);
         for name in gone.iter().chain(&unfinished).chain(interrupted) {
             let Some(changelog) = find_topic(store, &changelog_name(app, name))? else { continue };
@@ -105,13 +113,15 @@ impl Resume {
                 store.delete_topic(changelog.name())?;
             }
         }
-        drained.iter().try_for_each(|topic| store.delete_topic(topic.name()))?;
+        for topic in &drained {
+            store.delete_topic(topic.name())?;
+        }
 
         let Comparison { offsets, stored, .. } = comparison;
         let names: Vec<String> = leftovers.iter().map(|(_, topic)| topic.name().to_owned()).collect();
         let for_now = Description { states: kept, unfinished, leftovers: names.clone() };
         let is_needed = !states.is_empty() || stored.description.is_some();
-        let progress = is_needed.then(|| progress::open(store, app, plan.is_encrypted())).transpose()?;
+        let progress = if is_needed { Some(progress::open(store, app, plan.is_encrypted())?) } else { None };
         if let Some(topic) = &progress
             && stored.description.as_ref() != Some(&for_now)
         {
@@ -119,8 +129,8 @@ impl Resume {
         }
         let changelogs = states.iter().map(|state| open_changelog(store, app, state, is_encrypted(state)));
         let changelogs = changelogs.collect::<Result<_>>()?;
-        let description = Some(Description { states, unfinished: Vec::new(), leftovers: names })
-            .filter(|new| is_needed && *new != for_now);
+        let new = Description { states, unfinished: Vec::new(), leftovers: names };
+        let description = if is_needed && new != for_now { Some(new) } else { None };
         Ok(Resume {
             starts,
             changelogs,
@@ -158,7 +168,8 @@ impl Comparison<'_> {
         }
         let both = format!("{}-{}", self.plan.name(), state.name);
         for (at, _) in both.match_indices('-') {
-            let (app, table) = (&both[..at], &both[at + 1..]);
+            let app = &both[..at];
+            let table = &both[at + 1..];
             if Progress::read_of_other(self.store, app)?.has_state(table) {
                 let why = format!(
                     "the table {:?} would share its changelog with the table {table:?} of the application {app:?}; give it \
@@ -183,7 +194,8 @@ impl Comparison<'_> {
     /// Returns the repartition topics that the store has: those with records to process, and the others.
     #[allow(clippy::type_complexity, reason = "two lists")]
     fn leftovers(&self) -> Result<(Vec<(TopicId, Topic)>, Vec<Topic>)> {
-        let (mut unread, mut drained) = (Vec::new(), Vec::new());
+        let mut unread = Vec::new();
+        let mut drained = Vec::new();
         for (id, _) in self.plan.topics.iter().enumerate().filter(|(_, topic)| topic.stored.is_none()) {
             let name = self.plan.topology.topic_name(TopicId(id));
             let Some(topic) = find_topic(self.store, &name)? else { continue };
@@ -227,7 +239,8 @@ impl Comparison<'_> {
     }
 
     fn offsets_lost(&self, state: &StateDescription) -> Error {
-        let (name, topics) = (&state.name, state.sources.keys().collect::<Vec<_>>());
+        let name = &state.name;
+        let topics = state.sources.keys().collect::<Vec<_>>();
         self.refusal(format!(
             "the state {name:?} has rows, but it is not known how far they include {topics:?}, because the group or \
              a topic was deleted; to keep the rows, commit these offsets with Group::commit_offsets"
@@ -254,7 +267,8 @@ impl Comparison<'_> {
         }
 
         let mut same = states.iter().position(|new| continues(old, new));
-        let (mut had_rows, mut is_whole) = (has_rows, changelog.is_some());
+        let mut had_rows = has_rows;
+        let mut is_whole = changelog.is_some();
         for number in numbers(old.partitions) {
             let meta = self.stored.metadata.get(&metadata_key(name, number));
             let written = meta.and_then(|meta| meta.written);
@@ -263,17 +277,20 @@ impl Comparison<'_> {
                 is_whole &= written.is_none();
                 continue;
             };
-            let (partition, state) =
-                (topic.partition(number)?, same.map(|id| &self.plan.topology.states[id]));
+            let partition = topic.partition(number)?;
+            let state = same.map(|id| &self.plan.topology.states[id]);
             let Some(state) = state else { continue };
             is_whole &= !self.is_cut(state, &partition, meta)?;
             let Some(written) = written else { continue };
             is_whole &= partition.try_log_end_offset()? > written;
-            same = same.filter(|_| has_same_types(old, state) || can_read(state, partition, written));
+            if !has_same_types(old, state) && !can_read(state, partition, written) {
+                same = None;
+            }
         }
         // A state that follows from misplaced rows is as wrong as these.
         let has_moved = |id: usize| {
-            let (before, all) = (steps_before(self.plan, StateId(id)), &self.plan.topology.states);
+            let before = steps_before(self.plan, StateId(id));
+            let all = &self.plan.topology.states;
             states[id].partitions < old.partitions
                 || states[id].partitions > old.partitions && !is_whole
                 || self.plan.misplaced.iter().any(|other| before.contains(&all[other.0].step))
@@ -374,7 +391,8 @@ pub(super) fn steps_before(plan: &Plan, state: StateId) -> Vec<StepId> {
 }
 
 fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDescription {
-    let (topology, steps) = (&plan.topology, steps_before(plan, id));
+    let topology = &plan.topology;
+    let steps = steps_before(plan, id);
     let state = &topology.states[id.0];
     let name_of = |step: &StepId| topology.steps[step.0].name.as_str();
     let kind = topology.steps[state.step.0].kind_name();
@@ -411,8 +429,11 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
         StepKind::TableOfTopic => Derived::FromLastRecords,
         _ => Derived::FromAllRecords,
     };
-    let (name, meaning, part) = (state.name.clone(), meaning.join(" "), plan.part_of(id));
-    let (partitions, placement) = (part.partitions, part.placement_of(id));
+    let name = state.name.clone();
+    let meaning = meaning.join(" ");
+    let part = plan.part_of(id);
+    let partitions = part.partitions;
+    let placement = part.placement_of(id);
     let encodings = state.encodings.iter().map(|name| (*name).to_owned()).collect();
     let inputs = Some(inputs_of(topology, state.step, &steps));
     StateDescription {

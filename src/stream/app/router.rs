@@ -124,8 +124,8 @@ impl<'a> Router<'a> {
         let (true, Some(key), Some(part)) = (topic.follows_rows, key, topic.reader) else {
             return Ok(route_to(hashed, None));
         };
-        let (keys, wanted) =
-            (&mut self.parts[part], if topic.has_own_tasks { message.partition } else { hashed });
+        let keys = &mut self.parts[part];
+        let wanted = if topic.has_own_tasks { message.partition } else { hashed };
         keys.has_strays |= wanted != hashed;
         let mut route = route_to(hashed, None);
         if keys.has_strays {
@@ -134,7 +134,7 @@ impl<'a> Router<'a> {
             }
             let known = keys.tasks.entry(key, wanted);
             let moves = topic.is_timed && topic.has_own_tasks && !known.is_bound && known.task != wanted;
-            let rows_in = moves.then(|| std::mem::replace(&mut known.task, wanted));
+            let rows_in = if moves { Some(std::mem::replace(&mut known.task, wanted)) } else { None };
             known.is_bound |= topic.is_timed;
             route = route_to(known.task, rows_in);
         }
@@ -151,11 +151,13 @@ impl<'a> Router<'a> {
     /// Moves the rows of a record's key from one task to another. No record may wait for a task.
     #[cold]
     pub(super) fn move_rows(&mut self, message: &Message<'_>, from: i32, to: i32) -> StepResult {
-        let (topology, topic) = (&self.plan.topology, &self.plan.topics[message.topic.0]);
+        let topology = &self.plan.topology;
+        let topic = &self.plan.topics[message.topic.0];
         let (Some(key), Some(part)) = (topic.task_key(message.key, &mut self.key), topic.reader) else {
             return Ok(());
         };
-        let (states, has_windows) = (&self.parts[part].states, self.plan.parts[part].has_windows);
+        let states = &self.parts[part].states;
+        let has_windows = self.plan.parts[part].has_windows;
         // All tasks have added their states in the same order.
         let of = |task: i32| states.iter().filter(move |state| state.1 == task);
         let _moving = topology.moving.write();
@@ -172,7 +174,9 @@ impl<'a> Router<'a> {
 impl PartKeys {
     #[cold]
     fn read(&mut self, plan: &Plan, part: usize, units: &[Unit]) -> StepResult {
-        let (mut tasks, mut rows, mut buffer) = (KeyTasks::default(), 0, Vec::new());
+        let mut tasks = KeyTasks::default();
+        let mut rows = 0;
+        let mut buffer = Vec::new();
         for (id, task, state) in &self.states {
             state.lock().for_each_row(|row, _| {
                 rows += 1;
@@ -183,12 +187,15 @@ impl PartKeys {
         }
         for message in units.iter().flat_map(|unit| unit.inbox.iter()) {
             let topic = &plan.topics[message.topic.0];
-            let key = message.key.filter(|_| topic.follows_rows && topic.reader == Some(part));
-            if let Some(key) = topic.task_key(key, &mut buffer) {
+            if !topic.follows_rows || topic.reader != Some(part) {
+                continue;
+            }
+            if let Some(key) = topic.task_key(message.key, &mut buffer) {
                 tasks.entry(key, message.partition).is_bound |= topic.is_timed;
             }
         }
-        (self.limit, self.tasks) = (tasks.tasks.len() + rows + NEW_KEYS_MIN, tasks);
+        self.limit = tasks.tasks.len() + rows + NEW_KEYS_MIN;
+        self.tasks = tasks;
         Ok(())
     }
 }

@@ -27,21 +27,28 @@ impl<'a> Routes<'a> {
             for topic in
                 outputs(plan, part).map(|topic| &plan.topics[topic.0]).filter(|topic| topic.is_passed_on)
             {
-                topic.reader.into_iter().for_each(|to| reaches[from][to] = true);
+                if let Some(to) = topic.reader {
+                    reaches[from][to] = true;
+                }
             }
             reaches[from][from] |= !part.shared_clocks.is_empty();
         }
         let together = if skips { undone_together(plan) } else { Vec::new() };
         for from in &together {
-            together.iter().for_each(|to| reaches[*from][*to] = true);
+            for to in &together {
+                reaches[*from][*to] = true;
+            }
         }
         for via in 0..count {
             let onwards = reaches[via].clone();
             for row in reaches.iter_mut().filter(|row| row[via]) {
-                row.iter_mut().zip(&onwards).for_each(|(known, more)| *known |= more);
+                for (known, more) in row.iter_mut().zip(&onwards) {
+                    *known |= more;
+                }
             }
         }
-        let (mut slots, mut stages) = (Vec::<Vec<(usize, usize)>>::new(), vec![Vec::new(); count]);
+        let mut slots = Vec::<Vec<(usize, usize)>>::new();
+        let mut stages = vec![Vec::new(); count];
         let mut sizes: Vec<usize> = Vec::new();
         for (index, part) in plan.parts.iter().enumerate() {
             let stage = (0..count).filter(|other| reaches[*other][index] && !reaches[index][*other]).count();
@@ -53,7 +60,7 @@ impl<'a> Routes<'a> {
                     sizes.push(0);
                     sizes.len() - 1
                 });
-                shared = reaches[index][index].then_some(unit);
+                shared = if reaches[index][index] { Some(unit) } else { None };
                 sizes[unit] += 1;
                 (unit, sizes[unit] - 1)
             };
@@ -65,7 +72,8 @@ impl<'a> Routes<'a> {
 
     #[inline]
     pub(super) fn slot(&self, part: usize, partition: i32) -> (usize, usize) {
-        let (slots, partition) = (&self.slots[part], partition.unsigned_abs() as usize);
+        let slots = &self.slots[part];
+        let partition = partition.unsigned_abs() as usize;
         // A division takes longer than everything else here.
         slots.get(partition).copied().unwrap_or_else(|| slots[partition % slots.len()])
     }

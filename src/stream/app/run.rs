@@ -77,7 +77,8 @@ struct Committed {
 /// Runs the application until it is stopped or fails.
 pub(super) fn run(context: &AppContext, first: PreparedRun) {
     let _ends = EndGuard(context);
-    let (mut first, mut committed) = (Some(first), Committed::default());
+    let mut first = Some(first);
+    let mut committed = Committed::default();
     while !context.is_stopping() {
         let again = || {
             let stored = Progress::read(&context.store, context.name())?;
@@ -103,8 +104,8 @@ pub(super) fn run(context: &AppContext, first: PreparedRun) {
         }
         let error = fault.into_error(context.name(), Some("its state".to_owned()), context.is_encrypted);
         context.report(&Err(error.clone()));
-        match PAUSES.get(committed.failures).filter(|_| is_transient(&error)) {
-            Some(pause) if context.pause(*pause) => committed.failures += 1,
+        match PAUSES.get(committed.failures) {
+            Some(pause) if is_transient(&error) && context.pause(*pause) => committed.failures += 1,
             _ => return context.fail(error),
         }
         context.count(|dropped| *dropped = committed.dropped);
@@ -146,12 +147,15 @@ context.name()
     let routes = Routes::new(&plan, context.config.threads, context.config.skips());
     let now = context.clock.now_ms();
     let units = Unit::all(&routes, |part, partition| {
-        let (planned, number) = (&plan.parts[part], partition.unsigned_abs());
+        let planned = &plan.parts[part];
+        let number = partition.unsigned_abs();
         let entry = |id: StateId| {
             &states.entries[id.0][if planned.shared.contains(&id) { 0 } else { number as usize }]
         };
         let mut task = plan.new_task(part, |id| Arc::clone(&entry(id).state));
-        planned.states.iter().for_each(|id| *task.clock(*id) = entry(*id).clock);
+        for id in &planned.states {
+            *task.clock(*id) = entry(*id).clock;
+        }
         plan.topology.start_timers(&mut task, now);
         for id in planned.states.iter().filter(|id| number >= planned.tasks_with(**id)) {
             task.clock(*id).due = None;
@@ -184,8 +188,11 @@ context.name()
         // Tables outlive the run, but a processor is dropped with it unless the next one continues from here.
         for (task, entry) in run.states.entries.iter().flat_map(|all| all.iter().enumerate()) {
             let processor = entry.state.lock().processor.take();
-            let kept = processor.filter(|_| done.is_ok()).map(|processor| (entry.id, task, processor));
-            run.committed.processors.extend(kept);
+            if let Some(processor) = processor
+                && done.is_ok()
+            {
+                run.committed.processors.push((entry.id, task, processor));
+            }
         }
         done.and_then(|()| Ok(run.inputs.consumer.close()?))
     })
@@ -251,13 +258,18 @@ impl Run<'_> {
     /// Makes the results visible, and waits for records, the next commit or the next timer.
     fn wait_for_records(&mut self) -> Result<()> {
         let AppContext { clock, watch, .. } = self.context;
-        self.engine.outbox.as_ref().map_or(Ok(()), Outbox::flush)?;
+        if let Some(outbox) = &self.engine.outbox {
+            outbox.flush()?;
+        }
         self.inputs.update_positions()?;
         if !self.has_worked {
             self.context.report(&Ok(()));
         }
-        let commit = (self.has_worked || self.inputs.have_moved())
-            .then(|| self.commit_at().saturating_sub(clock.monotonic()));
+        let commit = if self.has_worked || self.inputs.have_moved() {
+            Some(self.commit_at().saturating_sub(clock.monotonic()))
+        } else {
+            None
+        };
         let timer = self.next_due().map(|due| time::between(clock.now_ms(), due).min(WALL_CLOCK_SLEEP));
         let timeout =
             commit.into_iter().chain(timer).min().map_or(Duration::MAX, |left| watch.sleep_time(left));
@@ -284,7 +296,9 @@ impl Run<'_> {
         self.states.write(&mut self.engine)?;
         if self.context.is_encrypted {
             // The rows get their keys when they are written.
-            self.engine.outbox.as_ref().map_or(Ok(()), Outbox::write)?;
+            if let Some(outbox) = &self.engine.outbox {
+                outbox.write()?;
+            }
             self.check_keys()?;
         }
         let Some(outbox) = &mut self.engine.outbox else { return Ok(()) };

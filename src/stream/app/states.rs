@@ -76,6 +76,7 @@ impl<'a> States<'a> {
                     progress::committed(&context.store, plan.name(), &resume.changelogs[id.0], number)?;
                 let store = open_store(context, name, &changelog, shares)?;
                 let is_kept = resume.starts[id.0] == Start::Changelog;
+                let meta = unused.remove(&metadata_key(name, number));
                 let mut one = RestoredState {
                     id,
                     part,
@@ -83,7 +84,7 @@ impl<'a> States<'a> {
                     clock: Clock::default(),
                     start: changelog.try_log_start_offset()?,
                     changelog,
-                    meta: unused.remove(&metadata_key(name, number)).filter(|_| is_kept),
+                    meta: if is_kept { meta } else { None },
                     is_ahead: true,
                 };
                 if !one.restore(context, plan)? {
@@ -145,7 +146,8 @@ impl<'a> States<'a> {
         let store = &self.context.store;
         let mut changes = std::mem::take(&mut self.first_changes);
         for entry in self.entries.iter_mut().flatten() {
-            let (topic, number) = (entry.changelog.topic(), entry.changelog.number());
+            let topic = entry.changelog.topic();
+            let number = entry.changelog.number();
             let clock = *engine.task(entry.part, number).clock(entry.id);
             let mut state = entry.state.lock();
             let (written, deleted) = match entry.meta {
@@ -166,16 +168,22 @@ impl<'a> States<'a> {
                 has_strays: engine.router.has_strays(entry.part),
                 departures: engine.router.former[entry.part].as_ref().map(|former| former.departures(number)),
             };
-            if let Some(outbox) = engine.outbox.as_mut().filter(|_| state.changed() > 0) {
+            if let Some(outbox) = &mut engine.outbox
+                && state.changed() > 0
+            {
                 entry.is_ahead = true;
                 meta.written = Some(entry.changelog.try_log_end_offset()?);
-                let (transaction, mut largest) = (outbox.transaction()?, 0);
-                let encrypted =
-                    Some(&self.plan.topology.states[entry.id.0]).filter(|_| topic.config().get_encrypted());
+                let transaction = outbox.transaction()?;
+                let mut largest = 0;
+                let spec = &self.plan.topology.states[entry.id.0];
+                let is_encrypted = topic.config().get_encrypted();
                 state.take_changes(|key, row| {
-                    let row = row.filter(|_| encrypted.is_none_or(|spec| spec.compute.is_none()));
-                    let subject =
-                        encrypted.and_then(|spec| spec.record_key(key)).filter(|subject| *subject != key);
+                    let row = if is_encrypted && spec.compute.is_some() { None } else { row };
+                    let subject = if is_encrypted {
+                        spec.record_key(key).filter(|subject| *subject != key)
+                    } else {
+                        None
+                    };
                     let header = subject.map(|subject| header(SUBJECT, subject));
                     let bytes = key.len()
                         + subject.map_or(0, <[u8]>::len)
@@ -202,7 +210,9 @@ impl<'a> States<'a> {
         }
         let (Some(topic), Some(outbox)) = (&self.progress, &mut engine.outbox) else { return Ok(()) };
         for (key, value) in &changes {
-            if let Some(description) = value.as_ref().filter(|_| key == DESCRIPTION) {
+            if let Some(description) = value
+                && key == DESCRIPTION
+            {
                 store.accept_batches_of(topic.name(), description.len() + RECORD_OVERHEAD)?;
             }
             let record = Record::to(topic).partition(0).key(key);
@@ -312,7 +322,8 @@ impl RestoredState {
         }
         self.clock = match self.meta {
             Some(meta) => {
-                (state.top, state.sequence) = (meta.top, meta.sequence);
+                state.top = meta.top;
+                state.sequence = meta.sequence;
                 meta.clock
             }
             None => Clock::of_rows(state.adopt(layout)?),

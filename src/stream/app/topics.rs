@@ -2,13 +2,14 @@
 
 use std::ops::Range;
 
+use crate::types::TopicRole;
 use crate::{ErrorKind, Offset, Result, Store, Topic};
 
 /// How many records of each partition are read to learn which keys it has.
 const RECENT_RECORDS: Offset = 100_000;
 
 pub(super) fn changelog_name(app: &str, state: &str) -> String {
-    format!("{app}-{state}-changelog")
+    TopicRole::Changelog.name(&format!("{app}-{state}"))
 }
 
 /// Returns a topic, or `None` if it does not exist.

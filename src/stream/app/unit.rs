@@ -119,9 +119,11 @@ impl Unit {
     /// Processes all messages, or those up to a failure that ends the application.
     pub(super) fn run(&mut self, routes: &Routes<'_>) {
         self.inbox.sort();
-        let (mut next, mut next_own) = (0, 0);
+        let mut next = 0;
+        let mut next_own = 0;
         while !self.failures.last().is_some_and(|failure| routes.is_fatal(&failure.fault)) {
-            let (other, own) = (self.inbox.get(next), self.own.get(next_own));
+            let other = self.inbox.get(next);
+            let own = self.own.get(next_own);
             let is_own = own.is_some_and(|own| other.is_none_or(|other| own.order < other.order));
             let Some(message) = (if is_own { own } else { other }) else { break };
             let input = Order::input(message.order);
@@ -205,8 +207,10 @@ impl Unit {
     fn share_time(&mut self, routes: &Routes<'_>, slot: usize) -> StepResult {
         let UnitTask { task, part, .. } = &mut self.tasks[slot];
         task.closes_at.fill(i64::MIN);
-        let (slots, clocks) = (&routes.slots[*part], &routes.plan.parts[*part].shared_clocks);
-        let other = slots[usize::from(slots[0].1 == slot)].1;
+        let slots = &routes.slots[*part];
+        let clocks = &routes.plan.parts[*part].shared_clocks;
+        let (_, first) = slots[0];
+        let (_, other) = if first == slot { slots[1] } else { slots[0] };
         // Results that one step emits can advance the time of a later step, in any task.
         let mut has_emitted = false;
         for state in clocks {
@@ -246,7 +250,10 @@ impl Unit {
         self.late += std::mem::take(&mut task.late);
         self.is_full |= std::mem::take(&mut task.is_full);
         if routes.skips {
-            self.changed.extend((!std::mem::replace(is_changed, true)).then_some(slot));
+            if !*is_changed {
+                *is_changed = true;
+                self.changed.push(slot);
+            }
             let failure = |fault| Failure { input: self.input, is_of_timer: true, fault: Box::new(fault) };
             // They come first, because the last failure tells whether the application ends.
             if !task.faults.is_empty() {
@@ -297,7 +304,8 @@ type Outcome = Result<(), (bool, Box<Fault>)>;
 #[inline(always)]
 fn process(tasks: &mut [UnitTask], routes: &Routes<'_>, message: &Message<'_>) -> (usize, Outcome) {
     let (_, slot) = routes.reader(message.topic, message.partition);
-    let (task, topology) = (&mut tasks[slot].task, &routes.plan.topology);
+    let task = &mut tasks[slot].task;
+    let topology = &routes.plan.topology;
     let done = topology.process(task, message).map_err(|fault| (message.is_of_timer, fault));
     if message.is_of_timer {
         task.sent.detach_from(0);

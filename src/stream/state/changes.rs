@@ -56,7 +56,7 @@ impl Row {
     }
 
     fn value(&self) -> Option<&[u8]> {
-        (!self.is_removed).then(|| &self.bytes[self.key_len..])
+        if self.is_removed { None } else { Some(&self.bytes[self.key_len..]) }
     }
 
     fn set(&mut self, value: Option<&[u8]>) {
@@ -169,7 +169,9 @@ impl Changes {
         for row in unwritten.iter().map(|place| &self.rows[*place]) {
             write(&mut **self.store.borrow_mut(), row.key(), row.value())?;
         }
-        unwritten.drain(..).for_each(|place| self.rows[place].is_unwritten.set(false));
+        for place in unwritten.drain(..) {
+            self.rows[place].is_unwritten.set(false);
+        }
         Ok(())
     }
 
@@ -181,7 +183,10 @@ impl Changes {
     ) -> Result<(), E> {
         self.write_all().map_err(fault)?;
         self.places.clear();
-        self.rows.drain(..).try_for_each(|row| visit(row.key(), row.value()))
+        for row in self.rows.drain(..) {
+            visit(row.key(), row.value())?;
+        }
+        Ok(())
     }
 }
 

@@ -54,7 +54,8 @@ impl LocalState {
         let mut add = |row: &[u8], new: Option<&[u8]>, old: Option<Vec<u8>>| -> StepResult<bool> {
             let Some((key, expires)) = layout.key_of_table(row) else { return Ok(true) };
             let read = |bytes| read_time(bytes).map_err(|error| target.fault(&error));
-            let (after, before) = (new.map(read).transpose()?, old.as_deref().map(read).transpose()?);
+            let after = new.map(read).transpose()?;
+            let before = old.as_deref().map(read).transpose()?;
             let has_expired =
                 layout.retention().is_some_and(|retention| expires <= target.expired(retention));
             if let Some((time, _)) = after.or(before)

@@ -70,7 +70,8 @@ impl Layout {
                 let key = key.strip_prefix(&[BY_KEY])?;
                 let (key, times) = key.split_at_checked(key.len().checked_sub(TIMES)?)?;
                 let (first, second) = times.split_first_chunk()?;
-                let (first, second) = (i64::from_be_bytes(*first), second.first_chunk()?);
+                let first = i64::from_be_bytes(*first);
+                let second = second.first_chunk()?;
                 let key = match of {
                     SpansOf::Windows { size } => windowed(key, first, first + size, false),
                     SpansOf::Sessions => windowed(key, i64::from_be_bytes(*second), first, true),
@@ -90,7 +91,8 @@ impl Layout {
             Layout::Spans { of, .. } => {
                 let key = key.strip_prefix(&[BY_KEY])?;
                 let (key, times) = key.split_at_checked(key.len().checked_sub(TIMES)?)?;
-                let (first, second) = (times.first_chunk()?, times.last_chunk()?);
+                let first = times.first_chunk()?;
+                let second = times.last_chunk()?;
                 let number = if of == SpansOf::Records { i64::from_be_bytes(*second) } else { 0 };
                 Some((i64::from_be_bytes(*first), number, Some([&[BY_TIME], times, key].concat())))
             }

@@ -76,7 +76,9 @@ pub trait StateStore: Send {
                 keys.push(key.to_owned());
                 keys.len() < KEYS_AT_ONCE
             })?;
-            keys.iter().try_for_each(|key| self.delete(key))?;
+            for key in &keys {
+                self.delete(key)?;
+            }
             match keys.pop() {
                 Some(last) => from = last,
                 None => return Ok(()),
@@ -248,14 +250,19 @@ impl LocalState {
 
     /// Learns from the rows how far time had advanced, if that was not stored. Returns the greatest timestamp.
     pub(super) fn adopt(&mut self, layout: Layout) -> StepResult<i64> {
-        let (mut top, mut sequence, mut latest) = (self.top, self.sequence, UNKNOWN);
+        let mut top = self.top;
+        let mut sequence = self.sequence;
+        let mut latest = UNKNOWN;
         self.scan_from(&[], |key, value| {
             if let (Some((first, number, _)), Ok((time, _))) = (layout.times(key), read_time(value)) {
-                (top, sequence, latest) = (top.max(first), sequence.max(number), latest.max(time));
+                top = top.max(first);
+                sequence = sequence.max(number);
+                latest = latest.max(time);
             }
             Ok(true)
         })?;
-        (self.top, self.sequence) = (top, sequence);
+        self.top = top;
+        self.sequence = sequence;
         Ok(latest)
     }
 

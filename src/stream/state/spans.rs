@@ -113,7 +113,8 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         task: &impl StateLookup,
         first: i64,
     ) -> StepResult<Option<i64>> {
-        let (state, mut found) = (&mut *task.state(self.state), None);
+        let state = &mut *task.state(self.state);
+        let mut found = None;
         seek_time(state, first.max(0));
         state.scan(|row, _| {
             found = Some(span(&row[1..]).0);
@@ -156,7 +157,8 @@ impl<K: Stored, V: Stored> Spans<K, V> {
             return Ok(rows);
         }
         state.store_key(|out| by_key(out, key, Span(last, i64::MAX)))?;
-        let (end, length) = (state.key.clone(), state.key.len());
+        let end = state.key.clone();
+        let length = state.key.len();
         state.store_key(|out| by_key(out, key, Span(first, 0)))?;
         state.scan(|row, value| {
             if row > &end[..] {

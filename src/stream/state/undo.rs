@@ -51,9 +51,11 @@ pub(super) fn set(
     is_logged: bool,
 ) -> Result<(), HandlerError> {
     if let Some(undo) = undo {
-        let (start, end) = (undo.bytes.len(), undo.bytes.len() + key.len());
+        let start = undo.bytes.len();
+        let end = undo.bytes.len() + key.len();
         undo.bytes.extend_from_slice(key);
-        let value = rows.get(key, &mut undo.bytes)?.then_some(end..undo.bytes.len());
+        let was_there = rows.get(key, &mut undo.bytes)?;
+        let value = if was_there { Some(end..undo.bytes.len()) } else { None };
         undo.rows.push(OldRow { key: start..end, value, is_logged });
     }
     if is_logged { rows.set(key, value) } else { rows.set_unlogged(key, value) }

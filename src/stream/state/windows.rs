@@ -112,5 +112,8 @@ fn expire(state: &mut LocalState, retention: i64) -> StepResult {
         }
         Ok(is_expired)
     })?;
-    expired.iter().try_for_each(|key| state.remove(key))
+    for key in &expired {
+        state.remove(key)?;
+    }
+    Ok(())
 }

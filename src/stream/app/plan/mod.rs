@@ -100,20 +100,31 @@ impl PlannedTopic {
     #[inline]
     pub(super) fn task_key<'k>(&self, key: Option<&'k [u8]>, buffer: &'k mut Vec<u8>) -> Option<&'k [u8]> {
         let mut key = key?;
-        if let Some((respell, encode)) = self.respell.as_ref().filter(|_| self.tasks > Some(1)) {
+        if let Some((respell, encode)) = &self.respell
+            && self.tasks > Some(1)
+        {
             buffer.clear();
             // A key that cannot be decoded makes its record fail in whichever task gets it.
             if catch_unwind(AssertUnwindSafe(|| respell(key, *encode, buffer))).unwrap_or(false) {
                 key = buffer;
             }
         }
-        Some(Windowed::<()>::record_key(key).filter(|_| self.meets_windows).unwrap_or(key))
+        if self.meets_windows
+            && let Some(record_key) = Windowed::<()>::record_key(key)
+        {
+            return Some(record_key);
+        }
+        Some(key)
     }
 
     /// The partition for a record that the task `from` sends to this topic.
     #[inline]
     pub(super) fn partition_of(&self, key: Option<&[u8]>, from: i32) -> i32 {
-        choose(key, from, self.tasks.filter(|_| self.stored.is_none()).unwrap_or(self.partitions))
+        let count = match self.tasks {
+            Some(tasks) if self.stored.is_none() => tasks,
+            _ => self.partitions,
+        };
+        choose(key, from, count)
     }
 
     /// The task for a record of this partition, by the hash of its [`task_key`](PlannedTopic::task_key).
@@ -131,8 +142,11 @@ impl PlannedTopic {
 
 #[inline]
 fn choose(key: Option<&[u8]>, keyless: i32, count: u32) -> i32 {
-    key.filter(|_| count > 1).map_or_else(|| keyless.unsigned_abs() % count, |key| partition_of(key, count))
-        as i32
+    let chosen = match key {
+        Some(key) if count > 1 => partition_of(key, count),
+        _ => keyless.unsigned_abs() % count,
+    };
+    chosen as i32
 }
 
 pub(super) struct Plan {
@@ -163,7 +177,7 @@ impl Plan {
         let mut topics = Vec::new();
         for (id, topic) in topology.topics.iter().enumerate() {
             let id = TopicId(id);
-            let stored = (!topic.internal).then(|| store.topic(&topic.name)).transpose()?;
+            let stored = if topic.internal { None } else { Some(store.topic(&topic.name)?) };
             let reader = parts.iter().position(|part| part.inputs.contains(&id));
 
             topics.push(PlannedTopic {
@@ -197,7 +211,7 @@ impl Plan {
     /// Returns a task of a part. `state` returns each of its states.
     pub(super) fn new_task(&self, part: usize, mut state: impl FnMut(StateId) -> SharedState) -> Task {
         let ids = (0..self.topology.states.len()).map(StateId);
-        let states = ids.map(|id| self.parts[part].states.contains(&id).then(|| state(id)));
+        let states = ids.map(|id| if self.parts[part].states.contains(&id) { Some(state(id)) } else { None });
         Task::new(self.topology.memories, states.collect())
     }
 

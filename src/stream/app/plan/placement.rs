@@ -19,7 +19,7 @@ use crate::stream::graph::Graph;
 use crate::stream::ids::{StateId, StepId, TopicId};
 use crate::stream::keys::SourceKey;
 use crate::stream::serde::Serde;
-use crate::{Result, Store, Topic};
+use crate::{Result, Store};
 
 /// Describes a state as an earlier run has stored it.
 pub(super) struct StoredState {
@@ -47,10 +47,10 @@ pub(super) fn stored_states(
         let changelog = find_topic(store, &changelog_name(&topology.name, name))?;
         let has_rows = changelog.as_ref().map(is_used).transpose()? == Some(true);
         if described.is_some() || description.is_none() && has_rows {
-            let tasks = changelog
-                .as_ref()
-                .filter(|_| has_rows || topology.is_of_processor(id))
-                .map(Topic::partitions);
+            let tasks = match &changelog {
+                Some(changelog) if has_rows || topology.is_of_processor(id) => Some(changelog.partitions()),
+                _ => None,
+            };
             stored.push(StoredState {
                 id,
                 placement: described.map_or(Placement::Partition, |state| state.placement),
@@ -106,7 +106,8 @@ pub(super) fn place(
 
     let mut misplaced = Vec::new();
     for old in stored {
-        let (step, new) = (topology.states[old.id.0].step, part.placement_of(old.id));
+        let step = topology.states[old.id.0].step;
+        let new = part.placement_of(old.id);
         let has_same_tasks = old.placement.hash().zip(new.hash()).is_some_and(|(old, new)| old.0 == new.0);
         // The times of a window count for its task only while the part has no aggregation in windows.
         let reads_windows = inputs(topology, step).iter().any(|topic| topology.topics[topic.0].has_windows);
@@ -129,8 +130,9 @@ pub(super) fn place(
             misplaced.push(old.id);
         } else if old.has_rows && !is_in_place {
             part.moved.push(old.id);
-            part.shared
-                .extend((topology.is_of_processor(old.id) && new != Placement::Shared).then_some(old.id));
+            if topology.is_of_processor(old.id) && new != Placement::Shared {
+                part.shared.push(old.id);
+            }
         }
     }
     misplaced
@@ -175,7 +177,9 @@ fn place_by_key(
             all.len() > 1 && all.contains(&topic)
         };
         needs_one_task |= key.is_typed && encoder(key).is_none() && keyed.iter().any(meets_others);
-        if let Some(respell) = key.respell.clone().filter(|_| spelling != Spelling::Sender) {
+        if spelling != Spelling::Sender
+            && let Some(respell) = key.respell.clone()
+        {
             let mut others = keys.iter().filter(|(other, _)| *other == topic);
             needs_one_task |= others.any(|(_, other)| (other.id, other.is_typed) != (key.id, key.is_typed));
             topics[topic.0].respell = Some((respell, encoder(key)));
@@ -196,13 +200,14 @@ fn place_by_key(
         Some((tasks, _)) => tasks,
         None => stored_tasks.unwrap_or(part.partitions),
     };
-    let tasks = match part.follows_partitions {
-        true => most.max(stored_tasks.unwrap_or(1)).max(if lends { hashed_tasks } else { 1 }),
-        false => hashed_tasks,
+    let tasks = if part.follows_partitions {
+        most.max(stored_tasks.unwrap_or(1)).max(if lends { hashed_tasks } else { 1 })
+    } else {
+        hashed_tasks
     };
     part.processor_placement = Placement::Hash(hashed_tasks, spelling);
-    (part.placement, part.partitions) =
-        (Placement::Hash(tasks, spelling), tasks.max(stored_tasks.unwrap_or(1)));
+    part.placement = Placement::Hash(tasks, spelling);
+    part.partitions = tasks.max(stored_tasks.unwrap_or(1));
     let mut timed = timed_inputs(topology, own);
     timed.extend(keys.iter().filter(|(_, key)| key.is_window).map(|(topic, _)| *topic));
     // One partition has no other that could be ahead of it, so its keys can use all tasks.
@@ -210,7 +215,7 @@ fn place_by_key(
     for id in &part.inputs {
         let topic = &mut topics[id.0];
         topic.tasks = Some(tasks);
-        topic.processor_tasks = (lends && tasks > 1).then_some(hashed_tasks);
+        topic.processor_tasks = if lends && tasks > 1 { Some(hashed_tasks) } else { None };
         topic.follows_rows = part.follows_partitions && tasks > 1 && read.contains(id);
         topic.is_timed = timed.contains(id);
         topic.has_own_tasks = topic.follows_rows && Some(topic.partitions) == most_timed;
@@ -229,7 +234,8 @@ fn can_lend_processors(topology: &Graph, part: &SubTopology, topics: &[PlannedTo
 /// The topics whose records can change those of these states that are no plain tables.
 fn timed_inputs(topology: &Graph, states: &[StateId]) -> Vec<TopicId> {
     let timed = states.iter().map(|id| &topology.states[id.0]).filter(|state| !state.is_plain());
-    let (mut seen, mut open) = (Vec::new(), Vec::from_iter(timed.map(|state| state.step)));
+    let mut seen = Vec::new();
+    let mut open = Vec::from_iter(timed.map(|state| state.step));
     while let Some(step) = open.pop() {
         if !seen.contains(&step) {
             seen.push(step);
@@ -275,7 +281,9 @@ pub(super) fn count_partitions(topology: &Graph, topics: &mut [PlannedTopic]) {
         for join in &topology.joins {
             let (made, given): (Vec<_>, Vec<_>) = inputs(topology, *join).into_iter().partition(is_internal);
             let count = most(&given, topics).or(most(&made, topics)).unwrap_or(1);
-            made.iter().for_each(|topic| topics[topic.0].partitions = count);
+            for topic in &made {
+                topics[topic.0].partitions = count;
+            }
         }
     }
 }
