@@ -60,7 +60,8 @@ fn write_length(mut length: usize, out: &mut Vec<u8>) {
 
 #[inline]
 fn shared_by(a: &[u8], b: &[u8]) -> usize {
-    let (mut shared, shorter) = (0, a.len().min(b.len()));
+    let mut shared = 0;
+    let shorter = a.len().min(b.len());
     while shared < shorter && a[shared] == b[shared] {
         shared += 1;
     }
@@ -69,7 +70,8 @@ fn shared_by(a: &[u8], b: &[u8]) -> usize {
 
 impl Block {
     fn length(&self, at: &mut usize) -> usize {
-        let (mut length, mut shift) = (0, 0);
+        let mut length = 0;
+        let mut shift = 0;
         loop {
             let byte = self.bytes[*at];
             *at += 1;
@@ -86,7 +88,8 @@ impl Block {
         match self.bytes[at..] {
             // Most numbers have one byte.
             [shared, key, value, ..] if (shared | key | value) < 0x80 => {
-                let (key_at, value_at) = (at + 3, at + 3 + usize::from(key));
+                let key_at = at + 3;
+                let value_at = at + 3 + usize::from(key);
                 Row { shared: shared.into(), key_at, value_at, end: value_at + usize::from(value) }
             }
             _ => self.long_row(at),
@@ -123,7 +126,8 @@ impl Block {
     /// last row that is smaller. If the next row shares more with that one, it is smaller too, and if it shares
     /// less, it is greater.
     pub(super) fn find(&self, key: &[u8]) -> Position {
-        let (mut at, mut shared) = (0, 0);
+        let mut at = 0;
+        let mut shared = 0;
         while at < self.bytes.len() {
             let row = self.row(at);
             match row.shared.cmp(&shared) {
@@ -132,7 +136,8 @@ impl Block {
                     return Position { at, shared, shared_with_next: row.shared, is_there: false };
                 }
                 Ordering::Equal => {
-                    let (rest, wanted) = (self.rest_of_key(row), &key[shared..]);
+                    let rest = self.rest_of_key(row);
+                    let wanted = &key[shared..];
                     let more = shared_by(rest, wanted);
                     match rest[more..].first().cmp(&wanted[more..].first()) {
                         Ordering::Less => shared += more,
@@ -245,14 +250,18 @@ impl Block {
     /// start.
     pub(super) fn scan_backward(&self, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> bool {
         // A key can only be put together from those before it.
-        let (mut keys, mut rows) = (Vec::new(), Vec::new());
-        let (mut at, mut before) = (0, 0);
+        let mut keys = Vec::new();
+        let mut rows = Vec::new();
+        let mut at = 0;
+        let mut before = 0;
         while at < self.bytes.len() {
-            let (row, start) = (self.row(at), keys.len());
+            let row = self.row(at);
+            let start = keys.len();
             keys.extend_from_within(before..before + row.shared);
             keys.extend_from_slice(self.rest_of_key(row));
             rows.push((start..keys.len(), row.value_at..row.end));
-            (at, before) = (row.end, start);
+            at = row.end;
+            before = start;
         }
         rows.into_iter().rev().all(|(key, value)| visit(&keys[key], &self.bytes[value]))
     }
@@ -262,7 +271,8 @@ impl Block {
         if self.bytes.len() <= BYTES_MAX {
             return None;
         }
-        let (mut at, mut key) = (0, Vec::new());
+        let mut at = 0;
+        let mut key = Vec::new();
         loop {
             let row = self.row(at);
             key.truncate(row.shared);

@@ -140,14 +140,16 @@ impl Database {
     /// Writes the changes, and replaces the stamp.
     fn write(&mut self, stamp: Option<&str>, durability: Durability) -> Result<()> {
         // An open snapshot would keep the old pages from being used again.
-        (self.rows, self.position) = (None, None);
+        self.rows = None;
+        self.position = None;
         self.mark(false)?;
         self.stamp = None;
         let mut is_clean = std::mem::take(&mut self.is_clean);
         self.guarded(|| {
             let mut transaction = self.database()?.begin_write()?;
             transaction.set_durability(durability)?;
-            let (mut rows, mut stamps) = (transaction.open_table(ROWS)?, transaction.open_table(STAMP)?);
+            let mut rows = transaction.open_table(ROWS)?;
+            let mut stamps = transaction.open_table(STAMP)?;
             for (key, value) in &self.changes.0 {
                 let old = match value {
                     Some(value) => rows.insert(&key[..], &value[..])?,
@@ -162,8 +164,10 @@ impl Database {
             drop((rows, stamps));
             Ok(transaction.commit()?)
         })?;
-        (self.stamp, self.is_clean) = (stamp.map(|stamp| (stamp.to_owned(), false)), is_clean);
-        (self.changes, self.changed_bytes) = (Overlay::default(), 0);
+        self.stamp = stamp.map(|stamp| (stamp.to_owned(), false));
+        self.is_clean = is_clean;
+        self.changes = Overlay::default();
+        self.changed_bytes = 0;
         self.open_rows()
     }
 
@@ -175,7 +179,8 @@ impl Database {
 
     fn scan_file(&self, range: KeyRange<'_>, visit: &mut Visit<'_>) -> Result<()> {
         let mut rows = self.guarded(|| Ok(self.rows()?.range(range.bounds())?))?;
-        let (mut key, mut value) = (Vec::new(), Vec::new());
+        let mut key = Vec::new();
+        let mut value = Vec::new();
         loop {
             // The row is copied, so that a panic of `visit` does not count as damage.
             let is_found = self.guarded(|| {
@@ -218,7 +223,8 @@ impl OrderedStore for Database {
     /// Begins a new file, so that no free page has an old value.
     fn clear(&mut self) -> Result<()> {
         self.close();
-        (self.stamp, self.is_clean) = (None, self.usage.generation.is_some());
+        self.stamp = None;
+        self.is_clean = self.usage.generation.is_some();
         self.claim.remove()?;
         self.is_damaged.set(false);
         self.changes = Overlay::default();
@@ -237,7 +243,8 @@ impl OrderedStore for Database {
             self.commit(position)?;
         }
         if self.is_clean {
-            (self.usage.generation, self.position) = (Some(generation), None);
+            self.usage.generation = Some(generation);
+            self.position = None;
             self.commit(position)?;
         }
         Ok(self.is_clean)
@@ -247,9 +254,10 @@ impl OrderedStore for Database {
         if self.position == Some(position) && self.changes.0.is_empty() {
             return Ok(());
         }
-        let stamp = match self.usage.is_temporary {
-            true => None,
-            false => stamp::write(&self.claim.partition, self.usage.generation.unwrap_or(0), position)?,
+        let stamp = if self.usage.is_temporary {
+            None
+        } else {
+            stamp::write(&self.claim.partition, self.usage.generation.unwrap_or(0), position)?
         };
         self.write(stamp.as_deref(), Durability::Immediate)?;
         self.position = stamp.map(|_| position);

@@ -49,7 +49,8 @@ pub(crate) fn remove_unused(partition: &Partition) -> Result<()> {
 
 impl Claim {
     pub(super) fn take(partition: &Partition, patience: Duration) -> Result<Claim> {
-        let (topic, dir) = (partition.topic(), partition.directory()?);
+        let topic = partition.topic();
+        let dir = partition.directory()?;
         let path = dir.path.join(FILE_NAME);
         let mut claimed = CLAIMED.lock();
         RELEASED.wait_while_for(&mut claimed, |claimed| claimed.contains(&id(partition)), patience);
@@ -111,9 +112,10 @@ impl StorageBackend for Backend {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
-        match self.report(self.file.read_at(out, offset))? == out.len() {
-            true => Ok(()),
-            false => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+        if self.report(self.file.read_at(out, offset))? == out.len() {
+            Ok(())
+        } else {
+            Err(io::Error::from(io::ErrorKind::UnexpectedEof).into())
         }
     }
 

@@ -22,8 +22,16 @@ pub(crate) struct MemoryStore {
 #[derive(Default)]
 struct Last {
     key: Vec<u8>,
-    /// The group, the block, and the place in the block. `None` after a change that moved rows.
-    found: Option<(usize, usize, Position)>,
+    /// `None` after a change that moved rows.
+    found: Option<Place>,
+}
+
+/// Where a key is, or would be.
+struct Place {
+    group: usize,
+    /// The index of the block in the group.
+    at: usize,
+    position: Position,
 }
 
 /// The number of blocks at which a group is divided.
@@ -46,17 +54,18 @@ impl MemoryStore {
 
     fn put(&mut self, key: &[u8], value: &[u8]) {
         let last = self.last.get_mut();
-        let (group, at, position) = match last.found.take() {
+        let Place { group, at, position } = match last.found.take() {
             Some(found) if last.key == key => found,
             _ => {
                 let (group, at) = self.find(key);
-                (group, at, self.groups[group][at].find(key))
+                Place { group, at, position: self.groups[group][at].find(key) }
             }
         };
         let block = &mut self.groups[group][at];
-        match position.is_there {
-            true => block.set_value(&position, value),
-            false => block.insert(&position, key, value, &mut self.new),
+        if position.is_there {
+            block.set_value(&position, value);
+        } else {
+            block.insert(&position, key, value, &mut self.new);
         }
         if let Some(second) = block.split() {
             let blocks = &mut self.groups[group];
@@ -122,7 +131,7 @@ impl OrderedStore for MemoryStore {
         let last = &mut *self.last.borrow_mut();
         last.key.clear();
         last.key.extend_from_slice(key);
-        last.found = Some((group, at, position));
+        last.found = Some(Place { group, at, position });
         Ok(position.is_there)
     }
 

@@ -90,7 +90,9 @@ impl StateStorage {
     #[cfg_attr(not(feature = "database"), allow(unused_variables, clippy::unnecessary_wraps))]
     pub(crate) fn open(&self, partition: &Partition, usage: Usage) -> Result<Box<dyn OrderedStore>> {
         #[cfg(feature = "database")]
-        if let Some(bytes) = self.database_bytes.filter(|_| !partition.topic().is_read_only()) {
+        if let Some(bytes) = self.database_bytes
+            && !partition.topic().is_read_only()
+        {
             return Ok(Box::new(database::Database::open(partition, bytes, usage)?));
         }
         Ok(Box::new(MemoryStore::default()))

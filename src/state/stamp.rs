@@ -34,8 +34,10 @@ pub(super) fn write(partition: &Partition, generation: u64, position: Offset) ->
 
 /// Returns the position of a stamp, if the partition still has the records before it.
 pub(super) fn check(partition: &Partition, generation: u64, stamp: &str) -> Result<Option<Offset>> {
-    let (stamp, before) =
-        stamp.split_once('\n').map_or((stamp, None), |(first, second)| (first, Some(second)));
+    let (stamp, before) = match stamp.split_once('\n') {
+        Some((first, second)) => (first, Some(second)),
+        None => (stamp, None),
+    };
     let mut numbers = stamp.split(' ').map(|number| number.parse::<Offset>().ok());
     let (Some(Some(position)), Some(Some(last))) = (numbers.next(), numbers.next()) else { return Ok(None) };
     if position > partition.try_high_watermark()?
@@ -54,13 +56,14 @@ pub(super) fn check(partition: &Partition, generation: u64, stamp: &str) -> Resu
         }
         (None, None) => false,
     };
-    Ok(is_valid.then_some(position))
+    Ok(if is_valid { Some(position) } else { None })
 }
 
 /// Returns the offsets and checksums of the records just before `last`.
 fn neighbours(partition: &Partition, last: Offset) -> Result<Vec<String>> {
     let partition = partition.clone().isolation_level(IsolationLevel::ReadUncommitted);
-    let (mut next, mut found) = ((last - NEIGHBOURS).max(partition.try_log_start_offset()?), Vec::new());
+    let mut next = (last - NEIGHBOURS).max(partition.try_log_start_offset()?);
+    let mut found = Vec::new();
     while next < last {
         let records = partition.read(next, 1)?;
         let before = records.iter().take_while(|record| record.offset() < last);
@@ -93,6 +96,7 @@ fn checksum(record: &RecordRef<'_>) -> u32 {
 
 /// Returns the end of the first line.
 fn owner(partition: &Partition, generation: u64) -> String {
-    let (topic, number) = (partition.topic().id().unwrap_or_default(), partition.number());
+    let topic = partition.topic().id().unwrap_or_default();
+    let number = partition.number();
     format!(" {FORMAT} {topic} {number} {generation}")
 }
