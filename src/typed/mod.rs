@@ -88,7 +88,8 @@ impl<V: 'static> TypedTopic<(), V> {
 impl<K: 'static, V: 'static> TypedTopic<K, V> {
     /// Describes a topic in which each record has a key and a value. This does not create the topic.
     pub fn new(name: impl Into<String>, keys: impl Codec<K>, values: impl Codec<V>) -> Self {
-        let (keys, values) = (Arc::new(Required(keys)), Arc::new(Required(values)));
+        let keys = Arc::new(Required(keys));
+        let values = Arc::new(Required(values));
         TypedTopic { name: name.into().into(), keys, values }
     }
 
@@ -139,7 +140,8 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
             })
         };
         bytes.clear();
-        let key = self.keys.write(key, &mut bytes).map_err(|why| failed("key", why))?.then_some(bytes.len());
+        let has_key = self.keys.write(key, &mut bytes).map_err(|why| failed("key", why))?;
+        let key = if has_key { Some(bytes.len()) } else { None };
         let has_value = self.values.write(value, &mut bytes).map_err(|why| failed("value", why))?;
         Ok(EncodedRecord { topic: Arc::clone(&self.name), bytes, key, has_value })
     }
@@ -152,7 +154,9 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
     pub fn decode<'a>(&self, record: RecordRef<'a>) -> Result<TypedRecord<'a, K, V>> {
         let failed = |part: &str, why: CodecError, is_encrypted: bool| {
             let why = codec::reason(&*why, is_encrypted);
-            let (topic, partition, offset) = (record.topic().to_owned(), record.partition(), record.offset());
+            let topic = record.topic().to_owned();
+            let partition = record.partition();
+            let offset = record.offset();
             Error::from(ErrorKind::Undecodable {
                 topic,
                 partition,
