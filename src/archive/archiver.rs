@@ -88,15 +88,18 @@ impl Store {
     pub fn archive_to(&self, objects: impl Objects, config: ArchiveConfig) -> Result<Archiver> {
         callback::check_outside("Store::archive_to")?;
         config.validate()?;
-        let (store, objects) = (ArchivedStore::of(self), Arc::new(objects) as Arc<dyn Objects>);
+        let store = ArchivedStore::of(self);
+        let objects = Arc::new(objects) as Arc<dyn Objects>;
         let limited = || Arc::new(WithTimeout::new(Arc::clone(&objects), config.timeout));
-        let (round_requests, prune_requests) = (limited(), limited());
+        let round_requests = limited();
+        let prune_requests = limited();
         let through = |requests: &Arc<WithTimeout>| {
             let mut archive = Archive::new(Arc::clone(requests));
             archive.pauses = config.pauses;
             archive
         };
-        let (archive, for_pruning) = (through(&round_requests), through(&prune_requests));
+        let archive = through(&round_requests);
+        let for_pruning = through(&prune_requests);
         if store.contains(Path::new(archive.location())) {
             return Err(archive.refused("it is inside the store; use another directory"));
         }
@@ -288,7 +291,8 @@ impl Archiver {
     /// Returns the error of that round. The archiver has ended nevertheless.
     pub fn stop(self) -> Result<Round> {
         callback::check_outside("Archiver::stop")?;
-        let (shared, store) = (self.shared.as_ref(), ArchivedStore::of(&self.store));
+        let shared = self.shared.as_ref();
+        let store = ArchivedStore::of(&self.store);
         store.env().check_process()?;
         shared.begin_stop();
         // The outcome below has its error.
@@ -319,11 +323,13 @@ impl Archiver {
 
     /// Starts the threads. Returns where the outcome of [`Writer::check`] arrives.
     fn start(&self, writer: Writer) -> Result<Arc<Oneshot<Result<()>>>> {
-        let (store, checked) = (ArchivedStore::of(&self.store), Arc::new(Oneshot::default()));
+        let store = ArchivedStore::of(&self.store);
+        let checked = Arc::new(Oneshot::default());
         let mut threads = self.shared.threads.lock_apart();
         store.add(Arc::clone(&self.shared) as Arc<dyn StoreArchiver>)?;
         let mut spawn = |name: &str, run: Box<ThreadBody>| {
-            let (shared, store) = (Arc::clone(&self.shared), store.clone());
+            let shared = Arc::clone(&self.shared);
+            let store = store.clone();
             let thread = crate::sync::spawn(name, move || {
                 callback::belong_to_store();
                 run(&shared, &store);
@@ -369,7 +375,9 @@ fn without_panic<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
 }
 
 fn answer(waiting: &mut Vec<Arc<Outcome>>, outcome: &Result<Header>) {
-    waiting.drain(..).for_each(|waiting| waiting.set(outcome.clone()));
+    for waiting in waiting.drain(..) {
+        waiting.set(outcome.clone());
+    }
 }
 
 impl Control {
@@ -381,7 +389,11 @@ impl Control {
 
 impl Shared {
     fn report(&self, control: &Control, now: Duration) {
-        self.failures.report(Work::Archive, &self.location, &control.failure(now).map_or(Ok(()), Err));
+        let outcome = match control.failure(now) {
+            Some(error) => Err(error),
+            None => Ok(()),
+        };
+        self.failures.report(Work::Archive, &self.location, &outcome);
     }
 
     fn ask(&self, wanted: Wanted) -> Result<Arc<Outcome>> {
@@ -400,7 +412,8 @@ impl Shared {
 
     fn wait(&self, wanted: Wanted, timeout: Duration) -> Result<Header> {
         receive(self.ask(wanted)?.as_ref(), timeout).unwrap_or_else(|| {
-            let (archive, why) = (self.location.clone(), format!("no round has ended within {timeout:?}"));
+            let archive = self.location.clone();
+            let why = format!("no round has ended within {timeout:?}");
             Err(ErrorKind::ArchiveUnavailable { archive, why }.into())
         })
     }
@@ -426,7 +439,9 @@ impl Shared {
     /// Makes rounds until the last one is made, and the thread that prunes needs no more.
     fn serve(&self, store: &ArchivedStore, writer: &mut Writer) {
         let interval = self.common.config.interval;
-        let (mut due, mut patient, mut wanted) = (interval.map(|_| Instant::now()), Vec::new(), Wanted::Any);
+        let mut due = interval.map(|_| Instant::now());
+        let mut patient = Vec::new();
+        let mut wanted = Wanted::Any;
         loop {
             let mut control = self.control.lock();
             let is_last = |control: &Control| control.stopping.is_some() && control.ended.is_none();
@@ -442,13 +457,17 @@ impl Shared {
                 }
                 self.changed.wait_until(&mut control, due);
             }
-            let (mut waiting, is_last) = (std::mem::take(&mut control.waiting), is_last(&control));
+            let mut waiting = std::mem::take(&mut control.waiting);
+            let is_last = is_last(&control);
             drop(control);
             if waiting.doubts {
                 writer.request_check();
             }
             if is_last || is_due(due) || !waiting.ordinary.is_empty() {
-                due = due.and(interval).filter(|_| !is_last).and_then(|it| Instant::now().checked_add(it));
+                due = match interval {
+                    Some(interval) if due.is_some() && !is_last => Instant::now().checked_add(interval),
+                    _ => None,
+                };
                 if !is_last && waiting.ordinary.is_empty() {
                     writer.expect_no_caller();
                 }
@@ -521,7 +540,8 @@ impl Shared {
         let is_due =
             |last: Duration| control.stopping.is_none() && began.saturating_sub(last) >= CHECK_INTERVAL;
         if may_prune && !control.is_pruning && control.pruning_began.is_none_or(is_due) {
-            (control.is_pruning, control.pruning_began) = (true, Some(began));
+            control.is_pruning = true;
+            control.pruning_began = Some(began);
             self.changed.notify_all();
         }
         Some(outcome)
@@ -541,7 +561,7 @@ impl Shared {
             let failure = self.round_and_prune(store, Wanted::Daily).err();
             let mut control = self.control.lock();
             // The daily round may have failed, which the next ordinary one must not hide.
-            control.prune_failure = failure.filter(|_| control.stopping.is_none());
+            control.prune_failure = if control.stopping.is_none() { failure } else { None };
             self.report(&control, control.latest.map_or(Duration::ZERO, |(_, began)| began));
             control.is_pruning = false;
             self.changed.notify_all();
@@ -578,8 +598,8 @@ impl Shared {
             self.control.lock().waiting.doubts = true;
             own = self.wait(Wanted::Any, Duration::MAX)?;
         }
-        let (archive, why) =
-            (self.location.clone(), "objects of its last round vanish all the time".to_owned());
+        let archive = self.location.clone();
+        let why = "objects of its last round vanish all the time".to_owned();
         let error = Error::from(ErrorKind::ArchiveUnavailable { archive, why });
         self.control.lock().prune_failure = Some(error.clone());
         Err(error)
@@ -596,23 +616,29 @@ impl Shared {
             let now = store.env().checked_now();
             let basis = self.control.lock().basis.clone();
             let mut pruner = self.pruner.lock_apart();
-            let done = basis.map_or(Ok(false), |basis| work(&mut pruner, now, &basis));
+            let done = match basis {
+                Some(basis) => work(&mut pruner, now, &basis),
+                None => Ok(false),
+            };
             figures = Some((pruner.rounds_removed, pruner.oldest_ms));
             done
         });
         let mut control = self.control.lock();
-        if let Some(figures) = figures.filter(|(removed, _)| *removed >= control.rounds_removed) {
-            (control.rounds_removed, control.oldest_ms) = figures;
+        if let Some((removed, oldest_ms)) = figures
+            && removed >= control.rounds_removed
+        {
+            control.rounds_removed = removed;
+            control.oldest_ms = oldest_ms;
         }
         control.has_pruned |= done.as_ref().is_ok_and(|done| *done);
-        control.prune_failure = done.clone().err().filter(|_| control.stopping.is_none());
+        control.prune_failure = if control.stopping.is_none() { done.clone().err() } else { None };
         done
     }
 }
 
 impl StoreArchiver for Shared {
     fn stats(&self, now: Duration) -> ArchiveStats {
-        let held_bytes = (!self.is_read_only).then(|| self.common.held.bytes());
+        let held_bytes = if self.is_read_only { None } else { Some(self.common.held.bytes()) };
         let control = self.control.lock();
         ArchiveStats {
             location: self.location.clone(),
@@ -644,7 +670,12 @@ impl StoreArchiver for Shared {
 
     fn join(&self) -> Result<()> {
         // The threads catch their panics.
-        self.threads.lock_apart().drain(..).for_each(|thread| drop(thread.join()));
-        self.control.lock().ended.clone().map_or(Ok(()), |ended| ended.map(drop))
+        for thread in self.threads.lock_apart().drain(..) {
+            let _ = thread.join();
+        }
+        match &self.control.lock().ended {
+            Some(Err(error)) => Err(error.clone()),
+            _ => Ok(()),
+        }
     }
 }

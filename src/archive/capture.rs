@@ -166,34 +166,48 @@ fn partition(
     let mut segments = SortedMap::new();
     let all = || snapshot.sealed.iter().chain([&snapshot.last]);
     for (segment, end) in all().zip(all().skip(1).map(|next| next.base()).chain([snapshot.end])) {
-        let version = match segment.is_contiguous() {
-            true => Version::Contiguous,
-            false => segment.digest_bytes()?.map_or(Version::Sparse, compacted),
+        let version = if segment.is_contiguous() {
+            Version::Contiguous
+        } else {
+            segment.digest_bytes()?.map_or(Version::Sparse, compacted)
         };
         let len = if Arc::ptr_eq(segment, &snapshot.last) { snapshot.position } else { segment.written() };
-        let (base, reaches_end) = (segment.base(), segment.lacks_end(segment.base(), end));
+        let base = segment.base();
+        let reaches_end = segment.lacks_end(segment.base(), end);
         held.push(Arc::clone(segment));
         let segment = Arc::downgrade(segment);
         segments.insert(base, CapturedSegment { segment, base, reaches_end, version, len, end });
     }
-    let (start, first) = (snapshot.log_start, all().next().map_or(0, |first| first.base()));
+    let start = snapshot.log_start;
+    let first = all().next().map_or(0, |first| first.base());
     if id.is_some() && start < first {
         return Err(snapshot.damaged(format!("the offsets {start}..{first} are missing")));
     }
     let read = |name: &str| read_small(snapshot.storage(), &snapshot.dir().join(name));
     let cleaned = Cleaned { swap: None, ..snapshot.cleaned };
-    let mut files = present([
-        (METADATA, id.map_or_else(|| read(METADATA), |id| Ok(Some(id.metadata().into_bytes())))?),
-        (LEADER_EPOCHS, (!snapshot.epochs.is_empty()).then(|| epochs_text(&snapshot.epochs).into_bytes())),
-        (start::FILE_NAME, (!segments.contains_key(&start)).then(|| start::start_file(start))),
-        (compact::FILE_NAME, (cleaned != Cleaned::default()).then(|| cleaned.encode())),
-    ]);
+    let metadata = match id {
+        Some(id) => Some(id.metadata().into_bytes()),
+        None => read(METADATA)?,
+    };
+    let mut files = present([(METADATA, metadata)]);
+    let mut add = |name: &str, bytes: Vec<u8>| files.insert(name.to_owned(), bytes.into());
+    if !snapshot.epochs.is_empty() {
+        add(LEADER_EPOCHS, epochs_text(&snapshot.epochs).into_bytes());
+    }
+    if !segments.contains_key(&start) {
+        add(start::FILE_NAME, start::start_file(start));
+    }
+    if cleaned != Cleaned::default() {
+        add(compact::FILE_NAME, cleaned.encode());
+    }
     let known = known.filter(|known| known.get(METADATA) == files.get(METADATA));
-    for file in SmallFile::of_topic().filter(|_| snapshot.partition() == 0) {
-        let own = read(file.name)?.filter(|bytes| check_sum(bytes).is_ok()).map(Arc::from);
-        // If the file is lost or damaged, the archive keeps its copy.
-        let bytes = own.or_else(|| known?.get(file.name).cloned());
-        files.extend(bytes.map(|bytes| (file.name.to_owned(), bytes)));
+    if snapshot.partition() == 0 {
+        for file in SmallFile::of_topic() {
+            let own = read(file.name)?.filter(|bytes| check_sum(bytes).is_ok()).map(Arc::from);
+            // If the file is lost or damaged, the archive keeps its copy.
+            let bytes = own.or_else(|| known?.get(file.name).cloned());
+            files.extend(bytes.map(|bytes| (file.name.to_owned(), bytes)));
+        }
     }
     for base in [first, snapshot.last.base()].into_iter().filter(|base| *base > 0) {
         let name = name::snapshot(base);

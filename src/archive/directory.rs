@@ -76,16 +76,18 @@ impl Inner {
     }
 
     fn folder(&self, name: &str) -> io::Result<PathBuf> {
-        match self.root.as_os_str().is_empty() {
-            true => Err(io::Error::new(io::ErrorKind::InvalidInput, "the path is empty")),
-            false => Ok(self.root.join(checked(name)?)),
+        if self.root.as_os_str().is_empty() {
+            Err(io::Error::new(io::ErrorKind::InvalidInput, "the path is empty"))
+        } else {
+            Ok(self.root.join(checked(name)?))
         }
     }
 
     /// Completes what a killed process has left: removes its unfinished files, and makes the names of the others
     /// durable.
     fn prepare(&self) -> Result<()> {
-        let (storage, unfinished) = (self.storage.as_ref(), self.root.join(UNFINISHED));
+        let storage = self.storage.as_ref();
+        let unfinished = self.root.join(UNFINISHED);
         storage.create_dir(&unfinished)?;
         let mut left = storage.list(&unfinished)?;
         left.retain(|entry| entry.kind == EntryKind::File && is_random_id(&entry.name));
@@ -201,12 +203,10 @@ impl Objects for Directory {
 
 /// Returns a part of a name if every file system can hold it.
 fn checked(part: &str) -> io::Result<&str> {
-    match !part.is_empty() && part.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-')) {
-        true => Ok(part),
-        false => Err(io::Error::new(
-            io::ErrorKind::InvalidInput,
-            format!("{part:?} is no part of an object's name"),
-        )),
+    if !part.is_empty() && part.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-')) {
+        Ok(part)
+    } else {
+        Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{part:?} is no part of an object's name")))
     }
 }
 

@@ -54,7 +54,8 @@ impl End {
         {
             known.lock().retain(|_| false);
         }
-        let (mut end, mut damage) = (End::default(), None);
+        let mut end = End::default();
+        let mut damage = None;
         for number in numbers.iter().rev() {
             let header = known.lock().header(*number);
             let header = match unless_damaged(header.map_or_else(|| archive.header(*number), Ok))? {
@@ -85,12 +86,15 @@ impl End {
     }
 
     pub(super) fn add(&mut self, header: Header, state: State) {
-        let is_before = |number: &u64| header.parent.is_some_and(|(parent, _)| *number <= parent);
+        let is_before = |number: &u64| header.parent.is_some_and(|parent| *number <= parent.number);
         let chain = self.chain().iter().copied().filter(is_before).chain([header.number]).collect();
         let link = Link { header, state: Arc::new(state), chain };
         self.links.resize(usize::from(FULL) + 1, link.clone());
-        self.links.iter_mut().take(usize::from(header.level) + 1).for_each(|older| *older = link.clone());
-        (self.number, self.store) = (header.number, Some(header.store));
+        for older in self.links.iter_mut().take(usize::from(header.level) + 1) {
+            *older = link.clone();
+        }
+        self.number = header.number;
+        self.store = Some(header.store);
     }
 
     pub(super) fn last(&self) -> Option<&Link> {
@@ -117,7 +121,9 @@ impl Archive {
     ) -> Result<SortedSet<ObjectName>> {
         let mut missing = SortedSet::new();
         for name in link.unlisted(listed) {
-            missing.extend((!self.has(name)?).then_some(name));
+            if !self.has(name)? {
+                missing.insert(name);
+            }
         }
         Ok(missing)
     }

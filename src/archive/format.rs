@@ -40,13 +40,21 @@ fn is_archived(name: &str) -> bool {
         || SMALL_FILES.iter().any(|file| file.name == name && file.scope != Scope::Tail)
 }
 
+/// Tells a round from all others, also from one with the same number.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct RoundId {
+    pub(super) number: u64,
+    /// The checksum of its header.
+    pub(super) sum: u32,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     /// The parent is the last round with this level or a higher one.
     pub(super) level: u8,
     pub(super) number: u64,
-    /// The number of the parent and the checksum of its header, unless the round is full.
-    pub(super) parent: Option<(u64, u32)>,
+    /// `None` if the round is full.
+    pub(super) parent: Option<RoundId>,
     pub(super) time_ms: i64,
     /// A hash of the store's `directory.id`.
     pub(super) store: u64,
@@ -67,15 +75,19 @@ pub(super) enum BadHeader {
 impl Header {
     pub(super) const BYTES: usize = 73;
 
+    pub(super) fn id(&self) -> RoundId {
+        RoundId { number: self.number, sum: self.sum() }
+    }
+
     fn fields(&self) -> Vec<u8> {
-        let (parent, parent_sum) = self.parent.unwrap_or_default();
+        let parent = self.parent.unwrap_or_default();
         [
             &MAGIC[..],
             &VERSION.to_be_bytes(),
             &[self.level],
             &self.number.to_be_bytes(),
-            &parent.to_be_bytes(),
-            &parent_sum.to_be_bytes(),
+            &parent.number.to_be_bytes(),
+            &parent.sum.to_be_bytes(),
             &self.time_ms.to_be_bytes(),
             &self.store.to_be_bytes(),
             &self.bytes.to_be_bytes(),
@@ -136,7 +148,9 @@ pub(super) fn encode_list(changes: &[Change]) -> Vec<u8> {
             Change::Segment(base, added) => {
                 out.push(if added.is_some() { 5 } else { 6 });
                 out.extend(base.to_be_bytes());
-                added.iter().for_each(|(kept, added)| encode_segment(&mut out, *kept, added));
+                if let Some((kept, added)) = added {
+                    encode_segment(&mut out, *kept, added);
+                }
             }
         }
     }
@@ -160,7 +174,8 @@ fn encode_segment(out: &mut Vec<u8>, kept: u32, added: &ArchivedSegment) {
 }
 
 pub(super) fn decode_list(bytes: &[u8]) -> Option<Vec<Change>> {
-    let (mut input, mut changes) = (Input(bytes), Vec::new());
+    let mut input = Input(bytes);
+    let mut changes = Vec::new();
     while !input.0.is_empty() {
         changes.push(change(&mut input)?);
     }
@@ -176,12 +191,13 @@ fn text<'b>(input: &mut Input<'b>) -> Option<&'b str> {
 }
 
 fn header(input: &mut Input<'_>) -> Option<Header> {
-    let (level, number, parent) =
-        (input.number::<u8>()?, input.number::<u64>()?, (input.number::<u64>()?, input.number::<u32>()?));
+    let level = input.number::<u8>()?;
+    let number = input.number::<u64>()?;
+    let parent = RoundId { number: input.number()?, sum: input.number()? };
     let header = Header {
         level,
         number,
-        parent: (level != FULL).then_some(parent),
+        parent: if level == FULL { None } else { Some(parent) },
         time_ms: input.number()?,
         store: input.number()?,
         bytes: input.number()?,
@@ -189,8 +205,12 @@ fn header(input: &mut Input<'_>) -> Option<Header> {
         list_len: input.number()?,
         list_sum: input.number()?,
     };
-    let has_parent = if level == FULL { parent == (0, 0) } else { level < FULL && parent.0 < number };
-    (has_parent && header.list_len <= ARCHIVE_LIST_BYTES_MAX).then_some(header)
+    let parent_fits =
+        if level == FULL { parent == RoundId::default() } else { level < FULL && parent.number < number };
+    if !parent_fits || header.list_len > ARCHIVE_LIST_BYTES_MAX {
+        return None;
+    }
+    Some(header)
 }
 
 fn change(input: &mut Input<'_>) -> Option<Change> {
@@ -198,7 +218,8 @@ fn change(input: &mut Input<'_>) -> Option<Change> {
         1 => Change::File(file_name(input)?, Some(input.counted::<u32>()?.into())),
         2 => Change::File(file_name(input)?, None),
         3 => {
-            let (id, is_ours) = (partition(input)?, input.number::<u8>().filter(|flag| *flag < 2)? == 1);
+            let id = partition(input)?;
+            let is_ours = input.number::<u8>().filter(|flag| *flag < 2)? == 1;
             Change::Partition(id, Some((is_ours, offset(input)?, offset(input)?)))
         }
         4 => Change::Partition(partition(input)?, None),
@@ -211,7 +232,7 @@ fn change(input: &mut Input<'_>) -> Option<Change> {
 fn file_name(input: &mut Input<'_>) -> Option<String> {
     let name = text(input)?;
     let is_snapshot = matches!(SegmentFile::parse(name), Some(SegmentFile::Snapshot(_)));
-    (is_snapshot || is_archived(name)).then(|| name.to_owned())
+    if is_snapshot || is_archived(name) { Some(name.to_owned()) } else { None }
 }
 
 fn partition(input: &mut Input<'_>) -> Option<PartitionId> {
@@ -228,7 +249,8 @@ fn segment(input: &mut Input<'_>) -> Option<(u32, ArchivedSegment)> {
         (2, digest) => Version::Compacted(digest),
         _ => return None,
     };
-    let (kept, count) = (input.number::<u32>()?, input.number::<u32>()?);
+    let kept = input.number::<u32>()?;
+    let count = input.number::<u32>()?;
     // The count is not trusted, so nothing is reserved for it.
     let extents = (0..count).map(|_| extent(input)).collect::<Option<_>>()?;
     Some((kept, ArchivedSegment { version, extents }))
@@ -238,10 +260,15 @@ fn extent(input: &mut Input<'_>) -> Option<Extent> {
     let kind =
         *[ObjectKind::Round, ObjectKind::Extra, ObjectKind::Piece].get(usize::from(input.number::<u8>()?))?;
     let object = ObjectName { kind, round: input.number()?, id: input.number()? };
-    let (position, len, sum) = (input.number::<u32>()?, input.number::<u32>()?, input.number::<u32>()?);
+    let position = input.number::<u32>()?;
+    let len = input.number::<u32>()?;
+    let sum = input.number::<u32>()?;
     let last = LastBatch { len: input.number()?, sum: input.number()?, next_offset: offset(input)? };
     let fits = u64::from(position) + u64::from(len) <= SEGMENT_BYTES_MAX;
-    (fits && (1..=len).contains(&last.len)).then_some(Extent { object, position, len, sum, last })
+    if !fits || !(1..=len).contains(&last.len) {
+        return None;
+    }
+    Some(Extent { object, position, len, sum, last })
 }
 
 /// Reads the input as a round, and as lists alone, which need no right checksum. Panics if something that is accepted

@@ -27,7 +27,9 @@ impl Held {
 
     /// Holds the segments of the cut, unless the store has needed space since it began.
     pub(super) fn keep(&self, mut segments: Vec<Arc<Segment>>) {
-        self.0.lock().iter_mut().for_each(|held| std::mem::swap(held, &mut segments));
+        if let Some(held) = &mut *self.0.lock() {
+            std::mem::swap(held, &mut segments);
+        }
     }
 
     /// Releases all segments but these.

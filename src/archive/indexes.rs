@@ -43,7 +43,7 @@ pub(super) fn read_snapshot(storage: &dyn Storage, dir: &Path, offset: Offset) -
 
 /// Returns the marker in a batch, if it ends a transaction.
 pub(super) fn marker_in(header: &BatchHeader, batch: &[u8]) -> Option<EndMarker> {
-    (header.is_control() && !header.is_legacy()).then(|| EndMarker::of(header, batch)).flatten()
+    if header.is_control() && !header.is_legacy() { EndMarker::of(header, batch) } else { None }
 }
 
 impl Indexer<'_> {
@@ -76,7 +76,8 @@ impl Indexer<'_> {
     }
 
     fn segment(&self, log: &LogFile, len: u64, mut producers: Option<&mut ProducerState>) -> Result<()> {
-        let (base, path) = (log.base, self.dir.join(name::log(log.base)));
+        let base = log.base;
+        let path = self.dir.join(name::log(log.base));
         let file = self.storage.open(&path, Open::Read)?;
         let mut digest = None;
         if matches!(log.version, Version::Compacted(_))
@@ -85,7 +86,8 @@ impl Indexer<'_> {
             let file = self.storage.open(&self.dir.join(name::digest(base)), Open::Truncate)?;
             digest = Some(DigestDraft::new(file, base));
         }
-        let (mut index, mut aborted) = (IndexDraft::new(base, self.segment_config(log)), Vec::new());
+        let mut index = IndexDraft::new(base, self.segment_config(log));
+        let mut aborted = Vec::new();
         let mut scan = Scan::new(file.as_ref(), 0, len).of_broker(base);
         loop {
             let (position, header) = match scan.next(false)? {
@@ -100,7 +102,9 @@ impl Indexer<'_> {
             index.note(position, &header);
             let batch =
                 if header.is_control() || digest.is_some() { scan.batch(position, &header)? } else { &[] };
-            digest.iter_mut().try_for_each(|digest| digest.note(position, batch))?;
+            if let Some(digest) = &mut digest {
+                digest.note(position, batch)?;
+            }
             if let Some(producers) = &mut producers {
                 aborted.extend(producers.apply(&header, marker_in(&header, batch).as_ref(), true));
                 if producers.has_too_many() {
@@ -108,7 +112,9 @@ impl Indexer<'_> {
                 }
             }
         }
-        digest.map(|digest| digest.end(len)).transpose()?;
+        if let Some(digest) = digest {
+            digest.end(len)?;
+        }
         let index = index.end();
         self.put(name::offset_index(base), &index.offsets)?;
         self.put(name::time_index(base), &index.times)?;
@@ -136,7 +142,8 @@ impl Indexer<'_> {
     }
 
     fn put_snapshot(&self, offset: Offset, producers: Option<&ProducerState>) -> Result<()> {
-        producers.map_or(Ok(()), |producers| self.put(name::snapshot(offset), &snapshot::encode(producers)))
+        let Some(producers) = producers else { return Ok(()) };
+        self.put(name::snapshot(offset), &snapshot::encode(producers))
     }
 
     /// These files are checked when they are used, so a crash may leave a part of one.

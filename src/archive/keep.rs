@@ -53,7 +53,9 @@ impl Keep {
             put => self.is_stored.store(put?, Ordering::Release),
         }
         // The one before the new one stays, so that a listing at this moment has at least one of them.
-        numbers.iter().rev().skip(1).try_for_each(|number| archive.delete(name(*number)))?;
+        for number in numbers.iter().rev().skip(1) {
+            archive.delete(name(*number))?;
+        }
         Ok(own)
     }
 }

@@ -91,7 +91,9 @@ impl Known {
         let mut out = Vec::with_capacity(len);
         out.extend(MAGIC);
         out.extend((self.headers.len() as u32).to_be_bytes());
-        self.headers.values().for_each(|header| out.extend(header.encode()));
+        for header in self.headers.values() {
+            out.extend(header.encode());
+        }
         for (number, list) in &self.lists {
             out.extend(number.to_be_bytes());
             out.extend((list.len() as u32).to_be_bytes());
@@ -102,7 +104,8 @@ impl Known {
 
     /// Returns `None` if the index is damaged.
     pub(super) fn of_index(index: &[u8]) -> Option<Known> {
-        let (mut rest, mut known) = (Input(index.strip_prefix(&MAGIC)?), Known::default());
+        let mut rest = Input(index.strip_prefix(&MAGIC)?);
+        let mut known = Known::default();
         for _ in 0..rest.number::<u32>()? {
             let header = Header::decode(rest.bytes(Header::BYTES)?).ok()?;
             known.headers.insert(header.number, header);
@@ -125,10 +128,21 @@ pub(crate) fn check_index(data: &[u8]) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::archive::format::RoundId;
 
     fn header(number: u64) -> Header {
-        let (parent, time_ms, store, bytes) = (Some((number - 1, 0)), 0, 0, 0);
-        Header { level: 0, number, parent, time_ms, store, bytes, list_position: 0, list_len: 0, list_sum: 0 }
+        let parent = Some(RoundId { number: number - 1, sum: 0 });
+        Header {
+            level: 0,
+            number,
+            parent,
+            time_ms: 0,
+            store: 0,
+            bytes: 0,
+            list_position: 0,
+            list_len: 0,
+            list_sum: 0,
+        }
     }
 
     #[test]

@@ -26,7 +26,8 @@ pub(super) struct Compared {
 /// `was_compared`: the store is known to have had the state `last`, so unchanged partitions are not read.
 pub(super) fn compare(capture: Capture, last: &State, was_compared: bool) -> Result<Compared> {
     let mut is_changed = capture.files != last.files || capture.partitions.len() != last.partitions.len();
-    let (mut known, mut difference) = (State::default(), None);
+    let mut known = State::default();
+    let mut difference = None;
     for (id, captured) in &capture.partitions {
         let is_same_topic = |archived: &&Arc<Partition>| {
             // A topic that was restored and taken back in keeps its id, but counts as a broker's.
@@ -60,23 +61,28 @@ pub(super) struct Planner<'p> {
 impl Planner<'_> {
     /// Returns the next state without the segments of which something has to be sent, and a job for each of those.
     pub(super) fn plan<'c>(&self, capture: &'c Capture) -> Result<(State, Vec<Job<'c>>)> {
-        let (mut state, mut jobs) = (State { files: capture.files.clone(), ..State::default() }, Vec::new());
+        let mut state = State { files: capture.files.clone(), ..State::default() };
+        let mut jobs = Vec::new();
         for (id, captured) in &capture.partitions {
-            let (known, parent) = (self.known.partitions.get(id), self.parent.partitions.get(id));
+            let known = self.known.partitions.get(id);
+            let parent = self.parent.partitions.get(id);
             if let Some(known) = known.filter(|known| parent == Some(known) && is_archived(captured, known)) {
                 state.partitions.insert(id.clone(), Arc::clone(known));
                 continue;
             }
             let mut partition = Partition { summary: captured.summary.clone(), ..Partition::default() };
             for (base, captured) in &captured.segments {
-                let [known, parent] = [known, parent].map(|it| it.and_then(|it| it.segments.get(base)));
+                let known = known.and_then(|known| known.segments.get(base));
+                let parent = parent.and_then(|parent| parent.segments.get(base));
                 let job = self.job((id.clone(), *base), captured, known, parent)?;
                 let is_done = |known: &&Arc<ArchivedSegment>| {
                     let next = known.last().map_or(*base, |last| last.next_offset);
                     job.kept == known.extents.len() && captured.is_in(known) && !captured.lacks_end(next)
                 };
                 match job.known.as_ref().filter(is_done) {
-                    Some(known) => drop(partition.segments.insert(*base, Arc::clone(known))),
+                    Some(known) => {
+                        partition.segments.insert(*base, Arc::clone(known));
+                    }
                     None => jobs.push(job),
                 }
             }
@@ -94,9 +100,14 @@ impl Planner<'_> {
     ) -> Result<Job<'c>> {
         let archived = usable(captured, archived, false)?;
         let pieces = self.sent.pieces.get(&id).filter(|pieces| pieces.are_new || !self.resends);
-        let adds = |sent: &&Arc<ArchivedSegment>| archived.is_none_or(|it| it.piece_bytes() < sent.len());
+        let adds = |sent: &&Arc<ArchivedSegment>| {
+            archived.is_none_or(|archived| archived.piece_bytes() < sent.len())
+        };
         let sent = usable(captured, pieces.map(|pieces| &pieces.segment).filter(adds), true)?;
-        let are_new = pieces.filter(|_| sent.is_some()).map_or(archived.is_none(), |pieces| pieces.are_new);
+        let are_new = match pieces {
+            Some(pieces) if sent.is_some() => pieces.are_new,
+            _ => archived.is_none(),
+        };
         let ends_in_piece = self.level == FULL && !pieces.is_some_and(|pieces| pieces.has_end);
         let packed = usable(captured, self.sent.packed.get(&id), true)?;
         let (known, kept) = match (packed.filter(|packed| !fills_piece(captured, packed)), sent.or(archived))
@@ -133,7 +144,8 @@ fn difference_in(
     captured: &CapturedPartition,
     archived: &Partition,
 ) -> Result<Option<String>> {
-    let (now, before) = (&captured.summary, &archived.summary);
+    let now = &captured.summary;
+    let before = &archived.summary;
     if now.end < before.end {
         return Ok(Some(format!("{id} ends at offset {}, but at {} in the archive", now.end, before.end)));
     }
@@ -150,9 +162,10 @@ fn difference_in(
             Some((_, other)) if other.version == Version::Contiguous => false,
             _ => continue,
         };
-        return Ok(
-            (!is_same).then(|| format!("{id} has other records than the archive from offset {base} on"))
-        );
+        if is_same {
+            return Ok(None);
+        }
+        return Ok(Some(format!("{id} has other records than the archive from offset {base} on")));
     }
     Ok(None)
 }
@@ -168,5 +181,5 @@ fn usable<'a>(
     };
     // A broker rewrites segments without a trace in their version.
     let is_certain = !may_be_other && archived.version != Version::Sparse && archived.len() <= captured.len;
-    Ok((is_certain || captured.continues(archived)?).then_some(archived))
+    if is_certain || captured.continues(archived)? { Ok(Some(archived)) } else { Ok(None) }
 }

@@ -32,9 +32,12 @@ const HOUR: Duration = Duration::from_secs(3_600);
 const MERGED: [(Duration, Duration); 2] =
     [(HOUR, Duration::from_secs(60)), (Duration::from_secs(86_400), HOUR)];
 
-/// Sixty rounds expire at once. The first pruning of an archiver deletes only this many of them, as long as none has
-/// been expired for longer than this time. So calls from cron share the requests.
-const SHARED: (usize, Duration) = (8, Duration::from_secs(6 * 3_600));
+/// Sixty rounds expire at once. The first pruning of an archiver deletes only this many of them, so that calls from
+/// cron share the requests.
+const FIRST_PRUNING_ROUNDS: usize = 8;
+
+/// The first pruning deletes all expired rounds if one of them has been expired for longer than this.
+const FIRST_PRUNING_DELAY: Duration = Duration::from_secs(6 * 3_600);
 
 /// A put that arrives very late can take the number of a pruned round. So the oldest round says which pieces are needed
 /// only if another one builds on it, and otherwise up to this many full rounds are read.
@@ -67,7 +70,8 @@ impl Pruner {
         before: u64,
         is_urgent: bool,
     ) -> Result<bool> {
-        let (archive, own) = (&self.archive.clone(), basis.last.header);
+        let archive = &self.archive.clone();
+        let own = basis.last.header;
         let mut numbers = Vec::from_iter(archive.names(ObjectKind::Round)?.iter().map(|name| name.round));
         if let Some(&newest) = numbers.last().filter(|newest| **newest > own.number)
             && unless_damaged(archive.header(newest))?.is_ok_and(|newest| newest.store != own.store)
@@ -95,22 +99,23 @@ impl Pruner {
         let mut expired = self.expired(&rounds, now, keep, before);
         if !std::mem::replace(&mut self.has_pruned, true)
             && !is_urgent
-            && keep > SHARED.1
-            && self.expired(&rounds, now, keep.saturating_add(SHARED.1), before).is_empty()
+            && keep > FIRST_PRUNING_DELAY
+            && self.expired(&rounds, now, keep.saturating_add(FIRST_PRUNING_DELAY), before).is_empty()
         {
-            expired.truncate(SHARED.0);
+            expired.truncate(FIRST_PRUNING_ROUNDS);
         }
         if !expired.is_empty() || is_urgent {
-            other_writers(archive, basis.writer.as_deref())?
-                .iter()
-                .try_for_each(|name| archive.delete(name))?;
+            archive.delete_all(other_writers(archive, basis.writer.as_deref())?)?;
         }
-        let deleted: Result<()> = expired.iter().try_for_each(|number| {
-            archive.delete(ObjectName::round(*number))?;
+        let mut deleted = Ok(());
+        for number in &expired {
+            deleted = archive.delete(ObjectName::round(*number));
+            if deleted.is_err() {
+                break;
+            }
             rounds.remove(number);
             self.rounds_removed += 1;
-            Ok(())
-        });
+        }
         self.common.known.lock().retain(|number| number > own.number || rounds.contains_key(&number));
         self.oldest_ms = rounds.values().flatten().next().map(|oldest| oldest.time_ms);
         deleted?;
@@ -130,7 +135,8 @@ impl Pruner {
     /// need, although it builds on their lists. The caller then adds a full round and drops the history. Returns false,
     /// and deletes nothing, unless that history is dropped anyway or has expired.
     pub(super) fn strip(&mut self, now: CheckedTime, basis: &Basis, drops_history: bool) -> Result<bool> {
-        let (archive, own) = (&self.archive, basis.last.header);
+        let archive = &self.archive;
+        let own = basis.last.header;
         let keep = self.common.keep.settle(archive)?;
         let has_expired = |header: &Header| {
             now.age_ms(header.time_ms).and_then(|age| u128::try_from(age).ok()) >= Some(keep.as_millis())
@@ -142,9 +148,11 @@ impl Pruner {
         }
         let mut unused = SortedSet::new();
         archive.replay(&own, &self.common.known, |_, _, state| unused.extend(state.objects()))?;
-        basis.last.state.objects().for_each(|name| _ = unused.remove(&name));
+        for name in basis.last.state.objects() {
+            unused.remove(&name);
+        }
         unused.retain(|name| name.kind != ObjectKind::Round);
-        unused.iter().try_for_each(|name| archive.delete(name))?;
+        archive.delete_all(&unused)?;
         Ok(!unused.is_empty())
     }
 
@@ -155,7 +163,7 @@ impl Pruner {
     }
 
     pub(super) fn delete(&self, names: &[String]) -> Result<()> {
-        names.iter().try_for_each(|name| self.archive.delete(name))
+        self.archive.delete_all(names)
     }
 
     /// Returns the rounds that go, newest first.
@@ -168,15 +176,20 @@ impl Pruner {
             Some(age.map(|_| Duration::from_millis(u64::try_from(*youngest).unwrap_or(0))))
         });
         let ages: Vec<Option<Duration>> = ages.collect();
-        let (mut expired, mut needed, mut next_age) = (Vec::new(), SortedSet::new(), None);
+        let mut expired = Vec::new();
+        let mut needed = SortedSet::new();
+        let mut next_age = None;
         let mut next_ms = None;
         for ((&number, header), own_age) in rounds.iter().zip(ages).rev() {
             let is_merged = |age: Duration| {
                 header.is_some_and(|Header { level, time_ms, .. }| {
                     // The ages hide a pause if an earlier round has a later time.
-                    let lasted =
-                        next_ms.filter(|_| own_age.is_some()).map(|next: i64| next.abs_diff(time_ms));
-                    let lasted = lasted.map_or(Duration::MAX, Duration::from_millis);
+                    let lasted = match next_ms {
+                        Some(next_ms) if own_age.is_some() => {
+                            Duration::from_millis(i64::abs_diff(next_ms, time_ms))
+                        }
+                        _ => Duration::MAX,
+                    };
                     MERGED
                         .get(usize::from(level))
                         .is_some_and(|(after, brief)| age >= *after && lasted < *brief)
@@ -187,7 +200,7 @@ impl Pruner {
             if is_old && number != last && !needed.contains(&number) {
                 expired.push(number);
             } else {
-                needed.extend(header.and_then(|header| header.parent).map(|(parent, _)| parent));
+                needed.extend(header.and_then(|header| header.parent).map(|parent| parent.number));
             }
             next_age = own_age.or(next_age);
             next_ms = own_age.and(*header).map(|header| header.time_ms).or(next_ms);
@@ -201,7 +214,7 @@ impl Pruner {
         let mut indexes = if before > 0 { self.archive.names(ObjectKind::Index)? } else { known };
         let oldest = rounds.keys().next().copied().unwrap_or(0);
         indexes.retain(|name| name.round < oldest);
-        indexes.iter().try_for_each(|name| self.archive.delete(name))?;
+        self.archive.delete_all(&indexes)?;
         self.common.known.lock().indexes.retain(|name| name.round >= oldest);
         Ok(())
     }
@@ -214,7 +227,8 @@ impl Pruner {
         listed: &SortedSet<ObjectName>,
     ) -> Result<()> {
         // A damaged or missing round may refer to any piece, and the user may restore it. So no piece is deleted.
-        let has_parent = |header: &Header| header.parent.is_none_or(|parent| rounds.contains_key(&parent.0));
+        let has_parent =
+            |header: &Header| header.parent.is_none_or(|parent| rounds.contains_key(&parent.number));
         let headers: Option<Vec<Header>> = rounds.values().map(|header| header.filter(has_parent)).collect();
         let headers = headers.unwrap_or_default();
         let Some(&oldest) = headers.first().filter(|oldest| Some(**oldest) != self.collected) else {
@@ -222,14 +236,18 @@ impl Pruner {
         };
         let is_old = |name: &&ObjectName| name.kind == ObjectKind::Piece && name.round <= oldest.number;
         let mut unused: SortedSet<ObjectName> = listed.iter().filter(is_old).copied().collect();
-        basis.last.state.objects().for_each(|name| _ = unused.remove(&name));
+        for name in basis.last.state.objects() {
+            unused.remove(&name);
+        }
         for full in headers.iter().filter(|header| header.level == FULL).take(FULL_ROUNDS_READ) {
             if unused.is_empty() {
                 break;
             }
             let Ok(state) = unless_damaged(self.archive.state(full))? else { return Ok(()) };
-            state.objects().for_each(|name| _ = unused.remove(&name));
-            let parent = Some((full.number, full.sum()));
+            for name in state.objects() {
+                unused.remove(&name);
+            }
+            let parent = Some(full.id());
             if headers.iter().any(|header| header.parent == parent) {
                 break;
             }
@@ -237,7 +255,7 @@ impl Pruner {
         if !unused.is_empty() && self.archive.has(ObjectName::round(oldest.number.saturating_sub(1)))? {
             return Ok(());
         }
-        unused.iter().try_for_each(|name| self.archive.delete(name))?;
+        self.archive.delete_all(&unused)?;
         self.collected = Some(oldest);
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 use std::{fmt, io};
 
-use super::format::{BadHeader, Header, decode_list};
+use super::format::{BadHeader, Header, RoundId, decode_list};
 use super::known::Known;
 use super::objects::Objects;
 use super::state::{Change, Extent, ObjectKind, ObjectName, State};
@@ -111,24 +111,24 @@ impl Archive {
     /// # Errors
     /// Returns the errors of [`Archive::latest`], except for damage, which is part of the result.
     pub fn history(&self) -> Result<History> {
-        let (mut history, mut usable) = (History::default(), SortedSet::new());
+        let mut history = History::default();
+        let mut usable = SortedSet::new();
         let headers = self.headers(&self.some_numbers()?, &Mutex::default())?;
         for header in headers.values() {
             match header.as_ref().map(|header| (header, header.parent)) {
                 Err(error) => history.damaged.push(error.clone()),
                 Ok((header, Some(parent))) if !usable.contains(&parent) => {
-                    let is_named = headers
-                        .get(&parent.0)
-                        .is_some_and(|found| found.as_ref().ok().is_none_or(|found| found.sum() == parent.1));
-                    history.damaged.push(match is_named {
-                        true => {
-                            self.damaged(ObjectName::round(header.number), "it builds on a damaged round")
-                        }
-                        false => self.lacks_parent(header.number, parent.0),
+                    let is_named = headers.get(&parent.number).is_some_and(|found| {
+                        found.as_ref().ok().is_none_or(|found| found.sum() == parent.sum)
+                    });
+                    history.damaged.push(if is_named {
+                        self.damaged(ObjectName::round(header.number), "it builds on a damaged round")
+                    } else {
+                        self.lacks_parent(header.number, parent.number)
                     });
                 }
                 Ok((header, _)) => {
-                    usable.insert((header.number, header.sum()));
+                    usable.insert(header.id());
                     history.rounds.push(Round::of(header));
                 }
             }
@@ -188,11 +188,10 @@ impl Archive {
 
     /// Returns the header of a round that a user has named.
     pub(super) fn numbered(&self, number: u64) -> Result<Header> {
-        match self.has(ObjectName::round(number))? || self.some_numbers()?.contains(&number) {
-            true => self.header(number),
-            false => {
-                Err(self.refused(format!("it has no round {number}; \"logstead history\" lists its rounds")))
-            }
+        if self.has(ObjectName::round(number))? || self.some_numbers()?.contains(&number) {
+            self.header(number)
+        } else {
+            Err(self.refused(format!("it has no round {number}; \"logstead history\" lists its rounds")))
         }
     }
 
@@ -220,28 +219,33 @@ impl Archive {
         numbers: &[u64],
         known: &Mutex<Known>,
     ) -> Result<SortedMap<u64, Result<Header>>> {
-        let (found, failure) = (Mutex::new(SortedMap::new()), Mutex::new(None));
-        let (mut wanted, mut asked) = (numbers.to_vec(), SortedSet::new());
+        let found = Mutex::new(SortedMap::new());
+        let failure: Mutex<Option<Error>> = Mutex::new(None);
+        let mut wanted = numbers.to_vec();
+        let mut asked = SortedSet::new();
         while !wanted.is_empty() {
             asked.extend(wanted.iter().copied());
             wanted.retain(|number| {
-                let header = known.lock().header(*number);
-                header.inspect(|header| drop(found.lock().insert(*number, Ok(*header)))).is_none()
+                let Some(header) = known.lock().header(*number) else { return true };
+                found.lock().insert(*number, Ok(header));
+                false
             });
             in_parallel(HEADER_THREADS, &wanted, |number| {
-                failure.lock().clone().map_or(Ok(()), Err)?;
-                let header = unless_damaged(self.header(*number)).and_then(|header| {
-                    Ok((header.is_ok() || self.has(ObjectName::round(*number))?).then_some(header))
-                });
-                let Some(header) = header.inspect_err(|error| *failure.lock() = Some(error.clone()))? else {
+                if let Some(error) = &*failure.lock() {
+                    return Err(error.clone());
+                }
+                let note_failure = |error: &Error| *failure.lock() = Some(error.clone());
+                let header = unless_damaged(self.header(*number)).inspect_err(note_failure)?;
+                if let Ok(header) = header {
+                    known.lock().add_header(header);
+                } else if !self.has(ObjectName::round(*number)).inspect_err(note_failure)? {
                     return Ok(());
-                };
-                header.iter().for_each(|header| known.lock().add_header(*header));
+                }
                 found.lock().insert(*number, header);
                 Ok(())
             })?;
             let parents: SortedSet<u64> =
-                found.lock().values().flatten().filter_map(|it| Some(it.parent?.0)).collect();
+                found.lock().values().flatten().filter_map(|header| Some(header.parent?.number)).collect();
             wanted = parents.difference(&asked).copied().collect();
         }
         Ok(std::mem::take(&mut *found.lock()))
@@ -252,11 +256,13 @@ impl Archive {
     }
 
     fn list_of(&self, header: &Header) -> Result<Arc<[u8]>> {
-        let (name, position) = (ObjectName::round(header.number), u64::from(header.list_position));
+        let name = ObjectName::round(header.number);
+        let position = u64::from(header.list_position);
         let list = self.get(name, position..position + u64::from(header.list_len))?;
-        match crc32fast::hash(&list) == header.list_sum {
-            true => Ok(list.into()),
-            false => Err(self.damaged(name, "the checksum of its list is wrong")),
+        if crc32fast::hash(&list) == header.list_sum {
+            Ok(list.into())
+        } else {
+            Err(self.damaged(name, "the checksum of its list is wrong"))
         }
     }
 
@@ -273,7 +279,7 @@ impl Archive {
         mut each: impl FnMut(&Header, Arc<[u8]>, &State),
     ) -> Result<State> {
         let mut chain = vec![*last];
-        while let Some(&Header { number, parent: Some((parent, sum)), .. }) = chain.last() {
+        while let Some(&Header { number, parent: Some(RoundId { number: parent, sum }), .. }) = chain.last() {
             if chain.len() == ARCHIVE_CHAIN_MAX {
                 return Err(self.damaged(ObjectName::round(last.number), "it builds on too many rounds"));
             }
@@ -364,6 +370,14 @@ impl Archive {
         self.request("delete", name, |name| self.objects.delete(name))
     }
 
+    /// Deletes objects in their order, up to the first error.
+    pub(super) fn delete_all(&self, names: impl IntoIterator<Item = impl fmt::Display>) -> Result<()> {
+        for name in names {
+            self.delete(name)?;
+        }
+        Ok(())
+    }
+
     /// Makes a request, and repeats it if its error may pass.
     fn request<T>(
         &self,
@@ -374,7 +388,8 @@ impl Archive {
         use io::ErrorKind::{
             InvalidInput, NotADirectory, PermissionDenied, QuotaExceeded, StorageFull, Unsupported,
         };
-        let (name, mut pauses) = (name.to_string(), PAUSES_MS.into_iter());
+        let name = name.to_string();
+        let mut pauses = PAUSES_MS.into_iter();
         loop {
             let error = match call(&name) {
                 Ok(answer) => return Ok(answer),
@@ -406,7 +421,8 @@ impl Archive {
 
     #[cold]
     pub(super) fn damaged(&self, object: ObjectName, why: impl Into<String>) -> Error {
-        let (archive, object) = (self.location.to_string(), object.to_string());
+        let archive = self.location.to_string();
+        let object = object.to_string();
         ErrorKind::ArchiveDamaged { archive, object, why: why.into() }.into()
     }
 

@@ -35,7 +35,8 @@ impl Registration {
 
     /// Returns an error if the storage overwrites objects. The object must exist.
     pub(super) fn test(&mut self, archive: &Archive) -> Result<()> {
-        if let Some(name) = self.name.as_ref().filter(|_| !self.is_tested)
+        if !self.is_tested
+            && let Some(name) = &self.name
             && archive.put(name, b"1")?
         {
             return Err(archive.refused(
@@ -48,7 +49,9 @@ impl Registration {
 
     /// Removes the object. If that fails, the next pruning does it.
     pub(super) fn leave(&self, archive: &Archive) {
-        self.name.iter().for_each(|name| drop(archive.delete(name)));
+        if let Some(name) = &self.name {
+            let _ = archive.delete(name);
+        }
     }
 }
 

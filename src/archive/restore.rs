@@ -162,7 +162,8 @@ impl Archive {
             state.partitions.iter().flat_map(|(id, it)| it.segments.keys().map(move |base| (id, *base)));
         let mut left = logs.map(|(id, base)| log_path(&target, id, base)).collect();
         let lock = target.begin_restore(&mut left)?;
-        let (accept_loss, damaged) = (what.accept_loss, Mutex::default());
+        let accept_loss = what.accept_loss;
+        let damaged = Mutex::default();
         let restorer = Restorer { archive: self, target: &target, state: &state, left, accept_loss, damaged };
         let filled = unless_damaged(restorer.fill(catalog, &what.progress))?;
         let has_met_damage = filled.is_err() || !restorer.damaged.lock().is_empty();
@@ -188,7 +189,8 @@ impl Archive {
         let mut expiring = Vec::new();
         for (id, archived) in &state.partitions {
             let partition = store.topic(id.topic.as_str())?.partition(id.number)?;
-            let (start, end) = (partition.try_log_start_offset()?, partition.try_log_end_offset()?);
+            let start = partition.try_log_start_offset()?;
+            let end = partition.try_log_end_offset()?;
             // Markers of transactions may have been added.
             if start != archived.summary.start || end < archived.summary.end {
                 let why =
@@ -204,10 +206,13 @@ impl Archive {
                     .iter()
                     .any(|segment| segment.fate.goes() && segment.end > partition.log_start)
             };
-            expiring.extend(report.partitions.iter().any(is_expiring).then_some(report.topic));
+            if report.partitions.iter().any(is_expiring) {
+                expiring.push(report.topic);
+            }
         }
         store.close()?;
-        let (round, partitions) = (Round::of(&header), state.partitions.len() as u64);
+        let round = Round::of(&header);
+        let partitions = state.partitions.len() as u64;
         Ok(RestoreReport { round, partitions, bytes: state.bytes(), expiring, lost, skipped_rounds })
     }
 
@@ -223,7 +228,8 @@ impl Archive {
             Err(damage) if what.accept_loss && !matches!(what.point, Point::Round(_)) => damage,
             Err(damage) => return Err(damage),
         };
-        let (known, mut skipped) = (Mutex::default(), Vec::new());
+        let known = Mutex::default();
+        let mut skipped = Vec::new();
         let mut headers = self.needed_headers(&known)?;
         while let Some((number, header)) = headers.pop_last() {
             match header {
@@ -241,7 +247,9 @@ impl Archive {
     /// Returns the headers of all rounds, and an error for each missing round that another one builds on.
     fn needed_headers(&self, known: &Mutex<Known>) -> Result<SortedMap<u64, Result<Header>>> {
         let mut headers = self.headers(&self.some_numbers()?, known)?;
-        for (parent, _) in Vec::from_iter(headers.values().flatten().filter_map(|header| header.parent)) {
+        for parent in
+            Vec::from_iter(headers.values().flatten().filter_map(|header| Some(header.parent?.number)))
+        {
             headers
                 .entry(parent)
                 .or_insert_with(|| Err(self.damaged(ObjectName::round(parent), "it is missing")));
@@ -278,9 +286,9 @@ impl Archive {
             let why = format!("round {} has no topic {name:?}; choose another time or round", header.number);
             return Err(self.refused(why));
         }
-        let is_chosen = |name: &str| what.topics.iter().any(|it| it == name);
+        let is_chosen = |name: &str| what.topics.iter().any(|chosen| chosen == name);
         let needs_key =
-            catalog.topics.iter().any(|(name, it)| it.config.encrypted && is_chosen(name.as_str()));
+            catalog.topics.iter().any(|(name, entry)| entry.config.encrypted && is_chosen(name.as_str()));
         let is_wanted = |name: &str| {
             what.topics.is_empty()
                 || name == STATE_TOPIC
@@ -289,8 +297,11 @@ impl Archive {
         };
         state.partitions.retain(|id, _| is_wanted(id.topic.as_str()));
         catalog.topics.retain(|name, _| is_wanted(name.as_str()));
-        for entry in catalog.topics.values_mut().filter(|_| what.keep_all) {
-            (entry.config.retention.ms, entry.config.retention.bytes) = (None, None);
+        if what.keep_all {
+            for entry in catalog.topics.values_mut() {
+                entry.config.retention.ms = None;
+                entry.config.retention.bytes = None;
+            }
         }
         Ok((state, catalog))
     }
@@ -331,7 +342,9 @@ struct Destination<'s> {
 fn until_error<T: Sync>(items: &[T], work: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
     let failure: Mutex<Option<Error>> = Mutex::default();
     in_parallel(THREADS, items, |item| {
-        failure.lock().clone().map_or(Ok(()), Err)?;
+        if let Some(error) = &*failure.lock() {
+            return Err(error.clone());
+        }
         work(item).inspect_err(|error| *failure.lock() = Some(error.clone()))
     })
 }
@@ -342,25 +355,27 @@ impl Restorer<'_> {
     }
 
     fn write_files(&self, dir: &Path, files: &Files) -> Result<()> {
-        files
-            .iter()
-            .try_for_each(|(name, bytes)| write_new(self.target.storage.as_ref(), &dir.join(name), bytes))
+        for (name, bytes) in files {
+            write_new(self.target.storage.as_ref(), &dir.join(name), bytes)?;
+        }
+        Ok(())
     }
 
     fn fill(&self, mut catalog: Catalog, progress: &Progress) -> Result<()> {
-        let (storage, root) = (self.target.storage.as_ref(), &self.target.root);
+        let storage = self.target.storage.as_ref();
+        let root = &self.target.root;
         let mut logs = Vec::new();
         for (id, partition) in &self.state.partitions {
             storage.create_dir(&self.dir(id))?;
             for (&base, segment) in &partition.segments {
                 let log = log_path(self.target, id, base);
-                match self.left.contains(&log) {
-                    true => storage.open(&log, Open::Write).and_then(|file| {
-                        file.set_len(segment.len())?;
-                        file.sync_data()
-                    })?,
+                if self.left.contains(&log) {
+                    let file = storage.open(&log, Open::Write)?;
+                    file.set_len(segment.len())?;
+                    file.sync_data()?;
+                } else {
                     // This fails if the file system takes the names of two topics for one.
-                    false => drop(storage.open(&log, Open::New)?),
+                    storage.open(&log, Open::New)?;
                 }
                 logs.push((log, base, segment));
             }
@@ -373,16 +388,18 @@ impl Restorer<'_> {
                 objects.entry(extent.object).or_default().push(destination);
             }
         }
-        let (objects, progress) =
-            (Vec::from_iter(objects.into_values()), progress.counter(self.state.bytes()));
+        let objects = Vec::from_iter(objects.into_values());
+        let progress = progress.counter(self.state.bytes());
         until_error(&objects, |destinations| self.fetch(destinations, &progress))?;
         self.write_files(root, &self.state.files)?;
         let names = ProducerNames::default();
         names.read(storage, root)?;
-        let (partitions, of_broker) = (Vec::from_iter(&self.state.partitions), TopicConfig::default());
+        let partitions = Vec::from_iter(&self.state.partitions);
+        let of_broker = TopicConfig::default();
         until_error(&partitions, |(id, partition)| {
             let config = catalog.topics.get(&id.topic).map_or(&of_broker, |entry| &entry.config);
-            let (dir, is_ours) = (&self.dir(id), partition.summary.is_ours);
+            let dir = &self.dir(id);
+            let is_ours = partition.summary.is_ours;
             self.finish(&Indexer { storage, dir, config, is_ours, names: &names }, partition)
         })?;
         catalog.write(storage)?;
@@ -410,11 +427,15 @@ impl Restorer<'_> {
             }
         }
         let extents = lacking.iter().map(|destination| destination.extent);
-        let write =
-            |index: usize, bytes: &[u8]| lacking.get(index).map_or(Ok(()), |it| self.write(it, bytes));
+        let write = |index: usize, bytes: &[u8]| match lacking.get(index) {
+            Some(destination) => self.write(destination, bytes),
+            None => Ok(()),
+        };
         match unless_damaged(self.archive.fetch(extents, write))? {
             Err(_) if self.accept_loss => {
-                lacking.iter().try_for_each(|destination| self.salvage(destination))?
+                for destination in &lacking {
+                    self.salvage(destination)?;
+                }
             }
             fetched => fetched?,
         }
@@ -433,7 +454,9 @@ impl Restorer<'_> {
         let mut bytes = vec![0; extent.len as usize];
         match self.target.storage.open(log, Open::Read)?.read_at(&mut bytes, position) {
             Err(error) if error.is_unreadable() => Ok(None),
-            read => read.map(|_| (crc32fast::hash(&bytes) == extent.sum).then_some(bytes)),
+            Err(error) => Err(error),
+            Ok(_) if crc32fast::hash(&bytes) == extent.sum => Ok(Some(bytes)),
+            Ok(_) => Ok(None),
         }
     }
 
@@ -447,7 +470,8 @@ impl Restorer<'_> {
     /// Writes what a damaged object has of an extent.
     fn salvage(&self, destination: &Destination<'_>) -> Result<()> {
         let &Destination { log, base, version, position, extent } = destination;
-        let (from, len) = (u64::from(extent.position), u64::from(extent.len));
+        let from = u64::from(extent.position);
+        let len = u64::from(extent.len);
         let mut bytes = self.archive.get_some(extent.object, from..from + len)?.unwrap_or_default();
         bytes.truncate(extent.len as usize);
         self.write(destination, &bytes)?;
@@ -473,7 +497,8 @@ impl Restorer<'_> {
 
     /// Writes the other files of a partition that has its batches.
     fn finish(&self, indexer: &Indexer<'_>, partition: &Partition) -> Result<()> {
-        let (Indexer { storage, dir, .. }, end) = (indexer, partition.summary.end);
+        let Indexer { storage, dir, .. } = indexer;
+        let end = partition.summary.end;
         self.write_files(dir, &partition.summary.files)?;
         let mut logs = Vec::new();
         for (&base, segment) in &partition.segments {
@@ -481,9 +506,12 @@ impl Restorer<'_> {
                 storage.open(&dir.join(name::log(base)), Open::Write)?.sync_data()?;
             }
             let is_whole = !self.damaged.lock().contains(&dir.join(name::log(base)));
-            logs.push(LogFile { base, version: segment.version, len: is_whole.then(|| segment.len()) });
+            let len = if is_whole { Some(segment.len()) } else { None };
+            logs.push(LogFile { base, version: segment.version, len });
         }
-        if let Some((&base, last)) = partition.segments.last_key_value().filter(|_| indexer.is_ours) {
+        if indexer.is_ours
+            && let Some((&base, last)) = partition.segments.last_key_value()
+        {
             let committed = Committed { segment_base: base, position: last.len() as u32, end_offset: end };
             write_new(*storage, &dir.join(committed_file::FILE_NAME), &committed.encode())?;
         }
@@ -493,5 +521,8 @@ impl Restorer<'_> {
 
 fn fill_as_lost(file: &dyn File, bytes: std::ops::Range<u64>) -> Result<()> {
     let part = |at: u64| LOST.split_at((bytes.end - at).min(LOST.len() as u64) as usize).0;
-    bytes.clone().step_by(LOST.len()).try_for_each(|at| file.write_at(part(at), at))
+    for at in bytes.clone().step_by(LOST.len()) {
+        file.write_at(part(at), at)?;
+    }
+    Ok(())
 }

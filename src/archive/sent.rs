@@ -6,6 +6,7 @@
 //! - No round uses an object with a higher number than its own, because such an object counts as a leftover.
 //! - An extra object is used only by the round that its name says.
 
+use super::format::RoundId;
 use super::state::{ArchivedSegment, ObjectName, PartitionId};
 use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::Arc;
@@ -32,22 +33,27 @@ pub(super) struct Sent {
     pub(super) arrived: SortedSet<ObjectName>,
     /// Whether the whole store is being sent again.
     pub(super) is_resending: bool,
-    /// The number and the checksum of the last full round.
-    full: (u64, u32),
-    /// The number and the level of the round.
-    round: (u64, u8),
+    /// The last full round.
+    full: RoundId,
+    /// The number of the round that is being attempted.
+    number: u64,
+    /// The level of that round.
+    level: u8,
 }
 
 impl Sent {
     /// Begins an attempt, and forgets what it may not use.
-    pub(super) fn begin(&mut self, full: (u64, u32), round: (u64, u8)) {
-        if std::mem::replace(&mut self.full, full) != full {
+    pub(super) fn begin(&mut self, full: RoundId, number: u64, level: u8) {
+        if self.full != full {
+            self.full = full;
             self.forget(|_| true);
         }
-        if std::mem::replace(&mut self.round, round) != round {
+        if self.number != number || self.level != level {
+            self.number = number;
+            self.level = level;
             self.packed.clear();
             // The archive may have lost its newest rounds.
-            self.forget(|name| name.round > round.0);
+            self.forget(|name| name.round > number);
         }
     }
 

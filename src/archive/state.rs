@@ -77,7 +77,9 @@ impl ObjectName {
     pub(super) fn parse(kind: ObjectKind, file: &str) -> Option<ObjectName> {
         let (round, id) = file.split_once('-').unwrap_or((file, "0"));
         let name = ObjectName { kind, round: round.parse().ok()?, id: u64::from_str_radix(id, 16).ok()? };
-        (name.to_string().split_once('/')?.1 == file).then_some(name)
+        let path = name.to_string();
+        let (_, written) = path.split_once('/')?;
+        if written == file { Some(name) } else { None }
     }
 }
 
@@ -223,7 +225,9 @@ impl State {
     pub(super) fn cut_before(&mut self, objects: &SortedSet<ObjectName>) {
         for partition in self.partitions.values_mut() {
             for segment in Arc::make_mut(partition).segments.values_mut() {
-                if let Some(first) = segment.extents.iter().position(|it| objects.contains(&it.object)) {
+                if let Some(first) =
+                    segment.extents.iter().position(|extent| objects.contains(&extent.object))
+                {
                     Arc::make_mut(segment).extents.truncate(first);
                 }
             }
@@ -260,10 +264,14 @@ impl State {
         for change in changes {
             match change {
                 Change::File(name, bytes) => {
-                    let files = partition.as_mut().map_or(&mut self.files, |it| &mut it.summary.files);
-                    match bytes {
-                        Some(bytes) => drop(files.insert(name, bytes)),
-                        None => drop(files.remove(&name).ok_or(NOT_OF_PARENT)?),
+                    let files = match &mut partition {
+                        Some(partition) => &mut partition.summary.files,
+                        None => &mut self.files,
+                    };
+                    if let Some(bytes) = bytes {
+                        files.insert(name, bytes);
+                    } else {
+                        files.remove(&name).ok_or(NOT_OF_PARENT)?;
                     }
                 }
                 Change::Partition(id, None) => {

@@ -67,9 +67,10 @@ impl WithTimeout {
     fn check_unanswered(&self) -> io::Result<()> {
         let mut unanswered = self.unanswered.lock();
         unanswered.retain(|(call, _)| !call.ends_within(Duration::ZERO));
-        match unanswered.iter().map(|(_, bytes)| bytes).sum::<usize>() < UNANSWERED_BYTES_MAX {
-            true => Ok(()),
-            false => Err(GivenUp("earlier requests still have no answer".to_owned()).into()),
+        if unanswered.iter().map(|(_, bytes)| bytes).sum::<usize>() < UNANSWERED_BYTES_MAX {
+            Ok(())
+        } else {
+            Err(GivenUp("earlier requests still have no answer".to_owned()).into())
         }
     }
 
@@ -79,8 +80,9 @@ impl WithTimeout {
         bytes: usize,
         request: impl FnOnce(&dyn Objects, &str) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let (answer, objects, name) =
-            (Arc::new(Mutex::new(None)), Arc::clone(&self.objects), name.to_owned());
+        let answer = Arc::new(Mutex::new(None));
+        let objects = Arc::clone(&self.objects);
+        let name = name.to_owned();
         let answered = Arc::clone(&answer);
         let run = move || {
             let result = request(objects.as_ref(), &name);

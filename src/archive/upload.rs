@@ -142,7 +142,8 @@ impl<'u> Upload<'u> {
         }
         let is_hurried = (self.pace)() == Pace::Hurry;
         if job.ends_in_piece && !is_hurried || self.batches.len() > Buffer::usual_bytes() {
-            return Ok(self.put_piece(job, &mut copy, true)?.then(|| Arc::new(copy)));
+            let is_put = self.put_piece(job, &mut copy, true)?;
+            return Ok(if is_put { Some(Arc::new(copy)) } else { None });
         }
         let extent = self.add_to_round()?;
         copy.extents.push(extent);
@@ -172,7 +173,8 @@ impl<'u> Upload<'u> {
                     }
                     let batch = batches.batch(position, &header)?;
                     self.batches.extend_from_slice(batch);
-                    let (len, next_offset) = (batch.len() as u32, header.next_offset());
+                    let len = batch.len() as u32;
+                    let next_offset = header.next_offset();
                     self.last = LastBatch { len, sum: LastBatch::sum_of(batch), next_offset };
                 }
                 Found::Damage { position, why } => {
@@ -213,8 +215,8 @@ impl<'u> Upload<'u> {
             return Ok(false);
         }
         // The two checksums have 64 bits together, and the key keeps the authors of records from choosing a name.
-        let (sum, mut id) =
-            (crc32fast::hash(&self.batches), siphasher::sip::SipHasher24::new_with_keys(self.store, 0));
+        let sum = crc32fast::hash(&self.batches);
+        let mut id = siphasher::sip::SipHasher24::new_with_keys(self.store, 0);
         (job.id.0.to_string(), job.id.1, copy.len(), self.batches.len() as u64).hash(&mut id);
         (sum, crc32c::crc32c(&self.batches)).hash(&mut id);
         let name = ObjectName { kind: ObjectKind::Piece, round: self.number, id: id.finish() };
@@ -222,7 +224,8 @@ impl<'u> Upload<'u> {
             self.archive.put(name, &self.batches)?;
         }
         copy.extents.push(self.take_extent(name, 0, sum));
-        let (segment, has_end) = (Arc::new(copy.clone()), is_end && job.ends_in_piece);
+        let segment = Arc::new(copy.clone());
+        let has_end = is_end && job.ends_in_piece;
         self.sent.add_pieces(job.id.clone(), SentPieces { segment, are_new: job.are_new, has_end });
         self.has_put_piece = true;
         Ok(true)
@@ -267,7 +270,8 @@ impl<'u> Upload<'u> {
         let list_len = u32::try_from(list.len()).ok().filter(|len| *len <= ARCHIVE_LIST_BYTES_MAX);
         header.list_len =
             list_len.ok_or_else(|| archive.refused("the store has too many segments for one round"))?;
-        (header.list_position, header.list_sum) = (round.len() as u32, crc32fast::hash(list));
+        header.list_position = round.len() as u32;
+        header.list_sum = crc32fast::hash(list);
         round.split_at_mut(Header::BYTES).0.copy_from_slice(&header.encode());
         round.extend_from_slice(list);
         Ok(round)

@@ -23,10 +23,9 @@ impl Archive {
             let mut objects: SortedMap<ObjectName, Vec<Extent>> = SortedMap::new();
             for change in unless_damaged(changes)?.map_err(|error| found.push(error)).unwrap_or_default() {
                 let Change::Segment(_, Some((_, added))) = change else { continue };
-                added
-                    .extents
-                    .into_iter()
-                    .for_each(|extent| objects.entry(extent.object).or_default().push(extent));
+                for extent in added.extents {
+                    objects.entry(extent.object).or_default().push(extent);
+                }
             }
             for (_, extents) in objects.into_iter().filter(|(object, _)| checked.insert(*object)) {
                 found.extend(unless_damaged(self.fetch(extents.iter(), |_, _| Ok(())))?.err());

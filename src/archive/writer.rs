@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::capture::Capture;
 use super::config::ArchiveConfig;
 use super::end::{End, Link};
-use super::format::{FULL, Header, encode_list};
+use super::format::{FULL, Header, RoundId, encode_list};
 use super::held::Held;
 use super::keep::Keep;
 use super::known::{INDEX_BYTES_MAX, Known};
@@ -171,10 +171,11 @@ impl Writer {
             self.request_check();
         }
         let is_idle = std::mem::take(&mut self.has_no_caller) && !self.store.may_have_changed();
-        let known = self.up_to_date.take().filter(|_| is_idle);
+        let up_to_date = self.up_to_date.take();
+        let known = if is_idle { up_to_date } else { None };
         let outcome = self.repeat(|writer, end| {
-            let last = end.last().filter(|_| end.is_compared && end.lost.is_empty()).map(|last| last.header);
-            if known.is_some() && known == last {
+            let is_whole = end.is_compared && end.lost.is_empty();
+            if is_whole && known.is_some() && known == end.last().map(|last| last.header) {
                 Ok(Attempt::Done(known))
             } else {
                 writer.try_round(end, wanted, pace)
@@ -185,16 +186,17 @@ impl Writer {
         match &outcome {
             Ok(None) => {}
             Ok(Some(header)) => {
-                (self.returned, self.has_succeeded) = (Some(*header), true);
+                self.returned = Some(*header);
+                self.has_succeeded = true;
                 if self.common.keep.is_to_store() {
                     // The next round tries again, and pruning reports the error.
                     let _ = self.common.keep.settle(&self.archive);
                 }
             }
             Err(error) if is_full(error) => {
+                let last = self.basis.as_ref().map_or(0, |basis| basis.last.header.number);
                 // The error of the round is the one to report.
-                let _ =
-                    self.remove_leftovers(self.basis.as_ref().map_or(0, |it| it.last.header.number), true);
+                let _ = self.remove_leftovers(last, true);
             }
             Err(_) => self.basis = None,
         }
@@ -205,12 +207,13 @@ impl Writer {
     pub(super) fn leave(self) {
         let (index, older) = {
             let known = self.common.known.lock();
-            (known.index().filter(|_| self.has_succeeded), known.indexes.clone())
+            let index = if self.has_succeeded { known.index() } else { None };
+            (index, known.indexes.clone())
         };
         if let (Some((round, bytes)), Ok(id)) = (index, random_id())
             && self.archive.put(ObjectName { kind: ObjectKind::Index, round, id }, &bytes).is_ok()
         {
-            let _ = older.iter().try_for_each(|name| self.archive.delete(name));
+            let _ = self.archive.delete_all(&older);
         }
         self.registration.leave(&self.archive);
     }
@@ -231,7 +234,7 @@ impl Writer {
                 // A put without an answer may have happened.
                 Err(error) => !is_of_request(error),
             };
-            self.end = (is_known && self.unregistered.is_none()).then_some(end);
+            self.end = if is_known && self.unregistered.is_none() { Some(end) } else { None };
             match outcome {
                 Ok(Attempt::Done(done)) => return Ok(done),
                 Ok(Attempt::Again) => failure = None,
@@ -260,7 +263,8 @@ impl Writer {
 
     /// Returns the end that is known if its round still exists, or reads it. Returns `None` if it has to be read again.
     fn confirmed_end(&mut self) -> Result<Option<End>> {
-        if let Some(end) = self.end.take().filter(|_| self.audited.is_some())
+        if let Some(end) = self.end.take()
+            && self.audited.is_some()
             && (self.is_unconfirmed || self.confirm(&end)?)
         {
             return Ok(Some(end));
@@ -281,14 +285,19 @@ impl Writer {
             if self.unregistered.is_none() && !self.registration.lasts(&self.archive)? {
                 return Ok(None);
             }
-            (self.loss, self.returned) = (Some(loss), None);
+            self.loss = Some(loss);
+            self.returned = None;
         }
         Ok(Some(end))
     }
 
     fn confirm(&mut self, end: &End) -> Result<bool> {
-        (self.confirmed_at, self.is_unconfirmed) = (Instant::now(), false);
-        end.last().map_or(Ok(true), |last| self.archive.has_round(&last.header))
+        self.confirmed_at = Instant::now();
+        self.is_unconfirmed = false;
+        match end.last() {
+            Some(last) => self.archive.has_round(&last.header),
+            None => Ok(true),
+        }
     }
 
     fn register(&mut self) -> Result<()> {
@@ -333,8 +342,8 @@ impl Writer {
                 Err(_) => false,
             };
             let has_child = || -> Result<bool> {
-                let (headers, parent) =
-                    (archive.headers(numbers, &self.common.known)?, (header.number, header.sum()));
+                let headers = archive.headers(numbers, &self.common.known)?;
+                let parent = header.id();
                 Ok(headers.values().flatten().any(|other| other.parent == Some(parent)))
             };
             if !is_whole && !has_child()? {
@@ -352,9 +361,12 @@ impl Writer {
         let is_known = self.common.known.lock().header(own.number) == Some(own);
         let is_gone = numbers.last() < Some(&own.number)
             || !is_known && unless_damaged(self.archive.header(own.number))?.is_ok_and(|found| found != own);
+        if !is_gone {
+            return Ok(None);
+        }
         let why = "it is gone with its history, as if the archive was deleted or its volume unmounted, and the \
                    archiver goes on without that history";
-        Ok(is_gone.then(|| self.archive.damaged(ObjectName::round(own.number), why)))
+        Ok(Some(self.archive.damaged(ObjectName::round(own.number), why)))
     }
 
     /// If that is due, looks for the objects that the last round needs. Returns an error to report if some are missing.
@@ -362,12 +374,17 @@ impl Writer {
         if self.audited.is_some() {
             return Ok(None);
         }
-        let (now, listed) = (self.now(), self.archive.listing(numbers)?);
+        let now = self.now();
+        let listed = self.archive.listing(numbers)?;
         self.sent.forget(|name| !listed.contains(name));
         self.sent.arrived.extend(listed.iter().filter(|name| name.round > end.number));
-        end.lost =
-            end.last().map(|last| self.archive.missing(last, &listed)).transpose()?.unwrap_or_default();
-        self.audited = end.lost.is_empty().then_some(now);
+        end.lost = match end.last() {
+            Some(last) => self.archive.missing(last, &listed)?,
+            None => SortedSet::new(),
+        };
+        if end.lost.is_empty() {
+            self.audited = Some(now);
+        }
         Ok(end.lost.first().map(|name| {
             let why = format!(
                 "it is one of {} objects that are missing, perhaps by a rule of the bucket, so the history before \
@@ -381,8 +398,8 @@ impl Writer {
 
     /// Takes a cut. Returns an error if the store may not add it to the archive.
     fn compare(&mut self, end: &mut End) -> Result<Compared> {
-        let (last, none) =
-            (end.last().map(|last| Arc::clone(&last.state)).unwrap_or_default(), State::default());
+        let last = end.last().map(|last| Arc::clone(&last.state)).unwrap_or_default();
+        let none = State::default();
         self.common.held.begin(self.store.env());
         // Snapshots of another history must not be used.
         let mut capture =
@@ -421,7 +438,9 @@ impl Writer {
 
     /// Returns the level of a round that can build on the last one, or `None` if that one will do.
     fn level(&self, end: &End, number: u64, compared: &Compared, wanted: Wanted) -> Option<u8> {
-        let (config, last, full) = (&self.common.config, end.last()?.header, end.links.last()?.header);
+        let config = &self.common.config;
+        let last = end.last()?.header;
+        let full = end.links.last()?.header;
         let is_due = compared.capture.time_ms.abs_diff(full.time_ms) >= FULL_AFTER_MS
             || number - full.number >= config.period(FULL);
         let is_full = match wanted {
@@ -448,21 +467,31 @@ impl Writer {
         let compared = self.compare(end)?;
         let number =
             end.number.checked_add(1).ok_or_else(|| self.archive.refused("it has no free number"))?;
-        let last =
-            end.last().filter(|_| end.lost.is_empty() && compared.difference.is_none()).map(|it| it.header);
-        let level = match last.map(|_| self.level(end, number, &compared, wanted)) {
-            Some(None) => return Ok(Attempt::Done(last)),
-            level => level.flatten().unwrap_or(FULL),
+        let can_build_on_last = end.lost.is_empty() && compared.difference.is_none();
+        let last = if can_build_on_last { end.last().map(|last| last.header) } else { None };
+        let level = match last {
+            Some(_) => match self.level(end, number, &compared, wanted) {
+                Some(level) => level,
+                None => return Ok(Attempt::Done(last)),
+            },
+            None => FULL,
         };
         if self.is_unconfirmed && !self.confirm(end)? {
             return Ok(Attempt::Again);
         }
-        self.unregistered.clone().map_or(Ok(()), Err)?;
-        let (Compared { capture, mut known, .. }, resends) = (compared, wanted == Wanted::Resent);
-        let full = end.links.last().map_or((end.number, 0), |full| (full.header.number, full.header.sum()));
-        self.sent.begin(full, (number, level));
-        self.sent
-            .retain(|(id, base)| capture.partitions.get(id).is_some_and(|it| it.segments.contains_key(base)));
+        if let Some(error) = &self.unregistered {
+            return Err(error.clone());
+        }
+        let Compared { capture, mut known, .. } = compared;
+        let resends = wanted == Wanted::Resent;
+        let full = match end.links.last() {
+            Some(full) => full.header.id(),
+            None => RoundId { number: end.number, sum: 0 },
+        };
+        self.sent.begin(full, number, level);
+        self.sent.retain(|(id, base)| {
+            capture.partitions.get(id).is_some_and(|partition| partition.segments.contains_key(base))
+        });
         if resends {
             known = State::default();
             if !std::mem::replace(&mut self.sent.is_resending, true) {
@@ -472,11 +501,12 @@ impl Writer {
             known.cut_before(&end.lost);
         }
         self.remove_leftovers(end.number, false)?;
-        let parent = end.links.get(usize::from(level)).filter(|_| level < FULL);
+        let parent = if level < FULL { end.links.get(usize::from(level)) } else { None };
         let parent_state = parent.map(|parent| Arc::clone(&parent.state)).unwrap_or_default();
         let planner = Planner { known: &known, parent: &parent_state, sent: &self.sent, level, resends };
         let (mut state, jobs) = planner.plan(&capture)?;
-        let (held, env) = (&self.common.held, self.store.env());
+        let held = &self.common.held;
+        let env = self.store.env();
         held.retain(&jobs.iter().map(|job| job.captured.segment.as_ptr()).collect());
         let looked = std::cell::Cell::new(self.now());
         let pace = || {
@@ -499,7 +529,7 @@ impl Writer {
         let mut header = Header {
             level,
             number,
-            parent: parent.map(|parent| (parent.header.number, parent.header.sum())),
+            parent: parent.map(|parent| parent.header.id()),
             time_ms: capture.time_ms,
             store: capture.store(),
             bytes: state.bytes(),
@@ -554,10 +584,12 @@ impl Writer {
             std::mem::take(&mut self.sent.arrived).into_iter().filter(is_unused).collect();
         unused.remove(&ObjectName::round(header.number));
         if !unused.is_empty() {
-            state.objects().for_each(|name| _ = unused.remove(&name));
+            for name in state.objects() {
+                unused.remove(&name);
+            }
         }
         // What stays is deleted when the round expires.
-        let _ = unused.iter().try_for_each(|name| self.archive.delete(name));
+        let _ = self.archive.delete_all(&unused);
     }
 
     /// Deletes the extra objects that have arrived for a number, and that the round with this number does not name.
@@ -572,16 +604,19 @@ impl Writer {
         let Ok(changes) = unless_damaged(changes)? else { return Ok(()) };
         for change in changes {
             if let Change::Segment(_, Some((_, added))) = change {
-                added.extents.iter().for_each(|extent| _ = unused.remove(&extent.object));
+                for extent in &added.extents {
+                    unused.remove(&extent.object);
+                }
             }
         }
-        unused.iter().try_for_each(|name| self.archive.delete(name))
+        self.archive.delete_all(&unused)
     }
 
     /// Deletes what earlier attempts have left for the round after `last`, unless another writer may be using it. A
     /// piece can be of use later, so it goes only `with_pieces`.
     fn remove_leftovers(&mut self, last: u64, with_pieces: bool) -> Result<()> {
-        let (archive, mut unused) = (&self.archive, self.sent.unused(last));
+        let archive = &self.archive;
+        let mut unused = self.sent.unused(last);
         let goes = |kind| kind == ObjectKind::Extra || kind == ObjectKind::Piece && with_pieces;
         unused.retain(|name| goes(name.kind));
         if unused.is_empty()

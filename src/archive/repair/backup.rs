@@ -40,7 +40,11 @@ enum Place {
 }
 
 /// Bytes of a segment that were fetched, and their position.
-pub(super) type Fetched = (u64, Vec<u8>);
+#[derive(Debug, Default)]
+pub(super) struct Fetched {
+    position: u64,
+    bytes: Vec<u8>,
+}
 
 impl Backup {
     pub(super) fn of_archive(archive: &Archive) -> Result<Backup> {
@@ -71,7 +75,8 @@ impl Backup {
 
     /// Returns true if it is a backup of this store, or of one that shares a topic with it.
     pub(super) fn is_of(&self, store: &ClosedStore) -> bool {
-        let (storage, root) = (store.storage.as_ref(), &store.root);
+        let storage = store.storage.as_ref();
+        let root = &store.root;
         let read = |path: PathBuf| read_small(storage, &path).ok().flatten();
         let mut metas = read(root.join(origin::FILE_NAME)).into_iter().zip(self.files.get(origin::FILE_NAME));
         let catalog = Catalog::read(storage, root).unwrap_or_else(|_| Catalog::empty(root));
@@ -100,17 +105,18 @@ impl BackupSegment {
             if into.is_empty() || position >= begin + u64::from(extent.len) {
                 continue;
             }
-            if fetched.0 != begin || fetched.1.is_empty() {
+            if fetched.position != begin || fetched.bytes.is_empty() {
                 archive.fetch([extent].into_iter(), |_, bytes| {
-                    *fetched = (begin, bytes.to_vec());
+                    *fetched = Fetched { position: begin, bytes: bytes.to_vec() };
                     Ok(())
                 })?;
             }
-            let bytes = fetched.1.get((position - begin) as usize..).unwrap_or_default();
+            let bytes = fetched.bytes.get((position - begin) as usize..).unwrap_or_default();
             let len = bytes.len().min(into.len());
             let (part, rest) = std::mem::take(&mut into).split_at_mut(len);
             part.copy_from_slice(bytes.split_at(len).0);
-            (into, position) = (rest, position + len as u64);
+            into = rest;
+            position += len as u64;
         }
         Ok(())
     }

@@ -61,16 +61,22 @@ pub(super) fn fill(
         // The damage may have spared the header.
         let mut header = [0; BATCH_HEADER_BYTES];
         segment.file.read_at(&mut header, bytes.start)?;
-        BatchHeader::parse(&header).iter().for_each(|header| guesses.note_horizon(header));
+        if let Ok(header) = BatchHeader::parse(&header) {
+            guesses.note_horizon(&header);
+        }
     }
-    earlier.iter().for_each(|(header, batch)| guesses.note(header, batch, true));
-    for later in segments.iter_mut().skip(at).filter(|_| !earlier.is_empty()) {
-        later.scan(facts, |seen| {
-            if let Seen::Batch(_, header, batch) = seen {
-                guesses.note(header, batch, false);
-            }
-            Ok(())
-        })?;
+    for (header, batch) in &earlier {
+        guesses.note(header, batch, true);
+    }
+    if !earlier.is_empty() {
+        for later in segments.iter_mut().skip(at) {
+            later.scan(facts, |seen| {
+                if let Seen::Batch(_, header, batch) = seen {
+                    guesses.note(header, batch, false);
+                }
+                Ok(())
+            })?;
+        }
     }
     let Some(segment) = segments.get_mut(at) else { return Ok(()) };
     for (header, batch) in &earlier {
@@ -88,9 +94,10 @@ pub(super) fn fill(
 
 fn missing_batches(facts: &Facts<'_>, segment: &PlannedSegment<'_>) -> Result<Wanted> {
     let is_needed = !segment.holes.is_empty() && segment.file.backup.is_none();
-    let Some(len) = segment.compacted_len.filter(|_| is_needed && segment.has_digest) else {
+    if !is_needed || !segment.has_digest {
         return Ok(Wanted::new());
-    };
+    }
+    let Some(len) = segment.compacted_len else { return Ok(Wanted::new()) };
     let mut entries = digest_entries(facts.storage, facts.dir, segment.base, len)?;
     entries.retain(|(_, bytes)| segment.holes.iter().any(|hole| hole.bytes.contains(&bytes.start)));
     Ok(entries.into_iter().collect())
@@ -98,7 +105,8 @@ fn missing_batches(facts: &Facts<'_>, segment: &PlannedSegment<'_>) -> Result<Wa
 
 /// Returns the batches of the backup that begin in a hole.
 fn earlier_batches(facts: &Facts<'_>, segment: &PlannedSegment<'_>) -> Result<Vec<(BatchHeader, Vec<u8>)>> {
-    let (mut batches, mut bytes) = (Vec::new(), 0);
+    let mut batches = Vec::new();
+    let mut bytes = 0;
     let Some(backup) = facts.backup else { return Ok(batches) };
     let is_in_hole = |offsets: Range<Offset>| {
         segment.holes.iter().any(|hole| hole.offsets.start < offsets.end && offsets.start < hole.offsets.end)
@@ -146,12 +154,18 @@ impl Guesses {
         if !is_earlier {
             self.note_horizon(header);
         }
-        let Some(section) = section(header, batch).filter(|_| !header.is_control()) else { return };
+        if header.is_control() {
+            return;
+        }
+        let Some(section) = section(header, batch) else { return };
         for record in RecordIter::new(&section) {
-            let (Some(key), offset) = (record.key, offset_of(header, &record)) else { continue };
+            let Some(key) = record.key else { continue };
+            let offset = offset_of(header, &record);
             match self.offsets.get_mut(key) {
                 Some(offsets) => note_offset(offsets, offset, &self.ends),
-                None if is_earlier => drop(self.offsets.insert(key.to_vec(), vec![offset])),
+                None if is_earlier => {
+                    self.offsets.insert(key.to_vec(), vec![offset]);
+                }
                 None => {}
             }
         }
@@ -178,8 +192,9 @@ impl Guesses {
                 continue;
             }
             let has_tombstones =
-                header.is_control() || RecordIter::new(&section).any(|it| it.value.is_none());
-            let new_horizons = self.horizons.iter().filter(|_| has_tombstones).map(|horizon| Some(*horizon));
+                header.is_control() || RecordIter::new(&section).any(|record| record.value.is_none());
+            let new_horizons = if has_tombstones { Some(&self.horizons) } else { None };
+            let new_horizons = new_horizons.into_iter().flatten().map(|horizon| Some(*horizon));
             for horizon in [header.delete_horizon()].into_iter().chain(new_horizons) {
                 if rewritten(header, &section, &stays, horizon).is_some_and(|version| is_it(&version)) {
                     return;

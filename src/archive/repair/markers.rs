@@ -42,9 +42,12 @@ pub(super) struct Outcomes {
 }
 
 pub(super) fn outcomes(survey: &mut Survey<'_>) -> Result<Outcomes> {
-    let (open, mut outcomes) = (open_at_holes(survey)?, Outcomes::default());
-    let (storage, dir) = (survey.facts.storage, survey.facts.dir);
-    let (mut aborted, mut snapshots) = (Vec::<AbortedTxn>::new(), Vec::new());
+    let open = open_at_holes(survey)?;
+    let mut outcomes = Outcomes::default();
+    let storage = survey.facts.storage;
+    let dir = survey.facts.dir;
+    let mut aborted = Vec::<AbortedTxn>::new();
+    let mut snapshots = Vec::new();
     for entry in &survey.entries {
         match SegmentFile::parse(&entry.name) {
             Some(SegmentFile::TransactionIndex(base)) => {
@@ -58,9 +61,10 @@ pub(super) fn outcomes(survey: &mut Survey<'_>) -> Result<Outcomes> {
     snapshots.sort_unstable();
     let mut without_place = Vec::new();
     for txn in &open {
-        let (first, epoch) = (txn.offsets.start, txn.entry.epoch);
-        let later = aborted.iter().filter(|it| it.producer_id == txn.id && it.last_offset > first);
-        let next_abort = later.min_by_key(|it| it.last_offset);
+        let first = txn.offsets.start;
+        let epoch = txn.entry.epoch;
+        let later = aborted.iter().filter(|abort| abort.producer_id == txn.id && abort.last_offset > first);
+        let next_abort = later.min_by_key(|abort| abort.last_offset);
         let after = txn.room.last().map_or(first, |room| room.end);
         let snapshot =
             snapshots.iter().filter(|at| **at >= after).find_map(|at| read_snapshot(storage, dir, *at));
@@ -116,8 +120,10 @@ impl Outcomes {
 }
 
 fn open_at_holes(survey: &mut Survey<'_>) -> Result<Vec<Open>> {
-    let (facts, start) = (survey.facts, survey.start);
-    let (mut open, mut producers) = (Vec::<Open>::new(), ProducerState::default());
+    let facts = survey.facts;
+    let start = survey.start;
+    let mut open = Vec::<Open>::new();
+    let mut producers = ProducerState::default();
     for segment in &mut survey.segments {
         producers = read_snapshot(facts.storage, facts.dir, segment.base).unwrap_or(producers);
         segment.scan(&facts, |seen| {
@@ -126,8 +132,9 @@ fn open_at_holes(survey: &mut Survey<'_>) -> Result<Vec<Open>> {
                     let marker = marker_in(header, batch);
                     for txn in open.iter_mut().filter(|txn| txn.id == header.producer_id) {
                         txn.has_next_batch = true;
-                        txn.next_marker =
-                            txn.next_marker.or(marker.map(|it| (it.is_abort, header.producer_epoch)));
+                        if txn.next_marker.is_none() {
+                            txn.next_marker = marker.map(|marker| (marker.is_abort, header.producer_epoch));
+                        }
                     }
                     producers.apply(header, marker.as_ref(), true);
                     if producers.has_too_many() {
@@ -140,19 +147,23 @@ fn open_at_holes(survey: &mut Survey<'_>) -> Result<Vec<Open>> {
                         let is_new = !open
                             .iter()
                             .any(|txn| txn.id == id && txn.offsets.start == first && !txn.has_next_batch);
-                        open.extend(producers.get(id).filter(|_| is_new).map(|entry| Open {
-                            id,
-                            entry: entry.clone(),
-                            offsets: first..hole.offsets.start,
-                            room: Vec::new(),
-                            has_next_batch: false,
-                            next_marker: None,
-                        }));
+                        if is_new && let Some(entry) = producers.get(id) {
+                            open.push(Open {
+                                id,
+                                entry: entry.clone(),
+                                offsets: first..hole.offsets.start,
+                                room: Vec::new(),
+                                has_next_batch: false,
+                                next_marker: None,
+                            });
+                        }
                         producers.end_without_marker(id);
                     }
-                    open.iter_mut()
-                        .filter(|txn| !txn.has_next_batch)
-                        .for_each(|txn| txn.room.push(hole.offsets.clone()));
+                    for txn in &mut open {
+                        if !txn.has_next_batch {
+                            txn.room.push(hole.offsets.clone());
+                        }
+                    }
                 }
             }
             Ok(())

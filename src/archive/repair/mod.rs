@@ -212,7 +212,9 @@ impl Repair {
                 // What cannot be opened is found below.
                 let partitions =
                     (0..topic.partitions().cast_signed()).filter_map(|number| topic.partition(number).ok());
-                partitions.for_each(|partition| drop(partition.try_log_start_offset()));
+                for partition in partitions {
+                    let _ = partition.try_log_start_offset();
+                }
             }
             opened.close()?;
         }
@@ -243,7 +245,9 @@ impl Repair {
             Some(Source::Checkpoint(dir)) => Backup::of_checkpoint(&self.options, dir)?,
             None => Backup::default(),
         };
-        if let Some(source) = self.source.as_ref().filter(|_| !backup.is_of(store)) {
+        if let Some(source) = &self.source
+            && !backup.is_of(store)
+        {
             let archive = match source {
                 Source::Archive(archive) => archive.location().to_owned(),
                 Source::Checkpoint(dir) => dir.display().to_string(),
@@ -257,17 +261,22 @@ impl Repair {
         }
         let mut verified = self.verify(store)?;
         let mut root = RootRepair { store, backup: &backup, verified: &verified, writes, report };
-        let (catalog, names) = (root.catalog()?, root.names()?);
+        let catalog = root.catalog()?;
+        let names = root.names()?;
         let is_same_store = root.meta()?;
-        let (storage, mut report) = (store.storage.as_ref(), root.finish(self.accept_loss));
+        let storage = store.storage.as_ref();
+        let mut report = root.finish(self.accept_loss);
         let offsets = |name| read_offsets(storage, &store.root.join(name)).unwrap_or_default();
-        let (starts, ends, is_clean) = (offsets(LOG_STARTS), offsets(RECOVERY_POINTS), store.is_clean()?);
+        let starts = offsets(LOG_STARTS);
+        let ends = offsets(RECOVERY_POINTS);
+        let is_clean = store.is_clean()?;
         if end_compactions(store, &catalog, &verified, &mut report)? {
             verified = self.verify(store)?;
         }
         let of_broker = TopicConfig::default();
         for id in partitions(store, &catalog)? {
-            let (entry, dir) = (catalog.topics.get(&id.topic), store.root.join(id.to_string()));
+            let entry = catalog.topics.get(&id.topic);
+            let dir = store.root.join(id.to_string());
             let topic_id = entry.filter(|entry| entry.state == TopicState::Ready).map(|entry| entry.id);
             let metadata = match topic_id {
                 Some(topic_id) => Some(topic_id.metadata().into_bytes()),
@@ -287,7 +296,9 @@ impl Repair {
                 Vec::from_iter(verified.damaged.iter().filter(|finding| finding.file.starts_with(&dir)));
             if !findings.is_empty() || verified.damaged_more > 0 || facts.may_lack_end()? {
                 let config = entry.map_or(&of_broker, |entry| &entry.config);
-                let (names, accept_loss, report) = (&names, self.accept_loss, &mut report);
+                let names = &names;
+                let accept_loss = self.accept_loss;
+                let report = &mut report;
                 PartitionRepair { id: &id, config, names, findings, accept_loss, writes, report }
                     .run(facts)?;
             }
@@ -304,7 +315,8 @@ fn end_compactions(
     verified: &VerifyReport,
     report: &mut RepairReport,
 ) -> Result<bool> {
-    let (storage, before) = (store.storage.as_ref(), report.repaired.len());
+    let storage = store.storage.as_ref();
+    let before = report.repaired.len();
     for id in partitions(store, catalog)? {
         let dir = store.root.join(id.to_string());
         let is_ours = catalog.topics.get(&id.topic).is_some_and(|entry| entry.state == TopicState::Ready);
@@ -363,12 +375,14 @@ impl RootRepair<'_> {
 
     /// Returns the catalog, with the settings of the backup for topics that have lost theirs.
     fn catalog(&mut self) -> Result<Catalog> {
-        let (storage, root) = (self.store.storage.as_ref(), &self.store.root);
+        let storage = self.store.storage.as_ref();
+        let root = &self.store.root;
         let mut catalog = match Catalog::read(storage, root) {
             Err(error) if error.is_corrupt() || error.is_unreadable() => Catalog::empty(root),
             catalog => catalog?,
         };
-        let (dirs, mut is_changed) = (self.store.partitions(&catalog)?, false);
+        let dirs = self.store.partitions(&catalog)?;
+        let mut is_changed = false;
         for (name, entry) in
             parse_catalog(&self.backup.files, root).into_iter().flat_map(|saved| saved.topics)
         {
@@ -406,7 +420,8 @@ impl RootRepair<'_> {
     /// Returns the names of producers. If both of their files are lost, the second one is taken from the backup. Its
     /// epochs may be old, so each name gets a new id.
     fn names(&mut self) -> Result<ProducerNames> {
-        let (storage, names) = (self.store.storage.as_ref(), ProducerNames::default());
+        let storage = self.store.storage.as_ref();
+        let names = ProducerNames::default();
         let is_read = names.read(storage, &self.store.root).is_ok();
         let is_there =
             read_small(storage, &self.store.root.join(names::FILE_NAME)).is_ok_and(|file| file.is_some());
@@ -424,14 +439,13 @@ impl RootRepair<'_> {
     fn meta(&mut self) -> Result<bool> {
         let path = self.store.root.join(origin::FILE_NAME);
         let own = read_small(self.store.storage.as_ref(), &path).ok().flatten();
-        Ok(match own.filter(|_| !self.is_damaged(origin::FILE_NAME)) {
-            Some(own) => self
-                .backup
-                .files
-                .get(origin::FILE_NAME)
-                .is_some_and(|saved| store_id(saved) == store_id(&own)),
-            None => self.copy(origin::FILE_NAME, origin::FILE_NAME)?.is_some(),
-        })
+        if let Some(own) = own
+            && !self.is_damaged(origin::FILE_NAME)
+        {
+            let saved = self.backup.files.get(origin::FILE_NAME);
+            return Ok(saved.is_some_and(|saved| store_id(saved) == store_id(&own)));
+        }
+        Ok(self.copy(origin::FILE_NAME, origin::FILE_NAME)?.is_some())
     }
 
     /// Adds the other damaged files of the root directory to the report. Opening the store writes them again.
@@ -444,11 +458,10 @@ impl RootRepair<'_> {
         };
         for finding in self.verified.damaged.iter().filter(is_file) {
             if finding.file.ends_with(journal::DIR_NAME) {
-                match accept_loss {
-                    true => {
-                        self.report.note(finding.file.clone(), 0, "the commits that it has lost are given up")
-                    }
-                    false => self.report.remaining.push(finding.clone()),
+                if accept_loss {
+                    self.report.note(finding.file.clone(), 0, "the commits that it has lost are given up");
+                } else {
+                    self.report.remaining.push(finding.clone());
                 }
             } else if self.report.repaired.iter().all(|repaired| repaired.file != finding.file) {
                 self.report.note(finding.file.clone(), 0, "it is written again");

@@ -47,7 +47,8 @@ impl PartitionRepair<'_> {
             self.report.remaining.extend(self.findings.into_iter().cloned());
             return Ok(());
         };
-        let has_losses = survey.segments.iter().flat_map(|it| &it.holes).any(|hole| !hole.offsets.is_empty());
+        let has_losses =
+            survey.segments.iter().flat_map(|segment| &segment.holes).any(|hole| !hole.offsets.is_empty());
         let outcomes = if has_losses { outcomes(&mut survey)? } else { Outcomes::default() };
         self.list_losses(&survey, &outcomes);
         if !survey.is_end_known && !self.accept_loss {
@@ -81,8 +82,10 @@ impl PartitionRepair<'_> {
         }
         if let Some(mut survey) = Survey::take(facts)? {
             // The last one first, because later records tell which of the earlier ones were compacted.
-            for at in (0..survey.segments.len()).rev().filter(|_| facts.backup.is_some()) {
-                earlier::fill(&facts, &mut survey.segments, at, survey.cleaned.sparse_below)?;
+            if facts.backup.is_some() {
+                for at in (0..survey.segments.len()).rev() {
+                    earlier::fill(&facts, &mut survey.segments, at, survey.cleaned.sparse_below)?;
+                }
             }
             return Ok(Some(survey));
         }
@@ -98,7 +101,8 @@ impl PartitionRepair<'_> {
         let mut lost: Vec<Range<Offset>> = Vec::new();
         let holes =
             survey.segments.iter().flat_map(|segment| &segment.holes).map(|hole| hole.offsets.clone());
-        for offsets in holes.chain((!survey.is_end_known).then_some(survey.end..Offset::MAX)) {
+        let unknown_end = if survey.is_end_known { None } else { Some(survey.end..Offset::MAX) };
+        for offsets in holes.chain(unknown_end) {
             match lost.last_mut() {
                 _ if offsets.is_empty() => {}
                 Some(last) if last.end == offsets.start => last.end = offsets.end,
@@ -132,7 +136,7 @@ impl PartitionRepair<'_> {
         } else if self.is_damaged(&dir.join(start::FILE_NAME)) {
             wanted.push((start::FILE_NAME, None));
         }
-        let cleaned = (survey.cleaned != Cleaned::default()).then(|| survey.cleaned.encode());
+        let cleaned = if survey.cleaned == Cleaned::default() { None } else { Some(survey.cleaned.encode()) };
         wanted.push((compact::FILE_NAME, cleaned));
         for &SmallFile { name, scope, .. } in SmallFile::of_topic() {
             let saved = backup.and_then(|backup| backup.summary.files.get(name));
@@ -158,16 +162,19 @@ impl PartitionRepair<'_> {
         survey: &mut Survey<'_>,
         mut markers: SortedMap<Offset, Sealed>,
     ) -> Result<Vec<LogFile>> {
-        let (facts, end, mut logs) = (survey.facts, survey.end, Vec::<LogFile>::new());
+        let facts = survey.facts;
+        let end = survey.end;
+        let mut logs = Vec::<LogFile>::new();
         let Facts { storage, dir, .. } = facts;
         for segment in &mut survey.segments {
-            let (base, path) = (segment.base, dir.join(name::log(segment.base)));
+            let base = segment.base;
+            let path = dir.join(name::log(segment.base));
             self.describe(segment, &path);
             if self.writes && !segment.has_digest {
                 remove_if_there(storage, &dir.join(name::digest(base)))?;
             }
             let gives_up = !segment.holes.is_empty()
-                && (self.accept_loss || segment.holes.iter().all(|it| it.offsets.is_empty()));
+                && (self.accept_loss || segment.holes.iter().all(|hole| hole.offsets.is_empty()));
             if !gives_up {
                 let is_whole = segment.holes.is_empty();
                 // Bytes after the last batch of the last segment are for recovery to judge.
@@ -189,7 +196,7 @@ impl PartitionRepair<'_> {
                 logs.push(LogFile {
                     base,
                     version: segment.version,
-                    len: is_whole.then_some(segment.data_len),
+                    len: if is_whole { Some(segment.data_len) } else { None },
                 });
                 continue;
             }
@@ -199,11 +206,9 @@ impl PartitionRepair<'_> {
                 let later = markers.split_off(&next_base);
                 let len = give_up(&facts, segment, std::mem::replace(&mut markers, later), next_base, &logs)?;
                 logs.push(LogFile { base, version: Version::Compacted(0), len: Some(len) });
-                logs.extend(segment.is_last.then_some(LogFile {
-                    base: end,
-                    version: Version::Contiguous,
-                    len: Some(0),
-                }));
+                if segment.is_last {
+                    logs.push(LogFile { base: end, version: Version::Contiguous, len: Some(0) });
+                }
             }
         }
         Ok(logs)
@@ -211,7 +216,7 @@ impl PartitionRepair<'_> {
 
     fn describe(&mut self, segment: &PlannedSegment<'_>, path: &Path) {
         let is_of_use = |patch: &&Range<u64>| {
-            !segment.holes.iter().any(|it| it.bytes.start <= patch.start && patch.end <= it.bytes.end)
+            !segment.holes.iter().any(|hole| hole.bytes.start <= patch.start && patch.end <= hole.bytes.end)
         };
         for patch in segment.file.patches.iter().rev().filter(is_of_use) {
             let how = format!("{} bytes are taken from the backup", patch.end - patch.start);
@@ -228,7 +233,8 @@ impl PartitionRepair<'_> {
 
     /// Replaces a `.log` by the first `len` of its planned bytes.
     fn replace_log(&mut self, facts: &Facts<'_>, segment: &mut PlannedSegment<'_>, len: u64) -> Result<()> {
-        let (storage, path) = (facts.storage, facts.dir.join(name::log(segment.base)));
+        let storage = facts.storage;
+        let path = facts.dir.join(name::log(segment.base));
         if segment.file.patches.is_empty() && segment.file.fields.is_empty() {
             let how = if len < segment.own_len {
                 "what follows its last batch is cut off"
@@ -261,7 +267,10 @@ impl PartitionRepair<'_> {
     fn other_files(&mut self, survey: &Survey<'_>, logs: &[LogFile]) -> Result<()> {
         let Facts { storage, dir, topic_id, .. } = survey.facts;
         let is_whole = |base| {
-            survey.segments.iter().all(|it| it.base != base || it.holes.is_empty() || self.accept_loss)
+            survey
+                .segments
+                .iter()
+                .all(|segment| segment.base != base || segment.holes.is_empty() || self.accept_loss)
         };
         let mut others = Vec::from_iter(self.findings.iter().copied());
         others.dedup_by_key(|finding| &finding.file);
@@ -320,7 +329,9 @@ fn draft_of(path: &Path) -> PathBuf {
 
 fn finish_draft(segment: &PlannedSegment<'_>, draft: &dyn File) -> Result<()> {
     // Retention uses this time if records have no timestamps.
-    segment.file.modified_ms().ok().map_or(Ok(()), |ms| draft.set_modified_ms(ms))?;
+    if let Ok(ms) = segment.file.modified_ms() {
+        draft.set_modified_ms(ms)?;
+    }
     draft.sync_data()?;
     draft.drop_cache()
 }
@@ -350,8 +361,10 @@ fn give_up(
 ) -> Result<u64> {
     let (Facts { storage, dir, .. }, base) = (*facts, segment.base);
     let create = |name: String| storage.open(&draft_of(&dir.join(name)), Open::Truncate);
-    let (file, mut digest) = (create(name::log(base))?, DigestDraft::new(create(name::digest(base))?, base));
-    let (mut written, mut buffer) = (0, Vec::new());
+    let file = create(name::log(base))?;
+    let mut digest = DigestDraft::new(create(name::digest(base))?, base);
+    let mut written = 0;
+    let mut buffer = Vec::new();
     let mut push = |batch: &[u8]| {
         digest.note(written + buffer.len() as u64, batch)?;
         buffer.extend_from_slice(batch);
@@ -366,7 +379,11 @@ fn give_up(
         Seen::Batch(_, _, batch) => push(batch),
         Seen::Hole(hole) => {
             let later = markers.split_off(&hole.offsets.end);
-            std::mem::replace(&mut markers, later).values().try_for_each(|marker| push(marker.bytes()))
+            let in_hole = std::mem::replace(&mut markers, later);
+            for marker in in_hole.values() {
+                push(marker.bytes())?;
+            }
+            Ok(())
         }
     })?;
     file.write_at(&buffer, written)?;

@@ -83,9 +83,13 @@ impl Patched<'_> {
 
 /// Returns the part of a buffer for `position` that is in a range, and its position.
 fn part_in(buffer: &mut [u8], position: u64, range: Range<u64>) -> Option<(&mut [u8], u64)> {
-    let (start, end) = (range.start.max(position), range.end.min(position + buffer.len() as u64));
-    (start < end)
-        .then(|| Some((buffer.get_mut((start - position) as usize..(end - position) as usize)?, start)))?
+    let start = range.start.max(position);
+    let end = range.end.min(position + buffer.len() as u64);
+    if start >= end {
+        return None;
+    }
+    let part = buffer.get_mut((start - position) as usize..(end - position) as usize)?;
+    Some((part, start))
 }
 
 impl Contents for Patched<'_> {
@@ -101,20 +105,20 @@ impl Contents for Patched<'_> {
         let Some((into, _)) = part_in(into, position, 0..self.len) else { return Ok(0) };
         into.fill(0);
         self.read_own(into, position)?;
-        for (backup, patch) in
-            self.backup.iter().flat_map(|backup| self.patches.iter().map(move |it| (backup, it)))
-        {
-            if let Some((part, at)) = part_in(into, position, patch.clone()) {
-                // Only one thread reads, so no other waits for this lock.
-                backup.read(part, at, &mut self.fetched.lock_apart())?;
+        if let Some(backup) = &self.backup {
+            for patch in &self.patches {
+                if let Some((part, at)) = part_in(into, position, patch.clone()) {
+                    // Only one thread reads, so no other waits for this lock.
+                    backup.read(part, at, &mut self.fetched.lock_apart())?;
+                }
             }
         }
         let rebuilt = self.patches.iter().zip(&self.rebuilt).map(|(patch, bytes)| (patch.start, &bytes[..]));
         for (begin, bytes) in rebuilt.chain(self.fields.iter().map(|(begin, bytes)| (*begin, &bytes[..]))) {
             if let Some((part, at)) = part_in(into, position, begin..begin + bytes.len() as u64) {
-                part.iter_mut()
-                    .zip(bytes.iter().skip((at - begin) as usize))
-                    .for_each(|(to, from)| *to = *from);
+                for (to, from) in part.iter_mut().zip(bytes.iter().skip((at - begin) as usize)) {
+                    *to = *from;
+                }
             }
         }
         Ok(into.len())

@@ -94,7 +94,7 @@ pub(super) struct Survey<'f> {
     pub(super) segments: Vec<PlannedSegment<'f>>,
 }
 
-impl Facts<'_> {
+impl<'f> Facts<'f> {
     fn marks(&self) -> Result<Marks> {
         let hints = OpenHints {
             recovery_point: self.end,
@@ -110,7 +110,12 @@ impl Facts<'_> {
     }
 
     fn backup_end(&self) -> Option<Offset> {
-        self.backup.filter(|_| self.is_same_store).map(|backup| backup.summary.end)
+        Some(self.backup_of_store()?.summary.end)
+    }
+
+    /// Returns the backup if it is known to be of this store.
+    fn backup_of_store(&self) -> Option<&'f BackupPartition> {
+        if self.is_same_store { self.backup } else { None }
     }
 
     /// Returns true if the backup has records of which no file of the store knows.
@@ -147,7 +152,7 @@ impl<'f> Survey<'f> {
         }
         survey.scan_own()?;
         survey.add_missing(&marks, &logs)?;
-        Ok(survey.patch()?.then_some(survey))
+        if survey.patch()? { Ok(Some(survey)) } else { Ok(None) }
     }
 
     fn is_ours(&self) -> bool {
@@ -155,16 +160,12 @@ impl<'f> Survey<'f> {
     }
 
     fn find_start(&mut self, marks: &Marks) {
-        let Facts { start: offset_file, backup, is_same_store, .. } = self.facts;
+        let offset_file = self.facts.start;
         let first = marks.logs.first().map(|(base, _)| *base);
         // One file alone can say that segments are lost, but not that records were deleted.
-        let alone = self
-            .epochs
-            .first()
-            .map(|first| first.1)
-            .or(offset_file)
-            .map(|alone| alone.min(first.unwrap_or(alone)));
-        let saved = backup.filter(|_| is_same_store).map(|backup| backup.summary.start);
+        let first_epoch = self.epochs.first().map(|(_, start)| *start);
+        let alone = first_epoch.or(offset_file).map(|alone| alone.min(first.unwrap_or(alone)));
+        let saved = self.facts.backup_of_store().map(|backup| backup.summary.start);
         self.start = marks.start.or(alone).max(saved).or(first).unwrap_or(0);
         if !self.is_ours() {
             self.start = self.start.max(first.unwrap_or(0));
@@ -173,14 +174,9 @@ impl<'f> Survey<'f> {
     }
 
     fn find_compactions(&mut self, marks: &Marks, logs: &SortedMap<Offset, u64>) {
-        let Facts { backup, is_same_store, .. } = self.facts;
-        let saved = backup.filter(|_| is_same_store).map(|backup| {
-            backup
-                .summary
-                .files
-                .get(compact::FILE_NAME)
-                .and_then(|it| Cleaned::parse(it).ok())
-                .unwrap_or_default()
+        let saved = self.facts.backup_of_store().map(|backup| {
+            let file = backup.summary.files.get(compact::FILE_NAME);
+            file.and_then(|bytes| Cleaned::parse(bytes).ok()).unwrap_or_default()
         });
         let is_lost = self.entries.is_empty() || marks.error_of(compact::FILE_NAME).is_some();
         let own = if is_lost { None } else { Some(marks.cleaned) };
@@ -192,7 +188,8 @@ impl<'f> Survey<'f> {
             if base >= self.cleaned.sparse_below
                 && matches!(self.digest(base, len), Some(Digested::Compacted(_)))
             {
-                (self.cleaned.sparse_below, self.is_same_compaction) = (next, false);
+                self.cleaned.sparse_below = next;
+                self.is_same_compaction = false;
             }
         }
     }
@@ -207,9 +204,10 @@ impl<'f> Survey<'f> {
         Ok(match self.digest(base, len) {
             Some(Digested::WithoutGaps) if self.is_ours() => Some((Version::Contiguous, None)),
             Some(Digested::Compacted(len))
-                if digest_reader(storage, dir, base, len).is_ok_and(|it| it.is_some()) =>
+                if digest_reader(storage, dir, base, len).is_ok_and(|reader| reader.is_some()) =>
             {
-                let (file, mut sum) = (storage.open(&dir.join(name::digest(base)), Open::Read)?, [0; 4]);
+                let file = storage.open(&dir.join(name::digest(base)), Open::Read)?;
+                let mut sum = [0; 4];
                 file.read_at(&mut sum, file.len()?.saturating_sub(4))?;
                 Some((compacted(&sum), Some(len)))
             }
@@ -229,9 +227,10 @@ impl<'f> Survey<'f> {
         let (version, compacted_len) = match (digested, of_backup) {
             (Some(digested), _) => digested,
             _ if self.is_ours() && base >= self.cleaned.sparse_below => (Version::Contiguous, None),
-            (None, Some(saved)) => {
-                (saved.version, matches!(saved.version, Version::Compacted(_)).then_some(saved.len))
+            (None, Some(saved)) if matches!(saved.version, Version::Compacted(_)) => {
+                (saved.version, Some(saved.len))
             }
+            (None, Some(saved)) => (saved.version, None),
             (None, None) => (Version::Sparse, None),
         };
         file.backup = saved.filter(|saved| saved.version == version);
@@ -253,7 +252,8 @@ impl<'f> Survey<'f> {
     fn set_ends(&mut self) {
         let mut next = None;
         for segment in self.segments.iter_mut().rev() {
-            (segment.end, segment.is_last) = (next.unwrap_or(self.end.max(segment.base)), next.is_none());
+            segment.end = next.unwrap_or(self.end.max(segment.base));
+            segment.is_last = next.is_none();
             next = Some(segment.base);
         }
     }
@@ -261,7 +261,8 @@ impl<'f> Survey<'f> {
     /// Scans the store's own files. If no batch has the epoch that their file says, the batches are believed.
     fn scan_own(&mut self) -> Result<()> {
         self.set_ends();
-        let (mut seen, mut is_confirmed) = (Vec::<(i32, Offset)>::new(), false);
+        let mut seen = Vec::<(i32, Offset)>::new();
+        let mut is_confirmed = false;
         for segment in &mut self.segments {
             segment.scan(&self.facts, |found| {
                 if let Seen::Batch(_, header, _) = found {
@@ -275,14 +276,17 @@ impl<'f> Survey<'f> {
         }
         let saved = self.facts.backup.and_then(|backup| backup.summary.files.get(LEADER_EPOCHS));
         let saved = saved.map(|text| parse_epochs(text)).unwrap_or_default();
-        let is_saved = !saved.is_empty() && saved.last().map(|it| it.0) == self.epochs.last().map(|it| it.0);
+        let last_epoch = |epochs: &[(i32, Offset)]| epochs.last().map(|(epoch, _)| *epoch);
+        let is_saved = !saved.is_empty() && last_epoch(&saved) == last_epoch(&self.epochs);
         if !is_confirmed && !is_saved {
             let others = [seen, std::mem::take(&mut self.epochs), saved];
             self.epochs =
                 others.into_iter().find(|epochs| !epochs.is_empty()).unwrap_or_else(|| vec![(0, 0)]);
         }
         self.epochs = epochs_from(&self.epochs, self.start);
-        self.epochs.first_mut().into_iter().for_each(|first| first.1 = self.start);
+        if let Some((_, start)) = self.epochs.first_mut() {
+            *start = self.start;
+        }
         Ok(())
     }
 
@@ -291,20 +295,23 @@ impl<'f> Survey<'f> {
         if !self.is_ours() {
             return Ok(());
         }
-        let (bases, sparse_below) = (Vec::from_iter(logs.keys().copied()), self.cleaned.sparse_below);
+        let bases = Vec::from_iter(logs.keys().copied());
+        let sparse_below = self.cleaned.sparse_below;
         let first = self.segments.first().map(|first| first.base);
         let mut missing = without_log(&self.entries, &bases, Some(self.start), sparse_below);
         missing.extend(Some(sparse_below).filter(|base| *base > self.start));
         missing.extend(marks.committed.map(|committed| committed.segment_base));
         missing.retain(|base| *base >= self.start);
-        for backup in self.facts.backup.iter() {
+        if let Some(backup) = self.facts.backup {
             let ends = backup.segments.keys().skip(1).chain([&backup.summary.end]);
             for (&base, &end) in backup.segments.keys().zip(ends) {
                 let is_there =
                     base >= sparse_below || self.is_same_compaction || self.digest(base, 0).is_some();
                 let has_start = first.is_none_or(|first| first > self.start) && end > self.start;
                 let is_reached = self.facts.is_same_store || base < self.end;
-                missing.extend((is_there && is_reached && (base >= self.start || has_start)).then_some(base));
+                if is_there && is_reached && (base >= self.start || has_start) {
+                    missing.insert(base);
+                }
             }
         }
         let is_covered = |base: &Offset| {
@@ -362,7 +369,8 @@ impl<'f> Survey<'f> {
                 _ => None,
             };
         }
-        let (is_ours, epochs) = (self.is_ours(), &self.epochs);
+        let is_ours = self.is_ours();
+        let epochs = &self.epochs;
         for segment in &mut self.segments {
             let mut fields = Vec::new();
             segment.scan(&self.facts, |found| {
@@ -467,19 +475,24 @@ impl<'f> PlannedSegment<'f> {
         facts: &Facts<'_>,
         mut visit: impl FnMut(Seen<'_>) -> Result<()>,
     ) -> Result<()> {
-        let (base, end, contiguous) = (self.base, self.end, self.version == Version::Contiguous);
-        let knows = match self.compacted_len.filter(|_| self.has_digest) {
-            Some(len) => digest_reader(facts.storage, facts.dir, base, len)?,
-            None => None,
+        let base = self.base;
+        let end = self.end;
+        let contiguous = self.version == Version::Contiguous;
+        let knows = match self.compacted_len {
+            Some(len) if self.has_digest => digest_reader(facts.storage, facts.dir, base, len)?,
+            _ => None,
         };
-        let range =
-            OffsetRange { base, contiguous, next_base: (!self.is_last).then_some(end), end: Some(end) };
+        let next_base = if self.is_last { None } else { Some(end) };
+        let range = OffsetRange { base, contiguous, next_base, end: Some(end) };
         let scan = Scan::new(&self.file, 0, self.file.len);
         let scan = if facts.topic_id.is_some() { scan } else { scan.of_broker(base) };
-        let mut batches =
-            Batches::new(scan, range, knows.map(|it| Box::new(it) as BatchCheck<'_>), base, true);
-        let (mut holes, mut last, mut data_len, mut next, mut is_damaged) =
-            (Vec::new(), None, 0, base, false);
+        let check = knows.map(|reader| Box::new(reader) as BatchCheck<'_>);
+        let mut batches = Batches::new(scan, range, check, base, true);
+        let mut holes = Vec::new();
+        let mut last = None;
+        let mut data_len = 0;
+        let mut next = base;
+        let mut is_damaged = false;
         loop {
             match batches.next()? {
                 // A crash has left this, and recovery decides about it.
@@ -496,8 +509,9 @@ impl<'f> PlannedSegment<'f> {
                         holes.push(hole);
                     }
                     visit(Seen::Batch(position, &header, batches.batch(position, &header)?))?;
-                    (last, data_len, next) =
-                        (Some(position), position + header.size() as u64, header.next_offset());
+                    last = Some(position);
+                    data_len = position + header.size() as u64;
+                    next = header.next_offset();
                 }
                 Found::End => break,
             }
@@ -513,7 +527,9 @@ impl<'f> PlannedSegment<'f> {
             visit(Seen::Hole(&hole))?;
             holes.push(hole);
         }
-        (self.holes, self.data_len, self.next) = (holes, data_len, next);
+        self.holes = holes;
+        self.data_len = data_len;
+        self.next = next;
         self.file.forget_fetched();
         Ok(())
     }
