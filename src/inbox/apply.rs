@@ -13,12 +13,15 @@ use crate::types::TopicRole;
 use crate::{Group, ProducerConfig, Store, TopicConfig};
 
 pub(super) fn carry_out(store: &Store, request: &Request) -> Outcome {
-    let may_be_done = match request.is_repeat.then(|| repeat::decide(store, request)) {
-        None | Some(Ok(Repeat::AsFirst)) => false,
-        Some(Ok(Repeat::Again)) => true,
-        Some(Ok(Repeat::Done)) => return Outcome::Done { answer: Answer::Done },
-        Some(Err(error)) => return Outcome::InDoubt { error },
-    };
+    let mut may_be_done = false;
+    if request.is_repeat {
+        match repeat::decide(store, request) {
+            Ok(Repeat::AsFirst) => {}
+            Ok(Repeat::Again) => may_be_done = true,
+            Ok(Repeat::Done) => return Outcome::Done { answer: Answer::Done },
+            Err(error) => return Outcome::InDoubt { error },
+        }
+    }
     if let Op::Send { send } = &request.op {
         return match records::append(store, request, send) {
             Ok(parts) => {
@@ -96,7 +99,7 @@ fn administer(store: &Store, op: &Op) -> Result<Answer> {
 
 fn commit(group: &Group, by_force: bool, offsets: &[NewOffset]) -> Result<()> {
     let store = group.store();
-    if by_force && store.topic(&format!("{}{}", group.id(), TopicRole::StreamProgress.text())).is_ok() {
+    if by_force && store.topic(&TopicRole::StreamProgress.name(group.id())).is_ok() {
         return Err(refused(format!(
             "the offsets of group {:?} belong to the state of a stream application; stop it, and reset the application",
             group.id()
@@ -109,7 +112,8 @@ fn commit(group: &Group, by_force: bool, offsets: &[NewOffset]) -> Result<()> {
 
 /// Returns the topics of these partitions, or an error if one was deleted.
 fn topics_of<'p>(group: &Group, places: impl Iterator<Item = &'p Place>) -> Result<Vec<Arc<TopicInner>>> {
-    let (store, mut topics) = (group.store(), Vec::from_iter(places.map(|place| &place.topic)));
+    let store = group.store();
+    let mut topics = Vec::from_iter(places.map(|place| &place.topic));
     topics.dedup_by(|one, other| one.name == other.name);
     topics.iter().map(|topic| Ok(topic.find(&store)?.inner)).collect()
 }
@@ -122,8 +126,10 @@ fn advance(group: &Group, moves: &[Move]) -> Result<()> {
     let now: HashMap<_, _> =
         committed.iter().map(|(at, now)| ((&*at.topic, at.partition), now.offset)).collect();
     let offsets = moves.iter().filter_map(|one| {
-        let (topic, partition) = (&*one.place.topic.name, one.place.partition);
-        one.is_due(now.get(&(topic, partition)).copied()).then(|| (topic, partition, one.position.into()))
+        let topic = &*one.place.topic.name;
+        let partition = one.place.partition;
+        let committed = now.get(&(topic, partition)).copied();
+        if one.is_due(committed) { Some((topic, partition, one.position.into())) } else { None }
     });
     group.commit_whole(&topics, offsets, false)
 }
@@ -138,6 +144,7 @@ fn open_producer(store: &Store, name: &str, topic: &Target) -> Result<Answer> {
         let all = store.describe_producers(topic.name(), partition)?;
         Ok(all.iter().find(|one| one.last_offset == offset).map(|one| (offset, one.last_sequence)))
     });
-    let (last, among) = (last.collect::<Result<_>>()?, producer.partitions_for_keys(topic.name())?);
+    let last = last.collect::<Result<_>>()?;
+    let among = producer.partitions_for_keys(topic.name())?;
     Ok(Answer::Producer { id: identity.id, epoch: identity.epoch, among, last })
 }

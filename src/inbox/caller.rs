@@ -109,8 +109,10 @@ impl Caller {
     pub(super) fn call(&self, mut request: Request, id: Option<u128>, timeout: Duration) -> Result<Answer> {
         callback::check_outside("a call of Inbox")?;
         self.dir.storage.check_process()?;
-        let (mut running, mut deadline) = (id, Deadline::after(timeout));
-        let (start, mut full) = (Instant::now(), None);
+        let mut running = id;
+        let mut deadline = Deadline::after(timeout);
+        let start = Instant::now();
+        let mut full = None;
         loop {
             request.expires_ms = deadline.at_ms;
             let attempt = match running {
@@ -125,13 +127,17 @@ impl Caller {
                         && running.is_some()
                         && !deadline.is_over() =>
                 {
-                    (running, full) = (None, Some(error));
+                    running = None;
+                    full = Some(error);
                     std::thread::sleep(crate::log::room_pause(start.elapsed()));
                     continue;
                 }
                 Ok(Attempt::Answered(Outcome::Refused { error })) => return Err(error),
                 Ok(Attempt::Answered(Outcome::Unread { error })) | Err(error) if !request.is_repeat => {
-                    return Err(full.filter(|_| deadline.is_over()).unwrap_or(error));
+                    return Err(match full {
+                        Some(full) if deadline.is_over() => full,
+                        _ => error,
+                    });
                 }
                 Ok(Attempt::Answered(Outcome::Unread { error })) | Err(error) => (error, false),
                 Ok(Attempt::Answered(Outcome::InDoubt { error }))
@@ -145,8 +151,10 @@ impl Caller {
                 }
                 Ok(Attempt::Running) => (refused("the program has not finished it in time"), true),
                 Ok(other) => {
-                    (request.is_repeat, running) =
-                        (request.is_repeat || !matches!(other, Attempt::Withdrawn), None);
+                    if !matches!(other, Attempt::Withdrawn) {
+                        request.is_repeat = true;
+                    }
+                    running = None;
                     std::thread::sleep(Duration::from_millis(1));
                     continue;
                 }
@@ -159,8 +167,8 @@ impl Caller {
                 _ => error.to_string(),
             };
             request.is_repeat = true;
-            let ticket =
-                format::encode(REQUEST, &Ticket { running: running.filter(|_| is_running), request });
+            let running = if is_running { running } else { None };
+            let ticket = format::encode(REQUEST, &Ticket { running, request });
             return Err(Error::with_request(ErrorKind::RequestInDoubt { why, is_running }, ticket));
         }
     }
@@ -196,8 +204,8 @@ impl Caller {
     /// Returns the number of requests in the inbox, if a writer serves it.
     fn served(&self) -> Result<Option<usize>> {
         let listing = self.dir.list()?;
-        Ok((listing.is_open && state::is_in_use(self.dir.storage.as_ref(), &self.root))
-            .then_some(listing.files.len()))
+        let is_served = listing.is_open && state::is_in_use(self.dir.storage.as_ref(), &self.root);
+        Ok(if is_served { Some(listing.files.len()) } else { None })
     }
 
     /// Returns an error if another store has taken the place of the one that this caller knows. It may be a copy that
@@ -222,8 +230,10 @@ impl Caller {
         deadline: &Deadline,
         may_ask: bool,
     ) -> Result<Option<Store>> {
-        let (began, mut noted) = (Instant::now(), Instant::now());
-        let (mut asking, mut tell) = (self.dir.asking(), self.tell);
+        let began = Instant::now();
+        let mut noted = Instant::now();
+        let mut asking = self.dir.asking();
+        let mut tell = self.tell;
         while !deadline.is_over() {
             match self.served() {
                 Ok(Some(INBOX_FILES_MAX..)) => {}
@@ -250,7 +260,8 @@ impl Caller {
                     } else if InboxRole::is_server(holder) || InboxRole::is_visitor(holder) {
                         noted = Instant::now();
                     } else if noted.elapsed() >= self.lock_timeout {
-                        let (path, holder) = (path.clone(), holder.clone());
+                        let path = path.clone();
+                        let holder = holder.clone();
                         return Err(Error::with_advice(ErrorKind::Locked { path, holder }, NO_INBOX));
                     }
                 }
@@ -263,7 +274,8 @@ impl Caller {
     fn wait(&self, id: u128, deadline: &Deadline) -> Attempt {
         let idle = self.watches.lock().pop();
         let watch = idle.map(|idle| idle.unwrap_or_else(|| self.dir.storage.watch()));
-        let (began, mut checked) = (Instant::now(), Instant::now());
+        let began = Instant::now();
+        let mut checked = Instant::now();
         let mut tell = self.tell;
         let attempt = loop {
             if let Some(tell) = tell.take_if(|_| began.elapsed() >= SILENCE_MAX) {
@@ -302,7 +314,10 @@ impl Caller {
         if open(Stage::Claimed)?.is_some() {
             // A writer that closes its store still answers. Only the next one removes the files of a dead one.
             let is_dead = is_writer_gone && !state::is_in_use(self.dir.storage.as_ref(), &self.root);
-            return Ok(if is_dead { Some(Attempt::Lost) } else { is_over.then_some(Attempt::Running) });
+            if is_dead {
+                return Ok(Some(Attempt::Lost));
+            }
+            return Ok(if is_over { Some(Attempt::Running) } else { None });
         }
         Ok(Some(self.take_answer(id)?.unwrap_or(Attempt::Lost)))
     }

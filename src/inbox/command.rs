@@ -219,17 +219,23 @@ impl Feed {
         if self.failure.is_none() && self.outgoing.count > 0 {
             self.failure = self.request().err();
         }
-        self.failure.clone().map_or(Ok(()), Err)
+        match &self.failure {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     fn request(&mut self) -> Result<()> {
-        let (mut ends, sequences) = (Vec::new(), &mut self.sequences);
+        let mut ends = Vec::new();
+        let sequences = &mut self.sequences;
         let parts = std::mem::take(&mut self.outgoing).into_parts(
             self.inbox.store(),
             |topic, partition, count| {
                 let next = sequences.entry((topic.to_owned(), partition)).or_default();
                 let first = std::mem::replace(next, crate::record::increment_sequence(*next, count as i32));
-                ends.extend((topic == self.topic.name()).then_some((partition, *next)));
+                if topic == self.topic.name() {
+                    ends.push((partition, *next));
+                }
                 first
             },
         )?;

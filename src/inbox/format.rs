@@ -251,7 +251,8 @@ pub(super) fn decode<T: Wire>(kind: [u8; 4], bytes: &[u8], path: &Path) -> Resul
     if input.number() != Some(VERSION) {
         return Err(newer());
     }
-    let (len, sum) = (input.number::<u32>(), input.number());
+    let len = input.number::<u32>();
+    let sum = input.number();
     let body = len.and_then(|len| input.bytes(len as usize)).filter(|body| sum == Some(crc32c(body)));
     let body = body.ok_or_else(|| bad("its checksum is wrong"))?;
     T::get(&mut Reader::new(body)).map_err(|why| match why {
@@ -382,7 +383,9 @@ fn interned(text: String) -> &'static str {
 impl<T: Wire> Wire for Vec<T> {
     fn put(&self, out: &mut Writer) {
         out.count(self.len());
-        self.iter().for_each(|item| item.put(out));
+        for item in self {
+            item.put(out);
+        }
     }
 
     fn get(from: &mut Reader<'_>) -> Decoded<Self> {
@@ -395,11 +398,14 @@ impl<T: Wire> Wire for Vec<T> {
 impl<T: Wire> Wire for Option<T> {
     fn put(&self, out: &mut Writer) {
         self.is_some().put(out);
-        self.iter().for_each(|value| value.put(out));
+        if let Some(value) = self {
+            value.put(out);
+        }
     }
 
     fn get(from: &mut Reader<'_>) -> Decoded<Self> {
-        bool::get(from)?.then(|| T::get(from)).transpose()
+        let is_some = bool::get(from)?;
+        if is_some { Ok(Some(T::get(from)?)) } else { Ok(None) }
     }
 }
 

@@ -19,7 +19,8 @@ pub fn inbox(data: &[u8]) {
     let store = options.open("/s").expect("a new store");
     let topic = store.create_topic("t", TopicConfig::keep_all().max_message_bytes(200)).expect("a new topic");
     store.producer().and_then(|producer| producer.send_all([Record::to("t").key("k")])).expect("a record");
-    let (mut data, id) = (data.to_vec(), topic.id().expect("an id"));
+    let mut data = data.to_vec();
+    let id = topic.id().expect("an id");
     while let Some(at) = data.windows(ID.len()).position(|bytes| bytes == ID) {
         data[at..at + ID.len()].copy_from_slice(id.as_bytes());
     }

@@ -28,6 +28,7 @@ use crate::pool::{DeadLetter, SendBackReport};
 use crate::retention::{CompactionReport, RetentionRun};
 use crate::sync::{Arc, Mutex};
 use crate::sys::now_ms;
+use crate::types::TopicRole;
 use crate::{Compression, Consumer, Offset, Receipt, Record, Store, StoreOptions, TopicConfig};
 use caller::Caller;
 pub use format::Answer;
@@ -188,13 +189,17 @@ impl Inbox {
         let idle = producers.lock().pop();
         let new = || store.env().producers.names.unnamed().map(|new| (new.id, new.epoch));
         let (producer_id, epoch) = idle.map_or_else(new, Ok)?;
-        let (records, now_ms) = (limited(records.into_iter().map(Ok))?, now_ms());
+        let records = limited(records.into_iter().map(Ok))?;
+        let now_ms = now_ms();
         let turn = (producer_id as u32).wrapping_add(epoch as u32);
         let mut outdated = Vec::new();
         let answer = loop {
             let mut outgoing = Outgoing::default();
-            records.iter().try_for_each(|record| outgoing.push(store, record, now_ms, turn))?;
-            let (keyed, parts) = (outgoing.keyed.clone(), outgoing.into_parts(store, |_, _, _| 0)?);
+            for record in &records {
+                outgoing.push(store, record, now_ms, turn)?;
+            }
+            let keyed = outgoing.keyed.clone();
+            let parts = outgoing.into_parts(store, |_, _, _| 0)?;
             if parts.is_empty() {
                 break Answer::Sent { receipts: Vec::new() };
             }
@@ -297,8 +302,8 @@ impl Inbox {
     /// # Errors
     /// See [`Inbox`].
     pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<()> {
-        let (store, op) =
-            (&self.shared.store, Op::CreateTopic { name: name.to_owned(), settings: config.to_settings()? });
+        let store = &self.shared.store;
+        let op = Op::CreateTopic { name: name.to_owned(), settings: config.to_settings()? };
         // Without this, a repeat stays in doubt.
         let catalog = store
             .deletions_checksum()
@@ -362,11 +367,13 @@ impl Inbox {
         let store = self.shared.caller.options.clone().open_read_only(&self.shared.store.env().root)?;
         let target = Target::of(&store.topic(topic)?);
         let chosen = store.dead_letters(topic)?.list()?.filter_map(|letter| match letter {
-            Ok(letter) => {
-                is_chosen(&letter).then(|| Ok((letter.record().partition(), letter.record().offset())))
+            Ok(letter) if is_chosen(&letter) => {
+                Some(Ok((letter.record().partition(), letter.record().offset())))
             }
+            Ok(_) => None,
             // The writer meets the same damage, and reports it.
-            Err(error) => (!error.is_corrupt()).then_some(Err(error)),
+            Err(error) if error.is_corrupt() => None,
+            Err(error) => Some(Err(error)),
         });
         expect!(
             self.call(Op::SendBack { topic: target, letters: Some(limited(chosen)?) })?,
@@ -380,7 +387,7 @@ impl Inbox {
     /// # Errors
     /// See [`Inbox`].
     pub fn cancel_timer(&self, timers: &str, id: &str) -> Result<bool> {
-        let topic = self.target(&format!("{timers}{}", crate::timers::SUFFIX))?;
+        let topic = self.target(&TopicRole::Timers.name(timers))?;
         expect!(self.call(Op::CancelTimer { topic, id: id.to_owned() })?, Found { was_found })
     }
 

@@ -73,7 +73,9 @@ pub(super) struct Outgoing {
 impl Outgoing {
     /// `turn` chooses the partition for records that have neither a key nor a partition.
     pub(super) fn push(&mut self, store: &Store, record: &Record<'_>, now_ms: i64, turn: u32) -> Result<()> {
-        let (key, value, headers) = (record.key, record.value, record.all_headers());
+        let key = record.key;
+        let value = record.value;
+        let headers = record.all_headers();
         self.bytes = self.bytes.saturating_add(BatchBuilder::size_bound(key, value, headers));
         if self.count >= REQUEST_ITEMS_MAX || self.bytes > REQUEST_BYTES_MAX {
             return Err(too_large());
@@ -159,41 +161,49 @@ pub(super) struct Incoming {
 /// Appends the records that no earlier attempt has stored. All are checked before the first is appended.
 pub(super) fn append(store: &Store, request: &Request, send: &Batches) -> Result<Vec<Incoming>, Outcome> {
     let find = |part| Incoming::find(store, request, send, part);
-    let mut parts =
-        send.parts.iter().map(find).collect::<Result<Vec<_>>>().map_err(|error| match request.is_repeat {
-            true => Outcome::InDoubt { error },
-            false => Outcome::Refused { error },
-        })?;
-    let mut room = REQUEST_ITEMS_MAX;
-    let built = parts
-        .iter_mut()
-        .zip(&send.parts)
-        .try_for_each(|(incoming, part)| incoming.build(send, part, &mut room));
-    let built = built.and_then(|()| check_not_grown(store, request));
-    // This thread also serves the commits that make room, so it is the caller that waits.
-    let rooms = built.and_then(|()| parts.iter_mut().map(Incoming::take_room).collect::<Result<Vec<_>>>());
-    let is_begun = rooms.is_ok();
-    let Err(error) = rooms.and_then(|_rooms| parts.iter_mut().try_for_each(Incoming::append)) else {
-        return Ok(parts);
+    let mut parts = send.parts.iter().map(find).collect::<Result<Vec<_>>>().map_err(|error| {
+        if request.is_repeat { Outcome::InDoubt { error } } else { Outcome::Refused { error } }
+    })?;
+    let mut is_begun = false;
+    let mut write = || -> Result<()> {
+        let mut room = REQUEST_ITEMS_MAX;
+        for (incoming, part) in parts.iter_mut().zip(&send.parts) {
+            incoming.build(send, part, &mut room)?;
+        }
+        check_not_grown(store, request)?;
+        // This thread also serves the commits that make room, so it is the caller that waits.
+        let _rooms = parts.iter_mut().map(Incoming::take_room).collect::<Result<Vec<_>>>()?;
+        is_begun = true;
+        for incoming in &mut parts {
+            incoming.append()?;
+        }
+        Ok(())
     };
+    let Err(error) = write() else { return Ok(parts) };
     // Until a sync, a power cut can bring back the batches of a write that was undone.
     let may_return = |part: &Incoming| is_begun && part.log.sync_all().is_err();
-    match parts.iter().any(|part| !part.stored.is_empty()) || parts.first().is_some_and(may_return) {
-        true => Err(Outcome::InDoubt { error }),
-        false => Err(Outcome::Refused { error }),
+    if parts.iter().any(|part| !part.stored.is_empty()) || parts.first().is_some_and(may_return) {
+        Err(Outcome::InDoubt { error })
+    } else {
+        Err(Outcome::Refused { error })
     }
 }
 
 /// Refuses a first attempt whose keys belong to other partitions now, so that its caller places them again. A repeat
 /// keeps its partitions, because only there can it find the records of other attempts.
 fn check_not_grown(store: &Store, request: &Request) -> Result<()> {
-    for seen in request.seen.keyed.iter().filter(|_| !request.is_repeat) {
+    if request.is_repeat {
+        return Ok(());
+    }
+    for seen in &request.seen.keyed {
         let topic = store.topic(&seen.name)?;
         // This waits for a growth that has begun.
         topic.inner.ticket();
-        let (before, partitions) = (seen.partitions, topic.partitions());
+        let before = seen.partitions;
+        let partitions = topic.partitions();
         if before != partitions {
-            let (producer, topic) = ("inbox".to_owned(), seen.name.clone());
+            let producer = "inbox".to_owned();
+            let topic = seen.name.clone();
             return Err(ErrorKind::KeysMoved { producer, topic, before, partitions }.into());
         }
     }
@@ -215,10 +225,11 @@ pub(super) fn answer(parts: &[Incoming]) -> Outcome {
         }
         // An error concerns later records.
         let _ = part.log.bound_unsynced();
-        let (partition, durability) = (part.partition.number(), Some(part.log.durability(part.end())));
+        let partition = part.partition.number();
+        let durability = Some(part.log.durability(part.end()));
         let places = part.stored.iter().flat_map(|batch| {
-            let time =
-                (batch.timestamp_type() == TimestampType::LogAppendTime).then_some(batch.max_timestamp);
+            let has_append_time = batch.timestamp_type() == TimestampType::LogAppendTime;
+            let time = if has_append_time { Some(batch.max_timestamp) } else { None };
             (batch.base_offset..batch.next_offset()).map(move |offset| (offset, time))
         });
         receipts.extend(places.zip(&part.records).map(|((offset, time), (place, own_time))| {
@@ -258,7 +269,8 @@ impl Incoming {
 
     /// Finds the batches of earlier attempts. Returns an error if some may have been stored and deleted since.
     fn search(&mut self, send: &Batches, part: &Part, age_ms: u64) -> Result<()> {
-        let (log, id) = (&self.log, send.producer_id);
+        let log = &self.log;
+        let id = send.producer_id;
         let remembered = match log.producers.last_offset_of(&[id])? {
             Some(_) => Some(log.producers.next_sequence(id, send.epoch)?),
             None => None,
@@ -268,7 +280,8 @@ impl Incoming {
         }
         let end = log.log_end();
         log.wait_committed(end, None)?;
-        let (mut next, mut sequence) = (part.since.max(log.log_start()), part.sequence);
+        let mut next = part.since.max(log.log_start());
+        let mut sequence = part.sequence;
         let mut has_gaps = next > part.since;
         while next < end {
             let batches = self.partition.read_stored(next..end, 1 << 20)?;
@@ -324,7 +337,8 @@ impl Incoming {
                 continue;
             }
             let mut record = Record::to(topic).timestamp_ms(timestamp).copied_headers(raw.headers);
-            (record.key, record.value) = (raw.key, raw.value);
+            record.key = raw.key;
+            record.value = raw.value;
             topic.inner.check_record(&record)?;
             let headers = record.all_headers();
             if !builder.is_empty()

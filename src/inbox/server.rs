@@ -75,7 +75,7 @@ fn start(store: &Store) -> Result<Arc<dyn InboxServer>> {
     let server = Arc::new(Server {
         store: store.without_ownership(),
         dir,
-        watch: store.has_threads().then(|| env.storage.watch()),
+        watch: if store.has_threads() { Some(env.storage.watch()) } else { None },
         threads: Mutex::default(),
         is_stopped: AtomicBool::new(false),
         state: Mutex::new(Some(State { is_open, ..State::default() })),
@@ -149,7 +149,8 @@ impl Server {
             return Ok(Vec::new());
         }
         self.keep_reserve(&listing);
-        let (mut requests, before) = (Vec::new(), std::mem::take(&mut state.waiting));
+        let mut requests = Vec::new();
+        let before = std::mem::take(&mut state.waiting);
         let mut removed = Ok(true);
         for (id, stage) in listing.files {
             let key = (id, stage == Stage::New);
@@ -169,7 +170,9 @@ impl Server {
 
     fn serve_all(self: &Arc<Self>, ids: &[u128]) -> bool {
         let store = &self.store;
-        let (mut sends, mut bytes, mut has_claimed) = (Vec::new(), 0, false);
+        let mut sends = Vec::new();
+        let mut bytes = 0;
+        let mut has_claimed = false;
         let mut claimed = Ok(());
         for &id in ids {
             if bytes >= REQUEST_BYTES_MAX || self.is_stopped.load(Ordering::SeqCst) {
@@ -192,7 +195,8 @@ impl Server {
                     },
                     Op::Compact { .. } | Op::Retention | Op::SendBack { .. } if self.has_free_thread() => {
                         let request = Arc::new(request);
-                        let (server, own) = (Arc::clone(self), Arc::clone(&request));
+                        let server = Arc::clone(self);
+                        let own = Arc::clone(&request);
                         match spawn("logstead-request", move || server.carry_out(id, &own)) {
                             Ok(job) => self.threads.lock().push(job),
                             // The other requests wait, as they do when all threads are busy.
@@ -226,9 +230,10 @@ impl Server {
         let bytes = format::read(self.dir.storage.open(&path, Open::Read)?.as_ref())?;
         *total += bytes.len();
         let request: Request = format::decode(REQUEST, &bytes, &path)?;
-        match crate::sys::now_ms() < request.expires_ms {
-            true => Ok(request),
-            false => Err(ErrorKind::RequestTimedOut { path: self.dir.path.clone() }.into()),
+        if crate::sys::now_ms() < request.expires_ms {
+            Ok(request)
+        } else {
+            Err(ErrorKind::RequestTimedOut { path: self.dir.path.clone() }.into())
         }
     }
 
@@ -272,7 +277,9 @@ impl InboxServer for Running {
     fn stop(&self) {
         let (Running(server), began) = (self, Instant::now());
         server.is_stopped.store(true, Ordering::SeqCst);
-        server.watch.iter().for_each(|watch| watch.wake());
+        if let Some(watch) = &server.watch {
+            watch.wake();
+        }
         // If this fails, callers see that the lock is gone, and `finish` tries again.
         let _ = server.dir.shut();
         while began.elapsed() < CLOSING_TIME && server.dir.list().is_ok_and(|found| !found.files.is_empty()) {
