@@ -37,15 +37,16 @@ impl SharedTimers {
         drop(state);
         let began_ms = self.now_ms();
         self.fire(retries, stop)?;
-        let (now, now_ms) = (self.clock.monotonic(), self.now_ms());
+        let now = self.clock.monotonic();
+        let now_ms = self.now_ms();
         let state = self.state();
-        let next = state.index.next_due_ms().map(|due_ms| match due_ms <= began_ms {
-            // The timer is held.
-            true => CHECK_INTERVAL,
-            false => time::between(now_ms, due_ms),
+        let until_due = state.index.next_due_ms().map(|due_ms| {
+            let is_held = due_ms <= began_ms;
+            if is_held { CHECK_INTERVAL } else { time::between(now_ms, due_ms) }
         });
-        let next = next.into_iter().chain(state.index.has_unread().then_some(RETRY_PAUSE));
-        Ok(next.chain(state.retry_at.map(|at| at.saturating_sub(now))).min())
+        let until_reading = if state.index.has_unread() { Some(RETRY_PAUSE) } else { None };
+        let until_retry = state.retry_at.map(|at| at.saturating_sub(now));
+        Ok([until_due, until_reading, until_retry].into_iter().flatten().min())
     }
 
     /// Fires what is due, and returns how many timers that were. With `retries` that includes the failed ones. `stop`
@@ -60,17 +61,26 @@ impl SharedTimers {
         let mut state = self.state();
         let failing = state.index.failing();
         let pause = (RETRY_PAUSE + Duration::from_millis(failing as u64)).min(RETRY_PAUSE_MAX);
-        state.retry_at = (failing > 0).then(|| state.retry_at.unwrap_or(now + pause));
-        if let Err(error) = &fired {
-            (state.resume_at, state.last_error) = (now + RETRY_PAUSE, Some(error.clone()));
+        if failing == 0 {
+            state.retry_at = None;
+        } else if state.retry_at.is_none() {
+            state.retry_at = Some(now + pause);
         }
-        let failure = state.last_error.clone().filter(|_| failing > 0 || fired.is_err());
-        self.store.failures().report(Work::Timers, self.topic.name(), &failure.map_or(Ok(()), Err));
+        if let Err(error) = &fired {
+            state.resume_at = now + RETRY_PAUSE;
+            state.last_error = Some(error.clone());
+        }
+        let outcome = match &state.last_error {
+            Some(error) if failing > 0 || fired.is_err() => Err(error.clone()),
+            _ => Ok(()),
+        };
+        self.store.failures().report(Work::Timers, self.topic.name(), &outcome);
         fired
     }
 
     fn fire_in_rounds(&self, stop: &dyn Fn() -> bool) -> Result<usize> {
-        let (mut fired, mut has_synced) = (0, false);
+        let mut fired = 0;
+        let mut has_synced = false;
         while !stop() {
             let now_ms = self.now_ms();
             self.catch_up()?;
@@ -137,25 +147,34 @@ impl<'s> FiringRound<'s> {
     /// Returns `false` if some timers are left, because the records are large.
     fn fire(&mut self, entries: &[Entry]) -> Result<bool> {
         let mut by_topic: SortedMap<String, Vec<(Entry, Timer)>> = SortedMap::new();
-        let (mut entries, mut bytes) = (entries.iter().copied(), 0);
+        let mut entries = entries.iter().copied();
+        let mut bytes = 0;
         // The records of a transaction that does not fit would be aborted, and take the room of the next one.
         let bytes_max = (self.shared.room() / 4).clamp(1, BYTES_MAX);
         while bytes < bytes_max
             && let Some(entry) = entries.next()
         {
             let damage = self.shared.state().index.damage_after(entry.offset);
-            match damage.map_or_else(|| self.shared.read(entry.offset), Err) {
+            let timer = match damage {
+                Some(error) => Err(error),
+                None => self.shared.read(entry.offset),
+            };
+            match timer {
                 Ok(Some(timer)) => {
                     bytes += timer.firing_bytes();
                     by_topic.entry(timer.topic().to_owned()).or_default().push((entry, timer));
                 }
-                Ok(None) => drop(self.shared.state().index.remove(entry)),
+                Ok(None) => {
+                    self.shared.state().index.remove(entry);
+                }
                 Err(error) => self.fail(&[entry], error)?,
             }
         }
         let mut groups = Vec::from_iter(by_topic.into_values());
         sort_by_key(&mut groups, |timers| timers.first().map(|(entry, _)| *entry));
-        groups.iter().try_for_each(|timers| self.fire_together(timers))?;
+        for timers in &groups {
+            self.fire_together(timers)?;
+        }
         Ok(entries.next().is_none())
     }
 
@@ -204,7 +223,9 @@ impl<'s> FiringRound<'s> {
             return Err(error);
         }
         let mut state = self.shared.state();
-        entries.iter().for_each(|entry| state.index.fail(*entry));
+        for entry in entries {
+            state.index.fail(*entry);
+        }
         state.last_error = Some(error);
         Ok(())
     }

@@ -55,8 +55,13 @@ impl Index {
 
     /// Forgets all timers, to read another log from `start` to `end`.
     pub(super) fn restart(&mut self, instance: u64, start: Offset, end: Offset) {
-        (self.waiting, self.failed, self.retrying) = Default::default();
-        (self.instance, self.position, self.loads_to, self.damage) = (Some(instance), start, end, None);
+        self.waiting = Default::default();
+        self.failed = Default::default();
+        self.retrying = Default::default();
+        self.instance = Some(instance);
+        self.position = start;
+        self.loads_to = end;
+        self.damage = None;
         self.awaited = None;
         self.written.extend(self.unread.drain(..).flat_map(|(_, ids)| ids));
     }
@@ -130,7 +135,9 @@ impl Index {
     // ───────── writing
 
     pub(super) fn hold(&mut self, ids: &[IdHash]) {
-        ids.iter().for_each(|id| *self.held.entry(*id).or_default() += 1);
+        for id in ids {
+            *self.held.entry(*id).or_default() += 1;
+        }
     }
 
     /// Notes that nothing more is written for a call of [`Index::hold`].

@@ -32,9 +32,6 @@ pub use transaction::TransactionTimers;
 /// The default `max.compaction.lag.ms` of a new topic with timers.
 const COMPACTION_LAG_MS: u64 = 24 * 60 * 60 * 1_000;
 
-/// The end of the name of a topic with timers.
-pub(crate) const SUFFIX: &str = TopicRole::Timers.text();
-
 impl Store {
     /// Opens the timers with this name, and creates their topic `<name>.timers` if it does not exist. They fire from
     /// now on, beginning with those that are overdue, **until the last handle is dropped**.
@@ -72,7 +69,7 @@ impl Store {
     /// # Errors
     /// Returns the errors of [`Store::timers`].
     pub fn timers_with(&self, name: &str, mut config: TopicConfig) -> Result<Timers> {
-        let name = format!("{name}{SUFFIX}");
+        let name = TopicRole::Timers.name(name);
         match self.topic(&name) {
             Ok(topic) => check_has_timers(&topic)?,
             Err(error) if self.is_read_only() => return Err(error),
@@ -88,7 +85,8 @@ impl Store {
         let shared = self.attached(key, || SharedTimers::new(self, &topic))?;
         shared.catch_up()?;
         let needs_thread = self.has_threads() && shared.producer.is_ok();
-        let thread = needs_thread.then(|| self.attached(key, || FiringThread::start(&shared))).transpose()?;
+        let thread =
+            if needs_thread { Some(self.attached(key, || FiringThread::start(&shared))?) } else { None };
         Ok(Timers { _thread: thread, shared, _store: self.clone() })
     }
 
@@ -103,7 +101,7 @@ impl Store {
     pub fn timer_names(&self) -> Vec<String> {
         let topics = self.topics().into_iter().filter(has_timers);
         let mut names =
-            Vec::from_iter(topics.filter_map(|topic| Some(topic.name().strip_suffix(SUFFIX)?.to_owned())));
+            Vec::from_iter(topics.filter_map(|topic| Some(TopicRole::Timers.stem(topic.name())?.to_owned())));
         sort(&mut names);
         names
     }

@@ -89,7 +89,9 @@ impl TimerQueue {
         let at = self.position(id)?;
         let removed = self.heap[at];
         self.free(removed.slot as usize);
-        if let Some(last) = self.heap.pop().filter(|_| at < self.heap.len()) {
+        if let Some(last) = self.heap.pop()
+            && at < self.heap.len()
+        {
             self.sift(at, last);
         }
         if self.table.len() > SLOTS_MIN && self.heap.len() < self.table.len() / 8 {
@@ -100,8 +102,13 @@ impl TimerQueue {
     }
 
     fn position(&self, id: IdHash) -> Option<usize> {
-        let at = if self.is_empty() { EMPTY } else { self.table[self.probe(id)] };
-        (at != EMPTY).then_some(at as usize)
+        if self.is_empty() {
+            return None;
+        }
+        match self.table[self.probe(id)] {
+            EMPTY => None,
+            at => Some(at as usize),
+        }
     }
 
     /// Returns the slot of an id, or the empty slot that it would get.

@@ -83,8 +83,13 @@ impl SharedTimers {
 
     /// Returns the wall-clock time. That of the store's `SystemClock` is up to 4 ms old, so it is not used here.
     pub(super) fn now_ms(&self) -> i64 {
-        let exact = self.store.has_system_clock().then(|| SystemTime::now().duration_since(UNIX_EPOCH));
-        exact.and_then(|since| since.ok()?.as_millis().try_into().ok()).unwrap_or_else(|| self.clock.now_ms())
+        if self.store.has_system_clock()
+            && let Ok(since) = SystemTime::now().duration_since(UNIX_EPOCH)
+            && let Ok(exact_ms) = since.as_millis().try_into()
+        {
+            return exact_ms;
+        }
+        self.clock.now_ms()
     }
 
     pub(super) fn after(&self, delay: Duration) -> DueTime {
@@ -138,7 +143,8 @@ impl SharedTimers {
     pub(super) fn catch_up(&self) -> Result<bool> {
         loop {
             let log = self.partition.opened()?;
-            let (end, compactions) = (log.high_watermark(), log.writers_compactions());
+            let end = log.high_watermark();
+            let compactions = log.writers_compactions();
             let mut state = self.state.lock();
             if (state.index.instance, state.index.compactions) < (Some(log.instance()), compactions) {
                 state.index.compactions = compactions;
@@ -219,7 +225,8 @@ impl SharedTimers {
                 }
                 ended?;
                 if stuck_since.get_or_insert_with(Instant::now).elapsed() >= OPEN_TRANSACTION_WAIT {
-                    let (topic, offset) = (self.topic.name().to_owned(), self.state.lock().index.position);
+                    let topic = self.topic.name().to_owned();
+                    let offset = self.state.lock().index.position;
                     return Err(ErrorKind::TimersUnknown { topic, offset }.into());
                 }
             }

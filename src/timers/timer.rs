@@ -85,7 +85,7 @@ impl Timer {
     /// Returns the value of the record.
     pub fn value(&self) -> Option<&[u8]> {
         let stored = self.stored.record();
-        stored.value().filter(|_| stored.headers().get(NO_VALUE).is_none())
+        if stored.headers().get(NO_VALUE).is_some() { None } else { stored.value() }
     }
 
     /// Returns the headers of the record.
@@ -96,8 +96,10 @@ impl Timer {
     /// Returns the record as it was passed when the timer was set, for example to set it again with another time.
     pub fn record(&self) -> Record<'_> {
         let mut record = Record::to(&self.topic).copied_headers(self.headers());
-        (record.key, record.value) = (self.key(), self.value());
-        (record.partition, record.timestamp_ms) = (self.partition, self.timestamp_ms);
+        record.key = self.key();
+        record.value = self.value();
+        record.partition = self.partition;
+        record.timestamp_ms = self.timestamp_ms;
         record
     }
 
@@ -206,11 +208,13 @@ impl Change {
             (KEY, record.key),
             (PARTITION, partition.as_ref().map(String::as_bytes)),
             (TIMESTAMP, timestamp.as_ref().map(String::as_bytes)),
-            (NO_VALUE, record.value.is_none().then_some(b"true".as_slice())),
+            (NO_VALUE, if record.value.is_none() { Some(b"true".as_slice()) } else { None }),
         ];
-        headers.extend(
-            own.into_iter().filter(|own| own.1.is_some()).map(|(name, value)| (name.as_bytes(), value)),
-        );
+        for (name, value) in own {
+            if value.is_some() {
+                headers.push((name.as_bytes(), value));
+            }
+        }
         if headers.len() > crate::limits::HEADERS_MAX {
             let why = "with the headers of the timer it has more than 1000 headers";
             return Err(ErrorKind::InvalidRecord { why }.into());

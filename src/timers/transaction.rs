@@ -80,6 +80,9 @@ impl Deferred for Changes {
         let ids = changes.iter().map(|change| self.shared.hash(change.id.as_bytes())).collect();
         let hold = Hold::begin(&self.shared, ids, true);
         *self.hold.lock() = Some(hold);
-        changes.iter().try_for_each(|change| producer.send(change.record(&self.shared.topic)).map(drop))
+        for change in &changes {
+            producer.send(change.record(&self.shared.topic))?;
+        }
+        Ok(())
     }
 }
