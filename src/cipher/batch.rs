@@ -101,11 +101,14 @@ impl LogCipher {
 
     /// Asks the keyring for the key of a plain record.
     fn key_of(&self, record: &RawRecord<'_>) -> Result<Key> {
-        let (topic, named) = (self.topic.as_str(), self.named_subject(record));
-        let (keyring, subject) = (self.keyring.get(topic)?, named.or(record.key));
-        match record.value.is_none() && record.headers.len() == usize::from(named.is_some()) {
-            true => ask(|| keyring.key_for_tombstone(topic, subject)),
-            false => ask(|| keyring.key_for(topic, subject)),
+        let topic = self.topic.as_str();
+        let named = self.named_subject(record);
+        let keyring = self.keyring.get(topic)?;
+        let subject = named.or(record.key);
+        if record.value.is_none() && record.headers.len() == usize::from(named.is_some()) {
+            ask(|| keyring.key_for_tombstone(topic, subject))
+        } else {
+            ask(|| keyring.key_for(topic, subject))
         }
     }
 
@@ -116,7 +119,7 @@ impl LogCipher {
 
     /// Returns what a plain or a stored record names in place of its key, for the keyring.
     fn named_subject<'r>(&self, record: &RawRecord<'r>) -> Option<&'r [u8]> {
-        self.has_subjects().then(|| record.headers.get(SUBJECT)).flatten()
+        if self.has_subjects() { record.headers.get(SUBJECT) } else { None }
     }
 
     /// Returns the subject to store outside of the envelope. Anything but a part of the record's key could be secret.
@@ -129,7 +132,8 @@ impl LogCipher {
     /// Returns the batches with encrypted records, the first of which gets the offset `from`.
     pub(crate) fn seal(&self, batches: &[Sealed], keys: &Chosen, from: Offset) -> Result<Vec<Sealed>> {
         let mut envelopes = self.envelopes();
-        let (mut keys, mut next) = (keys.0.iter(), from);
+        let mut keys = keys.0.iter();
+        let mut next = from;
         let mut sealed = Vec::with_capacity(batches.len());
         for batch in batches {
             let records = plain(batch.header(), batch.bytes())?;
@@ -175,7 +179,8 @@ impl LogCipher {
             ..BatchFields::default()
         });
         let deletions = if needed.is_empty() { None } else { self.keyring.deletions()? };
-        let (mut keys, mut failed) = (UsedKeys { deletions, ..UsedKeys::default() }, None);
+        let mut keys = UsedKeys { deletions, ..UsedKeys::default() };
+        let mut failed = None;
         for record in RecordIter::new(records) {
             let offset = header.base_offset + Offset::from(record.offset_delta);
             // No record has an earlier timestamp, unless somebody has changed it.
@@ -209,7 +214,8 @@ impl LogCipher {
         if header.is_control() {
             return Ok(None);
         }
-        let (mut opener, mut is_new) = (self.opener()?, true);
+        let mut opener = self.opener()?;
+        let mut is_new = true;
         let mut envelopes = self.envelopes();
         let mut builder = BatchBuilder::new(records.len());
         builder.set_fields(BatchFields::of(header));
@@ -218,7 +224,8 @@ impl LogCipher {
             let offset = header.base_offset + Offset::from(record.offset_delta);
             let timestamp = header.timestamp(record.timestamp_delta);
             if let Some(found) = opener.look(offset, &record)? {
-                let (old, codec) = (found.key, found.codec);
+                let old = found.key;
+                let codec = found.codec;
                 content.resize(found.content_size(), 0);
                 opener.decrypt(header, offset, &record, found, &mut content)?;
                 let key = self.new_key(header, &record, codec, &content)?;
@@ -374,11 +381,12 @@ impl Opener<'_> {
         let Some(found) = self.look(offset, record)? else { return Ok(None) };
         // Somebody may have made a tombstone out of a record, or the other way round.
         let changed = || self.cipher.changed(offset);
-        let check = |content: &[u8]| match (content.first() == EMPTY.first()) == record.value.is_none() {
-            true => Ok(()),
-            false => Err(changed()),
+        let check = |content: &[u8]| {
+            if (content.first() == EMPTY.first()) == record.value.is_none() { Ok(()) } else { Err(changed()) }
         };
-        let (key, codec, size) = (found.key, found.codec, found.content_size());
+        let key = found.key;
+        let codec = found.codec;
+        let size = found.content_size();
         if codec == Compression::None {
             into.push_filled(fields, Fill::ValueAndHeaders, size, |into| {
                 self.decrypt(header, offset, record, found, into)?;
@@ -416,7 +424,8 @@ impl Opener<'_> {
             Some((_, KeyLookup::Erased | KeyLookup::Unknown)) if is_erased()? => Ok(None),
             Some((_, KeyLookup::Erased)) => Err(changed()),
             _ => {
-                let (topic, partition) = (self.cipher.topic.to_string(), self.cipher.partition);
+                let topic = self.cipher.topic.to_string();
+                let partition = self.cipher.partition;
                 Err(ErrorKind::KeyNotFound { topic, partition, offset, key: id.to_string() }.into())
             }
         }
@@ -453,7 +462,9 @@ fn seal<'k>(
     keys: &mut impl Iterator<Item = &'k Key>,
     envelopes: &mut Envelopes<'_>,
 ) -> Result<()> {
-    let (codec, mut content, mut packed) = (header.compression(), Vec::new(), Vec::new());
+    let codec = header.compression();
+    let mut content = Vec::new();
+    let mut packed = Vec::new();
     for record in RecordIter::new(records) {
         let key = keys.next().ok_or(Invalid::Field { name: "record count", why: "it has changed" })?;
         let timestamp = header.timestamp(record.timestamp_delta);
@@ -500,14 +511,17 @@ fn envelope_of<'r>(record: &RawRecord<'r>) -> Option<&'r [u8]> {
 }
 
 /// Passes the key id of each record of a stored batch to `take`.
-pub(crate) fn key_ids(header: &BatchHeader, batch: &[u8], take: impl FnMut(KeyId)) -> Result<()> {
+pub(crate) fn key_ids(header: &BatchHeader, batch: &[u8], mut take: impl FnMut(KeyId)) -> Result<()> {
     if header.is_control() || header.is_legacy() {
         return Ok(());
     }
     let records = plain(header, batch)?;
     check_records(header, &records)?;
-    let ids = RecordIter::new(&records).filter_map(|record| envelope::look(envelope_of(&record)?));
-    ids.map(|(id, _)| id).for_each(take);
+    for record in RecordIter::new(&records) {
+        if let Some((id, _)) = envelope_of(&record).and_then(envelope::look) {
+            take(id);
+        }
+    }
     Ok(())
 }
 

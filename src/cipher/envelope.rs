@@ -62,7 +62,8 @@ impl Authenticated {
 
     #[inline]
     fn of(&mut self, head: &[u8], record: Visible<'_>) -> aead::Aad<&[u8]> {
-        let (bytes, at) = (&mut self.bytes, self.timestamp_at);
+        let bytes = &mut self.bytes;
+        let at = self.timestamp_at;
         bytes.truncate(at + FIXED_BYTES);
         bytes[..SALT_AT].copy_from_slice(&head[..SALT_AT]);
         bytes[at..at + size_of::<i64>()].copy_from_slice(&record.timestamp.to_be_bytes());
@@ -121,7 +122,8 @@ impl<'l> Envelopes<'l> {
         let salt = head.get(SALT_AT..).and_then(|salt| salt.try_into().ok()).ok_or(Changed)?;
         let derived = derive(&mut self.last, self.keys, key, salt);
         into.copy_from_slice(content);
-        let (tag, aad) = (tag.try_into().map_err(|_| Changed)?, self.authenticated.of(head, record));
+        let tag = tag.try_into().map_err(|_| Changed)?;
+        let aad = self.authenticated.of(head, record);
         let opened = derived.key.open_in_place_separate_tag(nonce(record.offset), aad, tag, into, 0..);
         opened.map(drop).map_err(|_| Changed)
     }

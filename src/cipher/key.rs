@@ -90,7 +90,8 @@ impl Key {
     /// program and an e-mail address. The same passphrase and salt always give the same key.
     pub fn from_passphrase(passphrase: &str, salt: &[u8]) -> Key {
         let mut secret = Zeroizing::new([0; 32]);
-        let (algorithm, passphrase) = (pbkdf2::PBKDF2_HMAC_SHA256, passphrase.as_bytes());
+        let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
+        let passphrase = passphrase.as_bytes();
         pbkdf2::derive(algorithm, PASSPHRASE_ROUNDS, salt, passphrase, &mut *secret);
         Key::from_bytes(*secret)
     }

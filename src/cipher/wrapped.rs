@@ -34,8 +34,14 @@ impl Cost {
     /// Returns `None` if the parameters are too small for Argon2, or so large that a changed file could exhaust the
     /// memory or keep a thread busy for hours.
     fn params(self) -> Option<Params> {
-        let is_limited = self.memory_kib <= 2 * 1024 * 1024 && self.passes <= 100 && self.lanes <= 64;
-        is_limited.then(|| Params::new(self.memory_kib, self.passes, self.lanes, Some(32)).ok()).flatten()
+        const MEMORY_KIB_MAX: u32 = 2 * 1024 * 1024;
+        const PASSES_MAX: u32 = 100;
+        const LANES_MAX: u32 = 64;
+        const KEY_BYTES: usize = 32;
+        if self.memory_kib > MEMORY_KIB_MAX || self.passes > PASSES_MAX || self.lanes > LANES_MAX {
+            return None;
+        }
+        Params::new(self.memory_kib, self.passes, self.lanes, Some(KEY_BYTES)).ok()
     }
 
     fn derive(self, passphrase: &str, salt: &[u8]) -> Result<aead::LessSafeKey> {
@@ -82,7 +88,8 @@ impl Wrapped {
     /// Returns `None` if the bytes have another format, or parameters that are not allowed.
     pub(crate) fn parse(bytes: &[u8]) -> Option<Wrapped> {
         let wrapped = Wrapped(bytes.try_into().ok()?);
-        (wrapped.0[0] == VERSION && wrapped.cost().params().is_some()).then_some(wrapped)
+        let is_valid = wrapped.0[0] == VERSION && wrapped.cost().params().is_some();
+        if is_valid { Some(wrapped) } else { None }
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
