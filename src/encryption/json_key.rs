@@ -11,7 +11,8 @@ pub(super) fn parts(key: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
     let is_between = |c: char| "[]{},:".contains(c) || c.is_ascii_whitespace();
-    let (mut rest, mut parts) = (std::str::from_utf8(key).ok()?, Vec::new());
+    let mut rest = std::str::from_utf8(key).ok()?;
+    let mut parts = Vec::new();
     loop {
         rest = rest.trim_start_matches(is_between);
         let part = match rest.strip_prefix('"').map(str::chars) {
@@ -24,8 +25,11 @@ pub(super) fn parts(key: &[u8]) -> Option<Vec<u8>> {
             None => {
                 let word;
                 (word, rest) = rest.split_at_checked(rest.find(is_between)?)?;
-                (["true", "false", "null"].contains(&word) || word.parse::<f64>().is_ok())
-                    .then(|| word.to_owned())?
+                let is_json = ["true", "false", "null"].contains(&word) || word.parse::<f64>().is_ok();
+                if !is_json {
+                    return None;
+                }
+                word.to_owned()
             }
         };
         if !rest.trim_start().starts_with(':') {

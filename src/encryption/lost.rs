@@ -65,7 +65,9 @@ impl<K: Keyring> Keyring for LostKeys<K> {
     fn lost(&self) -> Result<Vec<KeyId>, KeyringError> {
         let mut lost = self.keyring.lost()?;
         for id in self.lost.iter() {
-            lost.extend(matches!(self.keyring.find(*id)?, KeyLookup::Unknown).then_some(*id));
+            if matches!(self.keyring.find(*id)?, KeyLookup::Unknown) {
+                lost.push(*id);
+            }
         }
         Ok(lost)
     }

@@ -55,7 +55,8 @@ impl PassphraseKey {
     /// passphrase has its own. The memory can be from 32 KiB to 2 GiB, the passes from 1 to 100. Default: 64 MiB and 3.
     #[must_use]
     pub fn cost(mut self, memory_kib: u32, passes: u32) -> Self {
-        (self.cost.memory_kib, self.cost.passes) = (memory_kib, passes);
+        self.cost.memory_kib = memory_kib;
+        self.cost.passes = passes;
         self
     }
 
@@ -98,8 +99,8 @@ impl PassphraseKey {
             store.failures().report(Work::Keys, topic.name(), &keep_only(&topic, &wrapped));
         }
         if self.key.get_or_init(|| key.clone()).id() != key.id() {
-            let (value, why) =
-                (key.id().to_string(), "it has the key of another store; use one for each store");
+            let value = key.id().to_string();
+            let why = "it has the key of another store; use one for each store";
             return Err(ErrorKind::InvalidConfig { name: "PassphraseKey", value, why }.into());
         }
         Ok(key)
@@ -112,7 +113,8 @@ impl PassphraseKey {
     /// Returns the errors of [`PassphraseKey::unlock`], which is called with `old`. After an error of an append or
     /// after a crash, one of the two passphrases is valid.
     pub fn change(&self, store: &Store, old: &str, new: &str) -> Result<()> {
-        let (key, topic) = (self.unlock(store, old)?, store.topic(TOPIC)?);
+        let key = self.unlock(store, old)?;
+        let topic = store.topic(TOPIC)?;
         let changes = newest(&topic)?.map_or(0, |before| before.changes().saturating_add(1));
         keep_only(&topic, &Wrapped::new(&key, new, self.cost, changes)?)
     }
@@ -154,7 +156,8 @@ fn keep_only(topic: &Topic, wrapped: &Wrapped) -> Result<()> {
         _ => append(topic, partition, wrapped, None),
     }))?;
     each((0..COPIES).map(|number| {
-        let (partition, mut offsets) = (topic.partition(number)?, Vec::new());
+        let partition = topic.partition(number)?;
+        let mut offsets = Vec::new();
         for records in partition.scan(0) {
             offsets.extend(records?.iter().map(|record| record.offset()));
         }

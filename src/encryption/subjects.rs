@@ -247,9 +247,11 @@ impl SubjectKeys {
     /// Returns the errors of an append. If another error comes after the deletion was stored, the next call of this or
     /// of [`SubjectKeys::open`] completes it.
     pub fn forget(&self, subject: impl AsRef<[u8]>) -> Result<bool> {
-        let (inner, subject) = (&*self.inner, subject.as_ref());
+        let inner = &*self.inner;
+        let subject = subject.as_ref();
         let _changing = inner.changing.lock();
-        let (topic, print) = (inner.partition.topic(), fingerprint(subject));
+        let topic = inner.partition.topic();
+        let print = fingerprint(subject);
         let mut had_key = false;
         inner.catch_up()?;
         loop {
@@ -262,7 +264,8 @@ impl SubjectKeys {
                 )
             };
             let is_appended = if let Some(id) = id {
-                let (deleted, forgotten) = (named(b's', subject), named(b'f', &id.to_bytes()));
+                let deleted = named(b's', subject);
+                let forgotten = named(b'f', &id.to_bytes());
                 let value = [FORGOTTEN, &print].concat();
                 had_key = true;
                 inner.append_at(
@@ -302,7 +305,7 @@ impl SubjectKeysInner {
             let found = catch_unwind(AssertUnwindSafe(|| (self.subject_of)(topic, Some(&parts)))).ok()?;
             // A number can have the bytes of a string in JSON, and its subject is then a fixed number of them.
             let is_binary = key.starts_with(b"\"") && found.len() == subject.len();
-            (!found.is_empty() && found != parts && !is_binary).then_some(found)
+            if found.is_empty() || found == parts || is_binary { None } else { Some(found) }
         };
         in_parts().unwrap_or(subject)
     }
@@ -310,17 +313,19 @@ impl SubjectKeysInner {
     /// Reads what was appended since the last call.
     fn catch_up(&self) -> Result<()> {
         let now = Instant::now();
-        let (log, mut cursor) = (self.partition.opened()?, Cursor::at(self.known.read().next));
+        let log = self.partition.opened()?;
+        let mut cursor = Cursor::at(self.known.read().next);
         while let Some(found) = log.advance(&mut cursor, IsolationLevel::ReadUncommitted)? {
             let mut known = self.known.write();
             match found {
                 Found::Records(records) => {
                     // Another thread may have read some of them.
                     let next = known.next;
-                    records
-                        .iter()
-                        .filter(|record| record.offset() >= next)
-                        .for_each(|record| known.take(&record));
+                    for record in &records {
+                        if record.offset() >= next {
+                            known.take(&record);
+                        }
+                    }
                 }
                 Found::Damage(_, error) => return Err(error),
                 Found::Gap(_) | Found::Reopened => {}
@@ -356,7 +361,8 @@ impl SubjectKeysInner {
     /// Appends the keys again that are stored in large segments. So such a segment is written again
     /// only once, and not for each key that is deleted.
     fn empty_large_segments(&self) -> Result<()> {
-        let (end, topic) = (self.partition.end_of_segments_above(2 * SEGMENT_BYTES)?, self.partition.topic());
+        let end = self.partition.end_of_segments_above(2 * SEGMENT_BYTES)?;
+        let topic = self.partition.topic();
         if end == 0 || topic.config().get_segment_bytes() > SEGMENT_BYTES {
             return Ok(());
         }
@@ -419,7 +425,8 @@ impl SubjectKeysInner {
     /// Returns the keys of these subjects, and makes those that are missing.
     fn make_keys(&self, subjects: &[Vec<u8>]) -> Result<Vec<Key>> {
         let _changing = self.changing.lock();
-        let (topic, mut keys) = (self.partition.topic(), Vec::with_capacity(subjects.len()));
+        let topic = self.partition.topic();
+        let mut keys = Vec::with_capacity(subjects.len());
         let limit = NEW_BYTES.min(topic.settings().get_segment_bytes() as usize / 2);
         loop {
             self.catch_up()?;
@@ -428,7 +435,9 @@ impl SubjectKeysInner {
             if keys.len() == subjects.len() {
                 return Ok(keys);
             }
-            let (mut new, mut seen, mut bytes) = (Vec::new(), HashSet::new(), 0);
+            let mut new = Vec::new();
+            let mut seen = HashSet::new();
+            let mut bytes = 0;
             for subject in subjects.iter().skip(keys.len()) {
                 if self.key_of(subject).is_none() && seen.insert(subject) {
                     bytes += subject.len() + KEY_BYTES;
@@ -456,7 +465,8 @@ fn on_own_thread<T: Send + 'static>(
     keys: &Arc<SubjectKeysInner>,
     work: impl FnOnce(&SubjectKeysInner) -> Result<T> + Send + 'static,
 ) -> Result<T, KeyringError> {
-    let (own, answer) = (Arc::clone(keys), Arc::new(Mutex::new(None)));
+    let own = Arc::clone(keys);
+    let answer = Arc::new(Mutex::new(None));
     let answered = Arc::clone(&answer);
     let run = move || {
         let done = work(&own);
