@@ -124,11 +124,13 @@ pub struct AddRounds {
 impl AddRounds {
     fn run(&self, context: &Context<'_>) -> Done {
         let is_ended = Arc::new(AtomicBool::new(false));
-        for signal in [SIGTERM, SIGINT].into_iter().filter(|_| self.follow) {
-            // A second signal ends the program at once.
-            signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&is_ended))
-                .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&is_ended)))
-                .map_err(|error| Failure::Usage(format!("signals cannot be handled: {error}")))?;
+        if self.follow {
+            for signal in [SIGTERM, SIGINT] {
+                // A second signal ends the program at once.
+                signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&is_ended))
+                    .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&is_ended)))
+                    .map_err(|error| Failure::Usage(format!("signals cannot be handled: {error}")))?;
+            }
         }
         let store = context.options.clone().open_read_only(context.dir)?;
         if !is_store(context.dir) && store.topics().is_empty() {
@@ -136,19 +138,29 @@ impl AddRounds {
         }
         let (bar, moved) = progress("archiving");
         let config = ArchiveConfig::default().take_over(self.take_over).progress(moved);
-        let config = self.keep.into_iter().fold(config, ArchiveConfig::keep);
-        let config = config.interval(self.follow.then_some(self.every));
+        let config = match self.keep {
+            Some(keep) => config.keep(keep),
+            None => config,
+        };
+        let config = config.interval(if self.follow { Some(self.every) } else { None });
         let archiver = store.archive_to(context.objects(&self.archive)?, config)?;
-        let round = match (self.drop_history, self.follow) {
-            _ if self.resend => Some(archiver.resend()),
-            (true, _) => Some(archiver.drop_history()),
-            (false, true) => None,
-            (false, false) => Some(archiver.prune()),
+        let round = if self.resend {
+            Some(archiver.resend())
+        } else if self.drop_history {
+            Some(archiver.drop_history())
+        } else if self.follow {
+            None
+        } else {
+            Some(archiver.prune())
         };
         let stats = archiver.stats();
-        let round = round.transpose().inspect_err(|_| removed(&stats).into_iter().for_each(warn))?;
-        let Some(round) = round.filter(|_| !self.follow) else {
-            return follow(context, archiver, &bar, &is_ended);
+        let round = match round {
+            Some(Err(error)) => {
+                warn_of_removed(&stats);
+                return Err(error.into());
+            }
+            Some(Ok(round)) if !self.follow => round,
+            _ => return follow(context, archiver, &bar, &is_ended),
         };
         bar.finish_and_clear();
         let mut text = format!(
@@ -159,20 +171,32 @@ impl AddRounds {
         );
         text.extend(removed(&stats).map(|removed| format!("; {removed}")));
         let mut object = round_json(&round);
-        (object["rounds_removed"], object["oldest_ms"]) =
-            (stats.rounds_removed.into(), stats.oldest_ms.into());
+        object["rounds_removed"] = stats.rounds_removed.into();
+        object["oldest_ms"] = stats.oldest_ms.into();
         output::said(context.json, text, &object)?;
-        stats.failure.map_or(Ok(()), |loss| Err(loss.into()))
+        match stats.failure {
+            Some(loss) => Err(loss.into()),
+            None => Ok(()),
+        }
     }
 }
 
 /// Says how much history an archiver has deleted, if any.
 fn removed(stats: &ArchiveStats) -> Option<String> {
-    let oldest = Times::local().show(stats.oldest_ms.filter(|_| stats.rounds_removed > 0)?);
+    if stats.rounds_removed == 0 {
+        return None;
+    }
+    let oldest = Times::local().show(stats.oldest_ms?);
     Some(format!(
         "{} rounds were removed, and the history now begins at {oldest}",
         count(stats.rounds_removed)
     ))
+}
+
+fn warn_of_removed(stats: &ArchiveStats) {
+    if let Some(text) = removed(stats) {
+        warn(text);
+    }
 }
 
 /// Prints each round, and each error once. Returns after the last round, or when the archiver cannot succeed any more.
@@ -181,17 +205,21 @@ fn follow(context: &Context<'_>, archiver: Archiver, bar: &ProgressBar, is_ended
     let say = |text: String, object: Value| {
         let _ = if context.json { output::json_line(&object) } else { output::line(text) };
     };
-    let (mut printed, mut pruned, mut told) = (None, 0, None);
+    let mut printed = None;
+    let mut pruned = 0;
+    let mut told = None;
     loop {
-        let last = is_ended.load(Ordering::Relaxed).then(|| archiver.clone().stop());
+        let last = if is_ended.load(Ordering::Relaxed) { Some(archiver.clone().stop()) } else { None };
         let mut stats = archiver.stats();
-        if let Some(number) = stats.round.filter(|_| stats.round != printed) {
+        if let Some(number) = stats.round
+            && stats.round != printed
+        {
             bar.finish_and_clear();
             say(format!("round {number}"), json!({ "round": number }));
         }
         stats.rounds_removed -= std::mem::replace(&mut pruned, stats.rounds_removed);
         // Standard output has only the rounds.
-        removed(&stats).into_iter().for_each(warn);
+        warn_of_removed(&stats);
         if let Some(last) = last {
             return Ok(last.map(drop)?);
         }
@@ -207,7 +235,8 @@ fn follow(context: &Context<'_>, archiver: Archiver, bar: &ProgressBar, is_ended
             None if told.is_some() => warn("the archive is up to date again"),
             None => {}
         }
-        (printed, told) = (stats.round, kind);
+        printed = stats.round;
+        told = kind;
         std::thread::sleep(LOOK);
     }
 }
@@ -234,7 +263,8 @@ impl History {
         if let Some(number) = self.round {
             return partitions(context, &archive, number);
         }
-        let (history, times) = (archive.history()?, Times::local());
+        let history = archive.history()?;
+        let times = Times::local();
         let damaged = if self.verify { archive.verify(progress("verifying").1)? } else { history.damaged };
         if context.json {
             output::json(&history.rounds.iter().map(round_json).collect())?;
@@ -247,7 +277,9 @@ impl History {
             }
         }
         let mut problems = Problems::default();
-        damaged.into_iter().for_each(|error| problems.tell(error));
+        for error in damaged {
+            problems.tell(error);
+        }
         problems.end()
     }
 }
@@ -255,21 +287,21 @@ impl History {
 fn partitions(context: &Context<'_>, archive: &Archive, round: u64) -> Done {
     let partitions = archive.partitions(round)?.into_iter();
     if context.json {
-        let object = |it: archive::ArchivedPartition| {
+        let object = |partition: archive::ArchivedPartition| {
             json!({
-                "topic": it.topic, "partition": it.partition, "start_offset": it.offsets.start,
-                "end_offset": it.offsets.end, "bytes": it.bytes,
+                "topic": partition.topic, "partition": partition.partition, "start_offset": partition.offsets.start,
+                "end_offset": partition.offsets.end, "bytes": partition.bytes,
             })
         };
         return output::json(&partitions.map(object).collect());
     }
-    let rows = partitions.map(|it| {
+    let rows = partitions.map(|partition| {
         [
-            it.topic,
-            it.partition.to_string(),
-            it.offsets.start.to_string(),
-            it.offsets.end.to_string(),
-            size(it.bytes),
+            partition.topic,
+            partition.partition.to_string(),
+            partition.offsets.start.to_string(),
+            partition.offsets.end.to_string(),
+            size(partition.bytes),
         ]
     });
     output::table(["TOPIC", ">PARTITION", ">START", ">END", ">SIZE"], rows)
@@ -320,13 +352,13 @@ impl Restore {
         let what = self.topic.iter().fold(what, |what, name| what.topic(name));
         let what = what.keep_all(self.keep_all).accept_loss(self.accept_loss);
         let what = what.options(context.options.clone()).progress(progress("restoring").1);
-        let restored =
-            context.archive(&self.archive)?.restore(context.dir, what).map_err(|error| {
-                match matches!(error.kind(), ErrorKind::ArchiveDamaged { .. }) && !self.accept_loss {
-                    true => Failure::Data(format!("{error}; --accept-loss restores what can be read")),
-                    false => error.into(),
-                }
-            })?;
+        let restored = context.archive(&self.archive)?.restore(context.dir, what).map_err(|error| {
+            if matches!(error.kind(), ErrorKind::ArchiveDamaged { .. }) && !self.accept_loss {
+                Failure::Data(format!("{error}; --accept-loss restores what can be read"))
+            } else {
+                error.into()
+            }
+        })?;
         let dir = context.dir.display();
         for topic in &restored.expiring {
             warn(format_args!("{}, or restore with --keep-all", expiring(context.dir, topic)));
@@ -334,9 +366,12 @@ impl Restore {
         if let (Some(first), Some(last)) = (restored.skipped_rounds.first(), restored.skipped_rounds.last()) {
             warn(format_args!("lost: what only the rounds {first} to {last} have, which cannot be read"));
         }
-        restored.lost.iter().for_each(|loss| warn(format_args!("lost: {loss}")));
-        let (round, partitions, bytes) =
-            (round_text(&restored.round), count(restored.partitions), size(restored.bytes));
+        for loss in &restored.lost {
+            warn(format_args!("lost: {loss}"));
+        }
+        let round = round_text(&restored.round);
+        let partitions = count(restored.partitions);
+        let bytes = size(restored.bytes);
         let object = json!({
             "round": restored.round.number, "time_ms": restored.round.time_ms, "partitions": restored.partitions,
             "bytes": restored.bytes, "expiring": restored.expiring, "lost": losses_json(&restored.lost),
@@ -407,12 +442,15 @@ impl Repair {
             (false, true) => ("to repair", "to give up"),
             (false, false) => ("to repair", "lost"),
         };
-        report.repaired.iter().try_for_each(|finding| output::line(format_args!("{repaired}: {finding}")))?;
-        report
-            .remaining
-            .iter()
-            .try_for_each(|finding| output::line(format_args!("stays damaged: {finding}")))?;
-        report.lost.iter().try_for_each(|loss| output::line(format_args!("{lost}: {loss}")))?;
+        for finding in &report.repaired {
+            output::line(format_args!("{repaired}: {finding}"))?;
+        }
+        for finding in &report.remaining {
+            output::line(format_args!("stays damaged: {finding}"))?;
+        }
+        for loss in &report.lost {
+            output::line(format_args!("{lost}: {loss}"))?;
+        }
         if !report.lost.is_empty() && !self.accept_loss {
             output::line(
                 "name a backup that has the lost records with --from, or give them up with --accept-loss",
@@ -428,7 +466,9 @@ impl Repair {
 }
 
 pub fn findings_json(findings: &[Finding]) -> Value {
-    findings.iter().map(|it| json!({ "file": it.file, "position": it.position, "why": it.why })).collect()
+    let object =
+        |finding: &Finding| json!({ "file": finding.file, "position": finding.position, "why": finding.why });
+    findings.iter().map(object).collect()
 }
 
 fn losses_json(lost: &[Loss]) -> Value {

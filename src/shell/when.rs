@@ -32,12 +32,12 @@ impl Point {
     /// Refuses an offset that is beyond the end of its topic and can be read as a time, which was probably meant.
     pub fn check(self, topic: &str, end: i64) -> Result<(), String> {
         let Point::Offset(number) = self else { return Ok(()) };
-        match as_time(number).filter(|_| number > end) {
-            Some(time) => Err(format!(
+        match as_time(number) {
+            Some(time) if number > end => Err(format!(
                 "{number} can be an offset or a time, and {topic} ends at offset {end}; write the time as {time}, or an \
                  offset of at most {end}. A day is written like 2026-01-02"
             )),
-            None => Ok(()),
+            _ => Ok(()),
         }
     }
 }
@@ -56,18 +56,27 @@ fn as_time(number: i64) -> Option<String> {
 }
 
 fn as_date(digits: &str) -> Option<DateTime> {
-    let part = |at: usize, default: i8| digits.get(at..at + 2).map_or(Some(default), |it| it.parse().ok());
+    let part = |at: usize, default: i8| match digits.get(at..at + 2) {
+        Some(part) => part.parse().ok(),
+        None => Some(default),
+    };
     let year = digits.get(..4)?.parse().ok().filter(|year| (1970..2100).contains(year))?;
     let is_whole = digits.len() > 14 || digits.len().is_multiple_of(2);
-    DateTime::new(year, part(4, 1)?, part(6, 1)?, part(8, 0)?, part(10, 0)?, part(12, 0)?, 0)
-        .ok()
-        .filter(|_| is_whole)
+    if !is_whole {
+        return None;
+    }
+    DateTime::new(year, part(4, 1)?, part(6, 1)?, part(8, 0)?, part(10, 0)?, part(12, 0)?, 0).ok()
 }
 
 /// Returns the user's time zone, or `None` if `TZ` names one that is not known.
 fn local_zone() -> Option<TimeZone> {
-    let unnamed = || std::env::var_os("TZ").is_none_or(|name| name == "UTC").then_some(TimeZone::UTC);
-    TimeZone::try_system().ok().filter(|zone| !zone.is_unknown()).or_else(unnamed)
+    if let Ok(zone) = TimeZone::try_system()
+        && !zone.is_unknown()
+    {
+        return Some(zone);
+    }
+    let is_utc = std::env::var_os("TZ").is_none_or(|name| name == "UTC");
+    if is_utc { Some(TimeZone::UTC) } else { None }
 }
 
 /// Returns true if the text has the form of a time, even if it names no single moment.
