@@ -10,7 +10,8 @@ use crate::types::TopicName;
 /// Reads the input as the content of a record that somebody with the key has encrypted, and as the envelope itself.
 /// Nothing may panic, and no result may be larger than the limit.
 pub fn envelope(data: &[u8]) {
-    let (key, mut bytes) = (Key::from_bytes([7; 32]), Bytes(data));
+    let key = Key::from_bytes([7; 32]);
+    let mut bytes = Bytes(data);
     let keyring = SharedKeyring::new(Arc::new(key.clone()));
     let cipher = LogCipher::new(&keyring, &TopicName::new("t").expect("a valid name"), 0);
     let codec = Compression::from_id(bytes.byte() % 5).expect("a known codec");

@@ -10,7 +10,8 @@ use crate::sync::Arc;
 /// Reads the input as a file of the index, as it is and with correct checksums. Nothing may panic, and searches only
 /// return entries that the file has.
 pub fn keys(data: &[u8]) {
-    let (disk, dir) = (SimDisk::in_memory(), Path::new("/"));
+    let disk = SimDisk::in_memory();
+    let dir = Path::new("/");
     let mut bytes = Bytes(data);
     let from = (bytes.number::<5>() >> 1) as i64;
     let head = Head {

@@ -110,7 +110,8 @@ pub fn index(data: &[u8]) {
     let mut bytes = Bytes(data);
     // The base comes from a file name, so it is never negative.
     let base = (bytes.number::<8>() >> 1) as i64;
-    let (log_bytes, target) = (bytes.number::<4>(), bytes.number::<8>() as i64);
+    let log_bytes = bytes.number::<4>();
+    let target = bytes.number::<8>() as i64;
     let targets = [target, base.saturating_add(target & 0xffff), i64::MIN, i64::MAX, base];
     let entries = bytes.0;
 
@@ -161,7 +162,8 @@ pub fn index(data: &[u8]) {
 /// it was written and read again.
 pub fn checkpoint(data: &[u8]) {
     let Some((kind, content)) = data.split_first() else { return };
-    let (disk, root) = (SimDisk::in_memory(), Path::new("/"));
+    let disk = SimDisk::in_memory();
+    let root = Path::new("/");
     let path = root.join("x");
     let plant = |name: &Path, bytes: &[u8]| disk.write_file(name, bytes).expect("planted");
     match kind % 5 {
@@ -245,7 +247,8 @@ pub fn offsets(data: &[u8]) {
         let value = bytes.take(len);
         // No public call appends to this topic.
         let mut builder = BatchBuilder::new(0);
-        builder.push(0, Some(&key), (kind & 8 == 0).then_some(value), &[]).expect("pushed");
+        let value = if kind & 8 == 0 { Some(value) } else { None };
+        builder.push(0, Some(&key), value, &[]).expect("pushed");
         let batch = builder.seal(Compression::None, None, &mut Vec::new()).expect("sealed");
         let log = topic.inner.log(0).expect("opened");
         log.append_making_room(&mut [batch], None, crate::log::Purpose::Records)

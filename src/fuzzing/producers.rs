@@ -27,7 +27,8 @@ pub fn producers(data: &[u8]) {
             assert!(entries.is_sorted_by_key(|entry| entry.last_offset));
         }
         2 => {
-            let (disk, root) = (SimDisk::in_memory(), Path::new("/"));
+            let disk = SimDisk::in_memory();
+            let root = Path::new("/");
             // The checksum is valid, because a hostile writer can compute it too.
             let sum = format!("crc32 {:08x}\n", crc32fast::hash(content));
             let file = [content, sum.as_bytes()].concat();
@@ -64,9 +65,12 @@ fn read_snapshot(content: &[u8]) {
 
 /// Applies batches of a few producers, in any order and of any kind.
 fn batches(content: &[u8]) {
-    let (mut bytes, mut state, mut next) = (Bytes(content), ProducerState::default(), 0);
+    let mut bytes = Bytes(content);
+    let mut state = ProducerState::default();
+    let mut next = 0;
     while !bytes.0.is_empty() {
-        let (flags, count) = (bytes.byte(), 1 + bytes.below(4) as i32);
+        let flags = bytes.byte();
+        let count = 1 + bytes.below(4) as i32;
         let header = BatchHeader {
             base_offset: next,
             batch_length: 100,
