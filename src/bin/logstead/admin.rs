@@ -69,7 +69,9 @@ pub(crate) struct Alter {
 impl Alter {
     pub(crate) fn run(&self, common: &Common) -> Done {
         let mut config = parse(&self.settings)?;
-        if let Some(partitions) = self.partitions.filter(|_| !config.is_set("num.partitions")) {
+        if let Some(partitions) = self.partitions
+            && !config.is_set("num.partitions")
+        {
             config = config.partitions(partitions);
         }
         for name in &self.unset {
@@ -90,9 +92,10 @@ impl Alter {
 /// Returns the name if it is that of a setting.
 fn known(name: &str) -> Result<&str, Failure> {
     let names = inspect::topic_setting_names();
-    match names.contains(&name) {
-        true => Ok(name),
-        false => Err(Failure::Usage(format!("there is no setting {name:?}, only {}", names.join(", ")))),
+    if names.contains(&name) {
+        Ok(name)
+    } else {
+        Err(Failure::Usage(format!("there is no setting {name:?}, only {}", names.join(", "))))
     }
 }
 
@@ -105,7 +108,8 @@ fn parse(settings: &[String]) -> Result<TopicConfig, Failure> {
                 "{setting:?} is not a setting; write NAME=VALUE, like retention.ms=86400000"
             ))
         })?;
-        let (name, value) = (name.trim(), value.trim());
+        let name = name.trim();
+        let value = value.trim();
         if let (true, Ok(duration)) = (name.ends_with(".ms"), when::duration(value)) {
             let ms = duration.as_millis();
             return Err(Failure::Usage(format!(

@@ -31,8 +31,10 @@ impl Verify {
                 "damaged_more": report.damaged_more, "unchecked": findings_json(&report.unchecked),
             }))?;
         } else {
-            let (partitions, segments) = (count(report.partitions), count(report.segments));
-            let (records, bytes) = (count(report.records), size(report.bytes));
+            let partitions = count(report.partitions);
+            let segments = count(report.segments);
+            let records = count(report.records);
+            let bytes = size(report.bytes);
             output::line(format_args!(
                 "{partitions} partitions, {segments} segments, {records} records, {bytes}"
             ))?;

@@ -37,7 +37,8 @@ pub(crate) struct DeadLetters {
 
 impl DeadLetters {
     pub(crate) fn run(&self, common: &Common) -> Done {
-        let (mut problems, mut others) = (Problems::default(), 0);
+        let mut problems = Problems::default();
+        let mut others = 0;
         let is_chosen = |letter: &DeadLetter| {
             let is_taken = self.takes(letter);
             others += usize::from(is_taken && letter.origin().is_none());
@@ -81,7 +82,9 @@ impl DeadLetters {
         mut is_chosen: impl FnMut(&DeadLetter) -> bool,
         problems: &mut Problems,
     ) -> Done {
-        let (mut rows, mut objects, times) = (Vec::new(), Vec::new(), Times::local());
+        let mut rows = Vec::new();
+        let mut objects = Vec::new();
+        let times = Times::local();
         for letter in self.letters(&common.open_read_only()?)?.list()? {
             let letter = match letter {
                 Err(error) if lacks_key(&error) => return Err(error.into()),
@@ -92,7 +95,9 @@ impl DeadLetters {
                 continue;
             };
             let (record, Origin { topic, partition, offset, timestamp_ms, .. }) = (letter.record(), origin);
-            let (group, cause, state) = (letter.group(), letter.cause(), letter.is_sent_back());
+            let group = letter.group();
+            let cause = letter.cause();
+            let state = letter.is_sent_back();
             if common.json {
                 objects.push(json!({
                     "partition": record.partition(), "offset": record.offset(), "group": group, "cause": cause,
@@ -127,22 +132,24 @@ impl DeadLetters {
         let inbox = common.inbox()?;
         let letters = self.letters(inbox.store())?;
         let is_meant = |partition| self.partition.is_empty() || self.partition.contains(&partition);
-        let report = match inbox.is_beside() {
-            true => inbox.send_back_if(&self.topic, |letter| {
+        let report = if inbox.is_beside() {
+            inbox.send_back_if(&self.topic, |letter| {
                 is_meant(letter.record().partition()) && is_chosen(letter)
-            })?,
-            false => letters.send_back_if(is_chosen)?,
+            })?
+        } else {
+            letters.send_back_if(is_chosen)?
         };
         inbox.close()?;
-        report.unreadable.into_iter().for_each(|error| problems.tell(error));
+        for error in report.unreadable {
+            problems.tell(error);
+        }
         for letter in report.refused {
-            let (place, why) = (
-                format!("{}-{} at {}", self.topic, letter.partition, letter.offset),
-                Failure::from(letter.error),
-            );
+            let place = format!("{}-{} at {}", self.topic, letter.partition, letter.offset);
+            let why = Failure::from(letter.error);
             problems.tell(Failure::Data(format!("{place} is not sent back: {why}")));
         }
-        let (sent, before) = (report.sent, report.sent_before);
+        let sent = report.sent;
+        let before = report.sent_before;
         let earlier =
             if before > 0 { format!("; {} were sent before", count(before)) } else { String::new() };
         let text = format!("sent back {} records{earlier}", count(sent));

@@ -111,11 +111,13 @@ impl Window {
     /// Reads a description such as `KSTREAM-AGGREGATE count in windows of 600000 ms every 600000 ms`.
     fn of(meaning: &str) -> Option<Window> {
         let size = |before: &str| meaning.split_once(before)?.1.split(' ').next()?.parse().ok();
-        let session = meaning.contains(" in sessions ").then_some(Window::Session);
-        size(" in windows of ")
-            .map(Window::Fixed)
-            .or(size(" in sliding windows of ").map(Window::Sliding))
-            .or(session)
+        if let Some(size) = size(" in windows of ") {
+            return Some(Window::Fixed(size));
+        }
+        if let Some(size) = size(" in sliding windows of ") {
+            return Some(Window::Sliding(size));
+        }
+        if meaning.contains(" in sessions ") { Some(Window::Session) } else { None }
     }
 }
 
@@ -213,10 +215,11 @@ impl Decoder {
     pub(crate) fn new(store: &Store, topic: &str, asked: &Decoding) -> Decoder {
         let meaning = meaning_of_changelog(store, topic);
         let counts = meaning.as_ref().is_some_and(|meaning| meaning.split(' ').nth(1) == Some("count"));
+        let own_type = if counts { Some(Type::U64) } else { None };
         Decoder {
             asked: asked.clone(),
             window: meaning.as_deref().and_then(Window::of).or(asked.key_as.and_then(|(window, _)| window)),
-            value_type: asked.value_as.or(counts.then_some(Type::U64)),
+            value_type: asked.value_as.or(own_type),
             is_changelog: meaning.is_some(),
             times: Times::local(),
             has_warned: Cell::new(false),
@@ -258,10 +261,13 @@ impl Decoder {
             }
     }
 
-    pub(crate) fn value<'b>(&self, bytes: &'b [u8]) -> Decoded<'b> {
+    pub(crate) fn value<'b>(&self, mut bytes: &'b [u8]) -> Decoded<'b> {
         // The time has seven bits in each byte, and the highest bit is set in all bytes but its last.
-        let time = bytes.iter().position(|byte| *byte < 0x80).filter(|_| self.is_changelog);
-        let bytes = &bytes[time.map_or(0, |last| last + 1)..];
+        if self.is_changelog
+            && let Some(last) = bytes.iter().position(|byte| *byte < 0x80)
+        {
+            bytes = &bytes[last + 1..];
+        }
         match self.value_type {
             Some(kind) => kind.decode(bytes).unwrap_or_else(|| self.other_type(bytes)),
             None if self.asked.readable => Type::Json.decode(bytes).unwrap_or(Decoded::Bytes(bytes)),

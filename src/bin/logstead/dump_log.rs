@@ -51,10 +51,10 @@ impl Lines {
         if !self.is_escaped {
             return self.out.write_all(lines);
         }
-        let mut lines = lines.split_inclusive(|byte| *byte == b'\n');
-        lines.try_for_each(|line| {
-            writeln!(self.out, "{}", output::text(line.strip_suffix(b"\n").unwrap_or(line)))
-        })
+        for line in lines.split_inclusive(|byte| *byte == b'\n') {
+            writeln!(self.out, "{}", output::text(line.strip_suffix(b"\n").unwrap_or(line)))?;
+        }
+        Ok(())
     }
 
     fn json(&mut self, value: &Value) -> io::Result<()> {
@@ -100,12 +100,14 @@ impl DumpLog {
         match kind {
             "log" => return self.batches(file, &mut input, out),
             "index" => entries(base, &mut input, out, |[a, b, c, d, p @ ..]: [u8; 8]| {
-                let (offset, position) = (offset([a, b, c, d]), u32::from_be_bytes(p));
+                let offset = offset([a, b, c, d]);
+                let position = u32::from_be_bytes(p);
                 let value = json!({ "type": "entry", "offset": offset, "position": position });
                 (offset, format!("offset: {offset} position: {position}\n"), value)
             }),
             _ => entries(base, &mut input, out, |[a, b, c, d, e, f, g, h, o @ ..]: [u8; 12]| {
-                let (time, offset) = (i64::from_be_bytes([a, b, c, d, e, f, g, h]), offset(o));
+                let time = i64::from_be_bytes([a, b, c, d, e, f, g, h]);
+                let offset = offset(o);
                 let value = json!({ "type": "entry", "offset": offset, "timestamp": time });
                 (offset, format!("timestamp: {time} offset: {offset}\n"), value)
             }),
@@ -120,7 +122,10 @@ impl DumpLog {
             _ => Detail::Batch,
         };
         let unreadable = |error: io::Error| Failure::Data(format!("{}: {error}", file.display()));
-        let (mut position, mut batch, mut lines, mut sound) = (0, Vec::new(), Vec::new(), true);
+        let mut position = 0;
+        let mut batch = Vec::new();
+        let mut lines = Vec::new();
+        let mut sound = true;
         loop {
             let missing = HEADER_BYTES.saturating_sub(batch.len() as u64);
             input.by_ref().take(missing).read_to_end(&mut batch).map_err(unreadable)?;
@@ -167,7 +172,8 @@ fn entries<const N: usize>(
     out: &mut Lines,
     describe: impl Fn([u8; N]) -> (i64, String, Value),
 ) -> Done {
-    let (mut entry, mut first) = ([0; N], true);
+    let mut entry = [0; N];
+    let mut first = true;
     while input.read_exact(&mut entry).is_ok() {
         let (offset, line, value) = describe(entry);
         if offset == base && !first {

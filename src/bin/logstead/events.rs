@@ -71,7 +71,8 @@ impl Events {
                 newest.try_fold(i64::MAX, |_, event| event.map(|event| event.position()))?
             }
         };
-        let (decoder, times) = (Decoder::new(&store, &self.name, &Decoding::readable()), Times::local());
+        let decoder = Decoder::new(&store, &self.name, &Decoding::readable());
+        let times = Times::local();
         let mut out = output::out();
         for event in events.read(&query, from..)?.filter(takes).take(self.last.unwrap_or(usize::MAX)) {
             let event = event?;
@@ -102,7 +103,8 @@ fn event_line(event: &Recorded, decoder: &Decoder, times: &Times) -> String {
     let tags = event.tags().collect::<Vec<_>>().join(",");
     let [stream, kind, tags] =
         [event.stream(), event.kind(), &tags].map(|text| output::text(text.as_bytes()));
-    let (time, data) = (times.show(event.timestamp_ms()), decoder.value_line(&event.record()));
+    let time = times.show(event.timestamp_ms());
+    let data = decoder.value_line(&event.record());
     let mut line =
         format!("{}\t{time}\t{stream}\t{}\t{kind}\t{tags}\t{data}", event.position(), event.version());
     for (number, (name, value)) in event.headers().enumerate() {
@@ -140,7 +142,9 @@ fn streams(common: &Common, events: &events::Events) -> Done {
     for event in events.read(&Query::all(), ..)?.rev() {
         let event = event?;
         if !streams.contains_key(event.stream()) {
-            let (version, position, time_ms) = (event.version(), event.position(), event.timestamp_ms());
+            let version = event.version();
+            let position = event.position();
+            let time_ms = event.timestamp_ms();
             streams.insert(
                 event.stream().to_owned(),
                 Last { version, position, time_ms, kind: event.kind().to_owned() },

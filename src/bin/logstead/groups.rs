@@ -31,10 +31,13 @@ impl Groups {
             return output::said(common.json, format!("deleted group {group}"), &json!({ "deleted": group }));
         }
         let store = common.open_read_only()?;
-        let (mut rows, mut problems) = (Vec::new(), Problems::default());
+        let mut rows = Vec::new();
+        let mut problems = Problems::default();
         for name in store.group_names()? {
             let lag = problems.ok(store.group(&name).lag());
-            lag.iter().flat_map(unavailable).for_each(|why| problems.tell(why));
+            for why in lag.iter().flat_map(unavailable) {
+                problems.tell(why);
+            }
             rows.push((name, lag.as_ref().map(topics_of).unwrap_or_default(), lag.as_ref().and_then(total)));
         }
         if common.json {
@@ -59,7 +62,7 @@ pub(crate) fn topics_of(lag: &GroupLag) -> Vec<String> {
 
 /// Returns `None` if the lag in some partition is not known.
 pub(crate) fn total(lag: &GroupLag) -> Option<u64> {
-    unavailable(lag).next().is_none().then_some(lag.total)
+    if unavailable(lag).next().is_some() { None } else { Some(lag.total) }
 }
 
 fn unavailable(lag: &GroupLag) -> impl Iterator<Item = Failure> {
@@ -90,18 +93,20 @@ impl Lag {
             lag_table(&lag)?
         }
         let mut problems = Problems::default();
-        unavailable(&lag).for_each(|why| problems.tell(why));
+        for why in unavailable(&lag) {
+            problems.tell(why);
+        }
         problems.end()
     }
 }
 
 pub(crate) fn lag_json(lag: &GroupLag) -> serde_json::Value {
     let partitions = lag.partitions.iter().map(|p| {
-        let is_known = p.unavailable.is_none();
+        let known = if p.unavailable.is_none() { Some(p) } else { None };
         json!({
             "topic": &*p.partition.topic, "partition": p.partition.partition, "committed": p.committed,
-            "start_offset": is_known.then_some(p.log_start_offset), "end_offset": is_known.then_some(p.end_offset),
-            "lag": is_known.then_some(p.lag),
+            "start_offset": known.map(|p| p.log_start_offset), "end_offset": known.map(|p| p.end_offset),
+            "lag": known.map(|p| p.lag),
         })
     });
     json!({ "total": total(lag), "partitions": partitions.collect::<Vec<_>>() })
@@ -109,7 +114,7 @@ pub(crate) fn lag_json(lag: &GroupLag) -> serde_json::Value {
 
 /// Returns the committed offset, the end and the lag of a partition.
 pub(crate) fn lag_cells(p: &PartitionLag) -> [String; 3] {
-    let known = p.unavailable.is_none().then_some(p);
+    let known = if p.unavailable.is_none() { Some(p) } else { None };
     [or_dash(p.committed), or_dash(known.map(|p| p.end_offset)), or_dash(known.map(|p| count(p.lag)))]
 }
 
@@ -173,9 +178,11 @@ impl FromStr for Target {
 
 impl Reset {
     pub(crate) fn run(&self, common: &Common) -> Done {
-        let inbox = self.execute.then(|| common.inbox()).transpose()?;
-        let store =
-            inbox.as_ref().map_or_else(|| common.open_read_only(), |inbox| Ok(inbox.store().clone()))?;
+        let inbox = if self.execute { Some(common.inbox()?) } else { None };
+        let store = match &inbox {
+            Some(inbox) => inbox.store().clone(),
+            None => common.open_read_only()?,
+        };
         let group = store.group(&self.group);
         let mut topics = self.topic.clone();
         if topics.is_empty() {
@@ -206,7 +213,9 @@ impl Reset {
             let moves_it = |planned: &OffsetMove| self.force || planned.from != Some(planned.to);
             plan.moves.retain(|planned| is_meant(planned.partition.partition) && moves_it(planned));
             moves.extend(plan.moves.iter().cloned());
-            if let Some(inbox) = inbox.as_ref().filter(|_| !plan.moves.is_empty()) {
+            if let Some(inbox) = &inbox
+                && !plan.moves.is_empty()
+            {
                 let moved = if self.force { inbox.force_reset(&plan) } else { inbox.reset(&plan) };
                 moved.map_err(|error| match error.kind() {
                     ErrorKind::GroupNotEmpty { .. } => Failure::Usage(format!("{error}, or add --force")),
@@ -217,7 +226,8 @@ impl Reset {
         store.close()?;
         if common.json {
             let moves = moves.iter().map(|m| {
-                let (topic, partition) = (&*m.partition.topic, m.partition.partition);
+                let topic = &*m.partition.topic;
+                let partition = m.partition.partition;
                 json!({ "topic": topic, "partition": partition, "from": m.from, "to": m.to })
             });
             return output::json(&json!({ "executed": self.execute, "moves": moves.collect::<Vec<_>>() }));

@@ -112,7 +112,8 @@ impl Common {
 
     /// Repeats a call that locks another directory than the store's, for as long as `--wait` allows.
     fn waiting<T>(&self, call: impl Fn() -> logstead::Result<T>) -> logstead::Result<T> {
-        let (began, wait) = (Instant::now(), self.wait.unwrap_or_default());
+        let began = Instant::now();
+        let wait = self.wait.unwrap_or_default();
         loop {
             match call() {
                 Err(error) if matches!(error.kind(), ErrorKind::Locked { .. }) && began.elapsed() < wait => {
@@ -198,7 +199,11 @@ impl Common {
 fn warn_of_recovery(store: &Store) {
     let events = store.recovery_report().partitions.iter().flat_map(|partition| &partition.events);
     // From now on `verify` cannot tell this any more.
-    events.filter(|event| **event == RecoveryEvent::RefreshUnfinished).for_each(failure::warn);
+    for event in events {
+        if *event == RecoveryEvent::RefreshUnfinished {
+            failure::warn(event);
+        }
+    }
     let is_of_journal = |file: &&PathBuf| file.iter().any(|name| name == "logstead-journal");
     for file in store.recovery_report().unreadable_files.iter().filter(is_of_journal) {
         let file = file.display();

@@ -73,8 +73,7 @@ pub(crate) fn meaning_of_changelog(store: &Store, topic: &str) -> Option<String>
 }
 
 fn description(store: &Store, application: &str) -> Option<Value> {
-    let partition =
-        store.topic(&format!("{application}{}", TopicRole::StreamProgress.text())).ok()?.partition(0).ok()?;
+    let partition = store.topic(&TopicRole::StreamProgress.name(application)).ok()?.partition(0).ok()?;
     let partition = partition.isolation_level(IsolationLevel::ReadCommitted);
     let mut last = None;
     for records in partition.scan(partition.try_log_start_offset().ok()?) {

@@ -110,7 +110,8 @@ impl Read {
         let shows_all = self.uncommitted || format == Format::Json && !self.committed;
         let level = if shows_all { IsolationLevel::ReadUncommitted } else { IsolationLevel::ReadCommitted };
         let decoder = Decoder::new(&store, &self.topic, &self.decoding);
-        let (problems, known) = (Problems::default(), partitions(&topic).end);
+        let problems = Problems::default();
+        let known = partitions(&topic).end;
         let mut reader = Reader { options: self, level, decoder: &decoder, problems, known };
         let ranges = reader.ranges(&topic)?;
         let mut printer = Printer::new(format, &self.show, shows_all, &decoder)?;
@@ -174,9 +175,10 @@ impl Reader<'_> {
 
     /// Says where an open transaction has ended the reading.
     fn tell_held_back(&self, ranges: &[Range]) {
-        for Range { partition, to, .. } in
-            ranges.iter().filter(|_| self.level == IsolationLevel::ReadCommitted)
-        {
+        if self.level != IsolationLevel::ReadCommitted {
+            return;
+        }
+        for Range { partition, to, .. } in ranges {
             if self.options.to != Some(Point::Offset(*to))
                 && partition.try_high_watermark().is_ok_and(|end| end > *to)
                 && partition.last_stable_offset().is_ok_and(|stable| stable == *to)
@@ -286,15 +288,19 @@ impl Reader<'_> {
             if !new.is_empty() {
                 followed.extend(new.iter().map(|(partition, _)| partition.clone()));
                 consumer.assign(followed.iter().map(|partition| (name, partition.number())))?;
-                new.drain(..)
-                    .try_for_each(|(partition, from)| consumer.seek(name, partition.number(), from))?;
+                for (partition, from) in new.drain(..) {
+                    consumer.seek(name, partition.number(), from)?;
+                }
             }
             match consumer.poll(LOOK_AGAIN) {
                 Ok(records) => {
                     for batch in records.batches().filter(|batch| !batch.is_control()) {
                         for record in batch.records().filter(|record| self.takes(record)) {
-                            let mut from = followed.iter().filter(|from| from.number() == record.partition());
-                            from.next().map_or(Ok(()), |from| printer.print(from, &batch, &record))?;
+                            if let Some(from) =
+                                followed.iter().find(|from| from.number() == record.partition())
+                            {
+                                printer.print(from, &batch, &record)?;
+                            }
                         }
                     }
                     printer.flush()?;
@@ -302,7 +308,8 @@ impl Reader<'_> {
                 Err(error) => self.go_past(error, &mut consumer)?,
             }
             for gap in consumer.take_gaps() {
-                let (partition, offsets) = (&gap.partition, &gap.offsets);
+                let partition = &gap.partition;
+                let offsets = &gap.offsets;
                 warn(format_args!("{partition}: offsets {offsets:?} were deleted before they were read"));
             }
             if looked.elapsed() < LOOK_AGAIN {

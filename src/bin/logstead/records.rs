@@ -116,7 +116,7 @@ impl<'d> Printer<'d> {
         record: &RecordRef<'_>,
     ) -> Done {
         let is_marked = self.shows_all && self.format != Format::Raw;
-        let state = is_marked.then(|| self.state(partition, batch, record.offset())).transpose()?;
+        let state = if is_marked { Some(self.state(partition, batch, record.offset())?) } else { None };
         match self.format {
             Format::Text => self.text(record, state),
             Format::Json => self.json(batch, record, state.is_none_or(|state| state == State::Committed)),
@@ -156,16 +156,20 @@ impl<'d> Printer<'d> {
     fn json(&mut self, batch: &BatchRef<'_>, record: &RecordRef<'_>, committed: bool) -> Done {
         let line = &mut self.line;
         line.clear();
-        let (offset, timestamp) = (record.offset(), record.timestamp_ms());
+        let offset = record.offset();
+        let timestamp = record.timestamp_ms();
         let name = quoted(&format!("{}-{}", record.topic(), record.partition()));
         let _ = write!(
             line,
             r#"{{"type":"record","partition":{name},"offset":{offset},"timestamp":{timestamp},"key":"#
         );
-        let (decoder, asked) = (self.decoder, self.decoder.asked());
-        push_field(line, "key", record.key(), |key| asked.0.then(|| decoder.key(key)));
+        let decoder = self.decoder;
+        let (decodes_key, decodes_value) = self.decoder.asked();
+        push_field(line, "key", record.key(), |key| if decodes_key { Some(decoder.key(key)) } else { None });
         line.push_str(r#","value":"#);
-        push_field(line, "value", record.value(), |value| asked.1.then(|| decoder.value(value)));
+        push_field(line, "value", record.value(), |value| {
+            if decodes_value { Some(decoder.value(value)) } else { None }
+        });
         line.push_str(r#","headers":["#);
         for (i, (name, value)) in record.headers().iter_bytes().enumerate() {
             let text = String::from_utf8_lossy(name);
@@ -189,11 +193,13 @@ impl<'d> Printer<'d> {
             Some(committed) if committed.partition.number() == partition.number() => committed,
             other => other.insert(Committed::new(partition, offset)?),
         };
-        Ok(match committed.has(offset, batch.is_transactional())? {
-            true => State::Committed,
-            false if offset < committed.stable => State::Aborted,
-            false => State::Waiting,
-        })
+        if committed.has(offset, batch.is_transactional())? {
+            Ok(State::Committed)
+        } else if offset < committed.stable {
+            Ok(State::Aborted)
+        } else {
+            Ok(State::Waiting)
+        }
     }
 
     fn csv(&mut self, record: &RecordRef<'_>, state: Option<State>) -> Done {

@@ -39,8 +39,9 @@ impl Settings {
 
     /// Returns true if retention would delete a record with this time at its next check.
     pub(crate) fn has_expired(&self, time_ms: i64) -> bool {
-        let keeps_ms = self.limit("retention.ms").filter(|_| self.text("cleanup.policy").contains("delete"));
-        keeps_ms.is_some_and(|keeps_ms| (0..now_ms().saturating_sub(keeps_ms)).contains(&time_ms))
+        let Some(keeps_ms) = self.limit("retention.ms") else { return false };
+        self.text("cleanup.policy").contains("delete")
+            && (0..now_ms().saturating_sub(keeps_ms)).contains(&time_ms)
     }
 }
 

@@ -58,13 +58,16 @@ impl TimersArguments {
 }
 
 fn overview(store: &Store, common: &Common) -> Done {
-    let (mut problems, times) = (Problems::default(), Times::local());
+    let mut problems = Problems::default();
+    let times = Times::local();
     let mut all = Vec::new();
     for name in store.timer_names() {
         let Some(status) = problems.ok(store.timers(&name).and_then(|timers| timers.status())) else {
             continue;
         };
-        status.damage.into_iter().for_each(|error| problems.tell(error));
+        if let Some(error) = status.damage {
+            problems.tell(error);
+        }
         all.push((name, status.waiting, status.next_due_ms));
     }
     if common.json {
@@ -80,14 +83,16 @@ fn overview(store: &Store, common: &Common) -> Done {
 }
 
 fn list(timers: &Timers, count: usize, common: &Common) -> Done {
-    let (mut problems, times) = (Problems::default(), Times::local());
+    let mut problems = Problems::default();
+    let times = Times::local();
     let listed = timers.list()?.filter_map(|timer| problems.ok(timer)).take(count);
     if common.json {
         output::json(&listed.map(|timer| timer_json(&timer)).collect())?;
     } else {
         let shown = |bytes: Option<&[u8]>| or_dash(bytes.map(|bytes| short(&text(bytes)).into_owned()));
         let row = |timer: Timer| {
-            let (id, due) = (text(timer.id().as_bytes()).into_owned(), times.show_seconds(timer.due_ms()));
+            let id = text(timer.id().as_bytes()).into_owned();
+            let due = times.show_seconds(timer.due_ms());
             [
                 id,
                 due,

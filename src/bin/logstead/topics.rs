@@ -43,13 +43,19 @@ impl Topics {
             let count = all.len();
             all.into_iter().filter_map(|partition| problems.ok(partition)).count() == count
         };
-        let known: Vec<&str> = rows.iter().filter(|_| sized).filter(is_whole).map(Topic::name).collect();
+        let known: Vec<&str> =
+            if sized { rows.iter().filter(is_whole).map(Topic::name).collect() } else { Vec::new() };
         if !sized {
             tell_missing(&store, &mut problems);
         }
         // Even without opening partitions, the figures need a listing of each directory.
-        let stats = sized.then(|| store.stats());
-        let total = |name: &str| Some(stats.as_ref()?.topic(name).filter(|_| known.contains(&name))?.total());
+        let stats = if sized { Some(store.stats()) } else { None };
+        let total = |name: &str| {
+            if !known.contains(&name) {
+                return None;
+            }
+            Some(stats.as_ref()?.topic(name)?.total())
+        };
         let defaults = TopicConfig::default().properties();
         if common.json {
             let topics = rows.iter().map(|topic| {
@@ -91,7 +97,9 @@ pub(crate) fn tell_missing(store: &Store, problems: &mut Problems) {
     for report in &store.recovery_report().partitions {
         for event in &report.events {
             if let RecoveryEvent::Damaged { why } = event {
-                let (topic, partition, why) = (report.topic.clone(), report.partition, why.clone());
+                let topic = report.topic.clone();
+                let partition = report.partition;
+                let why = why.clone();
                 problems.tell(logstead::Error::from(ErrorKind::Damaged { topic, partition, why }));
             }
         }
@@ -116,18 +124,20 @@ impl Describe {
         let store = common.open_read_only()?;
         let topic = store.topic(&self.topic)?;
         let mut problems = Problems::default();
-        let (mut ages, mut failures) = (BTreeMap::new(), BTreeMap::new());
+        let mut ages = BTreeMap::new();
+        let mut failures = BTreeMap::new();
         for number in partitions(&topic) {
             let age = open_partition(&topic, number).and_then(|partition| {
-                partition
-                    .map(check_start)
-                    .transpose()?
-                    .filter(|_| !self.no_times)
-                    .map(oldest_and_newest)
-                    .transpose()
+                let Some(partition) = partition else { return Ok(None) };
+                let partition = check_start(partition)?;
+                if self.no_times { Ok(None) } else { oldest_and_newest(partition) }
             });
-            failures.extend(age.as_ref().err().map(|error| (number, error.to_string())));
-            ages.extend(problems.ok(age).flatten().flatten().map(|age| (number, age)));
+            if let Err(error) = &age {
+                failures.insert(number, error.to_string());
+            }
+            if let Some(Some(age)) = problems.ok(age) {
+                ages.insert(number, age);
+            }
         }
         let stats = store.stats();
         let partitions =
@@ -135,7 +145,7 @@ impl Describe {
         let age = |p: &PartitionStats| ages.get(&p.partition).copied().unzip();
         if common.json {
             let partitions = partitions.iter().map(|p| {
-                let ((oldest, newest), known) = (age(p), p.opened.then_some(p));
+let (oldest, newest) = age(p); let known = if p.opened { Some(p) } else { None };
                 json!({
                     "partition": p.partition, "start_offset": known.map(|p| p.log_start),
                     "end_offset": known.map(|p| p.high_watermark), "records": known.map(|p| p.figures.records),
@@ -157,7 +167,8 @@ impl Describe {
             output::table(
                 [">PARTITION", ">START", ">END", ">OFFSETS", ">SIZE", ">SEGMENTS", "OLDEST", "NEWEST"],
                 partitions.iter().map(|p| {
-                    let ((oldest, newest), known) = (age(p), p.opened.then_some(p));
+                    let (oldest, newest) = age(p);
+                    let known = if p.opened { Some(p) } else { None };
                     [
                         p.partition.to_string(),
                         or_dash(known.map(|p| p.log_start)),
@@ -189,15 +200,17 @@ fn oldest_and_newest(partition: Partition) -> logstead::Result<Option<(i64, i64)
     let partition = without_values(partition);
     let start = partition.try_log_start_offset()?;
     let bar = output::progress(partition.try_high_watermark()?.abs_diff(start), "reading times");
-    let (mut oldest, mut newest) = (i64::MAX, -1);
+    let mut oldest = i64::MAX;
+    let mut newest = -1;
     for records in partition.scan(start) {
         let records = records?;
         for time in records.iter().map(|record| record.timestamp_ms()).filter(|time| *time >= 0) {
-            (oldest, newest) = (oldest.min(time), newest.max(time));
+            oldest = oldest.min(time);
+            newest = newest.max(time);
         }
         bar.inc(records.len() as u64);
     }
-    Ok((newest >= 0).then_some((oldest, newest)))
+    Ok(if newest >= 0 { Some((oldest, newest)) } else { None })
 }
 
 /// Show what holds disk space, until when, and why
@@ -311,11 +324,12 @@ pub(crate) fn partitions(topic: &Topic) -> std::ops::Range<i32> {
 
 /// Checks an argument that is an offset or a time against the end of these partitions, or of all if none is named.
 pub(crate) fn check_point(point: Point, topic: &Topic, numbers: &[i32]) -> Done {
+    let Point::Offset(_) = point else { return Ok(()) };
     let chosen = partitions(topic).filter(|number| numbers.is_empty() || numbers.contains(number));
     // The command itself tells the error of a partition.
     let ends = chosen.filter_map(|number| topic.partition(number).ok()?.try_high_watermark().ok());
-    let end = matches!(point, Point::Offset(_)).then(|| ends.max()).flatten();
-    end.map_or(Ok(()), |end| point.check(topic.name(), end)).map_err(Failure::Usage)
+    let Some(end) = ends.max() else { return Ok(()) };
+    point.check(topic.name(), end).map_err(Failure::Usage)
 }
 
 /// Opens a partition. Returns `None` if a broker keeps it in another directory.

@@ -56,10 +56,11 @@ fn abort(common: &Common, id: &str, before: &[TransactionDescription]) -> Done {
     if is_open {
         return Err(Failure::Data(format!("{id} is committed, so it cannot be aborted")));
     }
-    let text = match is_aborted {
-        true => format!("aborted {id}"),
+    let text = if is_aborted {
+        format!("aborted {id}")
+    } else {
         // Opening the store ends the transactions of a program that has stopped.
-        false => format!("{id} has ended: it is aborted, unless its program had committed it"),
+        format!("{id} has ended: it is aborted, unless its program had committed it")
     };
     output::said(common.json, text, &json!({ "ended": id, "aborted_by_command": is_aborted }))
 }

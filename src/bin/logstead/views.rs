@@ -103,7 +103,8 @@ impl Views {
         let types =
             if self.key_as.is_empty() { vec![Part::Text; self.key.len()] } else { self.key_as.clone() };
         if types.len() != self.key.len() {
-            let (types, parts) = (types.len(), self.key.len());
+            let types = types.len();
+            let parts = self.key.len();
             return Err(Failure::Usage(format!(
                 "--key-as names {types} types for {parts} parts; name one for each"
             )));
@@ -126,7 +127,8 @@ impl Views {
         // A read-only store never calls the function.
         let view = events.view_with(name, Query::all(), config, |_, _| Ok(()))?;
         let Some(value) = view.get(self.key_bytes()?)? else {
-            let (key, lag) = (self.key.join(" "), status.lag);
+            let key = self.key.join(" ");
+            let lag = status.lag;
             return Err(Failure::Data(format!(
                 "view {name:?} has no row {key:?} (its lag is {lag}); if its keys have numbers, name their types with \
                  --key-as"
@@ -138,14 +140,16 @@ impl Views {
         }
         // The value is added as text, so that its numbers keep all their digits.
         let (value, value_as) = value.json();
-        let (position, lag) = (json!(status.position), status.lag);
+        let position = json!(status.position);
+        let lag = status.lag;
         let row = format!(r#"{{"value":{value},"value_as":"{value_as}","position":{position},"lag":{lag}}}"#);
         output::line(output::json_text(&row))
     }
 }
 
 fn list(common: &Common, stores: &[Events], only: Option<&String>) -> Done {
-    let (mut problems, mut all) = (Problems::default(), Vec::new());
+    let mut problems = Problems::default();
+    let mut all = Vec::new();
     for events in stores {
         for view in events.view_names().into_iter().filter(|view| only.is_none_or(|only| only == view)) {
             all.extend(problems.ok(events.view_status(&view)).map(|status| (events.name(), view, status)));

@@ -34,7 +34,8 @@ impl Sample {
         let step = ((all - 1) / size + 1) | 1;
         let mut sample = Sample { times: Vec::new(), weight: step.unsigned_abs(), outside: 0 };
         // How many offsets of the next partition come before its first one that is taken.
-        let (mut skipped, now) = (0, now_ms());
+        let mut skipped = 0;
+        let now = now_ms();
         for (partition, range) in partitions.iter().zip(ranges) {
             let first = range.start + skipped;
             let behind = |offset: i64| offset + (first - offset).rem_euclid(step);
@@ -81,7 +82,8 @@ impl Axis {
             12 * HOUR,
         ];
         let times = samples.flat_map(|sample| sample.times.iter().copied());
-        let (oldest, newest) = (times.clone().min()?, times.max()?);
+        let oldest = times.clone().min()?;
+        let newest = times.max()?;
         let needed = (newest - oldest) / (COLUMNS - 1) + 1;
         let column_ms = ROUND.into_iter().find(|ms| *ms >= needed).unwrap_or((needed + DAY - 1) / DAY * DAY);
         // The spare columns are on both sides, so that no record is at the very edge.
@@ -92,11 +94,11 @@ impl Axis {
     pub(super) fn columns(&self, sample: &Sample) -> Vec<u64> {
         let mut columns = vec![0; COLUMNS as usize];
         for time in &sample.times {
-            let column = usize::try_from((time - self.start) / self.column_ms).ok();
-            column
-                .and_then(|column| columns.get_mut(column))
-                .into_iter()
-                .for_each(|sum| *sum += sample.weight);
+            if let Ok(column) = usize::try_from((time - self.start) / self.column_ms)
+                && let Some(sum) = columns.get_mut(column)
+            {
+                *sum += sample.weight;
+            }
         }
         columns
     }
@@ -114,8 +116,8 @@ impl Axis {
     fn ticks(&self, times: &Times) -> Option<Vec<(f64, String)>> {
         let length = self.column_ms * COLUMNS;
         let start = times.zone().to_datetime(Timestamp::from_millisecond(self.start).ok()?);
-        let (day, year) =
-            (DateTime::from(start.date()), DateTime::from(Date::new(start.year() / 20 * 20, 1, 1).ok()?));
+        let day = DateTime::from(start.date());
+        let year = DateTime::from(Date::new(start.year() / 20 * 20, 1, 1).ok()?);
         let seconds = [15, 30].map(|n| (n * SECOND, Span::new().seconds(n), day, "%H:%M:%S"));
         let minutes =
             [1, 2, 5, 15, 30, 60, 120, 240].map(|n| (n * MINUTE, Span::new().minutes(n), day, "%H:%M"));
@@ -156,7 +158,8 @@ pub(super) fn svg(columns: &[u64], highest: u64) -> String {
     for (column, records) in columns.iter().enumerate().filter(|(_, records)| **records > 0) {
         // A column with few records stays visible.
         let height = (*records as f64 / highest.max(1) as f64 * 100.0).max(8.0);
-        let (x, y) = (column * 10, 100.0 - height);
+        let x = column * 10;
+        let y = 100.0 - height;
         let _ = write!(svg, "<rect x=\"{x}\" y=\"{y:.0}\" width=\"8\" height=\"{height:.0}\"/>");
     }
     svg + "</svg>"

@@ -48,6 +48,9 @@ pub(crate) struct Report {
 
 /// The number of topics that are listed at once. The smaller ones are folded away.
 const LISTED: usize = 100;
+/// The size of the sample of a listed topic, and that of any other.
+const SAMPLED_IF_LISTED: i64 = 5_000;
+const SAMPLED_OTHERWISE: i64 = 200;
 /// How many records of a topic are shown.
 const NEWEST: usize = 5;
 
@@ -71,9 +74,12 @@ struct ArchiveView {
 
 impl ArchiveView {
     fn new(store: &Store, archive: &Archive) -> logstead::Result<ArchiveView> {
-        let (round, mut lacks) = (archive.latest()?, 0);
-        let archived = archive.partitions(round.number)?.into_iter();
-        let ends: BTreeMap<_, _> = archived.map(|it| ((it.topic, it.partition), it.offsets.end)).collect();
+        let round = archive.latest()?;
+        let mut lacks = 0;
+        let mut ends = BTreeMap::new();
+        for archived in archive.partitions(round.number)? {
+            ends.insert((archived.topic, archived.partition), archived.offsets.end);
+        }
         for partition in store.topics().iter().flat_map(present_partitions) {
             let partition = partition?;
             let archived = ends.get(&(partition.topic().name().to_owned(), partition.number()));
@@ -196,12 +202,14 @@ impl Report {
         };
         let mut views: Vec<TopicView> = topics.into_iter().zip(retention).map(view).collect();
         views.sort_by_key(|view| (std::cmp::Reverse(view.bytes()), view.topic.name().to_owned()));
-        for (rank, view) in views.iter_mut().enumerate().filter(|_| reads_records) {
+        if !reads_records {
+            return views;
+        }
+        for (rank, view) in views.iter_mut().enumerate() {
             let partitions = present_partitions(&view.topic).filter_map(|partition| facts.ok(partition));
             let partitions: Vec<Partition> = partitions.map(without_values).collect();
-            view.sample = facts
-                .ok(Sample::of(&partitions, if rank < LISTED { 5_000 } else { 200 }))
-                .unwrap_or_default();
+            let sampled = if rank < LISTED { SAMPLED_IF_LISTED } else { SAMPLED_OTHERWISE };
+            view.sample = facts.ok(Sample::of(&partitions, sampled)).unwrap_or_default();
             if !self.no_records && view.owner != Owner::Store {
                 view.newest = facts.ok(newest(store, &view.topic, partitions)).unwrap_or_default();
             }
@@ -217,14 +225,17 @@ fn newest(store: &Store, topic: &Topic, partitions: Vec<Partition>) -> logstead:
     let mut shown = Vec::new();
     for partition in partitions {
         for record in &partition.isolation_level(IsolationLevel::ReadCommitted).last(NEWEST)? {
-            let kind = record.headers().get("type").filter(|_| settings.is_event_store());
+            let kind = if settings.is_event_store() { record.headers().get("type") } else { None };
             let value = match kind {
                 _ if settings.is_on(ENCRYPTED) => "(encrypted)".to_owned(),
                 Some(kind) => format!("{}: {}", output::text(kind), decoder.value_line(&record)),
                 None => decoder.value_line(&record),
             };
-            let (key, value) = (short(&decoder.key_line(&record)).into_owned(), short(&value).into_owned());
-            let (time_ms, partition, offset) = (record.timestamp_ms(), record.partition(), record.offset());
+            let key = short(&decoder.key_line(&record)).into_owned();
+            let value = short(&value).into_owned();
+            let time_ms = record.timestamp_ms();
+            let partition = record.partition();
+            let offset = record.offset();
             shown.push(Shown { time_ms, partition, offset, key, value });
         }
         shown.sort_by_key(|record| std::cmp::Reverse((record.time_ms, record.offset)));

@@ -62,7 +62,8 @@ impl<'f> Page<'f> {
     fn top(&mut self, dir: &Path, is_verified: bool) {
         let Facts { topics, groups, problems, .. } = self.facts;
         let dir = html(&std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()).display().to_string());
-        let (now, style) = (self.times.show_seconds(now_ms()), include_str!("style.css"));
+        let now = self.times.show_seconds(now_ms());
+        let style = include_str!("style.css");
         let zone = html(self.times.zone().iana_name().unwrap_or("local time"));
         let page = &mut self.html;
         let _ = write!(
@@ -86,7 +87,9 @@ impl<'f> Page<'f> {
         *page += "</div>\n";
         if !problems.is_empty() {
             *page += "<div class=\"card bad\"><b>Something is damaged</b>";
-            problems.iter().for_each(|problem| *page += &format!("<p>{}</p>", html(problem)));
+            for problem in problems {
+                *page += &format!("<p>{}</p>", html(problem));
+            }
             *page += "</div>\n";
         } else if is_verified {
             *page += "<p class=\"soft\">Every byte was read: nothing is damaged.</p>\n";
@@ -100,7 +103,9 @@ impl<'f> Page<'f> {
             0 => "It has all records.".to_owned(),
             lacks => format!("It lacks the newest {} offsets.", count(*lacks)),
         };
-        let (location, number, time) = (html(location), round.number, self.times.show_seconds(round.time_ms));
+        let location = html(location);
+        let number = round.number;
+        let time = self.times.show_seconds(round.time_ms);
         let _ = writeln!(
             self.html,
             "<h2>Archive</h2>\n<div class=\"card\"><b>{location}</b><p>Round {number} of {time} is {age} old. \
@@ -127,7 +132,8 @@ impl<'f> Page<'f> {
     fn topics(&mut self) {
         self.html += "<h2>Topics</h2>\n";
         if let Some((axis, highest)) = &self.scale {
-            let (axis, highest) = (axis.describe(&self.times), count(*highest));
+            let axis = axis.describe(&self.times);
+            let highest = count(*highest);
             let _ = writeln!(
                 self.html,
                 "<p class=\"soft\">All small charts have one scale: {axis}, and the full height is {highest} records. \
@@ -145,7 +151,8 @@ impl<'f> Page<'f> {
         for (name, owner) in owners {
             let _ = write!(self.html, "<h3>{}</h3>", html(name));
             for GroupView { name: group, lag } in &self.facts.groups {
-                let (topics, behind) = (topics_of(lag), or_dash(total(lag).map(count)));
+                let topics = topics_of(lag);
+                let behind = or_dash(total(lag).map(count));
                 let line = match owner {
                     Owner::Application(_) if group == name => {
                         format!("Reads {}; records behind: {behind}", topics.join(", "))
@@ -178,7 +185,9 @@ impl<'f> Page<'f> {
              <span class=\"why\">Why its oldest records are kept</span></div>"
         );
         let (listed, others) = views.split_at(views.len().min(LISTED));
-        listed.iter().for_each(|view| self.topic(view));
+        for view in listed {
+            self.topic(view);
+        }
         if !others.is_empty() {
             let (records, bytes) = sums(others.iter().copied());
             let _ = writeln!(
@@ -187,7 +196,9 @@ impl<'f> Page<'f> {
                  <span class=\"number\">{bytes}</span></summary>",
                 count(others.len())
             );
-            others.iter().for_each(|view| self.topic(view));
+            for view in others {
+                self.topic(view);
+            }
             self.html += "</details>\n";
         }
         self.html += "</div>\n";
@@ -220,7 +231,9 @@ impl<'f> Page<'f> {
         if let Some(partitions) = partitions {
             self.html += "<h4>Segments</h4>";
             let largest = partitions.iter().map(bytes_of).max().unwrap_or(0);
-            partitions.iter().for_each(|partition| self.segments(partition, largest));
+            for partition in partitions {
+                self.segments(partition, largest);
+            }
             self.html += KEY;
         }
         self.html += "</div></details>\n";
@@ -269,7 +282,8 @@ impl<'f> Page<'f> {
 
     /// Draws a bar for each segment. The partition with `largest` bytes has the full width.
     fn segments(&mut self, partition: &PartitionRetention, largest: u64) {
-        let (page, bytes) = (&mut self.html, bytes_of(partition));
+        let page = &mut self.html;
+        let bytes = bytes_of(partition);
         let percent = bytes as f64 / largest.max(1) as f64 * 100.0;
         let _ = write!(
             page,
@@ -286,7 +300,8 @@ impl<'f> Page<'f> {
                 .unwrap_or_default();
             let title =
                 format!("offsets {} to {}, {}: {}{until}", first.base, last.end, size(bytes), first.fate);
-            let (class, title) = (class(&first.fate), html(&title));
+            let class = class(&first.fate);
+            let title = html(&title);
             let _ =
                 write!(page, "<i class=\"{class}\" style=\"flex:{}\" title=\"{title}\"></i>", bytes.max(1));
         }

@@ -41,22 +41,23 @@ impl Doubts {
                 self.below_header = Some((line, "a row of dashes"));
                 return;
             }
-            self.first = (may_be_units && !row.split(',').any(is_figure)).then(|| (line, row.to_owned()));
+            let is_all_text = may_be_units && !row.split(',').any(is_figure);
+            self.first = if is_all_text { Some((line, row.to_owned())) } else { None };
             if may_be_units {
                 return;
             }
         } else if let Some((line, first)) = self.first.take() {
             let is_unit = |field: &str| !MISSING.iter().any(|missing| field.eq_ignore_ascii_case(missing));
             let has_units =
-                first.split(',').zip(row.split(',')).any(|(it, below)| is_unit(it) && is_figure(below));
-            self.below_header = has_units.then_some((line, "the units of the columns"));
+                first.split(',').zip(row.split(',')).any(|(above, below)| is_unit(above) && is_figure(below));
+            self.below_header = if has_units { Some((line, "the units of the columns")) } else { None };
         }
         let mut fields = row.split(',').filter(|field| !field.is_empty());
         let name = fields.next().unwrap_or_default().trim_end_matches(':');
         let is_first_unnamed = row.starts_with(',') && !std::mem::replace(&mut self.has_unnamed_rows, true);
         let is_totals = TOTALS.iter().any(|word| name.eq_ignore_ascii_case(word))
             || is_first_unnamed && is_number(name) && fields.all(is_number);
-        self.totals = is_totals.then_some(line);
+        self.totals = if is_totals { Some(line) } else { None };
     }
 
     /// Returns the warning for the row below the header, once.

@@ -12,7 +12,8 @@ pub(super) fn decoded(input: impl Read + 'static) -> Result<Box<dyn Read>, Refus
 
 fn utf_8(input: impl Read + 'static) -> Result<Box<dyn BufRead>, Refused> {
     let mut input = BufReader::with_capacity(1 << 16, input);
-    let (little, big) = (u16::from_le_bytes as fn([u8; 2]) -> u16, u16::from_be_bytes as fn([u8; 2]) -> u16);
+    let little = u16::from_le_bytes as fn([u8; 2]) -> u16;
+    let big = u16::from_be_bytes as fn([u8; 2]) -> u16;
     let (mark, unit) = match *input.fill_buf()? {
         [0xef, 0xbb, 0xbf, ..] => (3, None),
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
@@ -45,7 +46,11 @@ struct OldMac<R>(R);
 impl<R: Read> Read for OldMac<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let read = self.0.read(into)?;
-        into.iter_mut().take(read).filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
+        for byte in into.iter_mut().take(read) {
+            if *byte == b'\r' {
+                *byte = b'\n';
+            }
+        }
         Ok(read)
     }
 }

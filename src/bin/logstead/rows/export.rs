@@ -113,7 +113,7 @@ fn encoded(list: Option<AtMost<AtMost<Option<String>, 3>, HEADERS_MAX>>) -> Resu
     };
     let headers: Vec<_> =
         list.into_iter().flat_map(|list| list.0).map(header).collect::<Result<_, String>>()?;
-    Ok((!headers.is_empty()).then(|| encode_headers(&headers)))
+    Ok(if headers.is_empty() { None } else { Some(encode_headers(&headers)) })
 }
 
 /// A list that is refused as soon as it has more than `N` items.

@@ -50,7 +50,8 @@ impl Fields {
             if !self.is_in_quotes && self.has_quotes {
                 let spaces = rest.iter().take_while(|byte| **byte == b' ' && self.separator != b' ').count();
                 if let [b'"', inside @ ..] = &rest[spaces..] {
-                    (rest, self.is_in_quotes) = (inside, true);
+                    rest = inside;
+                    self.is_in_quotes = true;
                 }
             }
             let is_quoted = self.is_in_quotes;
@@ -113,9 +114,12 @@ impl Fields {
 
 /// Returns the bytes before the first `byte`, and those behind it if there is one.
 fn split(bytes: &[u8], byte: u8) -> (&[u8], Option<&[u8]>) {
+    const LONG_LINE_BYTES: usize = 128;
     // For a long line `contains` is many times faster than the loop.
-    let may_have = bytes.len() < 128 || bytes.contains(&byte);
-    match may_have.then(|| bytes.iter().position(|other| *other == byte)).flatten() {
+    if bytes.len() >= LONG_LINE_BYTES && !bytes.contains(&byte) {
+        return (bytes, None);
+    }
+    match bytes.iter().position(|other| *other == byte) {
         Some(at) => (&bytes[..at], Some(&bytes[at + 1..])),
         None => (bytes, None),
     }

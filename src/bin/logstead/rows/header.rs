@@ -72,7 +72,9 @@ struct Split {
 impl Split {
     fn new(lines: &Lines, from: usize, separator: u8, dialect: &Dialect) -> Split {
         let mut fields = Fields::new(separator, !dialect.no_quotes);
-        let (mut rows, mut open, mut is_below_empty_row) = (Vec::new(), None, false);
+        let mut rows = Vec::new();
+        let mut open = None;
+        let mut is_below_empty_row = false;
         for (number, text) in (lines.number() + 1..).zip(lines.ahead()).skip(from) {
             let line = *open.get_or_insert(number);
             let fault = match fields.add_line(text) {
@@ -82,10 +84,12 @@ impl Split {
             let name = |field: &[u8]| {
                 String::from_utf8_lossy(&field[..field.len().min(NAME_BYTES)]).trim().to_owned()
             };
-            let names = fields.iter().filter(|_| fault.is_none()).map(name).collect();
+            let names = if fault.is_none() { fields.iter().map(name).collect() } else { Vec::new() };
             let row = Seen { line, end: number + 1, fields: names, fault, is_below_empty_row };
             is_below_empty_row = row.fault.is_none() && row.filled() == 0;
-            rows.extend((!is_below_empty_row).then_some(row));
+            if !is_below_empty_row {
+                rows.push(row);
+            }
             fields.clear();
             open = None;
         }
@@ -150,7 +154,8 @@ pub(super) fn read(
 ) -> Result<Layout, Refused> {
     let (layout, end) = loop {
         let is_more = lines.look_ahead()?;
-        let (count, bytes) = (lines.ahead().len(), lines.ahead().iter().map(Vec::len).sum::<usize>());
+        let count = lines.ahead().len();
+        let bytes = lines.ahead().iter().map(Vec::len).sum::<usize>();
         if !is_more || count >= HEAD_LINES || bytes >= HEAD_BYTES {
             break find(lines, reading)?;
         }
@@ -183,9 +188,10 @@ fn find(lines: &Lines, reading: &Reading) -> Result<(Layout, u64), Refused> {
     let splits: Vec<Split> = separators.into_iter().map(split).collect();
     let wanted: Vec<&str> = reading.key.iter().chain(&reading.time).map(String::as_str).collect();
     let has_header = dialect.has_header != Some(false);
-    let start = match has_header && !wanted.is_empty() {
-        true => by_names(&splits, reading, &wanted)?,
-        false => by_shape(&splits, reading)?,
+    let start = if has_header && !wanted.is_empty() {
+        by_names(&splits, reading, &wanted)?
+    } else {
+        by_shape(&splits, reading)?
     };
     let Start { separator, row, width, .. } = start;
     if let (None, true, Some(figure)) =
@@ -208,12 +214,11 @@ fn find(lines: &Lines, reading: &Reading) -> Result<(Layout, u64), Refused> {
             }
         },
     };
-    let (key, time) = (column(&reading.key)?, column(&reading.time)?);
-    let names = has_header.then(|| row.fields[..width].to_vec());
-    Ok((
-        Layout { separator, width, key, time, line: row.line, names },
-        if has_header { row.end } else { row.line },
-    ))
+    let key = column(&reading.key)?;
+    let time = column(&reading.time)?;
+    let names = if has_header { Some(row.fields[..width].to_vec()) } else { None };
+    let first_line = if has_header { row.end } else { row.line };
+    Ok((Layout { separator, width, key, time, line: row.line, names }, first_line))
 }
 
 /// Finds the first row that has the wanted columns.
@@ -230,7 +235,8 @@ fn by_names<'s>(splits: &'s [Split], reading: &Reading, wanted: &[&str]) -> Resu
             let nearest = rows.max_by_key(|row| (found(row), row.filled() > 1, std::cmp::Reverse(row.line)));
             let Some(row) = nearest.filter(|row| row.fault.is_none()) else { return no_row(splits) };
             let wanted: Vec<String> = wanted.iter().map(|name| format!("{name:?}")).collect();
-            let (wanted, names) = (wanted.join(" and "), row.shown());
+            let wanted = wanted.join(" and ");
+            let names = row.shown();
             refused(
                 row.line,
                 format!("the first rows have no header with {wanted}; the columns are: {names}"),

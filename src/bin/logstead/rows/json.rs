@@ -55,17 +55,21 @@ fn text_of(json: &str) -> Result<String, String> {
     }
     let mut numbers = json.split(|c: char| !c.is_ascii_digit() && c != '.');
     let is_exact = json.len() < DECODED_BYTES_MAX && numbers.all(|number| number.len() <= EXACT_DIGITS);
+    if !is_exact {
+        return Ok(compact(json));
+    }
     // Decoding gives equal values the same text, such as 1.10 and 1.1.
-    Ok(match is_exact.then(|| serde_json::from_str(json)) {
-        Some(Ok(Value::Null)) => String::new(),
-        Some(Ok(value)) => value.to_string(),
-        _ => compact(json),
+    Ok(match serde_json::from_str(json) {
+        Ok(Value::Null) => String::new(),
+        Ok(value) => value.to_string(),
+        Err(_) => compact(json),
     })
 }
 
 /// Returns valid JSON without the white space between its tokens.
 pub(crate) fn compact(json: &str) -> String {
-    let (mut is_in_string, mut is_escaped) = (false, false);
+    let mut is_in_string = false;
+    let mut is_escaped = false;
     let keeps = |c: &char| {
         is_in_string ^= *c == '"' && !is_escaped;
         is_escaped = *c == '\\' && !is_escaped;
@@ -90,10 +94,13 @@ pub(super) fn fields<'t, const N: usize>(
     }
     let mut parser = serde_json::Deserializer::from_str(text);
     let found = parser.deserialize_map(Wanted(names)).and_then(|found| parser.end().map(|()| found));
-    found.map_err(|error| match error.is_eof() {
-        true => "not a JSON object: it does not end in this line; jq -c . FILE puts each object on one line"
-            .to_owned(),
-        false => format!("not a JSON object: {}", error.to_string().replace("at line 1 column", "at column")),
+    found.map_err(|error| {
+        if error.is_eof() {
+            "not a JSON object: it does not end in this line; jq -c . FILE puts each object on one line"
+                .to_owned()
+        } else {
+            format!("not a JSON object: {}", error.to_string().replace("at line 1 column", "at column"))
+        }
     })
 }
 

@@ -50,9 +50,11 @@ impl Lines {
     pub(super) fn look_ahead(&mut self) -> Result<bool, Refused> {
         let mut line = Vec::new();
         read_line(&mut self.reader, &mut line, self.number + self.ahead.len() as u64 + 1)?;
-        let is_line = !line.is_empty();
-        self.ahead.extend(is_line.then_some(line));
-        Ok(is_line)
+        if line.is_empty() {
+            return Ok(false);
+        }
+        self.ahead.push_back(line);
+        Ok(true)
     }
 
     pub(super) fn ahead(&self) -> &VecDeque<Vec<u8>> {

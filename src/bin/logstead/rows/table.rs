@@ -109,13 +109,15 @@ fn plain_field(line: &str, width: usize, column: usize) -> Option<&str> {
     if column < behind {
         return line.split(',').nth(column);
     }
-    let (mut left, mut end) = (behind, line.len());
+    let mut left = behind;
+    let mut end = line.len();
     for (at, byte) in line.bytes().enumerate().rev() {
         if byte == b',' {
             if left == 0 {
                 return line.get(at + 1..end);
             }
-            (left, end) = (left - 1, at);
+            left -= 1;
+            end = at;
         }
     }
     line.get(..end)

@@ -101,14 +101,16 @@ pub(super) fn write(
     let checked = input.check(&limits);
     let mut checked =
         checked.map_err(|why| Failure::Data(format!("{}: {why}; nothing was stored", path.display())))?;
-    checked.doubts.take_all().for_each(warn);
+    for doubt in checked.doubts.take_all() {
+        warn(doubt);
+    }
     if checked.oldest_ms.is_some_and(|ms| settings.has_expired(ms)) {
         command.warn_of_retention();
     }
     let partitions = checked.last_partition.map_or(1, |last| last.unsigned_abs() + 1);
     let mut run = Run { can_hand_over: can_hand_over(&settings), ..Run::default() };
     let stored = loop {
-        let partitions = run.stop.is_none().then_some(partitions);
+        let partitions = if run.stop.is_none() { Some(partitions) } else { None };
         command.with_topic(common, partitions, Stay::Short, |inbox, topic| {
             input.store(inbox, topic, &checked, &mut run)
         })?;
@@ -174,7 +176,8 @@ impl Input<'_> {
 
     /// Stores the rows, or those up to a handover.
     fn store(&self, inbox: &Inbox, topic: &Topic, checked: &Checked, run: &mut Run) -> Done {
-        let (compression, stop) = (self.command.compression, run.stop.take());
+        let compression = self.command.compression;
+        let stop = run.stop.take();
         if stop.as_ref().is_some_and(|stop| stop.topic_id != topic.id()) {
             return Err(Failure::Store(ErrorKind::TopicDeleted { topic: topic.name().to_owned() }.into()));
         }
@@ -198,7 +201,8 @@ impl Input<'_> {
     }
 
     fn send(&self, inbox: &Inbox, checked: &Checked, sender: &mut Sender, run: &mut Run) -> Done {
-        let (mut bytes, mut is_wanted) = (0, false);
+        let mut bytes = 0;
+        let mut is_wanted = false;
         let mut send = |row: &Row<'_>| {
             sender.send(row)?;
             bytes += ROW_HEADER_BYTES + row.value.map_or(0, <[u8]>::len);
@@ -206,7 +210,8 @@ impl Input<'_> {
             if sender.sent == 0 {
                 bytes = 0;
             } else if bytes >= LOOK_BYTES {
-                (bytes, is_wanted) = (0, run.can_hand_over && inbox.is_wanted());
+                bytes = 0;
+                is_wanted = run.can_hand_over && inbox.is_wanted();
             }
             // This error only ends the pass.
             if is_wanted { Err(Failure::Told) } else { Ok(()) }
@@ -229,7 +234,8 @@ impl Input<'_> {
         })?;
         run.stored += sender.sent;
         let done = sender.done.iter().map(|next| sender.number.max(*next));
-        run.stop = is_wanted.then(|| Stop { topic_id: sender.topic.id(), done: done.collect() });
+        run.stop =
+            if is_wanted { Some(Stop { topic_id: sender.topic.id(), done: done.collect() }) } else { None };
         Ok(())
     }
 }

@@ -114,12 +114,15 @@ fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading, is_f
         return Err(unusable(&error));
     }
     let (settings, _) = command.look(common)?;
-    let stay = match can_hand_over(&settings) {
-        true if is_first => Stay::UntilWantedIfFree,
-        true => Stay::UntilWanted,
-        false => Stay::Long,
+    let stay = if !can_hand_over(&settings) {
+        Stay::Long
+    } else if is_first {
+        Stay::UntilWantedIfFree
+    } else {
+        Stay::UntilWanted
     };
-    command.with_topic(common, is_first.then_some(1), stay, |inbox, topic| {
+    let partitions = if is_first { Some(1) } else { None };
+    command.with_topic(common, partitions, stay, |inbox, topic| {
         let limits = Limits::of(&topic.config(), command.compression);
         let mut hasher = SipHasher13::new();
         hasher.write(topic.name().as_bytes());
@@ -131,7 +134,10 @@ fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading, is_f
             Value::Null => State { place: None, is_rotated: false, after, is_skipping: false, header: None },
             saved => State::from_json(saved).ok_or_else(|| unknown_format(position.name()))?,
         };
-        let (file, layout, previous, has_caught_up) = (None, None, None, false);
+        let file = None;
+        let layout = None;
+        let previous = None;
+        let has_caught_up = false;
         let mut follower = Follower {
             command,
             common,
@@ -162,13 +168,16 @@ impl Follower<'_> {
     fn run(&mut self, inbox: &Inbox) -> Done {
         self.find()?;
         let lines = self.state.place.as_ref().map_or(0, |place| place.lines);
-        let (path, topic, position) = (self.log.path.display(), &self.command.topic, self.position.name());
-        match self.common.json {
-            true => output::json_line(&json!({ "topic": topic, "position": position, "line": lines + 1 }))?,
-            false => output::line(format_args!(
+        let path = self.log.path.display();
+        let topic = &self.command.topic;
+        let position = self.position.name();
+        if self.common.json {
+            output::json_line(&json!({ "topic": topic, "position": position, "line": lines + 1 }))?;
+        } else {
+            output::line(format_args!(
                 "following {path} from line {}; {position} has the position",
                 lines + 1
-            ))?,
+            ))?;
         }
         while !inbox.is_wanted() {
             match self.step(false)? {
@@ -226,20 +235,24 @@ impl Follower<'_> {
                 "warning: {path} leads to another file now; if it has led to others meanwhile, they are not read"
             ));
         }
-        self.log
-            .check_counters(inode, self.state.after)
-            .map_err(unreadable)?
-            .map_or(Ok(()), |why| self.accept_gap(&why))
+        match self.log.check_counters(inode, self.state.after).map_err(unreadable)? {
+            Some(why) => self.accept_gap(&why),
+            None => Ok(()),
+        }
     }
 
     /// Leaves the current file.
     fn begin(&mut self, next: Option<(File, Place)>) -> Done {
         let (file, place) = next.unzip();
-        let left =
-            std::mem::replace(&mut self.file, file).zip(self.state.place.as_ref().map(|place| place.offset));
-        self.previous = left.filter(|_| self.state.is_rotated);
-        (self.state.place, self.layout) = (place, None);
-        (self.state.is_rotated, self.state.is_skipping) = (false, false);
+        let left = std::mem::replace(&mut self.file, file);
+        self.previous = match (left, &self.state.place) {
+            (Some(file), Some(place)) if self.state.is_rotated => Some((file, place.offset)),
+            _ => None,
+        };
+        self.state.place = place;
+        self.layout = None;
+        self.state.is_rotated = false;
+        self.state.is_skipping = false;
         self.position.sender.done.fill(0);
         self.position.save(self.state.json())
     }
@@ -275,7 +288,8 @@ impl Follower<'_> {
             if !self.state.is_rotated {
                 self.check_rotation(current.id.1)?;
             }
-            (self.state.is_rotated, self.state.after) = (true, modified(current));
+            self.state.is_rotated = true;
+            self.state.after = modified(current);
             self.save()?;
         }
         match self.log.next(current.map(|file| file.id.1), self.state.after).map_err(unreadable)? {
@@ -303,7 +317,8 @@ impl Follower<'_> {
         for size in [PART_BYTES, ROW_BYTES_MAX] {
             let Some(file) = &self.file else { break };
             let Some(part) = place.read(file, size).map_err(unreadable)? else { return Ok(Step::Replaced) };
-            let (bytes, is_all) = (part.bytes(), part.bytes().len() < size);
+            let bytes = part.bytes();
+            let is_all = part.bytes().len() < size;
             // A truncated file begins with zeros if its program does not append, but writes at its old offset.
             let padding = match place.lines {
                 0 if bytes.starts_with(BYTE_ORDER_MARK) => BYTE_ORDER_MARK.len(),
@@ -312,7 +327,8 @@ impl Follower<'_> {
             };
             let is_end = is_complete && is_all;
             let text = if is_end { bytes } else { whole_lines(bytes) };
-            let (mut read, mut stopped) = ((place.lines, padding), Ok(()));
+            let mut read = (place.lines, padding);
+            let mut stopped = Ok(());
             if self.state.is_skipping {
                 let line = bytes.split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default();
                 self.state.is_skipping = !line.ends_with(b"\n");
@@ -367,9 +383,13 @@ impl Follower<'_> {
             rows.doubts = std::mem::take(&mut self.doubts);
         }
         let sent = self.send_rows(&mut rows, is_end, read);
-        rows.doubts.take_all().for_each(warn);
+        for doubt in rows.doubts.take_all() {
+            warn(doubt);
+        }
         let path = self.log.path.display();
-        rows.notes().lines_about_rows().for_each(|line| warn(format_args!("{path}: {line}")));
+        for line in rows.notes().lines_about_rows() {
+            warn(format_args!("{path}: {line}"));
+        }
         self.doubts = rows.doubts;
         sent
     }
@@ -424,10 +444,13 @@ impl Follower<'_> {
             )));
         }
         self.state.header = header;
-        match self.common.json {
-            true => output::json_line(&rows.notes().json().into()),
-            false => rows.notes().lines().into_iter().try_for_each(output::line),
+        if self.common.json {
+            return output::json_line(&rows.notes().json().into());
         }
+        for line in rows.notes().lines() {
+            output::line(line)?;
+        }
+        Ok(())
     }
 
     /// Returns the layout of a table. A run that continues in a file finds it in the lines that were read before.
@@ -446,6 +469,10 @@ impl Follower<'_> {
 
 /// Returns the bytes up to the last line end.
 fn whole_lines(bytes: &[u8]) -> &[u8] {
-    let end = bytes.contains(&b'\n').then(|| bytes.iter().rposition(|byte| *byte == b'\n')).flatten();
-    &bytes[..end.map_or(0, |last| last + 1)]
+    // For a long line `contains` is many times faster than the search from the end.
+    if !bytes.contains(&b'\n') {
+        return &[];
+    }
+    let last = bytes.iter().rposition(|byte| *byte == b'\n');
+    &bytes[..last.map_or(0, |last| last + 1)]
 }

@@ -19,7 +19,8 @@ impl Kept {
 
     /// Returns `false`, and keeps nothing, if the row does not fit.
     pub(super) fn add(&mut self, row: &Row<'_>) -> bool {
-        let (time, partition) = (row.time_ms.map(i64::to_le_bytes), row.partition.map(i32::to_le_bytes));
+        let time = row.time_ms.map(i64::to_le_bytes);
+        let partition = row.partition.map(i32::to_le_bytes);
         let parts = [
             row.key,
             row.value,
@@ -31,7 +32,9 @@ impl Kept {
         let Some(room) = self.room.checked_sub(bytes) else { return false };
         self.room = room;
         if self.blocks.last().is_none_or(|block| block.capacity() - block.len() < bytes) {
-            self.blocks.last_mut().into_iter().for_each(Vec::shrink_to_fit);
+            if let Some(full) = self.blocks.last_mut() {
+                full.shrink_to_fit();
+            }
             self.blocks.push(Vec::with_capacity(bytes.max(BLOCK_BYTES)));
         }
         let Some(block) = self.blocks.last_mut() else { return false };
@@ -54,11 +57,16 @@ impl Kept {
 fn take_row<'b>(rest: &mut &'b [u8]) -> Option<Row<'b>> {
     let present = *rest.split_off_first()?;
     let mut part = |bit: u8| {
-        let (length, behind) = rest.split_first_chunk().filter(|_| present >> bit & 1 == 1)?;
+        if present >> bit & 1 == 0 {
+            return None;
+        }
+        let (length, behind) = rest.split_first_chunk()?;
         *rest = behind;
         rest.split_off(..u32::from_le_bytes(*length) as usize)
     };
-    let (key, value, headers) = (part(0), part(1), part(2));
+    let key = part(0);
+    let value = part(1);
+    let headers = part(2);
     let time_ms = part(3).and_then(<[u8]>::first_chunk).map(|bytes| i64::from_le_bytes(*bytes));
     let partition = part(4).and_then(<[u8]>::first_chunk).map(|bytes| i32::from_le_bytes(*bytes));
     Some(Row { key, value, headers, time_ms, partition })

@@ -167,7 +167,10 @@ impl Write {
             String::new()
         };
         output::line(format_args!("stored {} records in {}{earlier}", count(stored), self.topic))?;
-        notes.lines().into_iter().try_for_each(output::line)
+        for line in notes.lines() {
+            output::line(line)?;
+        }
+        Ok(())
     }
 
     fn reading(&self, file: Option<&Path>) -> Result<Reading, Failure> {
@@ -191,8 +194,8 @@ impl Write {
         }
         let dialect = Dialect {
             separator: self.separator,
-            likely_separator: (extension == "tsv").then_some(b'\t'),
-            has_header: (self.header || self.no_header).then_some(self.header),
+            likely_separator: if extension == "tsv" { Some(b'\t') } else { None },
+            has_header: if self.header || self.no_header { Some(self.header) } else { None },
             no_quotes: self.no_quotes,
         };
         Ok(Reading {
@@ -220,7 +223,8 @@ impl Write {
         };
         let settings = Settings::of(&config);
         if common.key_file.is_none() && settings.is_on(ENCRYPTED) {
-            let (topic, why) = (self.topic.clone(), "there is no --key-file");
+            let topic = self.topic.clone();
+            let why = "there is no --key-file";
             return Err(Error::from(ErrorKind::NoKeyring { topic, why }).into());
         }
         if settings.text("message.timestamp.type") == "LogAppendTime"
@@ -246,7 +250,9 @@ impl Write {
     fn open(&self, common: &Common, partitions: Option<u32>, stay: Stay) -> Result<(Inbox, Topic), Failure> {
         let new = self.create.and(partitions).map(|partitions| self.new_config(common, partitions));
         // A refusal must not leave a new store.
-        new.iter().try_for_each(|config| inspect::check_new_topic(&self.topic, config))?;
+        if let Some(config) = &new {
+            inspect::check_new_topic(&self.topic, config)?;
+        }
         let inbox = common.inbox_with(Maintenance::Threads, stay, new.is_some())?;
         if let Some(config) = new
             && inbox.store().topic(&self.topic).is_err_and(|error| is_missing(&error))

@@ -16,9 +16,7 @@ use crate::failure::{Done, Failure, lacks_key, warn};
 use crate::settings::{ENCRYPTED, Settings};
 use crate::topics::partitions;
 
-/// The topic with a position is named after that of the rows, with this text and a number behind it.
-const POSITION: &str = TopicRole::Position.text();
-/// A longer name is cut, so that the rest fits.
+/// The topic with a position is named after that of the rows. A longer name is cut, so that the rest fits.
 const NAME_BYTES_MAX: usize = 200;
 
 pub(super) struct Position {
@@ -56,7 +54,8 @@ impl Position {
         options: String,
         compression: Compression,
     ) -> Result<Position, Failure> {
-        let name = format!("{:.NAME_BYTES_MAX$}{POSITION}{input:016x}", topic.name());
+        let stem = format!("{:.NAME_BYTES_MAX$}", topic.name());
+        let name = TopicRole::Position.name_with(&stem, &format!("{input:016x}"));
         let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT);
         let config = if Settings::of(&topic.config()).is_on(ENCRYPTED) { config.encrypted() } else { config };
         let store = inbox.store();
@@ -167,13 +166,14 @@ impl Saved {
         if self.topic_id == json!(topic.id()) {
             return Ok(true);
         }
-        let (mut is_known, mut has_all, mut has_same_ends) = (false, true, true);
+        let mut is_known = false;
+        let mut has_all = true;
+        let mut has_same_ends = true;
         for (number, (end, _)) in (0..).zip(&self.partitions) {
-            let (last, end_now) = match number < partitions(topic).end {
-                true => {
-                    (producer.last_offset(topic, number)?, topic.partition(number)?.try_log_end_offset()?)
-                }
-                false => (None, -1),
+            let (last, end_now) = if number < partitions(topic).end {
+                (producer.last_offset(topic, number)?, topic.partition(number)?.try_log_end_offset()?)
+            } else {
+                (None, -1)
             };
             let saved = self.last.as_ref().and_then(|last| last.get(number as usize).copied());
             is_known |= last.is_some();
@@ -219,7 +219,8 @@ fn record<'r>(saved_in: &'r Partition, saved: &'r str) -> Record<'r> {
 
 /// After a topic was restored from another store, replaces its positions by those that it had there.
 pub(crate) fn restore_positions(store: &Store, topic: &str, from: &Store) -> logstead::Result<()> {
-    let (old_id, new_id) = (json!(from.topic(topic)?.id()), store.topic(topic)?.id());
+    let old_id = json!(from.topic(topic)?.id());
+    let new_id = store.topic(topic)?.id();
     let is_position = |name: &String| TopicRole::Position.stem(name) == Some(topic);
     for name in from.topic_names().into_iter().filter(is_position) {
         if store.topic(&name).is_ok() {

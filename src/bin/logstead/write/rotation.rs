@@ -21,10 +21,14 @@ const CANDIDATES_MAX: usize = 16;
 const COMPRESSED: [&str; 5] = [".gz", ".zst", ".xz", ".bz2", ".zip"];
 
 /// The length and the checksum of some bytes of a file.
-type Mark = (usize, u32);
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Mark {
+    len: usize,
+    sum: u32,
+}
 
 fn mark(bytes: &[u8]) -> Mark {
-    (bytes.len(), crc32c::crc32c(bytes))
+    Mark { len: bytes.len(), sum: crc32c::crc32c(bytes) }
 }
 
 /// How far a file was read, and how it is recognized.
@@ -46,21 +50,23 @@ impl Place {
     }
 
     fn is_beginning_of(&self, file: &File) -> io::Result<bool> {
-        Ok(mark(&read_at(file, 0, self.head.0)?) == self.head)
+        Ok(mark(&read_at(file, 0, self.head.len)?) == self.head)
     }
 
     /// Reads up to `bytes` from here. Returns `None` if the file has another content than the one that was read.
     pub(super) fn read(&self, file: &File, bytes: usize) -> io::Result<Option<Part>> {
-        let bytes = read_at(file, self.offset.saturating_sub(self.tail.0 as u64), self.tail.0 + bytes)?;
-        let is_same = bytes.get(..self.tail.0).map(mark) == Some(self.tail) && self.is_beginning_of(file)?;
-        Ok(is_same.then_some(Part { bytes, start: self.tail.0 }))
+        let bytes = read_at(file, self.offset.saturating_sub(self.tail.len as u64), self.tail.len + bytes)?;
+        let is_same =
+            bytes.get(..self.tail.len).map(mark) == Some(self.tail) && self.is_beginning_of(file)?;
+        Ok(if is_same { Some(Part { bytes, start: self.tail.len }) } else { None })
     }
 
     /// Moves behind the first bytes of a part that was read here.
     pub(super) fn advance(&mut self, part: &Part, bytes: usize, lines: u64) {
         let end = part.start + bytes;
         self.tail = mark(&part.bytes[end.saturating_sub(MARK_BYTES)..end]);
-        (self.offset, self.lines) = (self.offset + bytes as u64, lines);
+        self.offset += bytes as u64;
+        self.lines = lines;
     }
 
     /// Returns the same file before anything was read.
@@ -78,15 +84,20 @@ impl Place {
     }
 
     pub(super) fn json(&self) -> Value {
-        json!({ "inode": self.inode, "head": self.head, "tail": self.tail, "offset": self.offset, "lines": self.lines })
+        let head = (self.head.len, self.head.sum);
+        let tail = (self.tail.len, self.tail.sum);
+        json!({ "inode": self.inode, "head": head, "tail": tail, "offset": self.offset, "lines": self.lines })
     }
 
     pub(super) fn from_json(value: &Value) -> Option<Place> {
         let mark = |name| {
-            serde_json::from_value::<Mark>(value.get(name)?.clone()).ok().filter(|m| m.0 <= MARK_BYTES)
+            let (len, sum) = serde_json::from_value::<(usize, u32)>(value.get(name)?.clone()).ok()?;
+            if len <= MARK_BYTES { Some(Mark { len, sum }) } else { None }
         };
         let number = |name| value.get(name)?.as_u64();
-        let (inode, offset, lines) = (number("inode")?, number("offset")?, number("lines")?);
+        let inode = number("inode")?;
+        let offset = number("offset")?;
+        let lines = number("lines")?;
         Some(Place { inode, head: mark("head")?, tail: mark("tail")?, offset, lines })
     }
 }
@@ -167,7 +178,7 @@ impl Entry {
         let number = name.strip_prefix(start)?.strip_suffix(end)?.strip_prefix(['.', '-', '_'])?;
         let is_number =
             !number.is_empty() && number.chars().all(|c| c.is_ascii_digit() || "._-:T".contains(c));
-        (is_number || number == "old").then(|| number.to_owned())
+        if is_number || number == "old" { Some(number.to_owned()) } else { None }
     }
 }
 
@@ -349,7 +360,8 @@ impl Log {
     /// Returns `None` if the name belongs to another file by now.
     fn open_entry(&self, entry: &Entry) -> io::Result<Option<File>> {
         let Some(file) = if_found(File::open(self.dir.join(&entry.name)))? else { return Ok(None) };
-        Ok((info_of(&file)?.id.1 == entry.inode).then_some(file))
+        let (_, inode) = info_of(&file)?.id;
+        Ok(if inode == entry.inode { Some(file) } else { None })
     }
 
     /// Returns the oldest file with content that is newer than the one with this inode, which was changed at `after`.

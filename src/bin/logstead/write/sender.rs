@@ -87,7 +87,8 @@ impl Sender {
     }
 
     pub(super) fn send(&mut self, row: &Row<'_>) -> logstead::Result<()> {
-        let (number, run) = (self.number, self.number / RUN);
+        let number = self.number;
+        let run = self.number / RUN;
         let partition_of = |key: &[u8]| self.producer.partition_for_key(&self.topic, key);
         let partition = match (row.partition, row.key, self.keyless) {
             (Some(partition), ..) => Some(partition),

@@ -72,8 +72,8 @@ pub(super) fn write(command: &Write, common: &Common, reading: &Reading) -> Resu
     stream.close();
     let read = count(stream.sent);
     if let Some(error) = stream.delivered.error.get() {
-        let (why, stored) =
-            (Failure::from(error.clone()), count(stream.delivered.stored.load(Ordering::SeqCst)));
+        let why = Failure::from(error.clone());
+        let stored = count(stream.delivered.stored.load(Ordering::SeqCst));
         return Err(Failure::Data(format!(
             "standard input: {why}; {stored} of the first {read} rows were stored"
         )));
@@ -99,9 +99,13 @@ fn send_rows(
             has_warned = true;
         }
         lock(stream).send(&row).map_err(|why| refused(line, why.to_string()))?;
-        rows.doubts.take_below_header().into_iter().for_each(warn);
+        if let Some(doubt) = rows.doubts.take_below_header() {
+            warn(doubt);
+        }
     }
-    rows.doubts.take_all().for_each(warn);
+    for doubt in rows.doubts.take_all() {
+        warn(doubt);
+    }
     Ok(rows.notes().clone())
 }
 
@@ -110,18 +114,19 @@ impl Stream<'_> {
         if let Some(closed_at) = self.closed_at {
             std::thread::sleep(HANDOVER_TIME.saturating_sub(closed_at.elapsed()));
         }
-        let (inbox, topic) =
-            self.command.open(self.common, self.closed_at.is_none().then_some(1), self.stay)?;
+        let partitions = if self.closed_at.is_none() { Some(1) } else { None };
+        let (inbox, topic) = self.command.open(self.common, partitions, self.stay)?;
         let outlet = Outlet::open(&inbox, &topic, None, self.command.compression)?;
         if let Outlet::Own(producer) = &outlet {
             let delivered = Arc::clone(&self.delivered);
             producer.on_delivery(move |batch| match batch {
-                Ok(batch) => drop(
-                    delivered
-                        .stored
-                        .fetch_add(batch.offsets.end.abs_diff(batch.offsets.start), Ordering::SeqCst),
-                ),
-                Err(error) => drop(delivered.error.set(error.clone())),
+                Ok(batch) => {
+                    let records = batch.offsets.end.abs_diff(batch.offsets.start);
+                    delivered.stored.fetch_add(records, Ordering::SeqCst);
+                }
+                Err(error) => {
+                    let _ = delivered.error.set(error.clone());
+                }
             })?;
         }
         Ok(Session { inbox, topic, outlet })
