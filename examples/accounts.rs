@@ -117,7 +117,8 @@ fn kill_a_worker(dir: &Path) -> Result<usize, Box<dyn Error>> {
 
 /// Returns the sum of all accounts, and the number of their entries without the deposits.
 fn audit(store: &Store) -> Result<(i64, u64), Box<dyn Error>> {
-    let (mut sum, mut entries) = (0, 0);
+    let mut sum = 0;
+    let mut entries = 0;
     let accounts = store.topic("accounts")?;
     for partition in 0..accounts.partitions() as i32 {
         let partition = accounts.partition(partition)?.isolation_level(IsolationLevel::ReadCommitted);

@@ -72,11 +72,10 @@ pub fn from_kafka(log_dir: &Path, topic: &str, store: &Path) -> Result<String> {
 }
 
 fn doubt(copied: &logstead::admin::TransferReport) -> &'static str {
-    match copied.may_lack_partitions {
-        true => {
-            "\nThe directory does not tell whether the topic has more partitions; ask kafka-topics.sh --describe"
-        }
-        false => "",
+    if copied.may_lack_partitions {
+        "\nThe directory does not tell whether the topic has more partitions; ask kafka-topics.sh --describe"
+    } else {
+        ""
     }
 }
 

@@ -53,15 +53,15 @@ impl<'r> Flight<'r> {
             return Err(format!("not a row of the flights data: {row}").into());
         };
         let is_given = |field: &str| !field.is_empty() && field != "NA";
-        let flight = || -> Result<_, Failure> {
-            Ok(Flight {
-                tail,
-                route: format!("{from}-{to}"),
-                miles: miles.parse()?,
-                has_departed: is_given(departure),
-            })
-        };
-        is_given(tail).then(flight).transpose()
+        if !is_given(tail) {
+            return Ok(None);
+        }
+        Ok(Some(Flight {
+            tail,
+            route: format!("{from}-{to}"),
+            miles: miles.parse()?,
+            has_departed: is_given(departure),
+        }))
     }
 }
 

@@ -137,7 +137,8 @@ fn run(store: &Store, transfers: u64) -> Result<Balances, Failure> {
     let conflicts = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..THREADS)
             .map(|thread| {
-                let (events, accounts) = (&events, &accounts);
+                let events = &events;
+                let accounts = &accounts;
                 scope.spawn(move || {
                     let moves = (thread..transfers).step_by(THREADS as usize);
                     let amount = |n: u64| n * 7919 % 400;

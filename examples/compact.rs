@@ -77,7 +77,8 @@ fn run(store: &Store, text: &str) -> Result<(), Box<dyn Error>> {
             break;
         }
         for record in &records {
-            let (key, value) = (record.key().unwrap_or_default(), record.value().unwrap_or_default());
+            let key = record.key().unwrap_or_default();
+            let value = record.value().unwrap_or_default();
             let twice = found.insert(str::from_utf8(key)?.to_owned(), str::from_utf8(value)?.to_owned());
             assert!(twice.is_none(), "an aircraft has two records");
         }

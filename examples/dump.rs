@@ -225,7 +225,8 @@ fn json_line(
     timestamp_type: &str,
     committed: bool,
 ) {
-    let (offset, timestamp) = (record.offset(), record.timestamp_ms());
+    let offset = record.offset();
+    let timestamp = record.timestamp_ms();
     *line += r#"{"type":"record","partition":"#;
     json_text(line, partition);
     *line += &format!(r#","offset":{offset},"timestamp":{timestamp},"key":"#);

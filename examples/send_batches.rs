@@ -19,7 +19,8 @@ const STEP_BYTES: usize = 1 << 20;
 
 /// Sends all batches. Each is checked before it is sent for the first time.
 fn send(partition: &Partition, socket: &TcpStream) -> Result<()> {
-    let (mut from, end) = (partition.try_log_start_offset()?, partition.try_high_watermark()?);
+    let mut from = partition.try_log_start_offset()?;
+    let end = partition.try_high_watermark()?;
     loop {
         let batches = partition.read_stored(from..end, STEP_BYTES)?;
         batches.send_to(socket)?;
@@ -30,7 +31,8 @@ fn send(partition: &Partition, socket: &TcpStream) -> Result<()> {
 
 /// Copies a file through a buffer, and checks nothing.
 fn read_and_write(mut from: impl Read, mut to: impl Write) -> io::Result<u64> {
-    let (mut buffer, mut total) = (vec![0; STEP_BYTES], 0);
+    let mut buffer = vec![0; STEP_BYTES];
+    let mut total = 0;
     loop {
         match from.read(&mut buffer)? {
             0 => return Ok(total),

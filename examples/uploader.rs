@@ -96,7 +96,8 @@ impl Server {
                 return Err(HandlerError::permanent("400 Bad Request"));
             }
             if record.offset() >= received + dropped {
-                (received, dropped) = (received + 1, record.offset() - received);
+                dropped = record.offset() - received;
+                received += 1;
             }
         }
         fs::write(self.0.join("totals.new"), format!("{received} {dropped}"))?;
@@ -140,14 +141,13 @@ fn experiment(dir: &Path, arguments: &[&str]) -> Result<()> {
         stored = kill_device(dir, arguments, stored + capacity / 8)?;
 
         let store = open(dir)?;
-        let (pool, end) = (
-            upload(&store, Server(dir.to_owned()))?,
-            store.topic("readings")?.partition(0)?.try_high_watermark()?,
-        );
+        let pool = upload(&store, Server(dir.to_owned()))?;
+        let end = store.topic("readings")?.partition(0)?.try_high_watermark()?;
         assert!(pool.wait_caught_up(Duration::from_secs(600))?);
         pool.stop()?;
         let after = Server(dir.to_owned()).totals()?;
-        let (received, dropped) = (after.received - before.received, after.dropped - before.dropped);
+        let received = after.received - before.received;
+        let dropped = after.dropped - before.dropped;
         println!("{name} and 4 kills: {received} readings were uploaded, {dropped} were dropped");
         assert!(
             end >= stored && after.received + after.dropped == end,
@@ -169,12 +169,9 @@ fn kill_device(dir: &Path, arguments: &[&str], readings: i64) -> Result<i64> {
     let reached = lines.by_ref().filter_map(stored).find(|stored| *stored >= readings);
     device.kill()?;
     device.wait()?;
-    Ok(lines
-        .filter_map(stored)
-        .last()
-        .or(reached)
-        .filter(|_| reached.is_some())
-        .ok_or("the device has ended")?)
+    let last = lines.filter_map(stored).last();
+    let reached = reached.ok_or("the device has ended")?;
+    Ok(last.unwrap_or(reached))
 }
 
 #[cfg(test)]

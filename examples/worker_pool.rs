@@ -65,7 +65,8 @@ fn run(threads: usize, csv: &str) -> Result<(Delays, Vec<String>), Box<dyn Error
         if let Some((carrier, minutes)) = departure(row).map_err(HandlerError::permanent)? {
             let mut sums = sums.lock().map_err(|_| "another handler panicked")?;
             let (flights, late) = sums.entry(carrier.to_owned()).or_default();
-            (*flights, *late) = (*flights + 1, *late + minutes);
+            *flights += 1;
+            *late += minutes;
         }
         Ok(())
     })?;

@@ -32,7 +32,10 @@ pub(crate) struct Row {
 impl Row {
     /// The flights have `NA` where a value is missing.
     pub(crate) fn key(&self) -> Option<&[u8]> {
-        (!matches!(self.key.as_str(), "" | "NA")).then_some(self.key.as_bytes())
+        match self.key.as_str() {
+            "" | "NA" => None,
+            key => Some(key.as_bytes()),
+        }
     }
 
     /// Adds the line to an error of `send`, if this row is its cause.
@@ -99,7 +102,7 @@ impl Rows {
             Source::Lines(lines) => read_line(lines, &mut self.row)?,
             Source::Table(table) => table.read_row(&mut self.row)?,
         };
-        Ok(more.then_some(&self.row))
+        Ok(if more { Some(&self.row) } else { None })
     }
 }
 
@@ -120,16 +123,22 @@ fn decode(mut rest: Box<dyn Read>) -> Result<(Vec<u8>, Box<dyn Read>)> {
     if let Some(unit) = utf_16 {
         rest.read_to_end(&mut head)?;
         let (pairs, odd) = head.as_chunks();
-        let text = String::from_utf16(&pairs.iter().copied().map(unit).collect::<Vec<_>>()).ok();
-        head =
-            text.filter(|_| odd.is_empty()).ok_or("the text is not valid UTF-16: save it as UTF-8")?.into();
+        let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
+        head = match String::from_utf16(&units) {
+            Ok(text) if odd.is_empty() => text.into(),
+            _ => return Err("the text is not valid UTF-16: save it as UTF-8".into()),
+        };
     }
     if head.starts_with("\u{feff}".as_bytes()) {
         head.drain(..3);
     }
     if !head.contains(&b'\n') && head.split_last().is_some_and(|(_, before)| before.contains(&b'\r')) {
         rest.read_to_end(&mut head)?;
-        head.iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
+        for byte in &mut head {
+            if *byte == b'\r' {
+                *byte = b'\n';
+            }
+        }
     }
     Ok((head, rest))
 }

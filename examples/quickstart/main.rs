@@ -111,7 +111,8 @@ fn read_back(store: &Store, topic: &Topic, starts: &[(i32, Offset)], report: &mu
     }
     while !consumer.is_caught_up()? {
         for record in &consumer.poll(Duration::from_secs(1))? {
-            let (key, value) = (record.key(), record.value().unwrap_or_default());
+            let key = record.key();
+            let value = record.value().unwrap_or_default();
             report.check_order(key, record.partition(), record.headers().get("row"))?;
             report.read(key, record.timestamp_ms(), value);
         }
@@ -124,7 +125,8 @@ fn read_back(store: &Store, topic: &Topic, starts: &[(i32, Offset)], report: &mu
 /// are not ordered by time, so the rest of each partition is read.
 fn find_hour(topic: &Topic, starts: &[(i32, Offset)], hour_ms: i64) -> Result<Found> {
     let started = Instant::now();
-    let (mut count, mut first) = (0, None);
+    let mut count = 0;
+    let mut first = None;
     for &(p, start) in starts {
         let partition = topic.partition(p)?;
         let Some((offset, _)) = partition.offset_for_time(hour_ms)? else { continue };

@@ -123,7 +123,9 @@ impl fmt::Display for Report {
         writeln!(f, "written    {}, all of it committed", rate(sent, self.writing))?;
         writeln!(f, "read back  {}, {order}", rate(sent, self.reading))?;
         if let Some(Found { hour_ms, count, first: Some((partition, offset)), took }) = self.found {
-            let (hour, count, ms) = (utc(hour_ms), grouped(count), took.as_secs_f64() * 1e3);
+            let hour = utc(hour_ms);
+            let count = grouped(count);
+            let ms = took.as_secs_f64() * 1e3;
             let at = format!("first at offset {offset} of partition {partition}");
             writeln!(f, "one hour   {hour}: {count} records, {at}, {ms:.1} ms")?;
         }

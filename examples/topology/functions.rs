@@ -167,7 +167,10 @@ impl Function {
             }
             "null_if" => {
                 let condition = self.arguments.first().and_then(|json| Function::new(json).ok());
-                return (!condition?.test(key, Some(value))).then(|| value.clone());
+                if condition?.test(key, Some(value)) {
+                    return None;
+                }
+                value.clone()
             }
             name => panic!("unknown value function {name:?}"),
         })

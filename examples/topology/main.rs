@@ -54,23 +54,31 @@ fn main() -> Outcome<ExitCode> {
     let (flags, files): (Vec<String>, Vec<String>) =
         std::env::args().skip(1).partition(|arg| arg == "--restart");
     let file = files.first().ok_or("usage: topology [--restart] RUNS.jsonl")?;
-    let (mut runs, mut differ, mut only_tables) = (0, 0, Vec::new());
+    let mut runs = 0;
+    let mut differ = 0;
+    let mut only_tables = Vec::new();
     for line in std::fs::read_to_string(file)?.lines().filter(|line| !line.trim().is_empty()) {
         let run: Json = serde_json::from_str(line)?;
         let answer = if flags.is_empty() { answer(&run) } else { restart::answer(&run) };
         let mut answer = answer.map_err(|error| format!("{}: {error}", run["name"]))?;
         if let Some(expected) = run.get("expect") {
-            let same = match flags.is_empty() {
-                true => ["output", "stores"].iter().all(|part| answer[part] == expected[part]),
-                false => restart::is_same(&answer, expected),
+            let same = if flags.is_empty() {
+                ["output", "stores"].iter().all(|part| answer[part] == expected[part])
+            } else {
+                restart::is_same(&answer, expected)
             };
             answer["same"] = same.into();
-            (runs, differ) = (runs + 1, differ + usize::from(!same));
+            runs += 1;
+            if !same {
+                differ += 1;
+            }
             only_tables.extend(answer.get("not_compared").map(|why| format!("{}: {why}", run["name"])));
         }
         println!("{answer}");
     }
-    only_tables.iter().for_each(|run| eprintln!("only the tables were compared in {run}"));
+    for run in &only_tables {
+        eprintln!("only the tables were compared in {run}");
+    }
     if runs > 0 {
         eprintln!("{runs} runs, {differ} differ");
     }
@@ -162,7 +170,7 @@ fn rows_of(app: &impl Tables, table: &str, kind: Rows) -> Outcome<Vec<Json>> {
         for row in app.view::<Windowed<String>>(table)?.rows()? {
             let Windowed { key, start, end, .. } = row.key;
             let value = kind.value(&row.value)?;
-            let time = (!kind.session).then_some(row.timestamp_ms);
+            let time = if kind.session { None } else { Some(row.timestamp_ms) };
             rows.push(((key, start, end), Some([start, end]), value, time));
         }
     } else {

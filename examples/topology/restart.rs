@@ -28,7 +28,9 @@ pub(crate) fn answer(run: &Json) -> Outcome<Json> {
     for step in run["topology"].as_array().into_iter().flatten() {
         let Some(topic) = step["topic"].as_str() else { continue };
         store.open_topic(topic, TopicConfig::keep_all())?;
-        written.extend((step["op"] == "to").then_some((topic, 0)));
+        if step["op"] == "to" {
+            written.insert(topic, 0);
+        }
     }
     let caught_up = |running: RunningApp| -> Outcome<RunningApp> {
         if running.wait_caught_up(PATIENCE)? {
@@ -39,13 +41,16 @@ pub(crate) fn answer(run: &Json) -> Outcome<Json> {
     };
     let start = || caught_up(build(run)?.0.start_with(&store, AppConfig::default().exactly_once(true))?);
     let mut running = start()?;
-    let (producer, mut output) = (store.producer()?, Vec::new());
+    let producer = store.producer()?;
+    let mut output = Vec::new();
     for (at, input) in inputs(run)?.into_iter().enumerate() {
         match input {
             Input::Advance(ms) => clock.advance(Duration::from_millis(ms)),
             Input::Record { topic, key, value, time } => {
                 let mut bytes = Vec::new();
-                value.iter().for_each(|value| value.encode(&mut bytes));
+                if let Some(value) = &value {
+                    value.encode(&mut bytes);
+                }
                 let record = Record::to(topic).timestamp_ms(time);
                 let record = key.as_ref().map_or(record, |key| record.key(key));
                 producer.send(if value.is_some() { record.value(&bytes) } else { record })?.wait()?;

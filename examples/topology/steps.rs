@@ -175,7 +175,8 @@ impl<'b> Steps<'b> {
                 let Node::Table(other) = self.named(string(step, "with")?)? else {
                     return Err("only tables have foreign keys".to_owned());
                 };
-                let (join, key) = (function(step, "value")?, function(step, "foreign_key")?);
+                let join = function(step, "value")?;
+                let key = function(step, "foreign_key")?;
                 let foreign = move |value: &Value| key.key(&None::<String>, Some(value));
                 let joined = match op {
                     "join" => table.join_foreign(&other, foreign, move |a, b| join.combine(Some(a), Some(b))),
@@ -247,7 +248,8 @@ impl<'b> Steps<'b> {
     ) -> Result<Node<'b>> {
         let result = match op {
             "filter" | "filter_not" => {
-                let (condition, wanted) = (function(step, "if")?, op == "filter");
+                let condition = function(step, "if")?;
+                let wanted = op == "filter";
                 table.filter(move |key, value| condition.test(key, Some(value)) == wanted)
             }
             "map_values" => {
@@ -286,7 +288,8 @@ impl<'b> Steps<'b> {
         };
         let ms = |name: &str| window[name].as_u64();
         let grace = ms("grace").unwrap_or_default();
-        let (on_close, retention) = (step["emit"] == "on_window_close", step["retention"].as_u64());
+        let on_close = step["emit"] == "on_window_close";
+        let retention = step["retention"].as_u64();
         let mut rows = Rows { windowed: true, count: op == "count", session: false };
         let table = if let Some(gap) = ms("session") {
             rows.session = true;
@@ -352,7 +355,8 @@ impl<'b> Steps<'b> {
             let rows = Rows { count: true, ..Rows::default() };
             return Ok(Node::Table(self.keep(step, grouped.count(), rows).map_values(|_, n| number(*n))));
         }
-        let (add, remove) = (function(step, "add")?, function(step, "remove")?);
+        let add = function(step, "add")?;
+        let remove = function(step, "remove")?;
         let table = match op {
             "reduce" => grouped.reduce(
                 move |old, value| add.combine(Some(&old), Some(value)),
@@ -404,7 +408,8 @@ fn on_changes<'b, K: Key + Data>(
 ) -> Result<Node<'b>> {
     Ok(match op {
         "filter" | "filter_not" => {
-            let (condition, wanted) = (function(step, "if")?, op == "filter");
+            let condition = function(step, "if")?;
+            let wanted = op == "filter";
             node(stream.filter(move |key, value| condition.test(key, value.as_ref()) == wanted))
         }
         "map_values" => {
@@ -420,7 +425,8 @@ fn on_changes<'b, K: Key + Data>(
             Node::Stream(stream.select_key(move |k, v| key.key(k, v.as_ref())))
         }
         "map" => {
-            let (key, value) = (function(step, "key")?, function(step, "value")?);
+            let key = function(step, "key")?;
+            let value = function(step, "value")?;
             Node::Stream(stream.map(move |k, v| (key.key(k, v.as_ref()), value.value(k, v.as_ref()))))
         }
         "to" => {
