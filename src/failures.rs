@@ -30,7 +30,7 @@ const MESSAGES_MAX: usize = 1_000;
 const LOGGER_WAIT: Duration = Duration::from_secs(1);
 
 /// How the place of a pool's failure ends if the pool has skipped damaged records.
-pub(crate) const SKIPPED_DAMAGE: &str = "damaged records";
+const SKIPPED_DAMAGE: &str = "damaged records";
 
 /// The kind of work that fails. Each variant says what [`Failure::place`] is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -92,6 +92,38 @@ impl Display for Work {
     }
 }
 
+/// Where work fails. It is printed as [`Failure::place`].
+#[derive(Clone, Copy)]
+pub(crate) enum Place<'a> {
+    Partition {
+        topic: &'a str,
+        partition: i32,
+    },
+    /// The position of a group that holds the records of a partition.
+    Hold {
+        topic: &'a str,
+        partition: i32,
+        group: &'a str,
+    },
+    /// Damaged records that the pool of a group has skipped.
+    SkippedDamage {
+        group: &'a str,
+    },
+    /// Any other place. Only a success ends a failure there.
+    Other(&'a dyn Display),
+}
+
+impl Display for Place<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Place::Partition { topic, partition } => write!(f, "{topic}-{partition}"),
+            Place::Hold { topic, partition, group } => write!(f, "{topic}-{partition} for group {group:?}"),
+            Place::SkippedDamage { group } => write!(f, "{group}: {SKIPPED_DAMAGE}"),
+            Place::Other(place) => place.fmt(f),
+        }
+    }
+}
+
 /// Work that has failed and has not succeeded since: see [`Stats::failures`](crate::stats::Stats::failures).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -144,35 +176,47 @@ struct State {
 
 impl Failures {
     pub(crate) fn new(root: &Path, has_threads: bool) -> Failures {
-        let root = root.to_owned();
-        let process = Process::current();
-        let (failing, state, logged) = Default::default();
-        Failures(Arc::new(Shared { root, has_threads, process, failing, state, logged }))
+        Failures(Arc::new(Shared {
+            root: root.to_owned(),
+            has_threads,
+            process: Process::current(),
+            failing: AtomicU32::new(0),
+            state: Mutex::default(),
+            logged: Condvar::new(),
+        }))
     }
 
     /// Takes the result of each attempt at some work: an error begins or continues its failure, and a success ends it.
     /// Work that has stopped because its store was closed or its topic deleted has not failed.
     #[inline]
-    pub(crate) fn report<T>(&self, work: Work, place: impl Display, result: &Result<T>) {
+    pub(crate) fn report_at<T>(&self, work: Work, place: Place<'_>, result: &Result<T>) {
         if result.is_err() || self.may_have(work) {
-            self.update(work, &place, result.as_ref().err());
+            self.update(work, place, result.as_ref().err());
         }
     }
 
+    /// The same for a [`Place::Other`].
+    #[inline]
+    pub(crate) fn report<T>(&self, work: Work, place: impl Display, result: &Result<T>) {
+        self.report_at(work, Place::Other(&place), result);
+    }
+
     #[cold]
-    fn update(&self, work: Work, place: &dyn Display, error: Option<&Error>) {
+    fn update(&self, work: Work, place: Place<'_>, error: Option<&Error>) {
         let key = (work, place.to_string());
-        self.change(|state| match (error, state.current.get_mut(&key)) {
-            (Some(error), _)
-                if matches!(error.kind(), ErrorKind::Closed | ErrorKind::TopicDeleted { .. }) => {}
-            (Some(error), Some(known)) => known.error = error.clone(),
-            (Some(error), None) => {
-                let (place, since_ms) = (key.1.clone(), SystemClock.now_ms());
-                let failure = Failure { work, place, since_ms, error: error.clone() };
-                state.add(Level::Warn, format!("{} has failed: {}", failure.subject(), error.without_data()));
-                state.current.insert(key, failure);
+        self.change(|state| {
+            let Some(error) = error else { return state.end(&key) };
+            if matches!(error.kind(), ErrorKind::Closed | ErrorKind::TopicDeleted { .. }) {
+                return;
             }
-            (None, _) => state.end(&key),
+            if let Some(known) = state.current.get_mut(&key) {
+                known.error = error.clone();
+                return;
+            }
+            let failure =
+                Failure { work, place: key.1.clone(), since_ms: SystemClock.now_ms(), error: error.clone() };
+            state.add(Level::Warn, format!("{} has failed: {}", failure.subject(), error.without_data()));
+            state.current.insert(key, failure);
         });
     }
 
@@ -233,7 +277,7 @@ impl Failures {
 
     /// Returns `None` in the child of a `fork()`, where the lock may be held for ever.
     fn lock(&self) -> Option<MutexGuard<'_, State>> {
-        self.0.process.is_current().then(|| self.0.state.lock())
+        if self.0.process.is_current() { Some(self.0.state.lock()) } else { None }
     }
 
     fn change(&self, change: impl FnOnce(&mut State)) {

@@ -11,7 +11,7 @@ use super::segments::Segments;
 use super::settings::Settings;
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
-use crate::failures::Work;
+use crate::failures::{Place, Work};
 use crate::metrics::TrafficCounter;
 use crate::segment::name::SegmentFile;
 use crate::segment::{Origin, SegmentConfig};
@@ -192,7 +192,11 @@ impl LogCore {
     /// Reports the result of work on this partition that has no caller.
     #[inline]
     pub(crate) fn report<T>(&self, work: Work, result: &Result<T>) {
-        self.env.failures.report(work, self, result);
+        self.env.failures.report_at(
+            work,
+            Place::Partition { topic: self.topic(), partition: self.partition },
+            result,
+        );
     }
 
     /// Stops the log for good, and keeps the first error. The caller wakes the waiting threads when it holds no lock.

@@ -20,7 +20,7 @@ use super::sizes::span_ms;
 use super::{Log, LogCore, LogEnv, RecoveryEvent, compact};
 use crate::config::TopicConfig;
 use crate::error::Result;
-use crate::failures::Work;
+use crate::failures::{Place, Work};
 use crate::log::env::cleaner::{CHECK_PAUSE, CleanerWork};
 use crate::metrics::TrafficCounter;
 use crate::segment::Segment;
@@ -45,7 +45,11 @@ impl Log {
         if env.is_read_only() {
             return opened;
         }
-        env.failures.report(Work::Partition, format_args!("{topic}-{partition}"), &opened);
+        env.failures.report_at(
+            Work::Partition,
+            Place::Partition { topic: topic.as_str(), partition },
+            &opened,
+        );
         for event in opened.iter().flat_map(|(_, events)| events).filter(|event| event.is_loss()) {
             env.failures.warn(format_args!("recovery of {topic}-{partition}: {event}"));
         }

@@ -21,7 +21,7 @@ use super::schedule::Schedule;
 use super::scheduler::{Counts, Next, Scheduler};
 use super::task::Task;
 use crate::cipher::SharedKeyring;
-use crate::failures::{Failures, SKIPPED_DAMAGE, Work};
+use crate::failures::{Failures, Place, Work};
 use crate::sorted::SortedMap;
 use crate::sync::{Condvar, Mutex, Turn};
 use crate::time::ClockWatch;
@@ -294,7 +294,13 @@ impl PoolContext {
             Step::Commit => "committing",
             Step::DoneRecords => "list of done records",
             Step::Growth => "order of moved keys",
-            Step::Damage => SKIPPED_DAMAGE,
+            Step::Damage => {
+                return self.failures.report_at(
+                    Work::Pool,
+                    Place::SkippedDamage { group: self.group.id() },
+                    result,
+                );
+            }
             Step::Breaker => "circuit breaker",
         };
         self.failures.report(Work::Pool, format_args!("{}: {step}", self.group.id()), result);
@@ -319,8 +325,8 @@ impl PoolContext {
 
     /// Reports records that the pool has skipped. Each loss is logged, although they share one failure.
     pub(super) fn report_damage(&self, error: Error) {
-        let place = format!("{}: {SKIPPED_DAMAGE}", self.group.id());
-        if self.failures.has(Work::Pool, &place) {
+        let place = Place::SkippedDamage { group: self.group.id() };
+        if self.failures.has(Work::Pool, place) {
             self.failures.warn(format_args!("pool ({place}) has skipped more: {}", error.without_data()));
         }
         self.report::<()>(Step::Damage, &Err(error));

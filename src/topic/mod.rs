@@ -26,7 +26,7 @@ use std::path::Path;
 
 use crate::config::{IsolationLevel, TopicConfig};
 use crate::error::{Error, ErrorKind, Result};
-use crate::failures::Work;
+use crate::failures::{Place, Work};
 use crate::log::{Log, LogEnv, OpenHints, PartitionReport, RecoveryEvent, UnopenedStats, open_snapshot};
 use crate::metrics::span;
 use crate::storage::read_small;
@@ -553,9 +553,9 @@ impl TopicInner {
                 PartitionState::NotOpened(hints) => OpenHints { clean: false, ..(**hints).clone() },
                 _ => OpenHints::default(),
             };
-            let place = format!("{topic}-{partition}");
+            let place = Place::Partition { topic: self.name.as_str(), partition };
             let error = Error::from(ErrorKind::Damaged { topic, partition, why });
-            self.env.failures.report::<()>(Work::Partition, place, &Err(error.clone()));
+            self.env.failures.report_at::<()>(Work::Partition, place, &Err(error.clone()));
             *state = PartitionState::Damaged(error, Box::new(hints));
         }
     }

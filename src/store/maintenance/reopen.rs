@@ -1,7 +1,7 @@
 //! Opens partitions again that a transient error has stopped.
 
 use crate::error::{Result, each};
-use crate::failures::Work;
+use crate::failures::{Place, Work};
 use crate::store::StoreInner;
 use crate::txn::STATE_TOPIC;
 
@@ -13,7 +13,7 @@ impl StoreInner {
 
     /// Lets the next transaction begin without waiting for maintenance.
     pub(in crate::store) fn recover_decisions(&self) {
-        if self.env.failures.has(Work::Partition, format_args!("{STATE_TOPIC}-0")) {
+        if self.env.failures.has(Work::Partition, Place::Partition { topic: STATE_TOPIC, partition: 0 }) {
             // The transaction gets the error of the partition.
             let _ = self.reopen(STATE_TOPIC, 0);
         }

@@ -20,7 +20,7 @@ use crate::config::TopicConfig;
 #[cfg(doc)]
 use crate::error::ErrorKind;
 use crate::error::{Error, Result, each};
-use crate::failures::Work;
+use crate::failures::{Place, Work};
 use crate::group::Groups;
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::compact::CompactOptions;
@@ -365,8 +365,8 @@ impl Cleaner {
         let mut found = Ok(None);
         // This calls the user's code. It must not wait for the store, and a panic must not end this thread.
         callback::run(|| found = self.positions.position(group, topic.name.as_str(), partition));
-        let place = format_args!("{}-{partition} for group {group:?}", topic.name);
-        self.env.failures.report(Work::Retention, place, &found);
+        let place = Place::Hold { topic: topic.name.as_str(), partition, group };
+        self.env.failures.report_at(Work::Retention, place, &found);
         found.ok().flatten()
     }
 
