@@ -38,7 +38,8 @@ impl Deadlines {
         let events_of_pool = events.clone();
         let pool = group.run_with(consumer, config, move |record| cancel(&events_of_pool, &rooms, record))?;
 
-        let (timers, changes) = (store.timers("payments")?, events.subscribe("deadlines", Query::all())?);
+        let timers = store.timers("payments")?;
+        let changes = events.subscribe("deadlines", Query::all())?;
         let waker = changes.waker();
         Ok(Deadlines { subscriber: std::thread::spawn(move || follow(changes, &timers)), waker, pool })
     }
@@ -71,7 +72,8 @@ fn update_timer(timers: &Timers, event: &RecordedEvent, txn: &Transaction) -> lo
     let within = event.header(PAY_WITHIN).and_then(|ms| std::str::from_utf8(ms).ok()?.parse::<i64>().ok());
     match (&change, within) {
         (Change::Booked { .. }, Some(ms)) => {
-            let (due, position) = (event.timestamp_ms().saturating_add(ms), event.position().to_string());
+            let due = event.timestamp_ms().saturating_add(ms);
+            let position = event.position().to_string();
             timers.within(txn).send_at(&change.tag(), due, Record::to(UNPAID).value(&position))
         }
         _ => timers.within(txn).cancel(&change.tag()),

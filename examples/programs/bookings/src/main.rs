@@ -177,7 +177,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .route("/rooms/{room}/days", get(list))
         .route("/feed", get(feed))
         .with_state(service);
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let stop = async move {
         tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
         drop(end_feeds);

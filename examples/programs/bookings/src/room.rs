@@ -97,9 +97,10 @@ impl Room {
     }
 
     fn check_guest(&self, day: u32, guest: &str) -> Result<(), Failure> {
-        match self.guests.get(&day).is_some_and(|booked| booked == guest) {
-            true => Ok(()),
-            false => Err(Failure::Refused("this guest has no booking on this day")),
+        if self.guests.get(&day).is_some_and(|booked| booked == guest) {
+            Ok(())
+        } else {
+            Err(Failure::Refused("this guest has no booking on this day"))
         }
     }
 }

@@ -32,9 +32,10 @@ fn stream<A: Aggregate>(of: &str, id: &str) -> String {
 }
 
 fn failed(error: logstead::Error) -> PersistenceError {
-    match error.is_conflict() {
-        true => PersistenceError::OptimisticLockError,
-        false => PersistenceError::UnknownError(error.into()),
+    if error.is_conflict() {
+        PersistenceError::OptimisticLockError
+    } else {
+        PersistenceError::UnknownError(error.into())
     }
 }
 
@@ -135,7 +136,8 @@ impl<V, A> Views<V, A> {
     /// Opens the topic, and creates it if it does not exist.
     pub fn open(store: &Store, topic: &str) -> logstead::Result<Self> {
         let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true);
-        let (topic, producer) = (store.open_topic(topic, config)?, Mutex::new(store.producer()?));
+        let topic = store.open_topic(topic, config)?;
+        let producer = Mutex::new(store.producer()?);
         Ok(Views { topic, producer, types: PhantomData })
     }
 }
@@ -152,7 +154,8 @@ impl<V: View<A>, A: Aggregate> ViewRepository<V, A> for Views<V, A> {
     }
 
     async fn update_view(&self, view: V, context: ViewContext) -> Result<()> {
-        let (id, value) = (&context.view_instance_id, serde_json::to_vec(&(context.version + 1, view))?);
+        let id = &context.view_instance_id;
+        let value = serde_json::to_vec(&(context.version + 1, view))?;
         let producer = self.producer.lock().await;
         if self.load_with_context(id).await?.map_or(0, |(_, stored)| stored.version) != context.version {
             return Err(PersistenceError::OptimisticLockError);

@@ -93,7 +93,7 @@ fn on_request(store: &Store) -> logstead::Result<String> {
         let mut topics = BTreeMap::<String, Option<u64>>::new();
         for lag in found.iter().flat_map(|lag| &lag.partitions) {
             let sum = topics.entry(lag.partition.topic.to_string()).or_insert(Some(0));
-            *sum = sum.filter(|_| lag.unavailable.is_none()).map(|sum| sum + lag.lag);
+            *sum = if lag.unavailable.is_some() { None } else { sum.map(|sum| sum + lag.lag) };
         }
         let is_unknown = found.is_err() || topics.values().any(Option::is_none);
         unknown.push((vec![("group", group.clone())], u8::from(is_unknown)));
@@ -110,7 +110,8 @@ fn on_request(store: &Store) -> logstead::Result<String> {
         unknown,
     );
 
-    let (mut kept, mut failed) = (Vec::new(), false);
+    let mut kept = Vec::new();
+    let mut failed = false;
     for topic in store.topic_names() {
         // A partition that cannot be opened counts in logstead_failed_partitions.
         let Ok(report) = store.explain_retention(&topic) else { continue };
@@ -188,14 +189,18 @@ impl TimedProducer {
         let samples = Arc::new(Mutex::new(Samples { waiting: Vec::new(), seconds, failure: None }));
         // A delivery refers to the hook, so the hook must not own the samples.
         let of_hook = Arc::downgrade(&samples);
-        producer
-            .on_delivery(move |_| of_hook.upgrade().iter().for_each(|samples| lock(samples).collect()))?;
+        producer.on_delivery(move |_| {
+            if let Some(samples) = of_hook.upgrade() {
+                lock(&samples).collect();
+            }
+        })?;
         Ok(TimedProducer { producer, one_of, sent: AtomicU64::new(0), samples })
     }
 
     /// Sends a record. [`TimedProducer::flush`] returns the error if it cannot be stored.
     pub(crate) fn send(&self, record: Record<'_>) -> logstead::Result<()> {
-        let began = self.sent.fetch_add(1, Ordering::Relaxed).is_multiple_of(self.one_of).then(Instant::now);
+        let is_sampled = self.sent.fetch_add(1, Ordering::Relaxed).is_multiple_of(self.one_of);
+        let began = if is_sampled { Some(Instant::now()) } else { None };
         let delivery = self.producer.send(record)?;
         if let Some(began) = began {
             let mut samples = lock(&self.samples);

@@ -33,7 +33,8 @@ fn run() -> Result<()> {
     match words[..] {
         [] => demonstrate(),
         ["to-topic", database, table, store, ref column @ ..] if column.len() < 2 => {
-            let (mut database, store) = (Connection::open(database)?, Store::open(store)?);
+            let mut database = Connection::open(database)?;
+            let store = Store::open(store)?;
             to_topic(&mut database, table, column.first().copied(), &store, report)?;
             Ok(store.close()?)
         }

@@ -21,8 +21,9 @@ pub(crate) struct Column {
 impl Table {
     pub(crate) fn describe(database: &Connection, name: &str) -> Result<Table> {
         let mut query = database.prepare("SELECT name, hidden > 1, pk FROM pragma_table_xinfo(?1)")?;
-        let (mut found, mut columns, mut key) =
-            (query.query([name])?, Vec::new(), Vec::<(i64, String)>::new());
+        let mut found = query.query([name])?;
+        let mut columns = Vec::new();
+        let mut key = Vec::<(i64, String)>::new();
         while let Some(row) = found.next()? {
             columns.push(Column { name: row.get(0)?, is_generated: row.get(1)? });
             key.push((row.get(2)?, row.get(0)?));

@@ -48,7 +48,8 @@ impl Times {
 
     /// Returns the newest time in the table that is not in the future, once no more rows can get it.
     pub(crate) fn newest(&self, database: &mut Connection) -> Result<Option<Value>> {
-        let (column, limit) = (&self.column, Value::Integer(now_ms()? + AHEAD_MS));
+        let column = &self.column;
+        let limit = Value::Integer(now_ms()? + AHEAD_MS);
         let in_ms = Times::in_ms(column);
         let Some((newest, ms)) = self.first(database, &format!("({in_ms} > ?1) IS NOT TRUE"), &limit)? else {
             return Ok(None);

@@ -97,7 +97,8 @@ fn check_same_topic(database: &Connection, topic: &Topic, table: &str) -> Result
     database.execute_batch(
         "CREATE TABLE IF NOT EXISTS copied_topics (topic TEXT, target TEXT, id TEXT, PRIMARY KEY (topic, target))",
     )?;
-    let (name, id) = (topic.name(), topic.id());
+    let name = topic.name();
+    let id = topic.id();
     database.execute(
         "INSERT INTO copied_topics VALUES (?1, ?2, ?3) ON CONFLICT DO UPDATE SET id = ?3 \
          WHERE NOT EXISTS (SELECT * FROM copied WHERE topic = ?1 AND target = ?2)",
@@ -112,14 +113,16 @@ fn check_same_topic(database: &Connection, topic: &Topic, table: &str) -> Result
 }
 
 fn put(database: &Connection, table: &Table, record: &[u8], write: Write) -> Result<()> {
-    let (mut columns, mut values) = (Vec::new(), Vec::new());
+    let mut columns = Vec::new();
+    let mut values = Vec::new();
     for (name, value) in serde_json::from_slice::<Map<String, Json>>(record)? {
         if !table.column(&name)?.is_generated {
             columns.push(name);
             values.push(to_sql(value)?);
         }
     }
-    let (names, places) = (listed(&columns), vec!["?"; columns.len()].join(", "));
+    let names = listed(&columns);
+    let places = vec!["?"; columns.len()].join(", ");
     let mut insert = format!("INSERT INTO {} ({names}) VALUES ({places})", quoted(&table.name));
     if write == Write::Upsert {
         if table.key.is_empty() {
@@ -134,7 +137,8 @@ fn put(database: &Connection, table: &Table, record: &[u8], write: Write) -> Res
 }
 
 fn delete(database: &Connection, table: &Table, key: &[u8]) -> Result<()> {
-    let (name, columns) = (quoted(&table.name), listed(&table.key));
+    let name = quoted(&table.name);
+    let columns = listed(&table.key);
     let (condition, values) = match table.key.len() {
         0 => return Err("a table without a primary key cannot delete".into()),
         1 => {

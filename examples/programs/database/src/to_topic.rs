@@ -164,7 +164,7 @@ impl Copier<'_> {
         let is_in_table = fits
             && place.len() == 1 + self.identity.len()
             && database.query_row("SELECT ?1 <= ?2", [&place[index], highest], |row| row.get(0))?;
-        Ok(is_in_table.then_some(place))
+        Ok(if is_in_table { Some(place) } else { None })
     }
 
     fn continue_at(&mut self, database: &Connection, rows: &Rows<'_>, saved: Option<Place>) -> Result<()> {
@@ -193,7 +193,8 @@ impl Copier<'_> {
                 !known.get(&row.key).is_some_and(|known| known.contains(&hash))
             });
             // Rows after an earlier place may be in the topic already, so only the last place can be a position.
-            self.store(&batch, (saves && next.is_empty()).then_some(&place))?;
+            let position = if saves && next.is_empty() { Some(&place) } else { None };
+            self.store(&batch, position)?;
             batch = next;
         }
         Ok(())
@@ -239,7 +240,8 @@ impl Copier<'_> {
         let mut query = database.prepare(&format!("{query} ORDER BY {order} LIMIT {BATCH}"))?;
         let width = 1 + self.identity.len();
         let columns: Vec<String> = query.column_names().skip(width).map(str::to_owned).collect();
-        let (mut found, mut batch) = (query.query(params_from_iter(limit.iter().chain(after)))?, Vec::new());
+        let mut found = query.query(params_from_iter(limit.iter().chain(after)))?;
+        let mut batch = Vec::new();
         while let Some(row) = found.next()? {
             let mut fields = Map::new();
             for (index, column) in (width..).zip(&columns) {

@@ -55,8 +55,11 @@ fn run(bridge: &Bridge, status: &Status) -> Result<Copied> {
         let stops_at_end = status.stops_at_end();
         let first = kafka::poll(&consumer, WAIT).map_err(|cause| failed()(cause))?;
         let is_idle = first.is_none();
-        let (mut tally, txn) = (Tally::new(), producer.begin()?);
-        let (mut lasts, mut next, mut refused) = (HashMap::new(), first, None);
+        let mut tally = Tally::new();
+        let txn = producer.begin()?;
+        let mut lasts = HashMap::new();
+        let mut next = first;
+        let mut refused = None;
         while let Some(message) = next {
             let delivery = match send(&txn, &message) {
                 // The records before it are committed, so that continuing after it skips no other one.
@@ -102,7 +105,9 @@ fn run(bridge: &Bridge, status: &Status) -> Result<Copied> {
         }
         commit(bridge, txn, &mut routes)?;
         status.committed(&tally, &routes);
-        behind.into_iter().for_each(|behind| status.set_behind_kafka(behind));
+        if let Some(behind) = behind {
+            status.set_behind_kafka(behind);
+        }
         if let Some((partition, offset, cause)) = refused {
             return Err(Error::Refused { partition, offset, cause });
         }

@@ -115,10 +115,12 @@ impl Move<'_> {
     /// Returns an offset in the store and one in Kafka before which both have the same records. Waits until the bridge has
     /// copied what the group has read.
     fn common_end(&self, pair: &Pair<'_>, partition: i32, read: i64) -> Result<(i64, i64)> {
-        let (name, bridge) = (pair.topic.name(), self.cluster.bridge);
+        let name = pair.topic.name();
+        let bridge = self.cluster.bridge;
         let committed_end =
             || self.cluster.offsets(Sees::Committed, name, partition).map(|offsets| offsets.end);
-        let (mut before, mut since) = (None, Instant::now());
+        let mut before = None;
+        let mut since = Instant::now();
         loop {
             let mut saved = pair.saved(&self.positions(pair.direction, name, partition)?, partition)?;
             if let Some(saved) = &mut saved
@@ -143,7 +145,8 @@ impl Move<'_> {
                 (bridge.notify)(&format!("Waiting, because {waits}."));
             }
             if before.as_ref() != Some(&saved) {
-                (before, since) = (Some(saved), Instant::now());
+                before = Some(saved);
+                since = Instant::now();
             } else if since.elapsed() > ANSWER {
                 return Err(self.refusal(format!("{waits}. Start it")));
             }
@@ -184,7 +187,9 @@ impl Move<'_> {
         }
         let found = self.cluster.ask(&doing, |limit| {
             let found = consumer.committed_offsets(offsets.clone(), limit)?;
-            found.elements().iter().try_for_each(|at| at.error())?;
+            for at in found.elements() {
+                at.error()?;
+            }
             Ok(found)
         })?;
         let is_own = |at: &&TopicPartitionListElem<'_>| {
@@ -219,7 +224,8 @@ fn counterpart(
         return Ok(Ok(in_kafka.end));
     }
     let is_compacted = pair.kafka.removes_records()? == Some(true);
-    let (mut copies, mut first) = (Backwards::new(&pair.kafka, partition, in_kafka.clone()), in_kafka.end);
+    let mut copies = Backwards::new(&pair.kafka, partition, in_kafka.clone());
+    let mut first = in_kafka.end;
     let mut later_keys = HashSet::new();
     while let Some(original) = originals.take()? {
         // Compaction may have removed a record whose key comes again, and then nothing is lost with it.

@@ -80,7 +80,8 @@ impl<'b> Cluster<'b> {
 
     /// Makes a request, which is given its time limit, and repeats it during an outage.
     pub(crate) fn ask<T>(&self, doing: &str, request: impl Fn(Duration) -> KafkaResult<T>) -> Result<T> {
-        let (began, mut limit) = (Instant::now(), Duration::from_secs(1));
+        let began = Instant::now();
+        let mut limit = Duration::from_secs(1);
         loop {
             self.status.check_running()?;
             let cause = match request(limit) {
@@ -133,7 +134,8 @@ impl<'b> Cluster<'b> {
         if found >= partitions {
             return Ok(());
         }
-        let (admin, doing) = (self.admin()?, format!("create {name} with {partitions} partitions in Kafka"));
+        let admin = self.admin()?;
+        let doing = format!("create {name} with {partitions} partitions in Kafka");
         self.ask(&doing, |limit| {
             let options = AdminOptions::new().request_timeout(Some(limit));
             let done = if found == 0 {
@@ -200,7 +202,8 @@ impl<'b> Cluster<'b> {
         if ranges.is_empty() {
             return Ok(());
         }
-        let (reader, failed) = (self.reader(sees), || cannot(format!("read {topic} in Kafka")));
+        let reader = self.reader(sees);
+        let failed = || cannot(format!("read {topic} in Kafka"));
         assign(reader, ranges.iter().map(|(partition, range)| (topic, *partition, range.start)))?;
         let mut heard = Instant::now();
         while !ranges.is_empty() {
@@ -209,7 +212,7 @@ impl<'b> Cluster<'b> {
                 Ok(Some(message)) => {
                     let end = ranges.get(&message.partition()).map_or(0, |range| range.end);
                     let goes_on = message.offset() < end && each(&message) && message.offset() + 1 < end;
-                    (!goes_on).then(|| message.partition())
+                    if goes_on { None } else { Some(message.partition()) }
                 }
                 Err(KafkaError::PartitionEOF(partition)) => Some(partition),
                 Err(cause) => return Err(failed()(cause)),
@@ -263,12 +266,11 @@ pub(crate) fn assign<'t>(
     starts: impl IntoIterator<Item = (&'t str, i32, i64)>,
 ) -> Result<()> {
     let mut list = TopicPartitionList::new();
-    let add = |(topic, partition, start)| list.add_partition_offset(topic, partition, Offset::Offset(start));
-    starts
-        .into_iter()
-        .try_for_each(add)
-        .and_then(|()| consumer.assign(&list))
-        .map_err(cannot("begin to read in Kafka"))
+    let doing = "begin to read in Kafka";
+    for (topic, partition, start) in starts {
+        list.add_partition_offset(topic, partition, Offset::Offset(start)).map_err(cannot(doing))?;
+    }
+    consumer.assign(&list).map_err(cannot(doing))
 }
 
 /// Returns the next record. Lost connections are no error, because the client connects again. [`Cluster::ask`] notices

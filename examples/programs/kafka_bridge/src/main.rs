@@ -88,11 +88,17 @@ fn run(args: &Args) -> Result<()> {
         bridge = bridge.set(name, value);
     }
     if let Some(group) = &args.move_group {
-        bridge.move_group(group)?.iter().for_each(print_move);
+        for moved in &bridge.move_group(group)? {
+            print_move(moved);
+        }
         return Ok(());
     }
-    bridge = args.to_kafka.iter().fold(bridge, |bridge, topic| bridge.to_kafka(topic));
-    bridge = args.from_kafka.iter().fold(bridge, |bridge, topic| bridge.from_kafka(topic));
+    for topic in &args.to_kafka {
+        bridge = bridge.to_kafka(topic);
+    }
+    for topic in &args.from_kafka {
+        bridge = bridge.from_kafka(topic);
+    }
     for (topic, partition, offset) in &args.continue_at {
         bridge = bridge.continue_at(topic, *partition, *offset);
     }

@@ -73,7 +73,8 @@ impl Saved {
         let next = offset(str::from_utf8(value).ok()?)?;
         let Some(header) = header else { return Some(Saved { next, evidence: None }) };
         let mut fields = str::from_utf8(header).ok()?.split(' ');
-        let (topic_id, target_end) = (fields.next()?.to_owned(), offset(fields.next()?)?);
+        let topic_id = fields.next()?.to_owned();
+        let target_end = offset(fields.next()?)?;
         let last = match fields.next() {
             None => None,
             Some(at) => Some(Fingerprint {

@@ -65,7 +65,8 @@ impl<'c> Pair<'c> {
             return Ok(Some(Mismatch::OtherTopic));
         }
         let ((source, target), next) = (self.sides(), saved.next);
-        let (from, to) = (source.offsets(partition)?, target.offsets(partition)?);
+        let from = source.offsets(partition)?;
+        let to = target.offsets(partition)?;
         if next > from.end {
             return Ok(Some(Mismatch::SourceChanged(next)));
         }
@@ -88,7 +89,10 @@ impl<'c> Pair<'c> {
         if target_lacks_copies {
             return Ok(Some(Mismatch::TargetChanged(next)));
         }
-        Ok((next < from.start).then_some(Mismatch::Deleted(next..from.start)))
+        if next < from.start {
+            return Ok(Some(Mismatch::Deleted(next..from.start)));
+        }
+        Ok(None)
     }
 
     pub(crate) fn refusal(&self, partition: i32, why: Mismatch) -> Error {
@@ -138,14 +142,16 @@ impl<'c> Pair<'c> {
 
     fn start(&self, bridge: &Bridge, partition: i32, saved: Option<Saved>) -> Result<Position> {
         let ((source, target), at) = (self.sides(), key(self.topic.name(), partition));
-        let (chosen, target_end) = (self.chosen(bridge, partition), target.offsets(partition)?.end);
+        let chosen = self.chosen(bridge, partition);
+        let target_end = target.offsets(partition)?.end;
         let (next, notice) = match saved {
             None => match self.end_of_copies(partition)?.map(Mismatch::AlreadyCopied) {
                 Some(why) => (self.instead(bridge, partition, why.clone())?, Some(why.to_string())),
                 None => {
                     let notice =
                         format!("the target has records, but {} has no position", bridge.positions_topic());
-                    (chosen.unwrap_or(source.offsets(partition)?.start), (target_end > 0).then_some(notice))
+                    let next = chosen.unwrap_or(source.offsets(partition)?.start);
+                    (next, if target_end > 0 { Some(notice) } else { None })
                 }
             },
             Some(mut saved) => {
@@ -208,7 +214,9 @@ impl<'c> Route<'c> {
         partitions: i32,
         found: &Positions,
     ) -> Result<Route<'c>> {
-        let (mut positions, mut saved, mut former) = (Vec::new(), Vec::new(), Vec::new());
+        let mut positions = Vec::new();
+        let mut saved = Vec::new();
+        let mut former = Vec::new();
         for partition in 0..partitions {
             positions.push(pair.start(bridge, partition, pair.saved(found, partition)?)?);
             let current = found.get(&key(pair.topic.name(), partition))?.as_ref().and_then(Saved::complete);
@@ -232,10 +240,13 @@ impl<'c> Route<'c> {
     /// Notes the last record that was copied in a partition, and the offset of its copy.
     pub(crate) fn copied(&mut self, partition: usize, mut last: Fingerprint, copy: i64) {
         // Positions are not encrypted, and a hash allows guesses.
-        last.value = last.value.filter(|_| !self.is_encrypted);
+        if self.is_encrypted {
+            last.value = None;
+        }
         let position = &mut self.positions[partition];
         position.next = position.next.max(last.offset + 1);
-        (position.evidence.last, position.evidence.target_end) = (Some(last), copy + 1);
+        position.evidence.last = Some(last);
+        position.evidence.target_end = copy + 1;
     }
 
     /// Whether the source still has the last committed record in each partition whose position has moved. Neither client

@@ -122,7 +122,9 @@ impl Running {
         let both = [(Direction::ToKafka, &bridge.to_kafka), (Direction::FromKafka, &bridge.from_kafka)];
         let start = |(direction, topics): (Direction, &Vec<String>)| {
             let status = Arc::new(Status { stops: Arc::clone(&stops), ..Status::default() });
-            let (bridge, own, tell) = (bridge.clone(), Arc::clone(&status), tell.clone());
+            let bridge = bridge.clone();
+            let own = Arc::clone(&status);
+            let tell = tell.clone();
             let thread = thread::spawn(move || {
                 let result = catch_unwind(AssertUnwindSafe(|| run(&bridge, direction, &own)));
                 let result = result.unwrap_or(Err(Error::Panicked));
@@ -147,7 +149,8 @@ impl Running {
                 Direction::ToKafka => {
                     counts.next.as_ref().and_then(|next| to_kafka::behind(&self.bridge, next).ok())
                 }
-                Direction::FromKafka => counts.behind_kafka.filter(|_| counts.problem.is_none()),
+                Direction::FromKafka if counts.problem.is_some() => None,
+                Direction::FromKafka => counts.behind_kafka,
             };
             Progress {
                 direction: job.direction,
@@ -164,7 +167,9 @@ impl Running {
 
     /// Makes each direction end when it has copied all committed records. This does not wait.
     pub fn stop_at_end(&self) {
-        self.jobs.iter().for_each(|job| job.status.stops_at_end.store(true, Ordering::SeqCst));
+        for job in &self.jobs {
+            job.status.stops_at_end.store(true, Ordering::SeqCst);
+        }
     }
 
     /// Waits until the bridge has ended, at most for `timeout`. Returns whether it has. Call this from time to time, or
@@ -178,9 +183,13 @@ impl Running {
             let Ok(result) = self.ended.recv_timeout(timeout.saturating_sub(began.elapsed())) else {
                 return Ok(false);
             };
-            (self.left, self.failure) = (self.left - 1, result.err());
+            self.left -= 1;
+            self.failure = result.err();
         }
-        self.failure.clone().map_or(Ok(true), Err)
+        match &self.failure {
+            Some(error) => Err(error.clone()),
+            None => Ok(true),
+        }
     }
 
     /// Waits until all committed records are copied, also through an outage of the cluster. Then the bridge ends.
@@ -270,7 +279,8 @@ impl Status {
         let next =
             |route: &Route<'_>| (route.name().to_owned(), route.positions.iter().map(|at| at.next).collect());
         let mut counts = lock(&self.counts);
-        (counts.next, counts.problem) = (Some(routes.iter().map(next).collect()), None);
+        counts.next = Some(routes.iter().map(next).collect());
+        counts.problem = None;
         if tally.records > 0 {
             counts.records += tally.records;
             counts.bytes += tally.bytes;
@@ -280,7 +290,8 @@ impl Status {
 
     pub(crate) fn set_behind_kafka(&self, offsets: u64) {
         let mut counts = lock(&self.counts);
-        (counts.behind_kafka, counts.problem) = (Some(offsets), None);
+        counts.behind_kafka = Some(offsets);
+        counts.problem = None;
     }
 }
 

@@ -26,7 +26,7 @@ pub(crate) struct Fingerprint {
 
 impl Fingerprint {
     pub(crate) fn in_store(record: &RecordRef<'_>) -> Fingerprint {
-        let value = (!record.is_erased()).then(|| hash(record.value()));
+        let value = if record.is_erased() { None } else { Some(hash(record.value())) };
         Fingerprint {
             offset: record.offset(),
             timestamp: record.timestamp_ms(),
@@ -37,7 +37,8 @@ impl Fingerprint {
 
     pub(crate) fn in_kafka(message: &BorrowedMessage<'_>) -> Fingerprint {
         let timestamp = message.timestamp().to_millis().unwrap_or(-1);
-        let (key, value) = (hash(message.key()), Some(hash(message.payload())));
+        let key = hash(message.key());
+        let value = Some(hash(message.payload()));
         Fingerprint { offset: message.offset(), timestamp, key, value }
     }
 
@@ -182,7 +183,8 @@ impl<'s> Backwards<'s> {
         while self.window.is_empty() && !self.unread.is_empty() {
             let from = self.unread.start.max(self.unread.end - self.step);
             self.window = self.side.read(self.partition, from..self.unread.end)?;
-            (self.unread.end, self.step) = (from, WINDOW.min(4 * self.step));
+            self.unread.end = from;
+            self.step = WINDOW.min(4 * self.step);
         }
         Ok(self.window.last().copied())
     }

@@ -49,7 +49,8 @@ pub(crate) fn copy(bridge: &Bridge, status: &Status) -> Result<Copied> {
             bridge.positions_topic()
         ));
     }
-    let (positions, mut pairs) = (Positions::in_kafka(&cluster)?, Vec::new());
+    let positions = Positions::in_kafka(&cluster)?;
+    let mut pairs = Vec::new();
     for topic in &topics {
         let pair = Pair::new(
             topic.clone(),
@@ -69,7 +70,9 @@ pub(crate) fn copy(bridge: &Bridge, status: &Status) -> Result<Copied> {
 }
 
 fn run(sender: &mut Sender<'_>, pairs: Vec<(Pair<'_>, i32)>) -> Result<Copied> {
-    let (cluster, status, bridge) = (sender.cluster, sender.status, sender.cluster.bridge);
+    let cluster = sender.cluster;
+    let status = sender.status;
+    let bridge = sender.cluster.bridge;
     // This aborts a transaction that an earlier run has left open, and stops that run if it is still alive. So the
     // positions that are read next are final.
     cluster.ask("begin to write to Kafka", |limit| sender.producer.init_transactions(limit))?;
@@ -93,7 +96,9 @@ fn run(sender: &mut Sender<'_>, pairs: Vec<(Pair<'_>, i32)>) -> Result<Copied> {
         status.check_running()?;
         let stops_at_end = status.stops_at_end();
         let mut records = consumer.poll(if stops_at_end { PAUSE } else { WAIT })?;
-        let (mut tally, mut lasts, was_idle) = (Tally::new(), HashMap::new(), records.is_empty());
+        let mut tally = Tally::new();
+        let mut lasts = HashMap::new();
+        let was_idle = records.is_empty();
         while !records.is_empty() {
             for (topic, partition, records) in records.by_partition() {
                 let Some(route) = routes.iter().position(|route| route.name() == topic) else { continue };
@@ -153,12 +158,14 @@ fn to_kafka<'r>(record: &RecordRef<'r>, route: usize) -> BaseRecord<'r, [u8], [u
     let timestamp = if record.timestamp_ms() == 0 { 1 } else { record.timestamp_ms() };
     let mut copy =
         BaseRecord::with_opaque_to(record.topic(), route).partition(record.partition()).timestamp(timestamp);
-    (copy.key, copy.payload) = (record.key(), record.value());
+    copy.key = record.key();
+    copy.payload = record.value();
     if !record.headers().is_empty() {
-        let headers = OwnedHeaders::new_with_capacity(record.headers().len());
-        copy.headers = Some(record.headers().iter().fold(headers, |headers, header| {
-            headers.insert(Header { key: header.key, value: header.value })
-        }));
+        let mut headers = OwnedHeaders::new_with_capacity(record.headers().len());
+        for header in record.headers().iter() {
+            headers = headers.insert(Header { key: header.key, value: header.value });
+        }
+        copy.headers = Some(headers);
     }
     copy
 }
@@ -213,7 +220,8 @@ impl<'c> Sender<'c> {
                 return Err(cannot(format!("write a record to {} in Kafka", back.topic))(cause));
             }
             self.pause()?;
-            (record, was_empty) = (back, self.producer.in_flight_count() == 0);
+            record = back;
+            was_empty = self.producer.in_flight_count() == 0;
         }
         self.sent += 1;
         Ok(())
@@ -235,7 +243,9 @@ impl<'c> Sender<'c> {
     /// Waits a moment for the cluster. The client gives a record up after `transaction.timeout.ms`.
     fn pause(&self) -> Result<()> {
         self.status.check_running()?;
-        lock(&self.producer.context().delivered).failure.clone().map_or(Ok(()), Err)?;
+        if let Some(error) = &lock(&self.producer.context().delivered).failure {
+            return Err(error.clone());
+        }
         if self.open_since.is_some_and(|(since, _)| since.elapsed() > CALL) {
             self.status.set_problem(self.cluster.bridge, "Kafka does not confirm the records".to_owned());
         }
@@ -329,9 +339,11 @@ impl ProducerContext for Reports {
                     .get_or_insert_with(|| cannot("learn the offsets of records in Kafka")(cause));
             }
             Ok(copy) => {
-                let (place, offset) = ((route, copy.partition() as usize), copy.offset());
+                let place = (route, copy.partition() as usize);
+                let offset = copy.offset();
                 let (first, last) = delivered.offsets.entry(place).or_insert((offset, offset));
-                (*first, *last) = (offset.min(*first), offset.max(*last));
+                *first = offset.min(*first);
+                *last = offset.max(*last);
             }
             Err((cause, copy)) => {
                 let doing = || format!("write a record to {}-{} in Kafka", copy.topic(), copy.partition());

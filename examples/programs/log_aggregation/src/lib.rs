@@ -38,7 +38,8 @@ where
     let config = TopicConfig::default().durability(Durability::PageCache).index_headers([LEVEL]);
     store.open_topic(TOPIC, config)?;
     let (queue, waiting) = sync_channel(QUEUE);
-    let (producer, dropped) = (store.producer()?, Arc::new(AtomicU64::new(0)));
+    let producer = store.producer()?;
+    let dropped = Arc::new(AtomicU64::new(0));
     let limit =
         Limit { lines, period, began: Instant::now(), used: AtomicU64::new(0), dropped: dropped.clone() };
     let sender = Sender { queue: queue.clone(), dropped: dropped.clone() };
@@ -111,10 +112,11 @@ impl<S> Filter<S> for Limit {
     }
 
     fn event_enabled(&self, _: &Event<'_>, _: &Context<'_, S>) -> bool {
-        let (period, passed) = (self.period.as_nanos() as u64, self.began.elapsed().as_nanos() as u64);
+        let period = self.period.as_nanos() as u64;
+        let passed = self.began.elapsed().as_nanos() as u64;
         let used = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
             let used = used.max(passed) + period / u64::from(self.lines.max(1));
-            (used <= passed + period).then_some(used)
+            if used <= passed + period { Some(used) } else { None }
         });
         if used.is_err() {
             self.dropped.fetch_add(1, Ordering::Relaxed);

@@ -49,7 +49,11 @@ fn run_shop(dir: &Path) -> Result<(), Box<dyn Error>> {
 
     thread::scope(|scope| {
         for till in 1..=4 {
-            scope.spawn(move || (1..=ORDERS).for_each(|order| sell(till, order)));
+            scope.spawn(move || {
+                for order in 1..=ORDERS {
+                    sell(till, order);
+                }
+            });
         }
     });
     println!("4 tills have sold {} orders, with a line in the log for each.", 4 * ORDERS);
@@ -76,7 +80,9 @@ fn show(dir: &Path, level: Level, minutes: i64) -> Result<(), Box<dyn Error>> {
     let now = SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as i64;
     for line in find(&Store::open_read_only(dir)?, level, now - minutes * 60_000..now + 1)? {
         let seconds = line.time_ms / 1_000 % 86_400;
-        let (hour, minute, second) = (seconds / 3_600, seconds / 60 % 60, seconds % 60);
+        let hour = seconds / 3_600;
+        let minute = seconds / 60 % 60;
+        let second = seconds % 60;
         println!("{hour:02}:{minute:02}:{second:02} {:5} {}", line.level, line.text);
     }
     Ok(())

@@ -218,7 +218,9 @@ pub(crate) fn describe_groups(store: &Store, only: Option<&str>) -> Result<Vec<G
     // On a broker a group is stable once its partitions have arrived. The store also waits for their last owners.
     let moving = groups.iter_mut().filter(|group| group.state == GroupState::Reconciling);
     let moved = moving.filter(|group| group.members.iter().all(|member| member.assignment == member.target));
-    moved.for_each(|group| group.state = GroupState::Stable);
+    for group in moved {
+        group.state = GroupState::Stable;
+    }
     Ok(groups)
 }
 
@@ -270,9 +272,12 @@ fn own_settings(config: &TopicConfig) -> BTreeMap<String, String> {
 fn edit(settings: &mut BTreeMap<String, String>, subject: &Subject) -> Result<()> {
     let defaults = TopicConfig::default().properties();
     for (name, edit, value) in &subject.settings {
-        let Some(value) = value.as_deref().filter(|_| *edit != Edit::Delete) else {
-            settings.remove(name);
-            continue;
+        let value = match value.as_deref() {
+            Some(value) if *edit != Edit::Delete => value,
+            _ => {
+                settings.remove(name);
+                continue;
+            }
         };
         if !suits_a_broker(name, value) {
             let why =
@@ -280,10 +285,13 @@ fn edit(settings: &mut BTreeMap<String, String>, subject: &Subject) -> Result<()
             return Err(Code::INVALID_CONFIG.because(why));
         }
         let default = defaults.iter().find(|(known, _)| known == name).map(|(_, value)| value);
-        let old = settings.get(name).or(default).filter(|_| *edit != Edit::Set).cloned().unwrap_or_default();
+        let old = if *edit == Edit::Set { None } else { settings.get(name).or(default) };
+        let old = old.cloned().unwrap_or_default();
         let mut list: Vec<&str> = old.split(',').filter(|item| !item.is_empty()).collect();
         list.retain(|item| !value.split(',').any(|named| named.trim() == *item));
-        list.extend((*edit != Edit::Subtract).then_some(value));
+        if *edit != Edit::Subtract {
+            list.push(value);
+        }
         settings.insert(name.clone(), list.join(","));
     }
     Ok(())
@@ -311,7 +319,8 @@ fn create_topic(store: &Store, subject: &Subject, validates_only: bool) -> Resul
 
 fn add_partitions(store: &Store, subject: &Subject, validates_only: bool) -> Result<()> {
     let topic = store.topic(&subject.name)?;
-    let (now, wanted) = (topic.partitions(), subject.partitions.unwrap_or_default());
+    let now = topic.partitions();
+    let wanted = subject.partitions.unwrap_or_default();
     if wanted <= now {
         let why = format!("topic {:?} has {now} partitions; ask for more than that", subject.name);
         return Err(Code::INVALID_PARTITIONS.because(why));
@@ -387,7 +396,8 @@ fn list_group_offsets(store: &Store, subject: &Subject) -> Result<Detail> {
 }
 
 fn alter_group_offsets(store: &Store, subject: &Subject) -> Detail {
-    let (group, mut entries) = (store.group(&subject.name), subject.offsets.clone().unwrap_or_default());
+    let group = store.group(&subject.name);
+    let mut entries = subject.offsets.clone().unwrap_or_default();
     let commit =
         |entries: &[Entry]| group.commit_offsets(offsets::to_commit(entries)).map_err(offsets::commit_error);
     // The answer has only the errors of the entries.
@@ -418,5 +428,5 @@ pub(crate) fn offsets_for_times(base: &Base, entries: &mut [Entry]) -> Result<()
 
 /// Returns the name of a group's assignor. Kafka has none for a group without members.
 pub(crate) fn assignor(group: &GroupDescription) -> &str {
-    group.assignor.as_deref().filter(|_| !group.members.is_empty()).unwrap_or_default()
+    if group.members.is_empty() { "" } else { group.assignor.as_deref().unwrap_or_default() }
 }

@@ -57,7 +57,7 @@ impl Background {
 }
 
 fn work(base: &Base, jobs: &Receiver<Job>) {
-    let period = base.settings.period("statistics.interval.ms").filter(|_| base.wanted.statistics);
+    let period = if base.wanted.statistics { base.settings.period("statistics.interval.ms") } else { None };
     let mut due = period.map(|period| Instant::now() + period);
     loop {
         match jobs
@@ -73,7 +73,9 @@ fn work(base: &Base, jobs: &Receiver<Job>) {
         }
     }
     // The last jobs may have added others, which call the program with their results.
-    jobs.try_iter().flatten().for_each(|job| _ = base.guarded(job));
+    for job in jobs.try_iter().flatten() {
+        let _ = base.guarded(job);
+    }
 }
 
 fn report(base: &Base) {

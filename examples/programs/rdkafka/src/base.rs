@@ -83,7 +83,8 @@ impl Base {
         let brokers = std::env::var(BROKERS_VARIABLE).unwrap_or_default();
         let lease = settings.text("bootstrap.servers").map(|servers| Lease::take(servers, &brokers));
         let lease = lease.transpose()?.flatten();
-        let (id, number) = (settings.text("client.id"), CLIENTS.fetch_add(1, Ordering::Relaxed));
+        let id = settings.text("client.id");
+        let number = CLIENTS.fetch_add(1, Ordering::Relaxed);
         Ok(Base {
             kind,
             name: format!("{}#{}-{number}", id.unwrap_or_default(), kind.name()),
@@ -147,7 +148,8 @@ impl Base {
     /// Returns a topic of the store. A missing one is created if the settings allow that, which they do by default for
     /// a producer.
     pub(crate) fn find_or_create(&self, name: &str) -> Result<logstead::Topic> {
-        let (store, setting) = (self.store()?, "allow.auto.create.topics");
+        let store = self.store()?;
+        let setting = "allow.auto.create.topics";
         let creates =
             self.settings.flag(setting) || self.kind == Kind::Producer && !self.settings.is_set(setting);
         match store.topic(name) {
@@ -160,9 +162,10 @@ impl Base {
     }
 
     pub(crate) fn isolation_level(&self) -> IsolationLevel {
-        match self.settings.is("isolation.level", "read_committed") {
-            true => IsolationLevel::ReadCommitted,
-            false => IsolationLevel::ReadUncommitted,
+        if self.settings.is("isolation.level", "read_committed") {
+            IsolationLevel::ReadCommitted
+        } else {
+            IsolationLevel::ReadUncommitted
         }
     }
 
@@ -178,10 +181,12 @@ impl Base {
             0.. => partition.offset_for_time(time)?.unwrap_or((-1, -1)),
             offsets::NEWEST => {
                 // This finds the highest time at or after which there is a record, one bit after the other.
-                let (mut highest, mut found) = (0, partition.offset_for_time(0)?);
+                let mut highest = 0;
+                let mut found = partition.offset_for_time(0)?;
                 for bit in (0..63).rev() {
                     if let Some(later) = partition.offset_for_time(highest | 1 << bit)? {
-                        (highest, found) = (highest | 1 << bit, Some(later));
+                        highest |= 1 << bit;
+                        found = Some(later);
                     }
                 }
                 found.unwrap_or((-1, -1))
@@ -204,9 +209,10 @@ impl Base {
         if level > self.log_level.load(Ordering::Relaxed) {
             return;
         }
-        match self.settings.flag("log.queue") {
-            true => self.logs.push(Event::Log { level, facility, text: text.to_owned() }),
-            false => self.write_log(level, facility, text),
+        if self.settings.flag("log.queue") {
+            self.logs.push(Event::Log { level, facility, text: text.to_owned() })
+        } else {
+            self.write_log(level, facility, text)
         }
     }
 

@@ -47,7 +47,8 @@ impl Client {
 
     /// Tells the program which of its settings cannot work. This may call its logger.
     pub(crate) fn warn_about_settings(&self) {
-        let (base, network) = (&self.base, self.base.settings.of_network());
+        let base = &self.base;
+        let network = self.base.settings.of_network();
         if !network.is_empty() {
             let text =
                 format!("logstead-rdkafka opens no socket, so these have no effect: {}", network.join(", "));
@@ -80,7 +81,7 @@ impl Client {
     pub(crate) fn poll_for(&self, records: bool, queue: &Arc<Queue>, deadline: Deadline) -> Option<Event> {
         check_process().ok()?;
         let _polling = self.consumer.as_ref().and_then(|consumer| consumer.begin_poll(queue));
-        let consumer = self.consumer.as_ref().filter(|_| records);
+        let consumer = if records { self.consumer.as_ref() } else { None };
         loop {
             let queue = queue.target();
             let read = |seen| consumer.and_then(|consumer| consumer.read(|all| all.read(&queue))).ok_or(seen);
@@ -122,7 +123,8 @@ impl Client {
     pub(crate) fn request(&self, request: Request, queue: Arc<Queue>) {
         let base = Arc::clone(&self.base);
         self.background.run(move || {
-            let (kind, opaque) = (request.kind, request.options.opaque);
+            let kind = request.kind;
+            let opaque = request.options.opaque;
             let panicked = || Err(Code::_FAIL.because("logstead-rdkafka has panicked; create a new client"));
             let outcomes = base.guarded(|| request.run(&base)).unwrap_or_else(panicked);
             queue.push(Event::Admin(Answer { kind, opaque, node: base.node, outcomes }));

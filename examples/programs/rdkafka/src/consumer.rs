@@ -71,8 +71,8 @@ impl Membership {
 
     /// The texts come from C, so they contain no zero.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
-        let (generation, instance) =
-            (self.generation.to_string(), self.instance_id.as_deref().unwrap_or_default());
+        let generation = self.generation.to_string();
+        let instance = self.instance_id.as_deref().unwrap_or_default();
         [Self::MARK, &self.group, &self.member_id, instance, &generation].join("\0").into_bytes()
     }
 
@@ -80,7 +80,7 @@ impl Membership {
         let read = || {
             let fields: Vec<&str> = str::from_utf8(bytes).ok()?.splitn(5, '\0').collect();
             let [Self::MARK, group, member_id, instance, generation] = fields[..] else { return None };
-            let instance_id = (!instance.is_empty()).then(|| instance.to_owned());
+            let instance_id = if instance.is_empty() { None } else { Some(instance.to_owned()) };
             let generation = generation.parse().ok()?;
             Some(Membership {
                 group: group.to_owned(),
@@ -200,7 +200,8 @@ impl Consumer {
             thread: Thread::default(),
         });
         if let Ok(cluster) = base.cluster() {
-            let (source, own) = (cluster.store.group(group).consumer_with(config)?, Arc::clone(&consumer));
+            let source = cluster.store.group(group).consumer_with(config)?;
+            let own = Arc::clone(&consumer);
             consumer
                 .thread
                 .start("rdkafka-member", move || member::run(&own, cluster, source, commands, received))?;
@@ -213,10 +214,11 @@ impl Consumer {
         let counts = self.queue.leads_to(queue)
             || queue.leads_to(&self.queue)
             || self.state.lock().readers.is_partition_queue(queue);
-        counts.then(|| {
-            self.polling.fetch_add(1, Ordering::SeqCst);
-            Polling(self)
-        })
+        if !counts {
+            return None;
+        }
+        self.polling.fetch_add(1, Ordering::SeqCst);
+        Some(Polling(self))
     }
 
     /// Runs a function that reads, unless no record may be returned now.
@@ -230,7 +232,9 @@ impl Consumer {
         let found = read(&mut state.readers);
         let warnings = std::mem::take(&mut state.readers.warnings);
         drop(state);
-        warnings.iter().for_each(|text| self.base.log(WARNING, "OFFSET", text));
+        for text in &warnings {
+            self.base.log(WARNING, "OFFSET", text);
+        }
         found
     }
 
@@ -240,14 +244,18 @@ impl Consumer {
         let result = change(&mut state);
         let targets = state.readers.targets();
         drop(state);
-        targets.iter().for_each(|queue| queue.signal());
+        for queue in &targets {
+            queue.signal();
+        }
         result
     }
 
     /// Runs a function for each entry, and notes its error there.
     pub(crate) fn for_each(&self, entries: &mut [Entry], run: impl Fn(&mut Readers, &Entry) -> Result<()>) {
         self.change(|state| {
-            entries.iter_mut().for_each(|entry| entry.error = Code::of(&run(&mut state.readers, entry)));
+            for entry in entries.iter_mut() {
+                entry.error = Code::of(&run(&mut state.readers, entry));
+            }
         });
     }
 
@@ -298,14 +306,16 @@ impl Consumer {
     /// Queues a rebalance, or follows it if the program handles none. Called by the member, which waits for its end.
     pub(crate) fn show(self: &Arc<Self>, source: &mut Source, assigns: bool, partitions: &BTreeSet<Key>) {
         let mut state = self.state.lock();
-        (state.pending, state.has_joined) = (Some(Pending::default()), true);
+        state.pending = Some(Pending::default());
+        state.has_joined = true;
         state.rebalances += u64::from(assigns);
         drop(state);
         let partitions = partitions.iter().map(|key| Entry::new(key.clone(), offsets::INVALID)).collect();
         let rebalance = Rebalance { assigns, partitions, consumer: Arc::downgrade(self) };
-        match self.base.wanted.rebalances {
-            true => self.queue.push(Event::Rebalance(rebalance)),
-            false => _ = self.follow(&rebalance, Some(source)),
+        if self.base.wanted.rebalances {
+            self.queue.push(Event::Rebalance(rebalance));
+        } else {
+            let _ = self.follow(&rebalance, Some(source));
         }
     }
 
@@ -359,7 +369,9 @@ impl Consumer {
         let (stored, placed): (Vec<Entry>, Vec<Entry>) = added.into_iter().partition(is_stored);
         let committed = self.committed(source, stored.iter().map(|entry| entry.key.clone()).collect());
         self.change(|state| {
-            placed.into_iter().for_each(|entry| state.readers.add(entry, Ok(None)));
+            for entry in placed {
+                state.readers.add(entry, Ok(None));
+            }
             for (at, entry) in stored.into_iter().enumerate() {
                 let offset = committed.as_ref().map(|all| Some(all[at].offset).filter(|offset| *offset >= 0));
                 state.readers.add(entry, offset.map_err(Error::clone));
@@ -415,7 +427,8 @@ impl Consumer {
 
     /// Commits offsets, or with `None` the stored ones, and waits until they are durable.
     pub(crate) fn commit(self: &Arc<Self>, entries: Option<Vec<Entry>>) -> Committed {
-        let (own, entries) = (Arc::clone(self), entries.unwrap_or_else(|| self.stored()));
+        let own = Arc::clone(self);
+        let entries = entries.unwrap_or_else(|| self.stored());
         let failed = |error| Committed { outcome: Err(error), entries: Vec::new(), callback: None };
         self.call(None, move |source| own.write(source, entries, true)).unwrap_or_else(failed)
     }
@@ -426,7 +439,8 @@ impl Consumer {
         entries: Option<Vec<Entry>>,
         done: impl FnOnce(Committed) + Send + 'static,
     ) -> Result<()> {
-        let (own, entries) = (Arc::clone(self), entries.unwrap_or_else(|| self.stored()));
+        let own = Arc::clone(self);
+        let entries = entries.unwrap_or_else(|| self.stored());
         let call = Command::Call(Box::new(move |source| done(own.write(source, entries, false))));
         self.commands.send(call).map_err(|_| self.no_member())
     }
@@ -491,7 +505,8 @@ impl Consumer {
     pub(crate) fn is_closed(&self, deadline: Deadline) -> bool {
         let queue = self.queue.target();
         loop {
-            let (seen, life) = (queue.version(), self.state.lock().life);
+            let seen = queue.version();
+            let life = self.state.lock().life;
             match life {
                 Life::Closed => return queue.count(|event| matches!(event, Event::Committed(_))) == 0,
                 Life::Closing if queue.count(|_| true) == 0 && queue.wait(seen, deadline) => {}
@@ -506,7 +521,9 @@ impl Consumer {
         let _ = self.commands.send(Command::Close);
         self.thread.join();
         let queues = self.state.lock().readers.clear();
-        queues.iter().chain([&self.queue]).for_each(|queue| queue.clear());
+        for queue in queues.iter().chain([&self.queue]) {
+            queue.clear();
+        }
     }
 }
 

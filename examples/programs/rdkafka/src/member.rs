@@ -157,7 +157,10 @@ impl Dialog {
 
     /// Takes partitions from the program: with the eager protocol all, and otherwise the chosen ones.
     fn revoke(&mut self, source: &mut Source, is_chosen: impl Fn(&Key) -> bool) {
-        let Some(shown) = self.shown.as_mut().filter(|_| !self.is_overdue) else { return };
+        if self.is_overdue {
+            return;
+        }
+        let Some(shown) = &mut self.shown else { return };
         let partitions = match self.consumer.protocol {
             Protocol::Eager => self.shown.take().unwrap_or_default(),
             _ => {
@@ -191,7 +194,10 @@ struct Listener(Arc<Mutex<Dialog>>);
 
 impl RebalanceListener for Listener {
     fn assigned(&mut self, source: &mut Source, partitions: &[TopicPartition]) -> logstead::Result<()> {
-        partitions.iter().try_for_each(|one| source.pause(&one.topic, one.partition))
+        for one in partitions {
+            source.pause(&one.topic, one.partition)?;
+        }
+        Ok(())
     }
 
     fn revoked(&mut self, source: &mut Source, partitions: &[TopicPartition]) -> logstead::Result<()> {
@@ -276,8 +282,10 @@ pub(crate) fn run(
 impl Member {
     fn work(&mut self) {
         let period = self.consumer.base.settings.period("auto.commit.interval.ms");
-        let period = period.filter(|_| self.consumer.commits_automatically);
-        let (mut committed, mut ticked, mut wait) = (Instant::now(), Instant::now(), TICK);
+        let period = if self.consumer.commits_automatically { period } else { None };
+        let mut committed = Instant::now();
+        let mut ticked = Instant::now();
+        let mut wait = TICK;
         loop {
             let command = {
                 let mut dialog = self.dialog.lock();
@@ -331,7 +339,8 @@ impl Member {
         if let Err(error) = subscription.apply(&mut self.source) {
             return self.report(error);
         }
-        (self.subscription, self.is_dormant) = (Some(subscription), false);
+        self.subscription = Some(subscription);
+        self.is_dormant = false;
         self.missing.clear();
         self.matched.clear();
         self.check_topics();
@@ -365,7 +374,8 @@ impl Member {
         self.leave();
         self.subscription = None;
         let mut state = self.consumer.state.lock();
-        (state.membership.member_id, state.membership.generation) = (String::new(), -1);
+        state.membership.member_id = String::new();
+        state.membership.generation = -1;
         state.has_joined = false;
     }
 
@@ -507,7 +517,7 @@ impl Member {
             let none = || {
                 Code::UNKNOWN_TOPIC_OR_PART.because(format!("no topic matches the POSIX expression {text}"))
             };
-            (text.as_str(), is_found.then_some(()).ok_or_else(none))
+            (text.as_str(), if is_found { Ok(()) } else { Err(none()) })
         });
         let mut has_topics = false;
         for (name, found) in names.chain(deleted).chain(patterns) {

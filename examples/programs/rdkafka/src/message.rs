@@ -117,7 +117,8 @@ pub(crate) struct Sent {
 
 impl Message {
     pub(crate) fn new(topic: Arc<Topic>, partition: i32) -> Message {
-        let (offset, timestamp) = (offsets::INVALID, Timestamp::Missing);
+        let offset = offsets::INVALID;
+        let timestamp = Timestamp::Missing;
         Message {
             topic,
             partition,

@@ -148,7 +148,8 @@ impl Producer {
         if let Some(fatal) = self.base.fatal() {
             return Err(Error { code: Code::_FATAL, ..fatal.clone() });
         }
-        let (size, value) = (message.encoded_size(), message.value_size());
+        let size = message.encoded_size();
+        let value = message.value_size();
         if size > self.message_max {
             let why =
                 format!("a record of {size} bytes is too large; shorten it, or raise message.max.bytes");
@@ -239,7 +240,11 @@ impl Producer {
         let down = self.base.cluster().err().map(|error| Error { code: Code::_MSG_TIMED_OUT, ..error });
         let wait = if down.is_some() { timeout } else { Some(settings.duration("linger.ms")) };
         let why = "a broker accepts only acks = 0, 1 or all";
-        let refusal = (settings.number::<i32>("acks") > 1).then(|| Code::INVALID_REQUIRED_ACKS.because(why));
+        let refusal = if settings.number::<i32>("acks") > 1 {
+            Some(Code::INVALID_REQUIRED_ACKS.because(why))
+        } else {
+            None
+        };
         while let Some(round) = self.next_round(wait, down.is_none()) {
             let (queued, mut messages): (Vec<Instant>, Vec<Message>) = round.into_iter().unzip();
             match down.as_ref().or(self.base.fatal()).or(refusal.as_ref()) {
@@ -265,15 +270,19 @@ impl Producer {
                 self.changed.wait(&mut state);
                 continue;
             };
-            let (due, now) = (*first + wait, Instant::now());
-            let count = match can_write {
-                true if due <= now || state.is_urgent => state.queue.len(),
-                true => 0,
-                false => state.queue.partition_point(|(queued, _)| *queued + wait <= now),
+            let due = *first + wait;
+            let now = Instant::now();
+            let count = if !can_write {
+                state.queue.partition_point(|(queued, _)| *queued + wait <= now)
+            } else if due <= now || state.is_urgent {
+                state.queue.len()
+            } else {
+                0
             };
             if count > 0 {
                 let round = state.queue.drain(..count.min(ROUND_MAX)).collect();
-                (state.is_writing, state.is_urgent) = (true, state.is_urgent && !state.queue.is_empty());
+                state.is_writing = true;
+                state.is_urgent = state.is_urgent && !state.queue.is_empty();
                 state.rounds += 1;
                 return Some(round);
             }
@@ -285,7 +294,8 @@ impl Producer {
     /// Writes a round, and gives each message its offset or its error.
     fn write(&self, messages: &mut [Message]) {
         let mut targets = HashMap::new();
-        let (settings, name) = (&self.base.settings, "sticky.partitioning.linger.ms");
+        let settings = &self.base.settings;
+        let name = "sticky.partitioning.linger.ms";
         let stay =
             if settings.is_set(name) { settings.duration(name) } else { 2 * settings.duration("linger.ms") };
         for message in messages.iter_mut() {
@@ -293,9 +303,10 @@ impl Producer {
             match targets.entry(Arc::as_ptr(topic)).or_insert_with(|| self.target(topic, stay)) {
                 Ok(target) if message.partition == ANY_PARTITION => {
                     let partitioner = &message.topic.options.partitioner;
-                    message.partition = match !stay.is_zero() && partitioner.is_free(message.key.as_deref()) {
-                        true => target.sticky,
-                        false => partitioner.choose(message, target.partitions),
+                    message.partition = if !stay.is_zero() && partitioner.is_free(message.key.as_deref()) {
+                        target.sticky
+                    } else {
+                        partitioner.choose(message, target.partitions)
                     };
                 }
                 Ok(_) => {}
@@ -327,7 +338,8 @@ impl Producer {
         let topic = self.base.find_or_create(&own.name)?;
         let partitions = topic.partitions().cast_signed();
         own.partitions.store(partitions, Ordering::Relaxed);
-        let (config, mut sticky) = (topic.config(), own.sticky.lock());
+        let config = topic.config();
+        let mut sticky = own.sticky.lock();
         sticky.take_if(|(partition, since)| *partition >= partitions || since.elapsed() >= stay);
         let sticky = sticky.get_or_insert_with(|| (partitioner::random(partitions), Instant::now())).0;
         let stamps = config.get_timestamp_type() == TimestampType::LogAppendTime;
@@ -382,7 +394,9 @@ struct Target {
 }
 
 fn fail_all(messages: &mut [Message], error: &Error) {
-    messages.iter_mut().for_each(|message| message.fail(error.clone()));
+    for message in messages.iter_mut() {
+        message.fail(error.clone());
+    }
 }
 
 fn with_record<T>(message: &Message, to: &Target, send: impl FnOnce(Record<'_>) -> Result<T>) -> Result<T> {

@@ -145,7 +145,9 @@ impl Queue {
             if to.is_some() { std::mem::take(&mut state.events) } else { VecDeque::new() }
         };
         self.changed.notify_all();
-        events.into_iter().for_each(|event| self.push(event));
+        for event in events {
+            self.push(event);
+        }
         self.signal();
     }
 
@@ -187,7 +189,10 @@ impl Queue {
         let calls = change(&mut state);
         state.version += 1;
         self.changed.notify_all();
-        let Some(callback) = state.callback.clone().filter(|_| calls) else { return };
+        if !calls {
+            return;
+        }
+        let Some(callback) = state.callback.clone() else { return };
         let me = thread::current().id();
         state.calling.push(me);
         MutexGuard::unlocked(&mut state, || callback());

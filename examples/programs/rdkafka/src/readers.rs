@@ -189,7 +189,7 @@ impl Readers {
             source: None,
             fetch,
             end: None,
-            error: committed.err().filter(|_| fetch == Fetch::Stopped),
+            error: if fetch == Fetch::Stopped { committed.err() } else { None },
             retry_at: None,
             held_until: None,
             is_missing: false,
@@ -226,11 +226,17 @@ impl Readers {
         // librdkafka first waits for the fetch that is under way, on average for half of `fetch.wait.max.ms`. Programs
         // rely on that, for example to abort a transaction before its records come again.
         let wait = self.rules.base.settings.period("fetch.wait.max.ms");
-        if let Some(wait) = wait.filter(|_| reader.position.is_some() && !reader.is_paused) {
+        if let Some(wait) = wait
+            && reader.position.is_some()
+            && !reader.is_paused
+        {
             reader.held_until = Some(Instant::now() + wait / 2);
         }
-        (reader.position, reader.end, reader.end_reported) = (None, None, None);
-        (reader.error, reader.retry_at) = (None, None);
+        reader.position = None;
+        reader.end = None;
+        reader.end_reported = None;
+        reader.error = None;
+        reader.retry_at = None;
         reader.restart(offset);
         reader.signal.is_ready.store(true, Ordering::SeqCst);
         reader.begin(&self.rules, &mut self.warnings);
@@ -258,7 +264,8 @@ impl Readers {
 
     /// Lets the readers try again whose wait after an error or a seek is over. Returns whether there are any.
     pub(crate) fn retry(&mut self) -> bool {
-        let (now, mut any) = (Instant::now(), false);
+        let now = Instant::now();
+        let mut any = false;
         for reader in &mut self.readers {
             let is_over = |time: &mut Option<Instant>| time.take_if(|at| *at <= now).is_some();
             if is_over(&mut reader.retry_at) | is_over(&mut reader.held_until) {
@@ -296,7 +303,8 @@ impl Readers {
     pub(crate) fn read_ahead(&mut self, queue: &Queue) -> usize {
         let limit = |name| self.rules.base.settings.number::<usize>(name);
         let most = (limit("queued.min.messages"), limit("queued.max.messages.kbytes") * 1_000);
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for reader in self.readers.iter_mut().filter(|r| r.has_work() && r.signal.queue.leads_to(queue)) {
             let has_room = |r: &Reader| count + r.buffer.len() < most.0 && bytes + r.buffer_bytes < most.1;
             reader.fill(has_room, &self.rules, &mut self.warnings);
@@ -323,7 +331,11 @@ impl Reader {
 
     fn watermarks(&self, rules: &Rules) -> Option<(i64, i64)> {
         let is_fetching = matches!(self.fetch, Fetch::At(_)) && !self.is_paused;
-        is_fetching.then(|| rules.base.watermarks(&self.key, IsolationLevel::ReadUncommitted).ok())?
+        if is_fetching {
+            rules.base.watermarks(&self.key, IsolationLevel::ReadUncommitted).ok()
+        } else {
+            None
+        }
     }
 
     fn has_work(&self) -> bool {
@@ -346,9 +358,12 @@ impl Reader {
             self.advance(end, rules);
         }
         let is_new = rules.reports_end && self.end_reported.replace(end) != Some(end);
+        if !is_new {
+            return None;
+        }
         let text =
-            || format!("the consumer has reached the end of {}-{} at offset {end}", self.key.0, self.key.1);
-        is_new.then(|| self.event(Code::_PARTITION_EOF.because(text())))
+            format!("the consumer has reached the end of {}-{} at offset {end}", self.key.0, self.key.1);
+        Some(self.event(Code::_PARTITION_EOF.because(text)))
     }
 
     fn event(&self, error: Error) -> Event {
@@ -360,7 +375,8 @@ impl Reader {
     }
 
     fn advance(&mut self, to: i64, rules: &Rules) {
-        (self.fetch, self.position) = (Fetch::At(to), Some(to));
+        self.fetch = Fetch::At(to);
+        self.position = Some(to);
         if rules.stores_offsets {
             let stored = self.stored.get_or_insert_with(|| Entry::new(self.key.clone(), to));
             stored.offset = to;
@@ -369,7 +385,9 @@ impl Reader {
     }
 
     fn restart(&mut self, from: i64) {
-        (self.fetch, self.buffer, self.buffer_bytes) = (Fetch::From(from), VecDeque::new(), 0);
+        self.fetch = Fetch::From(from);
+        self.buffer = VecDeque::new();
+        self.buffer_bytes = 0;
     }
 
     /// Finds the offset at once, so that "the end" is the end at the time of the program's call.
@@ -381,7 +399,8 @@ impl Reader {
 
     fn find_offset(&mut self, rules: &Rules) -> Result<()> {
         let Fetch::From(wanted) = self.fetch else { return Ok(()) };
-        let (topic, partition) = (self.key.0.as_str(), self.key.1);
+        let topic = self.key.0.as_str();
+        let partition = self.key.1;
         let source = match &mut self.source {
             Some(source) => source,
             none => {
@@ -463,19 +482,28 @@ impl Reader {
                 self.restart(offsets::INVALID);
                 self.signal.is_ready.store(true, Ordering::SeqCst);
             }
-            Code::_AUTO_OFFSET_RESET => (self.fetch, self.error) = (Fetch::Stopped, Some(error)),
+            Code::_AUTO_OFFSET_RESET => {
+                self.fetch = Fetch::Stopped;
+                self.error = Some(error);
+            }
             Code::UNKNOWN_TOPIC_OR_PART | Code::_UNKNOWN_PARTITION | Code::_TRANSPORT => {
                 if let Fetch::At(_) = self.fetch {
                     // A later topic with this name has other records.
-                    (self.stored, self.committed, self.end_reported) = (None, None, None);
+                    self.stored = None;
+                    self.committed = None;
+                    self.end_reported = None;
                     self.restart(offsets::INVALID);
                 }
                 let is_new = !std::mem::replace(&mut self.is_missing, true) && error.code != Code::_TRANSPORT;
-                (self.source, self.error) = (None, is_new.then_some(error));
+                self.source = None;
+                self.error = if is_new { Some(error) } else { None };
                 self.retry_at = Some(Instant::now());
             }
             // The position stays, so damaged records are skipped only if the program seeks.
-            _ => (self.error, self.retry_at) = (Some(error), Some(Instant::now() + rules.backoff)),
+            _ => {
+                self.error = Some(error);
+                self.retry_at = Some(Instant::now() + rules.backoff);
+            }
         }
     }
 }

@@ -131,7 +131,8 @@ fn with_consumer(report: Object, consumer: &Consumer) -> Object {
 
 fn with_lag(fields: Object, base: &Base, key: &Key, [committed, stored]: [Option<i64>; 2]) -> Object {
     let marks = |level| base.watermarks(key, level).ok();
-    let (all, stable) = (marks(IsolationLevel::ReadUncommitted), marks(IsolationLevel::ReadCommitted));
+    let all = marks(IsolationLevel::ReadUncommitted);
+    let stable = marks(IsolationLevel::ReadCommitted);
     let end = if base.isolation_level() == IsolationLevel::ReadCommitted { stable } else { all };
     let lag = |from: Option<i64>| end.zip(from).map_or(-1, |((_, end), from)| (end - from).max(0));
     fields

@@ -56,7 +56,9 @@ impl Subscription {
 /// Rewrites an extended expression of the GNU C library. There `\d` is the letter d, a backslash in brackets is an
 /// ordinary character, and `(?` is an error.
 fn from_posix(pattern: &str) -> String {
-    let (mut rewritten, mut rest, mut is_in_brackets) = (String::new(), pattern, false);
+    let mut rewritten = String::new();
+    let mut rest = pattern;
+    let mut is_in_brackets = false;
     while let Some(first) = rest.chars().next() {
         let (len, replacement) = match (is_in_brackets, rest.as_bytes()) {
             (true, [b'\\', ..]) => (1, Some(r"\\")),

@@ -93,8 +93,12 @@ impl Session {
         }
         aborted?;
         // An empty transaction writes nothing, and it fails if the producer is fenced.
-        let probe = self.producer.as_ref().filter(|_| self.began.is_some()).map(logstead::Producer::begin);
-        Ok(probe.transpose().map(drop)?)
+        if let Some(producer) = &self.producer
+            && self.began.is_some()
+        {
+            drop(producer.begin()?);
+        }
+        Ok(())
     }
 
     /// Ends a round of these messages.
@@ -166,7 +170,10 @@ impl Producer {
         let mut session = self.session.lock();
         self.enter("begin a transaction", |phase| (*phase == Phase::Ready).then_some(Phase::Ready))?;
         match session.producer.as_ref().map(logstead::Producer::begin).transpose().map_err(Error::from) {
-            Ok(transaction) => (session.transaction, session.began) = (transaction, None),
+            Ok(transaction) => {
+                session.transaction = transaction;
+                session.began = None;
+            }
             Err(error) if error.code == Code::_FENCED => {
                 drop(session);
                 return Err(self.base.raise_fatal(error));

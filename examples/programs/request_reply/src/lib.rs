@@ -126,7 +126,8 @@ impl Service {
             for question in &questions {
                 let Some(id) = question.headers().get(CORRELATION_ID) else { continue };
                 if age(question) < LONGEST_WAIT {
-                    let (answer, headers) = (answer(&text(question)), [header(CORRELATION_ID, id)]);
+                    let answer = answer(&text(question));
+                    let headers = [header(CORRELATION_ID, id)];
                     self.replies.send(Record::to(REPLIES).value(&answer).headers(&headers))?;
                 }
             }

@@ -46,7 +46,8 @@ fn show(question: &str, answer: Option<String>) {
 
 fn serve() -> Result<(), Box<dyn Error>> {
     let home = tempfile::tempdir()?;
-    let (own, outside) = (home.path().join("service"), home.path().join("client"));
+    let own = home.path().join("service");
+    let outside = home.path().join("client");
     let store = Store::open(&own)?;
     prepare(&store)?;
 
@@ -107,7 +108,8 @@ fn ask_from_threads(first: &mut Client, store: &Store) -> Result<(), Box<dyn Err
 fn ask_many(number: usize, store: &Store) -> logstead::Result<Vec<Duration>> {
     let mut client = Client::new(store, store)?;
     let ask = |count| {
-        let (question, began) = (format!("{} pears", count * CLIENTS + number), Instant::now());
+        let question = format!("{} pears", count * CLIENTS + number);
+        let began = Instant::now();
         assert_eq!(client.ask(&question, TIMEOUT)?, Some(price(&question)));
         Ok(began.elapsed())
     };
@@ -116,7 +118,8 @@ fn ask_many(number: usize, store: &Store) -> logstead::Result<Vec<Duration>> {
 
 /// Runs in the other process.
 fn ask_from_outside(own: &Path, service: &Path) -> logstead::Result<()> {
-    let (requests, replies) = (Store::open(own)?, Store::open_read_only(service)?);
+    let requests = Store::open(own)?;
+    let replies = Store::open_read_only(service)?;
     let mut client = Client::new(&requests, &replies)?;
     println!("In another process, through a store of its own:");
     for question in ["12 apples", "7 melons"] {

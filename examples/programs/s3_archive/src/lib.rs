@@ -93,7 +93,9 @@ impl Bucket {
 impl Drop for Bucket {
     fn drop(&mut self) {
         // Waiting for its threads would panic in a task of another runtime.
-        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
     }
 }
 

@@ -61,7 +61,8 @@ impl Registry {
     pub fn open(store: &Store) -> Result<Registry> {
         let compacted = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
         let log = store.topic(TOPIC).or_else(|_| store.open_topic(TOPIC, compacted))?.partition(0)?;
-        let (store, next) = (store.clone(), log.try_log_start_offset()?);
+        let store = store.clone();
+        let next = log.try_log_start_offset()?;
         let mut registry =
             Registry { store, log, next, versions: Vec::new(), highest_id: 0, levels: HashMap::new() };
         registry.refresh()?;
@@ -77,7 +78,8 @@ impl Registry {
     /// # Errors
     /// Returns an error if the schema is not compatible with the earlier ones: see [`Registry::set_compatibility`].
     pub fn register(&mut self, subject: &str, text: &str) -> Result<u32> {
-        let (schema, json) = (Schema::parse_str(text)?, serde_json::from_str(text)?);
+        let schema = Schema::parse_str(text)?;
+        let json = serde_json::from_str(text)?;
         loop {
             let end = self.log.try_high_watermark()?;
             self.refresh()?;
@@ -157,7 +159,8 @@ impl Registry {
         let [0, a, b, c, d, data @ ..] = bytes else {
             return Err("the value does not begin with the id of a schema".into());
         };
-        let (mut data, written) = (data, self.schema(u32::from_be_bytes([*a, *b, *c, *d]))?);
+        let mut data = data;
+        let written = self.schema(u32::from_be_bytes([*a, *b, *c, *d]))?;
         let mut value = GenericDatumReader::builder(written).build()?.read_value(&mut data)?;
         Resolver::new(written, wanted)?.rename_fields(&mut value);
         Ok(apache_avro::from_value(&value.resolve(wanted)?)?)
@@ -230,9 +233,11 @@ impl Registry {
                 let number = key["version"].as_u64().unwrap_or_default();
                 self.versions.retain(|version| (&version.subject, version.number) != (&subject, number));
                 if let (Some(id), Some(text)) = (value["id"].as_u64(), value["schema"].as_str()) {
-                    let (id, text, is_deleted) =
-                        (u32::try_from(id)?, text.to_owned(), value["deleted"] == true);
-                    let (schema, json) = (Schema::parse_str(&text).ok(), serde_json::from_str(&text).ok());
+                    let id = u32::try_from(id)?;
+                    let text = text.to_owned();
+                    let is_deleted = value["deleted"] == true;
+                    let schema = Schema::parse_str(&text).ok();
+                    let json = serde_json::from_str(&text).ok();
                     self.highest_id = self.highest_id.max(id);
                     self.versions.push(Version { subject, number, id, text, json, schema, is_deleted });
                 }
@@ -240,7 +245,9 @@ impl Registry {
             Some("DELETE_SUBJECT") => {
                 let last = value["version"].as_u64().unwrap_or_default();
                 let deleted = |version: &&mut Version| version.subject == subject && version.number <= last;
-                self.versions.iter_mut().filter(deleted).for_each(|version| version.is_deleted = true);
+                for version in self.versions.iter_mut().filter(deleted) {
+                    version.is_deleted = true;
+                }
             }
             Some("CONFIG") => match value["compatibilityLevel"].as_str() {
                 Some(level) => drop(self.levels.insert(subject, level.to_owned())),

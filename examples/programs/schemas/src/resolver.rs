@@ -55,7 +55,10 @@ impl<'s> Resolver<'s> {
     ) -> Checked {
         match (self.writer.define(writer), self.reader.define(reader)) {
             (Schema::Union(writer), _) => {
-                writer.variants().iter().try_for_each(|variant| self.can_read(variant, reader, assumed))
+                for variant in writer.variants() {
+                    self.can_read(variant, reader, assumed)?;
+                }
+                Ok(())
             }
             (writer, Schema::Union(reader)) => {
                 let mut why = format!("the union has no branch for {}", describe(writer));
@@ -79,14 +82,15 @@ impl<'s> Resolver<'s> {
                     return Ok(());
                 }
                 assumed.push((&writer.name, &reader.name));
-                reader.fields.iter().try_for_each(|field| {
-                    match source_of(field, writer) {
+                for field in &reader.fields {
+                    let checked = match source_of(field, writer) {
                         Some(source) => self.can_read(&writer.fields[source].schema, &field.schema, assumed),
                         None if field.default.is_some() => Ok(()),
                         None => Err("the field is not in the data, and has no default".to_owned()),
-                    }
-                    .map_err(|why| format!("{}.{}: {why}", reader.name, field.name))
-                })
+                    };
+                    checked.map_err(|why| format!("{}.{}: {why}", reader.name, field.name))?;
+                }
+                Ok(())
             }
             (Schema::Enum(writer), Schema::Enum(reader)) => {
                 match writer.symbols.iter().find(|symbol| !reader.symbols.contains(symbol)) {
@@ -138,10 +142,14 @@ impl<'s> Resolver<'s> {
                 *values = reader.fields.iter().filter_map(renamed).collect();
             }
             (Value::Array(items), Schema::Array(writer), Schema::Array(reader)) => {
-                items.iter_mut().for_each(|item| self.rename(item, &writer.items, &reader.items));
+                for item in items.iter_mut() {
+                    self.rename(item, &writer.items, &reader.items);
+                }
             }
             (Value::Map(items), Schema::Map(writer), Schema::Map(reader)) => {
-                items.values_mut().for_each(|item| self.rename(item, &writer.types, &reader.types));
+                for item in items.values_mut() {
+                    self.rename(item, &writer.types, &reader.types);
+                }
             }
             _ => {}
         }

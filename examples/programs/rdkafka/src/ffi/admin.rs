@@ -82,8 +82,10 @@ macro_rules! requests {
         }
 
         fn $destroy_array(items: *mut Option<Box<Item>>, count: usize) {
-            // SAFETY: by the contract, the array has this many parts, which the program does not use again.
-            (0..count).for_each(|at| drop(unsafe { items.add(at).read() }));
+            for at in 0..count {
+                // SAFETY: by the contract, the array has this many parts, which the program does not use again.
+                drop(unsafe { items.add(at).read() });
+            }
         }
     );)*};
 }

@@ -125,7 +125,8 @@ impl Item {
                 item.settings = settings.iter().map(setting).collect();
             }
             Ok(Detail::Group(group)) => {
-                (item.state, item.assignor) = (state_number(group.state), c_text(admin::assignor(group)));
+                item.state = state_number(group.state);
+                item.assignor = c_text(admin::assignor(group));
                 item.members = group.members.iter().map(Member::new).collect();
             }
         }

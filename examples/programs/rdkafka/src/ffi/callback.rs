@@ -13,7 +13,8 @@ impl<F> Foreign<F> {
         extern "C-unwind" fn run(once: &mut &mut dyn FnMut()) {
             once();
         }
-        let (mut parts, mut result) = (Some((call, self.0)), None);
+        let mut parts = Some((call, self.0));
+        let mut result = None;
         let mut once = || result = parts.take().map(|(call, function)| call(function));
         as_last_frame(&mut (&mut once as &mut dyn FnMut()), run);
         result.expect("the closure has run")

@@ -45,12 +45,13 @@ impl Handle {
             _ => return Err(Code::_INVALID_ARG.because("a client is a producer (0) or a consumer (1)")),
         };
         let mut conf = conf.clone();
-        let mock = (!conf.settings.is("test.mock.num.brokers", "0")).then(|| Mock::new(0)).transpose()?;
+        let mock = if conf.settings.is("test.mock.num.brokers", "0") { None } else { Some(Mock::new(0)?) };
         if let Some(mock) = &mock {
             conf.settings.set("bootstrap.servers", Some(&mock.address()))?;
         }
         let client = Client::new(kind, conf.settings.clone(), conf.topic_options(), conf.wanted())?;
-        let (name, background) = (c_text(&client.base.name), Arc::default());
+        let name = c_text(&client.base.name);
+        let background = Arc::default();
         let handle = Arc::new_cyclic(|me| Handle { client, conf, me: me.clone(), background, mock, name });
         handle.set_logger(handle.conf.on_log);
         let me = handle.me.clone();
@@ -117,8 +118,10 @@ exports!(
         // SAFETY: by the contract, this is null or a configuration.
         match Handle::new(kind, unsafe { conf.as_ref() }.unwrap_or(&Conf::default())) {
             Ok(handle) => {
-                // SAFETY: the configuration comes from a `Box`, and the program must not use it after this call.
-                drop((!conf.is_null()).then(|| unsafe { Box::from_raw(conf) }));
+                if !conf.is_null() {
+                    // SAFETY: the configuration comes from a `Box`, and the program must not use it after this call.
+                    drop(unsafe { Box::from_raw(conf) });
+                }
                 Arc::into_raw(handle)
             }
             Err(error) => {
@@ -185,8 +188,11 @@ exports!(
 
     /// The client owns its topics, because the crate rdkafka uses one after it has destroyed it.
     fn rd_kafka_topic_new(handle: &Handle, name: Text, conf: Option<Box<Conf>>) -> *const Topic {
-        let (base, mut merged) = (&handle.client.base, handle.client.base.settings.clone());
-        conf.iter().for_each(|conf| merged.merge(conf.settings.clone()));
+        let base = &handle.client.base;
+        let mut merged = handle.client.base.settings.clone();
+        if let Some(conf) = &conf {
+            merged.merge(conf.settings.clone());
+        }
         let Some(name) = name.get().filter(|_| merged.check(base.kind).is_ok()) else {
             set_last_error(Code::_INVALID_ARG);
             return ptr::null();

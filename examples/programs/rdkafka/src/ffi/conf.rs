@@ -78,7 +78,8 @@ impl Conf {
             Partitioner::Custom(Arc::new(move |message: &Message, count| {
                 let (key, len) = parts(message.key.as_deref());
                 let opaque = Opaque(message.sent.as_ref().map_or(0, |sent| sent.opaque));
-                let (topic, of_topic) = (Arc::as_ptr(&message.topic), Opaque(message.topic.options.opaque));
+                let topic = Arc::as_ptr(&message.topic);
+                let of_topic = Opaque(message.topic.options.opaque);
                 choose.call(|f| f(topic, key, len, count, of_topic, opaque))
             }))
         };
@@ -141,7 +142,9 @@ exports!(
         let mut copy = conf.clone();
         // SAFETY: `count` is the length of `starts`.
         let starts = unsafe { starts.get(count) }.unwrap_or_default();
-        starts.iter().for_each(|start| copy.settings.remove_all(&start.string()));
+        for start in starts.iter() {
+            copy.settings.remove_all(&start.string());
+        }
         Some(Box::new(copy))
     }
 
@@ -180,7 +183,8 @@ exports!(
         }
         // SAFETY: by the contract both are configurations, and the call takes over the second. They are not the same.
         let (conf, topics) = unsafe { (&mut *conf, Box::from_raw(topics)) };
-        (conf.topic_opaque, conf.partitioner) = (topics.topic_opaque, topics.partitioner);
+        conf.topic_opaque = topics.topic_opaque;
+        conf.partitioner = topics.partitioner;
         conf.settings.merge(topics.settings);
     }
 

@@ -28,7 +28,8 @@ pub(super) struct ShownMembership {
 
 impl ShownMembership {
     fn new(membership: Membership) -> Box<ShownMembership> {
-        let (group, member_id) = (c_text(&membership.group), c_text(&membership.member_id));
+        let group = c_text(&membership.group);
+        let member_id = c_text(&membership.member_id);
         let instance_id = membership.instance_id.as_deref().map(c_text);
         Box::new(ShownMembership { membership, group, member_id, instance_id })
     }
@@ -207,7 +208,8 @@ exports!(
         callback: Option<OnOffsets>,
         opaque: Opaque,
     ) -> Code {
-        let (entries, me) = (list.map(List::entries), handle.me.clone());
+        let entries = list.map(List::entries);
+        let me = handle.me.clone();
         let callback = callback.map(|callback| -> CommitCallback {
             Box::new(move |code, entries| {
                 drop(me.upgrade().inspect(|h| callback.call(|f| f(h, code, &mut List::new(entries), opaque))))
@@ -261,8 +263,9 @@ exports!(
         member_id: Text,
         instance_id: Text,
     ) -> Option<Box<ShownMembership>> {
-        let (group, member_id, instance_id) =
-            (group.string(), member_id.string(), instance_id.get().map(Into::into));
+        let group = group.string();
+        let member_id = member_id.string();
+        let instance_id = instance_id.get().map(Into::into);
         Some(ShownMembership::new(Membership { group, member_id, instance_id, generation }))
     }
 

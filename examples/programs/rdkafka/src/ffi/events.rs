@@ -89,7 +89,10 @@ impl ShownEvent {
 
     fn next_message(&mut self) -> Option<&Shown> {
         match &mut self.body {
-            Body::Record(message, is_taken) => (!std::mem::replace(is_taken, true)).then_some(message),
+            Body::Record(message, is_taken) if !*is_taken => {
+                *is_taken = true;
+                Some(message)
+            }
             Body::Reports(messages, taken, _) => messages.get(*taken).inspect(|_| *taken += 1),
             _ => None,
         }

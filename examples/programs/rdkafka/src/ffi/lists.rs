@@ -84,13 +84,16 @@ impl Element {
     }
 
     fn take(&mut self, entry: &Entry) {
-        (self.offset, self.error) = (entry.offset, entry.error);
+        self.offset = entry.offset;
+        self.error = entry.error;
         self.set_metadata(entry.metadata.as_bytes());
     }
 
     fn copy(&self) -> Element {
         let mut copy = Element::at(self.topic(), self.partition);
-        (copy.offset, copy.opaque, copy.error) = (self.offset, self.opaque, self.error);
+        copy.offset = self.offset;
+        copy.opaque = self.opaque;
+        copy.error = self.error;
         copy.leader_epoch = self.leader_epoch;
         copy.set_metadata(self.metadata());
         copy
@@ -119,7 +122,8 @@ impl List {
 
     fn change<T>(&mut self, change: impl FnOnce(&mut Vec<Element>) -> T) -> T {
         let result = change(&mut self.elements);
-        (self.count, self.capacity) = (self.elements.len() as i32, self.elements.capacity() as i32);
+        self.count = self.elements.len() as i32;
+        self.capacity = self.elements.capacity() as i32;
         self.first = self.elements.as_mut_ptr();
         result
     }
@@ -137,14 +141,17 @@ impl List {
         let mut entries = self.entries();
         let result = update(&mut entries);
         for (element, entry) in self.elements.iter_mut().zip(entries) {
-            (element.offset, element.error) = (entry.offset, entry.error);
+            element.offset = entry.offset;
+            element.error = entry.error;
         }
         result
     }
 
     /// Takes the offsets, the metadata and the errors of entries for the same partitions.
     pub(super) fn take(&mut self, entries: &[Entry]) {
-        self.elements.iter_mut().zip(entries).for_each(|(element, entry)| element.take(entry));
+        for (element, entry) in self.elements.iter_mut().zip(entries) {
+            element.take(entry);
+        }
     }
 
     fn position(&self, topic: Text, partition: i32) -> Option<usize> {

@@ -107,7 +107,7 @@ exports!(
     }
 
     fn rd_kafka_message_timestamp(shown: &Shown, kind: Out<'_, i32>) -> i64 {
-        let message = shown.message.as_ref().filter(|_| shown.fields.error == Code::NO_ERROR);
+        let message = if shown.fields.error == Code::NO_ERROR { shown.message.as_ref() } else { None };
         let (number, ms) = match message.map_or(Timestamp::Missing, |message| message.timestamp) {
             Timestamp::Missing => (0, -1),
             Timestamp::Created(ms) => (1, ms),

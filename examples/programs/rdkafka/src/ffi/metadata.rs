@@ -137,7 +137,8 @@ fn show_topics(handle: &Handle, topics: Vec<(String, Result<u32>)>) -> Box<Metad
     let topics = topics.into_iter().map(topic).collect();
     let (topics, topic_count) = owner.array(topics);
     let (brokers, broker_count) = owner.array(vec![broker(handle)]);
-    let (origin_id, origin_name) = (BROKER_ID, broker(handle).host);
+    let origin_id = BROKER_ID;
+    let origin_name = broker(handle).host;
     Box::new(Metadata { broker_count, brokers, topic_count, topics, origin_id, origin_name, owner })
 }
 
@@ -154,7 +155,9 @@ fn encode<'t>(topics: impl ExactSizeIterator<Item = (&'t str, Vec<u8>)>) -> Vec<
 
 fn encode_assignment(assignment: &[TopicPartition]) -> Vec<u8> {
     let mut topics = BTreeMap::<&str, Vec<i32>>::new();
-    assignment.iter().for_each(|one| topics.entry(&one.topic).or_default().push(one.partition));
+    for one in assignment.iter() {
+        topics.entry(&one.topic).or_default().push(one.partition);
+    }
     let counted =
         |numbers: Vec<i32>| [numbers.len() as i32].into_iter().chain(numbers).flat_map(i32::to_be_bytes);
     encode(topics.into_iter().map(|(name, numbers)| (name, counted(numbers).collect())))
@@ -164,7 +167,8 @@ fn show_member(owner: &mut Owner, member: &MemberDescription) -> MemberInfo {
     let (subscription, subscription_len) =
         owner.array(encode(member.topics.iter().map(|t| (t.as_str(), Vec::new()))));
     let (assignment, assignment_len) = owner.array(encode_assignment(&member.assignment));
-    let (id, client_id) = (owner.text(&member.member_id), owner.text(&member.client_id));
+    let id = owner.text(&member.member_id);
+    let client_id = owner.text(&member.client_id);
     MemberInfo {
         id,
         client_id,
@@ -206,7 +210,7 @@ exports!(
         out: Out<'_, Box<Metadata>>,
         _timeout_ms: i32,
     ) -> Code {
-        let only = only.filter(|_| wants_all == 0).map(|topic| topic.name.as_str());
+        let only = if wants_all == 0 { only.map(|topic| topic.name.as_str()) } else { None };
         let topics = admin::metadata(&handle.client.base, only);
         handle.code(topics.map(|topics| put(out, show_topics(handle, topics))))
     }
@@ -272,7 +276,8 @@ exports!(
         low: Out<'_, i64>,
         high: Out<'_, i64>,
     ) -> Code {
-        let (consumer, key) = (handle.client.consumer.as_ref(), (topic.string(), partition));
+        let consumer = handle.client.consumer.as_ref();
+        let key = (topic.string(), partition);
         let marks = consumer.and_then(|consumer| consumer.state.lock().readers.watermarks(&key));
         put(low, marks.map_or(INVALID, |marks| marks.0));
         put(high, marks.map_or(INVALID, |marks| marks.1));

@@ -71,9 +71,10 @@ impl Draft<'_> {
     /// Queues a copy of the message.
     fn send(self, client: &Client, topic: Arc<Topic>) -> Result<()> {
         let address = self.value.map(|value| value.as_ptr().expose_provenance());
-        let lent = address.filter(|_| self.flags & COPY == 0);
+        let lent = if self.flags & COPY == 0 { address } else { None };
         // It is filled only if the message is accepted, and then lives until the report was handled.
-        let given = lent.filter(|_| self.flags & FREE != 0).map(|_| Arc::new(OnceLock::new()));
+        let given =
+            if lent.is_some() && self.flags & FREE != 0 { Some(Arc::new(OnceLock::new())) } else { None };
         let kept = given.clone().map(|given| given as _);
         let timestamp = Some(self.timestamp).filter(|ms| *ms != 0);
         let message = Message {
@@ -107,7 +108,8 @@ impl Drop for Given {
 /// Each field must have the value that belongs to its kind.
 unsafe fn send_fields(client: &Client, fields: &[Field]) -> Result<()> {
     let mut draft = Draft { partition: ANY_PARTITION, ..Draft::default() };
-    let (mut topic, mut headers) = (None, std::ptr::null_mut());
+    let mut topic = None;
+    let mut headers = std::ptr::null_mut();
     for Field { kind, value } in fields {
         // SAFETY: each arm reads the member of its kind. By the contract, its pointers are valid during the call.
         unsafe {
@@ -146,8 +148,10 @@ unsafe fn send_fields(client: &Client, fields: &[Field]) -> Result<()> {
         draft.headers.clone_from(list);
     }
     draft.send(client, topic.ok_or_else(|| Code::_INVALID_ARG.because("the message has no topic"))?)?;
-    // SAFETY: the list comes from a `Box`, and the contract gives it to us if the message is accepted.
-    drop((!headers.is_null()).then(|| unsafe { Box::from_raw(headers) }));
+    if !headers.is_null() {
+        // SAFETY: the list comes from a `Box`, and the contract gives it to us if the message is accepted.
+        drop(unsafe { Box::from_raw(headers) });
+    }
     Ok(())
 }
 
@@ -238,10 +242,10 @@ exports!(
             let (message, key, value) = unsafe {
                 let message = &mut *messages.add(at);
                 let bytes = |start: *const u8, len| {
-                    (!start.is_null()).then(|| std::slice::from_raw_parts(start, len))
+                    if start.is_null() { None } else { Some(std::slice::from_raw_parts(start, len)) }
                 };
-                let (key, value) =
-                    (bytes(message.key, message.key_len), bytes(message.value, message.value_len));
+                let key = bytes(message.key, message.key_len);
+                let value = bytes(message.value, message.value_len);
                 (message, key, value)
             };
             let partition = if flags & OWN_PARTITION == 0 { partition } else { message.partition };

@@ -74,7 +74,8 @@ thread_local! {
 impl Handle {
     /// Calls the program's callback for an event. A record, or an error of the consumer, is returned instead.
     fn serve(&self, event: Event, queue: &Queue) -> Option<Shown> {
-        let (conf, base) = (&self.conf, &self.client.base);
+        let conf = &self.conf;
+        let base = &self.client.base;
         match event {
             Event::Record(message) => return Some(Shown::new(message)),
             Event::ConsumerError(error, place) => return Some(Shown::of_error(as_called_back(error), place)),
@@ -141,7 +142,8 @@ impl Handle {
 
     fn call_reports(&self, mut reports: Reports, queue: &Queue) {
         while let Some(message) = reports.messages.pop_front() {
-            let (mut shown, opaque) = (Shown::new(message), self.conf.opaque);
+            let mut shown = Shown::new(message);
+            let opaque = self.conf.opaque;
             if let Some(callback) = self.conf.on_report {
                 callback.call(|f| f(self, &mut shown, opaque));
             } else if let (Some(callback), sent) = (self.conf.on_value_report, &shown.fields) {
@@ -157,13 +159,15 @@ impl Handle {
     pub(super) fn poll(&self, queue: &Arc<Queue>, mut deadline: Deadline) -> i32 {
         // Otherwise the call would not return while events arrive faster than the callbacks handle them.
         const LATER_MAX: usize = 100;
-        let (mut served, most) = (0, queue.target().count(|_| true) + LATER_MAX);
+        let mut served = 0;
+        let most = queue.target().count(|_| true) + LATER_MAX;
         // Without a callback, a record would be dropped after its offset was stored.
         let takes_records = self.conf.on_record.is_some();
         YIELDS.set(false);
         while let Some(event) = self.client.poll_for(takes_records, queue, deadline) {
             self.serve_all(event, queue);
-            (served, deadline) = (served + 1, Deadline::Now);
+            served += 1;
+            deadline = Deadline::Now;
             if YIELDS.get() || served == most {
                 break;
             }
@@ -333,10 +337,12 @@ exports!(
         opaque: Opaque,
     ) -> i32 {
         let Some((handle, queue)) = queue.get() else { return -1 };
-        let (mut deadline, mut count) = (Deadline::after_ms(timeout_ms), 0);
+        let mut deadline = Deadline::after_ms(timeout_ms);
+        let mut count = 0;
         while let Some(mut message) = handle.next_message(queue, deadline) {
             callback.call(|f| f(&mut message, opaque));
-            (deadline, count) = (Deadline::Now, count + 1);
+            deadline = Deadline::Now;
+            count += 1;
             if YIELDS.get() {
                 break;
             }
@@ -351,7 +357,8 @@ exports!(
         room: usize,
     ) -> isize {
         let Some((handle, queue)) = queue.get() else { return -1 };
-        let (deadline, mut count) = (Deadline::after_ms(timeout_ms), 0);
+        let deadline = Deadline::after_ms(timeout_ms);
+        let mut count = 0;
         while count < room {
             // The offsets of these messages are stored, so a rebalance would commit them before the program has them.
             let message = match count {

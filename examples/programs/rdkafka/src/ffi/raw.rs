@@ -11,8 +11,11 @@ pub(super) struct Text(*const c_char);
 
 impl Text {
     pub(super) fn bytes(&self) -> Option<&[u8]> {
+        if self.0.is_null() {
+            return None;
+        }
         // SAFETY: by the contract, a text ends with a zero and is valid during the call that got it.
-        (!self.0.is_null()).then(|| unsafe { CStr::from_ptr(self.0) }.to_bytes())
+        Some(unsafe { CStr::from_ptr(self.0) }.to_bytes())
     }
 
     pub(super) fn get(&self) -> Option<Cow<'_, str>> {
@@ -53,8 +56,11 @@ impl<T> Array<T> {
     /// # Safety
     /// `len` must be the length that the caller has passed with this array.
     pub(super) unsafe fn get(&self, len: usize) -> Option<&[T]> {
+        if self.0.is_null() {
+            return None;
+        }
         // SAFETY: by the contract, the array has this length and is valid during the call.
-        (!self.0.is_null()).then(|| unsafe { std::slice::from_raw_parts(self.0, len) })
+        Some(unsafe { std::slice::from_raw_parts(self.0, len) })
     }
 }
 
@@ -67,8 +73,9 @@ impl Array<u8> {
         match usize::try_from(len) {
             // SAFETY: our caller vouches for the length.
             Ok(len) => unsafe { self.get(len) },
+            Err(_) if self.0.is_null() => None,
             // SAFETY: by the contract, a negative length belongs to a text.
-            Err(_) => (!self.0.is_null()).then(|| unsafe { CStr::from_ptr(self.0.cast()) }.to_bytes()),
+            Err(_) => Some(unsafe { CStr::from_ptr(self.0.cast()) }.to_bytes()),
         }
     }
 }

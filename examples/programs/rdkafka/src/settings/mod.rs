@@ -70,8 +70,10 @@ fn normalize(name: &str, values: Values, value: &str) -> Result<String, String> 
         Values::OneOf(words) => find(words, ""),
         Values::SomeOf(words) => {
             let parts = word.split(',').map(|part| part.trim_start().trim_start_matches(['+', '-']));
-            let mut parts = parts.filter(|part| !part.is_empty() || word.is_empty());
-            parts.try_for_each(|part| find(words, part).map(drop)).map(|()| word.clone())
+            for part in parts.filter(|part| !part.is_empty() || word.is_empty()) {
+                find(words, part)?;
+            }
+            Ok(word.clone())
         }
     }
 }
@@ -92,8 +94,10 @@ impl Settings {
             // A program sets this to require features.
             let is_missing = |feature: &&str| !default.split(',').any(|known| known == *feature);
             let missing = value.split(',').map(str::trim).find(is_missing);
-            return missing
-                .map_or(Ok(()), |feature| Err(Error::unsupported(&format!("the feature {feature}"))));
+            return match missing {
+                Some(feature) => Err(Error::unsupported(&format!("the feature {feature}"))),
+                None => Ok(()),
+            };
         }
         if value != default && REFUSED.iter().any(|row| row.0 == name) {
             return Err(Error::unsupported(&format!("{name} = {value:?}")));

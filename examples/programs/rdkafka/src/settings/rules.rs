@@ -34,7 +34,8 @@ impl Settings {
     }
 
     fn at_most(&self, name: &str, other: &str, more: i64) -> Result<()> {
-        let (value, limit) = (self.number::<i64>(name), self.number::<i64>(other) + more);
+        let value = self.number::<i64>(name);
+        let limit = self.number::<i64>(other) + more;
         require(value <= limit, &format!("{name} is {value}, but {other} allows at most {limit}"))
     }
 
@@ -44,8 +45,11 @@ impl Settings {
         if is_transactional {
             let is_on = self.flag("enable.idempotence") || !self.is_set("enable.idempotence");
             require(is_on, "transactional.id needs enable.idempotence; do not turn it off")?;
-            let mut set = [(timeout, 0), ("socket.timeout.ms", 100)].into_iter().filter(|s| self.is_set(s.0));
-            set.try_for_each(|(name, more)| self.at_most(name, "transaction.timeout.ms", more))?;
+            for (name, more) in [(timeout, 0), ("socket.timeout.ms", 100)] {
+                if self.is_set(name) {
+                    self.at_most(name, "transaction.timeout.ms", more)?;
+                }
+            }
             timeout = if self.is_set(timeout) { timeout } else { "transaction.timeout.ms" };
         }
         if is_transactional || self.flag("enable.idempotence") {
@@ -62,8 +66,10 @@ impl Settings {
     }
 
     fn check_consumer(&self) -> Result<()> {
-        let (number, receive) = (|name| self.number::<i64>(name), "receive.message.max.bytes");
-        let (message, mut fetch) = (number("message.max.bytes"), number("fetch.max.bytes"));
+        let number = |name| self.number::<i64>(name);
+        let receive = "receive.message.max.bytes";
+        let message = number("message.max.bytes");
+        let mut fetch = number("fetch.max.bytes");
         if !self.is_set("fetch.max.bytes") {
             fetch = fetch.min(number("queued.max.messages.kbytes") << 10).max(message);
         }

@@ -93,14 +93,16 @@ impl Checker {
 }
 
 fn supervise(servers: &str, kills: u64, seed: u64, setting: &str) -> Result {
-    let (mut random, mut checker) = (Random(seed), Checker::default());
+    let mut random = Random(seed);
+    let mut checker = Checker::default();
     // Each third run ends by itself, so that closing is checked too.
     let modes = (0..kills).flat_map(|kill| ["killed", "stopped"].into_iter().take(1 + kill as usize % 2));
     for mode in modes.chain(["last"]) {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["child", servers, mode, &random.below(1 << 30).to_string(), setting]);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let (mut input, output) = (child.stdin.take(), child.stdout.take().ok_or("no output")?);
+        let mut input = child.stdin.take();
+        let output = child.stdout.take().ok_or("no output")?;
         let end = random.below(2_000);
         for (count, line) in (0..).zip(BufReader::new(output).lines()) {
             checker.check(&line?).inspect_err(|_| drop(child.kill()))?;
@@ -159,13 +161,17 @@ impl ProducerContext for Printer {
 impl ConsumerContext for Printer {
     fn pre_rebalance(&self, _: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
         if let Rebalance::Assign(partitions) = rebalance {
-            partitions.elements().iter().for_each(|one| println!("assigned {} {}", self.0, one.partition()));
+            for one in partitions.elements().iter() {
+                println!("assigned {} {}", self.0, one.partition());
+            }
         }
     }
 
     fn post_rebalance(&self, _: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
         if let Rebalance::Revoke(partitions) = rebalance {
-            partitions.elements().iter().for_each(|one| println!("revoked {} {}", self.0, one.partition()));
+            for one in partitions.elements().iter() {
+                println!("revoked {} {}", self.0, one.partition());
+            }
         }
     }
 }
@@ -260,7 +266,8 @@ impl Child<'_> {
     }
 
     fn read_the_rest(&self) -> Result {
-        let (consumer, began) = (self.member()?, std::time::Instant::now());
+        let consumer = self.member()?;
+        let began = std::time::Instant::now();
         for partition in 0..PARTITIONS {
             let end = rdkafka::Offset::Offset(consumer.fetch_watermarks(TOPIC, partition, TIMEOUT)?.1);
             while consumer
@@ -268,7 +275,9 @@ impl Child<'_> {
                 .find_partition(TOPIC, partition)
                 .is_none_or(|at| at.offset() != end)
             {
-                (0..100).try_for_each(|_| self.poll(&consumer))?;
+                for _ in 0..100 {
+                    self.poll(&consumer)?;
+                }
                 if began.elapsed() > TIMEOUT {
                     return Err(format!("the group has not reached the end of partition {partition}").into());
                 }

@@ -38,7 +38,8 @@ fn main() -> Result {
 async fn place(servers: &str, first: u64, last: u64) -> Result {
     let producer: FutureProducer = config(servers, &[("enable.idempotence", "true")]).create()?;
     for number in first..=last {
-        let (customer, order) = (format!("customer-{}", number % 7), format!("order {number}"));
+        let customer = format!("customer-{}", number % 7);
+        let order = format!("order {number}");
         let record = FutureRecord::to(TOPIC).key(&customer).payload(&order);
         producer.send(record, TIMEOUT).await.map_err(|(error, _)| error)?;
     }

@@ -40,7 +40,8 @@ fn main() -> Result {
         [servers, topic, "rates", count, settings @ ..] => {
             let settings: Vec<_> = settings.iter().filter_map(|setting| setting.split_once('=')).collect();
             let _admin = block_on(create_topic(servers, topic, PARTITIONS, &settings))?;
-            let (sent, read) = (send(servers, topic, count.parse()?)?, read(servers, topic, count.parse()?)?);
+            let sent = send(servers, topic, count.parse()?)?;
+            let read = read(servers, topic, count.parse()?)?;
             println!("{sent:.0} {read:.0} {:.0}", send_one_by_one(servers, topic)?);
             Ok(())
         }
@@ -78,7 +79,8 @@ fn send(servers: &str, topic: &str, count: u64) -> Result<f64> {
     producer.client().fetch_metadata(Some(topic), TIMEOUT)?;
     let began = Instant::now();
     for number in 0..count {
-        let (key, value) = (number.to_le_bytes(), [number as u8; 100]);
+        let key = number.to_le_bytes();
+        let value = [number as u8; 100];
         while let Err((error, _)) = producer.send(BaseRecord::to(topic).key(&key).payload(&value[..])) {
             if error != KafkaError::MessageProduction(RDKafkaErrorCode::QueueFull) {
                 return Err(error.into());
@@ -98,7 +100,9 @@ fn read(servers: &str, topic: &str, count: u64) -> Result<f64> {
     let consumer = subscribed(servers, topic)?;
     next(&consumer)?;
     let began = Instant::now();
-    (1..count).try_for_each(|_| next(&consumer))?;
+    for _ in 1..count {
+        next(&consumer)?;
+    }
     Ok(count as f64 / began.elapsed().as_secs_f64())
 }
 

@@ -27,7 +27,9 @@ pub fn run(cluster: &Cluster) -> Result {
         NewTopic::new("tuned", 1, Fixed(1)).set("min.insync.replicas", "1").set("flush.messages", "1"),
     ];
     for options in [&AdminOptions::new().validate_only(true), &options] {
-        block_on(admin.create_topics(&topics, options))?.iter().for_each(|created| println!("{created:?}"));
+        for created in block_on(admin.create_topics(&topics, options))?.iter() {
+            println!("{created:?}");
+        }
     }
     let more =
         [NewPartitions::new("old", 2), NewPartitions::new("set", 3), NewPartitions::new("never-made", 3)];

@@ -7,7 +7,8 @@ use crate::*;
 pub fn rebalances(cluster: &Cluster, name: &str, strategy: &str) -> Result {
     cluster.topic(name, &[1, 1, 1, 1])?;
     let settings = [("partition.assignment.strategy", strategy), ("enable.auto.commit", "false")];
-    let (a, b) = (cluster.member(name, &settings)?, cluster.member(name, &settings)?);
+    let a = cluster.member(name, &settings)?;
+    let b = cluster.member(name, &settings)?;
     let show = |step: &str, polled: Vec<String>| {
         println!("{step}: {polled:?}, a {:?}, b {:?}", a.context().take(), b.context().take());
     };
@@ -75,7 +76,8 @@ pub fn slow_member(cluster: &Cluster) -> Result {
 pub fn static_member(cluster: &Cluster) -> Result {
     cluster.topic("static", &[1])?;
     let settings = [("group.instance.id", "one"), ("enable.auto.commit", "false")];
-    let (old, new) = (cluster.member("static", &settings)?, cluster.member("static", &settings)?);
+    let old = cluster.member("static", &settings)?;
+    let new = cluster.member("static", &settings)?;
     old.subscribe(&["static"])?;
     println!("old: {:?}", poll(&old, 1));
     new.subscribe(&["static"])?;

@@ -43,8 +43,8 @@ const PARTS: [(&str, Part); 13] = [
 
 fn main() -> Result {
     let mut arguments = std::env::args().skip(1);
-    let (cluster, only) =
-        (Cluster(arguments.next().ok_or("usage: script SERVERS [PART]")?), arguments.next());
+    let cluster = Cluster(arguments.next().ok_or("usage: script SERVERS [PART]")?);
+    let only = arguments.next();
     eprintln!("librdkafka {}", rdkafka::util::get_rdkafka_version().1);
     for (name, run) in PARTS.iter().filter(|(name, _)| only.as_ref().is_none_or(|only| only == name)) {
         println!("== {name}");
@@ -149,9 +149,9 @@ fn outcome<T>(result: KafkaResult<T>) -> String {
 
 fn list(topic: &str, offsets: &[(i32, Offset)]) -> TopicPartitionList {
     let mut list = TopicPartitionList::new();
-    offsets
-        .iter()
-        .for_each(|(partition, offset)| list.add_partition_offset(topic, *partition, *offset).unwrap());
+    for (partition, offset) in offsets.iter() {
+        list.add_partition_offset(topic, *partition, *offset).unwrap();
+    }
     list
 }
 
@@ -183,7 +183,8 @@ fn described(message: &impl Message) -> String {
 
 /// Polls this many records or errors, and returns them by partition.
 fn poll(consumer: &Member, count: usize) -> Vec<String> {
-    let (mut found, began) = (BTreeMap::<i32, Vec<String>>::new(), Instant::now());
+    let mut found = BTreeMap::<i32, Vec<String>>::new();
+    let began = Instant::now();
     while found.values().map(Vec::len).sum::<usize>() < count {
         let (partition, text) = match consumer.poll(Duration::from_millis(50)) {
             Some(Ok(message)) => (message.partition(), described(&message)),
@@ -199,7 +200,8 @@ fn poll(consumer: &Member, count: usize) -> Vec<String> {
 
 /// Polls the members until a condition holds. Returns the errors and records.
 fn poll_until(members: &[&Member], mut holds: impl FnMut() -> bool) -> Vec<String> {
-    let (mut found, began) = (Vec::new(), Instant::now());
+    let mut found = Vec::new();
+    let began = Instant::now();
     while !holds() {
         assert!(began.elapsed() < TIMEOUT, "the condition does not come true; polls returned {found:?}");
         let polled = members.iter().filter_map(|member| member.poll(Duration::from_millis(10)));
