@@ -149,9 +149,10 @@ fn check(spec: &GroupSpec, answer: &[Vec<PartitionIndex>]) -> Result<(), String>
             let Some(place) = place else {
                 return Err(format!("it contains {}-{}, which does not exist", name(), index.partition));
             };
-            if std::mem::replace(place, true) {
+            if *place {
                 return Err(format!("it contains {}-{} twice", name(), index.partition));
             }
+            *place = true;
             if member.topics.binary_search(&index.topic).is_err() {
                 let member = &member.member_id;
                 let partition = index.partition;
