@@ -117,7 +117,10 @@ impl Coordinator {
         let failure = failure.or_else(|| failed.values().next().cloned());
         missing.extend(failed.into_keys());
         self.complete(&unfinished, &missing)?;
-        failure.map_or(Ok(ended), Err)
+        match failure {
+            Some(error) => Err(error),
+            None => Ok(ended),
+        }
     }
 
     /// Returns the transactions of earlier processes that can be ended and are not complete.
@@ -163,7 +166,9 @@ impl Coordinator {
             };
             match end_in(log, verdict) {
                 Ok(mut here) => ended.lock().append(&mut here),
-                Err(error) => drop(failed.lock().insert(place.clone(), error)),
+                Err(error) => {
+                    failed.lock().insert(place.clone(), error);
+                }
             }
             Ok(())
         };

@@ -201,7 +201,8 @@ impl TxnSlot {
                     state.started = None;
                 }
             }
-            written.map(|_| begins)
+            written?;
+            Ok(begins)
         })?;
         if begins {
             self.states.env.flush.timer.wake_by(now, now + self.timeout);
@@ -332,9 +333,10 @@ impl TxnSlot {
                 Phase::Over if state.may_lack_markers() => ControlType::Abort,
                 _ => return Ok(()),
             };
-            if std::mem::replace(&mut state.is_busy, true) {
+            if state.is_busy {
                 return Ok(());
             }
+            state.is_busy = true;
             (kind, state.epoch, state.parts.clone())
         };
         if kind == ControlType::Abort {

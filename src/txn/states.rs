@@ -105,9 +105,13 @@ impl States {
                 log => (log?, false),
             };
             let is_damaged = read_states(&log, &mut Cursor::default(), |_, id, state| match state {
-                Some(Ok(state)) => drop(known.by_id.insert(id, (log.partition(), state))),
+                Some(Ok(state)) => {
+                    known.by_id.insert(id, (log.partition(), state));
+                }
                 Some(Err(_)) => is_invalid = true,
-                None => drop(known.by_id.remove(&id)),
+                None => {
+                    known.by_id.remove(&id);
+                }
             })?;
             known.is_damaged |= is_damaged || is_invalid;
         }
