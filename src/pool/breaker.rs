@@ -54,7 +54,8 @@ impl CircuitBreaker {
         match self.open_until {
             None => Some(Choice::Any),
             Some(until) if now >= until => Some(Choice::NewFirst),
-            Some(_) => self.new_from.filter(|from| now >= *from).map(|_| Choice::OnlyNew),
+            Some(_) if self.new_from.is_some_and(|from| now >= from) => Some(Choice::OnlyNew),
+            Some(_) => None,
         }
     }
 
@@ -106,7 +107,9 @@ impl CircuitBreaker {
 
     /// Notes that the trial which has just failed was a retry, and will be tried again.
     pub(super) fn let_new_record_try(&mut self, now: Duration, config: &PoolConfig) {
-        self.new_from = self.open_until.map(|_| now + Duration::from_millis(config.breaker_pause_ms));
+        let is_open = self.open_until.is_some();
+        self.new_from =
+            if is_open { Some(now + Duration::from_millis(config.breaker_pause_ms)) } else { None };
     }
 }
 

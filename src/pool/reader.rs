@@ -407,10 +407,12 @@ fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartiti
     context.report(Step::DoneRecords, &committed);
     let committed = committed.unwrap_or_default().into_iter().chain(std::iter::repeat(None));
     let starts = Vec::from_iter(partitions.iter().zip(committed).map(|(name, committed)| {
-        let notes = context.config.crashes_max().map(|_| {
+        let notes = if context.config.crashes_max().is_some() {
             let metadata = committed.as_ref().map_or("", |committed| &committed.metadata);
-            CrashNotes::read(metadata, || context.end_of(name).ok())
-        });
+            Some(CrashNotes::read(metadata, || context.end_of(name).ok()))
+        } else {
+            None
+        };
         let committed = if resumes { committed } else { None };
         let ahead = committed.as_ref().and_then(|committed| done_ahead(context, name, &committed.metadata));
         let ahead = ahead.unwrap_or_default().of_topic(context.sum_of_topic(name));

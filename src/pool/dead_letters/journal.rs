@@ -152,10 +152,13 @@ impl Pending {
             return Ok(0);
         };
         let producers = store.describe_producers(topic, *partition)?;
-        Ok(match self.sequence.zip(producers.iter().find(|producer| producer.last_offset == last)) {
-            Some((first, producer)) => (i64::from(producer.last_sequence) - i64::from(first) + 1).max(0),
-            None => last - self.end + 1,
-        })
+        if let Some(first_sequence) = self.sequence
+            && let Some(state) = producers.iter().find(|state| state.last_offset == last)
+        {
+            return Ok((i64::from(state.last_sequence) - i64::from(first_sequence) + 1).max(0));
+        }
+        // Without sequence numbers, the offsets are counted.
+        Ok(last - self.end + 1)
     }
 }
 

@@ -49,7 +49,10 @@ impl DeadLetter {
             topic: self.detail("topic")?.into_owned(),
             partition: self.detail("partition")?.parse().ok()?,
             offset: self.detail("offset")?.parse().ok()?,
-            timestamp_ms: self.detail("timestamp").map_or(Some(own_time), |time| time.parse().ok())?,
+            timestamp_ms: match self.detail("timestamp") {
+                Some(time) => time.parse().ok()?,
+                None => own_time,
+            },
         })
     }
 

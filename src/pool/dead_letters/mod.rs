@@ -172,6 +172,9 @@ impl Iterator for Letters {
 }
 
 fn with_state(mut letter: DeadLetter, journal: &Journal) -> DeadLetter {
-    letter.is_sent_back = letter.origin().map_or(Some(false), |origin| journal.state(origin));
+    letter.is_sent_back = match letter.origin() {
+        Some(origin) => journal.state(origin),
+        None => Some(false),
+    };
     letter
 }

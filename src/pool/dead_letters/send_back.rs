@@ -210,7 +210,8 @@ fn refuse_outdated(to: &Partition, originals: &mut Vec<&Original>, refused: &mut
             }
             Err(error) => error.clone(),
         };
-        refused.push(RefusedLetter { partition: original.letter.0, offset: original.letter.1, error });
+        let (partition, offset) = original.letter;
+        refused.push(RefusedLetter { partition, offset, error });
         false
     });
 }

@@ -129,7 +129,8 @@ impl Schedule {
         self.behind.clear();
         let Some(&assignment) = self.assigned.get(name) else { return 0 };
         let Some(progress) = self.partitions.get_mut(&assignment) else { return 0 };
-        if !std::mem::replace(&mut progress.leaving, true) && progress.open > 0 {
+        let was_leaving = std::mem::replace(&mut progress.leaving, true);
+        if !was_leaving && progress.open > 0 {
             self.moved.withheld.retain(|id, _| id.assignment != assignment);
             let removed = self.queues.extract_if(|id, _| id.assignment == assignment);
             self.aside_bytes -=
@@ -295,7 +296,10 @@ impl Schedule {
         for item in items {
             progress.finish(item);
         }
-        self.needs_reader |= !std::mem::replace(&mut self.has_moved, true);
+        if !self.has_moved {
+            self.has_moved = true;
+            self.needs_reader = true;
+        }
         if progress.open == 0 {
             self.want_more();
         }
