@@ -392,7 +392,9 @@ impl<A> Remembered<A> {
         let mut all = self.earlier().to_vec();
         all.insert(at, known.clone());
         for at in (1..all.len().saturating_sub(1)).rev() {
-            let [before, own, after] = [at - 1, at, at + 1].map(|at| all[at].state.version);
+            let before = all[at - 1].state.version;
+            let own = all[at].state.version;
+            let after = all[at + 1].state.version;
             if own != version && after - before <= 2 * now.saturating_sub(after) {
                 all.remove(at);
             }
@@ -668,7 +670,8 @@ impl<A: Aggregate> Aggregates<A> {
             other.map(|other| &other.last).filter(|last| last.next > known.next).unwrap_or(&known).clone();
         let spare = other.and_then(|other| {
             if other.last.state.version < last.state.version {
-                other.last.copy_cost().map(|_| other.last.clone())
+                let is_large = other.last.copy_cost().is_some();
+                if is_large { Some(other.last.clone()) } else { None }
             } else {
                 other.spare.clone()
             }

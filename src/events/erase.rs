@@ -55,7 +55,8 @@ impl ErasureWatch {
         let partition = events.inner.partition.clone();
         let erasures = Arc::clone(&events.inner.erasures);
         let mut watch = ErasureWatch { partition, erasures, calls: 0, generation: None };
-        watch.has_erased().map(|_| watch)
+        watch.has_erased()?;
+        Ok(watch)
     }
 
     /// Returns whether there was an erasure since the last call, or an error if the event store was deleted.

@@ -328,7 +328,8 @@ impl KindFilter {
 
     /// Returns an error if the types that are known now choose an event that was left out.
     fn check(&self, events: &Events) -> Result<()> {
-        let (types, Read { positions, checked }) = (events.inner.types.now(), self.read.lock().clone());
+        let types = events.inner.types.now();
+        let Read { positions, checked } = self.read.lock().clone();
         let changes = |known: &Arc<KnownType>| !known.changes.renamed.is_empty() || known.convert().is_some();
         types.check_kinds(&self.query)?;
         if types.0.iter().skip(checked).any(changes) {

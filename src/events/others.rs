@@ -81,7 +81,9 @@ impl<'c> OtherStreams<'c> {
                 (None, Some(known)) => {
                     known.apply_preview(store, &scope, &store.preview(stream, version, &event)?)?
                 }
-                (None, None) => drop(decode_preview::<A>(store, &store.preview(stream, version, &event)?)?),
+                (None, None) => {
+                    decode_preview::<A>(store, &store.preview(stream, version, &event)?)?;
+                }
             }
             Ok(event)
         };

@@ -203,22 +203,22 @@ impl Form {
                 Ok(value)
             }
         };
-        // The first error is the one that says what is wrong with the stored data.
-        let or = |error, other: Option<Value>| other.and_then(|json| read(&json).ok()).ok_or(error);
+        // Tries another form of the JSON. The first error is the one that says what is wrong with the stored data.
+        let read_instead = |json: Value, first_error| read(&json).or(Err(first_error));
         let is_empty = data.is_null();
         let no_fields = || Value::Object(Map::new());
         match self.layout {
             Layout::TypeName if !self.is_untagged && kind != name_of::<T>() => {
                 Err(Fixed::error(format!("the type reads only the kind {:?}", name_of::<T>())))
             }
-            Layout::TypeName if is_empty => read(&data).or_else(|error| or(error, Some(no_fields()))),
+            Layout::TypeName if is_empty => read(&data).or_else(|error| read_instead(no_fields(), error)),
             Layout::TypeName => read(&data),
             Layout::Key if self.is_untagged && !is_known => self.untagged_value(kind, data),
             Layout::Key => read(&object(kind, data)).or_else(|error| match (is_known, is_empty) {
-                (true, true) => or(error, Some(object(kind, no_fields()))),
+                (true, true) => read_instead(object(kind, no_fields()), error),
                 (true, false) => Err(error),
                 // The variant with `#[serde(other)]` takes no data.
-                (false, _) => or(error, Some(kind.into())),
+                (false, _) => read_instead(kind.into(), error),
             }),
             Layout::Tag { tag, content } => read(&data).or_else(|error| {
                 let (Some(content), Value::Object(mut fields)) = (content, data) else { return Err(error) };
@@ -227,7 +227,7 @@ impl Form {
                 } else {
                     fields.retain(|field, _| field == tag);
                 }
-                or(error, Some(fields.into()))
+                read_instead(fields.into(), error)
             }),
         }
     }

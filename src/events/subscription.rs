@@ -127,7 +127,8 @@ impl Events {
     ///     events.append("account-1", Expected::Any, [Event::new("deposited", amount)])?;
     /// }
     /// // In a real program, both are in one row or file that is replaced as a whole.
-    /// let (mut total, mut seen) = (50, Some(0));
+    /// let mut total = 50;
+    /// let mut seen = Some(0);
     /// let mut deposits = events.follow(Query::all(), seen)?;
     /// while let Some(event) = deposits.next_within(Duration::ZERO)? {
     ///     total += String::from_utf8_lossy(event.data()).parse::<u64>().unwrap();
@@ -693,7 +694,8 @@ impl futures_core::Stream for AsyncSubscription {
 ///
 /// let events = Events::open(&Store::in_memory()?, "shop")?;
 /// let mut view = events.subscribe("orders", Query::all())?;
-/// let (seen, stop) = (view.progress(), view.waker());
+/// let seen = view.progress();
+/// let stop = view.waker();
 /// let thread = std::thread::spawn(move || view.by_ref().map(Result::unwrap).count());
 ///
 /// // A request that must find its own order in the view.

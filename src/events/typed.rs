@@ -190,8 +190,11 @@ impl RecordedEvent {
     /// Returns the errors of [`RecordedEvent::decode`], except for the number of values.
     pub fn decode_all<T: EventType>(&self) -> Result<Vec<T>> {
         self.check_query::<T>()?;
-        let parts = split::<T>(self.kind(), self.data());
-        let all = parts.and_then(|parts| parts.map_or_else(|| Ok(vec![decode(self)?]), Ok));
+        let all = match split::<T>(self.kind(), self.data()) {
+            Ok(Some(parts)) => Ok(parts),
+            Ok(None) => decode(self).map(|event| vec![event]),
+            Err(why) => Err(why),
+        };
         all.map_err(|why| self.undecodable(&why))
     }
 

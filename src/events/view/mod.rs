@@ -448,7 +448,10 @@ impl ViewInner {
     fn with_replica<T>(&self, work: impl FnOnce(&mut Replica) -> Result<T>) -> Result<T> {
         let mut slot = self.replica.slot.lock();
         let mut known = slot.take();
-        let is_current = known.as_mut().map_or(Ok(false), |known| known.renew(&self.events))?;
+        let is_current = match &mut known {
+            Some(known) => known.renew(&self.events)?,
+            None => false,
+        };
         let mut replica = match known {
             Some(replica) if is_current => replica,
             outdated => {
@@ -519,7 +522,10 @@ impl Projector {
     /// Returns `false` if another handle of the view has stored something in the meantime, or a key was deleted. The
     /// first batch has at most `batch_events` events, and each further one at most as many as all before it.
     fn apply_events(&mut self, view: &ViewInner, end: Offset, mut batch_events: usize) -> Result<bool> {
-        let cursor = self.cursor.map_or_else(|| Cursor::read(view), Ok)?;
+        let cursor = match self.cursor {
+            Some(cursor) => cursor,
+            None => Cursor::read(view)?,
+        };
         self.cursor = Some(cursor);
         if self.rows.changed.is_empty() {
             view.reach(cursor.seen, None);
@@ -544,7 +550,9 @@ impl Projector {
         if !self.store(view, end)? {
             return Ok(false);
         }
-        if let (Some(cursor), Some(_)) = (&mut self.cursor, &self.no_space) {
+        if self.no_space.is_some()
+            && let Some(cursor) = &mut self.cursor
+        {
             // The rows that were read belong to this cursor only if no other handle has stored something.
             if view.partition.opened()?.log_end() != cursor.end {
                 return Ok(false);

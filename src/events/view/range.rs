@@ -124,6 +124,7 @@ impl<K: 'static, V: 'static> RowRange<K, V> {
     /// the page is the first one.
     pub fn after(mut self, cursor: impl PageCursor<K>) -> Self {
         let cursor = cursor.with_last(|key| self.codecs.encode_key(&key)).transpose();
+        // An error is kept until the rows are read.
         self.keys = self.keys.and_then(|keys| Ok(Keys { cursor: cursor?, ..keys }));
         self
     }

@@ -206,8 +206,10 @@ impl Replica {
         }
         let mut failure = Ok(());
         self.rows.scan(range, &mut |key, offset| {
-            let found =
-                offset.try_into().map_or(Ok(None), |at| self.partition.get(Offset::from_be_bytes(at)));
+            let found = match offset.try_into() {
+                Ok(bytes) => self.partition.get(Offset::from_be_bytes(bytes)),
+                Err(_) => Ok(None),
+            };
             match found {
                 Ok(Some(found)) => return found.record().value().is_none_or(|value| visit(key, value)),
                 Ok(None) => *is_outdated = true,
