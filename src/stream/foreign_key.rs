@@ -235,7 +235,8 @@ const NO_KEY: i64 = 0;
 
 /// Identifies the foreign key in an answer.
 fn key_mark<K2: Stored>(foreign: Option<&K2>) -> Result<i64, Refusal> {
-    foreign.map_or(Ok(NO_KEY), |foreign| Ok(hash(foreign)? as i64 | 1))
+    let Some(foreign) = foreign else { return Ok(NO_KEY) };
+    Ok(hash(foreign)? as i64 | 1)
 }
 
 /// Identifies the value of a left row, or a foreign key.

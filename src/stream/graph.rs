@@ -200,11 +200,11 @@ impl Graph {
 
     /// The topic of the user with this name. It is added if it is new.
     pub(super) fn topic(&mut self, name: &str) -> TopicId {
-        let known = self.topics.iter().position(|topic| topic.name == name && !topic.internal);
-        TopicId(known.unwrap_or_else(|| {
-            self.topics.push(Topic { name: name.to_owned(), internal: false, has_windows: false });
-            self.topics.len() - 1
-        }))
+        if let Some(known) = self.topics.iter().position(|topic| topic.name == name && !topic.internal) {
+            return TopicId(known);
+        }
+        self.topics.push(Topic { name: name.to_owned(), internal: false, has_windows: false });
+        TopicId(self.topics.len() - 1)
     }
 
     /// Adds an internal topic with keys of the type `K`.
@@ -332,7 +332,11 @@ impl Graph {
         let mut seen = vec![false; self.steps.len()];
         let mut open = vec![step];
         while let Some(step) = open.pop() {
-            if !std::mem::replace(&mut seen[step.0], true) && passes(step) {
+            if seen[step.0] {
+                continue;
+            }
+            seen[step.0] = true;
+            if passes(step) {
                 open.extend(&self.steps[step.0].after);
                 if let Some(topic) = self.source(step).filter(|topic| crosses(*topic)) {
                     open.extend(self.sinks(topic));

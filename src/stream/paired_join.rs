@@ -214,8 +214,8 @@ impl Expiry {
         };
         let clocks: Vec<_> = (0..graph.states.len()).map(StateId).filter(has_clock).collect();
         let retentions = clocks.iter().filter_map(|id| graph.states[id.0].layout.retention());
-        let after =
-            retentions.fold(windows.closes_after, i64::max).saturating_add(windows.held_for.unwrap_or(0));
+        let longest = retentions.fold(windows.closes_after, i64::max);
+        let after = longest.saturating_add(windows.held_for.unwrap_or(0));
         Expiry { after, clocks, countdown }
     }
 }

@@ -55,7 +55,8 @@ pub(super) struct KeyState(Option<(SharedKeyring, u64)>);
 impl KeyState {
     /// Whether a key was deleted since, so that rows in memory can belong to a forgotten subject.
     pub(super) fn is_outdated(&self) -> Result<bool> {
-        self.0.as_ref().map_or(Ok(false), |(keyring, known)| Ok(keyring.deletions()? != Some(*known)))
+        let Some((keyring, known)) = &self.0 else { return Ok(false) };
+        Ok(keyring.deletions()? != Some(*known))
     }
 }
 

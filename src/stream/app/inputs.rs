@@ -284,7 +284,9 @@ impl<'a> Inputs<'a> {
                 self.offer(index)?;
             }
         }
-        self.growths.extend(next.map(|_| (range, later)));
+        if next.is_some() {
+            self.growths.push((range, later));
+        }
         Ok(true)
     }
 
@@ -370,9 +372,10 @@ impl<'a> Inputs<'a> {
             if self.poll(Duration::ZERO)? != Some(false) || self.pass_growth()? {
                 continue;
             }
-            if self.heads.is_empty() || std::mem::replace(&mut has_waited, true) || !self.wait_for_syncs()? {
+            if self.heads.is_empty() || has_waited || !self.wait_for_syncs()? {
                 break;
             }
+            has_waited = true;
         }
         Ok(())
     }

@@ -230,7 +230,8 @@ impl Progress {
             }
         }
         for (key, value) in last {
-            let (key, Some(value)) = (String::from_utf8_lossy(&key).into_owned(), value) else { continue };
+            let Some(value) = value else { continue };
+            let key = String::from_utf8_lossy(&key).into_owned();
             if progress.add(&key, &value).is_none() {
                 let why = format!("the record {key:?} of {:?} has an unknown format", topic_name(app));
                 return Err(ErrorKind::AppChanged { app: app.to_owned(), why }.into());
@@ -241,9 +242,10 @@ impl Progress {
 
     fn add(&mut self, key: &str, value: &[u8]) -> Option<()> {
         let value: Value = serde_json::from_slice(value).ok()?;
-        match key {
-            DESCRIPTION => self.description = Some(Description::decode(&value)?),
-            _ => drop(self.metadata.insert(key.to_owned(), StateMetadata::decode(&value)?)),
+        if key == DESCRIPTION {
+            self.description = Some(Description::decode(&value)?);
+        } else {
+            self.metadata.insert(key.to_owned(), StateMetadata::decode(&value)?);
         }
         Some(())
     }

@@ -86,7 +86,11 @@ pub(super) fn run(context: &AppContext, first: PreparedRun) {
                 Plan::new(&context.topology, stored.description.as_ref(), &committed.split, &context.store)?;
             PreparedRun::new(context, plan, stored)
         };
-        let ran = first.take().map_or_else(again, Ok).map_err(Box::from).and_then(|prepared| {
+        let prepared = match first.take() {
+            Some(prepared) => Ok(prepared),
+            None => again(),
+        };
+        let ran = prepared.map_err(Box::from).and_then(|prepared| {
             context.hide_tables();
             run_once(context, prepared, &mut committed)
         });
