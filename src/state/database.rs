@@ -260,7 +260,7 @@ impl OrderedStore for Database {
             stamp::write(&self.claim.partition, self.usage.generation.unwrap_or(0), position)?
         };
         self.write(stamp.as_deref(), Durability::Immediate)?;
-        self.position = stamp.map(|_| position);
+        self.position = if stamp.is_some() { Some(position) } else { None };
         Ok(())
     }
 }

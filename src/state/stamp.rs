@@ -39,7 +39,8 @@ pub(super) fn check(partition: &Partition, generation: u64, stamp: &str) -> Resu
         None => (stamp, None),
     };
     let mut numbers = stamp.split(' ').map(|number| number.parse::<Offset>().ok());
-    let (Some(Some(position)), Some(Some(last))) = (numbers.next(), numbers.next()) else { return Ok(None) };
+    let Some(position) = numbers.next().flatten() else { return Ok(None) };
+    let Some(last) = numbers.next().flatten() else { return Ok(None) };
     if position > partition.try_high_watermark()?
         || !(partition.try_log_start_offset()?..position).contains(&last)
     {
