@@ -97,7 +97,8 @@ impl SharedTimers {
                 is_cut |= !is_whole?;
                 fired += round.fired;
             }
-            if due.has_held && !std::mem::replace(&mut has_synced, true) {
+            if due.has_held && !has_synced {
+                has_synced = true;
                 // The index reads only what is synced, and nobody else is in a hurry to sync a marker.
                 self.partition.wait_committed(self.partition.try_log_end_offset()?, None)?;
             } else if !is_cut {

@@ -81,7 +81,9 @@ impl Index {
             for id in self.unread.pop_front().into_iter().flat_map(|(_, ids)| ids) {
                 match self.held.get_mut(&id) {
                     Some(count) if *count > 1 => *count -= 1,
-                    _ => drop(self.held.remove(&id)),
+                    _ => {
+                        self.held.remove(&id);
+                    }
                 }
             }
             if self.held.capacity() > 1_024 + 4 * self.held.len() {
@@ -192,7 +194,11 @@ impl Index {
             return Some(now_ms);
         };
         let (time, end) = *self.awaited.get_or_insert((now_ms, *last));
-        self.awaited.take_if(|_| end <= self.position).map(|_| time.min(now_ms))
+        if end > self.position {
+            return None;
+        }
+        self.awaited = None;
+        Some(time.min(now_ms))
     }
 
     /// Returns `true` if records were written that are not read yet. They may have a timer that is due.

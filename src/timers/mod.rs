@@ -321,7 +321,8 @@ impl Timers {
     /// use logstead::{Record, Store, TopicConfig};
     ///
     /// fn main() -> Result<(), Box<dyn std::error::Error>> {
-    ///     let (dir, clock) = (tempfile::tempdir()?, ManualClock::new(1_800_000_000_000));
+    ///     let dir = tempfile::tempdir()?;
+    ///     let clock = ManualClock::new(1_800_000_000_000);
     ///     let store = Store::options().clock(clock.clone()).open(dir.path())?;
     ///     let reminders = store.open_topic("reminders", TopicConfig::keep_all())?;
     ///     let timers = store.timers("reminders")?;
@@ -345,7 +346,10 @@ impl Timers {
     fn writable(&self, call: &'static str) -> Result<&Arc<SharedTimers>> {
         callback::check_outside(call)?;
         self.shared.topic.check_process()?;
-        self.shared.producer.as_ref().map(|_| &self.shared).map_err(Error::clone)
+        if let Err(error) = &self.shared.producer {
+            return Err(error.clone());
+        }
+        Ok(&self.shared)
     }
 
     fn append(&self, change: &Change) -> Result<()> {
