@@ -103,8 +103,8 @@ impl Store {
         if store.contains(Path::new(archive.location())) {
             return Err(archive.refused("it is inside the store; use another directory"));
         }
-        let (keep, (known, held)) = (Keep::new(config.keep), Default::default());
-        let common = Arc::new(Common { config, known, keep, held });
+        let keep = Keep::new(config.keep);
+        let common = Arc::new(Common { config, known: Default::default(), keep, held: Default::default() });
         let shared = Arc::new(Shared {
             location: archive.location().to_owned(),
             failures: store.env().failures.clone(),
@@ -439,7 +439,7 @@ impl Shared {
     /// Makes rounds until the last one is made, and the thread that prunes needs no more.
     fn serve(&self, store: &ArchivedStore, writer: &mut Writer) {
         let interval = self.common.config.interval;
-        let mut due = interval.map(|_| Instant::now());
+        let mut due = if interval.is_some() { Some(Instant::now()) } else { None };
         let mut patient = Vec::new();
         let mut wanted = Wanted::Any;
         loop {

@@ -74,7 +74,8 @@ impl CapturedSegment {
 
     /// Returns true if it has the last batch of `archived` in the same place.
     pub(super) fn continues(&self, archived: &ArchivedSegment) -> Result<bool> {
-        let (Some(last), len) = (archived.last(), archived.len()) else { return Ok(true) };
+        let Some(last) = archived.last() else { return Ok(true) };
+        let len = archived.len();
         let mut header = [0; LastBatch::SUMMED_BYTES];
         if len > self.len {
             return Ok(false);

@@ -57,8 +57,12 @@ impl End {
         let mut end = End::default();
         let mut damage = None;
         for number in numbers.iter().rev() {
-            let header = known.lock().header(*number);
-            let header = match unless_damaged(header.map_or_else(|| archive.header(*number), Ok))? {
+            let cached = known.lock().header(*number);
+            let found = match cached {
+                Some(header) => Ok(header),
+                None => archive.header(*number),
+            };
+            let header = match unless_damaged(found)? {
                 Ok(header) => header,
                 Err(error) => {
                     damage.get_or_insert(error);

@@ -153,7 +153,9 @@ impl Indexer<'_> {
             Ok(Some(found)) if found == bytes => return Ok(()),
             Ok(None) => {}
             // A reader in another process may have mapped it.
-            _ => drop(remove_if_there(self.storage, &path)?),
+            _ => {
+                remove_if_there(self.storage, &path)?;
+            }
         }
         write_new(self.storage, &path, bytes)
     }

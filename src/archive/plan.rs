@@ -40,9 +40,11 @@ pub(super) fn compare(capture: Capture, last: &State, was_compared: bool) -> Res
         };
         let is_same = is_archived(captured, archived);
         is_changed |= !is_same;
-        match if is_same && was_compared { None } else { difference_in(id, captured, archived)? } {
-            None => drop(known.partitions.insert(id.clone(), Arc::clone(archived))),
-            why => difference = difference.or(why),
+        let why = if is_same && was_compared { None } else { difference_in(id, captured, archived)? };
+        if why.is_none() {
+            known.partitions.insert(id.clone(), Arc::clone(archived));
+        } else if difference.is_none() {
+            difference = why;
         }
     }
     Ok(Compared { capture, known, is_changed, difference })

@@ -97,7 +97,9 @@ impl Pruner {
         }
         let keep = self.common.keep.settle(archive)?;
         let mut expired = self.expired(&rounds, now, keep, before);
-        if !std::mem::replace(&mut self.has_pruned, true)
+        let is_first = !self.has_pruned;
+        self.has_pruned = true;
+        if is_first
             && !is_urgent
             && keep > FIRST_PRUNING_DELAY
             && self.expired(&rounds, now, keep.saturating_add(FIRST_PRUNING_DELAY), before).is_empty()

@@ -283,9 +283,11 @@ impl Archive {
             if chain.len() == ARCHIVE_CHAIN_MAX {
                 return Err(self.damaged(ObjectName::round(last.number), "it builds on too many rounds"));
             }
-            let header = known.lock().header(parent);
-            let header =
-                header.filter(|header| header.sum() == sum).map_or_else(|| self.header(parent), Ok)?;
+            let cached = known.lock().header(parent);
+            let header = match cached {
+                Some(header) if header.sum() == sum => header,
+                _ => self.header(parent)?,
+            };
             if header.sum() != sum {
                 return Err(self.lacks_parent(number, parent));
             }
@@ -293,9 +295,11 @@ impl Archive {
         }
         let mut state = State::default();
         for header in chain.iter().rev() {
-            let list = known.lock().list(header.number);
-            let list = list.filter(|list| crc32fast::hash(list) == header.list_sum);
-            let list = list.map_or_else(|| self.list_of(header), Ok)?;
+            let cached = known.lock().list(header.number);
+            let list = match cached {
+                Some(list) if crc32fast::hash(&list) == header.list_sum => list,
+                _ => self.list_of(header)?,
+            };
             let applied = state.apply(self.decode(header, &list)?);
             let checked = applied.and_then(|()| if header == last { state.check() } else { Ok(()) });
             checked.map_err(|why| self.damaged(ObjectName::round(header.number), why))?;

@@ -25,7 +25,10 @@ impl Registration {
     }
 
     pub(super) fn lasts(&self, archive: &Archive) -> Result<bool> {
-        self.name.as_ref().map_or(Ok(false), |name| archive.has(name))
+        match &self.name {
+            Some(name) => archive.has(name),
+            None => Ok(false),
+        }
     }
 
     /// Puts a new object.

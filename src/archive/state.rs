@@ -242,7 +242,8 @@ impl State {
         for (id, before, now) in differences(&parent.partitions, &self.partitions) {
             let ends = now.map(|now| (now.summary.is_ours, now.summary.start, now.summary.end));
             changes.push(Change::Partition(id.clone(), ends));
-            let (before, Some(now)) = (before.unwrap_or(&none), now) else { continue };
+            let Some(now) = now else { continue };
+            let before = before.unwrap_or(&none);
             changes.extend(differences(&before.summary.files, &now.summary.files).map(file));
             for (base, before, now) in differences(&before.segments, &now.segments) {
                 let added = now.map(|now| {

@@ -95,8 +95,7 @@ impl<'u> Upload<'u> {
         progress: Counter<'u>,
         pace: &'u dyn Fn() -> Pace,
     ) -> Self {
-        let (mut round, (extra, packed, batches, last, has_put_piece)) =
-            (Buffer::default(), Default::default());
+        let mut round = Buffer::default();
         round.grow(Header::BYTES);
         Upload {
             archive,
@@ -106,11 +105,11 @@ impl<'u> Upload<'u> {
             progress,
             pace,
             round,
-            extra,
-            packed,
-            batches,
-            last,
-            has_put_piece,
+            extra: Default::default(),
+            packed: Vec::new(),
+            batches: Buffer::default(),
+            last: Default::default(),
+            has_put_piece: false,
         }
     }
 
@@ -217,10 +216,13 @@ impl<'u> Upload<'u> {
         // The two checksums have 64 bits together, and the key keeps the authors of records from choosing a name.
         let sum = crc32fast::hash(&self.batches);
         let mut id = siphasher::sip::SipHasher24::new_with_keys(self.store, 0);
-        (job.id.0.to_string(), job.id.1, copy.len(), self.batches.len() as u64).hash(&mut id);
+        let (partition, base) = &job.id;
+        (partition.to_string(), *base, copy.len(), self.batches.len() as u64).hash(&mut id);
         (sum, crc32c::crc32c(&self.batches)).hash(&mut id);
         let name = ObjectName { kind: ObjectKind::Piece, round: self.number, id: id.finish() };
-        if self.sent.arrived.insert(name) || !self.archive.has(name)? {
+        // An earlier attempt may have put the same piece.
+        let is_new = self.sent.arrived.insert(name);
+        if is_new || !self.archive.has(name)? {
             self.archive.put(name, &self.batches)?;
         }
         copy.extents.push(self.take_extent(name, 0, sum));

@@ -147,7 +147,10 @@ impl Writer {
             if end.number > 0 {
                 writer.compare(end)?;
             }
-            writer.unregistered.clone().map_or(Ok(Attempt::Done(())), Err)
+            match &writer.unregistered {
+                Some(error) => Err(error.clone()),
+                None => Ok(Attempt::Done(())),
+            }
         })
     }
 
@@ -494,7 +497,8 @@ impl Writer {
         });
         if resends {
             known = State::default();
-            if !std::mem::replace(&mut self.sent.is_resending, true) {
+            if !self.sent.is_resending {
+                self.sent.is_resending = true;
                 self.sent.forget(|_| true);
             }
         } else if !end.lost.is_empty() {

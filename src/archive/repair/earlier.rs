@@ -136,7 +136,8 @@ fn section<'b>(header: &BatchHeader, batch: &'b [u8]) -> Option<Cow<'b, [u8]>> {
         Compression::None => Cow::Borrowed(batch.get(BATCH_HEADER_BYTES..)?),
         _ => Cow::Owned(decompress(header, batch).ok()?),
     };
-    check_records(header, &section).ok().map(|_| section)
+    check_records(header, &section).ok()?;
+    Some(section)
 }
 
 fn offset_of(header: &BatchHeader, record: &RawRecord<'_>) -> Offset {

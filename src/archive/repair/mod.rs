@@ -54,7 +54,8 @@ use survey::Facts;
 /// use logstead::archive::Repair;
 /// use logstead::{Record, Store, TopicConfig};
 /// # let dir = tempfile::tempdir().unwrap();
-/// # let (data, backup) = (dir.path().join("data"), dir.path().join("backup"));
+/// # let data = dir.path().join("data");
+/// # let backup = dir.path().join("backup");
 ///
 /// let store = Store::open(&data)?;
 /// store.create_topic("orders", TopicConfig::keep_all())?;
@@ -336,8 +337,12 @@ fn partitions(store: &ClosedStore, catalog: &Catalog) -> Result<SortedSet<Partit
     let mut found = store.partitions(catalog)?;
     for (name, entry) in &catalog.topics {
         match entry.state {
-            TopicState::Ready => drop(found.insert(name.clone(), (0..entry.config.partitions).collect())),
-            TopicState::Creating | TopicState::Deleting => drop(found.remove(name)),
+            TopicState::Ready => {
+                found.insert(name.clone(), (0..entry.config.partitions).collect());
+            }
+            TopicState::Creating | TopicState::Deleting => {
+                found.remove(name);
+            }
             TopicState::Foreign => {}
         }
     }

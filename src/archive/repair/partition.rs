@@ -150,7 +150,9 @@ impl PartitionRepair<'_> {
             match bytes {
                 _ if !self.writes => {}
                 Some(bytes) => replace(storage, &dir.join(name), &bytes)?,
-                None => drop(remove_if_there(storage, &dir.join(name))?),
+                None => {
+                    remove_if_there(storage, &dir.join(name))?;
+                }
             }
         }
         Ok(())
@@ -303,7 +305,9 @@ impl PartitionRepair<'_> {
         }
         Indexer { storage, dir, config: self.config, is_ours: topic_id.is_some(), names: self.names }
             .write(logs, survey.end)?;
-        if let (Some(&LogFile { base, len: Some(len), .. }), Some(_)) = (logs.last(), topic_id) {
+        if topic_id.is_some()
+            && let Some(&LogFile { base, len: Some(len), .. }) = logs.last()
+        {
             // The batches of a killed writer may not have been synced yet.
             storage.open(&dir.join(name::log(base)), Open::Read)?.sync_data()?;
             let committed = Committed { segment_base: base, position: len as u32, end_offset: survey.end };
@@ -359,7 +363,8 @@ fn give_up(
     next_base: Offset,
     before: &[LogFile],
 ) -> Result<u64> {
-    let (Facts { storage, dir, .. }, base) = (*facts, segment.base);
+    let Facts { storage, dir, .. } = *facts;
+    let base = segment.base;
     let create = |name: String| storage.open(&draft_of(&dir.join(name)), Open::Truncate);
     let file = create(name::log(base))?;
     let mut digest = DigestDraft::new(create(name::digest(base))?, base);

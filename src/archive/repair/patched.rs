@@ -73,7 +73,8 @@ impl Patched<'_> {
         for block in std::iter::once(first).chain(rest.chunks_mut(BLOCK_BYTES as usize)) {
             match file.read_at(block, at) {
                 Err(error) if error.is_unreadable() => block.fill(0),
-                read => drop(read?),
+                Err(error) => return Err(error),
+                Ok(_) => {}
             }
             at += block.len() as u64;
         }

@@ -462,11 +462,13 @@ impl<'f> PlannedSegment<'f> {
 
     fn header(&self, position: u64) -> Result<[u8; LastBatch::SUMMED_BYTES]> {
         let mut header = [0; LastBatch::SUMMED_BYTES];
-        self.file.read_at(&mut header, position).map(|_| header)
+        self.file.read_at(&mut header, position)?;
+        Ok(header)
     }
 
     fn agrees(&self, position: u64) -> Result<Option<bool>> {
-        self.file.backup.map_or(Ok(None), |saved| has_header(saved, position, self.header(position)?))
+        let Some(saved) = self.file.backup else { return Ok(None) };
+        has_header(saved, position, self.header(position)?)
     }
 
     /// Reads the planned bytes, calls `visit` for the batches and the holes in their order, and notes the results.
