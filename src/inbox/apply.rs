@@ -58,7 +58,8 @@ fn administer(store: &Store, op: &Op) -> Result<Answer> {
         Op::Advance { group, moves } => advance(&store.group(group), moves).map(|()| Answer::Done)?,
         Op::DeleteGroup { group } => store.group(group).delete().map(|()| Answer::Done)?,
         Op::CreateTopic { name, settings } => {
-            store.create_topic(name, TopicConfig::from_settings(settings)?).map(|_| Answer::Done)?
+            store.create_topic(name, TopicConfig::from_settings(settings)?)?;
+            Answer::Done
         }
         Op::UpdateTopic { topic, settings } => {
             store.update_topic(topic.find(store)?.name(), TopicConfig::from_settings(settings)?)?;

@@ -293,7 +293,9 @@ impl Caller {
             }
             let pause = (began.elapsed() / 4).clamp(Duration::from_micros(100), PAUSE_MAX);
             match watching {
-                Some(watch) => drop(watch.wait(Some(PAUSE_MAX))),
+                Some(watch) => {
+                    let _ = watch.wait(Some(PAUSE_MAX));
+                }
                 None => std::thread::sleep(pause),
             }
         };

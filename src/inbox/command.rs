@@ -129,22 +129,20 @@ impl Inbox {
             }
         };
         let Answer::Producer { id, epoch, among, last } = answer else { return Err(unexpected()) };
-        let (inbox, topic, (outgoing, sequences, failure)) =
-            (self.clone(), topic.clone(), Default::default());
         Ok(Feed {
-            inbox,
-            topic,
+            inbox: self.clone(),
+            topic: topic.clone(),
             id,
             epoch,
             among,
             is_named: name.is_some(),
             last,
             compression,
-            outgoing,
-            sequences,
+            outgoing: Outgoing::default(),
+            sequences: Default::default(),
             turn: random_turn(),
             stored: 0,
-            failure,
+            failure: None,
         })
     }
 }

@@ -238,7 +238,8 @@ pub(super) fn encode(kind: [u8; 4], value: &impl Wire) -> Vec<u8> {
 /// Reads a file, or as much of it as the limit allows.
 pub(super) fn read(file: &dyn File) -> Result<Vec<u8>> {
     let mut bytes = vec![0; file.len()?.min(REQUEST_BYTES_MAX as u64) as usize];
-    file.read_at(&mut bytes, 0).map(|_| bytes)
+    file.read_at(&mut bytes, 0)?;
+    Ok(bytes)
 }
 
 pub(super) fn decode<T: Wire>(kind: [u8; 4], bytes: &[u8], path: &Path) -> Result<T> {
@@ -389,8 +390,10 @@ impl<T: Wire> Wire for Vec<T> {
     }
 
     fn get(from: &mut Reader<'_>) -> Decoded<Self> {
-        let count =
-            Some(from.count()?).filter(|count| *count <= REQUEST_ITEMS_MAX).ok_or(Malformed::Short)?;
+        let count = from.count()?;
+        if count > REQUEST_ITEMS_MAX {
+            return Err(Malformed::Short);
+        }
         (0..count).map(|_| T::get(from)).collect()
     }
 }

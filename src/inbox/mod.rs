@@ -119,7 +119,10 @@ impl Inbox {
     }
 
     fn new(caller: Caller, dir: &Path, store: Option<Store>) -> Result<Inbox> {
-        let store = store.map_or_else(|| caller.options.clone().open_read_only(dir), Ok)?;
+        let store = match store {
+            Some(store) => store,
+            None => caller.options.clone().open_read_only(dir)?,
+        };
         if store.is_read_only() {
             caller.dir.storage.follow_access(&store.env().root)?;
         }
@@ -187,8 +190,13 @@ impl Inbox {
         let Shared { store, producers, caller } = &*self.shared;
         caller.dir.storage.check_process()?;
         let idle = producers.lock().pop();
-        let new = || store.env().producers.names.unnamed().map(|new| (new.id, new.epoch));
-        let (producer_id, epoch) = idle.map_or_else(new, Ok)?;
+        let (producer_id, epoch) = match idle {
+            Some(idle) => idle,
+            None => {
+                let new = store.env().producers.names.unnamed()?;
+                (new.id, new.epoch)
+            }
+        };
         let records = limited(records.into_iter().map(Ok))?;
         let now_ms = now_ms();
         let turn = (producer_id as u32).wrapping_add(epoch as u32);
@@ -247,7 +255,10 @@ impl Inbox {
     ) -> Result<()> {
         let mut last: Option<Target> = None;
         let offsets = offsets.into_iter().map(|(name, partition, offset)| {
-            let topic = last.take().filter(|last| last.name == name).map_or_else(|| self.target(name), Ok)?;
+            let topic = match last.take() {
+                Some(last) if last.name == name => last,
+                _ => self.target(name)?,
+            };
             Ok(NewOffset {
                 place: Place { topic: last.insert(topic).clone(), partition },
                 offset: offset.into(),

@@ -232,9 +232,10 @@ pub(super) fn answer(parts: &[Incoming]) -> Outcome {
             let time = if has_append_time { Some(batch.max_timestamp) } else { None };
             (batch.base_offset..batch.next_offset()).map(move |offset| (offset, time))
         });
-        receipts.extend(places.zip(&part.records).map(|((offset, time), (place, own_time))| {
-            (*place, Receipt { partition, offset, timestamp_ms: time.unwrap_or(*own_time), durability })
-        }));
+        for ((offset, time), (place, own_time)) in places.zip(&part.records) {
+            let timestamp_ms = time.unwrap_or(*own_time);
+            receipts.push((*place, Receipt { partition, offset, timestamp_ms, durability }));
+        }
     }
     if parts.len() > 1 {
         sort_by_key(&mut receipts, |(place, _)| *place);
@@ -259,8 +260,9 @@ impl Incoming {
         }
         let partition = part.topic.find(store)?.partition(part.partition)?;
         partition.check_not_failed()?;
-        let (log, (records, stored, missing)) = (partition.log()?, Default::default());
-        let mut incoming = Incoming { partition, log, records, stored, missing };
+        let log = partition.log()?;
+        let mut incoming =
+            Incoming { partition, log, records: Vec::new(), stored: Vec::new(), missing: Vec::new() };
         if request.is_repeat {
             incoming.search(send, part, crate::sys::now_ms().abs_diff(request.begun_ms))?;
         }

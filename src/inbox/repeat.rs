@@ -56,7 +56,8 @@ pub(super) fn decide(store: &Store, request: &Request) -> Result<Repeat> {
         Op::CreateTopic { name, settings } => match (store.topic(name), &request.seen.catalog) {
             (Ok(_), Some(seen)) if seen.has_topic => Repeat::AsFirst,
             (Ok(_), _) => {
-                store.open_topic(name, TopicConfig::from_settings(settings)?).map(|_| Repeat::Done)?
+                store.open_topic(name, TopicConfig::from_settings(settings)?)?;
+                Repeat::Done
             }
             (Err(_), Some(seen)) if seen.deletions == store.deletions_checksum()? => Repeat::AsFirst,
             (Err(_), _) => return Err(refused("the program may have deleted the topic since")),
@@ -77,7 +78,8 @@ pub(super) fn decide(store: &Store, request: &Request) -> Result<Repeat> {
         }
         Op::DeleteTopic { topic } => match topic.find(store) {
             Err(error) if matches!(error.kind(), ErrorKind::TopicDeleted { .. }) => Repeat::Done,
-            found => found.map(|_| Repeat::AsFirst)?,
+            Err(error) => return Err(error),
+            Ok(_) => Repeat::AsFirst,
         },
         Op::DeleteRecords { topic, partition, before } => match topic.find(store)?.partition(*partition) {
             Ok(partition) if partition.try_log_start_offset()? >= *before => Repeat::Again,

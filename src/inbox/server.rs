@@ -275,7 +275,8 @@ impl Attachment for Running {
 
 impl InboxServer for Running {
     fn stop(&self) {
-        let (Running(server), began) = (self, Instant::now());
+        let Running(server) = self;
+        let began = Instant::now();
         server.is_stopped.store(true, Ordering::SeqCst);
         if let Some(watch) = &server.watch {
             watch.wake();
