@@ -81,7 +81,11 @@ impl LogCipher {
             }
             for record in RecordIter::new(&records) {
                 let known = if is_together(&record) { together.next() } else { prepared_key(&record) };
-                keys.push(known.map_or_else(|| self.key_of(&record), Ok)?);
+                let key = match known {
+                    Some(key) => key,
+                    None => self.key_of(&record)?,
+                };
+                keys.push(key);
             }
         }
         Ok(Chosen(keys))

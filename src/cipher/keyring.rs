@@ -185,7 +185,8 @@ impl SharedKeyring {
 
     /// See [`Keyring::deletions`].
     pub(crate) fn deletions(&self) -> Result<Option<u64>> {
-        self.keyring.as_deref().map_or(Ok(None), |keyring| ask(|| keyring.deletions()))
+        let Some(keyring) = self.keyring.as_deref() else { return Ok(None) };
+        ask(|| keyring.deletions())
     }
 
     /// Returns `true` if the key with this id was deleted.
@@ -197,7 +198,8 @@ impl SharedKeyring {
     /// Returns a checksum of [`Keyring::lost`], which is 0 without such keys.
     #[cfg(feature = "events")]
     pub(crate) fn sum_of_lost(&self) -> Result<u32> {
-        let lost = self.keyring.as_deref().map_or(Ok(Vec::new()), |keyring| ask(|| keyring.lost()))?;
+        let Some(keyring) = self.keyring.as_deref() else { return Ok(0) };
+        let lost = ask(|| keyring.lost())?;
         Ok(lost.iter().map(|id| crc32c::crc32c(id.to_string().as_bytes())).fold(0, u32::wrapping_add))
     }
 
