@@ -14,7 +14,8 @@ use crate::sorted::SortedSet;
 /// use logstead::Store;
 /// use logstead::encryption::{Key, LostKeys};
 ///
-/// # let (dir, key) = (tempfile::tempdir().unwrap(), Key::random()?);
+/// # let dir = tempfile::tempdir().unwrap();
+/// # let key = Key::random()?;
 /// # Store::open(dir.path())?.close()?;
 /// let in_use = Store::open_read_only(dir.path())?.keys_in_use()?;
 /// let lost = in_use.into_keys().filter(|id| *id != key.id());

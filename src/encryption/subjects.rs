@@ -63,7 +63,8 @@ type SubjectOf = dyn Fn(&str, Option<&[u8]>) -> Vec<u8> + Send + Sync;
 /// use logstead::encryption::{Key, SubjectKeys};
 /// use logstead::{Acks, Record, Store, TopicConfig};
 ///
-/// # let (data, vault) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+/// # let data = tempfile::tempdir().unwrap();
+/// # let vault = tempfile::tempdir().unwrap();
 /// let main_key = Key::random()?;
 /// let vault = Store::options().keyring(main_key).open(vault.path())?;
 /// let keys = SubjectKeys::open(&vault)?;
@@ -402,7 +403,8 @@ impl SubjectKeysInner {
     fn append_at<'r>(&self, end: Offset, records: impl IntoIterator<Item = Record<'r>>) -> Result<bool> {
         match self.partition.append(records, Some(end), Acks::All) {
             Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => Ok(false),
-            appended => appended.map(|_| true),
+            Err(error) => Err(error),
+            Ok(_) => Ok(true),
         }
     }
 
@@ -417,9 +419,11 @@ impl SubjectKeysInner {
     }
 
     fn key_or_new(self: &Arc<Self>, subject: &[u8]) -> Result<Key, KeyringError> {
-        let make =
-            |subject: Vec<u8>| on_own_thread(self, move |keys| Ok(keys.make_keys(&[subject])?.remove(0)));
-        self.key_of(subject).map_or_else(|| make(subject.to_owned()), Ok)
+        if let Some(key) = self.key_of(subject) {
+            return Ok(key);
+        }
+        let subject = subject.to_owned();
+        on_own_thread(self, move |keys| Ok(keys.make_keys(&[subject])?.remove(0)))
     }
 
     /// Returns the keys of these subjects, and makes those that are missing.
@@ -488,13 +492,19 @@ impl Keyring for SubjectKeys {
         let subjects = Vec::from_iter(record_keys.iter().map(|key| self.inner.subject(topic, *key)));
         self.inner.refresh_if_stale()?;
         let known: Option<Vec<Key>> = subjects.iter().map(|subject| self.inner.key_of(subject)).collect();
-        known.map_or_else(|| on_own_thread(&self.inner, move |keys| keys.make_keys(&subjects)), Ok)
+        match known {
+            Some(known) => Ok(known),
+            None => on_own_thread(&self.inner, move |keys| keys.make_keys(&subjects)),
+        }
     }
 
     fn key_for_tombstone(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {
         let subject = self.inner.subject(topic, record_key);
         self.inner.refresh_if_stale()?;
-        self.inner.key_of(&subject).map_or_else(|| self.inner.key_or_new(TOMBSTONES), Ok)
+        match self.inner.key_of(&subject) {
+            Some(key) => Ok(key),
+            None => self.inner.key_or_new(TOMBSTONES),
+        }
     }
 
     fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError> {
