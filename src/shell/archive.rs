@@ -344,12 +344,14 @@ fn time(text: &str) -> Result<i64, String> {
 
 impl Restore {
     fn run(&self, context: &Context<'_>) -> Done {
-        let what = match (self.to, self.round) {
+        let mut what = match (self.to, self.round) {
             (Some(ms), _) => archive::Restore::at_ms(ms),
             (None, Some(number)) => archive::Restore::round(number),
             (None, None) => archive::Restore::latest(),
         };
-        let what = self.topic.iter().fold(what, |what, name| what.topic(name));
+        for name in &self.topic {
+            what = what.topic(name);
+        }
         let what = what.keep_all(self.keep_all).accept_loss(self.accept_loss);
         let what = what.options(context.options.clone()).progress(progress("restoring").1);
         let restored = context.archive(&self.archive)?.restore(context.dir, what).map_err(|error| {
