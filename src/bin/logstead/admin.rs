@@ -110,7 +110,9 @@ fn parse(settings: &[String]) -> Result<TopicConfig, Failure> {
         })?;
         let name = name.trim();
         let value = value.trim();
-        if let (true, Ok(duration)) = (name.ends_with(".ms"), when::duration(value)) {
+        if name.ends_with(".ms")
+            && let Ok(duration) = when::duration(value)
+        {
             let ms = duration.as_millis();
             return Err(Failure::Usage(format!(
                 "{name} is a number of milliseconds; for {value}, write {name}={ms}"

@@ -94,7 +94,8 @@ impl DeadLetters {
             else {
                 continue;
             };
-            let (record, Origin { topic, partition, offset, timestamp_ms, .. }) = (letter.record(), origin);
+            let record = letter.record();
+            let Origin { topic, partition, offset, timestamp_ms, .. } = origin;
             let group = letter.group();
             let cause = letter.cause();
             let state = letter.is_sent_back();

@@ -193,7 +193,8 @@ impl Decoded<'_> {
             Decoded::Number(text) => (quoted(text), "text"),
             Decoded::Hex(text) => (quoted(text), "hex"),
             Decoded::Windowed { key, start, end, .. } => {
-                let ((key, kind), end) = (key.json(), Value::from(*end));
+                let (key, kind) = key.json();
+                let end = Value::from(*end);
                 (format!(r#"{{"key":{key},"key_as":"{kind}","start_ms":{start},"end_ms":{end}}}"#), "window")
             }
         }

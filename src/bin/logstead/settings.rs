@@ -101,7 +101,8 @@ impl Limits {
                 "it has no key, but the topic is compacted; name the column of the keys with --key".into()
             );
         }
-        let ((limit, setting), needed) = (self.batch, batch_bytes(row) + self.growth);
+        let (limit, setting) = self.batch;
+        let needed = batch_bytes(row) + self.growth;
         if needed > limit {
             return Err(format!(
                 "it needs {needed} bytes, but the topic accepts at most {limit}; create or alter the topic with \

@@ -118,6 +118,7 @@ impl Axis {
         let start = times.zone().to_datetime(Timestamp::from_millisecond(self.start).ok()?);
         let day = DateTime::from(start.date());
         let year = DateTime::from(Date::new(start.year() / 20 * 20, 1, 1).ok()?);
+        // Each step has its usual length in milliseconds, its span, the time that it counts from, and a format.
         let seconds = [15, 30].map(|n| (n * SECOND, Span::new().seconds(n), day, "%H:%M:%S"));
         let minutes =
             [1, 2, 5, 15, 30, 60, 120, 240].map(|n| (n * MINUTE, Span::new().minutes(n), day, "%H:%M"));
@@ -126,6 +127,7 @@ impl Axis {
         let months = [1, 2, 3, 6].map(|n| (n * 30 * DAY, Span::new().months(n), year, "%b %Y"));
         let years = [1, 2, 5, 10, 20].map(|n| (n * 365 * DAY, Span::new().years(n), year, "%Y"));
         let mut steps = [&seconds[..], &minutes, &hours, &days, &months, &years].concat().into_iter();
+        // The shortest step of which four cover the chart without its edges.
         let (_, step, first, format) = steps.find(|(ms, ..)| length * 9 / 10 <= 4 * ms)?;
         let ticks = first.series(step).filter_map(|time| {
             let ms = times.zone().to_timestamp(time).ok()?.as_millisecond();

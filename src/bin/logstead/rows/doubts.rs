@@ -35,7 +35,8 @@ impl Doubts {
     }
 
     fn examine(&mut self, line: u64, row: &str, may_be_units: bool) {
-        if !std::mem::replace(&mut self.has_rows, true) {
+        if !self.has_rows {
+            self.has_rows = true;
             self.has_unnamed_rows = row.starts_with(',');
             if may_be_units && is_dashes(row) {
                 self.below_header = Some((line, "a row of dashes"));
@@ -54,7 +55,10 @@ impl Doubts {
         }
         let mut fields = row.split(',').filter(|field| !field.is_empty());
         let name = fields.next().unwrap_or_default().trim_end_matches(':');
-        let is_first_unnamed = row.starts_with(',') && !std::mem::replace(&mut self.has_unnamed_rows, true);
+        let is_first_unnamed = row.starts_with(',') && !self.has_unnamed_rows;
+        if is_first_unnamed {
+            self.has_unnamed_rows = true;
+        }
         let is_totals = TOTALS.iter().any(|word| name.eq_ignore_ascii_case(word))
             || is_first_unnamed && is_number(name) && fields.all(is_number);
         self.totals = if is_totals { Some(line) } else { None };

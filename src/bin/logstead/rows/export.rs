@@ -32,8 +32,13 @@ impl Export {
     ) -> Result<Option<(u64, Row<'_>)>, Refused> {
         while lines.advance_to_text(&mut notes.empty_rows)? {
             if self.read(lines.text()?.trim(), notes).map_err(|why| refused(lines.number(), why))? {
-                let [key, value, headers] = [&self.key, &self.value, &self.headers].map(Option::as_deref);
-                let row = Row { key, value, headers, time_ms: self.time_ms, partition: self.partition };
+                let row = Row {
+                    key: self.key.as_deref(),
+                    value: self.value.as_deref(),
+                    headers: self.headers.as_deref(),
+                    time_ms: self.time_ms,
+                    partition: self.partition,
+                };
                 return Ok(Some((lines.number(), row)));
             }
         }
@@ -95,10 +100,16 @@ fn partition_of(json: Option<&str>) -> Result<Option<i32>, String> {
     let name = match parse::<String>("partition", json, WHAT) {
         Ok(None) => return Ok(None),
         Ok(Some(name)) => name,
-        Err(_) => format!("-{}", parse::<u16>("partition", json, WHAT)?.unwrap_or_default()),
+        // It is not a string, so it has to be the number.
+        Err(_) => {
+            let number = parse::<u16>("partition", json, WHAT)?.unwrap_or_default();
+            return Ok(Some(number.into()));
+        }
     };
-    let number = name.rsplit_once('-').and_then(|(_, number)| number.parse().ok());
-    number.map(Some).ok_or(format!("its field \"partition\" is not {WHAT}"))
+    match name.rsplit_once('-').and_then(|(_, number)| number.parse().ok()) {
+        Some(number) => Ok(Some(number)),
+        None => Err(format!("its field \"partition\" is not {WHAT}")),
+    }
 }
 
 /// Each header is its name, its value, and the bytes of the name if they are not UTF-8.

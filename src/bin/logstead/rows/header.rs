@@ -194,8 +194,9 @@ fn find(lines: &Lines, reading: &Reading) -> Result<(Layout, u64), Refused> {
         by_shape(&splits, reading)?
     };
     let Start { separator, row, width, .. } = start;
-    if let (None, true, Some(figure)) =
-        (dialect.has_header, wanted.is_empty(), row.fields.iter().find(|field| is_figure(field)))
+    if dialect.has_header.is_none()
+        && wanted.is_empty()
+        && let Some(figure) = row.fields.iter().find(|field| is_figure(field))
     {
         let why = format!(
             "{:?} looks like data, not like the name of a column; add --no-header if this line is a row, --header if \

@@ -110,7 +110,9 @@ fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading, is_f
     }
     // The file is missing for a moment while it is rotated. Without rotated files its name is probably misspelt.
     let after = log.last_rotation().map_err(|error| unusable(&error))?;
-    if let (Err(error), i64::MIN) = (found, after) {
+    if let Err(error) = found
+        && after == i64::MIN
+    {
         return Err(unusable(&error));
     }
     let (settings, _) = command.look(common)?;
@@ -434,7 +436,9 @@ impl Follower<'_> {
     fn check_header(&mut self, rows: &Rows) -> Done {
         self.layout.clone_from(&rows.notes().layout);
         let header = self.layout.as_ref().and_then(|layout| Some(layout.names.as_ref()?.join(", ")));
-        if let (Some(now), Some(before), false) = (&header, &self.state.header, self.command.header)
+        if !self.command.header
+            && let Some(now) = &header
+            && let Some(before) = &self.state.header
             && now != before
         {
             return Err(Failure::Data(format!(
@@ -455,7 +459,10 @@ impl Follower<'_> {
 
     /// Returns the layout of a table. A run that continues in a file finds it in the lines that were read before.
     fn layout(&mut self, place: &Place) -> Result<Option<Layout>, Failure> {
-        if let (None, Format::Csv, Some(file)) = (&self.layout, self.reading.format, &self.file) {
+        if self.layout.is_none()
+            && self.reading.format == Format::Csv
+            && let Some(file) = &self.file
+        {
             let size = usize::try_from(place.offset).unwrap_or(usize::MAX).min(2 * ROW_BYTES_MAX);
             let part = place.rewound().read(file, size).map_err(unreadable)?;
             let bytes = part.as_ref().map(|part| part.bytes()).unwrap_or_default();

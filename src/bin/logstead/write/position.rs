@@ -236,7 +236,8 @@ pub(crate) fn restore_positions(store: &Store, topic: &str, from: &Store) -> log
             Err(error) if lacks_key(&error) => warn(format_args!(
                 "warning: without --key-file, the position in {name} counts only in the store that has written it"
             )),
-            other => drop(other?),
+            Err(error) => return Err(error),
+            Ok(_) => {}
         }
     }
     Ok(())

@@ -147,7 +147,13 @@ fn is_settled(rotated: &File, named: Option<&File>) -> io::Result<bool> {
     let info = info_of(rotated)?;
     // Two files can also begin with the same lines, so this does not wait for ever.
     let is_new = (now_ms() / 1_000).abs_diff(info.changed_s) < TRUNCATED_WITHIN.as_secs();
-    Ok(is_quiet(&info) && !(is_new && named.map_or(Ok(false), |named| continues(named, rotated))?))
+    if !is_quiet(&info) {
+        return Ok(false);
+    }
+    match named {
+        Some(named) if is_new => Ok(!continues(named, rotated)?),
+        _ => Ok(true),
+    }
 }
 
 /// Returns `None` if the file does not exist.

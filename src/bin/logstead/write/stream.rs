@@ -154,7 +154,9 @@ impl Stream<'_> {
     fn tick(&mut self) {
         match &self.session {
             // The next send returns the error.
-            Some(Session { outlet: outlet @ Outlet::Beside(_), .. }) => drop(outlet.flush()),
+            Some(Session { outlet: outlet @ Outlet::Beside(_), .. }) => {
+                let _ = outlet.flush();
+            }
             Some(session) if self.stay != Stay::Long && session.inbox.is_wanted() => self.close(),
             _ => {}
         }
