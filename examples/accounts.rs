@@ -31,7 +31,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     {
         return work(&Store::open(dir)?, true);
     }
-    let kills = args.first().map_or(Ok(10), |kills| kills.parse())?;
+    let kills = match args.first() {
+        Some(kills) => kills.parse()?,
+        None => 10,
+    };
     let temporary = std::env::temp_dir().join(format!("accounts-{}", std::process::id()));
     let dir = args.get(1).map_or(temporary.as_path(), Path::new);
 

@@ -100,7 +100,8 @@ fn transfer(
         );
         match events.commit(append) {
             Err(error) if error.is_conflict() => {}
-            result => return result.map(|_| conflicts),
+            Err(error) => return Err(error),
+            Ok(_) => return Ok(conflicts),
         }
     }
     Ok(0)
@@ -115,7 +116,10 @@ fn number(text: &[u8]) -> Result<u64, Failure> {
 /// Opens the view with the balance of each account.
 fn balances(events: &Events) -> logstead::Result<View> {
     events.view("balances", Query::all(), |event, rows| {
-        let before = rows.get(event.stream())?.map_or(Ok(0), number)?;
+        let before = match rows.get(event.stream())? {
+            Some(bytes) => number(bytes)?,
+            None => 0,
+        };
         let balance = match Account::decode(event)? {
             Change::Opened => 0,
             Change::Deposited(amount) => before + amount,

@@ -29,7 +29,10 @@ type Delays = BTreeMap<String, (u64, i64)>;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut args = std::env::args().skip(1);
-    let threads = args.next().map_or(Ok(4), |n| n.parse())?;
+    let threads = match args.next() {
+        Some(threads) => threads.parse()?,
+        None => 4,
+    };
     let file = args.next().unwrap_or_else(|| SAMPLE.to_owned());
     let (delays, dead) = run(threads, &std::fs::read_to_string(file)?)?;
 
