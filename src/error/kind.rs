@@ -18,7 +18,7 @@ const STORE_TOPICS: [&str; 2] = ["__consumer_offsets", "__transaction_state"];
 pub enum ErrorKind {
     // ───────── Topics and settings
     /// The topic does not exist.
-    #[error("topic {topic:?} does not exist; create it with Store::create_topic")]
+    #[error("{}", unknown_topic(topic))]
     UnknownTopic {
         /// The requested name.
         topic: String,
@@ -77,7 +77,8 @@ pub enum ErrorKind {
     // ───────── Records and offsets
     /// The record, or the batch that contains it, is larger than the limit.
     #[error(
-        "a record of {bytes} bytes exceeds the limit of {limit} bytes ({setting}); make the record smaller or raise the limit"
+        "a record of {bytes} bytes exceeds the limit of {limit} bytes ({setting}); make the record smaller or raise the limit{}",
+        next_size_limit(setting)
     )]
     RecordTooLarge {
         /// The largest size that the record can have when it is stored.
@@ -1072,6 +1073,22 @@ fn limit_advice(op: &str, kind: std::io::ErrorKind) -> &'static str {
         _ if op == "start thread" => "; raise the limit on threads (ulimit -u) or memory (ulimit -d, -v)",
         std::io::ErrorKind::FileTooLarge => "; raise the file size limit (ulimit -f), or lower segment.bytes",
         std::io::ErrorKind::OutOfMemory => "; raise the memory limit (ulimit -d, -v)",
+        _ => "",
+    }
+}
+
+/// The empty name is that of `Record::without_topic`, and no topic can be created with it.
+fn unknown_topic(topic: &str) -> String {
+    if topic.is_empty() {
+        return "the name of the topic is empty; name a topic, for a record with Record::to".to_owned();
+    }
+    format!("topic {topic:?} does not exist; create it with Store::create_topic")
+}
+
+/// Names the limit that a record meets after this one, so that the user can raise both at once.
+fn next_size_limit(setting: &str) -> &'static str {
+    match setting {
+        "max.request.size" => ". The topic's max.message.bytes must allow the record too",
         _ => "",
     }
 }

@@ -56,7 +56,8 @@ pub struct Record<'a> {
 }
 
 impl<'a> Record<'a> {
-    /// Creates a record for a topic, given by name or by handle.
+    /// Creates a record for a topic, given by name or by handle. The calls that write to one partition ignore the
+    /// topic: see [`Record::without_topic`].
     pub fn to(topic: impl Into<TopicRef<'a>>) -> Self {
         Record {
             to: topic.into(),
@@ -70,6 +71,24 @@ impl<'a> Record<'a> {
         }
     }
 
+    /// Creates a record for [`Partition::append`](crate::Partition::append) or a [`Writer`](crate::writing::Writer),
+    /// which store it in their own partition. Calls that need the topic of a record, such as
+    /// [`Producer::send`](crate::Producer::send), return [`ErrorKind::UnknownTopic`](crate::ErrorKind::UnknownTopic).
+    ///
+    /// ```
+    /// use logstead::{Acks, Record, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// let partition = store.open_topic("ledger", TopicConfig::keep_all())?.partition(0)?;
+    /// partition.append([Record::without_topic().key("alice").value("-5")], None, Acks::All)?;
+    /// assert_eq!(partition.try_high_watermark()?, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    pub fn without_topic() -> Self {
+        // No topic can have the empty name.
+        Record::to("")
+    }
+
     /// Sets the key. Records with the same key go to the same partition and keep their order.
     #[must_use]
     pub fn key<K: AsRef<[u8]> + ?Sized>(self, key: &'a K) -> Self {
@@ -80,6 +99,18 @@ impl<'a> Record<'a> {
     #[must_use]
     pub fn value<V: AsRef<[u8]> + ?Sized>(self, value: &'a V) -> Self {
         Record { value: Some(value.as_ref()), ..self }
+    }
+
+    /// Sets the key, or makes it null. This takes the key of a record that was read.
+    #[must_use]
+    pub fn optional_key(self, key: Option<&'a [u8]>) -> Self {
+        Record { key, ..self }
+    }
+
+    /// Sets the value, or makes it null. This takes the value of a record that was read, which can be a tombstone.
+    #[must_use]
+    pub fn optional_value(self, value: Option<&'a [u8]>) -> Self {
+        Record { value, ..self }
     }
 
     /// Sets the headers. [`header`](crate::header) creates one.

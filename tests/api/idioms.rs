@@ -1,6 +1,7 @@
 //! The conversions and iterators that Rust programs expect.
 
 use std::io;
+use std::time::Duration;
 
 use logstead::{
     Acks, ConsumerConfig, Durability, Error, ErrorKind, ProducerConfig, Record, RecordRef, Store, TopicConfig,
@@ -13,6 +14,63 @@ fn an_error_keeps_its_text_and_kind_as_an_io_error() -> io::Result<()> {
     let error = io::Error::from(ours.clone());
     assert_eq!((error.kind(), error.to_string()), (io::ErrorKind::NotFound, ours.to_string()));
     assert!(matches!(error.downcast::<Error>()?.kind(), ErrorKind::UnknownTopic { .. }));
+    Ok(())
+}
+
+#[test]
+fn a_record_without_a_topic_is_stored_by_a_partition_and_refused_by_other_senders() -> logstead::Result<()> {
+    let store = Store::in_memory()?;
+    let partition = store.create_topic("t", TopicConfig::keep_all())?.partition(0)?;
+    let record = Record::without_topic().value("v");
+    partition.append([record], None, Acks::All)?;
+    let mut writer = partition.writer(ProducerConfig::default())?;
+    writer.send(record)?;
+    writer.flush()?;
+
+    let producer = store.producer()?;
+    let refusals = [
+        producer.send(record).unwrap_err(),
+        producer.begin()?.send(record).unwrap_err(),
+        store.timers("later")?.send_after("id", Duration::ZERO, record).unwrap_err(),
+    ];
+    for error in refusals {
+        assert!(matches!(error.kind(), ErrorKind::UnknownTopic { .. }), "{error}");
+        assert!(error.to_string().contains("Record::to"), "{error}");
+    }
+    assert_eq!(partition.try_log_end_offset()?, 2);
+    Ok(())
+}
+
+#[test]
+fn optional_keys_and_values_keep_null_and_empty_apart() -> logstead::Result<()> {
+    let store = Store::in_memory()?;
+    let partition = store.create_topic("t", TopicConfig::keep_all())?.partition(0)?;
+    let filled = Record::without_topic().key("old").value("old");
+    let cases: [Option<&[u8]>; 3] = [None, Some(b""), Some(b"new")];
+    for key in cases {
+        for value in cases {
+            partition.append([filled.optional_key(key).optional_value(value)], None, Acks::All)?;
+            let last = partition.last(1)?;
+            let stored = last.iter().next().unwrap();
+            assert_eq!(stored.key(), key);
+            assert_eq!(stored.value(), value);
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn the_first_error_for_a_large_record_names_both_settings_that_it_needs() -> logstead::Result<()> {
+    const LIMIT: usize = 3 << 20;
+    let store = Store::in_memory()?;
+    store.create_topic("t", TopicConfig::keep_all())?;
+    let value = vec![0; 2 << 20];
+    let record = Record::to("t").value(&value);
+    let text = store.producer()?.send(record).unwrap_err().to_string();
+    assert!(text.contains("max.request.size") && text.contains("max.message.bytes"), "{text}");
+
+    store.update_topic("t", TopicConfig::default().max_message_bytes(LIMIT))?;
+    store.producer_with(ProducerConfig::default().max_request_size(LIMIT))?.send(record)?.wait()?;
     Ok(())
 }
 
