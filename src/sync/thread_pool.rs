@@ -19,9 +19,6 @@ use crate::error::{ErrorKind, Result};
 
 pub(super) const IDLE: Duration = Duration::from_secs(10);
 
-/// See [`ThreadPool::for_each_on_few`].
-const ITEMS_PER_THREAD: usize = 8;
-
 #[derive(Debug)]
 pub(crate) struct ThreadPool {
     name: &'static str,
@@ -90,16 +87,8 @@ impl ThreadPool {
         self.for_each_on(items.len(), items, f)
     }
 
-    /// Like [`ThreadPool::for_each`], but uses one thread per [`ITEMS_PER_THREAD`] items. Use it for periodic work.
-    pub(crate) fn for_each_on_few<T: Send + 'static>(
-        &self,
-        items: Vec<T>,
-        f: impl Fn(&T) -> Result<()> + Send + Sync + 'static,
-    ) -> Result<()> {
-        self.for_each_on(items.len().div_ceil(ITEMS_PER_THREAD), items, f)
-    }
-
-    fn for_each_on<T: Send + 'static>(
+    /// Like [`ThreadPool::for_each`], but on at most this many threads, including the caller's.
+    pub(crate) fn for_each_on<T: Send + 'static>(
         &self,
         threads: usize,
         items: Vec<T>,
@@ -346,7 +335,7 @@ mod tests {
     #[test]
     fn a_little_work_does_not_keep_the_threads_of_a_large_call() {
         let pool = ThreadPool { idle: Duration::from_secs(3_600), ..ThreadPool::new("test", 16) };
-        pool.for_each_on_few(vec![(); 20], |()| Ok(())).unwrap();
+        pool.for_each_on(3, vec![(); 20], |()| Ok(())).unwrap();
         assert_eq!(lock(&pool.threads).count, 2);
         pool.for_each(vec![(); 20], |()| Ok(())).unwrap();
         assert_eq!(lock(&pool.threads).count, 15);

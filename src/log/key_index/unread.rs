@@ -82,12 +82,16 @@ pub(super) fn search_unread(
     offsets: Range<Offset>,
     isolation_level: IsolationLevel,
 ) -> VecDeque<Result<SharedRecord>> {
-    // Keys are not encrypted, so a changed value of another key is no reason to fail.
-    let options = match wanted {
-        SearchTerm::Key(_) => ReadOptions::without_values(READ_BYTES),
-        SearchTerm::Header(..) => ReadOptions::max_bytes(READ_BYTES),
+    let mut options = ReadOptions {
+        max_bytes: READ_BYTES,
+        isolation_level,
+        up_to: offsets.end,
+        ..ReadOptions::for_replay()
     };
-    let options = ReadOptions { isolation_level, up_to: offsets.end, ..options };
+    // Keys are not encrypted, so a changed value of another key is no reason to fail.
+    if matches!(wanted, SearchTerm::Key(_)) {
+        options.decrypt_to = 0;
+    }
     let mut found = VecDeque::new();
     let mut at = offsets.start.max(log.log_start());
     while at < offsets.end {

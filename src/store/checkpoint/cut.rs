@@ -20,6 +20,10 @@ use crate::sync::Arc;
 use crate::topic::TopicInner;
 use crate::topic::catalog::{Catalog, CatalogEntry, TopicState};
 use crate::types::TopicName;
+
+/// How many logs one thread syncs for a cut. An archiver takes cuts all the time, so the pool would keep a thread for
+/// each log otherwise.
+const LOGS_PER_THREAD: usize = 8;
 pub(crate) use read_only::ChangingPartitions;
 
 pub(crate) struct Cut {
@@ -56,7 +60,8 @@ impl Checkpointer<'_> {
         // Syncing all logs together is much faster than one after the other. `PendingSnapshot::finish` returns the
         // errors.
         logs.retain(|log| !log.is_synced(log.log_end()));
-        let _ = self.env.pool.for_each_on_few(logs, |log| log.sync_all());
+        let threads = logs.len().div_ceil(LOGS_PER_THREAD);
+        let _ = self.env.pool.for_each_on(threads, logs, |log| log.sync_all());
         let finish = |pending: Vec<Result<PendingSnapshot>>| {
             pending.into_iter().map(|pending| pending?.finish()).collect()
         };
