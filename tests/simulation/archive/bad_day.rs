@@ -19,6 +19,16 @@ fn start(config: ArchiveConfig) -> (Site, Store, Hostile, Archiver) {
     (site, store, objects, archiver)
 }
 
+/// Each round has one more of the numbered records.
+fn start_with_five_rounds() -> (Site, Store, Hostile, Archiver) {
+    let (site, store, objects, archiver) = start(on_request());
+    for n in 0..5 {
+        append_numbered(&store, n..n + 1);
+        archiver.wait().unwrap();
+    }
+    (site, store, objects, archiver)
+}
+
 fn second(site: &Site, objects: &Hostile) -> Archiver {
     site.options().open_read_only(DATA).unwrap().archive_to(objects.other_client(), on_request()).unwrap()
 }
@@ -144,11 +154,7 @@ fn an_archiver_whose_rounds_another_one_has_dropped_leaves_a_sound_archive() {
 
 #[test]
 fn the_next_round_of_an_idle_store_notices_that_the_archive_is_gone_and_goes_on_when_it_is_back() {
-    let (site, store, objects, archiver) = start(on_request());
-    for n in 0..5 {
-        append_numbered(&store, n..n + 1);
-        archiver.wait().unwrap();
-    }
+    let (site, store, objects, archiver) = start_with_five_rounds();
     let unmounted = std::mem::take(&mut objects.content().objects);
     assert_eq!(archiver.wait().unwrap().number, 1);
     assert_reports_loss(&archiver);
@@ -191,11 +197,7 @@ fn a_lost_object_is_reported_and_only_its_bytes_are_sent_again() {
 
 #[test]
 fn pruning_notices_a_stray_round_that_a_restore_would_take_for_the_latest() {
-    let (site, store, objects, archiver) = start(on_request());
-    for n in 0..5 {
-        append_numbered(&store, n..n + 1);
-        archiver.wait().unwrap();
-    }
+    let (site, _store, objects, archiver) = start_with_five_rounds();
     let (name, bytes) = std::mem::take(&mut objects.content().objects)
         .into_iter()
         .rfind(|it| it.0.starts_with("rounds"))
@@ -208,11 +210,7 @@ fn pruning_notices_a_stray_round_that_a_restore_would_take_for_the_latest() {
 
 #[test]
 fn the_round_before_a_stray_one_is_refused_by_time_and_restored_by_number() {
-    let (site, store, objects, archiver) = start(on_request());
-    for n in 0..5 {
-        append_numbered(&store, n..n + 1);
-        archiver.wait().unwrap();
-    }
+    let (site, _store, objects, archiver) = start_with_five_rounds();
     let lost = std::mem::take(&mut objects.content().objects);
     site.clock.advance(MINUTE);
     let round = archiver.wait().unwrap();

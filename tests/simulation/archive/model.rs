@@ -59,9 +59,9 @@ fn config() -> ArchiveConfig {
     on_request().rounds_per_level(2)
 }
 
-/// Selects the round that replaces this one if pruning merges the rounds of its minute.
-fn a_minute_after(round: Round) -> Restore {
-    Restore::at_ms(round.time_ms + 60_000)
+/// Returns the time that selects the round that replaces this one if pruning merges the rounds of its minute.
+fn a_minute_after(round: Round) -> i64 {
+    round.time_ms + 60_000
 }
 
 impl Model {
@@ -155,26 +155,32 @@ impl Model {
 
     fn check(&self, (round, records): Promise) -> logstead::Result<()> {
         let is_old = self.site.clock.now_ms() - round.time_ms >= HOUR_MS;
-        // After an hour, a round of the same minute can stand for it. A late put may have taken its number then.
-        let is_merged = is_old && !self.clients[0].archive().history()?.rounds.contains(&round);
-        let what = if is_merged { self.stand_in(round)? } else { Restore::round(round.number) };
-        self.restores(what, records)
+        if is_old {
+            // After an hour, a round of the same minute can stand for it. A late put may have taken its number then.
+            let rounds = self.clients[0].archive().history()?.rounds;
+            if !rounds.contains(&round) {
+                return self.restores(self.stand_in(round, &rounds), records);
+            }
+        }
+        self.restores(Restore::round(round.number), records)
     }
 
     /// Selects the round that replaces a merged one, by its time if possible. A late put from a lost history can follow
     /// it without its parent. The time of that parent is unknown, so the round must then be selected by its number.
-    fn stand_in(&self, merged: Round) -> logstead::Result<Restore> {
-        let (client, name) = (&self.clients[0], |round: &Round| format!("rounds/{:020}", round.number));
-        let rounds = client.archive().history()?.rounds;
+    fn stand_in(&self, merged: Round, rounds: &[Round]) -> Restore {
+        let client = &self.clients[0];
+        let name = |round: &Round| format!("rounds/{:020}", round.number);
         let is_stray = |object: &String| {
             client.content().put_late.contains(object) && rounds.iter().all(|round| name(round) != *object)
         };
-        let is_before_stray = |round: &&Round| {
-            client.names("rounds").iter().find(|it| **it > name(round)).is_some_and(is_stray)
-        };
-        let earlier = rounds.iter().filter(|round| round.time_ms <= merged.time_ms + 60_000);
-        let found = earlier.max_by_key(|round| (round.time_ms, round.number)).filter(is_before_stray);
-        Ok(found.map_or(a_minute_after(merged), |round| Restore::round(round.number)))
+        let is_before_stray =
+            |round: &Round| client.names("rounds").iter().find(|it| **it > name(round)).is_some_and(is_stray);
+        let time_ms = a_minute_after(merged);
+        let earlier = rounds.iter().filter(|round| round.time_ms <= time_ms);
+        match earlier.max_by_key(|round| (round.time_ms, round.number)) {
+            Some(round) if is_before_stray(round) => Restore::round(round.number),
+            _ => Restore::at_ms(time_ms),
+        }
     }
 
     /// Deletes objects behind the backs of the archivers.
@@ -195,7 +201,7 @@ impl Model {
         let rounds = self.clients[0].archive().history().unwrap().rounds;
         // Pruning can replace a promised round by a later one of the same minute, which may have lost an object.
         let stand_in_is_lost = |(round, records): Promise| {
-            let restored = self.restores(a_minute_after(round), records);
+            let restored = self.restores(Restore::at_ms(a_minute_after(round)), records);
             restored.is_err_and(|error| matches!(error.kind(), ErrorKind::ArchiveDamaged { .. }))
         };
         let holds = |promise: &Promise| {
