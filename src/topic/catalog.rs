@@ -292,7 +292,7 @@ impl Catalog {
         }
     }
 
-    /// Does the same, and replaces the first file if it has lines that older versions cannot read.
+    /// Like [`Catalog::repair`], but also replaces the first file if it has lines that older versions cannot read.
     pub(crate) fn settle(&mut self, storage: &dyn Storage) -> Result<()> {
         if self.file.has_changes() { self.write(storage) } else { self.repair(storage) }
     }

@@ -37,8 +37,8 @@ impl IndexSpec {
     }
 }
 
-/// Passes the entries of the committed records in `offsets` to `take`. Goes on with records that were read
-/// together with the last of these, but not to `limit`.
+/// Passes the entries of the committed records in `offsets` to `take`. The last read can return later records
+/// too. Those before `limit` are passed as well.
 pub(super) fn index_records(
     log: &Log,
     spec: &IndexSpec,

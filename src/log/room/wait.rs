@@ -151,7 +151,7 @@ impl RoomWait {
         }
     }
 
-    /// For a task, before each attempt.
+    /// Has `task` woken when there may be room. An async task calls this before each attempt to send.
     pub(crate) fn prepare_task(&self, task: &Waker) {
         if let Some(waiter) = self.waiter.get() {
             waiter.notify.wake_task(task);

@@ -41,7 +41,9 @@ pub(super) fn decompress(packed: &[u8], out: &mut Output) -> Result<(), Invalid>
         // start.
         if rest.starts_with(&MAGIC) {
             let (header, blocks) = rest.split_first_chunk::<16>().ok_or(INVALID)?;
-            if header[MAGIC.len()..MAGIC.len() + 4] < HEADER[MAGIC.len()..MAGIC.len() + 4] {
+            // The version is big-endian, so its bytes compare like the number.
+            let version = MAGIC.len()..MAGIC.len() + 4;
+            if header[version.clone()] < HEADER[version] {
                 return Err(INVALID);
             }
             rest = blocks;
