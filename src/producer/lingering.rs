@@ -7,7 +7,7 @@
 //! - The thread that finds no waiting batch removes the entry from the list, once. The next batch adds it
 //!   again.
 
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 
 use super::ProducerShared;
@@ -63,12 +63,34 @@ impl ProducerShared {
     pub(super) fn list(&self, queue: &Arc<PartitionQueue>, now: Duration, due: Duration) {
         {
             let mut lingering = self.lingering.lock();
-            lingering.push(Arc::clone(queue));
+            lingering.push_back(Arc::clone(queue));
             if !self.listed.swap(true, Ordering::Relaxed) {
                 self.among.push(&queue.shared);
             }
         }
         self.env.flush.timer.wake_by(now, due);
+    }
+
+    /// Returns a queue with a waiting batch, for a sender that needs its memory. The queues take turns, so this is
+    /// about the one that has waited longest.
+    pub(super) fn next_to_append(&self) -> Option<Arc<PartitionQueue>> {
+        let listed = self.lingering.lock().len();
+        for _ in 0..listed {
+            let queue = self.move_first_to_end()?;
+            if queue.due().is_some() {
+                return Some(queue);
+            }
+        }
+        // Other senders move queues too, so the loop may have missed one.
+        let queues = self.lingering.lock().clone();
+        queues.into_iter().find(|queue| queue.due().is_some())
+    }
+
+    fn move_first_to_end(&self) -> Option<Arc<PartitionQueue>> {
+        let mut lingering = self.lingering.lock();
+        let queue = lingering.pop_front()?;
+        lingering.push_back(Arc::clone(&queue));
+        Some(queue)
     }
 
     /// Appends the batches that are due.
@@ -87,7 +109,7 @@ impl ProducerShared {
 
     /// Returns when the first batch of these queues is due. Queues without a batch are removed from the list.
     /// Their next batch adds them again and wakes the timer.
-    fn due_or_delist(&self, queues: &[Arc<PartitionQueue>]) -> Option<Duration> {
+    fn due_or_delist(&self, queues: &VecDeque<Arc<PartitionQueue>>) -> Option<Duration> {
         let mut first = None;
         let mut empty = HashSet::new();
         for queue in queues {

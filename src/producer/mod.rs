@@ -10,6 +10,7 @@ mod delivery;
 mod drain;
 mod hook;
 mod lingering;
+mod memory;
 mod queue;
 mod resume;
 mod room;
@@ -24,6 +25,7 @@ mod tests;
 mod writer;
 
 use std::any::Any;
+use std::collections::VecDeque;
 use std::fmt;
 use std::time::{Duration, Instant};
 
@@ -33,7 +35,7 @@ use crate::config::ProducerConfig;
 use crate::error::{Error, ErrorKind, Result, each};
 use crate::limits::GATHER_BYTES;
 use crate::log::{Identity, Log, RoomWait, SyncRequest};
-use crate::record::{BatchBuilder, Sealed};
+use crate::record::BatchBuilder;
 use crate::sorted::SortedMap;
 use crate::sync::{Arc, AtomicBool, AtomicUsize, Condvar, Mutex, Ordering, Rank, Weak, callback};
 use crate::time::Clock;
@@ -62,7 +64,7 @@ pub(crate) struct ProducerShared {
     closed: AtomicBool,
     buffered_bytes: AtomicUsize,
     /// The queues that have a batch waiting, approximately in the order in which the batches were opened.
-    lingering: Mutex<Vec<Arc<PartitionQueue>>>,
+    lingering: Mutex<VecDeque<Arc<PartitionQueue>>>,
     /// The store's list of producers that have such queues.
     among: Arc<Lingering>,
     /// `true` while this producer is in that list. Changed only with `lingering` locked.
@@ -97,9 +99,6 @@ const SERIAL_BYTES_MAX: usize = 64 * 1024;
 
 /// The maximum number of buffers that a producer keeps.
 const SPARE_MAX: usize = 16;
-
-/// After a batch of this size, the buffer is filled with zeros again before it is used.
-const REFILLED_BYTES: usize = 4 * 1024;
 
 struct ProducerInner {
     shared: Arc<ProducerShared>,
@@ -152,7 +151,7 @@ impl Producer {
             env: Arc::clone(env),
             closed: AtomicBool::new(false),
             buffered_bytes: AtomicUsize::new(0),
-            lingering: Mutex::ranked(Rank::Lingering, Vec::new()),
+            lingering: Mutex::ranked(Rank::Lingering, VecDeque::new()),
             among: Arc::clone(among),
             listed: AtomicBool::new(false),
             blocked_senders: AtomicUsize::new(0),
@@ -536,70 +535,6 @@ fn too_large(bytes: usize, limit: usize) -> Error {
 }
 
 impl ProducerShared {
-    /// Reserves memory for a batch. Returns `false` if not enough is left.
-    fn reserve(&self, bytes: usize) -> bool {
-        let limit = self.config.buffer_memory;
-        self.buffered_bytes
-            .fetch_update(Ordering::SeqCst, Ordering::Relaxed, |used| {
-                // A single batch always fits, however large it is.
-                (used == 0 || used + bytes <= limit).then_some(used + bytes)
-            })
-            .is_ok()
-    }
-
-    fn release(&self, bytes: usize) {
-        self.buffered_bytes.fetch_sub(bytes, Ordering::SeqCst);
-        self.notify_blocked_senders();
-    }
-
-    /// Wakes the senders that wait for memory. It must be called after every change that may help them.
-    fn notify_blocked_senders(&self) {
-        if self.blocked_senders.load(Ordering::SeqCst) > 0 {
-            *self.room.lock() += 1;
-            self.moved.notify_all();
-        }
-    }
-
-    /// Waits for memory. If no other thread appends batches, this appends the oldest one.
-    #[cold]
-    fn make_room(&self, bytes: usize) -> Result<()> {
-        if callback::check_outside("send").is_err() {
-            return Err(ErrorKind::BufferFull { waited: Duration::ZERO }.into());
-        }
-        self.blocked_senders.fetch_add(1, Ordering::SeqCst);
-        let found = self.wait_for_room(bytes);
-        self.blocked_senders.fetch_sub(1, Ordering::SeqCst);
-        found
-    }
-
-    fn wait_for_room(&self, bytes: usize) -> Result<()> {
-        let start = Instant::now();
-        let deadline = start + Duration::from_millis(self.config.max_block_ms);
-        loop {
-            // Read before the check of the memory, so that any later change is noticed.
-            let seen = *self.room.lock();
-            let used = self.buffered_bytes.load(Ordering::SeqCst);
-            if used == 0 || used + bytes <= self.config.buffer_memory {
-                return Ok(());
-            }
-            let lingering = self.lingering.lock().clone();
-            let oldest = lingering
-                .into_iter()
-                .filter_map(|queue| Some((queue.due()?, queue)))
-                .min_by_key(|(due, _)| *due);
-            let in_time = match oldest {
-                Some((_, queue)) => queue.drain_in_bounds(Some(deadline))?,
-                None => {
-                    let mut room = self.room.lock();
-                    *room != seen || self.moved.wait_until(&mut room, deadline)
-                }
-            };
-            if !in_time {
-                return Err(ErrorKind::BufferFull { waited: start.elapsed() }.into());
-            }
-        }
-    }
-
     fn unflushed_queues(&self) -> Vec<Arc<PartitionQueue>> {
         self.unflushed.lock().values().filter_map(Weak::upgrade).collect()
     }
@@ -654,26 +589,5 @@ impl ProducerShared {
     /// flag. So a record is either rejected or appended.
     pub(crate) fn is_closed(&self) -> bool {
         self.closed.load(Ordering::SeqCst)
-    }
-
-    /// Returns a builder for the next batch, which reuses the buffer of an earlier one if possible.
-    fn builder(&self, capacity: usize) -> BatchBuilder {
-        self.spare.1.try_recv().map_or_else(|_| BatchBuilder::new(capacity), BatchBuilder::from_buffer)
-    }
-
-    /// Keeps the buffer of an appended batch for reuse, unless it is too large or enough buffers are kept.
-    fn recycle(&self, batch: Sealed) {
-        let used = batch.bytes().len();
-        let mut buffer = batch.into_buffer();
-        // The bytes are now in the cache of the processor that has appended them. A sender would wait for each cache
-        // line in turn. It fills an empty buffer with zeros first, which fetches all lines at once.
-        if used >= REFILLED_BYTES {
-            buffer.clear();
-        }
-        // Without this limit, an occasional large batch would in time make every spare buffer large.
-        let capacity_max = used.saturating_mul(16).max(REFILLED_BYTES);
-        if buffer.capacity() <= capacity_max.min(2 * self.config.batch_size) {
-            let _ = self.spare.0.try_send(buffer);
-        }
     }
 }

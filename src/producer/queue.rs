@@ -129,17 +129,38 @@ pub(super) struct OpenBatch {
 }
 
 impl OpenBatch {
+    /// Returns true if the batch can take the record. It reserves more memory and room if that is possible at once.
     #[inline]
-    fn fits(&mut self, record: Incoming<'_>) -> bool {
+    fn fits(&mut self, record: Incoming<'_>, shared: &ProducerShared) -> bool {
         let bytes = self.builder.bytes() + record.bytes;
-        match &mut self.owner.room {
-            None => bytes <= self.batch_size,
+        if let Some(room) = &self.owner.room
+            && self.builder.is_empty()
+        {
             // A large record must not wait for its room a second time.
-            Some(room) if self.builder.is_empty() => room.holds(bytes, 1),
-            Some(room) => {
-                bytes <= self.batch_size && room.grow_to(bytes, self.builder.count() + 1, record.purpose)
-            }
+            return room.holds(bytes, 1);
         }
+        if bytes > self.batch_size {
+            return false;
+        }
+        if bytes > self.owner.reserved_bytes && !self.reserve_more(bytes, shared) {
+            return false;
+        }
+        match &mut self.owner.room {
+            Some(room) => room.grow_to(bytes, self.builder.count() + 1, record.purpose),
+            None => true,
+        }
+    }
+
+    /// Reserves memory for at least `bytes`. The amount doubles, like the buffer of the builder.
+    #[cold]
+    fn reserve_more(&mut self, bytes: usize, shared: &ProducerShared) -> bool {
+        let doubled = self.owner.reserved_bytes.saturating_mul(2);
+        let wanted = doubled.max(bytes).min(self.batch_size);
+        if !shared.reserve(wanted - self.owner.reserved_bytes) {
+            return false;
+        }
+        self.owner.reserved_bytes = wanted;
+        true
     }
 }
 
@@ -201,7 +222,7 @@ impl PartitionQueue {
         if self.shared.is_closed() {
             return Err(self.shared.closed_error());
         }
-        if !state.open.as_mut().is_some_and(|open| open.fits(record)) {
+        if !state.open.as_mut().is_some_and(|open| open.fits(record, &self.shared)) {
             if let (Some(sticky), true) = (sticky, state.open.is_some()) {
                 sticky.leave(self.partition.unsigned_abs(), self.topic.partitions());
                 self.close_batch(state);
@@ -287,7 +308,6 @@ impl PartitionQueue {
         let (codec, largest) = self.topic.codec_and_largest_batch(&self.shared.config);
         let batch_size = self.shared.config.batch_size.min(largest);
         let with_header = record.bytes + BATCH_HEADER_BYTES;
-        let reserved_bytes = batch_size.max(with_header);
         // The hook is read before the check whether the producer is closed, because closing removes the hook.
         let hook = self.shared.hook.get();
         // The queue is not locked here: the first use of a partition opens it, which may require a recovery.
@@ -300,32 +320,31 @@ impl PartitionQueue {
         }
         let room =
             if log.space().is_limited() { Some(self.take_room(&log, with_header, record)?) } else { None };
-        let (mut state, now) = loop {
-            let reserved = self.shared.reserve(reserved_bytes);
+        let (mut state, now, reserved_bytes) = loop {
             // The clock may be the user's code, so the queue must not be locked.
             let now = self.shared.clock.monotonic();
             let mut state = self.state.lock();
-            let (is_closed, is_outdated) = (self.shared.is_closed(), self.topic.is_outdated(record.ticket));
+            if self.shared.is_closed() {
+                return Err(self.shared.closed_error());
+            }
+            if self.topic.is_outdated(record.ticket) {
+                return Ok(None);
+            }
             // Another sender may have opened a batch in the meantime.
-            if is_closed || is_outdated || state.open.as_mut().is_some_and(|open| open.fits(record)) {
-                if reserved {
-                    self.shared.release(reserved_bytes);
-                }
-                return if is_closed {
-                    Err(self.shared.closed_error())
-                } else {
-                    Ok((!is_outdated).then_some(state))
-                };
+            if state.open.as_mut().is_some_and(|open| open.fits(record, &self.shared)) {
+                return Ok(Some(state));
             }
             self.queue_open(&mut state);
-            if reserved {
-                break (state, now);
+            let bytes = self.shared.first_reservation(batch_size, state.last_batch_bytes).max(with_header);
+            if self.shared.reserve(bytes) {
+                break (state, now, bytes);
             }
             drop(state);
-            self.shared.make_room(reserved_bytes)?;
+            self.shared.make_room(bytes)?;
         };
         // A new buffer is filled with zeros, and with many partitions or transactions most batches are small.
-        let builder = self.shared.builder(batch_size.min(2 * state.last_batch_bytes));
+        let capacity = batch_size.min(2 * state.last_batch_bytes).min(reserved_bytes);
+        let builder = self.shared.builder(capacity, reserved_bytes);
         let cell =
             Arc::new(BatchCell::new(Arc::clone(self) as Arc<dyn BatchQueue>, log, hook, record.timestamp));
         let owner = BatchOwner { cell, reserved_bytes, room, purpose: record.purpose.without_job() };

@@ -124,7 +124,10 @@ impl ProducerShared {
     /// Appends the batches that wait, without a sync. They have reserved more than they need, and readers cannot get
     /// them yet.
     fn append_accepted(&self) {
-        let queues = if callback::may_wait() { self.lingering.lock().clone() } else { Vec::new() };
+        if !callback::may_wait() {
+            return;
+        }
+        let queues = self.lingering.lock().clone();
         for queue in &queues {
             // A batch that cannot be appended now stays in its queue.
             let _ = queue.try_drain(Batches::All(None));

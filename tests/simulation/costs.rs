@@ -227,6 +227,47 @@ fn a_commit_in_the_journal_has_one_sync_and_stays_within_its_calls() -> Result<(
     Ok(())
 }
 
+/// At `batch.size` each, only 50 batches would fit into the memory.
+#[test]
+fn records_for_many_partitions_need_few_writes_and_their_polls_one_read_each() -> Result<()> {
+    const RECORDS_EACH: u64 = 10;
+    const MEMORY: usize = 50 * 16_384;
+    for partitions in [16, 160] {
+        let disk = SimDisk::new(1);
+        let store = options(&disk).open(DIR)?;
+        let config = TopicConfig::keep_all().durability(logstead::Durability::PageCache);
+        store.create_topic("t", config.partitions(partitions))?;
+        let producer = store.producer_with(ProducerConfig::default().buffer_memory(MEMORY))?;
+        let send_to_each = |records| {
+            for _ in 0..records {
+                for partition in 0..partitions.cast_signed() {
+                    producer.send(Record::to("t").partition(partition).value(&[7; 100]))?;
+                }
+            }
+            producer.flush()
+        };
+        send_to_each(1)?;
+        let before = disk.counts();
+        send_to_each(RECORDS_EACH)?;
+        assert_eq!(disk.counts().writes - before.writes, u64::from(partitions));
+        assert_eq!(disk.counts().syncs, before.syncs);
+
+        let mut consumer = store.consumer()?;
+        consumer.assign_all(["t"])?;
+        consumer.seek_to_end()?;
+        let mut before = disk.counts();
+        for _ in 0..50 {
+            before = disk.counts();
+            producer.send(Record::to("t").partition(0).value("v"))?.wait()?;
+            assert_eq!(consumer.poll(Duration::ZERO)?.len(), 1);
+        }
+        let [syncs, calls, _] = totals(disk.counts());
+        assert_eq!(syncs, totals(before)[0]);
+        assert!(calls - totals(before)[1] <= 2, "{partitions} partitions");
+    }
+    Ok(())
+}
+
 #[test]
 fn an_append_that_begins_a_segment_has_two_syncs() -> Result<()> {
     let (disk, clock) = (SimDisk::new(1), ManualClock::new(1_700_000_000_000));
