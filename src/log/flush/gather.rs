@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 const GATHER_MAX: Duration = Duration::from_millis(1);
 
 /// Yields until `are_all_there` returns true, for at most a quarter of the time that the last sync took.
-pub(super) fn gather(last_sync: Duration, mut are_all_there: impl FnMut() -> bool) {
+pub(in crate::log) fn gather(last_sync: Duration, mut are_all_there: impl FnMut() -> bool) {
     if cfg!(logstead_shuttle) || are_all_there() {
         return;
     }

@@ -11,6 +11,7 @@ use super::gather::gather;
 use crate::error::{Error, ErrorKind, Result};
 use crate::failures::Work;
 use crate::log::Log;
+use crate::log::journal::Committing;
 use crate::segment::Segment;
 use crate::sync::{Arc, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Condvar, Mutex, Ordering, callback};
 use crate::types::Offset;
@@ -50,6 +51,10 @@ impl SyncLeader {
             self.wait(None);
         }
         Leading(self)
+    }
+
+    fn note_sync_time(&self, took: Duration) {
+        self.sync_micros.store(u64::try_from(took.as_micros()).unwrap_or(0), Ordering::Relaxed);
     }
 
     fn end_lead(&self) {
@@ -106,8 +111,23 @@ impl LeaderGuard<'_> {
         }
     }
 
-    /// Commits everything that was written before the call.
+    /// Commits everything that was written before the call. If threads wait for other logs at the same time, they
+    /// share a frame of the journal.
     pub(crate) fn commit(self) -> Result<()> {
+        let committing = Committing::begin(self.log);
+        if let Some(took) = committing.share_frame() {
+            self.log.flush.leader.note_sync_time(took);
+            return Ok(());
+        }
+        self.sync_files()
+    }
+
+    /// Commits everything that was written before the call, without the journal.
+    pub(super) fn commit_alone(self) -> Result<()> {
+        self.sync_files()
+    }
+
+    fn sync_files(&self) -> Result<()> {
         self.log.sync(self.log.settings.on_disk()).map(drop)
     }
 }
@@ -141,6 +161,16 @@ impl Log {
     /// Waits until everything below `end` is committed, and syncs if no other thread does. Returns false if
     /// the time was up first.
     pub(crate) fn wait_committed(self: &Arc<Self>, end: Offset, deadline: Option<Instant>) -> Result<bool> {
+        self.wait_committed_by(end, deadline, |lead| lead.commit())
+    }
+
+    /// Like [`Log::wait_committed`]. If this thread becomes the leader, it calls `commit`.
+    pub(super) fn wait_committed_by(
+        self: &Arc<Self>,
+        end: Offset,
+        deadline: Option<Instant>,
+        commit: fn(LeaderGuard<'_>) -> Result<()>,
+    ) -> Result<bool> {
         while self.high_watermark() < end {
             if let Some(failure) = self.failure() {
                 return Err(failure.clone());
@@ -149,7 +179,7 @@ impl Log {
             match self.try_lead() {
                 Some(lead) => {
                     lead.gather();
-                    lead.commit()?;
+                    commit(lead)?;
                 }
                 None if self.wait_for_leader(deadline) => {}
                 None => return Ok(self.high_watermark() >= end),
@@ -180,7 +210,7 @@ impl Log {
     /// Does the sync that is due after `flush.ms`, and in a `PageCache` topic after a
     /// segment was sealed. Does nothing if another thread syncs.
     pub(crate) fn sync_due(self: &Arc<Self>) -> Result<()> {
-        self.try_lead().map_or(Ok(()), LeaderGuard::commit)
+        self.try_lead().map_or(Ok(()), LeaderGuard::commit_alone)
     }
 
     /// Syncs everything, also in a `PageCache` topic. No other thread can sync before the returned value is
@@ -232,10 +262,7 @@ impl Log {
         self.report(Work::Sync, &Ok(()));
         if let Some(began) = began {
             let took = began.elapsed();
-            self.flush
-                .leader
-                .sync_micros
-                .store(u64::try_from(took.as_micros()).unwrap_or(0), Ordering::Relaxed);
+            self.flush.leader.note_sync_time(took);
             self.flush.times.add(took);
         }
         self.flush.late_index.add(self, &covered.sealed);

@@ -2,7 +2,7 @@
 
 pub(crate) mod committed_file;
 pub(super) mod completions;
-mod gather;
+pub(super) mod gather;
 pub(super) mod group_commit;
 pub(super) mod late_index;
 pub(super) mod multi_log;

@@ -93,7 +93,8 @@ impl SyncTarget {
 
     fn reach(&self) -> Result<()> {
         if !self.durable || self.log.is_on_disk() {
-            self.log.wait_committed(self.end, None)?;
+            // The round has tried the journal, and has counted the syncs that one would save.
+            self.log.wait_committed_by(self.end, None, |lead| lead.commit_alone())?;
         }
         match self.log.failure() {
             Some(failure) if self.durable => Err(failure.clone()),

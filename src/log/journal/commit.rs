@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use super::format::{Entry, FIRST_FRAME, FrameBuilder};
 use super::replay::read_tag;
+use super::sharing::LentLog;
 use super::{FRAME_AGE, FrameState, Journal, Journaled, Member, Place};
 use crate::error::{Result, each};
 use crate::failures::Work;
@@ -40,7 +41,13 @@ struct Part<'c> {
     commits: bool,
     /// Where the committed end can be written together with those of other logs.
     map: Option<&'c HintMap>,
-    _lead: LeaderGuard<'c>,
+    lead: Lead<'c>,
+}
+
+/// Who has the right to sync a log of the frame.
+enum Lead<'c> {
+    Own { _guard: LeaderGuard<'c> },
+    Lent(&'c LentLog),
 }
 
 impl Part<'_> {
@@ -54,7 +61,11 @@ impl Part<'_> {
             log.flush.committed_file.write(segment, *position, *offset);
         }
         let committed = self.commits.then_some((segment.as_ref(), *position));
-        log.publish_durable(&log.ends.journaled, *offset, committed);
+        let publish = || log.publish_durable(&log.ends.journaled, *offset, committed);
+        match self.lead {
+            Lead::Own { .. } => publish(),
+            Lead::Lent(lent) => lent.notifications.hold(publish),
+        };
     }
 }
 
@@ -64,10 +75,26 @@ impl LogEnv {
         let (_later, _frozen) = (callback::DelayedNotifications::begin(), self.freeze_clock());
         let Some(mut commit) = Commit::begin(self, logs.len()) else { return };
         for log in logs {
-            log.try_lead().and_then(|lead| commit.add(log, lead, &mut []));
+            if let Some(lead) = log.try_lead() {
+                commit.add(log, Lead::Own { _guard: lead }, &mut []);
+            }
         }
         // For one log, the sync of its own file is as fast.
         if commit.parts.len() >= 2
+            && let Some(began) = commit.write()
+        {
+            commit.publish(began);
+        }
+    }
+
+    /// Like [`LogEnv::commit_in_journal`], for logs whose leaders wait for this call. It also writes a frame for a
+    /// single log, because other logs gather meanwhile.
+    pub(super) fn commit_lent(&self, logs: &[Arc<LentLog>]) {
+        let Some(mut commit) = Commit::begin(self, logs.len()) else { return };
+        for lent in logs {
+            commit.add(&lent.log, Lead::Lent(lent), &mut []);
+        }
+        if !commit.parts.is_empty()
             && let Some(began) = commit.write()
         {
             commit.publish(began);
@@ -92,10 +119,10 @@ impl LogEnv {
         for other in others {
             other.check_writable().ok()?;
             if !other.is_durable(other.log_end()) {
-                commit.add(other, other.try_lead()?, &mut [])?;
+                commit.add(other, Lead::Own { _guard: other.try_lead()? }, &mut [])?;
             }
         }
-        let added = commit.add(log, lead, last);
+        let added = commit.add(log, Lead::Own { _guard: lead }, last);
         log.notify_appended(added.is_some());
         let (segment, position) = added?;
         let fill = || {
@@ -115,12 +142,7 @@ impl<'c> Commit<'c> {
 
     /// Adds what is not durable in a log, and `last` after it. Returns the segment and the position of `last`, or
     /// `None` if the log cannot take part.
-    fn add(
-        &mut self,
-        log: &'c Arc<Log>,
-        lead: LeaderGuard<'c>,
-        last: &mut [Sealed],
-    ) -> Option<(Arc<Segment>, u64)> {
+    fn add(&mut self, log: &'c Arc<Log>, lead: Lead<'c>, last: &mut [Sealed]) -> Option<(Arc<Segment>, u64)> {
         let (topic, partition) = (log.topic(), log.partition());
         if log.flush.topic_tag.get().is_none() {
             let _ = log.flush.topic_tag.set(read_tag(self.env.storage.as_ref(), &log.dir).ok()?);
@@ -151,7 +173,7 @@ impl<'c> Commit<'c> {
         let end =
             Journaled { segment: Arc::clone(&segment), position: entry.end(), offset: entry.next_offset };
         let (covered, commits) = (log.flush.unsynced.cover_active(), log.settings.on_disk());
-        self.parts.push(Part { log, end, covered, commits, map: None, _lead: lead });
+        self.parts.push(Part { log, end, covered, commits, map: None, lead });
         Some((segment, last_at))
     }
 
@@ -191,7 +213,7 @@ impl<'c> Commit<'c> {
             }
             None => {
                 last.log.flush.unsynced.put_back(last.covered);
-                let others = each(self.parts.drain(..).map(|Part { log, covered, _lead, .. }| {
+                let others = each(self.parts.drain(..).map(|Part { log, covered, lead: _lead, .. }| {
                     log.flush.unsynced.put_back(covered);
                     log.sync(true).map(drop)
                 }));

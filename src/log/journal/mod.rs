@@ -25,6 +25,7 @@ mod format;
 pub(crate) mod fuzz;
 mod lifetime;
 mod replay;
+mod sharing;
 mod turnover;
 mod view;
 
@@ -39,11 +40,13 @@ use crate::storage::{File, HintWriter};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
 use crate::types::Offset;
 use format::{FIRST_FRAME, FrameBuilder, Mark};
+use sharing::SharedFrames;
 
 pub(super) use copies::Copies;
 pub(crate) use files::{CATALOG_LINE, CATALOG_NAME, DIR_NAME, NOTE_NAME, damage, has_entries, is_named};
 pub(super) use format::TopicTag;
 pub(crate) use replay::replay_all;
+pub(super) use sharing::Committing;
 pub(crate) use view::JournalView;
 
 /// A file is emptied at the latest when its first frame has this age.
@@ -89,6 +92,7 @@ pub(crate) struct Journal {
     turnover: Mutex<()>,
     /// Locked from the beginning of a frame until it is published.
     frame: Mutex<FrameState>,
+    shared: SharedFrames,
     state: Mutex<State>,
 }
 
@@ -193,6 +197,7 @@ impl Journal {
             is_open: AtomicBool::new(false),
             turnover: Mutex::ranked(Rank::Turnover, ()),
             frame: Mutex::ranked(Rank::Frame, FrameState::default()),
+            shared: SharedFrames::default(),
             state: Mutex::default(),
         }
     }
