@@ -269,7 +269,7 @@ impl Consumer {
         commit(&member.cell.id, &advances)?;
         let offsets =
             self.committed(self.assigned.iter().map(|one| (one.topic.name.as_str(), one.partition)))?;
-        for (assigned, offset) in self.assigned.iter_mut().zip(offsets) {
+        for (assigned, offset) in self.assigned.all_mut().iter_mut().zip(offsets) {
             if assigned.is_started
                 && let Some(now) = offset
             {

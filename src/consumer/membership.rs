@@ -445,7 +445,7 @@ impl Consumer {
     pub(crate) fn take_moved_positions(&mut self) -> Vec<(TopicPartition, Offset)> {
         let moved =
             |assigned: &mut Assigned| assigned.take_moved().map(|position| (assigned.name(), position));
-        self.assigned.iter_mut().filter_map(moved).collect()
+        self.assigned.in_place().iter_mut().filter_map(moved).collect()
     }
 
     /// Returns the member id, if the consumer is a member of a group now.
@@ -529,7 +529,7 @@ impl Consumer {
                 continue;
             }
             topic.waiters(one.partition)?.add(&self.notify);
-            self.assigned.push(Assigned::new(topic, one.partition));
+            self.assigned.all_mut().push(Assigned::new(topic, one.partition));
             self.has_unstarted = true;
         }
         if let Some(member) = &mut self.member {
@@ -664,7 +664,9 @@ impl Consumer {
         if let Some(member) = &self.member
             && let Some(handle) = &member.handle
         {
-            self.assigned.iter().for_each(Assigned::publish_position);
+            for assigned in self.assigned.active() {
+                assigned.publish_position();
+            }
             member.groups.end_poll(handle, parked);
         }
     }

@@ -1,8 +1,9 @@
 //! The consumer: it reads records from partitions and keeps its position in each of them.
 //!
 //! Each `poll` first does what the group requires, if the consumer belongs to one. Then it visits the
-//! partitions in turn and reads from their logs, up to the high watermark.
+//! active partitions in turn and reads from their logs, up to the high watermark.
 
+mod assignment;
 mod awaited;
 mod batches;
 mod commit;
@@ -30,6 +31,7 @@ use crate::time::sleep_for;
 use crate::topic::internal::ReadOrigin;
 use crate::topic::{TopicInner, Topics};
 use crate::types::{Offset, TopicPartition};
+use assignment::Assignment;
 pub use batches::Batches;
 pub use gaps::Gap;
 use gaps::Gaps;
@@ -67,7 +69,7 @@ use whole_topics::WholeTopics;
 pub struct Consumer {
     config: ConsumerConfig,
     topics: Arc<Topics>,
-    assigned: Vec<Assigned>,
+    assigned: Assignment,
     whole: WholeTopics,
     /// The index of the next partition to read.
     turn: usize,
@@ -123,7 +125,7 @@ impl Consumer {
         Ok(Consumer {
             config,
             topics: Arc::clone(topics),
-            assigned: Vec::new(),
+            assigned: Assignment::default(),
             whole: WholeTopics::default(),
             turn: 0,
             is_in_turn: false,
@@ -166,11 +168,11 @@ impl Consumer {
         let key = |assigned: &Assigned| (assigned.topic.index, assigned.partition);
         let next = self.assigned.get(self.turn).or(self.assigned.first()).map(key);
         let mut before: HashMap<_, _> =
-            self.assigned.drain(..).map(|assigned| (key(&assigned), assigned)).collect();
+            self.assigned.all_mut().drain(..).map(|assigned| (key(&assigned), assigned)).collect();
         for (topic, partition) in wanted {
             topic.waiters(partition)?.add(&self.notify);
             let same = before.remove(&(topic.index, partition));
-            self.assigned.push(same.unwrap_or_else(|| Assigned::new(topic, partition)));
+            self.assigned.all_mut().push(same.unwrap_or_else(|| Assigned::new(topic, partition)));
         }
         self.has_unstarted = true;
         // The turns continue, also if the program assigns the same partitions before each poll.
@@ -279,7 +281,9 @@ impl Consumer {
         self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
         // A seek before the first poll has chosen the start.
         let started = self.start();
-        self.assigned.iter_mut().for_each(Assigned::await_committed);
+        for assigned in self.assigned.all_mut() {
+            assigned.await_committed();
+        }
         self.has_unstarted = true;
         started.and_then(|()| self.start())
     }
@@ -291,8 +295,9 @@ impl Consumer {
     pub fn position(&mut self, topic: &str, partition: i32) -> Result<Offset> {
         self.start()?;
         let at = self.index_of(topic, partition)?;
-        let log = self.assigned[at].log()?;
-        self.assigned[at].position(&log, &self.config)
+        let assigned = &mut self.assigned.all_mut()[at];
+        let log = assigned.log()?;
+        assigned.position(&log, &self.config)
     }
 
     /// Returns whether `poll` has returned every record that is committed now in the assigned partitions,
@@ -341,7 +346,7 @@ impl Consumer {
 
     fn has_read_assigned(&mut self) -> Result<bool> {
         self.start()?;
-        for assigned in &mut self.assigned {
+        for assigned in self.assigned.all_mut() {
             if !assigned.is_caught_up(&self.config)? {
                 return Ok(false);
             }
@@ -398,14 +403,16 @@ impl Consumer {
 
     /// Has the records that were fetched and not returned read again.
     pub(crate) fn discard_fetched(&mut self) {
-        self.assigned.iter_mut().for_each(Assigned::discard_fetched);
+        for assigned in self.assigned.all_mut() {
+            assigned.discard_fetched();
+        }
     }
 
     /// Returns the partitions that have returned records since the last call, for a caller that keeps these for later.
     pub(crate) fn take_origins(&mut self) -> Vec<(TopicPartition, ReadOrigin)> {
         let with_name =
             |assigned: &mut Assigned| assigned.take_origin().map(|origin| (assigned.name(), origin));
-        self.assigned.iter_mut().filter_map(with_name).collect()
+        self.assigned.in_place().iter_mut().filter_map(with_name).collect()
     }
 
     /// Returns `true` once after a [`Waker`] was used, for callers that have records left from an earlier poll.
@@ -555,7 +562,7 @@ impl Consumer {
             _ if self.has_news() || is_empty && self.whole.have_grown() => {}
             Some(_) if self.pending_logs().next().is_some() => {}
             Some(until) => {
-                let by_hand = self.assigned.iter().any(|assigned| assigned.topic.needs_regular_checks());
+                let by_hand = self.assigned.active().any(|assigned| assigned.topic.needs_regular_checks());
                 let look_in = self.member.as_ref().and_then(|member| member.next_look());
                 let look_in = if by_hand { Some(FOLLOW_INTERVAL) } else { look_in };
                 let commit_in = commit_in.map(|left| sleep_for(left.min(AGES)));
@@ -590,6 +597,12 @@ impl Consumer {
     /// Reads from each partition once, starting with the one whose turn it is. A partition keeps its turn
     /// until everything that was fetched from it is returned or discarded, so at most one fetch is buffered.
     fn gather(&mut self, records: &mut Records) -> Result<Found> {
+        self.assigned.sweep_if_due();
+        if self.topics.is_closed() {
+            // A log that is closed sets no flags.
+            self.assigned.all_mut();
+        }
+        self.assigned.activate_changed();
         self.note_quiet();
         let partitions = self.assigned.len();
         let is_at_one_moment =
@@ -598,9 +611,11 @@ impl Consumer {
             return Ok(Found::Nothing);
         } else if is_at_one_moment {
             // The ends are noted later than the watcher was asked.
-            self.assigned.iter_mut().for_each(|assigned| assigned.is_quiet = false);
+            for number in 0..self.assigned.active_len() {
+                self.assigned.active_mut(number).is_quiet = false;
+            }
             self.record_ends();
-        } else if let [alone] = self.assigned.as_mut_slice() {
+        } else if let [alone] = self.assigned.in_place() {
             alone.up_to = None;
         }
         if self.is_in_turn && self.assigned.get(self.turn).is_none_or(Assigned::is_drained) {
@@ -617,7 +632,14 @@ impl Consumer {
                 return Ok(Found::Something);
             }
             self.turn %= partitions;
-            let Some(assigned) = self.assigned.get_mut(self.turn) else { break };
+            let idle = self.assigned.idle_from(self.turn).min(visits_left);
+            if idle > 0 {
+                visits_left -= idle;
+                self.turn += idle;
+                self.is_in_turn = false;
+                continue;
+            }
+            let Some(assigned) = self.assigned.in_place().get_mut(self.turn) else { break };
             visits_left -= 1;
             let is_at_end = assigned.is_at_end() || assigned.is_quiet;
             if !is_at_end {
@@ -661,24 +683,30 @@ impl Consumer {
         // Where everything was returned, the position is noted without asking for the end. If no transaction is shown
         // until the other ends are noted, the markers of every shown transaction are below all noted ends, and the
         // records of every other one are behind them.
+        self.assigned.activate_changed();
         self.record_ends_of(&env, |assigned| !assigned.is_at_end());
         if env.producers.outcomes.shown() != shown {
+            self.assigned.all_mut();
             self.record_ends_of(&env, |_| true);
         }
     }
 
     fn record_ends_of(&mut self, env: &LogEnv, has_news: impl Fn(&Assigned) -> bool) {
-        let mut open = Vec::new();
-        for assigned in &mut self.assigned {
+        let mut with_news = Vec::new();
+        let mut logs = Vec::new();
+        for number in 0..self.assigned.active_len() {
+            let assigned = self.assigned.active_mut(number);
             if has_news(assigned) {
-                open.push(assigned);
+                with_news.push(number);
             } else {
                 assigned.stop_at_position();
             }
         }
-        let logs: Vec<_> = open.iter().map(|assigned| assigned.log().ok()).collect();
-        for (assigned, end) in open.into_iter().zip(stable_ends(env, &logs)) {
-            assigned.up_to = end;
+        for number in &with_news {
+            logs.push(self.assigned.active_mut(*number).log().ok());
+        }
+        for (number, end) in with_news.into_iter().zip(stable_ends(env, &logs)) {
+            self.assigned.active_mut(number).up_to = end;
         }
     }
 
@@ -703,7 +731,7 @@ impl Consumer {
                 .transpose()
         };
         let is_asked = |a: &&Assigned| !a.paused && !a.is_at_end() && a.is_written_here();
-        for assigned in self.assigned.iter().filter(is_asked) {
+        for assigned in self.assigned.active().filter(is_asked) {
             match commit(assigned) {
                 Ok(None) => {}
                 // The group takes the partition away.
@@ -715,21 +743,27 @@ impl Consumer {
         Ok(false)
     }
 
-    /// Tells every partition that this consumer sleeps. If a writer does not see that, it has already stored
+    /// Tells every active partition that this consumer sleeps. If a writer does not see that, it has already stored
     /// its new high watermark, and the check that follows this call finds the new records.
     fn arm(&mut self) -> Result<()> {
         self.armed = true;
         if self.member.is_some() || !self.whole.is_empty() {
             self.topics.changes().begin_wait();
         }
-        self.assigned.iter().try_for_each(|a| a.topic.waiters(a.partition).map(|it| it.begin_wait()))?;
+        for number in 0..self.assigned.active_len() {
+            let assigned = self.assigned.active_mut(number);
+            assigned.topic.waiters(assigned.partition)?.begin_wait();
+            assigned.is_armed = true;
+        }
         self.note_quiet();
         if let Some(watcher) = self.topics.env.watcher() {
-            self.assigned
-                .iter()
-                .filter(|a| !a.is_quiet)
-                .flat_map(Assigned::log)
-                .for_each(|log| watcher.announce(&log));
+            for assigned in self.assigned.iter() {
+                if !assigned.is_quiet
+                    && let Ok(log) = assigned.log()
+                {
+                    watcher.announce(&log);
+                }
+            }
         }
         Ok(())
     }
@@ -741,7 +775,7 @@ impl Consumer {
         // The watcher replaces its set when one of these logs changes.
         let is_same =
             quiet.as_ref().zip(self.quiet.as_ref()).is_some_and(|(now, last)| Arc::ptr_eq(now, last));
-        for assigned in &mut self.assigned {
+        for assigned in self.assigned.in_place() {
             if !is_same || assigned.quiet_end.is_none() {
                 let log = quiet.as_ref().and_then(|quiet| {
                     assigned.topic.opened_log(assigned.partition).filter(|log| quiet.contains(log))
@@ -760,8 +794,11 @@ impl Consumer {
             if self.member.is_some() || !self.whole.is_empty() {
                 self.topics.changes().end_wait();
             }
-            for assigned in &self.assigned {
-                if let Ok(waiters) = assigned.topic.waiters(assigned.partition) {
+            for number in 0..self.assigned.active_len() {
+                let assigned = self.assigned.active_mut(number);
+                if std::mem::take(&mut assigned.is_armed)
+                    && let Ok(waiters) = assigned.topic.waiters(assigned.partition)
+                {
                     waiters.end_wait();
                 }
             }
@@ -777,12 +814,13 @@ impl Consumer {
     }
 
     fn pending_logs(&self) -> impl Iterator<Item = Arc<Log>> {
-        let own = self.assigned.iter().filter(|assigned| !assigned.paused && assigned.is_written_here());
+        let own = self.assigned.active().filter(|assigned| !assigned.paused && assigned.is_written_here());
         own.filter_map(|assigned| assigned.log().ok().filter(|log| self.is_pending(assigned, log)))
     }
 
     fn has_news(&self) -> bool {
-        self.assigned.iter().any(|assigned| !assigned.is_quiet && assigned.has_more(&self.config))
+        self.assigned.active().any(|assigned| !assigned.is_quiet && assigned.has_more(&self.config))
+            || self.assigned.has_changes()
             || self.woken.load(Ordering::SeqCst)
             || self.member.as_ref().is_some_and(|member| member.has_news(&self.topics))
             || self.topics.is_closed()
@@ -790,7 +828,7 @@ impl Consumer {
 
     fn find(&mut self, topic: &str, partition: i32) -> Result<&mut Assigned> {
         let at = self.index_of(topic, partition)?;
-        Ok(&mut self.assigned[at])
+        Ok(&mut self.assigned.all_mut()[at])
     }
 
     fn index_of(&self, topic: &str, partition: i32) -> Result<usize> {
@@ -806,7 +844,7 @@ impl Consumer {
         self.join_for_seek()?;
         self.follow_topics()?;
         let positions = positions(self, self.assigned.iter().map(Assigned::log).collect::<Result<_>>()?)?;
-        for (assigned, position) in self.assigned.iter_mut().zip(positions) {
+        for (assigned, position) in self.assigned.all_mut().iter_mut().zip(positions) {
             assigned.seek(position);
         }
         Ok(())
@@ -817,7 +855,7 @@ impl Consumer {
         self.disarm();
         let (before, turn) = (self.assigned.len(), self.turn);
         let mut at = 0;
-        self.assigned.retain(|assigned| {
+        self.assigned.all_mut().retain(|assigned| {
             let goes = which(assigned);
             if let (true, Ok(waiters)) = (goes, assigned.topic.waiters(assigned.partition)) {
                 waiters.remove(&self.notify);
@@ -832,7 +870,7 @@ impl Consumer {
     }
 
     fn unregister_waiter(&self) {
-        for assigned in &self.assigned {
+        for assigned in self.assigned.iter() {
             if let Ok(waiters) = assigned.topic.waiters(assigned.partition) {
                 waiters.remove(&self.notify);
             }
@@ -852,7 +890,7 @@ impl Drop for Consumer {
 
 impl fmt::Debug for Consumer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Consumer").field("assigned", &self.assigned).finish_non_exhaustive()
+        f.debug_struct("Consumer").field("assigned", &&*self.assigned).finish_non_exhaustive()
     }
 }
 

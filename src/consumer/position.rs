@@ -8,7 +8,7 @@ use crate::error::{ErrorKind, Result};
 use crate::group::LostPartition;
 use crate::log::compact::ReadMark;
 use crate::log::{Log, ReadCursor, ReadOptions, Records, read_up_to};
-use crate::sync::{Arc, AtomicI64, Ordering};
+use crate::sync::{Arc, AtomicI64, ChangeFlags, Ordering};
 use crate::topic::internal::ReadOrigin;
 use crate::topic::{TopicInner, Topics};
 use crate::types::{Offset, TopicPartition};
@@ -18,6 +18,8 @@ pub(super) struct Assigned {
     pub(super) topic: Arc<TopicInner>,
     pub(super) partition: i32,
     pub(super) paused: bool,
+    /// The partition counts the consumer as a sleeper.
+    pub(super) is_armed: bool,
     /// In a read-only store: there was nothing to read when the consumer last asked the watcher.
     pub(super) is_quiet: bool,
     /// The end of the log, if it was among the quiet ones then.
@@ -58,6 +60,7 @@ impl Assigned {
             topic,
             partition,
             paused: false,
+            is_armed: false,
             is_quiet: false,
             quiet_end: None,
             is_started: false,
@@ -181,7 +184,7 @@ impl Assigned {
     }
 
     /// Returns `true` if everything that was written to the partition has been returned. Every poll calls
-    /// this for each partition, so it takes no lock. A read returns the error of a failed log.
+    /// this for each active partition, so it takes no lock. A read returns the error of a failed log.
     #[inline]
     pub(super) fn is_at_end(&self) -> bool {
         let is_at_end = |log: &Arc<Log>| {
@@ -191,6 +194,13 @@ impl Assigned {
                 && log.failure().is_none()
         };
         self.fetched.is_empty() && self.read_from.as_ref().is_some_and(is_at_end)
+    }
+
+    /// Returns `true` if the partition is at its end, and the flag with this index is set when that changes.
+    pub(super) fn try_become_idle(&self, flags: &Arc<ChangeFlags>, index: usize) -> bool {
+        let (Some(log), Some(position)) = (&self.read_from, self.position) else { return false };
+        self.publish_position();
+        self.is_at_end() && log.flag_next_change(position, flags.flag(index))
     }
 
     /// Makes the current poll return nothing from this partition.

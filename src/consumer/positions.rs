@@ -75,7 +75,7 @@ impl Consumer {
         self.follow_topics()?;
         self.start()?;
         let mut text = String::new();
-        for assigned in &mut self.assigned {
+        for assigned in self.assigned.all_mut() {
             let log = assigned.log()?;
             let position = assigned.position(&log, &self.config)?;
             sync_below(&log, position)?;
@@ -123,7 +123,7 @@ impl Consumer {
             .ok_or_else(|| Error::bad_file(&path, "it contains no positions of a known version"))?;
         self.follow_topics()?;
         let mut positions = Vec::new();
-        for assigned in &mut self.assigned {
+        for assigned in self.assigned.all_mut() {
             let Some((id, of_topic)) = saved.get(assigned.topic.name.as_str()) else { continue };
             let position =
                 if *id == id_of(&assigned.topic) { of_topic.get(&assigned.partition) } else { None };

@@ -51,7 +51,7 @@ impl Consumer {
         let is_held_for_group = |log: &Log| member.is_some_and(|member| log.is_held_for(&member.cell.id));
         let mut outcome = Ok(());
         let mut to_store = Vec::new();
-        let open = self.assigned.iter_mut().filter(|assigned| !assigned.is_started);
+        let open = self.assigned.all_mut().iter_mut().filter(|assigned| !assigned.is_started);
         for ((assigned, known), end) in open.zip(known).zip(ends) {
             let sought = assigned.known_position();
             assigned.committed = if let Ok(Committed(offset)) = known { Some(offset) } else { None };

@@ -103,7 +103,7 @@ impl Consumer {
                 topic.waiters(partition)?.add(&self.notify);
                 let mut added = Assigned::new(Arc::clone(topic), partition);
                 added.was_added = true;
-                self.assigned.push(added);
+                self.assigned.all_mut().push(added);
                 self.has_unstarted = true;
                 *count += 1;
             }

@@ -17,7 +17,7 @@ use crate::metrics::span;
 use crate::record::{BatchHeader, Sealed};
 use crate::segment::{Fill, Segment, WriteFailed};
 use crate::storage::Open;
-use crate::sync::{Arc, AtomicI64, Condvar, Mutex, MutexGuard, Ordering, Rank, callback};
+use crate::sync::{Arc, AtomicI64, ChangeFlag, Condvar, Mutex, MutexGuard, Ordering, Rank, callback};
 use crate::types::Offset;
 
 /// How long appends go on before they check again that the active segment still has its name.
@@ -287,6 +287,15 @@ impl Log {
         }
     }
 
+    /// Has a flag set before the log grows beyond `end`, and after it has failed. Returns false if the caller cannot
+    /// rely on that, because it may have happened already.
+    pub(crate) fn flag_next_change(&self, end: Offset, flag: ChangeFlag) -> bool {
+        // An append holds the lock from setting the flags until it has stored the new end.
+        let Some(tail) = self.writer.tail.try_lock() else { return false };
+        self.waiters.add_flag(flag);
+        tail.next_offset == end && self.is_in_use()
+    }
+
     /// Returns an error if the batch, in the form in which it would be stored, is larger than the topic allows.
     pub(crate) fn check_size(&self, batch: &Sealed) -> Result<()> {
         check_size(&self.config(), self.stored_len(batch)?)
@@ -434,6 +443,8 @@ impl Log {
         self.counters.written.add_alone(records, bytes);
         self.env.quota.add(bytes);
         self.env.reserve.add_records(bytes);
+        // Whoever sees the new end must also see the flags.
+        self.waiters.set_flags();
         self.ends.log_end.store(tail.next_offset, Ordering::SeqCst);
         if self.settings.on_disk() {
             self.flush.unsynced.add(bytes);

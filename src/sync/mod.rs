@@ -6,6 +6,7 @@
 
 mod background;
 pub(crate) mod callback;
+mod changes;
 mod locks;
 mod notify;
 mod oneshot;
@@ -21,6 +22,7 @@ mod under_shuttle;
 mod user_clock;
 
 pub(crate) use background::{Background, TaskQueue};
+pub(crate) use changes::{ChangeFlag, ChangeFlags};
 pub(crate) use locks::{Condvar, Mutex, MutexGuard, RwLock};
 pub(crate) use notify::{Notify, Waiters};
 pub(crate) use oneshot::Oneshot;

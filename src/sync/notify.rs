@@ -4,12 +4,15 @@
 //! That thread stores the high watermark and then reads the number of sleepers. A reader raises this number
 //! and then reads the high watermark. All of this is sequentially consistent, so at least one of the two sees
 //! the other.
+//!
+//! A reader with many partitions does not do that for its idle ones. It leaves a flag with each of them, and checks
+//! the flags before it sleeps. The next change sets the flag, and then wakes the readers as if one were counted.
 
 use std::task;
 use std::time::Instant;
 
 use super::callback;
-use crate::sync::{Arc, AtomicUsize, Condvar, Mutex, Ordering, Weak};
+use crate::sync::{Arc, AtomicBool, AtomicUsize, ChangeFlag, Condvar, Mutex, Ordering, Weak};
 
 /// Wakes one reader, which is a thread or an async task.
 #[derive(Debug, Default)]
@@ -79,6 +82,11 @@ impl Drop for Notify {
 pub(crate) struct Waiters {
     waiting: AtomicUsize,
     waiters: Mutex<Vec<Weak<Notify>>>,
+    /// The flags that the next change sets.
+    flags: Mutex<Vec<ChangeFlag>>,
+    has_flags: AtomicBool,
+    /// Flags were set, and their readers were not woken yet.
+    must_wake: AtomicBool,
 }
 
 impl Waiters {
@@ -108,9 +116,37 @@ impl Waiters {
         self.waiting.load(Ordering::SeqCst) > 0
     }
 
+    /// Has the next change set this flag.
+    pub(crate) fn add_flag(&self, flag: ChangeFlag) {
+        let mut flags = self.flags.lock();
+        if flags.len() == flags.capacity() {
+            flags.retain(ChangeFlag::is_in_use);
+        }
+        flags.push(flag);
+        self.has_flags.store(true, Ordering::SeqCst);
+    }
+
+    /// Sets the flags that readers have left. It runs no code of the user, so the caller may hold locks.
+    /// [`Waiters::notify`] must follow.
+    #[inline]
+    pub(crate) fn set_flags(&self) {
+        if !self.has_flags.load(Ordering::SeqCst) {
+            return;
+        }
+        let mut flags = self.flags.lock();
+        for flag in flags.drain(..) {
+            flag.set();
+        }
+        self.must_wake.store(true, Ordering::SeqCst);
+        // Only now, because another thread that reads false relies on the flags being set.
+        self.has_flags.store(false, Ordering::SeqCst);
+    }
+
     /// Wakes the readers after the high watermark was stored. Costs nothing if no reader sleeps.
     pub(crate) fn notify(&self) {
-        if self.are_waiting() {
+        self.set_flags();
+        let must_wake = self.must_wake.load(Ordering::SeqCst) && self.must_wake.swap(false, Ordering::SeqCst);
+        if must_wake || self.are_waiting() {
             let added: Vec<Arc<Notify>> = self.waiters.lock().iter().filter_map(Weak::upgrade).collect();
             for notify in added {
                 callback::notify(notify);
