@@ -241,7 +241,7 @@ impl<'r> Filter<'r> {
             return true;
         }
         let Some(key) = record.key else { return false };
-        if self.rules.map.get(key).is_some_and(|last| offset < last) {
+        if self.rules.map.is_replaced(key, offset) {
             return false;
         }
         record.value.is_some()

@@ -12,8 +12,11 @@
 //!   growing needs little more than the map has afterwards.
 //! - If the system refuses more memory, the map is full.
 
+use std::ops::Range;
+
 use siphasher::sip128::SipHasher24;
 
+use super::fates::{Fate, Fates};
 use crate::storage::Buffer;
 use crate::types::Offset;
 
@@ -30,8 +33,23 @@ type Slot = [[u8; 8]; 3];
 const TABLE_SLOTS_MIN: usize = 1 << 16;
 const TABLES_MAX: usize = 32;
 
+const PAGE_BYTES: usize = 4_096;
+
 /// A table begins with one page of memory.
-const FIRST_SLOTS: usize = 4_096 / ENTRY_BYTES;
+const FIRST_SLOTS: usize = PAGE_BYTES / ENTRY_BYTES;
+
+/// The fates of records take at most this part of the size of the map, in addition to it.
+const FATES_PART: usize = 32;
+
+/// The slots of this many keys are fetched into the cache together.
+const GROUP_KEYS: usize = 32;
+
+/// The hash of a key, and the offset of its record.
+#[derive(Clone, Copy, Debug, Default)]
+struct Entry {
+    hash: [u64; 2],
+    offset: Offset,
+}
 
 #[derive(Debug)]
 pub(crate) struct OffsetMap {
@@ -42,6 +60,7 @@ pub(crate) struct OffsetMap {
     hasher: SipHasher24,
     /// The last offset that was read while the map was filled.
     latest: Offset,
+    fates: Fates,
 }
 
 impl OffsetMap {
@@ -59,28 +78,88 @@ impl OffsetMap {
             is_full: false,
             hasher: SipHasher24::new_with_key(&secret),
             latest: -1,
+            fates: Fates::default(),
+        }
+    }
+
+    /// Creates a map for the records at these offsets, which also remembers which of them are replaced.
+    pub(super) fn for_offsets(bytes: usize, offsets: Range<Offset>) -> OffsetMap {
+        let records = u64::try_from(offsets.end - offsets.start).unwrap_or(0);
+        OffsetMap {
+            latest: offsets.start - 1,
+            fates: Fates::new(offsets.start, records, bytes / FATES_PART),
+            ..OffsetMap::new(bytes, records)
         }
     }
 
     /// Notes that `offset` is the last one of a key so far. Returns `false` if the map is full.
     pub(crate) fn put(&mut self, key: &[u8], offset: Offset) -> bool {
-        let hash = self.hash(key);
-        let at = below(self.tables.len(), hash[1]);
-        let Some(table) = self.tables.get_mut(at) else { return false };
-        self.is_full = self.is_full || !table.make_room(self.slots_max);
-        if !self.is_full {
-            table.put([hash[0], hash[1], offset as u64 + 1]);
-            self.latest = offset;
+        self.put_entry(Entry { hash: self.hash(key), offset })
+    }
+
+    /// Calls [`OffsetMap::put`] for each key and offset, until the map is full.
+    pub(super) fn put_all<'k>(&mut self, records: impl Iterator<Item = (&'k [u8], Offset)>) -> bool {
+        let mut group = [Entry::default(); GROUP_KEYS];
+        let mut len = 0;
+        for (key, offset) in records {
+            group[len] = Entry { hash: self.hash(key), offset };
+            len += 1;
+            if len == GROUP_KEYS {
+                if !self.put_group(&group) {
+                    return false;
+                }
+                len = 0;
+            }
         }
-        !self.is_full
+        self.put_group(&group[..len])
+    }
+
+    fn put_group(&mut self, group: &[Entry]) -> bool {
+        // These reads do not depend on each other, so the processor waits for the memory once and not for each key.
+        for entry in group {
+            let table = &self.tables[self.table_of(entry.hash)];
+            std::hint::black_box(table.slot(table.first_place(entry.hash)));
+        }
+        for entry in group {
+            if !self.put_entry(*entry) {
+                return false;
+            }
+        }
+        true
+    }
+
+    #[inline]
+    fn put_entry(&mut self, entry: Entry) -> bool {
+        let at = self.table_of(entry.hash);
+        let table = &mut self.tables[at];
+        if self.is_full || !table.make_room(self.slots_max) {
+            self.is_full = true;
+            return false;
+        }
+        if let Some(replaced) = table.put(entry) {
+            self.fates.set(replaced, Fate::Replaced);
+        }
+        self.fates.set(entry.offset, Fate::Last);
+        self.latest = entry.offset;
+        true
     }
 
     /// Returns the offset of the last record of a key.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Offset> {
         let hash = self.hash(key);
-        let table = self.tables.get(below(self.tables.len(), hash[1]))?;
-        let [.., offset] = table.slot(table.place(hash))?;
-        offset.checked_sub(1).map(|offset| offset as Offset)
+        let table = &self.tables[self.table_of(hash)];
+        let entry = table.slot(table.place(hash))?;
+        Some(entry.offset)
+    }
+
+    /// Returns true if the map has a later record with the key of the one at `offset`.
+    #[inline]
+    pub(super) fn is_replaced(&self, key: &[u8], offset: Offset) -> bool {
+        match self.fates.get(offset) {
+            Fate::Last => false,
+            Fate::Replaced => true,
+            Fate::Unknown => self.get(key).is_some_and(|last| offset < last),
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -94,6 +173,10 @@ impl OffsetMap {
 
     pub(crate) fn set_latest(&mut self, offset: Offset) {
         self.latest = offset;
+    }
+
+    fn table_of(&self, hash: [u64; 2]) -> usize {
+        below(self.tables.len(), hash[1])
     }
 
     fn hash(&self, key: &[u8]) -> [u64; 2] {
@@ -114,49 +197,67 @@ struct Table {
 }
 
 impl Table {
+    fn capacity(&self) -> usize {
+        self.slots.len() / ENTRY_BYTES
+    }
+
     /// Returns false if no further key fits.
+    #[inline]
     fn make_room(&mut self, slots_max: usize) -> bool {
-        let slots = self.slots.len() / ENTRY_BYTES;
+        let slots = self.capacity();
         if slots == slots_max {
             return self.len < slots * FILL_TENTHS / 10;
         }
         // While that is possible, a quarter of the slots stays free, so that searches are short.
-        if self.len < slots / 4 * 3 {
-            return true;
+        self.len < slots / 4 * 3 || self.grow((2 * slots).max(FIRST_SLOTS).min(slots_max))
+    }
+
+    #[cold]
+    fn grow(&mut self, slots: usize) -> bool {
+        let Some(mut larger) = Buffer::try_zeroed(slots * ENTRY_BYTES) else { return false };
+        // A new page that is read before it is written causes two faults instead of one.
+        for page in larger.chunks_mut(PAGE_BYTES) {
+            page[0] = 0;
         }
-        let bytes = (2 * slots).max(FIRST_SLOTS).min(slots_max) * ENTRY_BYTES;
-        let Some(larger) = Buffer::try_zeroed(bytes) else { return false };
         let old = std::mem::replace(self, Table { slots: larger, len: 0 });
-        (0..slots)
-            .filter_map(|at| old.slot(at))
-            .filter(|entry| entry[2] != 0)
-            .for_each(|entry| self.put(entry));
+        for at in 0..old.capacity() {
+            if let Some(entry) = old.slot(at) {
+                self.put(entry);
+            }
+        }
         true
     }
 
-    fn put(&mut self, entry: [u64; 3]) {
-        let at = self.place([entry[0], entry[1]]);
+    /// Returns the offset that the key had before.
+    #[inline]
+    fn put(&mut self, entry: Entry) -> Option<Offset> {
+        let at = self.place(entry.hash);
+        let before = self.slot(at);
         let slots: &mut [Slot] = self.slots.as_chunks_mut().0.as_chunks_mut().0;
-        if let Some(slot) = slots.get_mut(at) {
-            self.len += usize::from(slot[2] == [0; 8]);
-            *slot = entry.map(u64::to_ne_bytes);
-        }
+        *slots.get_mut(at)? = [entry.hash[0], entry.hash[1], entry.offset as u64 + 1].map(u64::to_ne_bytes);
+        self.len += usize::from(before.is_none());
+        Some(before?.offset)
     }
 
-    fn slot(&self, at: usize) -> Option<[u64; 3]> {
+    /// Returns `None` for a free slot.
+    #[inline]
+    fn slot(&self, at: usize) -> Option<Entry> {
         let slots: &[Slot] = self.slots.as_chunks().0.as_chunks().0;
-        slots.get(at).map(|slot| slot.map(u64::from_ne_bytes))
+        let [first, second, offset] = slots.get(at)?.map(u64::from_ne_bytes);
+        Some(Entry { hash: [first, second], offset: offset.checked_sub(1)? as Offset })
+    }
+
+    /// Returns the slot at which the search for a hash begins.
+    fn first_place(&self, hash: [u64; 2]) -> usize {
+        below(self.capacity(), hash[0])
     }
 
     /// Returns the slot of a hash, or the free slot for it. There is one, because the table never fills up.
+    #[inline]
     fn place(&self, hash: [u64; 2]) -> usize {
-        let slots = self.slots.len() / ENTRY_BYTES;
-        let mut at = below(slots, hash[0]);
-        while let Some(slot) = self.slot(at) {
-            if slot[2] == 0 || (slot[0] == hash[0] && slot[1] == hash[1]) {
-                break;
-            }
-            at = if at + 1 == slots { 0 } else { at + 1 };
+        let mut at = self.first_place(hash);
+        while self.slot(at).is_some_and(|entry| entry.hash != hash) {
+            at = if at + 1 == self.capacity() { 0 } else { at + 1 };
         }
         at
     }
@@ -212,6 +313,24 @@ mod tests {
         assert!((0..20_000_i64).all(|key| map.get(&key.to_be_bytes()) == Some(key + 20_000)));
         assert_eq!((map.len(), map.tables.len()), (20_000, TABLES_MAX));
         assert!(map.tables.iter().map(|table| table.slots.len()).sum::<usize>() <= 20_000 * 64);
+    }
+
+    #[test]
+    fn the_fates_agree_with_a_search_also_in_a_full_map_and_beyond_their_memory() {
+        const OFFSETS: Range<Offset> = 100..3_100;
+        // The slots, how many records the map takes, and how many of them get a fate.
+        for (slots, taken, with_fate) in [(10_000, 3_000, 3_000), (600, 3_000, 1_800), (100, 90, 90)] {
+            let keys = Vec::from_iter(OFFSETS.map(|offset| (offset % 500).to_be_bytes()));
+            let records = || keys.iter().map(|key| key.as_slice()).zip(OFFSETS);
+            let mut map = OffsetMap::for_offsets(slots * ENTRY_BYTES, OFFSETS);
+            assert_eq!(map.put_all(records()), taken == keys.len());
+            assert_eq!(map.latest(), OFFSETS.start + taken as Offset - 1);
+            for (key, offset) in records().take(taken) {
+                assert_eq!(map.is_replaced(key, offset), offset + 500 <= map.latest(), "{offset}");
+            }
+            assert!(map.is_replaced(&keys[0], OFFSETS.start - 1));
+            assert_eq!(OFFSETS.filter(|offset| map.fates.get(*offset) != Fate::Unknown).count(), with_fate);
+        }
     }
 
     #[test]

@@ -18,6 +18,7 @@
 //!   be used otherwise. A pass runs no user code.
 
 mod change;
+mod fates;
 mod filter;
 mod map;
 mod output;

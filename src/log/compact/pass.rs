@@ -17,6 +17,7 @@ use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::producers::state::LastOfProducer;
 use crate::log::{Log, LogCore};
+use crate::record::RecordIter;
 use crate::segment::{AbortedTxn, Digested, Fault, Segment, SegmentConfig, name};
 use crate::sorted::{SortedSet, sort};
 use crate::storage::{Entry, EntryKind, Open};
@@ -182,9 +183,8 @@ impl<'p> CompactionPass<'p> {
         aborted: &[AbortedTxn],
     ) -> Result<(OffsetMap, bool), Stopped> {
         let dirty = what.first_dirty..what.paused.map_or(what.first_uncleanable, |paused| paused.end);
-        let records = u64::try_from(dirty.end - dirty.start).unwrap_or(0);
-        let mut map = OffsetMap::new(self.options.map_bytes.min(crate::sys::memory_share(8)), records);
-        map.set_latest(dirty.start - 1);
+        let map_bytes = self.options.map_bytes.min(crate::sys::memory_share(8));
+        let mut map = OffsetMap::for_offsets(map_bytes, dirty.clone());
         self.needs_from =
             self.closed.pieces.get(self.first_to_rewrite(what)).map_or(Offset::MAX, |piece| piece.base);
         let mut read_bytes = 0;
@@ -222,20 +222,17 @@ impl<'p> CompactionPass<'p> {
             while let Some(batch) = source.next()?.filter(|batch| batch.header.base_offset < dirty.end) {
                 let (header, size) = (batch.header, batch.bytes.len() as u64);
                 let marker = match header.is_control() {
-                    true => {
-                        crate::record::RecordIter::new(&batch.section).next().map(|r| filter::marker_of(&r))
-                    }
+                    true => RecordIter::new(&batch.section).next().map(|r| filter::marker_of(&r)),
                     false => None,
                 };
                 let may_go = walked.may_go(&header, marker);
                 if !header.is_control() && !may_go {
-                    for record in crate::record::RecordIter::new(&batch.section) {
+                    let keys = RecordIter::new(&batch.section).filter_map(|record| {
                         let offset = header.base_offset + Offset::from(record.offset_delta);
-                        if let Some(key) = record.key.filter(|_| dirty.contains(&offset))
-                            && !map.put(key, offset)
-                        {
-                            return Ok(true);
-                        }
+                        if dirty.contains(&offset) { Some((record.key?, offset)) } else { None }
+                    });
+                    if !map.put_all(keys) {
+                        return Ok(true);
                     }
                 }
                 if header.last_offset() >= dirty.start {
