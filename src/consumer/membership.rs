@@ -157,15 +157,19 @@ impl Membership {
     /// earlier subscription counts. This may call the user's code.
     fn note_existing(&self, topics: &Topics, wanted: &Subscription, list: &[Arc<str>]) {
         let by_pattern = matches!(wanted, Subscription::Matching(_));
-        let found = match by_pattern {
-            true => topics.sorted(),
-            false => list.iter().filter_map(|name| topics.known(name).ok()).collect(),
+        let found = if by_pattern {
+            topics.sorted()
+        } else {
+            list.iter().filter_map(|name| topics.known(name).ok()).collect()
         };
         let were_wanted = Vec::from_iter(found.iter().map(|topic| self.wants(topic.name.as_str())));
         let mut existing = self.signal.existing.lock();
-        let count = |(topic, was_wanted): (&Arc<TopicInner>, bool)| match was_wanted {
-            true => (topic.index, existing.partitions.get(&topic.index).copied().unwrap_or(0)),
-            false => (topic.index, topic.partitions()),
+        let count = |(topic, was_wanted): (&Arc<TopicInner>, bool)| {
+            if was_wanted {
+                (topic.index, existing.partitions.get(&topic.index).copied().unwrap_or(0))
+            } else {
+                (topic.index, topic.partitions())
+            }
         };
         let partitions = found.iter().zip(were_wanted).map(count).collect();
         (existing.partitions, existing.by_pattern) = (partitions, by_pattern);
@@ -261,7 +265,8 @@ impl Group {
             config = config.auto_offset_reset(AutoOffsetReset::Earliest);
         }
         config.validate()?;
-        let (assignor, store) = (self.assignor.clone(), Arc::clone(&self.store));
+        let assignor = self.assignor.clone();
+        let store = Arc::clone(&self.store);
         let mut consumer = Consumer::new(config, self.groups.topics(), &self.groups, assignor, store)?;
         if self.is_driven {
             consumer.drive();
@@ -356,7 +361,8 @@ impl Consumer {
         if !member.is_subscribed() {
             return Ok(());
         }
-        let (mut outcome, before) = (Ok(()), self.next_moment());
+        let mut outcome = Ok(());
+        let before = self.next_moment();
         if member.handle.is_some() {
             // An empty commit returns an error if the consumer is no longer a member.
             outcome =
@@ -486,7 +492,8 @@ impl Consumer {
                 Some(handle) => handle.clone(),
                 None => member.join(&self.config)?,
             };
-            let changed = std::mem::take(&mut member.list_changed).then(|| Arc::clone(&member.list));
+            let changed = if member.list_changed { Some(Arc::clone(&member.list)) } else { None };
+            member.list_changed = false;
             match member.groups.heartbeat(&handle, changed) {
                 Ok(AssignmentChange::Nothing) if member.unaccepted.is_empty() => break,
                 Ok(AssignmentChange::Nothing) => {
@@ -503,11 +510,9 @@ impl Consumer {
     }
 
     fn give_back(&mut self, handle: &MemberHandle, revoked: &[AssignedPartition]) -> Result<()> {
-        let (partitions, before) = (self.accepted(names(revoked)), self.next_moment());
-        let committed = match self.config.enable_auto_commit {
-            true => self.commit(),
-            false => Ok(()),
-        };
+        let partitions = self.accepted(names(revoked));
+        let before = self.next_moment();
+        let committed = if self.config.enable_auto_commit { self.commit() } else { Ok(()) };
         let told = self.call_listener(&partitions, |listener, consumer, all| listener.revoked(consumer, all));
         self.remove_lost(before, |assigned| {
             revoked.iter().any(|h| h.instance == assigned.topic.index && h.partition == assigned.partition)
@@ -574,7 +579,8 @@ impl Consumer {
         if !is_gone(&error) {
             return error;
         }
-        let (all, before) = (self.accepted(self.owned()), self.next_moment());
+        let all = self.accepted(self.owned());
+        let before = self.next_moment();
         if let Some(member) = &mut self.member {
             (member.former, member.unaccepted) = (member.handle.take(), Vec::new());
             if matches!(error.kind(), ErrorKind::FencedInstance { .. }) {
@@ -640,9 +646,10 @@ impl Consumer {
 
     /// Makes the automatic commit if it is due, or `at_once`. The current poll must not have taken records.
     pub(super) fn auto_commit(&mut self, at_once: bool) -> Result<()> {
-        let Some(member) = self.member.as_mut().filter(|_| self.config.enable_auto_commit) else {
+        if !self.config.enable_auto_commit {
             return Ok(());
-        };
+        }
+        let Some(member) = &mut self.member else { return Ok(()) };
         let now = member.groups.now();
         let interval = member.groups.commit_interval(&member.cell.id, self.config.auto_commit_interval_ms);
         match member.auto_commit_from.replace(now) {

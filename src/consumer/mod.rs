@@ -522,7 +522,7 @@ impl Consumer {
             }
             self.reconcile()?;
         }
-        let before = self.is_driven.then(|| self.sum_of_positions());
+        let before = if self.is_driven { Some(self.sum_of_positions()) } else { None };
         let found = self.gather(records)?;
         let is_empty = records.is_empty();
         let until = match caller {
@@ -550,14 +550,14 @@ impl Consumer {
                 Some(until)
             }
         };
-        let commit_in = self.until_auto_commit().filter(|_| is_empty);
+        let commit_in = if is_empty { self.until_auto_commit() } else { None };
         // Nothing would wake a task when the commit is due.
         if commit_in.is_some_and(|left| left.is_zero() || until.is_none()) {
             return self.auto_commit(true).map(|()| Next::Step);
         }
         self.arm()?;
         // A poll that has records does not assign new partitions.
-        let look_at = self.whole.look_at.filter(|_| is_empty);
+        let look_at = if is_empty { self.whole.look_at } else { None };
         match until {
             _ if self.has_news() || is_empty && self.whole.have_grown() => {}
             Some(_) if self.pending_logs().next().is_some() => {}
@@ -573,8 +573,14 @@ impl Consumer {
                 );
             }
             None => {
-                self.pending_logs().for_each(|log| log.ask_for_sync_once());
-                look_at.and(self.topics.env.watcher()).inspect(|watcher| watcher.remind(&self.notify));
+                for log in self.pending_logs() {
+                    log.ask_for_sync_once();
+                }
+                if look_at.is_some()
+                    && let Some(watcher) = self.topics.env.watcher()
+                {
+                    watcher.remind(&self.notify);
+                }
                 return Ok(Next::Park);
             }
         }
@@ -726,9 +732,10 @@ impl Consumer {
     fn commit_pending(&self, deadline: Instant) -> Result<bool> {
         let commit = |assigned: &Assigned| {
             let log = assigned.log()?;
-            self.is_pending(assigned, &log)
-                .then(|| log.wait_committed(log.log_end(), Some(deadline)))
-                .transpose()
+            if !self.is_pending(assigned, &log) {
+                return Ok(None);
+            }
+            log.wait_committed(log.log_end(), Some(deadline)).map(Some)
         };
         let is_asked = |a: &&Assigned| !a.paused && !a.is_at_end() && a.is_written_here();
         for assigned in self.assigned.active().filter(is_asked) {
@@ -807,7 +814,8 @@ impl Consumer {
 
     /// Returns `true` if a partition has records that are written but not committed, and this consumer wants them now.
     fn is_pending(&self, assigned: &Assigned, log: &Log) -> bool {
-        let (committed, end) = (log.high_watermark(), log.log_end());
+        let committed = log.high_watermark();
+        let end = log.log_end();
         committed < end
             && log.failure().is_none()
             && self.wants_sync.as_ref().is_none_or(|wants| wants(&assigned.name(), end.abs_diff(committed)))
@@ -853,7 +861,8 @@ impl Consumer {
     /// Removes partitions. Returns `true` if there were any.
     fn unassign(&mut self, which: impl Fn(&Assigned) -> bool) -> bool {
         self.disarm();
-        let (before, turn) = (self.assigned.len(), self.turn);
+        let before = self.assigned.len();
+        let turn = self.turn;
         let mut at = 0;
         self.assigned.all_mut().retain(|assigned| {
             let goes = which(assigned);

@@ -123,8 +123,10 @@ impl Assigned {
 
     /// Returns whether there is no readable record from the position on.
     pub(super) fn is_caught_up(&mut self, config: &ConsumerConfig) -> Result<bool> {
-        let (log, level) = (self.log()?, config.get_isolation_level());
-        let (end, position) = (log.read_end(level)?, self.position(&log, config)?);
+        let log = self.log()?;
+        let level = config.get_isolation_level();
+        let end = log.read_end(level)?;
+        let position = self.position(&log, config)?;
         Ok(self.fetched.is_empty() && read_up_to(&log, position, level) >= end)
     }
 
@@ -164,7 +166,7 @@ impl Assigned {
     pub(super) fn seek(&mut self, offset: Offset) {
         self.position = Some(offset);
         self.fetched = Records::default();
-        self.read_from = self.topic.opened_log(self.partition).filter(|_| self.is_written_here());
+        self.read_from = if self.is_written_here() { self.topic.opened_log(self.partition) } else { None };
     }
 
     /// Discards the position. Nothing is read or committed until the committed offset is known.
@@ -213,7 +215,7 @@ impl Assigned {
     fn moved_back_in(&self, log: &Arc<Log>) -> Option<Offset> {
         self.read_from.as_ref().filter(|before| !Arc::ptr_eq(before, log))?;
         let end = self.topic.env.opened.end_of(self.topic.name.as_str(), self.partition)?;
-        (self.position? > end).then_some(end)
+        if self.position? > end { Some(end) } else { None }
     }
 
     /// Makes the position refer to this log, which may have been reopened since the last read.
@@ -225,7 +227,7 @@ impl Assigned {
             self.seek(end);
             self.began_at = self.began_at.map(|began_at| began_at.min(end));
         }
-        self.read_from = self.is_written_here().then(|| Arc::clone(log));
+        self.read_from = if self.is_written_here() { Some(Arc::clone(log)) } else { None };
     }
 
     /// Returns `true` if a poll would return records, or move the position.
@@ -235,8 +237,11 @@ impl Assigned {
 
     /// Returns the position if it has changed since the last call.
     pub(super) fn take_moved(&mut self) -> Option<Offset> {
-        (std::mem::replace(&mut self.reported, self.position) != self.position)
-            .then(|| self.valid_position())?
+        if self.reported == self.position {
+            return None;
+        }
+        self.reported = self.position;
+        self.valid_position()
     }
 
     /// Has the records that were fetched and not returned read again.

@@ -50,7 +50,9 @@ pub(super) struct Tail {
 
 impl LogWriter {
     pub(super) fn new(active: Arc<Segment>, next_offset: Offset, config: &Arc<TopicConfig>) -> Self {
-        let (fill, segment_ms, config) = (active.fill(), jittered_segment_ms(config), Arc::clone(config));
+        let fill = active.fill();
+        let segment_ms = jittered_segment_ms(config);
+        let config = Arc::clone(config);
         let tail = Tail {
             active,
             next_offset,
@@ -228,7 +230,9 @@ impl Log {
             self.writer.found_at_ms.store(now_ms, Ordering::Relaxed);
         }
         if self.settings.gives_timestamps() {
-            batches.iter_mut().for_each(|batch| batch.stamp_append_time(now_ms));
+            for batch in batches.iter_mut() {
+                batch.stamp_append_time(now_ms);
+            }
         }
         match &self.encryption {
             Some(encryption) if !is_marker(batches) => {
@@ -317,7 +321,9 @@ impl Log {
             if let Some(expected) = expected_end
                 && expected != tail.next_offset
             {
-                let (topic, partition, actual) = (self.topic.to_string(), self.partition, tail.next_offset);
+                let topic = self.topic.to_string();
+                let partition = self.partition;
+                let actual = tail.next_offset;
                 return Err(ErrorKind::OffsetMismatch { topic, partition, expected, actual }.into());
             }
             let Some(batch) = batches.first_mut() else { return Ok(0) };
@@ -364,7 +370,9 @@ impl Log {
     pub(super) fn trim_if_overfull(&self) {
         let must_trim = self.must_trim(&self.writer.tail.lock());
         if must_trim {
-            self.env.hooks().inspect(|store| store.apply_retention(self.topic(), self.partition));
+            if let Some(store) = self.env.hooks() {
+                store.apply_retention(self.topic(), self.partition);
+            }
             let mut tail = self.writer.tail.lock();
             tail.is_trimmed = self.must_trim(&tail) || tail.is_trimmed;
         }
@@ -385,7 +393,9 @@ impl Log {
     /// too many bytes become unsynced. Returns their number, which is 0 if a sync must come first.
     fn place(&self, tail: &Tail, batches: &mut [Sealed], limits: RollLimits, now_ms: i64) -> usize {
         let room = self.flush.unsynced.room(&tail.config);
-        let (mut next, mut bytes, mut count) = (tail.next_offset, 0, 0);
+        let mut next = tail.next_offset;
+        let mut bytes = 0;
+        let mut count = 0;
         while let Some((pending, [batch, ..])) = batches.split_at_mut_checked(count) {
             bytes += batch.bytes().len() as u64;
             let follows =
@@ -406,7 +416,8 @@ impl Log {
     /// before it commits them. Returns `None`, and has appended nothing, unless all fit into the active segment.
     pub(super) fn reserve(&self, tail: &mut Tail, batches: &mut [Sealed]) -> Option<()> {
         let Some(first) = batches.first() else { return Some(()) };
-        let (limits, now_ms) = (self.roll_limits(&tail.config), self.env.clock.now_ms());
+        let limits = self.roll_limits(&tail.config);
+        let now_ms = self.env.clock.now_ms();
         let len = batches.iter().map(|batch| batch.bytes().len()).sum();
         let is_plain =
             self.encryption.is_none() && !self.settings.gives_timestamps() && self.settings.on_disk();
@@ -417,8 +428,11 @@ impl Log {
             && fitting(&tail.config, batches).is_ok_and(|count| count == batches.len())
             && self.env.quota.has_room(len as u64)
             && self.place(tail, batches, limits, now_ms) == batches.len();
-        let (written, mut producers) =
-            (fits.then(|| tail.active.write_zeros(len, limits.bytes))?, self.producers.begin_append());
+        if !fits {
+            return None;
+        }
+        let written = tail.active.write_zeros(len, limits.bytes);
+        let mut producers = self.producers.begin_append();
         self.publish(tail, written, batches, |active| producers.apply(active, batches)).ok().map(drop)
     }
 
@@ -458,7 +472,9 @@ impl Log {
     /// Creates a new active segment at the log's end. The tail is unlocked in the meantime.
     fn roll_with<'l>(&'l self, mut tail: MutexGuard<'l, Tail>) -> Result<MutexGuard<'l, Tail>> {
         tail.rolling = true;
-        let (base, old, config) = (tail.next_offset, Arc::clone(&tail.active), Arc::clone(&tail.config));
+        let base = tail.next_offset;
+        let old = Arc::clone(&tail.active);
+        let config = Arc::clone(&tail.config);
         drop(tail);
         // A subscriber of `tracing` can panic. Other threads must not go on waiting for the new segment.
         let rolled =
@@ -493,8 +509,9 @@ impl Log {
     /// a segment does not matter.
     pub(crate) fn roll_if_due(self: &Arc<Self>) -> Result<Option<Duration>> {
         let Some(span_ms) = span_ms(&self.config()) else { return Ok(None) };
-        let (active, now_ms) = (self.writer.wait_for_roll(), self.env.clock.now_ms());
-        let began_ms = active.began_ms().filter(|_| active.written() > 0);
+        let active = self.writer.wait_for_roll();
+        let now_ms = self.env.clock.now_ms();
+        let began_ms = if active.written() > 0 { active.began_ms() } else { None };
         let left = began_ms.map(|began_ms| time_left(began_ms, span_ms, now_ms));
         if left.is_some_and(|left| left <= 0) {
             self.roll_active_if(|_| self.segments.last().is_some_and(|last| Arc::ptr_eq(&last, &active)))?;

@@ -92,7 +92,9 @@ const FAR: i32 = i32::MIN;
 
 impl BatchCell {
     pub(super) fn new(route: Arc<dyn BatchQueue>, log: Arc<Log>, hook: Hook, base_timestamp: i64) -> Self {
-        let (fate, tasks, far_timestamps) = (OnceLock::new(), Tasks::default(), Mutex::default());
+        let fate = OnceLock::new();
+        let tasks = Tasks::default();
+        let far_timestamps = Mutex::default();
         let has_hook = hook.is_set();
         let hook = Mutex::new(hook);
         BatchCell { route, log, hook, has_hook, fate, tasks, base_timestamp, far_timestamps }
@@ -270,11 +272,12 @@ impl Delivery {
             }
             delta => self.cell.base_timestamp + i64::from(delta),
         };
+        let outlives_process = placed.is_some_and(|placed| !placed.log.is_in_memory());
         Receipt {
             partition: self.cell.route.partition(),
             offset: placed.map_or(-1, |placed| placed.offsets.start + Offset::from(self.index)),
             timestamp_ms: placed.and_then(|placed| placed.append_time).unwrap_or_else(own_time),
-            durability: durability.filter(|_| placed.is_some_and(|placed| !placed.log.is_in_memory())),
+            durability: if outlives_process { durability } else { None },
         }
     }
 }

@@ -112,7 +112,7 @@ impl PartitionQueue {
                 appender: std::mem::take(&mut state.appender),
                 stopped: state.stopped.clone().or_else(|| self.shared.aborted()),
                 refused,
-                before: self.is_named().then(|| state.appended.clone()),
+                before: if self.is_named() { Some(state.appended.clone()) } else { None },
                 end: None,
                 failed: Vec::new(),
             };
@@ -137,7 +137,9 @@ impl PartitionQueue {
                 state.appended.note(log, end);
                 state.leave_deleted();
             }
-            work.failed.into_iter().for_each(|refused| state.failure.note(refused));
+            for refused in work.failed {
+                state.failure.note(refused);
+            }
             if !matches!(left, Ok(Drained::Done)) {
                 break left;
             }
@@ -211,9 +213,10 @@ impl PartitionQueue {
     /// fails. Otherwise all fail, because they must not be stored without the earlier ones. A producer with a
     /// name stores nothing after its first failure.
     fn give_up(&self, error: &Error, work: &mut DrainState) {
-        let given_up: Vec<_> = match concerns_one(error) && !self.is_named() {
-            true => work.appender.give_up_first().into_iter().collect(),
-            false => work.appender.give_up_all().collect(),
+        let given_up: Vec<_> = if concerns_one(error) && !self.is_named() {
+            work.appender.give_up_first().into_iter().collect()
+        } else {
+            work.appender.give_up_all().collect()
         };
         for (batch, owner) in given_up {
             self.fail(&owner.cell, error, work);

@@ -97,7 +97,9 @@ impl ProducerShared {
     pub(crate) fn drain_due(&self, now: Duration) {
         // The queues stay in the list for now, so that `close` and senders that need memory can find them.
         let queues = self.lingering.lock().clone();
-        queues.iter().for_each(|queue| queue.drain_due(now));
+        for queue in &queues {
+            queue.drain_due(now);
+        }
         self.due_or_delist(&queues);
     }
 

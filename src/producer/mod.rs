@@ -312,14 +312,17 @@ impl Producer {
     /// # Errors
     /// Returns the errors of [`Producer::flush`].
     pub async fn flush_async(&self) -> Result<()> {
-        let (start, queues, env) = (Instant::now(), self.begin_flush()?, Arc::clone(&self.0.shared.env));
+        let start = Instant::now();
+        let queues = self.begin_flush()?;
+        let env = Arc::clone(&self.0.shared.env);
         let commit = move || (Producer::commit(&env, &queues, None), queues);
         let (outcome, queues) = self.0.shared.env.pool.run_async(commit).await?;
         self.end_flush(&queues, outcome, start)
     }
 
     fn flush_until(&self, deadline: Option<Instant>) -> Result<()> {
-        let (start, queues) = (Instant::now(), self.begin_flush()?);
+        let start = Instant::now();
+        let queues = self.begin_flush()?;
         self.end_flush(&queues, Producer::commit(&self.0.shared.env, &queues, deadline), start)
     }
 
@@ -440,7 +443,9 @@ impl ProducerInner {
         };
         let timestamp = record.timestamp_ms.unwrap_or_else(|| shared.clock.now_ms());
         topic.check_record(&record)?;
-        let (key, value, headers) = (record.key, record.value, record.all_headers());
+        let key = record.key;
+        let value = record.value;
+        let headers = record.all_headers();
         let purpose = record.purpose;
         let mut incoming =
             Incoming { timestamp, key, value, headers, bytes, ticket: None, purpose, wait: task };
@@ -470,7 +475,8 @@ impl ProducerInner {
 
     fn ask_partitioner(&self, topic: &TopicInner, record: &Record<'_>) -> i32 {
         let partitioner = self.shared.config.partitioner.as_ref();
-        let (key, value) = (record.key, record.value);
+        let key = record.key;
+        let value = record.value;
         partitioner.map_or(-1, |p| p.0.partition(topic.name.as_str(), key, value, topic.partitions()))
     }
 }
@@ -546,7 +552,9 @@ impl ProducerShared {
     /// Releases the files of a deleted topic. Otherwise they would stay open, because nobody sends to the
     /// topic or closes it any more.
     pub(crate) fn leave_deleted(&self, topic: &TopicInner) {
-        self.all_queues().iter().for_each(|queue| queue.leave_deleted(topic));
+        for queue in self.all_queues() {
+            queue.leave_deleted(topic);
+        }
     }
 
     /// Rejects further records, appends everything that was sent, and drops the user's hook.

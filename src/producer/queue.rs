@@ -211,7 +211,13 @@ impl PartitionQueue {
     ) -> Result<Option<Delivery>> {
         // A new batch is prepared with the queue unlocked. So usually the queue is locked only once.
         let state = match (self.has_open.load(Ordering::Relaxed), sticky) {
-            (true, _) => Some(self.state.lock()).filter(|_| !self.topic.is_outdated(record.ticket)),
+            (true, _) => {
+                let state = self.state.lock();
+                if self.topic.is_outdated(record.ticket) {
+                    return Ok(None);
+                }
+                Some(state)
+            }
             (false, Some(sticky)) if sticky.bytes() >= self.shared.config.batch_size => {
                 sticky.leave(self.partition.unsigned_abs(), self.topic.partitions());
                 return Ok(None);
@@ -429,8 +435,11 @@ impl PartitionQueue {
     /// Returns the first error since the last call. Other threads that have sent records get it from their next call.
     pub(super) fn take_failure(&self) -> Result<()> {
         let state = &mut *self.state.lock();
-        let (kept, new) = (state.senders.remove_current(), state.failure.take());
-        new.iter().for_each(|error| state.senders.keep_for_each(error, &self.shared.taken));
+        let kept = state.senders.remove_current();
+        let new = state.failure.take();
+        if let Some(error) = &new {
+            state.senders.keep_for_each(error, &self.shared.taken);
+        }
         kept.or(new).map_or(Ok(()), Err)
     }
 

@@ -19,7 +19,8 @@ fn check(scheduler: impl Scheduler + 'static) {
         let mut threads: Vec<_> = [shared.clone(), shared, own]
             .into_iter()
             .map(|producer| {
-                let (topic, disk) = (topic.clone(), disk.clone());
+                let topic = topic.clone();
+                let disk = disk.clone();
                 shuttle::thread::spawn(move || {
                     for _ in 0..2 {
                         drop(producer.send(Record::to(&topic).value(&[7; 200])).unwrap());
@@ -29,7 +30,8 @@ fn check(scheduler: impl Scheduler + 'static) {
                 })
             })
             .collect();
-        let (partition, at) = (topic.partition(0).unwrap(), disk.clone());
+        let partition = topic.partition(0).unwrap();
+        let at = disk.clone();
         threads.push(shuttle::thread::spawn(move || {
             for _ in 0..3 {
                 partition
@@ -38,7 +40,9 @@ fn check(scheduler: impl Scheduler + 'static) {
                 assert!(unsynced(&at, partition.topic()) <= WINDOW);
             }
         }));
-        threads.into_iter().for_each(|thread| thread.join().unwrap());
+        for thread in threads {
+            thread.join().unwrap();
+        }
         assert_eq!(topic.partition(0).unwrap().try_log_end_offset().unwrap(), 12);
     });
 }

@@ -91,7 +91,8 @@ mod tests {
 
     #[test]
     fn a_buffer_has_the_same_bytes_as_a_vector() {
-        let (mut buffer, mut vector) = (Buffer::default(), Vec::new());
+        let mut buffer = Buffer::default();
+        let mut vector = Vec::new();
         for (byte, len) in (1..).zip([0, 3, ARCHIVE_OBJECT_BYTES - 3, 1, 2 * ARCHIVE_OBJECT_BYTES]) {
             buffer.extend_from_slice(&vec![byte; len]);
             vector.extend_from_slice(&vec![byte; len]);

@@ -120,7 +120,8 @@ pub(super) struct Filter<'r> {
 
 impl<'r> Filter<'r> {
     pub(super) fn new(rules: FilterRules<'r>) -> Self {
-        let (builder, counted) = (BatchBuilder::from_buffer(Vec::new()), RecordCounts::default());
+        let builder = BatchBuilder::from_buffer(Vec::new());
+        let counted = RecordCounts::default();
         Filter {
             is_needed: &|_| false,
             rules,
@@ -154,9 +155,10 @@ impl<'r> Filter<'r> {
             }
             None => {}
         }
-        let marker = match header.is_control() {
-            true => RecordIter::new(section).next().map(|record| marker_of(&record)),
-            false => None,
+        let marker = if header.is_control() {
+            RecordIter::new(section).next().map(|record| marker_of(&record))
+        } else {
+            None
         };
         let may_go = walked.may_go(header, marker);
         let horizon_passed = header.delete_horizon().is_some_and(|horizon| horizon <= self.rules.now_ms);
@@ -169,7 +171,8 @@ impl<'r> Filter<'r> {
         if goes {
             return Ok(if stays_empty { Outcome::Emptied(empty_batch(header)) } else { Outcome::Dropped });
         }
-        let (mut kept, mut tombstone) = (0_u32, false);
+        let mut kept = 0_u32;
+        let mut tombstone = false;
         self.stays.clear();
         for record in RecordIter::new(section) {
             let stays = self.keeps(batch, &record);
@@ -184,13 +187,15 @@ impl<'r> Filter<'r> {
         let needs_horizon = !header.is_legacy()
             && header.delete_horizon().is_none()
             && (tombstone || may_go && header.is_control());
-        let horizon = match needs_horizon {
-            true => Some(self.rules.now_ms.saturating_add(self.rules.delete_retention_ms)),
-            false => header.delete_horizon(),
+        let horizon = if needs_horizon {
+            Some(self.rules.now_ms.saturating_add(self.rules.delete_retention_ms))
+        } else {
+            header.delete_horizon()
         };
         // A later pass decides about the tombstones after the end of the map.
-        if let Some(horizon) =
-            horizon.filter(|_| tombstone && header.last_offset() <= self.rules.map.latest())
+        if let Some(horizon) = horizon
+            && tombstone
+            && header.last_offset() <= self.rules.map.latest()
         {
             let again = self.rules.now_ms.saturating_add(self.rules.delete_retention_ms.max(RECHECK_MS));
             self.first_horizon = self.first_horizon.min(if horizon_passed { again } else { horizon });
@@ -221,8 +226,10 @@ impl<'r> Filter<'r> {
 
     /// Returns true if this batch is needed to detect duplicates of its producer, or to know its epoch.
     fn is_last_of_producer(&self, header: &BatchHeader) -> bool {
-        let Some(last) = self.rules.producers.get(&header.producer_id).filter(|_| header.producer_id >= 0)
-        else {
+        if header.producer_id < 0 {
+            return false;
+        }
+        let Some(last) = self.rules.producers.get(&header.producer_id) else {
             return false;
         };
         match last.last_data_offset {
@@ -244,12 +251,15 @@ impl<'r> Filter<'r> {
         if self.rules.map.is_replaced(key, offset) {
             return false;
         }
-        record.value.is_some()
-            || match header.is_legacy() {
-                true => batch.keeps_old_tombstones,
-                false => header.delete_horizon().is_none_or(|horizon| self.rules.now_ms < horizon),
-            }
-            || (self.is_needed)(offset)
+        if record.value.is_some() {
+            return true;
+        }
+        let is_young_tombstone = if header.is_legacy() {
+            batch.keeps_old_tombstones
+        } else {
+            header.delete_horizon().is_none_or(|horizon| self.rules.now_ms < horizon)
+        };
+        is_young_tombstone || (self.is_needed)(offset)
     }
 
     /// Returns the batch with its remaining records. A batch of format 0 or 1 is converted to format 2.

@@ -335,7 +335,8 @@ mod tests {
 
     #[test]
     fn each_map_has_its_own_secret() {
-        let (one, other) = (OffsetMap::new(100, 1), OffsetMap::new(100, 1));
+        let one = OffsetMap::new(100, 1);
+        let other = OffsetMap::new(100, 1);
         assert_ne!(one.hash(b"key"), other.hash(b"key"));
     }
 }

@@ -47,7 +47,8 @@ impl ClosedSegments {
         let with_base = |file: Entry| match name::split_suffix(&file.name)? {
             // These are left from a failed pass, and must not be taken for files of a new segment.
             (_, _, CLEANED | SWAP) => None,
-            (base, ..) => (file.kind == EntryKind::File).then_some((base, file.name)),
+            (base, ..) if file.kind == EntryKind::File => Some((base, file.name)),
+            _ => None,
         };
         let mut files: Vec<_> = files.into_iter().filter_map(with_base).collect();
         sort(&mut files);
@@ -60,7 +61,8 @@ impl ClosedSegments {
 
     /// Returns the files that a group of segments may have now. Snapshots and indexes can be written at any time.
     fn files_of(&self, group: Range<usize>) -> SortedSet<String> {
-        let (end, pieces) = (self.next_base(group.end - 1), self.pieces.get(group).unwrap_or_default());
+        let end = self.next_base(group.end - 1);
+        let pieces = self.pieces.get(group).unwrap_or_default();
         let first =
             self.files.partition_point(|(base, _)| pieces.first().is_none_or(|first| *base < first.base));
         let listed = self.files.iter().skip(first).take_while(|(base, _)| *base < end);
@@ -118,7 +120,8 @@ impl<'p> CompactionPass<'p> {
         closed: ClosedSegments,
         now_ms: i64,
     ) -> Self {
-        let (throttle, needs_from) = (Throttle::new(options.bytes_per_second), Offset::MAX);
+        let throttle = Throttle::new(options.bytes_per_second);
+        let needs_from = Offset::MAX;
         CompactionPass { log, options, config, closed, now_ms, throttle, needs_from, is_needed: &|_| false }
     }
 
@@ -147,7 +150,8 @@ impl<'p> CompactionPass<'p> {
     /// Counts bytes that were read or written. Returns an error if the pass must end, because it was told to,
     /// because retention has removed its segments, or because the log is closed or has failed.
     pub(super) fn check_progress(&mut self, bytes: u64) -> Result<(), Stopped> {
-        let (log, stop) = (self.log, self.options.stop);
+        let log = self.log;
+        let stop = self.options.stop;
         if stop() {
             return Err(Stopped::Cancelled);
         }
@@ -166,8 +170,11 @@ impl<'p> CompactionPass<'p> {
             let Some(segment) = self.closed.segments.get(index).map(Arc::clone) else { break };
             let mut source = BatchReader::open(&segment, self.closed.next_base(index), segment.base())?;
             while let Some(batch) = source.next()? {
-                let horizon = batch.header.delete_horizon().filter(|_| !batch.header.is_control());
-                first_horizon = first_horizon.min(horizon.unwrap_or(i64::MAX));
+                if !batch.header.is_control()
+                    && let Some(horizon) = batch.header.delete_horizon()
+                {
+                    first_horizon = first_horizon.min(horizon);
+                }
                 self.check_progress(batch.bytes.len() as u64)?;
             }
         }
@@ -217,13 +224,16 @@ impl<'p> CompactionPass<'p> {
             let Some(segment) = self.closed.segments.get(index).filter(|s| s.base() < dirty.end) else {
                 break;
             };
-            let (segment, next_base) = (Arc::clone(segment), self.closed.next_base(index));
+            let segment = Arc::clone(segment);
+            let next_base = self.closed.next_base(index);
             let mut source = BatchReader::open(&segment, next_base, dirty.start)?;
             while let Some(batch) = source.next()?.filter(|batch| batch.header.base_offset < dirty.end) {
-                let (header, size) = (batch.header, batch.bytes.len() as u64);
-                let marker = match header.is_control() {
-                    true => RecordIter::new(&batch.section).next().map(|r| filter::marker_of(&r)),
-                    false => None,
+                let header = batch.header;
+                let size = batch.bytes.len() as u64;
+                let marker = if header.is_control() {
+                    RecordIter::new(&batch.section).next().map(|record| filter::marker_of(&record))
+                } else {
+                    None
                 };
                 let may_go = walked.may_go(&header, marker);
                 if !header.is_control() && !may_go {
@@ -263,7 +273,8 @@ impl<'p> CompactionPass<'p> {
         producers: &HashMap<i64, LastOfProducer>,
         report: &mut CompactionReport,
     ) -> Result<(), Stopped> {
-        let (first, end) = (self.first_to_rewrite(what), map.latest() + 1);
+        let first = self.first_to_rewrite(what);
+        let end = map.latest() + 1;
         let count = self.closed.pieces.partition_point(|piece| piece.base < end);
         let mut filter = Filter::new(FilterRules {
             map,
@@ -276,7 +287,8 @@ impl<'p> CompactionPass<'p> {
         });
         filter.is_needed = self.is_needed;
         filter.first_horizon = what.paused.map_or(i64::MAX, |paused| paused.first_horizon);
-        let (old_horizon, before) = (self.old_horizon(what)?, self.log.compaction.progress());
+        let old_horizon = self.old_horizon(what)?;
+        let before = self.log.compaction.progress();
         let mut walked = if first == 0 {
             TransactionTracker::new(aborted)
         } else {
@@ -405,7 +417,8 @@ impl<'p> CompactionPass<'p> {
     /// Writes down which of the first `count` segments the compacted part is going to include although they have no
     /// gaps, and which are lost. Otherwise missing records would count as removed there.
     fn mark_skipped(&self, count: usize) -> Result<()> {
-        let (log, sparse_below) = (self.log, self.log.compaction.cleaned().sparse_below);
+        let log = self.log;
+        let sparse_below = self.log.compaction.cleaned().sparse_below;
         for segment in self.closed.segments.iter().take(count) {
             let base = segment.base_to_note();
             if let Some(base) =
@@ -468,7 +481,8 @@ impl<'p> CompactionPass<'p> {
         // A read can have got the old segments after `set_cleaned`.
         log.compaction.rewrites.fetch_add(1, Ordering::AcqRel);
         log.key_index.note_exchange(swap.base..end);
-        let (before, quota) = (old.iter().map(|old| old.written()).sum::<u64>(), &log.env.quota);
+        let before = old.iter().map(|old| old.written()).sum::<u64>();
+        let quota = &log.env.quota;
         log.env.reserve.remove_records(before.saturating_sub(made.bytes));
         match before.checked_sub(made.bytes) {
             Some(less) => quota.subtract(less),

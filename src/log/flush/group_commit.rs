@@ -135,7 +135,10 @@ impl LeaderGuard<'_> {
 impl Log {
     /// Makes this thread the leader, unless there is one.
     pub(crate) fn try_lead(self: &Arc<Self>) -> Option<LeaderGuard<'_>> {
-        self.flush.leader.try_lead().then(|| LeaderGuard { log: self, _busy: callback::Busy::begin() })
+        if !self.flush.leader.try_lead() {
+            return None;
+        }
+        Some(LeaderGuard { log: self, _busy: callback::Busy::begin() })
     }
 
     pub(in crate::log) fn lead_until(self: &Arc<Self>, deadline: Option<Instant>) -> Option<LeaderGuard<'_>> {
@@ -244,9 +247,9 @@ impl Log {
             tail.forget_copies();
             (Arc::clone(tail.active()), tail.active().written(), tail.next_offset())
         });
-        let also = (active_too && active.is_dirty()).then_some(&active);
+        let also = if active_too && active.is_dirty() { Some(&active) } else { None };
         let work = also.is_some() || covered.sealed.iter().any(|segment| segment.is_dirty());
-        let began = work.then(Instant::now);
+        let began = if work { Some(Instant::now()) } else { None };
         let one_at_a_time = self.flush.file_sync.take_turn();
         let sync = || covered.sealed.iter().chain(also).try_for_each(|segment| segment.sync());
         if let Err(error) = self.sync_files(sync) {
@@ -268,20 +271,22 @@ impl Log {
         self.flush.late_index.add(self, &covered.sealed);
         // The index of the active segment is only a hint. While a restart point is pending,
         // `write_restart_point` writes the index instead.
-        if !self.producers.has_restart_point() {
-            also.into_iter().for_each(|active| drop(active.flush_index(false)));
+        if !self.producers.has_restart_point()
+            && let Some(active) = also
+        {
+            let _ = active.flush_index(false);
         }
         drop(one_at_a_time);
         // Without the active segment nothing is committed, even if the topic has just become a `Disk` topic.
         let commits = active_too && self.settings.on_disk();
-        for segment in covered.sealed.iter().filter(|_| commits) {
-            segment.show(segment.written());
-        }
         let proven = if active_too { end } else { active.base() };
         if commits {
+            for segment in &covered.sealed {
+                segment.show(segment.written());
+            }
             self.flush.committed_file.write(&active, position, end);
         }
-        let committed = commits.then_some((active.as_ref(), position));
+        let committed = if commits { Some((active.as_ref(), position)) } else { None };
         let (before, bytes) = self.publish_durable(&self.ends.recovery_point, proven, committed);
         if self.producers.has_restart_point() {
             let _one_at_a_time = self.flush.file_sync.take_turn();

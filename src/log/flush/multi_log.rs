@@ -85,9 +85,10 @@ impl SyncRequest {
 
 impl SyncTarget {
     fn is_reached(&self) -> bool {
-        match self.durable {
-            true => self.log.is_durable(self.end) && self.log.failure().is_none(),
-            false => self.log.high_watermark() >= self.end,
+        if self.durable {
+            self.log.is_durable(self.end) && self.log.failure().is_none()
+        } else {
+            self.log.high_watermark() >= self.end
         }
     }
 
@@ -137,7 +138,8 @@ impl SyncRounds {
             }
         }
         queue.is_syncing = true;
-        let (expected, last_round) = (queue.expected, queue.took);
+        let expected = queue.expected;
+        let last_round = queue.took;
         drop(queue);
         gather(last_round, || self.queue.lock().waiting.len() >= expected);
         let requests = std::mem::take(&mut self.queue.lock().waiting);
@@ -192,7 +194,9 @@ fn sync_all_of(round: &[Arc<SyncRequest>]) -> SyncErrors {
         env.commit_in_journal(&logs);
     }
     let mut left: SortedMap<u64, SyncTarget> = SortedMap::new();
-    all().for_each(|part| left.entry(part.log.instance()).or_insert_with(|| part.clone()).include(part));
+    for part in all() {
+        left.entry(part.log.instance()).or_insert_with(|| part.clone()).include(part);
+    }
     let left = left.into_values().collect();
     let failed: Arc<Mutex<SyncErrors>> = Arc::default();
     let errors = Arc::clone(&failed);

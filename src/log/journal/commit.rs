@@ -60,7 +60,7 @@ impl Part<'_> {
         if self.commits && !(has_written_maps && self.map.is_some()) {
             log.flush.committed_file.write(segment, *position, *offset);
         }
-        let committed = self.commits.then_some((segment.as_ref(), *position));
+        let committed = if self.commits { Some((segment.as_ref(), *position)) } else { None };
         let publish = || log.publish_durable(&log.ends.journaled, *offset, committed);
         match self.lead {
             Lead::Own { .. } => publish(),
@@ -72,7 +72,8 @@ impl Part<'_> {
 impl LogEnv {
     /// Commits what was written to these logs, as far as the journal can take it.
     pub(crate) fn commit_in_journal(&self, logs: &[Arc<Log>]) {
-        let (_later, _frozen) = (callback::DelayedNotifications::begin(), self.freeze_clock());
+        let _later = callback::DelayedNotifications::begin();
+        let _frozen = self.freeze_clock();
         let Some(mut commit) = Commit::begin(self, logs.len()) else { return };
         for log in logs {
             if let Some(lead) = log.try_lead() {
@@ -112,7 +113,8 @@ impl LogEnv {
         log: &Arc<Log>,
         last: &mut [Sealed],
     ) -> Option<Result<()>> {
-        let (_later, _frozen) = (callback::DelayedNotifications::begin(), self.freeze_clock());
+        let _later = callback::DelayedNotifications::begin();
+        let _frozen = self.freeze_clock();
         log.producers.prepare_to_write().ok()?;
         let lead = log.lead_until(None)?;
         let mut commit = Commit::begin(self, others.len() + 1)?;
@@ -143,13 +145,15 @@ impl<'c> Commit<'c> {
     /// Adds what is not durable in a log, and `last` after it. Returns the segment and the position of `last`, or
     /// `None` if the log cannot take part.
     fn add(&mut self, log: &'c Arc<Log>, lead: Lead<'c>, last: &mut [Sealed]) -> Option<(Arc<Segment>, u64)> {
-        let (topic, partition) = (log.topic(), log.partition());
+        let topic = log.topic();
+        let partition = log.partition();
         if log.flush.topic_tag.get().is_none() {
             let _ = log.flush.topic_tag.set(read_tag(self.env.storage.as_ref(), &log.dir).ok()?);
         }
         let tag = *log.flush.topic_tag.get()?;
         let mut tail = log.writer.lock_end();
-        let (segment, next_offset) = (Arc::clone(tail.active()), tail.next_offset());
+        let segment = Arc::clone(tail.active());
+        let next_offset = tail.next_offset();
         let (position, bytes) = tail.copies().not_durable(&segment)?;
         let entry = Entry { tag, topic, partition, base: segment.base(), position, next_offset, bytes };
         let last_len: usize =
@@ -172,7 +176,8 @@ impl<'c> Commit<'c> {
         }
         let end =
             Journaled { segment: Arc::clone(&segment), position: entry.end(), offset: entry.next_offset };
-        let (covered, commits) = (log.flush.unsynced.cover_active(), log.settings.on_disk());
+        let covered = log.flush.unsynced.cover_active();
+        let commits = log.settings.on_disk();
         self.parts.push(Part { log, end, covered, commits, map: None, lead });
         Some((segment, last_at))
     }
@@ -181,14 +186,17 @@ impl<'c> Commit<'c> {
     fn write(&mut self) -> Option<Instant> {
         let began = Instant::now();
         let ends = self.parts.iter().map(|part| (part.log, &part.end));
-        self.env.journal.write(self.env, &mut self.frame.builder, ends).then_some(began)
+        let is_durable = self.env.journal.write(self.env, &mut self.frame.builder, ends);
+        if is_durable { Some(began) } else { None }
     }
 
     /// Commits the logs in their order, after the frame has become durable.
     fn publish(&mut self, began: Instant) {
         let took = began.elapsed();
         let has_written_maps = self.parts.len() >= MAPPED_ENDS_MIN && self.write_maps();
-        self.parts.drain(..).for_each(|part| part.publish(took, has_written_maps));
+        for part in self.parts.drain(..) {
+            part.publish(took, has_written_maps);
+        }
     }
 
     /// Writes the committed ends of the logs that have a map for it. Returns false if that is not enough.
@@ -277,7 +285,7 @@ impl Journal {
         for (log, end) in ends {
             let new = || Member { log: Arc::clone(log), first_base: end.segment.base(), end: None };
             let member = current.logs.entry(log.instance()).or_insert_with(new);
-            let earlier = is_durable.then(|| member.end.replace(end.clone())).flatten();
+            let earlier = if is_durable { member.end.replace(end.clone()) } else { None };
             earlier_segments.extend(earlier.filter(|earlier| !Arc::ptr_eq(&earlier.segment, &end.segment)));
         }
         if !is_durable {
