@@ -662,7 +662,8 @@ fn jittered_segment_ms(config: &TopicConfig) -> u64 {
 /// them must be its previous batch: nothing is known here about other producers. The exception are markers,
 /// because their writer knows which transactions are open.
 fn may_follow(pending: &[Sealed], batch: &Sealed) -> bool {
-    let (header, last) = (batch.header(), pending.last().map(Sealed::header));
+    let header = batch.header();
+    let last = pending.last().map(Sealed::header);
     header.producer_id < 0
         || header.is_control() && last.is_some_and(BatchHeader::is_control)
         || last.is_some_and(|last| last.producer_id == header.producer_id && goes_on(last, header))

@@ -20,7 +20,7 @@ use super::appended::Appended;
 use super::delivery::{BatchCell, BatchQueue, Refused};
 use super::queue::{BatchOwner, Batches, Drained, OpenBatch, PartitionQueue, QueueState};
 use crate::error::{Error, ErrorKind, Result};
-use crate::failures::Work;
+use crate::failures::{Place, Work};
 use crate::log::{Completion, Log, Purpose};
 use crate::record::Sealed;
 use crate::sync::{Arc, MutexGuard, callback};
@@ -232,8 +232,8 @@ impl PartitionQueue {
         }
         // The commit of a transaction returns the error.
         if self.shared.slot.is_none() {
-            let place = format_args!("{}-{}", self.topic.name, self.partition());
-            self.shared.env.failures.report::<()>(Work::Delivery, place, &Err(error.clone()));
+            let place = Place::Partition { topic: self.topic.name.as_str(), partition: self.partition() };
+            self.shared.env.failures.report_at::<()>(Work::Delivery, place, &Err(error.clone()));
         }
         work.failed.push(cell.fail(error));
     }
