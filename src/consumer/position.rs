@@ -311,15 +311,12 @@ impl Assigned {
         }
         self.mark = ReadMark::of(&log);
         let options = ReadOptions {
-            max_bytes: bytes_max.min(config.max_partition_fetch_bytes),
             records_at_once: config.max_poll_records,
-            batches_max: usize::MAX,
             check_crcs: config.check_crcs,
             isolation_level: config.get_isolation_level(),
             up_to: self.up_to.unwrap_or(Offset::MAX),
-            decrypt_to: Offset::MAX,
-            keeps_stored: false,
             counts_unpacked: config.counts_unpacked,
+            ..ReadOptions::max_bytes(bytes_max.min(config.max_partition_fetch_bytes))
         };
         loop {
             let next = match log.read_on(&mut self.place, position, options) {

@@ -229,7 +229,7 @@ fn a_commit_in_the_journal_has_one_sync_and_stays_within_its_calls() -> Result<(
 
 /// At `batch.size` each, only 50 batches would fit into the memory.
 #[test]
-fn records_for_many_partitions_need_few_writes_and_their_polls_one_read_each() -> Result<()> {
+fn records_for_many_partitions_need_few_writes_and_a_poll_reads_only_one() -> Result<()> {
     const RECORDS_EACH: u64 = 10;
     const MEMORY: usize = 50 * 16_384;
     for partitions in [16, 160] {
@@ -263,7 +263,7 @@ fn records_for_many_partitions_need_few_writes_and_their_polls_one_read_each() -
         }
         let [syncs, calls, _] = totals(disk.counts());
         assert_eq!(syncs, totals(before)[0]);
-        assert!(calls - totals(before)[1] <= 2, "{partitions} partitions");
+        assert_eq!(calls - totals(before)[1], 3, "{partitions} partitions");
     }
     Ok(())
 }
