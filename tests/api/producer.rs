@@ -458,14 +458,16 @@ fn a_send_gets_buffer_space_while_due_batches_are_written() {
             }
         })
         .unwrap();
-    producer.send(Record::to(&topic).partition(0).value("due")).unwrap();
+    // The memory has room for two such records. The first one becomes due, and the second one does not.
+    let record = |partition| Record::to(&topic).partition(partition).value(&[7; 800]);
+    producer.send(record(0)).unwrap();
     clock.advance(Duration::from_millis(600));
-    producer.send(Record::to(&topic).partition(1).value("not due")).unwrap();
+    producer.send(record(1)).unwrap();
     clock.advance(Duration::from_millis(600));
     std::thread::scope(|scope| {
         let maintained = scope.spawn(|| store.maintain());
         inside.recv_timeout(Duration::from_secs(10)).unwrap();
-        let sent = producer.send(Record::to(&topic).partition(2).value("needs room"));
+        let sent = producer.send(record(2));
         leave.send(()).unwrap();
         maintained.join().unwrap().unwrap();
         sent.unwrap();
