@@ -102,7 +102,7 @@ pub use stored::{StoredBatch, StoredBatches};
 pub(crate) use unopened::UnopenedStats;
 pub(crate) use verify::findings::readable;
 pub use verify::findings::{Finding, VerifyReport};
-pub(crate) use verify::{Claims, verify};
+pub(crate) use verify::{Claims, LockHolder, verify};
 
 /// The files of a partition without records. A broker expects the indexes too after a clean stop.
 pub(crate) fn first_segment_files() -> [String; 3] {

@@ -295,7 +295,8 @@ impl Segment {
             _ => return Ok(()),
         };
         if !is_synced.times {
-            self.write_index(&name::time_index(self.base), &times, flushed.times)?.sync_data()?;
+            let file = self.write_index(&name::time_index(self.base), &times, flushed.times)?;
+            storage::sync_or_forget(file.as_ref())?;
         }
         if !is_synced.offsets {
             self.write_index(&name::offset_index(self.base), &offsets, flushed.offsets)?;
@@ -334,7 +335,8 @@ impl Segment {
         if matches!(&*self.index.entries.read(), Index::Growing(growing) if growing.is_synced().offsets) {
             return Ok(());
         }
-        self.storage.open(&self.dir.join(name::offset_index(self.base)), Open::Write)?.sync_data()?;
+        let file = self.storage.open(&self.dir.join(name::offset_index(self.base)), Open::Write)?;
+        storage::sync_or_forget(file.as_ref())?;
         if let Index::Growing(growing) = &mut *self.index.entries.write() {
             growing.synced.offsets = Some(growing.flushed.offsets);
         }

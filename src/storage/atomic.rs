@@ -62,6 +62,17 @@ pub(crate) fn read_small(storage: &dyn Storage, path: &Path) -> Result<Option<Ve
     Ok(Some(bytes))
 }
 
+/// Syncs a file whose content a later run takes as it finds it. If the device refuses the changes, they are
+/// dropped from the cache too. The cache would go on showing them, and no later sync would write them.
+pub(crate) fn sync_or_forget(file: &dyn File) -> Result<()> {
+    let synced = file.sync_data();
+    if synced.is_err() {
+        // The error of the sync is the one that matters.
+        let _ = file.drop_cache();
+    }
+    synced
+}
+
 /// Removes a file if it exists. Returns whether it did.
 pub(crate) fn remove_if_there(storage: &dyn Storage, path: &Path) -> Result<bool> {
     match storage.remove_file(path) {

@@ -17,7 +17,7 @@
 
 use std::path::Path;
 
-use super::{Open, Storage, read_small, replace};
+use super::{Open, Storage, read_small, replace, sync_or_forget};
 use crate::error::{Error, Result, unless_lost};
 use crate::limits::SMALL_FILE_BYTES_MAX;
 
@@ -101,7 +101,7 @@ impl Ledger {
             file.sync_data()?;
             return Err(error);
         }
-        file.sync_data()?;
+        sync_or_forget(file.as_ref())?;
         self.end = Some(End { len, sum, ..end });
         Ok(true)
     }

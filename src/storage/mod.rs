@@ -51,7 +51,8 @@ use crate::sync::Arc;
 
 pub use crate::sys::transfer::SendTarget;
 pub(crate) use atomic::{
-    copy_range, cut, detach, read_small, remove_if_there, replace, replace_name, sum_of, write_new,
+    copy_range, cut, detach, read_small, remove_if_there, replace, replace_name, sum_of, sync_or_forget,
+    write_new,
 };
 pub(crate) use buffer::Buffer;
 pub(crate) use contents::Contents;

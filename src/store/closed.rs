@@ -11,9 +11,9 @@ use super::open::{CLEAN_MARK, CLEAN_SHUTDOWN, LOCK, check_ours};
 use super::verify::verify_store;
 use super::{Maintenance, Store, StoreOptions};
 use crate::error::{ErrorKind, Result};
-use crate::log::VerifyReport;
 use crate::log::journal::{self, JournalView};
 use crate::log::state::{RecoveryMark, is_marked_clean};
+use crate::log::{LockHolder, VerifyReport};
 use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{DryRun, EntryKind, LockGuard, Storage, write_new};
 use crate::sync::{Arc, OpenStore};
@@ -96,7 +96,7 @@ impl ClosedStore {
     }
 
     pub(crate) fn verify(&self, progress: &dyn Fn(u64)) -> Result<VerifyReport> {
-        verify_store(&self.storage, &self.root, progress)
+        verify_store(&self.storage, &self.root, LockHolder::Repair, progress)
     }
 
     /// Returns true if the store was closed in order.

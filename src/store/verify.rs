@@ -13,7 +13,7 @@ use crate::log::offset_files::{
 };
 use crate::log::producers::names::{self, ProducerNames};
 use crate::log::state::is_in_use;
-use crate::log::{Claims, OpenHints, VerifyReport, readable, verify};
+use crate::log::{Claims, LockHolder, OpenHints, VerifyReport, readable, verify};
 use crate::storage::{File, Open, Storage, read_small};
 use crate::sync::Arc;
 use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicState};
@@ -57,7 +57,7 @@ impl StoreOptions {
         let disk = self.storage();
         let root = super::absolute(disk.as_ref(), dir.as_ref())?;
         let view: Arc<dyn Storage> = JournalView::open(disk, &root)?;
-        verify_store(&view, &root, &|_| ())
+        verify_store(&view, &root, LockHolder::Writer, &|_| ())
     }
 }
 
@@ -65,10 +65,11 @@ impl StoreOptions {
 pub(super) fn verify_store(
     disk: &Arc<dyn Storage>,
     root: &Path,
+    lock_holder: LockHolder,
     progress: &dyn Fn(u64),
 ) -> Result<VerifyReport> {
     let mut report = VerifyReport::default();
-    Root { disk, storage: disk.as_ref(), root, report: &mut report, progress }.verify()?;
+    Root { disk, storage: disk.as_ref(), root, lock_holder, report: &mut report, progress }.verify()?;
     Ok(report)
 }
 
@@ -76,6 +77,7 @@ struct Root<'v> {
     disk: &'v Arc<dyn Storage>,
     storage: &'v dyn Storage,
     root: &'v Path,
+    lock_holder: LockHolder,
     report: &'v mut VerifyReport,
     progress: &'v dyn Fn(u64),
 }
@@ -210,6 +212,7 @@ impl Root<'_> {
             hints,
             unsynced_window: entry.and_then(|entry| entry.config.unsynced_window()),
             tail: said.marker.as_ref().and_then(|m| m.tails.get(&format!("{name}-{partition}"))).copied(),
+            lock_holder: self.lock_holder,
         };
         let before = (self.report.damaged.len(), self.report.damaged_more);
         let looked = verify(self.disk, &dir, claims, self.report)

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use logstead::admin::RecoveryEvent;
-use logstead::testing::{CrashPoint, SimDisk};
+use logstead::testing::{CrashPoint, FaultKind, FaultOp, SimDisk};
 use logstead::{
     Acks, CleanupPolicy, Durability, IsolationLevel, ManualClock, Producer, ProducerConfig, Record, Result,
     Store, StoreOptions, TopicConfig,
@@ -382,4 +382,113 @@ fn the_last_stop_of_a_page_cache_topic_is_no_damage_if_it_was_not_synced() -> Re
     store.close()?;
     check_power_cuts_after_close(&disk, &model)?;
     walk(prepare, |store| store.compact_now("t").map(drop))
+}
+
+#[test]
+fn a_segment_that_is_closed_at_the_recovery_point_may_lack_its_indexes() -> Result<()> {
+    let disk = crash_disk(seed());
+    let store = options(&disk).open(DIR)?;
+    let partition = store.create_topic("t", small().index_interval_bytes(100))?.partition(0)?;
+    for second in 0..6 {
+        let record = Record::to("t").value("1").timestamp_ms(1_700_000_000_000 + 1_000 * second);
+        partition.append([record], None, Acks::All)?;
+    }
+    let mut model = Model::default();
+    model.settle(read_logs(&store)?);
+    store.close()?;
+    // A recovery removes the last entry of the time index, which only a close writes.
+    disk.delete_file("/data/.kafka_cleanshutdown")?;
+    let store = options(&disk).open(DIR)?;
+    disk.record_states(true);
+    append(&store, "a", &padded("a"))?;
+    model.after = read_logs(&store)?;
+    for point in disk.crash_points() {
+        telling(|| format!("operation {}", point.op()), || check_power_cuts(&point, 2, &model));
+    }
+    Ok(())
+}
+
+/// One write or sync of a run fails, or all from then on. The next run finds in the cache what the device has refused.
+/// It closes the store, and then the power fails.
+fn walk_errors(prepare: fn(&Store) -> Result<()>, change: fn(&Store) -> Result<()>) -> Result<()> {
+    let closed = crash_disk(seed());
+    let store = options(&closed).open(DIR)?;
+    prepare(&store)?;
+    store.close()?;
+    let run = |disk: &SimDisk| {
+        let store = options(disk).open(DIR)?;
+        let changed = change(&store);
+        store.close().and(changed)
+    };
+    let probe = closed.kill();
+    run(&probe)?;
+    let counts = probe.counts();
+    for (op, count) in [(FaultOp::SyncData, counts.syncs), (FaultOp::Write, counts.writes)] {
+        for nth in 1..=count {
+            let disk = closed.kill();
+            disk.fail_nth(op, nth, FaultKind::Io, op == FaultOp::Write);
+            let _may_have_failed = run(&disk);
+            disk.clear_faults();
+            telling(|| format!("{op:?} {nth} fails"), || close_then_power_cut(&disk.kill()).unwrap());
+        }
+    }
+    Ok(())
+}
+
+fn close_then_power_cut(disk: &SimDisk) -> Result<()> {
+    check_verify(disk)?;
+    let shown = options(disk).open_read_only(DIR)?.topic("t")?.config();
+    let store = options(disk).open(DIR)?;
+    check_report(&store);
+    assert_eq!(store.topic("t")?.config(), shown);
+    let mut model = Model::default();
+    model.settle(read_logs(&store)?);
+    store.close()?;
+    check_power_cuts(&now(disk), 1, &model);
+    Ok(())
+}
+
+#[test]
+fn an_index_that_the_device_has_refused_is_written_again() -> Result<()> {
+    let prepare = |store: &Store| {
+        store.create_topic("t", TopicConfig::keep_all().index_interval_bytes(100))?;
+        append(store, "a", "1")
+    };
+    walk_errors(prepare, |store| {
+        for _ in 0..4 {
+            append(store, "a", &padded("a"))?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn the_only_entry_of_a_time_index_is_written_again_if_the_device_has_refused_it() -> Result<()> {
+    fn commit(store: &Store) -> Result<()> {
+        let producer = store.producer()?;
+        let transaction = producer.begin()?;
+        transaction.send(Record::to("t").value("1"))?;
+        transaction.commit()
+    }
+    let prepare = |store: &Store| {
+        store.create_topic("t", TopicConfig::keep_all())?;
+        commit(store)
+    };
+    walk_errors(prepare, commit)
+}
+
+#[test]
+fn a_stop_that_could_not_be_written_is_no_damage() -> Result<()> {
+    let prepare = |store: &Store| {
+        store.create_topic("t", small().durability(Durability::PageCache))?;
+        append(store, "a", &padded("a"))
+    };
+    walk_errors(prepare, |store| append(store, "b", &padded("b")))
+}
+
+#[test]
+fn a_line_of_a_long_catalog_that_the_device_has_refused_is_shown_to_nobody() -> Result<()> {
+    walk_errors(with_long_catalog, |store| {
+        store.update_topic("t", TopicConfig::default().partitions(2)).map(drop)
+    })
 }

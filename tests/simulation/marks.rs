@@ -143,7 +143,8 @@ fn a_reader_notices_that_a_compacted_topic_was_deleted() -> Result<()> {
 }
 
 fn read_topics(disk: &SimDisk) -> Result<()> {
-    let store = options(disk).open(DIR)?;
+    // A journal that is made in each run would write files, whatever is read.
+    let store = options(disk).journal(false).open(DIR)?;
     let report = store.recovery_report();
     assert!(report.unreadable_files.is_empty() && report.partitions.is_empty(), "{report}");
     assert_eq!(count(&store, "trimmed")?, 2);

@@ -257,6 +257,12 @@ impl Stop {
         }
     }
 
+    /// Returns true if a later run has closed the segment of this stop, and added no record to the next one, which has
+    /// this base and length. The stop of that run is then missing: it was not synced, or could not be written.
+    pub(crate) fn is_before_empty_segment(&self, base: Offset, len: u64) -> bool {
+        len == 0 && base == self.end.end_offset && base > self.end.segment_base
+    }
+
     /// Compares the last segment, which has this base and length, with the one of the stop. Returns the
     /// position and the description of the first difference.
     pub(crate) fn compare(&self, base: Offset, len: u64, file: &dyn File) -> Result<Option<(u64, String)>> {
@@ -394,16 +400,7 @@ impl CommittedFile {
         };
         let sum = last.map_or(Ok(0), |last| header_sum(active.file(Open::Read)?.as_ref(), last))?;
         let stop = Stop { end, last: last.unwrap_or(u32::MAX), sum };
-        let mut before = [0; Stop::BYTES];
-        file.read_at(&mut before, Committed::BYTES as u64)?;
-        file.write_hint(&stop.encode(), Committed::BYTES as u64)?;
-        // Only a `Disk` topic syncs this file anyway. In others a power cut can bring an earlier stop back, which is
-        // known by its end offset. If the log has changed without a new record, that one would call it damaged.
-        let looks_current = |old: Stop| old != stop && old.end.end_offset == end.end_offset;
-        if !log.settings.on_disk() && Stop::decode(&before).is_some_and(looks_current) {
-            file.sync_data()?;
-        }
-        Ok(())
+        file.write_hint(&stop.encode(), Committed::BYTES as u64)
     }
 }
 

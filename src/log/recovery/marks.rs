@@ -41,6 +41,12 @@ impl OpenHints {
         let clean = self.clean || env.is_read_only() && is_marked_clean(env.storage.as_ref(), &env.root)?;
         Ok(OpenHints { clean, ..self.clone() })
     }
+
+    /// Returns true if the indexes of the segment that ends at this offset are known to be durable. A recovery point
+    /// exactly there may be from the time when the segment was still active.
+    pub(in crate::log) fn has_durable_indexes(&self, segment_end: Offset) -> bool {
+        self.clean || self.recovery_point.is_some_and(|point| point > segment_end)
+    }
 }
 
 /// How the directory of a partition is listed.
@@ -120,6 +126,7 @@ impl Marks {
             }
         }
         marks.find_logs();
+        marks.forget_outdated_stop();
         let epochs = marks.keep_error(LEADER_EPOCHS, read_epochs(storage, &dir.join(LEADER_EPOCHS)))?;
         marks.epochs = epochs.filter(|epochs| !epochs.is_empty());
         if listing == Listing::BesideWriter || marks.has(start::FILE_NAME) {
@@ -265,6 +272,15 @@ impl Marks {
             self.logs.extend(base_of(entry).map(|base| (base, entry.len)));
         }
         sort(&mut self.logs);
+    }
+
+    fn forget_outdated_stop(&mut self) {
+        if let Some(stop) = self.stop
+            && let Some(&(base, len)) = self.logs.last()
+            && stop.is_before_empty_segment(base, len)
+        {
+            self.stop = None;
+        }
     }
 
     fn find_start(&mut self) {

@@ -334,14 +334,14 @@ impl<'c> Opening<'c> {
         self.env.pool.threads_max().min(RECOVERY_THREADS_MAX)
     }
 
-    /// Returns true if a crash may have come before the indexes of a closed segment were durable. They become
-    /// durable when a later segment is synced, and the recovery point then moves beyond its base.
+    /// Returns true if a crash may have come before the indexes of a closed segment were durable.
     fn may_lack_index(&self, base: Offset, next_base: Option<Offset>) -> bool {
-        let synced = self.hints.recovery_point.unwrap_or(0);
-        let has_both = self.indexes.get(&base).is_some_and(|files| *files == 2);
-        !self.env.is_read_only()
-            && !self.hints.clean
-            && (!has_both || next_base.is_none_or(|next| next >= synced))
+        if self.env.is_read_only() || self.hints.clean {
+            return false;
+        }
+        let has_both_files = self.indexes.get(&base).is_some_and(|files| *files == 2);
+        let is_durable = next_base.is_some_and(|end| self.hints.has_durable_indexes(end));
+        !has_both_files || !is_durable
     }
 
     fn finish(

@@ -43,6 +43,16 @@ pub(crate) struct Claims {
     /// In a checkpoint, the base and the length of the last segment. If it ends elsewhere, a refresh is
     /// running or was interrupted, and the files are treated as after a crash.
     pub(crate) tail: Option<(Offset, u64)>,
+    pub(crate) lock_holder: LockHolder,
+}
+
+/// Who has the lock of a store, if it is taken.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum LockHolder {
+    #[default]
+    Writer,
+    /// The repair that asks. It changes nothing meanwhile.
+    Repair,
 }
 
 struct Verifying<'v> {
@@ -90,11 +100,12 @@ pub(crate) fn verify(
         marks = Marks::read(storage, dir, &claims.hints, Listing::BesideWriter)?;
     }
     let root = dir.parent().unwrap_or(dir);
-    if marks.has_exchange() && !is_in_use(storage, root) {
+    let has_writer = || claims.lock_holder == LockHolder::Writer && is_in_use(storage, root);
+    if marks.has_exchange() && !has_writer() {
         let mut settled = report.clone();
         let outcome = verify_settled(disk, dir, claims.clone(), &mut settled);
         // A writer that has begun meanwhile has renamed the files itself.
-        if !is_in_use(storage, root) && compact::readable(storage, dir)? == marks.cleaned {
+        if !has_writer() && compact::readable(storage, dir)? == marks.cleaned {
             *report = settled;
             return outcome;
         }
@@ -515,10 +526,11 @@ impl Verifying<'_> {
     /// Returns the indexes of a segment that is known to be closed. Those of others are hints and still being
     /// written.
     fn indexes(&mut self, piece: Piece) -> Result<Option<IndexCheck>> {
-        let closed =
-            piece.next_base.is_some_and(|next| next <= self.claims.hints.recovery_point.unwrap_or(0))
-                || self.slot.zip(piece.next_base).is_some_and(|(slot, next)| next < slot.segment_base);
-        if (!self.claims.hints.clean && !closed) || self.is_in_motion(piece.base) {
+        let end = piece.next_base.unwrap_or(Offset::MAX);
+        // Only the segment before the committed one can still wait for its indexes.
+        let is_far_behind = self.slot.is_some_and(|slot| end < slot.segment_base);
+        let is_complete = self.claims.hints.has_durable_indexes(end) || is_far_behind;
+        if !is_complete || self.is_in_motion(piece.base) {
             return Ok(None);
         }
         let mut told = Vec::new();
