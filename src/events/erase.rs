@@ -291,7 +291,7 @@ impl Store {
             let partition = topic.partition(partition)?;
             let mut offsets = Vec::new();
             commit_written(&partition)?;
-            for records in partition.scan(partition.try_log_start_offset()?) {
+            for records in partition.scan_remaining() {
                 offsets.extend(
                     records?.iter().filter(|record| is_erased(*record)).map(|record| record.offset()),
                 );

@@ -316,7 +316,13 @@ impl Partition {
     /// ```
     pub fn scan(&self, from: Offset) -> Scan {
         let (end, failure) = self.read_end().map_or_else(|error| (from, Some(error)), |end| (end, None));
-        Scan { partition: self.clone(), cursor: Cursor::at(from), end, failure }
+        Scan { partition: self.clone(), cursor: Cursor::at(from), end, failure, passes_deleted: false }
+    }
+
+    /// Returns an iterator over all records that are left. Those that are deleted meanwhile are passed without an error.
+    #[cfg(feature = "events")]
+    pub(crate) fn scan_remaining(&self) -> Scan {
+        Scan { passes_deleted: true, ..self.scan(0) }
     }
 
     /// Returns the last `count` records, or all if there are fewer.
@@ -434,6 +440,7 @@ pub struct Scan {
     end: Offset,
     /// The error with which the scan ends.
     failure: Option<Error>,
+    passes_deleted: bool,
 }
 
 impl Scan {
@@ -444,10 +451,11 @@ impl Scan {
         let options = ReadOptions { records_at_once, ..self.partition.read_options(SCAN_BYTES) };
         let found = self.cursor.advance(&log, options)?;
         let valid = log.log_start()..log.high_watermark();
-        match found {
-            None | Some(Found::Gap(_)) if !valid.contains(&from) => Err(log.out_of_range(from, valid)),
-            found => Ok(found),
+        let has_no_records = matches!(found, None | Some(Found::Gap(_)));
+        if has_no_records && !valid.contains(&from) && !self.passes_deleted {
+            return Err(log.out_of_range(from, valid));
         }
+        Ok(found)
     }
 }
 

@@ -396,14 +396,20 @@ fn a_segment_that_is_closed_at_the_recovery_point_may_lack_its_indexes() -> Resu
     let mut model = Model::default();
     model.settle(read_logs(&store)?);
     store.close()?;
-    // A recovery removes the last entry of the time index, which only a close writes.
-    disk.delete_file("/data/.kafka_cleanshutdown")?;
     let store = options(&disk).open(DIR)?;
     disk.record_states(true);
     append(&store, "a", &padded("a"))?;
     model.after = read_logs(&store)?;
     for point in disk.crash_points() {
-        telling(|| format!("operation {}", point.op()), || check_power_cuts(&point, 2, &model));
+        let killed = point.killed(1);
+        killed.record_states(true);
+        // The recovery cuts the time index of that segment, and then completes it again.
+        let _store = options(&killed).open(DIR)?;
+        for second in killed.crash_points() {
+            let place = || format!("kills at the operations {} and {}", point.op(), second.op());
+            telling(place, || check_verify(&second.killed(1)).unwrap());
+        }
+        check_all(&point.killed(1), &model)?;
     }
     Ok(())
 }
