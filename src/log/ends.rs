@@ -9,11 +9,15 @@ use crate::types::Offset;
 #[derive(Debug)]
 pub(super) struct Ends {
     pub(super) log_start: AtomicI64,
+    /// The start that one of the files may have. It is after `log_start` while a move is under way, or has failed.
+    pub(super) written_start: AtomicI64,
     pub(super) log_end: AtomicI64,
     pub(super) high_watermark: AtomicI64,
     pub(super) recovery_point: AtomicI64,
     /// The end of the last entry in the journal.
     pub(super) journaled: AtomicI64,
+    /// The program no longer needs the records below this offset. It is not stored.
+    pub(super) released: AtomicI64,
 }
 
 impl Ends {
@@ -21,10 +25,12 @@ impl Ends {
     pub(super) fn new(log_start: Offset, log_end: Offset) -> Self {
         Ends {
             log_start: AtomicI64::new(log_start),
+            written_start: AtomicI64::new(log_start),
             log_end: AtomicI64::new(log_end),
             high_watermark: AtomicI64::new(log_end),
             recovery_point: AtomicI64::new(log_end),
             journaled: AtomicI64::new(log_end),
+            released: AtomicI64::new(0),
         }
     }
 

@@ -46,6 +46,7 @@ mod room;
 mod segments;
 mod settings;
 mod sizes;
+mod skip;
 pub(crate) mod state;
 mod stats;
 mod stored;

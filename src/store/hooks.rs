@@ -6,7 +6,7 @@ use crate::error::{ErrorKind, Result};
 use crate::log::env::hooks::{Need, StoreHooks};
 use crate::log::{Decided, Decision, Purpose};
 use crate::sync::Arc;
-use crate::types::TopicName;
+use crate::types::{Offset, TopicName};
 
 /// The number of partitions of internal topics. Kafka's `offsets.topic.num.partitions` is 50, to distribute
 /// the groups over the brokers of a cluster. Here one process coordinates all groups, and each partition is a
@@ -34,6 +34,12 @@ impl StoreHooks for StoreInner {
 
     fn trim_queue(&self, topic: &str, partition: i32, is_enough: &dyn Fn() -> bool) {
         self.scheduler.cleaner.trim_queue(topic, partition, is_enough);
+    }
+
+    fn skip_to(&self, topic: &str, partition: i32, offset: Offset) -> Result<()> {
+        self.reopen_with(topic, partition, |handle| handle.skip_to(partition, offset))?;
+        self.env.ask_for_offset_files();
+        Ok(())
     }
 
     fn measure_space(&self) {

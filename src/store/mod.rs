@@ -56,8 +56,8 @@ use crate::producer::{Lingering, Producer, ProducerShared};
 use crate::storage::{LockGuard, Open, Storage, resolve};
 use crate::sync::{Arc, AtomicBool, Mutex, OpenStore, Ordering, Rank, Weak, callback};
 use crate::time::Clock;
-use crate::topic::Topics;
 use crate::topic::catalog::Catalog;
+use crate::topic::{TopicInner, Topics};
 use crate::txn::{Coordinator, Ended};
 use maintenance::retention::{partition_bytes, stored_bytes};
 use maintenance::threads::Threads;
@@ -463,6 +463,23 @@ impl Store {
         self.shared().recover(topic, partition)
     }
 
+    /// Makes all records durable that were appended to any topic before the call, also in
+    /// [`PageCache`](crate::Durability::PageCache) topics. Flush your producers first.
+    ///
+    /// With the [journal](StoreOptions::journal), which a store makes after about ten such calls within five
+    /// seconds, all partitions share one sync. So a program can append to many partitions with
+    /// [`Acks::Leader`](crate::Acks::Leader), and then call this once.
+    ///
+    /// # Errors
+    /// Returns the first error of a partition, such as [`ErrorKind::Poisoned`]. The others are synced nevertheless.
+    /// Returns [`ErrorKind::Closed`], [`ErrorKind::ReadOnly`], and [`ErrorKind::WouldWaitForItself`] if a delivery hook
+    /// calls this.
+    pub fn sync(&self) -> Result<()> {
+        callback::check_outside("Store::sync")?;
+        self.shared().check_writable()?;
+        self.shared().topics.sync()
+    }
+
     /// Returns current metrics per topic and partition: how much data there is, how much was written and read
     /// since the store was opened, and how long syncs took.
     ///
@@ -630,11 +647,21 @@ impl StoreInner {
 
     fn recover(&self, topic: &str, partition: i32) -> Result<Option<PartitionReport>> {
         span!("recover", topic, partition);
+        self.reopen_with(topic, partition, |handle| handle.recover(partition))
+    }
+
+    /// Calls `reopen`, which replaces the log of a partition, and tells transactions, groups and the size limit.
+    fn reopen_with(
+        &self,
+        topic: &str,
+        partition: i32,
+        reopen: impl FnOnce(&TopicInner) -> Result<Option<PartitionReport>>,
+    ) -> Result<Option<PartitionReport>> {
         self.check_writable()?;
         let (handle, quota) = (self.topics.get(topic)?, &self.env.quota);
         let bytes = || partition_bytes(&handle, partition);
         let before = bytes();
-        let recovered = handle.recover(partition);
+        let recovered = reopen(&handle);
         if let Ok(log) = handle.log_as_it_is(partition) {
             // What fails is tried again.
             let _ = self.coordinator.reopened(&log);

@@ -16,6 +16,8 @@ mod partition;
 pub(crate) mod partitioner;
 mod record;
 mod registry;
+mod reopen;
+mod shard;
 mod stats;
 pub(crate) mod table;
 pub(crate) mod weak_list;
@@ -438,49 +440,6 @@ impl TopicInner {
         Some(PartitionReport { topic: self.name.to_string(), partition, events })
     }
 
-    /// Closes the log of a partition and opens it again from what the device holds. Returns what recovery
-    /// found.
-    pub(crate) fn recover(&self, partition: i32) -> Result<Option<PartitionReport>> {
-        let slot = self.slot(partition)?;
-        let open = match &*slot.state.read() {
-            PartitionState::Open(log) => Some(Arc::clone(log)),
-            _ => None,
-        };
-        if let Some(log) = &open {
-            log.commit_last();
-            log.abandon(ErrorKind::Closed);
-            // This calls the user's code, so no lock is held.
-            log.run_completions();
-        }
-        // The lock is held until the log is open. Otherwise another thread could open it, and this call would
-        // not get the report.
-        let _frozen = self.env.freeze_clock();
-        let mut state = slot.state.write();
-        match &*state {
-            // Another call may have reopened the log in the meantime.
-            PartitionState::Open(log) if open.as_ref().is_some_and(|open| Arc::ptr_eq(open, log)) => {
-                let hints = OpenHints {
-                    recovery_point: Some(log.recovery_point_to_remember()),
-                    log_start: log.log_start_to_remember(),
-                    clean: false,
-                    contiguous: log.is_contiguous(),
-                    cleaned_to: log.compaction.cleaned_to(),
-                };
-                *state = PartitionState::NotOpened(Box::new(hints));
-            }
-            PartitionState::Damaged(_, hints) => {
-                self.check_directory(partition)?;
-                *state = PartitionState::NotOpened(hints.clone());
-            }
-            PartitionState::Open(_)
-            | PartitionState::NotOpened(_)
-            | PartitionState::Absent
-            | PartitionState::Closed(_)
-            | PartitionState::Deleted => {}
-        }
-        self.open_in(slot, &mut state, partition).map(|(_, report)| report)
-    }
-
     /// Returns the log of a partition for the search for data to delete. If the log is not open yet, it is
     /// opened only if `is_worth_it` accepts its directory. Does not wait for other threads.
     pub(crate) fn log_to_clean(
@@ -512,6 +471,17 @@ impl TopicInner {
             _ if self.env.is_read_only() => self.log(partition),
             Some(log) => Ok(log),
             None => self.open(partition).map(|(log, _)| log),
+        }
+    }
+
+    /// Adds the logs that have unsynced records or have failed. Waits for a log that is being opened.
+    fn add_logs_to_sync(&self, logs: &mut Vec<Arc<Log>>) {
+        for slot in self.slots() {
+            if let PartitionState::Open(log) = &*slot.state.read()
+                && (!log.is_durable(log.log_end()) || log.failure().is_some())
+            {
+                logs.push(Arc::clone(log));
+            }
         }
     }
 

@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::TopicInner;
 use crate::error::{ErrorKind, Result, each};
-use crate::log::{Log, LogEnv};
+use crate::log::{Log, LogEnv, SyncRequest};
 use crate::sorted::sort_by;
 use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, Ordering, RwLock, Waiters};
 
@@ -142,6 +142,29 @@ impl Topics {
         let mut topics: Vec<_> = self.by_name.read().values().map(Arc::clone).collect();
         sort_by(&mut topics, |a, b| a.name.cmp(&b.name));
         topics
+    }
+
+    /// Makes everything durable that was written to an open log, in one round of syncs.
+    pub(crate) fn sync(&self) -> Result<()> {
+        let mut logs = Vec::new();
+        for topic in self.sorted() {
+            topic.add_logs_to_sync(&mut logs);
+        }
+        let request = SyncRequest::durable(logs.iter().cloned());
+        self.env.sync_together(&request, None);
+        for log in &logs {
+            let Some(error) = request.failure_of(log) else { continue };
+            let needs_no_sync = match error.kind() {
+                ErrorKind::TopicDeleted { .. } => true,
+                // Another thread is opening the partition again.
+                ErrorKind::Closed => log.is_durable(log.log_end()),
+                _ => false,
+            };
+            if !needs_no_sync {
+                return Err(error.clone());
+            }
+        }
+        Ok(())
     }
 
     pub(crate) fn is_closed(&self) -> bool {

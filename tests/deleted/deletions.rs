@@ -49,6 +49,8 @@ pub(crate) static ALL: &[Deletion] = &[
     Deletion { name: "abort", has_secrets: false, reaches_rows: true, delete: abort, ..OF_TOPIC },
     Deletion { name: "delete_records", delete: delete_records, ..OF_TOPIC },
     Deletion { name: "retention", configure: with_retention, delete: let_secrets_expire, ..OF_TOPIC },
+    Deletion { name: "release_before", delete: release, ..OF_TOPIC },
+    Deletion { name: "skip_to", delete: delete_and_skip, ..OF_TOPIC },
     Deletion { name: "newer value", reaches_rows: true, keeps_history: true, delete: overwrite, ..OF_TOPIC },
     Deletion {
         name: "newer value and compaction",
@@ -128,6 +130,23 @@ fn delete_records(world: &World) -> Result<()> {
         world.store.delete_records(TOPIC, partition, *end)?;
     }
     Ok(())
+}
+
+/// Only whole segments go, so this releases all records. Those that are to stay are then written again.
+fn release(world: &World) -> Result<()> {
+    for partition in world.store.topic(TOPIC)?.iter_partitions() {
+        partition.release_before(partition.try_high_watermark()?)?;
+    }
+    world.store.run_retention_now()?;
+    world.write_own_keys("kept")
+}
+
+fn delete_and_skip(world: &World) -> Result<()> {
+    for partition in world.store.topic(TOPIC)?.iter_partitions() {
+        let end = world.store.delete_records(TOPIC, partition.number(), -1)?;
+        partition.skip_to(end + 1_000)?;
+    }
+    world.write_own_keys("kept")
 }
 
 fn let_secrets_expire(world: &World) -> Result<()> {

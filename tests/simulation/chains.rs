@@ -420,6 +420,8 @@ fn walk_errors(prepare: fn(&Store) -> Result<()>, change: fn(&Store) -> Result<(
     let closed = crash_disk(seed());
     let store = options(&closed).open(DIR)?;
     prepare(&store)?;
+    let mut model = Model::default();
+    model.settle(read_logs(&store)?);
     store.close()?;
     let run = |disk: &SimDisk| {
         let store = options(disk).open(DIR)?;
@@ -435,19 +437,21 @@ fn walk_errors(prepare: fn(&Store) -> Result<()>, change: fn(&Store) -> Result<(
             disk.fail_nth(op, nth, FaultKind::Io, op == FaultOp::Write);
             let _may_have_failed = run(&disk);
             disk.clear_faults();
-            telling(|| format!("{op:?} {nth} fails"), || close_then_power_cut(&disk.kill()).unwrap());
+            telling(
+                || format!("{op:?} {nth} fails"),
+                || close_then_power_cut(&disk.kill(), model.clone()).unwrap(),
+            );
         }
     }
     Ok(())
 }
 
-fn close_then_power_cut(disk: &SimDisk) -> Result<()> {
+fn close_then_power_cut(disk: &SimDisk, mut model: Model) -> Result<()> {
     check_verify(disk)?;
     let shown = options(disk).open_read_only(DIR)?.topic("t")?.config();
     let store = options(disk).open(DIR)?;
     check_report(&store);
     assert_eq!(store.topic("t")?.config(), shown);
-    let mut model = Model::default();
     model.settle(read_logs(&store)?);
     store.close()?;
     check_power_cuts(&now(disk), 1, &model);
@@ -497,4 +501,52 @@ fn a_line_of_a_long_catalog_that_the_device_has_refused_is_shown_to_nobody() -> 
     walk_errors(with_long_catalog, |store| {
         store.update_topic("t", TopicConfig::default().partitions(2)).map(drop)
     })
+}
+
+fn with_deleted_records(store: &Store) -> Result<()> {
+    with_two_writers(store)?;
+    send_named(store, "t", 0)
+}
+
+fn delete_and_skip(store: &Store) -> Result<()> {
+    store.delete_records("t", 0, -1)?;
+    store.topic("t")?.partition(0)?.skip_to(1 << 40)
+}
+
+#[test]
+fn a_partition_that_skips_is_at_its_old_offset_or_at_the_new_one() -> Result<()> {
+    let prepare = |store: &Store| store.create_topic("t", small()).map(drop);
+    walk(prepare, |store| store.topic("t")?.partition(0)?.skip_to(1_000))
+}
+
+#[test]
+fn a_skip_that_fails_leaves_no_damage() -> Result<()> {
+    walk_errors(with_deleted_records, delete_and_skip)
+}
+
+#[test]
+fn a_named_producer_outlives_a_skip() -> Result<()> {
+    let disk = crash_disk(seed());
+    let store = options(&disk).open(DIR)?;
+    with_deleted_records(&store)?;
+    let mut model = Model::default();
+    model.settle(read_logs(&store)?);
+    store.delete_records("t", 0, -1)?;
+    model.settle(read_logs(&store)?);
+    disk.record_states(true);
+    delete_and_skip(&store)?;
+    model.after = read_logs(&store)?;
+    for point in disk.crash_points() {
+        telling(
+            || format!("operation {}", point.op()),
+            || {
+                check_all(&point.killed(1), &model).unwrap();
+                check_power_cuts(&point, 2, &model);
+            },
+        );
+    }
+    model.settle(model.after.clone());
+    check_power_cuts(&now(&disk), 2, &model);
+    store.close()?;
+    check_power_cuts_after_close(&disk, &model)
 }

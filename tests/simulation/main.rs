@@ -40,6 +40,7 @@ mod resume_model;
 mod retention_crash;
 mod retention_model;
 mod rot;
+mod shards;
 mod streams_crash;
 mod transaction_faults;
 mod transient_errors;

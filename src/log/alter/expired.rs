@@ -38,6 +38,10 @@ impl Log {
     /// Plans what retention removes now: whole segments, and the first records of the next one.
     pub(crate) fn plan_retention(self: &Arc<Self>, input: &RetentionInput) -> Result<Option<LogStartMove>> {
         let whole = self.retention().plan(input)?;
+        if self.retention().is_worth_closing(input.rules.released) {
+            // Only a closed segment can be released as a whole while records are appended.
+            self.retention().close_before_deleting(input.rules.released)?;
+        }
         let plan = match self.expired_inside(input).map(|(to, _)| to).max(self.excess_inside(input)) {
             Some(to) if to > whole.map_or(self.log_start(), |whole| whole.to) => {
                 Some(self.retention().plan_to(to)?)

@@ -3,6 +3,7 @@
 use crate::error::Result;
 use crate::log::producers::outcomes::{Decided, Decision};
 use crate::sync::Arc;
+use crate::types::Offset;
 
 /// How urgently space is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,6 +27,9 @@ pub(crate) trait StoreHooks: Send + Sync {
     /// Deletes what the groups of a queue have committed. Unless that `is_enough`, it also syncs their newer offsets,
     /// if more can then be deleted.
     fn trim_queue(&self, topic: &str, partition: i32, is_enough: &dyn Fn() -> bool);
+
+    /// Moves a partition without records forward, and opens it again.
+    fn skip_to(&self, topic: &str, partition: i32, offset: Offset) -> Result<()>;
 
     /// Measures the files that count for the limit of the store besides its records.
     fn measure_space(&self);

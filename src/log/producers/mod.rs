@@ -494,6 +494,17 @@ impl Producers {
         }
     }
 
+    /// Does the same with the state at the end of a log that is going to start at `first`, a later offset.
+    pub(super) fn keep_end_at(&self, first: Offset) -> Result<()> {
+        if !self.would_miss_snapshot() {
+            return Ok(());
+        }
+        match self.snapshot_at(self.ends.log_end())? {
+            Some(bytes) => self.write_snapshot(first, &bytes, true),
+            None => Ok(()),
+        }
+    }
+
     /// Returns true if a producer may continue with its id after a restart. Only for such a producer is a
     /// snapshot needed.
     fn would_miss_snapshot(&self) -> bool {

@@ -37,6 +37,9 @@ use crate::types::{Durability, Offset};
 /// How long to wait before trying again to remove a file.
 const RETRY: Duration = Duration::from_secs(30);
 
+/// How long released segments wait, so that one check deletes those of many calls and partitions.
+const RELEASE_PAUSE: Duration = Duration::from_secs(1);
+
 /// Records can be too old when they arrive. The store's own checks keep them for this long, or for `retention.ms` if
 /// that is shorter. So consumers see them, and a program that has imported them can still change the setting.
 const NEW_RECORDS_MS: u64 = 30_000;
@@ -114,10 +117,11 @@ impl<'l> Retention<'l> {
             bytes: segment.written(),
         };
         let views = segments.iter().zip(ends).map(view).collect();
+        let rules = RetentionRules::new(&self.log.config(), committed, now.now_ms, held);
         RetentionInput {
             views,
             segments,
-            rules: RetentionRules::new(&self.log.config(), committed, now.now_ms, held),
+            rules: RetentionRules { released: self.released_to(), ..rules },
             now,
             keeps_new: false,
         }
@@ -175,9 +179,29 @@ impl<'l> Retention<'l> {
         Ok(LogStartMove { to, records_end, settled, is_inside, is_at_end, held_at: None })
     }
 
-    /// Checks the argument of delete-records. Returns the new start, or `None` if nothing changes.
-    pub(crate) fn check_before(&self, before: Offset) -> Result<Option<Offset>> {
-        callback::check_outside("Store::delete_records")?;
+    pub(crate) fn released_to(&self) -> Offset {
+        self.log.ends.released.load(Ordering::Acquire)
+    }
+
+    /// Lets retention delete the records before this offset, and asks for a check if that frees a file.
+    pub(crate) fn release_before(&self, before: Offset) -> Result<()> {
+        self.log.check_writable()?;
+        self.check_deletable()?;
+        let end = self.log.log_end();
+        if !(0..=end).contains(&before) {
+            return Err(self.log.out_of_range(before, self.log.log_start()..end));
+        }
+        self.log.ends.released.fetch_max(before, Ordering::AcqRel);
+        let segments = &self.log.segments;
+        let first_end = segments.first_base().and_then(|first| segments.next_base(first));
+        if first_end.is_some_and(|end| end <= before) || self.is_worth_closing(before) {
+            self.log.env.cleaner.request_check(self.log.key(), RELEASE_PAUSE);
+        }
+        Ok(())
+    }
+
+    /// Returns an error if the settings of the topic forbid deleting its records.
+    pub(crate) fn check_deletable(&self) -> Result<()> {
         let config = self.log.config();
         if config.append_only {
             let why = "it is append-only (logstead.append.only), so none of its records can be deleted";
@@ -189,6 +213,13 @@ impl<'l> Retention<'l> {
             let policy = config.cleanup.to_string();
             return Err(ErrorKind::NotDeletable { topic, policy }.into());
         }
+        Ok(())
+    }
+
+    /// Checks the argument of delete-records. Returns the new start, or `None` if nothing changes.
+    pub(crate) fn check_before(&self, before: Offset) -> Result<Option<Offset>> {
+        callback::check_outside("Store::delete_records")?;
+        self.check_deletable()?;
         let start = self.log.log_start();
         let end = self.log.high_watermark();
         match before {
@@ -206,14 +237,19 @@ impl<'l> Retention<'l> {
         }
     }
 
-    /// Closes the active segment if the new start of delete-records lies in it, so that its space can be freed. A small
+    /// Returns true if the active segment is large, and has records before this offset.
+    pub(in crate::log) fn is_worth_closing(&self, before: Offset) -> bool {
+        let Some(active) = self.log.segments.last() else { return false };
+        active.base() < before && active.written() >= WORTH_CLOSING
+    }
+
+    /// Closes the active segment if records before this offset are to be deleted from it, so that its space can be freed. A small
     /// segment stays active, and so does one whose size the program has set.
     pub(crate) fn close_before_deleting(&self, before: Offset) -> Result<()> {
-        let is_worth_it = |active: Arc<Segment>| active.base() < before && active.written() >= WORTH_CLOSING;
         if !self.log.has_automatic_sizes(&self.log.config()) {
             return Ok(());
         }
-        let roll = || self.log.roll_active_if(|_| self.log.segments.last().is_some_and(is_worth_it));
+        let roll = || self.log.roll_active_if(|_| self.is_worth_closing(before));
         match self.log.env.reserve.write(Purpose::Commit, roll) {
             // Deleting must work on a full disk.
             Err(error) if error.is_full() => Ok(()),
@@ -277,6 +313,7 @@ impl<'l> Retention<'l> {
             // Another thread has moved the start further meanwhile.
             return Ok(());
         }
+        self.log.ends.written_start.fetch_max(plan.to, Ordering::AcqRel);
         let begins_segment = !plan.is_inside
             && self.log.segments.of(plan.to).is_some_and(|chosen| chosen.segment.base() == plan.to);
         if !begins_segment || plan.records_end < plan.to {

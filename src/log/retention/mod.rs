@@ -56,6 +56,8 @@ pub(crate) struct RetentionRules {
     pub(crate) retention_bytes: Option<u64>,
     pub(crate) log_start: Offset,
     pub(crate) high_watermark: Offset,
+    /// The program has released the records below this offset.
+    pub(crate) released: Offset,
     pub(crate) now_ms: i64,
     pub(crate) held: Option<Held>,
 }
@@ -92,6 +94,7 @@ impl RetentionRules {
             retention_bytes: config.retention.bytes,
             log_start,
             high_watermark,
+            released: 0,
             now_ms,
             held,
         }
@@ -133,6 +136,9 @@ pub enum RetentionDecision {
     },
     /// Stays: it is the active segment, and empty.
     Active,
+    /// Deleted: the program has released all its records
+    /// ([`Partition::release_before`](crate::Partition::release_before)).
+    Released,
 }
 
 impl RetentionDecision {
@@ -140,7 +146,10 @@ impl RetentionDecision {
     pub fn goes(&self) -> bool {
         matches!(
             self,
-            RetentionDecision::BelowLogStart | RetentionDecision::OverBytes | RetentionDecision::TooOld
+            RetentionDecision::BelowLogStart
+                | RetentionDecision::OverBytes
+                | RetentionDecision::TooOld
+                | RetentionDecision::Released
         )
     }
 }
@@ -151,6 +160,7 @@ impl fmt::Display for RetentionDecision {
             RetentionDecision::BelowLogStart => "will be deleted: it is below the start of the log",
             RetentionDecision::OverBytes => "will be deleted: retention.bytes remain without it",
             RetentionDecision::TooOld => "will be deleted: it is older than retention.ms",
+            RetentionDecision::Released => "will be deleted: the program has released its records",
             RetentionDecision::Young => "it is newer than retention.ms",
             RetentionDecision::WithinBytes => "less than retention.bytes would remain",
             RetentionDecision::Unlimited => "the topic has no retention limit",
@@ -242,6 +252,7 @@ fn decide_one(
     // Returns true if at least `limit` bytes remain without this segment.
     let leaves = |limit: u64| total.checked_sub(limit).is_some_and(|over| over >= segment.bytes);
     let over_bytes = rules.retention_bytes.is_some_and(leaves);
+    let is_released = segment.end <= rules.released;
     let held = rules.held.as_ref().filter(|held| held.position < segment.end);
     let stamp = match rules.retention_ms.or(held.and_then(|held| held.max_ms)) {
         Some(_) => Some(stamp()?),
@@ -259,6 +270,7 @@ fn decide_one(
     let holds = held.map(|held| held.max_ms.and_then(ends));
     if let Some(old_at) = old_at
         && !over_bytes
+        && !is_released
         && !is_past(Some(old_at))
     {
         return decisions(
@@ -268,6 +280,7 @@ fn decide_one(
     }
     let why = match rules.retention_bytes {
         _ if over_bytes => RetentionDecision::OverBytes,
+        _ if is_released => RetentionDecision::Released,
         _ if old_at.is_some() => RetentionDecision::TooOld,
         Some(_) => return untimed(RetentionDecision::WithinBytes),
         None => return untimed(RetentionDecision::Unlimited),
@@ -296,6 +309,7 @@ mod tests {
             retention_bytes: None,
             log_start: 0,
             high_watermark: 15,
+            released: 0,
             now_ms: NOW,
             held: None,
         }

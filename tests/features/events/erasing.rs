@@ -300,3 +300,21 @@ fn an_erasure_does_not_wait_for_the_delay_of_deleted_segments() {
     assert_eq!(store.erase_records("letters", |letter| letter.offset() == 0).unwrap(), 0);
     assert_eq!(files_with(dir.path(), "SECRET"), [] as [PathBuf; 0]);
 }
+
+#[test]
+fn an_erasure_goes_on_when_records_are_deleted_during_its_search() -> logstead::Result<()> {
+    let (store, _events) = open_manual(&SimDisk::new(1));
+    let partition = store.create_topic("mails", TopicConfig::keep_all())?.partition(0)?;
+    // The search reads each of these records by itself.
+    let value = vec![7; 700_000];
+    for key in ["a", "b", "c", "d"] {
+        partition.append([Record::to("mails").key(key).value(&value)], None, logstead::Acks::All)?;
+    }
+    let erased = store.erase_records("mails", |record| {
+        store.delete_records("mails", 0, 3).unwrap();
+        record.key() == Some(b"d")
+    })?;
+    assert_eq!(erased, 1);
+    assert!(partition.get(3)?.is_none());
+    Ok(())
+}

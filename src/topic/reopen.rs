@@ -1,0 +1,83 @@
+//! Replaces the open log of a partition by one that a recovery has read from its files.
+
+use super::{PartitionState, TopicInner};
+use crate::error::{ErrorKind, Result};
+use crate::log::{Log, OpenHints, PartitionReport};
+use crate::sync::Arc;
+use crate::types::Offset;
+
+impl TopicInner {
+    /// Closes the log of a partition and opens it again from what the device holds. Returns what recovery
+    /// found.
+    pub(crate) fn recover(&self, partition: i32) -> Result<Option<PartitionReport>> {
+        let slot = self.slot(partition)?;
+        let open = match &*slot.state.read() {
+            PartitionState::Open(log) => Some(Arc::clone(log)),
+            _ => None,
+        };
+        if let Some(log) = &open {
+            stop_using(log);
+        }
+        // The lock is held until the log is open. Otherwise another thread could open it, and this call would
+        // not get the report.
+        let _frozen = self.env.freeze_clock();
+        let mut state = slot.state.write();
+        match &*state {
+            // Another call may have reopened the log in the meantime.
+            PartitionState::Open(log) if open.as_ref().is_some_and(|open| Arc::ptr_eq(open, log)) => {
+                *state = to_be_recovered(log);
+            }
+            PartitionState::Damaged(_, hints) => {
+                self.check_directory(partition)?;
+                *state = PartitionState::NotOpened(hints.clone());
+            }
+            PartitionState::Open(_)
+            | PartitionState::NotOpened(_)
+            | PartitionState::Absent
+            | PartitionState::Closed(_)
+            | PartitionState::Deleted => {}
+        }
+        self.open_in(slot, &mut state, partition).map(|(_, report)| report)
+    }
+
+    /// Moves a partition without records forward. It is open again afterwards, also if the move has failed.
+    pub(crate) fn skip_to(&self, partition: i32, to: Offset) -> Result<Option<PartitionReport>> {
+        let slot = self.slot(partition)?;
+        loop {
+            let log = self.log(partition)?;
+            let records_end = log.prepare_skip(to)?;
+            stop_using(&log);
+            let _frozen = self.env.freeze_clock();
+            let mut state = slot.state.write();
+            let is_current = matches!(&*state, PartitionState::Open(open) if Arc::ptr_eq(open, &log));
+            if !is_current {
+                // Another call has opened the log again, or has closed it for good.
+                continue;
+            }
+            let written = log.write_skip(records_end, to);
+            *state = to_be_recovered(&log);
+            let opened = self.open_in(slot, &mut state, partition);
+            written?;
+            return opened.map(|(_, report)| report);
+        }
+    }
+}
+
+/// Commits what can be committed, and leaves the files to the next log. No lock may be held.
+fn stop_using(log: &Arc<Log>) {
+    log.commit_last();
+    log.abandon(ErrorKind::Closed);
+    // This calls the user's code.
+    log.run_completions();
+}
+
+fn to_be_recovered(log: &Log) -> PartitionState {
+    let hints = OpenHints {
+        recovery_point: Some(log.recovery_point_to_remember()),
+        log_start: log.log_start_to_remember(),
+        clean: false,
+        contiguous: log.is_contiguous(),
+        cleaned_to: log.compaction.cleaned_to(),
+    };
+    PartitionState::NotOpened(Box::new(hints))
+}

@@ -1,0 +1,86 @@
+//! The calls of a partition for programs that use it as a write-ahead log.
+
+use super::Partition;
+use crate::error::{ErrorKind, Result};
+use crate::log::bytes_from;
+use crate::sync::callback;
+use crate::types::Offset;
+
+impl Partition {
+    /// Says that the program no longer needs the records before `offset`, so that retention may delete them. This
+    /// returns at once, and writes nothing. After a restart or [`Store::recover`](crate::Store::recover), say it again.
+    ///
+    /// Retention deletes whole segments, so released records stay readable for a while. A
+    /// [hold](crate::TopicConfig::hold_for) keeps them too. To delete records at once and durably, call
+    /// [`Store::delete_records`](crate::Store::delete_records). An offset below an earlier one changes nothing.
+    ///
+    /// ```
+    /// # use logstead::{Acks, Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// let shard = store.create_topic("wal", TopicConfig::keep_all())?.partition(0)?;
+    /// let applied = shard.append([Record::to("wal").value("put a 1")], None, Acks::All)?;
+    /// shard.release_before(applied.offsets.end)?;
+    /// assert_eq!(shard.live_bytes()?, 0);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::OffsetOutOfRange`] if `offset` is negative or after the end of the log. In a topic whose
+    /// records cannot be deleted, it returns the errors of [`Store::delete_records`](crate::Store::delete_records).
+    pub fn release_before(&self, offset: Offset) -> Result<()> {
+        self.topic().inner.check_user_topic()?;
+        self.log()?.retention().release_before(offset)
+    }
+
+    /// Returns the size of the batches with records that are neither deleted nor [released](Self::release_before). It
+    /// includes those that are not committed yet. [`Partition::size_bytes`] has the size of the files.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Partition::try_log_start_offset`].
+    pub fn live_bytes(&self) -> Result<u64> {
+        let log = self.log()?;
+        let released = log.retention().released_to();
+        if released.max(log.log_start()) >= log.log_end() {
+            return Ok(0);
+        }
+        Ok(bytes_from(&log, released))
+    }
+
+    /// Moves a partition without records forward, so that its next record gets this offset. The move is durable when
+    /// this returns. After a crash the partition is at its old offset or at the new one.
+    ///
+    /// The partition is then as if the skipped offsets had been written and deleted, except that no reader has missed a
+    /// record. It is opened again for this, so an append at the same time can fail with [`ErrorKind::Closed`].
+    ///
+    /// ```
+    /// # use logstead::{Acks, Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// // A replica has loaded a snapshot with the entries before 5,000.
+    /// let shard = store.create_topic("wal", TopicConfig::keep_all())?.partition(0)?;
+    /// shard.skip_to(5_000)?;
+    /// let receipt = shard.append([Record::to("wal").value("put a 1")], None, Acks::All)?;
+    /// assert_eq!(receipt.offsets, 5_000..5_001);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// - [`ErrorKind::OffsetOutOfRange`] if `offset` is before the end of the log, or above 2<sup>62</sup>
+    /// - [`ErrorKind::InvalidTopic`] if the partition has records or an open transaction. Released records count
+    ///   until they are deleted, so call [`Store::delete_records`](crate::Store::delete_records) first
+    /// - The errors of [`Store::delete_records`](crate::Store::delete_records) and of the disk. After an error of the
+    ///   disk, [`Partition::try_log_end_offset`] tells whether the partition has moved
+    pub fn skip_to(&self, offset: Offset) -> Result<()> {
+        callback::check_outside("Partition::skip_to")?;
+        let topic = &self.topic().inner;
+        topic.check_user_topic()?;
+        let log = self.log()?;
+        log.check_writable()?;
+        log.retention().check_deletable()?;
+        log.check_skip(offset)?;
+        if offset == log.log_end() {
+            return Ok(());
+        }
+        let store = topic.env.hooks().ok_or(ErrorKind::Closed)?;
+        store.skip_to(topic.name.as_str(), self.number(), offset)
+    }
+}
