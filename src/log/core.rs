@@ -268,7 +268,9 @@ impl LogCore {
 
     /// Returns true if the next open may rely on all files of the log.
     pub(crate) fn is_whole(&self) -> bool {
-        self.failure().is_none() && !self.health.lacks_index.load(Ordering::Acquire)
+        let has_all_indexes = !self.health.lacks_index.load(Ordering::Acquire);
+        let has_one_start = self.ends.written_start.load(Ordering::Acquire) <= self.log_start();
+        self.failure().is_none() && has_all_indexes && has_one_start
     }
 
     /// Returns the topic and the partition, as in the store's offset files.

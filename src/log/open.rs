@@ -80,6 +80,7 @@ impl Log {
         }
         let log_start = opening.log_start(&segments);
         let leader_epoch = opening.leader_epoch();
+        let epochs_are_due = opening.has_epochs_before(log_start);
         let producers = opening.producers(&segments, log_start, next_offset)?;
         let active =
             segments.last().cloned().ok_or_else(|| opening.damaged("it has no segment file".to_owned()))?;
@@ -108,7 +109,7 @@ impl Log {
                 source: Arc::new(source),
                 counters: Default::default(),
                 health: Default::default(),
-                epochs_are_due: false.into(),
+                epochs_are_due: epochs_are_due.into(),
             },
             writer: LogWriter::new(Arc::clone(&active), next_offset, config),
             flush: LogFlush::default(),

@@ -21,10 +21,14 @@ pub(crate) struct UnopenedStats {
 impl UnopenedStats {
     pub(crate) fn read(env: &LogEnv, dir: &Path, hints: &OpenHints) -> Result<UnopenedStats> {
         // Opening the partition reports the files that cannot be read.
-        let marks = Marks::read(env.storage.as_ref(), dir, &hints.now(env)?, Listing::Once)?;
+        let hints = hints.now(env)?;
+        let marks = Marks::read(env.storage.as_ref(), dir, &hints, Listing::Once)?;
         let logs = marks.live_logs();
         let log_start = marks.log_start();
-        let last_base = logs.last().map(|(base, _)| *base);
+        // An empty segment that a crash has left need not follow the one before it.
+        let may_have_crashed = hints.contiguous && !hints.clean;
+        let last = logs.iter().rfind(|(_, len)| *len > 0 || !may_have_crashed);
+        let last_base = last.map(|(base, _)| *base);
         // A writer can allocate more space for the last segment than it has used.
         let used = |(base, len): &(Offset, u64)| match marks.committed {
             Some(committed) if committed.segment_base == *base => (*len).min(committed.position.into()),

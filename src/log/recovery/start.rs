@@ -163,6 +163,12 @@ impl Opening<'_> {
         start
     }
 
+    /// Returns true if the leader epochs have an earlier start, because they could not be written.
+    pub(in crate::log) fn has_epochs_before(&self, start: Offset) -> bool {
+        let is_behind = first_of(self.marks.epochs.as_deref()).is_some_and(|first| first < start);
+        is_behind && self.hints.contiguous && !self.env.is_read_only()
+    }
+
     /// Repairs the files that contain the start, so that the loss of another one does no harm. If this fails,
     /// the next open tries again, because nothing depends on it yet.
     fn repair_starts(&mut self, segments: &[Arc<Segment>], own: Option<Offset>, start: Offset) {
