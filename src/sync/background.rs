@@ -158,6 +158,11 @@ impl TaskQueue {
         }
     }
 
+    /// Takes back a task that still waits for its time. The caller drops it, because the lock is then free.
+    pub(super) fn cancel(&self, deadline: Deadline) -> Option<Arc<dyn Task>> {
+        self.state.lock().later.remove(&deadline)
+    }
+
     fn add_ready(&self, state: &mut QueueState, task: Arc<dyn Task>) {
         state.ready.push_back((Instant::now(), task));
         if let Some(start) = state.distribute() {

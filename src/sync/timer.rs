@@ -10,6 +10,9 @@ use super::{AtomicU64, Ordering, Task};
 /// How long a task sleeps after a panic.
 const AFTER_PANIC: Duration = Duration::from_secs(1);
 
+/// How long a new task sleeps, unless it is woken. A program that ends earlier has then needed no thread for it.
+const FIRST_SLEEP: Duration = Duration::from_millis(50);
+
 /// Wakes a maintenance task if it sleeps. A task that sleeps has no thread.
 #[derive(Debug, Default)]
 pub(crate) struct TaskWaker {
@@ -35,7 +38,17 @@ impl TaskWaker {
         let phase = parking_lot::Mutex::new(Phase::Running);
         let task = Arc::new(Repeated { queue: Arc::clone(queue), phase, work: Box::new(work) });
         let _ = self.task.set(Arc::downgrade(&task));
-        queue.submit(task);
+        let mut phase = task.phase.lock();
+        self.prepare_sleep();
+        let deadline = queue.submit_after(FIRST_SLEEP, Arc::clone(&task) as Arc<dyn Task>);
+        *phase = Phase::Sleeping(deadline);
+    }
+
+    /// Drops the task if it sleeps, and otherwise has its work called once more. That call must return `None`.
+    pub(crate) fn stop(&self) {
+        if let Some((task, deadline)) = self.end_sleep() {
+            drop(task.queue.cancel(deadline));
+        }
     }
 
     /// Costs nothing if the task is awake.
@@ -62,10 +75,18 @@ impl TaskWaker {
     }
 
     fn notify(&self) {
-        let Some(task) = self.task.get().and_then(Weak::upgrade) else { return };
-        let phase = std::mem::replace(&mut *task.phase.lock(), Phase::Woken);
-        if let Phase::Sleeping(deadline) = phase {
+        if let Some((task, deadline)) = self.end_sleep() {
             task.queue.run_early(deadline);
+        }
+    }
+
+    /// Marks the task as woken. If it was sleeping, returns it with its place in the queue.
+    fn end_sleep(&self) -> Option<(Arc<Repeated>, Deadline)> {
+        let task = self.task.get()?.upgrade()?;
+        let phase = std::mem::replace(&mut *task.phase.lock(), Phase::Woken);
+        match phase {
+            Phase::Sleeping(deadline) => Some((task, deadline)),
+            Phase::Running | Phase::Woken => None,
         }
     }
 

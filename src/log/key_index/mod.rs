@@ -56,6 +56,9 @@ pub(crate) const RUN_ENTRIES: usize = 1 << 16;
 /// How many records are indexed before a log is closed. More of them would take long, and are indexed later.
 const BEHIND_MAX: Offset = 1 << 18;
 
+/// A close leaves so many bytes of records to the next run. Reading them is quicker than replacing a file of the index.
+const UNSAVED_BYTES_MAX: u64 = 16 << 10;
+
 /// A record has at least this size, unless it is compressed very well.
 const RECORD_BYTES_MIN: u64 = 8;
 
@@ -640,6 +643,10 @@ impl<'l> KeyIndex<'l> {
             return;
         }
         let Some(keys) = self.log.key_index.loaded.get() else { return };
+        let saved_to = keys.state.read().runs.last().map(|last| last.head.to);
+        if saved_to.is_some_and(|to| super::bytes_from(self.log, to) <= UNSAVED_BYTES_MAX) {
+            return;
+        }
         // Only committed records are indexed. If this fails, closing the log returns the error.
         let behind = self.log.log_end() - keys.state.read().tail.recent.to();
         if behind <= BEHIND_MAX && self.log.sync_all().is_ok() {

@@ -88,7 +88,10 @@ impl Threads {
     /// Stops the tasks after they have finished their jobs. A compaction that has not ended by `end` is cancelled.
     pub(in crate::store) fn stop(self, store: &StoreInner, end: Instant) {
         self.tasks.stop.get_or_init(|| end);
-        wake_all(&store.env);
+        store.env.flush.timer.stop();
+        for work in SlowWork::ALL {
+            work.timer(&store.env).stop();
+        }
         drop(self.tasks);
         let _ = self.ended.recv();
         drop(self.background);
