@@ -550,3 +550,24 @@ fn a_named_producer_outlives_a_skip() -> Result<()> {
     store.close()?;
     check_power_cuts_after_close(&disk, &model)
 }
+
+#[test]
+fn a_reader_shows_no_record_whose_sync_has_failed_just_before_a_kill() -> Result<()> {
+    let disk = crash_disk(seed());
+    let store = options(&disk).open(DIR)?;
+    store.create_topic("t", TopicConfig::keep_all())?;
+    append(&store, "a", "1")?;
+    disk.record_states(true);
+    disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
+    assert!(append(&store, "a", "2").is_err());
+    for point in disk.crash_points() {
+        let killed = point.killed(1);
+        let mut model = Model::default();
+        model.settle(read_logs(&options(&killed).open_read_only(DIR)?)?);
+        telling(
+            || format!("kill at operation {}", point.op()),
+            || check_power_cuts(&now(&killed), 1, &model),
+        );
+    }
+    Ok(())
+}

@@ -438,21 +438,20 @@ impl<'c> Opening<'c> {
     /// Reads the batches of a segment after the proven part, and decides where it ends.
     fn walk(&mut self, segment: &Segment, len: u64, later: &[(Offset, u64)]) -> Result<ScannedSegment> {
         let how = if self.env.is_read_only() { Open::Read } else { Open::Write };
-        let looks = !self.env.is_read_only() && !self.hints.clean;
-        if how == Open::Write && (self.shared.remove(&segment.base()) || looks && self.is_mapped(segment)?) {
+        let is_recovering = !self.env.is_read_only() && !self.hints.clean;
+        if how == Open::Write
+            && (self.shared.remove(&segment.base()) || is_recovering && self.is_mapped(segment)?)
+        {
             // The file may be cut here or grow, which must not affect its other names or the maps of readers.
             // Mapped pages also stay in the page cache, whether the device has them or not; the copy is synced.
             detach(self.env.storage.as_ref(), &segment.path(), len)?;
         }
         let file = segment.file(how)?;
-        if looks {
-            // `sync_logs` has synced the file, so the cache can drop what is not proven.
-            let proven = self
-                .marks
-                .committed
-                .filter(|slot| slot.segment_base == segment.base())
-                .map_or(0, |slot| u64::from(slot.position));
-            match proven.min(len) / CACHE_UNIT_BYTES * CACHE_UNIT_BYTES {
+        let slot = self.marks.committed.filter(|slot| slot.segment_base == segment.base());
+        let proven_bytes = slot.map_or(0, |slot| u64::from(slot.position));
+        if is_recovering || self.is_outlived && len > proven_bytes {
+            // After a failed sync, the cache has bytes that the device lacks and that no later sync writes.
+            match proven_bytes.min(len) / CACHE_UNIT_BYTES * CACHE_UNIT_BYTES {
                 0 => file.drop_cache()?,
                 from => file.release(from..len + CACHE_UNIT_BYTES),
             }
@@ -461,16 +460,17 @@ impl<'c> Opening<'c> {
         if let Some(end) = next_base.or_else(|| self.known_end(segment, len)) {
             segment.ends_before(end);
         }
-        let (position, mut expected) = if looks && next_base.is_some() && self.proven <= segment.base() {
-            // The index files of a segment that is not proven are not trusted. Those of a closed segment are
-            // compared with the new index when it is written.
-            segment.begin_index();
-            (0, segment.base())
-        } else {
-            segment.resume_index(self.proven, len, self.hints.clean, self.env.is_read_only())?
-        };
+        let (position, mut expected) =
+            if is_recovering && next_base.is_some() && self.proven <= segment.base() {
+                // The index files of a segment that is not proven are not trusted. Those of a closed segment are
+                // compared with the new index when it is written.
+                segment.begin_index();
+                (0, segment.base())
+            } else {
+                segment.resume_index(self.proven, len, self.hints.clean, self.env.is_read_only())?
+            };
         let batches = segment.batches(file.as_ref(), position..len, expected, true)?.below(next_base);
-        let mut batches = if looks { batches.reading_ahead() } else { batches };
+        let mut batches = if is_recovering { batches.reading_ahead() } else { batches };
         let mut rotten = false;
         // The last whole batch after the first damage.
         let mut last_whole = None;
