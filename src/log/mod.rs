@@ -98,6 +98,7 @@ pub(crate) use retention::log_start::{LogStartMove, RemovedSegments};
 pub use retention::{GroupPositions, RetentionDecision};
 pub(crate) use room::Room;
 pub(crate) use room::wait::{RoomWait, room_pause};
+pub(crate) use skip::Skip;
 pub(crate) use stats::LogStats;
 pub use stored::{StoredBatch, StoredBatches};
 pub(crate) use unopened::UnopenedStats;

@@ -20,44 +20,52 @@ use crate::types::Offset;
 /// The greatest offset to which a log can skip. It leaves half of all offsets for records.
 const SKIP_MAX: Offset = 1 << 62;
 
-impl Log {
-    /// Returns an error if the log cannot skip to this offset.
-    pub(crate) fn check_skip(&self, to: Offset) -> Result<()> {
-        let end = self.log_end();
+pub(crate) struct Skip<'l> {
+    pub(crate) log: &'l Arc<Log>,
+    pub(crate) to: Offset,
+}
+
+impl Skip<'_> {
+    /// Returns an error if the log cannot skip.
+    pub(crate) fn check(&self) -> Result<()> {
+        let Skip { log, to } = *self;
+        let end = log.log_end();
         if !(end..=SKIP_MAX).contains(&to) {
-            let (topic, partition) = self.key();
+            let (topic, partition) = log.key();
             let kind = ErrorKind::OffsetOutOfRange { topic, partition, requested: to, valid: end..SKIP_MAX };
             return Err(Error::with_advice(kind, "a log only moves forward, and not beyond 2^62"));
         }
-        let why = if !self.contiguous {
+        let why = if !log.contiguous {
             "a broker has created it, so its offsets cannot be moved here"
-        } else if self.log_start() < end {
+        } else if log.log_start() < end {
             "only a partition without records can skip offsets; call Store::delete_records first"
-        } else if self.producers.has_open_transactions() {
+        } else if log.producers.has_open_transactions() {
             "a transaction is open in the partition; end it first"
         } else {
             return Ok(());
         };
-        Err(ErrorKind::InvalidTopic { topic: self.topic.to_string(), why }.into())
+        Err(ErrorKind::InvalidTopic { topic: log.topic.to_string(), why }.into())
     }
 
     /// Does what needs an open log, and returns the offset after the last record that the log has had.
-    pub(crate) fn prepare_skip(self: &Arc<Self>, to: Offset) -> Result<Offset> {
-        self.producers.prepare()?;
-        self.check_skip(to)?;
-        self.env.clean_mark.remove()?;
-        self.sync_all()?;
-        Ok(records_end(self, self.log_end(), IsolationLevel::ReadCommitted))
+    pub(crate) fn prepare(&self) -> Result<Offset> {
+        let log = self.log;
+        log.producers.prepare()?;
+        self.check()?;
+        log.env.clean_mark.remove()?;
+        log.sync_all()?;
+        Ok(records_end(log, log.log_end(), IsolationLevel::ReadCommitted))
     }
 
-    /// Changes the files of a log that was abandoned, so that it starts and ends at `to` when it is opened again.
-    pub(crate) fn write_skip(&self, records_end: Offset, to: Offset) -> Result<()> {
+    /// Changes the files of the log after it was abandoned, so that it starts and ends at `to` when it is opened again.
+    pub(crate) fn write(&self, records_end: Offset) -> Result<()> {
+        let Skip { log, to } = *self;
         // An append may have come before the log was abandoned.
-        self.check_skip(to)?;
-        let config = LogCore::segment_config(&self.config(), self.contiguous);
-        let segment = Segment::create(&self.env.storage, &self.dir, to, config, &self.source.pins)?;
+        self.check()?;
+        let config = LogCore::segment_config(&log.config(), log.contiguous);
+        let segment = Segment::create(&log.env.storage, &log.dir, to, config, &log.source.pins)?;
         segment.sync()?;
-        self.producers.keep_end_at(to)?;
-        write_start(self.env.storage.as_ref(), &self.dir, records_end..to)
+        log.producers.keep_end_at(to)?;
+        write_start(log.env.storage.as_ref(), &log.dir, records_end..to)
     }
 }

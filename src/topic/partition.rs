@@ -113,12 +113,13 @@ impl Partition {
     /// With `expected_end` the records are appended only if the log ends at that offset (compare-and-append).
     /// If it ends elsewhere, everything that others have appended is committed before the error is returned,
     /// so that you can read it and try again. The topic and the partition that the records name are ignored.
+    /// [`Record::without_topic`] makes a record that names none.
     ///
     /// ```
     /// # use logstead::{Acks, ErrorKind, Record, Store, TopicConfig};
     /// # let store = Store::in_memory()?;
     /// let partition = store.open_topic("ledger", TopicConfig::keep_all())?.partition(0)?;
-    /// let transfer = || ["alice -5", "bob +5"].map(|entry| Record::to("ledger").value(entry));
+    /// let transfer = || ["alice -5", "bob +5"].map(|entry| Record::without_topic().value(entry));
     /// partition.append(transfer(), Some(0), Acks::All)?;
     ///
     /// // The log ends at 2 now, so a repeat stores nothing.
@@ -319,7 +320,7 @@ impl Partition {
         Scan { partition: self.clone(), cursor: Cursor::at(from), end, failure, passes_deleted: false }
     }
 
-    /// Returns an iterator over all records that are left. Those that are deleted meanwhile are passed without an error.
+    /// Returns an iterator over all records that are left. It passes those that are deleted meanwhile.
     #[cfg(feature = "events")]
     pub(crate) fn scan_remaining(&self) -> Scan {
         Scan { passes_deleted: true, ..self.scan(0) }

@@ -2,7 +2,7 @@
 
 use super::{PartitionState, TopicInner};
 use crate::error::{ErrorKind, Result};
-use crate::log::{Log, OpenHints, PartitionReport};
+use crate::log::{Log, OpenHints, PartitionReport, Skip};
 use crate::sync::Arc;
 use crate::types::Offset;
 
@@ -45,7 +45,8 @@ impl TopicInner {
         let slot = self.slot(partition)?;
         loop {
             let log = self.log(partition)?;
-            let records_end = log.prepare_skip(to)?;
+            let skip = Skip { log: &log, to };
+            let records_end = skip.prepare()?;
             stop_using(&log);
             let _frozen = self.env.freeze_clock();
             let mut state = slot.state.write();
@@ -54,7 +55,7 @@ impl TopicInner {
                 // Another call has opened the log again, or has closed it for good.
                 continue;
             }
-            let written = log.write_skip(records_end, to);
+            let written = skip.write(records_end);
             *state = to_be_recovered(&log);
             let opened = self.open_in(slot, &mut state, partition);
             written?;

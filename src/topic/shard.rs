@@ -2,7 +2,7 @@
 
 use super::Partition;
 use crate::error::{ErrorKind, Result};
-use crate::log::bytes_from;
+use crate::log::{Skip, bytes_from};
 use crate::sync::callback;
 use crate::types::Offset;
 
@@ -18,7 +18,7 @@ impl Partition {
     /// # use logstead::{Acks, Record, Store, TopicConfig};
     /// # let store = Store::in_memory()?;
     /// let shard = store.create_topic("wal", TopicConfig::keep_all())?.partition(0)?;
-    /// let applied = shard.append([Record::to("wal").value("put a 1")], None, Acks::All)?;
+    /// let applied = shard.append([Record::without_topic().value("put a 1")], None, Acks::All)?;
     /// shard.release_before(applied.offsets.end)?;
     /// assert_eq!(shard.live_bytes()?, 0);
     /// # Ok::<(), logstead::Error>(())
@@ -58,7 +58,7 @@ impl Partition {
     /// // A replica has loaded a snapshot with the entries before 5,000.
     /// let shard = store.create_topic("wal", TopicConfig::keep_all())?.partition(0)?;
     /// shard.skip_to(5_000)?;
-    /// let receipt = shard.append([Record::to("wal").value("put a 1")], None, Acks::All)?;
+    /// let receipt = shard.append([Record::without_topic().value("put a 1")], None, Acks::All)?;
     /// assert_eq!(receipt.offsets, 5_000..5_001);
     /// # Ok::<(), logstead::Error>(())
     /// ```
@@ -76,7 +76,7 @@ impl Partition {
         let log = self.log()?;
         log.check_writable()?;
         log.retention().check_deletable()?;
-        log.check_skip(offset)?;
+        Skip { log: &log, to: offset }.check()?;
         if offset == log.log_end() {
             return Ok(());
         }

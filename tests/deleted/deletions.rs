@@ -25,6 +25,8 @@ pub(crate) struct Deletion {
     pub(crate) keeps_history: bool,
     /// Whether no file of the topic or of its snapshots may have the secrets afterwards.
     pub(crate) clears_files: bool,
+    /// Whether it only applies if no record follows the ones that it deletes.
+    pub(crate) takes_whole_log: bool,
     /// Runs before the readers begin.
     pub(crate) prepare: fn(&World) -> Result<()>,
     /// Makes all secrets invalid. It is repeated after a kill.
@@ -39,6 +41,7 @@ const OF_TOPIC: Deletion = Deletion {
     reaches_rows: false,
     keeps_history: false,
     clears_files: false,
+    takes_whole_log: false,
     prepare: |_| Ok(()),
     delete: |_| Ok(()),
 };
@@ -49,8 +52,8 @@ pub(crate) static ALL: &[Deletion] = &[
     Deletion { name: "abort", has_secrets: false, reaches_rows: true, delete: abort, ..OF_TOPIC },
     Deletion { name: "delete_records", delete: delete_records, ..OF_TOPIC },
     Deletion { name: "retention", configure: with_retention, delete: let_secrets_expire, ..OF_TOPIC },
-    Deletion { name: "release_before", delete: release, ..OF_TOPIC },
-    Deletion { name: "skip_to", delete: delete_and_skip, ..OF_TOPIC },
+    Deletion { name: "release_before", takes_whole_log: true, delete: release, ..OF_TOPIC },
+    Deletion { name: "skip_to", takes_whole_log: true, delete: delete_and_skip, ..OF_TOPIC },
     Deletion { name: "newer value", reaches_rows: true, keeps_history: true, delete: overwrite, ..OF_TOPIC },
     Deletion {
         name: "newer value and compaction",

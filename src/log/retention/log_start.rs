@@ -243,8 +243,8 @@ impl<'l> Retention<'l> {
         active.base() < before && active.written() >= WORTH_CLOSING
     }
 
-    /// Closes the active segment if records before this offset are to be deleted from it, so that its space can be freed. A small
-    /// segment stays active, and so does one whose size the program has set.
+    /// Closes the active segment if records before this offset are to be deleted from it, so that its space can be
+    /// freed. A small segment stays active, and so does one whose size the program has set.
     pub(crate) fn close_before_deleting(&self, before: Offset) -> Result<()> {
         if !self.log.has_automatic_sizes(&self.log.config()) {
             return Ok(());
