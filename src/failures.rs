@@ -29,14 +29,10 @@ const MESSAGES_MAX: usize = 1_000;
 /// How long closing a store waits for the logger. The thread that closes may hold a lock of the logger.
 const LOGGER_WAIT: Duration = Duration::from_secs(1);
 
-/// How the place of a pool's failure ends if the pool has skipped damaged records.
-const SKIPPED_DAMAGE: &str = "damaged records";
-
 /// The kind of work that fails. Each variant says what [`Failure::place`] is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Work {
-    // The work on partitions comes first, up to `Indexing`.
     /// Using a partition: it cannot be opened, or accepts no more records.
     Partition,
     /// Reading a partition that has damaged records.
@@ -80,6 +76,21 @@ pub enum Work {
 }
 
 impl Work {
+    /// Returns true if a failure of this work ends when its partition is deleted or opened again.
+    fn ends_with_partition(self) -> bool {
+        matches!(
+            self,
+            Work::Partition
+                | Work::Reading
+                | Work::Delivery
+                | Work::Sync
+                | Work::Retention
+                | Work::Compaction
+                | Work::Indexing
+                | Work::Queue
+        )
+    }
+
     fn bit(self) -> u32 {
         1 << self as u32
     }
@@ -113,12 +124,23 @@ pub(crate) enum Place<'a> {
     Other(&'a dyn Display),
 }
 
+impl Place<'_> {
+    fn partition(self) -> Option<(String, i32)> {
+        match self {
+            Place::Partition { topic, partition } | Place::Hold { topic, partition, .. } => {
+                Some((topic.to_owned(), partition))
+            }
+            Place::SkippedDamage { .. } | Place::Other(_) => None,
+        }
+    }
+}
+
 impl Display for Place<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Place::Partition { topic, partition } => write!(f, "{topic}-{partition}"),
             Place::Hold { topic, partition, group } => write!(f, "{topic}-{partition} for group {group:?}"),
-            Place::SkippedDamage { group } => write!(f, "{group}: {SKIPPED_DAMAGE}"),
+            Place::SkippedDamage { group } => write!(f, "{group}: damaged records"),
             Place::Other(place) => place.fmt(f),
         }
     }
@@ -165,9 +187,19 @@ struct Shared {
     logged: Condvar,
 }
 
+/// A failure, and what can end it besides a success.
+#[derive(Debug)]
+struct Current {
+    failure: Failure,
+    /// The topic and the number of the partition with which it ends.
+    partition: Option<(String, i32)>,
+    /// It ends when the damaged records of its error are deleted.
+    is_damage: bool,
+}
+
 #[derive(Debug, Default)]
 struct State {
-    current: SortedMap<(Work, String), Failure>,
+    current: SortedMap<(Work, String), Current>,
     messages: VecDeque<(Level, String)>,
     left_out: usize,
     /// A thread is passing the messages to the logger.
@@ -210,46 +242,48 @@ impl Failures {
                 return;
             }
             if let Some(known) = state.current.get_mut(&key) {
-                known.error = error.clone();
+                known.failure.error = error.clone();
                 return;
             }
             let failure =
                 Failure { work, place: key.1.clone(), since_ms: SystemClock.now_ms(), error: error.clone() };
             state.add(Level::Warn, format!("{} has failed: {}", failure.subject(), error.without_data()));
-            state.current.insert(key, failure);
+            let partition = if work.ends_with_partition() { place.partition() } else { None };
+            let is_damage = work == Work::Reading || matches!(place, Place::SkippedDamage { .. });
+            state.current.insert(key, Current { failure, partition, is_damage });
         });
     }
 
     /// Ends the failures of a partition that was deleted or is opened again.
-    pub(crate) fn end_in_partition(&self, partition: impl Display) {
+    pub(crate) fn end_in_partition(&self, topic: &str, partition: i32) {
         if self.0.failing.load(Ordering::Relaxed) == 0 {
             return;
         }
-        let partition = partition.to_string();
-        self.end_damage_before(&partition, i64::MAX);
-        let is_meant = |(work, place): &&(Work, String)| {
-            (*work <= Work::Indexing || *work == Work::Queue) && place.split(' ').next() == Some(&partition)
-        };
-        self.change(|state| {
-            Vec::from_iter(state.current.keys().filter(is_meant).cloned())
-                .iter()
-                .for_each(|key| state.end(key))
+        self.end_damage_before(topic, partition, i64::MAX);
+        self.end_where(|current| {
+            current.partition.as_ref().is_some_and(|(name, number)| name == topic && *number == partition)
         });
     }
 
     /// Ends the failures that are about damage in a partition before this offset, at which it starts now.
-    pub(crate) fn end_damage_before(&self, partition: impl Display, start: i64) {
+    pub(crate) fn end_damage_before(&self, topic: &str, partition: i32, start: i64) {
         if !self.may_have(Work::Reading) && !self.may_have(Work::Pool) {
             return;
         }
-        let partition = partition.to_string();
-        let is_gone = |it: &&Failure| {
-            (it.work == Work::Reading || it.work == Work::Pool && it.place.ends_with(SKIPPED_DAMAGE))
-                && it.error.resume_at().is_some_and(|(name, at)| at <= start && name.to_string() == partition)
-        };
+        self.end_where(|current| {
+            let Some((damaged, resume_at)) = current.failure.error.resume_at() else { return false };
+            current.is_damage
+                && &*damaged.topic == topic
+                && damaged.partition == partition
+                && resume_at <= start
+        });
+    }
+
+    fn end_where(&self, is_over: impl Fn(&Current) -> bool) {
         self.change(|state| {
-            let gone = state.current.values().filter(is_gone).map(|it| (it.work, it.place.clone()));
-            for key in Vec::from_iter(gone).iter() {
+            let over = state.current.iter().filter(|(_, current)| is_over(current));
+            let keys: Vec<_> = over.map(|(key, _)| key.clone()).collect();
+            for key in &keys {
                 state.end(key);
             }
         });
@@ -272,7 +306,8 @@ impl Failures {
     }
 
     pub(crate) fn current(&self) -> Vec<Failure> {
-        self.lock().map(|state| state.current.values().cloned().collect()).unwrap_or_default()
+        let Some(state) = self.lock() else { return Vec::new() };
+        state.current.values().map(|current| current.failure.clone()).collect()
     }
 
     /// Returns `None` in the child of a `fork()`, where the lock may be held for ever.
@@ -332,7 +367,7 @@ impl Failures {
 
 impl State {
     fn end(&mut self, key: &(Work, String)) {
-        if let Some(failure) = self.current.remove(key) {
+        if let Some(Current { failure, .. }) = self.current.remove(key) {
             self.add(Level::Info, format!("{} no longer fails", failure.subject()));
         }
     }

@@ -580,7 +580,7 @@ impl Log {
             &self.env.storage,
             &self.dir,
             base,
-            LogCore::segment_config(config, self.contiguous),
+            LogCore::segment_config(config, self.is_created_here),
             &self.source.pins,
         )?;
         let new = Arc::new(new);

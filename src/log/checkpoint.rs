@@ -155,12 +155,12 @@ impl PendingSnapshot {
             let _names = log.keep_file_names()?;
             log.producers.snapshot_after(producers?, &segments, end)?
         };
-        if log.contiguous {
+        if log.is_created_here {
             // Retention was about to remove these.
             segments.drain(..below(log_start, segments.iter().map(|segment| segment.base())));
         }
         let mut epochs = epochs_from(&epochs, log_start);
-        if log.contiguous {
+        if log.is_created_here {
             match epochs.first_mut() {
                 // Retention writes the file before it moves the start.
                 Some((_, begin)) => *begin = log_start,
@@ -236,7 +236,7 @@ impl LogSnapshot {
     /// Returns the content of `logstead-committed` for a log that ends here, unless a broker has made the log. A copy
     /// has it whatever the durability: if its directory is restored into a store, it shows where the log ends.
     pub(crate) fn committed(&self) -> Option<Vec<u8>> {
-        if !self.log.contiguous {
+        if !self.log.is_created_here {
             return None;
         }
         let position = u32::try_from(self.position).unwrap_or(u32::MAX);

@@ -27,7 +27,7 @@ pub(crate) struct LogCore {
     pub(super) dir: Arc<Path>,
     pub(super) settings: Settings,
     /// Whether this crate has created the log, so that only compactions leave gaps between offsets.
-    pub(super) contiguous: bool,
+    pub(super) is_created_here: bool,
     pub(super) leader_epoch: i32,
     /// Locked while files of closed segments are renamed, replaced or removed. Appends and reads never take it.
     pub(super) file_names: Mutex<()>,
@@ -163,8 +163,8 @@ impl LogCore {
     }
 
     /// Returns true if this crate has created the log.
-    pub(crate) fn is_contiguous(&self) -> bool {
-        self.contiguous
+    pub(crate) fn is_created_here(&self) -> bool {
+        self.is_created_here
     }
 
     /// The log start for the offset file, if anything was deleted. Kafka stores it only if it is inside a
@@ -342,7 +342,7 @@ impl LogCore {
     /// gaps, but never moves the start. A broker's log may start anywhere.
     pub(crate) fn is_lost(&self, offset: Offset) -> bool {
         let chosen = self.segments.of(offset).filter(|chosen| chosen.segment.base() <= offset);
-        self.contiguous && chosen.is_none_or(|chosen| chosen.segment.is_contiguous())
+        self.is_created_here && chosen.is_none_or(|chosen| chosen.segment.is_contiguous())
     }
 
     pub(crate) fn out_of_range(&self, requested: Offset, valid: Range<Offset>) -> Error {

@@ -248,7 +248,7 @@ impl Log {
         if !self.flush.committed_file.is_untouched() {
             self.producers.write_last_restart_point(active)?;
         }
-        if self.contiguous && self.is_whole() && !self.producers.has_open_transactions() {
+        if self.is_created_here && self.is_whole() && !self.producers.has_open_transactions() {
             recovery::unchanged::note_listing(self)?;
         }
         Ok(())
@@ -271,7 +271,7 @@ impl Log {
         }
         // This list would keep the files open.
         self.env.flush.unsynced.forget(self);
-        self.env.failures.end_in_partition(&self.core);
+        self.env.failures.end_in_partition(self.topic(), self.partition);
         self.notify_failure();
     }
 

@@ -89,7 +89,7 @@ impl Log {
         let compaction = compact::CompactionState::new(cleaned, hints.cleaned_to);
         let segments = Arc::new(Segments::new(segments));
         let ends = Arc::new(Ends::new(log_start, next_offset));
-        let producers = Producers::new(env, &dir, hints.contiguous, &segments, &ends, producers);
+        let producers = Producers::new(env, &dir, hints.is_created_here, &segments, &ends, producers);
         let read = TrafficCounter::default();
         let has_events = false.into();
         let source = Source { topic: topic.shared(), partition, instance, pins, read, has_events };
@@ -101,7 +101,7 @@ impl Log {
                 partition,
                 dir,
                 settings: Settings::new(config),
-                contiguous: hints.contiguous,
+                is_created_here: hints.is_created_here,
                 leader_epoch,
                 file_names: Mutex::ranked(Rank::FileNames, ()),
                 segments,
@@ -176,7 +176,7 @@ impl Log {
             env.cleaner.request_check(self.key(), CHECK_PAUSE.min(Duration::from_millis(span_ms)));
         }
         // The transactions in a broker's log belong to its producers, which cannot continue here.
-        let open = if self.contiguous { Vec::new() } else { self.producers.open_transactions()? };
+        let open = if self.is_created_here { Vec::new() } else { self.producers.open_transactions()? };
         let event =
             |(producer_id, first_offset)| RecoveryEvent::OpenTransaction { producer_id, first_offset };
         Ok(open.into_iter().map(event).collect())

@@ -131,7 +131,7 @@ impl Log {
                     None => return Err(self.out_of_range(from, self.log_start()..committed)),
                 }
             }
-            if self.contiguous && at < chosen.segment.base() {
+            if self.is_created_here && at < chosen.segment.base() {
                 return Err(self.missing(&chosen, 0, at..chosen.segment.base().min(end)));
             }
             let max_bytes = options.max_bytes.saturating_sub(records.stored_bytes());
@@ -295,7 +295,7 @@ impl Log {
                 at = self.log_start();
                 continue;
             }
-            if self.contiguous && at < chosen.segment.base() {
+            if self.is_created_here && at < chosen.segment.base() {
                 return Err(self.missing(&chosen, 0, at..chosen.segment.base().min(end)));
             }
             match self.search_time(&chosen, at, end, timestamp, level) {
@@ -564,7 +564,7 @@ impl Log {
         match fault {
             Fault::Disk(error) => Some(error.clone()),
             // This crate writes no old formats, so in its own logs they are damage.
-            Fault::Bytes { position, why: Invalid::Magic(magic) } if !self.contiguous => {
+            Fault::Bytes { position, why: Invalid::Magic(magic) } if !self.is_created_here => {
                 let file = chosen.segment.path();
                 let position = *position;
                 let magic = *magic;
@@ -724,7 +724,7 @@ impl BatchWalk<'_> {
             Err(Invalid::Short { have, need }) => return self.ends_short(have, need),
             parsed => parsed.map_err(fault)?,
         };
-        if header.is_legacy() && self.log.contiguous {
+        if header.is_legacy() && self.log.is_created_here {
             return Err(fault(Invalid::Magic(header.magic)));
         }
         if header.base_offset >= self.end && self.at > 0 {

@@ -35,7 +35,7 @@ impl Skip<'_> {
             let kind = ErrorKind::OffsetOutOfRange { topic, partition, requested: to, valid: end..SKIP_MAX };
             return Err(Error::with_advice(kind, "a log only moves forward, and not beyond 2^62"));
         }
-        let why = if !log.contiguous {
+        let why = if !log.is_created_here {
             "a broker has created it, so its offsets cannot be moved here"
         } else if log.log_start() < end {
             "only a partition without records can skip offsets; call Store::delete_records first"
@@ -62,7 +62,7 @@ impl Skip<'_> {
         let Skip { log, to } = *self;
         // An append may have come before the log was abandoned.
         self.check()?;
-        let config = LogCore::segment_config(&log.config(), log.contiguous);
+        let config = LogCore::segment_config(&log.config(), log.is_created_here);
         let segment = Segment::create(&log.env.storage, &log.dir, to, config, &log.source.pins)?;
         segment.sync()?;
         log.producers.keep_end_at(to)?;

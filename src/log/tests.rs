@@ -57,6 +57,7 @@ impl Bench {
             max_open_files: 200,
             producer_names: Arc::default(),
             producer_id_expiration_ms: 86_400_000,
+            restart_interval_bytes: 4 << 20,
             index_memory: Arc::new(IndexMemory::new(0, 100)),
         }))
     }
@@ -72,7 +73,7 @@ impl Bench {
 
     /// Opens a contiguous log as after a crash, with nothing proven.
     fn open(&self, config: &TopicConfig) -> Opened {
-        self.open_with(config, OpenHints { contiguous: true, ..OpenHints::default() })
+        self.open_with(config, OpenHints { is_created_here: true, ..OpenHints::default() })
     }
 
     /// Opens the log as after a crash, in a directory that a broker has created.
@@ -281,7 +282,7 @@ fn a_file_larger_than_a_segment_can_be_is_refused() {
     bench.plant(0, &[one(0)]);
     bench.storage.open(&bench.path(&log_name(0)), Open::Write).unwrap().set_len(1 << 31).unwrap();
     for clean in [false, true] {
-        let hints = OpenHints { clean, contiguous: true, ..OpenHints::default() };
+        let hints = OpenHints { clean, is_created_here: true, ..OpenHints::default() };
         let error = bench.try_open(&page_cache(), hints).unwrap_err();
         assert!(matches!(error.kind(), ErrorKind::Damaged { .. }), "{error}");
         assert!(error.to_string().contains(&log_name(0)), "{error}");
@@ -633,7 +634,7 @@ fn a_gap_in_a_contiguous_log_is_an_error_that_says_where_to_continue() {
     each(|bench| {
         bench.plant(0, &[one(0), one(1)]);
         bench.plant(10, &[one(10), one(11)]);
-        let proven = OpenHints { recovery_point: Some(12), contiguous: true, ..OpenHints::default() };
+        let proven = OpenHints { recovery_point: Some(12), is_created_here: true, ..OpenHints::default() };
         let (log, _) = bench.open_with(&page_cache(), proven);
         let error = log.read(5, ReadOptions::max_bytes(1)).unwrap_err();
         let ErrorKind::Corrupt { offsets, resume_at, file, .. } = error.kind() else { panic!("{error}") };
@@ -745,8 +746,12 @@ fn after_a_clean_stop_the_log_is_as_before_and_no_segment_is_read() {
         let before = indexes(bench);
         // This damage in the value of a record would be found by a scan.
         bench.damage(&log_name(0), 80, &[0xff]);
-        let hints =
-            OpenHints { recovery_point: Some(30), clean: true, contiguous: true, ..OpenHints::default() };
+        let hints = OpenHints {
+            recovery_point: Some(30),
+            clean: true,
+            is_created_here: true,
+            ..OpenHints::default()
+        };
         let (log, events) = bench.open_with(&rolling(), hints);
         assert_eq!(events, []);
         assert_eq!((log.log_end(), log.recovery_point(), segments(&log)), (30, 30, bases));
@@ -761,7 +766,7 @@ fn after_a_clean_stop_the_log_is_as_before_and_no_segment_is_read() {
 fn after_a_crash_all_whole_records_are_there_and_synced() {
     each(|bench| {
         thirty(bench, &rolling());
-        let hints = OpenHints { recovery_point: Some(10), contiguous: true, ..OpenHints::default() };
+        let hints = OpenHints { recovery_point: Some(10), is_created_here: true, ..OpenHints::default() };
         let (log, events) = bench.open_with(&rolling(), hints);
         assert_eq!(events, []);
         assert_thirty(&log);
@@ -805,7 +810,7 @@ fn missing_index_files_are_rebuilt() {
             let recovery_point = clean.then_some(30);
             let (log, events) = bench.open_with(
                 &rolling(),
-                OpenHints { recovery_point, clean, contiguous: true, ..OpenHints::default() },
+                OpenHints { recovery_point, clean, is_created_here: true, ..OpenHints::default() },
             );
             assert_eq!(events, []);
             assert_thirty(&log);
@@ -825,8 +830,12 @@ fn a_missing_index_is_rebuilt_and_other_segments_are_left_alone() {
             .filter(|name| !name.starts_with(&format!("{:020}", bases[1])) && !name.starts_with("logstead"))
             .map(|name| (bench.read(&name), name))
             .collect();
-        let hints =
-            OpenHints { recovery_point: Some(30), clean: true, contiguous: true, ..OpenHints::default() };
+        let hints = OpenHints {
+            recovery_point: Some(30),
+            clean: true,
+            is_created_here: true,
+            ..OpenHints::default()
+        };
         let (log, _) = bench.open_with(&rolling(), hints);
         assert_thirty(&log);
         log.close().unwrap();
@@ -908,7 +917,7 @@ fn after_the_death_of_a_process_a_page_cache_log_loses_the_damaged_batch_only() 
     each(|bench| {
         let bases = thirty(bench, &rolling());
         bench.damage(&log_name(bases[1]), one(1).len() + 65, &[0xff]);
-        let hints = OpenHints { contiguous: true, ..OpenHints::default() };
+        let hints = OpenHints { is_created_here: true, ..OpenHints::default() };
         let (log, events) = bench.open_with(&rolling(), hints);
         assert!(matches!(&*events, [RecoveryEvent::Rot { .. }]), "{events:?}");
         assert_eq!(bench.bases()[..bases.len()], bases);
@@ -932,7 +941,8 @@ fn damage_below_the_recovery_point_is_found_by_reads() {
     each(|bench| {
         let bases = thirty(bench, &rolling());
         bench.damage(&log_name(0), one(1).len() + 65, &[0xff]);
-        let hints = OpenHints { recovery_point: Some(bases[2]), contiguous: true, ..OpenHints::default() };
+        let hints =
+            OpenHints { recovery_point: Some(bases[2]), is_created_here: true, ..OpenHints::default() };
         let (log, events) = bench.open_with(&rolling(), hints);
         assert_eq!(events, []);
         let error = log.read(1, ReadOptions::max_bytes(1)).unwrap_err();
@@ -969,7 +979,7 @@ fn a_wrong_offset_file_removes_nothing_from_a_contiguous_log() {
             let hints = OpenHints {
                 log_start: Some(800),
                 recovery_point: Some(proven),
-                contiguous: true,
+                is_created_here: true,
                 ..OpenHints::default()
             };
             let (log, events) = bench.open_with(&page_cache(), hints);
@@ -1141,16 +1151,16 @@ fn an_abandoned_log_is_not_kept_by_the_list_of_unsynced_logs() {
 
 #[test]
 fn a_cut_tail_is_copied_and_a_damaged_segment_gets_no_more_records() {
-    for contiguous in [false, true] {
+    for is_created_here in [false, true] {
         each(|bench| {
             bench.plant(0, &[one(0), one(1), one(2)]);
             let at = one(0).len();
             bench.damage(&log_name(0), at + 65, &[0xff]);
             let before = bench.read(&log_name(0)).unwrap();
-            let recovery_point = contiguous.then_some(3);
-            let hints = OpenHints { contiguous, recovery_point, ..OpenHints::default() };
+            let recovery_point = is_created_here.then_some(3);
+            let hints = OpenHints { is_created_here, recovery_point, ..OpenHints::default() };
             let (log, _) = bench.open_with(&page_cache(), hints);
-            if contiguous {
+            if is_created_here {
                 assert_eq!((append(&log, -1), bench.bases()), (3, vec![0, 3]));
                 assert_eq!(bench.read(&log_name(0)).unwrap(), before);
             } else {

@@ -26,7 +26,7 @@ impl UnopenedStats {
         let logs = marks.live_logs();
         let log_start = marks.log_start();
         // An empty segment that a crash has left need not follow the one before it.
-        let may_have_crashed = hints.contiguous && !hints.clean;
+        let may_have_crashed = hints.is_created_here && !hints.clean;
         let last = logs.iter().rfind(|(_, len)| *len > 0 || !may_have_crashed);
         let last_base = last.map(|(base, _)| *base);
         // A writer can allocate more space for the last segment than it has used.

@@ -219,6 +219,53 @@ struct OwnedResources {
 #[derive(Clone)]
 pub struct Store(Arc<StoreHandle>);
 
+/// Returns what the logs of a store share. This takes no lock of the store and changes no file.
+fn new_env(options: &StoreOptions, dir: &Path, read_only: bool) -> Result<Arc<LogEnv>> {
+    let disk = options.storage_with_note(options.inbox.note());
+    // The path is resolved once, because the process may change its current directory later.
+    let root = absolute(disk.as_ref(), dir)?;
+    let view = if read_only && options.replays_journal() {
+        Some(JournalView::open(Arc::clone(&disk), &root)?)
+    } else {
+        None
+    };
+    let storage = view.clone().map_or(disk, |view| view as _);
+    let own_threads = options.maintenance == Maintenance::Threads;
+    // If the program allows no threads for maintenance, none are started for other work either.
+    let threads = if own_threads { options.flush_threads } else { 1 };
+    let mode = if read_only {
+        Mode::Reader { shows: options.shows, watcher: Some(Watcher::new(&storage, own_threads)), view }
+    } else {
+        Mode::Writer { in_memory: options.in_memory, journal: options.journal_options() }
+    };
+    Ok(Arc::new(LogEnv::new(EnvOptions {
+        storage,
+        clock: options.shared_clock(),
+        failures: Failures::new(&root, own_threads),
+        root,
+        keyring: options.keyring.clone(),
+        mode,
+        threads,
+        max_open_files: options.open_files(),
+        producer_names: Arc::default(),
+        producer_id_expiration_ms: options.producer_id_expiration_ms,
+        restart_interval_bytes: options.restart_interval_bytes,
+        index_memory: Arc::new(IndexMemory::new(options.index_memory_bytes, options.index_run_entries)),
+    })))
+}
+
+/// Starts the maintenance in the background, unless the program does it.
+fn start_threads(store: &Arc<StoreInner>, options: &StoreOptions) -> Result<Option<Threads>> {
+    if options.maintenance != Maintenance::Threads {
+        return Ok(None);
+    }
+    if store.env.is_read_only() {
+        // A reader also works where no thread can be started.
+        return Ok(Threads::start(store, 1).ok());
+    }
+    Threads::start(store, options.flush_threads).map(Some)
+}
+
 impl Store {
     /// Opens the store in a directory. Creates it if the directory does not exist or is empty.
     ///
@@ -289,37 +336,7 @@ impl Store {
     fn open_with(options: StoreOptions, dir: &Path, read_only: bool) -> Result<Store> {
         // This comes first, because a forked child must take no lock.
         let counted = OpenStore::count(dir)?;
-        let disk = options.storage_with_note(options.inbox.note());
-        // The path is resolved once, because the process may change its current directory later.
-        let root = absolute(disk.as_ref(), dir)?;
-        let view =
-            (read_only && options.replays_journal()).then(|| JournalView::open(Arc::clone(&disk), &root));
-        let view = view.transpose()?;
-        let storage = view.clone().map_or(disk, |view| view as _);
-        let own_threads = options.maintenance == Maintenance::Threads;
-        // If the program allows no threads for maintenance, none are started for other work either.
-        let threads = if own_threads { options.flush_threads } else { 1 };
-        let mode = match read_only {
-            true => Mode::Reader {
-                shows: options.shows,
-                watcher: Some(Watcher::new(&storage, own_threads)),
-                view,
-            },
-            false => Mode::Writer { in_memory: options.in_memory, journal: options.journal_options() },
-        };
-        let env = Arc::new(LogEnv::new(EnvOptions {
-            storage,
-            clock: options.shared_clock(),
-            failures: Failures::new(&root, own_threads),
-            root,
-            keyring: options.keyring.clone(),
-            mode,
-            threads,
-            max_open_files: options.open_files(),
-            producer_names: Arc::default(),
-            producer_id_expiration_ms: options.producer_id_expiration_ms,
-            index_memory: Arc::new(IndexMemory::new(options.index_memory_bytes, options.index_run_entries)),
-        }));
+        let env = new_env(&options, dir, read_only)?;
         span!("open", dir = %env.root.display(), read_only);
         let opened_at = env.clock.monotonic();
         let mut opened =
@@ -367,7 +384,7 @@ impl Store {
             exporter: Default::default(),
             closed: AtomicBool::new(false),
         });
-        if let Some(limit) = options.max_store_bytes.filter(|_| !read_only) {
+        if !read_only && let Some(limit) = options.max_store_bytes {
             shared.env.quota.begin(limit, stored_bytes(&shared.topics));
             space::measure(&shared.env, &shared.topics);
         }
@@ -378,12 +395,7 @@ impl Store {
             let _ = shared.offset_files.write();
         }
         shared.begin_with_journal();
-        let threads = match own_threads {
-            // A reader also works where no thread can be started.
-            true if read_only => Threads::start(&shared, 1).ok(),
-            true => Some(Threads::start(&shared, options.flush_threads)?),
-            false => None,
-        };
+        let threads = start_threads(&shared, &options)?;
         let open = OpenState {
             parts: Some(OwnedResources { threads, lock: opened.lock, counted, inbox: None, is_visit }),
             outcome: Ok(()),

@@ -476,13 +476,13 @@ impl OpenedStore {
         self.unchanged = unchanged.map(|(name, p)| (name.to_string(), p.cast_signed())).collect();
     }
 
-    fn hints(&self, topic: &TopicName, partition: u32, contiguous: bool) -> OpenHints {
+    fn hints(&self, topic: &TopicName, partition: u32, is_created_here: bool) -> OpenHints {
         let key = (topic.to_string(), i32::try_from(partition).unwrap_or(i32::MAX));
         OpenHints {
             recovery_point: self.saved_offsets.recovery_points.get(&key).copied(),
             log_start: self.saved_offsets.log_starts.get(&key).copied(),
             clean: self.clean || self.unchanged.contains(&key),
-            contiguous,
+            is_created_here,
             cleaned_to: self.saved_offsets.cleaned.get(&key).copied(),
         }
     }

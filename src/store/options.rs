@@ -18,6 +18,9 @@ use crate::sync::{Arc, UserClock};
 use crate::time::{Clock, SystemClock};
 use crate::types::ReadVisibility;
 
+/// How many bytes of a segment lie between two restart points.
+const RESTART_INTERVAL_BYTES: u64 = 4 << 20;
+
 /// Who does the maintenance work: sending batches after `linger.ms`, syncing after `flush.ms`, offset
 /// files, and retention.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,6 +55,7 @@ pub struct StoreOptions {
     pub(super) offsets_retention: OffsetsRetention,
     pub(super) index_memory_bytes: usize,
     pub(super) index_run_entries: usize,
+    pub(super) restart_interval_bytes: u64,
     pub(super) keyring: SharedKeyring,
     clock: Arc<dyn Clock>,
     pub(super) has_system_clock: bool,
@@ -82,6 +86,7 @@ impl Default for StoreOptions {
             offsets_retention: OffsetsRetention::default(),
             index_memory_bytes: crate::sys::memory_share(8).min(32 << 20),
             index_run_entries: RUN_ENTRIES,
+            restart_interval_bytes: RESTART_INTERVAL_BYTES,
             keyring: Default::default(),
             clock: Arc::new(SystemClock),
             has_system_clock: true,
@@ -367,6 +372,15 @@ impl StoreOptions {
     #[must_use]
     pub fn index_run_entries(mut self, entries: usize) -> Self {
         self.index_run_entries = entries.max(1);
+        self
+    }
+
+    /// Sets how many bytes of a segment lie between two restart points, so that a small test has some.
+    #[cfg(any(test, feature = "testing"))]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn restart_interval_bytes(mut self, bytes: u64) -> Self {
+        self.restart_interval_bytes = bytes;
         self
     }
 

@@ -476,7 +476,7 @@ impl StoreInner {
             return Err(error);
         }
         topic.set_config(config);
-        let hint = OpenHints { contiguous: old.state != TopicState::Foreign, ..NEW };
+        let hint = OpenHints { is_created_here: old.state != TopicState::Foreign, ..NEW };
         topic.add(partitions.map(|_| Some(hint.clone())).collect());
         topic.request_check();
         Ok(())
@@ -572,8 +572,13 @@ impl StoreInner {
 }
 
 /// The hints for opening a partition that was just created.
-const NEW: OpenHints =
-    OpenHints { contiguous: true, clean: true, recovery_point: Some(0), log_start: None, cleaned_to: None };
+const NEW: OpenHints = OpenHints {
+    is_created_here: true,
+    clean: true,
+    recovery_point: Some(0),
+    log_start: None,
+    cleaned_to: None,
+};
 
 /// Returns `true` if a failed write of the catalog has left the file unchanged. This is the case on a full
 /// disk.

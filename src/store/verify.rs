@@ -205,7 +205,7 @@ impl Root<'_> {
             recovery_point: said.recovery_points.get(&key).copied(),
             log_start: said.log_starts.get(&key).copied(),
             clean,
-            contiguous: entry.is_some(),
+            is_created_here: entry.is_some(),
             cleaned_to: None,
         };
         let claims = Claims {

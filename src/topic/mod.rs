@@ -551,7 +551,7 @@ impl TopicInner {
                 log.abandon(ErrorKind::TopicDeleted { topic: self.name.to_string() });
                 log.run_completions();
             }
-            self.env.failures.end_in_partition(format_args!("{}-{partition}", self.name));
+            self.env.failures.end_in_partition(self.name.as_str(), partition as i32);
             slot.waiters.notify();
         }
     }

@@ -77,7 +77,7 @@ fn to_be_recovered(log: &Log) -> PartitionState {
         recovery_point: Some(log.recovery_point_to_remember()),
         log_start: log.log_start_to_remember(),
         clean: false,
-        contiguous: log.is_contiguous(),
+        is_created_here: log.is_created_here(),
         cleaned_to: log.compaction.cleaned_to(),
     };
     PartitionState::NotOpened(Box::new(hints))

@@ -111,7 +111,9 @@ pub(crate) fn prove(seed: u64, bytes: &[u8]) -> u64 {
 /// ignores that journal after a crash, so tests of crashes must fail. With `off` it never has one.
 pub(crate) fn options() -> StoreOptions {
     match std::env::var("LOGSTEAD_JOURNAL").as_deref() {
-        Ok(mode @ ("on" | "ignored")) => Store::options().eager_journal(24 * 1024, mode == "on"),
+        Ok(mode @ ("on" | "ignored")) => {
+            Store::options().restart_interval_bytes(512).eager_journal(24 * 1024, mode == "on")
+        }
         Ok("off") => Store::options().journal(false),
         Ok(other) => panic!("LOGSTEAD_JOURNAL must be `on`, `off` or `ignored`, not {other:?}"),
         Err(_) => Store::options(),

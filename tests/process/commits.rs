@@ -24,7 +24,7 @@ fn commit(store: &Store) -> i32 {
 
 fn with_journal(dir: &Path) -> Store {
     let options = Store::options().maintenance(Maintenance::Manual).max_open_files(600);
-    let store = options.eager_journal(1 << 20, true).open(dir).unwrap();
+    let store = options.restart_interval_bytes(512).eager_journal(1 << 20, true).open(dir).unwrap();
     store.create_topic("t", TopicConfig::keep_all().partitions(PARTITIONS.cast_unsigned())).unwrap();
     (0..2).for_each(|_| _ = commit(&store));
     store

@@ -133,7 +133,11 @@ const JOURNAL_FILE_BYTES: usize = 64 << 10;
 fn journal_writer() {
     let Some(dir) = std::env::var_os(DIR) else { return };
     let ack = std::fs::OpenOptions::new().write(true).open(std::env::var_os(ACK).unwrap()).unwrap();
-    let store = Store::options().eager_journal(JOURNAL_FILE_BYTES, true).open(dir).unwrap();
+    let store = Store::options()
+        .restart_interval_bytes(512)
+        .eager_journal(JOURNAL_FILE_BYTES, true)
+        .open(dir)
+        .unwrap();
     let config = TopicConfig::default().partitions(WIDE as u32).segment_bytes(256 << 10);
     let (topic, producer) = (store.create_topic("wide", config).unwrap(), store.producer().unwrap());
     for seq in 0..RECORDS / 8 {
@@ -210,7 +214,7 @@ fn late_writer() {
     };
     let clock = ManualClock::new(1_700_000_000_000);
     let options = Store::options().maintenance(Maintenance::Manual).clock(clock.clone());
-    let store = options.eager_journal(1 << 20, true).open(dir).unwrap();
+    let store = options.restart_interval_bytes(512).eager_journal(1 << 20, true).open(dir).unwrap();
     let topic = store.create_topic("wide", TopicConfig::keep_all().partitions(WIDE as u32)).unwrap();
     let (producer, sent) = (store.producer().unwrap(), Vec::from_iter((0..COUNT).map(record)));
     let send = |value: &Vec<u8>| {

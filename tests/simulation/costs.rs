@@ -201,7 +201,7 @@ fn a_commit_in_the_journal_has_one_sync_and_stays_within_its_calls() -> Result<(
         (16, true, true, 57),
     ] {
         let disk = SimDisk::new(1);
-        let store = options(&disk).eager_journal(1 << 20, true).open(DIR)?;
+        let store = options(&disk).restart_interval_bytes(512).eager_journal(1 << 20, true).open(DIR)?;
         store.create_topic("t", TopicConfig::keep_all().partitions(partitions))?;
         let (producer, mut consumer) = (store.producer()?, store.group("g").from_beginning().consumer()?);
         consumer.subscribe(["t"])?;

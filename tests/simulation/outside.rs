@@ -26,7 +26,11 @@ fn moments(has_journal: bool) -> (Site, Vec<CrashPoint>) {
     store.group("g").commit_offsets([("t", 0, 0)]).unwrap();
     archiver.stop().unwrap();
     store.close().unwrap();
-    let options = if has_journal { site.options().eager_journal(16_000, true) } else { site.options() };
+    let options = if has_journal {
+        site.options().restart_interval_bytes(512).eager_journal(16_000, true)
+    } else {
+        site.options()
+    };
     site.disk.record_states(true);
     let store = options.open(DATA).unwrap();
     let producer = store.producer().unwrap();
@@ -275,7 +279,7 @@ fn a_store_with_a_writer_that_has_changed_nothing_is_in_use() {
 /// Returns a killed store whose journal has records of `wide`.
 fn journaled(value: &str) -> Site {
     let site = Site::new();
-    let store = site.options().eager_journal(16_000, true).open(DATA).unwrap();
+    let store = site.options().restart_interval_bytes(512).eager_journal(16_000, true).open(DATA).unwrap();
     store.create_topic("wide", TopicConfig::keep_all().partitions(2)).unwrap();
     let producer = store.producer().unwrap();
     for _ in 0..4 {

@@ -100,7 +100,7 @@ impl<'f> Facts<'f> {
             recovery_point: self.end,
             log_start: self.start,
             clean: self.is_clean,
-            contiguous: self.topic_id.is_some(),
+            is_created_here: self.topic_id.is_some(),
             cleaned_to: None,
         };
         match Marks::read(self.storage, self.dir, &hints, Listing::Once) {

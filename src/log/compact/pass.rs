@@ -410,7 +410,7 @@ impl<'p> CompactionPass<'p> {
     }
 
     fn segment_config(&self) -> SegmentConfig {
-        let config = LogCore::segment_config(&self.config, self.log.contiguous);
+        let config = LogCore::segment_config(&self.config, self.log.is_created_here);
         config.with_gaps()
     }
 

@@ -113,6 +113,7 @@ pub(crate) struct EnvOptions {
     pub(crate) max_open_files: usize,
     pub(crate) producer_names: Arc<ProducerNames>,
     pub(crate) producer_id_expiration_ms: u64,
+    pub(crate) restart_interval_bytes: u64,
     pub(crate) index_memory: Arc<IndexMemory>,
 }
 
@@ -136,6 +137,8 @@ pub(crate) struct ProducerRegistry {
     pub(crate) names: Arc<ProducerNames>,
     /// How long a partition remembers a producer that writes nothing.
     pub(crate) expiration_ms: u64,
+    /// How many bytes of a segment lie between two restart points.
+    pub(crate) restart_interval_bytes: u64,
     pub(crate) outcomes: Outcomes,
     /// The first error that lost records after their producer or writer was dropped. Closing the store returns it.
     pub(crate) unreported: Mutex<Option<Error>>,
@@ -177,7 +180,12 @@ impl LogEnv {
             quota: Quota::default(),
             queues: Default::default(),
             senders: WaitingSenders::default(),
-            producers: ProducerRegistry { names, expiration_ms, ..Default::default() },
+            producers: ProducerRegistry {
+                names,
+                expiration_ms,
+                restart_interval_bytes: options.restart_interval_bytes,
+                ..Default::default()
+            },
             opened: OpenedLogs::default(),
             pins: AllPins::default(),
             index_memory,
@@ -198,6 +206,7 @@ impl LogEnv {
             max_open_files: self.flush.max_open_files,
             producer_names: Arc::clone(&self.producers.names),
             producer_id_expiration_ms: self.producers.expiration_ms,
+            restart_interval_bytes: self.producers.restart_interval_bytes,
             index_memory: Arc::clone(&self.index_memory),
         })
     }

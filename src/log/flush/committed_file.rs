@@ -383,7 +383,7 @@ impl CommittedFile {
 
     /// Writes down how the log ended, for the next open. Without this, the next open may miss some damage.
     pub(in crate::log) fn write_stop(&self, log: &LogCore, active: &Segment) -> Result<()> {
-        if !log.contiguous || self.is_untouched() {
+        if !log.is_created_here || self.is_untouched() {
             return Ok(());
         }
         if self.file.get().is_none() {

@@ -28,7 +28,7 @@ impl LateIndex {
         for segment in sealed {
             self.close(log);
             let can_wait = log.settings.on_disk()
-                && log.contiguous
+                && log.is_created_here
                 && segment.written() <= LATE_BYTES_MAX
                 && segment.write_time_index().is_ok();
             *self.segment.lock() = Some(Arc::clone(segment));

@@ -248,7 +248,7 @@ impl<'l> Follower<'l> {
     fn take_new_batches(&self, state: &mut FollowerProgress) -> Result<Option<Reload>> {
         state.has_committed_end = false;
         state.lacks_committed_end = false;
-        if !self.log.contiguous || self.log.env.shows(ReadVisibility::Written) {
+        if !self.log.is_created_here || self.log.env.shows(ReadVisibility::Written) {
             return self.take_written(state);
         }
         let is_by_name = state.slot.is_none() && !state.is_copy;
@@ -396,7 +396,7 @@ impl<'l> Follower<'l> {
     fn follows(&self, active: &Segment, header: &BatchHeader, next: Offset) -> bool {
         let in_reach = header.last_offset() - active.base() <= Offset::from(i32::MAX);
         let behind =
-            if self.log.contiguous { header.base_offset == next } else { header.base_offset >= next };
+            if self.log.is_created_here { header.base_offset == next } else { header.base_offset >= next };
         in_reach && behind
     }
 
@@ -497,7 +497,8 @@ impl<'l> Follower<'l> {
             return Ok(true);
         }
         let saved = self.saved_offset(LOG_STARTS)?;
-        let hints = OpenHints { log_start: saved, contiguous: self.log.contiguous, ..OpenHints::default() };
+        let hints =
+            OpenHints { log_start: saved, is_created_here: self.log.is_created_here, ..OpenHints::default() };
         let marks = Marks::read(self.log.env.storage.as_ref(), &self.log.dir, &hints, Listing::Once)?;
         let start = marks.start.unwrap_or(0);
         // The new start may be after the last record that is known here.
@@ -537,7 +538,8 @@ impl<'l> Follower<'l> {
         let log = self.log;
         let shows_durable =
             log.config().durability == Durability::Disk && log.env.shows(ReadVisibility::Committed);
-        !log.contiguous || (!shows_durable || state.is_copy) && state.identity_file == self.identity_file()
+        !log.is_created_here
+            || (!shows_durable || state.is_copy) && state.identity_file == self.identity_file()
     }
 
     #[cold]
@@ -639,7 +641,7 @@ impl<'l> Follower<'l> {
             },
             log_start: self.saved_offset(LOG_STARTS)?,
             clean: false,
-            contiguous: self.log.contiguous,
+            is_created_here: self.log.is_created_here,
             cleaned_to: self.log.compaction.cleaned_to(),
         })
     }

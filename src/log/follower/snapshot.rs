@@ -102,7 +102,7 @@ pub(crate) fn open_written(
     config: Arc<TopicConfig>,
 ) -> Result<Arc<Log>> {
     let all = Arc::new(env.with_storage(Arc::clone(&env.storage), ReadVisibility::Written));
-    let hints = OpenHints { contiguous: true, ..OpenHints::default() };
+    let hints = OpenHints { is_created_here: true, ..OpenHints::default() };
     let (log, _) = Log::open_once(&all, topic, partition, &config, hints, Arc::default())?;
     sync_unproven(&log, 0)?;
     Ok(log)

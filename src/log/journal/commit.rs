@@ -305,7 +305,7 @@ impl Journal {
 /// Returns true if the bytes of the active segment are all that a sync would have to make durable, and a failure of
 /// their device is also one of the journal. The log of a broker is never journaled.
 fn can_be_journaled(log: &Log, active: &Segment, device: u64) -> bool {
-    log.contiguous
+    log.is_created_here
         && log.is_in_use()
         && log.flush.unsynced.sealed_len() == 0
         && active.needs_only_data_sync()

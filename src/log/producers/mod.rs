@@ -46,7 +46,7 @@ pub(crate) struct Producers {
     env: Arc<LogEnv>,
     dir: Arc<Path>,
     /// Whether this crate has created the log.
-    contiguous: bool,
+    is_created_here: bool,
     segments: Arc<Segments>,
     ends: Arc<Ends>,
     known: Mutex<ProducerCache>,
@@ -107,7 +107,7 @@ impl Producers {
     pub(super) fn new(
         env: &Arc<LogEnv>,
         dir: &Arc<Path>,
-        contiguous: bool,
+        is_created_here: bool,
         segments: &Arc<Segments>,
         ends: &Arc<Ends>,
         known: ProducerCache,
@@ -115,7 +115,7 @@ impl Producers {
         Producers {
             env: Arc::clone(env),
             dir: Arc::clone(dir),
-            contiguous,
+            is_created_here,
             segments: Arc::clone(segments),
             ends: Arc::clone(ends),
             known: Mutex::ranked(Rank::LogProducers, known),
@@ -221,13 +221,13 @@ impl Producers {
         let first = self.segments.first_base().unwrap_or(0);
         // A close leaves no transaction open, and does not always sync the snapshot. So without one, earlier segments
         // matter only to producers with names.
-        let may_skip = known.clean && self.contiguous && self.env.producers.names.is_empty();
+        let may_skip = known.clean && self.is_created_here && self.env.producers.names.is_empty();
         if snapshot.is_none() && may_skip && !self.last_has_producers()? {
             return Ok(ProducerState::new(end, []));
         }
         let mut state = snapshot.unwrap_or_else(|| ProducerState::new(first, []));
         self.replay(&mut state, end)?;
-        if !self.contiguous {
+        if !self.is_created_here {
             // In a broker's log, compaction depends on which producers are known. They expire after the
             // replay: a transaction that is open in the snapshot keeps its producer, but may have ended
             // since.
@@ -510,7 +510,7 @@ impl Producers {
     fn would_miss_snapshot(&self) -> bool {
         let known = self.known.lock();
         let would_miss = |(id, entry): (i64, &ProducerEntry)| {
-            entry.txn_first.is_some() || !self.contiguous || self.env.producers.names.is_named(id)
+            entry.txn_first.is_some() || !self.is_created_here || self.env.producers.names.is_named(id)
         };
         known.state.as_ref().is_some_and(|state| state.entries().any(would_miss))
     }
@@ -556,7 +556,7 @@ impl Producers {
     pub(crate) fn lacks_snapshot(&self) -> bool {
         let known = self.known.lock();
         let missed = match &known.state {
-            Some(state) => !self.contiguous || state.entries().len() > 0,
+            Some(state) => !self.is_created_here || state.entries().len() > 0,
             None => !known.clean,
         };
         missed && known.snapshots.is_empty() && self.ends.log_end() > self.ends.log_start()

@@ -26,12 +26,6 @@ use crate::types::Offset;
 const FILE_NAME: &str = "logstead-restart";
 const VERSION: i16 = 1;
 
-/// How many bytes of a segment lie between two restart points.
-const INTERVAL_BYTES: u64 = 4 << 20;
-
-/// The same for the small segments of the simulations.
-const TEST_INTERVAL_BYTES: u64 = 512;
-
 /// How many bytes a bulk load writes before a point syncs the index. Doing so at each point would double its syncs.
 const UNINDEXED_BYTES_MAX: u64 = 20 << 20;
 
@@ -54,7 +48,7 @@ pub(super) struct RestartPoints {
 
 impl Producers {
     fn interval_bytes(&self) -> u64 {
-        if self.env.journal.is_eager() { TEST_INTERVAL_BYTES } else { INTERVAL_BYTES }
+        self.env.producers.restart_interval_bytes
     }
 
     /// Keeps the state at `position`, the end of an append, if the last point is far enough behind.
@@ -64,7 +58,7 @@ impl Producers {
         let is_same_segment = *last_base == active.base();
         let previous = if is_same_segment { *last_position } else { 0 };
         let is_due = position >= previous + self.interval_bytes();
-        if is_due && self.contiguous {
+        if is_due && self.is_created_here {
             *last_base = active.base();
             *last_position = position;
             waiting.truncate(usize::from(is_same_segment));
@@ -106,7 +100,7 @@ impl Producers {
 
     /// Writes a point at the end of a log that is being closed, unless its active segment is small.
     pub(in crate::log) fn write_last_restart_point(&self, active: &Segment) -> Result<()> {
-        if !self.contiguous || active.written() < self.interval_bytes() {
+        if !self.is_created_here || active.written() < self.interval_bytes() {
             return Ok(());
         }
         let Some(state) = self.known.lock().state.clone() else { return Ok(()) };

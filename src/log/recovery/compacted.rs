@@ -19,7 +19,7 @@ impl Opening<'_> {
     /// Compares the `.log` files with the other files of the directory. Returns the bases of missing ones, whose other
     /// files must stay.
     pub(super) fn survey_compacted(&mut self) -> Result<SortedSet<Offset>> {
-        if !self.hints.contiguous {
+        if !self.hints.is_created_here {
             return Ok(SortedSet::new());
         }
         let storage = self.env.storage.as_ref();

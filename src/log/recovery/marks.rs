@@ -30,7 +30,7 @@ pub(crate) struct OpenHints {
     /// Whether the store was closed in order.
     pub(crate) clean: bool,
     /// Whether this crate has created the topic. Then only compactions leave gaps between offsets.
-    pub(crate) contiguous: bool,
+    pub(crate) is_created_here: bool,
     pub(crate) cleaned_to: Option<Offset>,
 }
 
@@ -155,7 +155,7 @@ impl Marks {
 
     /// Returns the offsets that no mark calls deleted, although the first segment has this base.
     pub(crate) fn lost_before(&self, first: Offset) -> Option<Range<Offset>> {
-        if !self.hints.contiguous || self.highest_start()? >= first {
+        if !self.hints.is_created_here || self.highest_start()? >= first {
             return None;
         }
         Some(self.start.or(self.highest_start())?..first)
@@ -163,7 +163,7 @@ impl Marks {
 
     /// Returns the bases of the segments that have lost their `.log`, although they were not deleted.
     pub(crate) fn lost_logs(&self) -> SortedSet<Offset> {
-        if !self.hints.contiguous {
+        if !self.hints.is_created_here {
             return SortedSet::new();
         }
         without_log(&self.entries, &self.bases(), self.highest_start(), self.cleaned.sparse_below)
@@ -173,7 +173,9 @@ impl Marks {
     /// until the broker or retention removes them.
     pub(crate) fn deleted_logs(&self) -> usize {
         match self.start {
-            Some(start) if self.hints.contiguous => below(start, self.logs.iter().map(|(base, _)| *base)),
+            Some(start) if self.hints.is_created_here => {
+                below(start, self.logs.iter().map(|(base, _)| *base))
+            }
             _ => 0,
         }
     }
@@ -222,7 +224,7 @@ impl Marks {
     }
 
     fn read_end(&mut self, storage: &dyn Storage) -> Result<()> {
-        if !self.hints.contiguous {
+        if !self.hints.is_created_here {
             return Ok(());
         }
         let committed = Committed::read(storage, &self.dir);
@@ -285,7 +287,7 @@ impl Marks {
 
     fn find_start(&mut self) {
         let offset_file = self.hints.log_start;
-        if !self.hints.contiguous {
+        if !self.hints.is_created_here {
             self.start = offset_file.max(self.own_start);
             return;
         }

@@ -125,7 +125,7 @@ fn read_marks(
         storage.sync_dir(dir)?;
     }
     if marks.has_exchange() || marks.error_of(compact::FILE_NAME).is_some() {
-        compact::settle(storage, dir, hints.contiguous, events)?;
+        compact::settle(storage, dir, hints.is_created_here, events)?;
         marks = Marks::read(storage, dir, hints, Listing::Once)?;
     }
     Ok(marks)
@@ -164,7 +164,7 @@ impl<'c> Opening<'c> {
             // A close syncs everything.
             None if hints.clean => Offset::MAX,
             // Everything before the start was synced before the start moved.
-            end if hints.contiguous => end.max(marks.start).unwrap_or(0),
+            end if hints.is_created_here => end.max(marks.start).unwrap_or(0),
             end => end.unwrap_or(0),
         };
         let is_told = marks.committed.is_some() && env.shows(ReadVisibility::Committed);
@@ -227,7 +227,7 @@ impl<'c> Opening<'c> {
         let Some(last) = found.len().checked_sub(1) else {
             // Without these files a new segment would hide the loss, as if retention had deleted the records.
             let has_no_files =
-                self.hints.contiguous && self.marks.epochs.is_none() && self.marks.committed.is_none();
+                self.hints.is_created_here && self.marks.epochs.is_none() && self.marks.committed.is_none();
             if let Some(end @ 1..) = self.hints.recovery_point.filter(|_| has_no_files) {
                 return Err(self.damaged(format!(
                     "its directory has no segment, but it had records up to offset {end}; check that its disk is mounted"
@@ -350,13 +350,13 @@ impl<'c> Opening<'c> {
         next_offset: Offset,
     ) -> Result<(Vec<Arc<Segment>>, Offset)> {
         if let Some(start) = self.hints.log_start.filter(|start| next_offset < *start) {
-            if !self.hints.contiguous {
+            if !self.hints.is_created_here {
                 return self.all_below_start(&segments, start);
             }
             // Nothing can be deleted beyond the end, so the offset file, which has no checksum, is wrong.
             self.hints.log_start = None;
         }
-        let missing = self.hints.contiguous && next_offset < self.proven && self.proven != Offset::MAX;
+        let missing = self.hints.is_created_here && next_offset < self.proven && self.proven != Offset::MAX;
         if missing {
             let (file, position) =
                 segments.last().map_or((self.dir.to_path_buf(), 0), |s| (s.path(), s.written()));
@@ -413,7 +413,7 @@ impl<'c> Opening<'c> {
     }
 
     fn segment_config(&self) -> SegmentConfig {
-        let config = LogCore::segment_config(self.config, self.hints.contiguous);
+        let config = LogCore::segment_config(self.config, self.hints.is_created_here);
         // Readers only map what no recovery cuts: closed segments below the committed end.
         SegmentConfig {
             maps: !self.env.is_read_only() || self.limit.is_some(),
@@ -629,7 +629,7 @@ impl<'c> Opening<'c> {
 
     /// Returns the [`crash_window`] of a segment. A broker's log has no limit.
     fn window(&self, segment: &Segment, bad: Range<u64>, expected: Offset) -> Result<Option<u64>> {
-        if !self.hints.contiguous {
+        if !self.hints.is_created_here {
             return Ok(None);
         }
         let file = segment.file(Open::Read)?;
@@ -642,7 +642,8 @@ impl<'c> Opening<'c> {
         mut segments: Vec<Arc<Segment>>,
         next_offset: Offset,
     ) -> Result<(Vec<Arc<Segment>>, Offset)> {
-        let committed = if self.hints.contiguous && self.proven != Offset::MAX { self.proven } else { 0 };
+        let committed =
+            if self.hints.is_created_here && self.proven != Offset::MAX { self.proven } else { 0 };
         // Never the base of the damaged segment, because creating that again would empty it.
         let base = next_offset.max(committed).max(segments.last().map_or(0, |last| last.base() + 1));
         let (fresh, next_offset) = self.fresh(base)?;

@@ -166,7 +166,7 @@ impl Opening<'_> {
     /// Returns true if the leader epochs have an earlier start, because they could not be written.
     pub(in crate::log) fn has_epochs_before(&self, start: Offset) -> bool {
         let is_behind = first_of(self.marks.epochs.as_deref()).is_some_and(|first| first < start);
-        is_behind && self.hints.contiguous && !self.env.is_read_only()
+        is_behind && self.hints.is_created_here && !self.env.is_read_only()
     }
 
     /// Repairs the files that contain the start, so that the loss of another one does no harm. If this fails,
@@ -177,7 +177,7 @@ impl Opening<'_> {
         if !begins_at(start) && own != Some(start) {
             let _ = write_start(storage, &self.dir, start..start);
         }
-        if !self.hints.contiguous {
+        if !self.hints.is_created_here {
             return;
         }
         let epochs = match &self.marks.epochs {

@@ -175,7 +175,7 @@ impl<'l> Retention<'l> {
         let is_at_end = to == self.log.log_end();
         let settled = self.sync_closed()?;
         let base = self.log.segments.of(to).map(|chosen| chosen.segment.base()).filter(|base| *base < to);
-        let is_inside = self.log.contiguous && base.is_some() && base == self.log.segments.first_base();
+        let is_inside = self.log.is_created_here && base.is_some() && base == self.log.segments.first_base();
         Ok(LogStartMove { to, records_end, settled, is_inside, is_at_end, held_at: None })
     }
 
@@ -357,7 +357,7 @@ impl<'l> Retention<'l> {
         };
         let moved = match &epochs {
             Some(epochs) => epochs_from(epochs, to),
-            None if self.log.contiguous => vec![(self.log.leader_epoch, to)],
+            None if self.log.is_created_here => vec![(self.log.leader_epoch, to)],
             // A broker rebuilds this file itself.
             None => return Ok(()),
         };
@@ -375,7 +375,7 @@ impl<'l> Retention<'l> {
         let before = self.log.ends.log_start.fetch_max(to, Ordering::AcqRel);
         let failures = &self.log.env.failures;
         let place = &self.log.core;
-        failures.end_damage_before(place, to);
+        failures.end_damage_before(place.topic(), place.partition, to);
         if let Some(held_at) = held_at
             && held_at.max(before) < records_end
         {

@@ -13,8 +13,13 @@ fn compacted() -> TopicConfig {
 
 const UNCOMMITTED: IsolationLevel = IsolationLevel::ReadUncommitted;
 
-const HINTS: OpenHints =
-    OpenHints { recovery_point: None, log_start: None, clean: false, contiguous: true, cleaned_to: None };
+const HINTS: OpenHints = OpenHints {
+    recovery_point: None,
+    log_start: None,
+    clean: false,
+    is_created_here: true,
+    cleaned_to: None,
+};
 
 fn options(stop: &(dyn Fn() -> bool + Sync)) -> CompactOptions<'_> {
     CompactOptions { map_bytes: 1 << 20, bytes_per_second: None, wait: false, merges: false, stop }
@@ -385,7 +390,7 @@ fn the_tombstones_that_a_broker_has_left_get_a_deadline_without_a_rewrite() {
         log.roll_active().unwrap();
         log.close().unwrap();
         let (log, _) =
-            bench.open_with(&config, OpenHints { contiguous: false, cleaned_to: Some(1), ..HINTS });
+            bench.open_with(&config, OpenHints { is_created_here: false, cleaned_to: Some(1), ..HINTS });
         assert_eq!(try_compact(&log, 1 << 20).unwrap(), None);
         assert_eq!(log.compactor().cleanable().unwrap().unwrap().next_ms, Some(horizon + 1_000));
         bench.clock.advance(Duration::from_secs(5));
@@ -526,7 +531,7 @@ fn a_gap_before_the_next_segment_does_not_stop_a_pass() {
         bench.plant(0, &[one(0), one(1)]);
         bench.plant(20, &[one(25)]);
         bench.plant(40, &[one(40)]);
-        let (log, _) = bench.open_with(&compacted(), OpenHints { contiguous: false, ..HINTS });
+        let (log, _) = bench.open_with(&compacted(), OpenHints { is_created_here: false, ..HINTS });
         let report = try_compact(&log, 1 << 20).unwrap().unwrap();
         assert_eq!((report.to, log.compaction.cleaned_to()), (40, Some(40)));
         assert_eq!(offsets(&log), [25, 40]);
@@ -955,7 +960,7 @@ impl Halves {
 
     fn opens_as(&self, bench: &Bench, new: bool) {
         for _ in 0..2 {
-            let (log, _) = bench.open_with(&compacted(), OpenHints { contiguous: false, ..HINTS });
+            let (log, _) = bench.open_with(&compacted(), OpenHints { is_created_here: false, ..HINTS });
             assert_eq!(keys(&log), if new { self.new.clone() } else { self.old.clone() });
             let names = bench.names();
             let left =
@@ -1084,7 +1089,7 @@ fn a_damaged_swap_file_is_never_used_and_the_only_copy_is_never_lost() {
     let bench = halves.lay(None, |_| Some(".swap"));
     bench.damage(&name, 70, b"!");
     let names = bench.names();
-    let error = bench.try_open(&compacted(), OpenHints { contiguous: false, ..HINTS }).unwrap_err();
+    let error = bench.try_open(&compacted(), OpenHints { is_created_here: false, ..HINTS }).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Damaged { .. }), "{error}");
     assert_eq!(bench.names(), names);
 }

@@ -161,7 +161,7 @@ fn an_invalid_snapshot_is_removed_and_the_previous_one_is_used() {
             bench.write(&name::snapshot(6), bad);
             for hints in [true, false].map(|clean| OpenHints {
                 clean,
-                contiguous: true,
+                is_created_here: true,
                 recovery_point: Some(6),
                 ..OpenHints::default()
             }) {
@@ -228,7 +228,7 @@ fn without_snapshots_producers_are_read_from_the_log() {
             log.close().unwrap();
             let state = known(&log);
             remove(bench, ".snapshot");
-            let hints = OpenHints { clean, contiguous: true, ..OpenHints::default() };
+            let hints = OpenHints { clean, is_created_here: true, ..OpenHints::default() };
             let (log, _) = bench.open_with(&config, hints);
             assert_eq!(known(&log), state);
             assert!(is_out_of_order(put_some(&log, sent(1, 6), 1)));
@@ -252,7 +252,7 @@ fn after_damage_only_batches_in_their_place_count_for_producers() {
     let len = whole.len() / BATCHES;
     let hints = OpenHints {
         clean: true,
-        contiguous: true,
+        is_created_here: true,
         recovery_point: Some(2 * BATCHES as Offset),
         ..OpenHints::default()
     };
@@ -326,7 +326,7 @@ fn an_open_transaction_stays_known_after_its_segments_are_deleted() {
         for seed in 0..30 {
             let (root, clock) = (bench.root.clone(), bench.clock.clone());
             let bench = Bench { storage: Arc::new(disk.crash(seed)), root, clock, _home: None };
-            let hints = OpenHints { log_start: Some(2), contiguous: true, ..OpenHints::default() };
+            let hints = OpenHints { log_start: Some(2), is_created_here: true, ..OpenHints::default() };
             let (log, _) = bench.open_with(&page_cache(), hints);
             assert_eq!(known(&log), [(1, 1, 1)], "{seed}");
             assert_eq!(log.producers.describe().unwrap()[0].1.txn_first, Some(0), "{seed}");
@@ -352,7 +352,7 @@ fn producers_without_records_are_read_from_the_newest_proven_snapshot() {
         let hints = OpenHints {
             log_start: Some(2),
             recovery_point: Some(recovery_point),
-            contiguous: true,
+            is_created_here: true,
             ..OpenHints::default()
         };
         let (log, _) = bench.open_with(&page_cache(), hints);
@@ -474,14 +474,14 @@ fn lost_indexes_of_aborted_transactions_are_rebuilt() {
         // index is lost.
         for (suffix, proven) in [(".txnindex", None), (".txnindex", Some(0)), (".snapshot", None)] {
             remove(bench, suffix);
-            let hints = OpenHints { contiguous: true, recovery_point: proven, ..OpenHints::default() };
+            let hints = OpenHints { is_created_here: true, recovery_point: proven, ..OpenHints::default() };
             let (log, _) = bench.open_with(&config, hints);
             assert_eq!(aborted(&log), FOUR_ABORTED, "without {suffix}");
             assert_eq!(committed_offsets(&log), shown);
             log.close().unwrap();
         }
         remove(bench, &format!("{last:020}.txnindex"));
-        let hints = OpenHints { contiguous: true, recovery_point: Some(last), ..OpenHints::default() };
+        let hints = OpenHints { is_created_here: true, recovery_point: Some(last), ..OpenHints::default() };
         let (log, _) = bench.open_with(&config, hints);
         assert_eq!(aborted(&log), FOUR_ABORTED);
         log.close().unwrap();
@@ -504,7 +504,7 @@ fn an_invalid_index_of_aborted_transactions_is_rebuilt_even_after_a_clean_stop()
                 AbortedTxn { producer_id: -1, first_offset: 3, last_offset: 2, last_stable_offset: 0 };
             for bad in [wrong.encode().to_vec(), [wrong.encode().to_vec(), good.clone()].concat()] {
                 bench.write(name, &bad);
-                let hints = OpenHints { contiguous: true, clean: true, ..OpenHints::default() };
+                let hints = OpenHints { is_created_here: true, clean: true, ..OpenHints::default() };
                 let (log, _) = bench.open_with(&config, hints);
                 assert_eq!(aborted(&log), FOUR_ABORTED, "{name}");
                 log.close().unwrap();
@@ -663,7 +663,8 @@ fn resend(seed: u64) {
                 let clean = log.close().is_ok();
                 damage_snapshots(&bench, &mut random);
                 let recovery_point = Some(log.recovery_point());
-                let hints = OpenHints { clean, contiguous: true, recovery_point, ..OpenHints::default() };
+                let hints =
+                    OpenHints { clean, is_created_here: true, recovery_point, ..OpenHints::default() };
                 log = bench.open_with(&disk_config, hints).0;
             }
             kind => {
@@ -762,7 +763,7 @@ fn a_roll_during_the_sync_of_the_first_aborted_transaction_leaves_it_durable() {
     assert_eq!(segments(&log), [0, 3]);
     append(&log, 1);
     log.sync_everything().unwrap();
-    let hints = OpenHints { recovery_point: Some(4), contiguous: true, ..OpenHints::default() };
+    let hints = OpenHints { recovery_point: Some(4), is_created_here: true, ..OpenHints::default() };
     for seed in 0..30 {
         let (root, clock) = (hooked.root.clone(), hooked.clock.clone());
         let bench = Bench { storage: Arc::new(disk.crash(seed)), root, clock, _home: None };

@@ -122,7 +122,7 @@ fn verify_settled(
     report: &mut VerifyReport,
 ) -> Result<()> {
     let storage = DryRun::new(Arc::clone(disk));
-    match compact::settle(&storage, dir, claims.hints.contiguous, &mut Vec::new()) {
+    match compact::settle(&storage, dir, claims.hints.is_created_here, &mut Vec::new()) {
         Ok(_) => {}
         Err(Unsettled::Disk(error)) if !error.is_unreadable() => return Err(error),
         Err(Unsettled::Disk(error)) => report.damage(dir, 0, error.to_string()),
@@ -265,7 +265,7 @@ impl Verifying<'_> {
             };
             // The segment may have grown since it was listed. If there is a later one, it is closed now.
             let len = if later.is_empty() { len } else { file.len()? };
-            let contiguous = self.claims.hints.contiguous
+            let contiguous = self.claims.hints.is_created_here
                 && (base >= self.cleaned.sparse_below || self.was_skipped(base, len)?);
             let piece = Piece { len, contiguous, ..piece };
             if contiguous && sparse_before {
@@ -327,7 +327,7 @@ impl Verifying<'_> {
 
     /// Returns true if a compaction has written this segment. It was durable before it got its name.
     fn was_exchanged(&self, base: Offset) -> bool {
-        self.claims.hints.contiguous
+        self.claims.hints.is_created_here
             && self.cleaned.sparse_below != Offset::MAX
             && base < self.cleaned.sparse_below
     }
@@ -339,8 +339,8 @@ impl Verifying<'_> {
 
     /// Returns true if a power cut can have left these bytes, which begin with an invalid one, whatever follows them.
     fn may_lack_any_page(&self, file: &dyn File, bad: Range<u64>) -> Result<bool> {
-        let OpenHints { clean, contiguous, .. } = self.claims.hints;
-        Ok(contiguous && !clean && self.window(file, bad)?.is_none())
+        let OpenHints { clean, is_created_here, .. } = self.claims.hints;
+        Ok(is_created_here && !clean && self.window(file, bad)?.is_none())
     }
 
     fn window(&self, file: &dyn File, bad: Range<u64>) -> Result<Option<u64>> {
@@ -377,7 +377,7 @@ impl Verifying<'_> {
 
     fn last_is_committed(&mut self, logs: &[(Offset, u64)]) {
         let Some(expected) =
-            self.expected.filter(|expected| self.claims.hints.contiguous && *expected < self.proven)
+            self.expected.filter(|expected| self.claims.hints.is_created_here && *expected < self.proven)
         else {
             return;
         };
@@ -486,7 +486,7 @@ impl Verifying<'_> {
 
     fn scan<'f>(&self, piece: Piece, file: &'f dyn File, bytes: Range<u64>) -> Scan<'f> {
         let scan = Scan::new(file, bytes.start, bytes.end);
-        if self.claims.hints.contiguous { scan } else { scan.of_broker(piece.base) }
+        if self.claims.hints.is_created_here { scan } else { scan.of_broker(piece.base) }
     }
 
     /// Scans the first `end` bytes of a segment.
@@ -511,7 +511,7 @@ impl Verifying<'_> {
     /// Returns the check for the headers of a segment that was compacted. A damaged digest is reported.
     fn digest(&mut self, piece: Piece) -> Result<Option<impl Fn(u64, &[u8]) -> bool + use<>>> {
         // During an exchange, the digest can be that of the other segment with this base.
-        if self.claims.hints.contiguous && piece.contiguous || self.is_in_motion(piece.base) {
+        if self.claims.hints.is_created_here && piece.contiguous || self.is_in_motion(piece.base) {
             return Ok(None);
         }
         let digest = digest_reader(self.storage, self.dir, piece.base, piece.len)?;
@@ -605,7 +605,7 @@ impl Verifying<'_> {
         if header.magic > NEWEST_FORMAT {
             return Err(Invalid::Field { name: "format", why: "it is unknown" });
         }
-        if self.claims.hints.contiguous
+        if self.claims.hints.is_created_here
             && let Some(epochs) = &self.marks.epochs
         {
             let epoch = epochs.iter().rev().find(|(_, start)| *start <= header.base_offset);

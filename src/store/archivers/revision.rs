@@ -84,7 +84,7 @@ impl StoreInner {
             for partition in 0..topic.partitions().cast_signed() {
                 let log = topic.opened_log(partition).or_else(|| topic.log(partition).ok())?;
                 // A broker adds topics without a catalog.
-                if !log.is_in_use() || !log.is_contiguous() {
+                if !log.is_in_use() || !log.is_created_here() {
                     return None;
                 }
                 logs.push(log);

@@ -218,7 +218,7 @@ impl Broker<'_> {
         let dir = self.dir(partition);
         let LogSnapshot { sealed, last, position, log_start, .. } = &snapshot;
         // After a compaction, offsets have gaps.
-        let contiguous = log.is_contiguous() && sealed.iter().all(|segment| segment.is_contiguous());
+        let contiguous = log.is_created_here() && sealed.iter().all(|segment| segment.is_contiguous());
         let mut copier = SegmentCopier { broker: self, contiguous, expected: None, done };
         let mut bases = Vec::new();
         let each = sealed.iter().map(|segment| (segment, segment.written())).chain([(last, *position)]);

@@ -101,7 +101,7 @@ impl StoreInner {
                 Ok(OpenHints {
                     recovery_point: Some(snapshot.end),
                     log_start: if snapshot.log_start > 0 { Some(snapshot.log_start) } else { None },
-                    contiguous: entry.state == TopicState::Ready,
+                    is_created_here: entry.state == TopicState::Ready,
                     ..OpenHints::default()
                 })
             };

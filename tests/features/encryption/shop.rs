@@ -124,7 +124,7 @@ impl Shop {
         let options = manual(&setup.clock).disk(&disk);
         let mut options = vault.iter().fold(options, |options, (keys, _)| options.keyring(keys.clone()));
         if setup.has_journal {
-            options = options.eager_journal(24 * 1024, true);
+            options = options.restart_interval_bytes(512).eager_journal(24 * 1024, true);
         }
         let store = options.open("/data")?;
         let secret = |config: TopicConfig| if setup.is_encrypted { config.encrypted() } else { config };

@@ -273,7 +273,12 @@ fn an_erasure_removes_what_can_no_longer_be_read() {
     for (name, route) in routes {
         let disk = SimDisk::new(1);
         let options = crate::common::manual(&logstead::ManualClock::new(1_800_000_000_000));
-        let store = options.eager_journal(24 * 1024, true).disk(&disk).open("/s").unwrap();
+        let store = options
+            .restart_interval_bytes(512)
+            .eager_journal(24 * 1024, true)
+            .disk(&disk)
+            .open("/s")
+            .unwrap();
         for topic in ["letters", "others"] {
             store.create_topic(topic, TopicConfig::keep_all().segment_bytes(1024)).unwrap();
         }

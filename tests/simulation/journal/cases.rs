@@ -99,7 +99,10 @@ fn frames_leave_the_journal_within_five_seconds() {
     for file in disk.files().iter().filter(|file| file.starts_with(JOURNAL)) {
         assert!(disk.read_file(file).unwrap()[4096..].iter().all(|byte| *byte == 0), "{file:?}");
     }
-    assert_has_all(&plain().eager_journal(FILE_BYTES, false).disk(&disk).open(DIR).unwrap(), site.written);
+    assert_has_all(
+        &plain().restart_interval_bytes(512).eager_journal(FILE_BYTES, false).disk(&disk).open(DIR).unwrap(),
+        site.written,
+    );
 }
 
 #[test]
@@ -289,7 +292,12 @@ fn many_threads_that_commit_while_the_journal_turns_over_lose_nothing() {
     const EACH: usize = 60;
     let disk = crash_disk(seed());
     disk.set_sync_time(Duration::from_micros(200));
-    let store = Store::options().eager_journal(FILE_BYTES / 2, true).disk(&disk).open(DIR).unwrap();
+    let store = Store::options()
+        .restart_interval_bytes(512)
+        .eager_journal(FILE_BYTES / 2, true)
+        .disk(&disk)
+        .open(DIR)
+        .unwrap();
     let config = TopicConfig::keep_all().partitions(PARTITIONS as u32).segment_bytes(4_000);
     store.create_topic("t", config).unwrap();
     let commit = |producer: &Producer, number: usize| {

@@ -50,7 +50,7 @@ fn plain() -> StoreOptions {
 }
 
 fn eager() -> StoreOptions {
-    plain().eager_journal(FILE_BYTES, true)
+    plain().restart_interval_bytes(512).eager_journal(FILE_BYTES, true)
 }
 
 /// Returns the disk after a power cut that has lost all that was not synced.

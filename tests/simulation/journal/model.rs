@@ -71,7 +71,10 @@ impl Run {
     }
 
     fn options(&self, disk: &SimDisk) -> StoreOptions {
-        manual(&self.clock).eager_journal(self.file_bytes, self.replays).disk(disk)
+        manual(&self.clock)
+            .restart_interval_bytes(512)
+            .eager_journal(self.file_bytes, self.replays)
+            .disk(disk)
     }
 
     fn write(&mut self, producer: &Producer, is_atomic: bool) {
