@@ -561,9 +561,9 @@ impl Store {
 
 fn warn_of(env: &LogEnv, reports: &[PartitionReport]) {
     for PartitionReport { topic, partition, events } in reports {
-        events
-            .iter()
-            .for_each(|event| env.failures.warn(format_args!("recovery of {topic}-{partition}: {event}")));
+        for event in events {
+            env.failures.warn(format_args!("recovery of {topic}-{partition}: {event}"));
+        }
     }
 }
 
@@ -641,7 +641,9 @@ impl OwnedResources {
         let result = shared.close(clean_until);
         #[cfg(feature = "metrics")]
         shared.exporter.export(shared);
-        self.inbox.iter().for_each(|inbox| inbox.finish());
+        if let Some(inbox) = &self.inbox {
+            inbox.finish();
+        }
         drop(self.lock);
         result
     }
@@ -670,7 +672,8 @@ impl StoreInner {
         reopen: impl FnOnce(&TopicInner) -> Result<Option<PartitionReport>>,
     ) -> Result<Option<PartitionReport>> {
         self.check_writable()?;
-        let (handle, quota) = (self.topics.get(topic)?, &self.env.quota);
+        let handle = self.topics.get(topic)?;
+        let quota = &self.env.quota;
         let bytes = || partition_bytes(&handle, partition);
         let before = bytes();
         let recovered = reopen(&handle);

@@ -574,9 +574,10 @@ fn add_ready(
 fn why_missing(env: &LogEnv, name: &TopicName, partition: u32) -> &'static str {
     let name = format!("{name}-{partition}");
     let entries = list_root(env.storage.as_ref(), &env.root).unwrap_or_default();
-    match entries.iter().any(|entry| entry.name == name && entry.kind == EntryKind::Other) {
-        true => "it is a symbolic link whose target does not exist; check that the disk is mounted",
-        false => "its directory is missing",
+    if entries.iter().any(|entry| entry.name == name && entry.kind == EntryKind::Other) {
+        "it is a symbolic link whose target does not exist; check that the disk is mounted"
+    } else {
+        "its directory is missing"
     }
 }
 
@@ -599,7 +600,10 @@ fn add_foreign(
     if config.validate().is_err() {
         return;
     }
-    let hints = (0..=*last).map(|p| dirs.contains(&p).then(|| opened.hints(&name, p, false))).collect();
+    let hints_of = |partition| {
+        if dirs.contains(&partition) { Some(opened.hints(&name, partition, false)) } else { None }
+    };
+    let hints = (0..=*last).map(hints_of).collect();
     opened.insert(env, name, None, config, hints);
 }
 
@@ -654,7 +658,9 @@ fn recover_all(env: &LogEnv, opened: &mut OpenedStore) -> Result<()> {
             },
         };
         let key = (topic.name.to_string(), *partition);
-        report.into_iter().for_each(|report| drop(reports.lock().insert(key.clone(), report)));
+        if let Some(report) = report {
+            reports.lock().insert(key, report);
+        }
         Ok(())
     })?;
     let known = |key: &(String, i32)| {
@@ -707,7 +713,8 @@ fn remove_deleted(env: &LogEnv, entries: &[Entry]) -> (u64, Result<()>) {
         let hex = name.strip_suffix(DELETED).and_then(|name| name.rsplit_once('.'));
         hex.is_some_and(|(_, hex)| hex.len() == 32 && hex.bytes().all(|c| c.is_ascii_hexdigit()))
     };
-    let (mut freed, mut outcome) = (0, Ok(()));
+    let mut freed = 0;
+    let mut outcome = Ok(());
     for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Directory && deleted(&entry.name)) {
         let (bytes, removed) = remove_partition_dir(env.storage.as_ref(), &env.root.join(&entry.name));
         // The call that deletes the topic may be removing it too.

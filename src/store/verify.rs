@@ -104,7 +104,8 @@ impl RootFiles {
 
 impl Root<'_> {
     fn verify(mut self) -> Result<()> {
-        let (storage, root) = (self.storage, self.root);
+        let storage = self.storage;
+        let root = self.root;
         let entries = list_existing_root(storage, root, "it does not exist")?;
         check_not_empty(&entries, root)?;
         let marker =
@@ -156,7 +157,8 @@ impl Root<'_> {
     }
 
     fn root_files(&mut self, marker: Option<Marker>) -> Result<RootFiles> {
-        let (storage, root) = (self.storage, self.root);
+        let storage = self.storage;
+        let root = self.root;
         let clean_mark = match storage
             .open(&root.join(CLEAN_SHUTDOWN), Open::Read)
             .and_then(|mark| mark.stay_open().map(|()| mark))
@@ -176,7 +178,8 @@ impl Root<'_> {
             let path = root.join(name);
             Ok(readable(read_offsets(storage, &path), &path, self.report)?.unwrap_or_default())
         };
-        let (recovery_points, log_starts) = (offsets(RECOVERY_POINTS)?, offsets(LOG_STARTS)?);
+        let recovery_points = offsets(RECOVERY_POINTS)?;
+        let log_starts = offsets(LOG_STARTS)?;
         offsets(HIGH_WATERMARKS)?;
         offsets(CLEANER_OFFSETS)?;
         readable(ProducerNames::default().read(storage, root), &root.join(names::FILE_NAME), self.report)?;
@@ -200,7 +203,7 @@ impl Root<'_> {
         let dir = self.root.join(format!("{name}-{partition}"));
         let key = (name.to_string(), i32::try_from(partition).unwrap_or(i32::MAX));
         let clean = said.is_clean(self.storage, self.root);
-        let report_before = clean.then(|| self.report.clone());
+        let report_before = if clean { Some(self.report.clone()) } else { None };
         let hints = OpenHints {
             recovery_point: said.recovery_points.get(&key).copied(),
             log_start: said.log_starts.get(&key).copied(),
@@ -218,7 +221,9 @@ impl Root<'_> {
         let looked = verify(self.disk, &dir, claims, self.report)
             .and_then(|()| self.small_files(&dir))
             .and_then(|()| self.metadata(&dir, entry));
-        if let Some(report) = report_before.filter(|_| !said.is_clean(self.storage, self.root)) {
+        if let Some(report) = report_before
+            && !said.is_clean(self.storage, self.root)
+        {
             // A writer has begun meanwhile, so the rules for a closed store did not apply.
             *self.report = report;
             return self.partition(name, partition, entry, said);

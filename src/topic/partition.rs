@@ -269,7 +269,8 @@ impl Partition {
     /// ```no_run
     /// # let partition = logstead::Store::open("data")?.topic("orders")?.partition(0)?;
     /// let socket = std::net::TcpStream::connect("127.0.0.1:9000")?;
-    /// let (mut from, end) = (partition.try_log_start_offset()?, partition.try_high_watermark()?);
+    /// let mut from = partition.try_log_start_offset()?;
+    /// let end = partition.try_high_watermark()?;
     /// loop {
     ///     let batches = partition.read_stored(from..end, 1 << 20)?;
     ///     batches.send_to(&socket)?;
@@ -292,9 +293,10 @@ impl Partition {
     }
 
     fn read_options(&self, max_bytes: usize) -> ReadOptions {
-        let options = match self.without_values {
-            true => ReadOptions::without_values(max_bytes),
-            false => ReadOptions::max_bytes(max_bytes),
+        let options = if self.without_values {
+            ReadOptions::without_values(max_bytes)
+        } else {
+            ReadOptions::max_bytes(max_bytes)
         };
         ReadOptions { isolation_level: self.isolation_level, ..options }
     }
@@ -331,7 +333,8 @@ impl Partition {
     /// # Errors
     /// Returns the errors of [`Partition::read`].
     pub fn last(&self, count: usize) -> Result<Records> {
-        let (start, end) = (self.try_log_start_offset()?, self.read_end()?);
+        let start = self.try_log_start_offset()?;
+        let end = self.read_end()?;
         let mut back = Offset::try_from(count).unwrap_or(Offset::MAX);
         loop {
             let from = end.saturating_sub(back).max(start);
@@ -446,7 +449,8 @@ pub struct Scan {
 
 impl Scan {
     fn step(&mut self) -> Result<Option<Found>> {
-        let (log, from) = (self.partition.log()?, self.cursor.next);
+        let log = self.partition.log()?;
+        let from = self.cursor.next;
         // Decrypted records are copies. In small steps, each step reuses the memory of the one before.
         let records_at_once = if log.is_encrypted() { 1 } else { usize::MAX };
         let options = ReadOptions { records_at_once, ..self.partition.read_options(SCAN_BYTES) };

@@ -199,7 +199,8 @@ impl<'c> Commit<'c> {
         }
     }
 
-    /// Writes the committed ends of the logs that have a map for it. Returns false if that is not enough.
+    /// Writes the committed ends of the logs that have a map for it. Returns false if their files must be written
+    /// too: this has failed, or a reader in another process waits for inotify.
     fn write_maps(&mut self) -> bool {
         let ends = self.parts.iter_mut().filter(|part| part.commits).filter_map(|part| {
             part.map = part.log.flush.committed_file.map();

@@ -43,7 +43,9 @@ impl Opening<'_> {
                     (None, _) => {}
                     (Some(Digested::WithoutGaps), _) => drop(found.without_gaps.insert(base)),
                     (Some(Digested::Compacted(told)), Some(next)) => {
-                        found.changed.extend((told != len).then_some((base, told)));
+                        if told != len {
+                            found.changed.insert(base, told);
+                        }
                         if base >= sparse_below {
                             // The file that says how far compactions went is older than this segment.
                             cleaned.sparse_below = *next;
@@ -79,7 +81,8 @@ impl Opening<'_> {
     /// Tells the segments behind which records are lost, so that reads return errors there.
     pub(super) fn record_losses(&mut self, segments: &[Arc<Segment>]) -> Result<()> {
         for (segment, next) in segments.iter().zip(segments.iter().skip(1)) {
-            let (file, position) = (segment.path(), segment.written());
+            let file = segment.path();
+            let position = segment.written();
             let why = if let Some(len) = self.compacted.changed.get(&segment.base()) {
                 segment.set_lost_from(segment.base());
                 format!("it was cut or replaced: a compaction has written it with {len} bytes")

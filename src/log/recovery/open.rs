@@ -228,7 +228,7 @@ impl<'c> Opening<'c> {
             // Without these files a new segment would hide the loss, as if retention had deleted the records.
             let has_no_files =
                 self.hints.is_created_here && self.marks.epochs.is_none() && self.marks.committed.is_none();
-            if let Some(end @ 1..) = self.hints.recovery_point.filter(|_| has_no_files) {
+            if has_no_files && let Some(end @ 1..) = self.hints.recovery_point {
                 return Err(self.damaged(format!(
                     "its directory has no segment, but it had records up to offset {end}; check that its disk is mounted"
                 )));
@@ -253,7 +253,9 @@ impl<'c> Opening<'c> {
             if i < first_unproven {
                 let next_base = found.get(i + 1).map(|next| next.0);
                 segment.set_end(len);
-                next_base.into_iter().for_each(|next| segment.ends_before(next));
+                if let Some(next) = next_base {
+                    segment.ends_before(next);
+                }
                 segment.seal();
                 if self.may_lack_index(base, next_base) {
                     // If this fails, it fails again when the indexes are needed, and is reported then.
@@ -310,7 +312,8 @@ impl<'c> Opening<'c> {
         if self.env.is_read_only() || self.hints.clean {
             return Ok(());
         }
-        let (storage, dir) = (&self.env.storage, &self.dir);
+        let storage = &self.env.storage;
+        let dir = &self.dir;
         in_parallel(self.threads(), unproven, |(base, _)| {
             // Opening a file for writing would copy it if a checkpoint shares it.
             storage.open(&dir.join(name::log(*base)), Open::Read)?.sync_data()
@@ -376,12 +379,17 @@ impl<'c> Opening<'c> {
         if segments.is_empty() {
             return self.fresh(next_offset);
         }
-        if let Some(last) = segments.last().filter(|_| self.compacted.has_last && !self.env.is_read_only()) {
+        if self.compacted.has_last
+            && !self.env.is_read_only()
+            && let Some(last) = segments.last()
+        {
             // Its digest would not know new batches.
             last.seal();
             return self.skip_damage(segments, next_offset.max(self.marks.cleaned.sparse_below));
         }
-        if let Some(active) = segments.last().filter(|_| !self.env.is_read_only()) {
+        if !self.env.is_read_only()
+            && let Some(active) = segments.last()
+        {
             let file = active.file(Open::Write)?;
             if file.len()? > active.written() {
                 // Zeros that were written ahead of the data.
@@ -574,7 +582,8 @@ impl<'c> Opening<'c> {
             }
             Verdict::Rot => {
                 segment.set_damaged();
-                let (file, why) = (segment.path(), why.to_string());
+                let file = segment.path();
+                let why = why.to_string();
                 self.events.push(RecoveryEvent::Rot { file, position: bad.start, why });
                 Ok(false)
             }
@@ -584,11 +593,14 @@ impl<'c> Opening<'c> {
     /// Returns how far whole batches reach in these segments, in bytes from the start of the first, or `None` if
     /// there are none. Zeros after the data of a segment do not count.
     fn whole_in(&self, later: &[(Offset, u64)]) -> Result<Option<u64>> {
-        let (mut before, mut reach) = (0, None);
+        let mut before = 0;
+        let mut reach = None;
         for &(base, len) in later.iter().filter(|later| later.1 > 0) {
             let whole = whole_behind(&self.segment(base), 0..len, base)?;
             before += whole.map_or(len, |last| last.end);
-            reach = whole.map(|_| before).or(reach);
+            if whole.is_some() {
+                reach = Some(before);
+            }
         }
         Ok(reach)
     }
@@ -671,9 +683,10 @@ impl<'c> Opening<'c> {
     /// The error for readers while segments are being exchanged. If this crate is exchanging them, that ends
     /// soon, and the reader tries again.
     pub(in crate::log) fn in_motion(&self, name: &str) -> Error {
-        match [compact::FILE_NAME, committed_file::FILE_NAME].contains(&name) {
-            true => Error::io(&self.dir.join(name), "read", &std::io::ErrorKind::NotFound.into()),
-            false => self.interrupted(name),
+        if [compact::FILE_NAME, committed_file::FILE_NAME].contains(&name) {
+            Error::io(&self.dir.join(name), "read", &std::io::ErrorKind::NotFound.into())
+        } else {
+            self.interrupted(name)
         }
     }
 

@@ -100,7 +100,7 @@ impl StartSources<'_> {
             "only this file says that the log starts at {says}, so it is ignored and the log starts at {start}; \
              if the records before {says} were deleted, delete them again, otherwise delete this file"
         );
-        self.own.is_none().then_some((file, why))
+        if self.own.is_none() { Some((file, why)) } else { None }
     }
 
     /// Returns a file that names another start, and the reason to report it. After an orderly stop there is none.
@@ -222,7 +222,7 @@ impl Opening<'_> {
         // Epochs never decrease, so if the first and the last are the same, all are.
         let first = segments.iter().find_map(epoch_of)?;
         let last = segments.iter().rev().find_map(epoch_of)?.max(self.seen_epoch);
-        (first == last).then_some(first)
+        if first == last { Some(first) } else { None }
     }
 }
 
@@ -240,14 +240,15 @@ fn confirmed(
     epochs: Option<&[(i32, Offset)]>,
     mut bases: impl Iterator<Item = Offset>,
 ) -> Option<Offset> {
-    let (first, epochs) = (bases.next(), first_of(epochs));
+    let first = bases.next();
+    let epochs = first_of(epochs);
     if first.is_some() && (told == first || epochs == first) {
         // Everything before the first segment is already gone.
         return first;
     }
     match (told, epochs) {
         (Some(told), Some(epochs)) => Some(told.min(epochs)),
-        (Some(told), None) => bases.any(|base| base == told).then_some(told),
+        (Some(told), None) => bases.find(|base| *base == told),
         (None, _) => None,
     }
 }

@@ -123,9 +123,10 @@ impl Opening<'_> {
         if !self.env.is_read_only() {
             snapshots.retain(|offset| self.keeps_snapshot(*offset));
         }
-        let unproven = match self.hints.clean {
-            true => end,
-            false => bases.range(..=self.proven).next_back().copied().unwrap_or(0),
+        let unproven = if self.hints.clean {
+            end
+        } else {
+            bases.range(..=self.proven).next_back().copied().unwrap_or(0)
         };
         Ok(ProducerCache::new(snapshots, unproven, self.hints.clean))
     }
@@ -153,9 +154,10 @@ impl Opening<'_> {
         if self.env.is_read_only() {
             return Ok(());
         }
-        let quarantine = match keep {
-            true => Some(set_aside(self.env.storage.as_ref(), &self.dir, segment, position, len)?),
-            false => None,
+        let quarantine = if keep {
+            Some(set_aside(self.env.storage.as_ref(), &self.dir, segment, position, len)?)
+        } else {
+            None
         };
         segment.cut_keeping_time(|file| file.set_len(position))?;
         segment.file(Open::Write)?.sync_data()?;
@@ -177,7 +179,7 @@ impl Opening<'_> {
         let storage = &self.env.storage;
         for &(base, len) in later {
             let file = self.dir.join(name::log(base));
-            let quarantine = (len > 0).then(|| self.dir.join(name::quarantine(base, 0)));
+            let quarantine = if len > 0 { Some(self.dir.join(name::quarantine(base, 0))) } else { None };
             match &quarantine {
                 Some(to) => storage.rename(&file, to)?,
                 None => storage.remove_file(&file)?,

@@ -18,6 +18,10 @@ use crate::types::Offset;
 /// A store with up to this many partitions checks all after a crash. That is quick, and finds damage early.
 pub(crate) const CHECKED_PARTITIONS_MAX: usize = 64;
 
+/// A partition that was never written has its id, its leader epochs and the three files of its first segment. It may
+/// also have a committed end.
+const NEW_PARTITION_FILES: usize = 5;
+
 /// The checksum includes what the store's offset files have to say, because these are written later.
 fn listing_sum(mut files: Vec<Entry>, offsets: [Option<Offset>; 2]) -> [u8; 4] {
     sort_by(&mut files, |one, other| one.name.cmp(&other.name));
@@ -35,7 +39,8 @@ fn listing_sum(mut files: Vec<Entry>, offsets: [Option<Offset>; 2]) -> [u8; 4] {
 pub(in crate::log) fn note_listing(log: &LogCore) -> Result<()> {
     let sum =
         listing_sum(log.env.storage.list(&log.dir)?, [Some(log.log_end()), log.log_start_to_remember()]);
-    let (file, mut noted) = (log.env.storage.open(&log.dir.join(FILE_NAME), Open::Write)?, [0; 4]);
+    let file = log.env.storage.open(&log.dir.join(FILE_NAME), Open::Write)?;
+    let mut noted = [0; 4];
     file.read_at(&mut noted, LISTING_AT)?;
     if noted == sum { Ok(()) } else { file.write_hint(&sum, LISTING_AT) }
 }
@@ -43,10 +48,9 @@ pub(in crate::log) fn note_listing(log: &LogCore) -> Result<()> {
 pub(crate) fn is_unchanged(storage: &dyn Storage, dir: &Path, hints: &OpenHints) -> Result<bool> {
     let files = storage.list(dir)?;
     let is_empty = |name: &String| files.iter().any(|file| file.name == *name && file.len == 0);
-    // A partition that was never written has these, its id, its leader epochs, and perhaps a committed end.
     if hints.recovery_point.is_none_or(|end| end == 0) {
-        return Ok(files.iter().filter(|file| file.name != FILE_NAME).count() == 5
-            && first_segment_files().iter().all(is_empty));
+        let count = files.iter().filter(|file| file.name != FILE_NAME).count();
+        return Ok(count == NEW_PARTITION_FILES && first_segment_files().iter().all(is_empty));
     }
     let mut noted = [0; 4];
     let read = storage.open(&dir.join(FILE_NAME), Open::Read)?.read_at(&mut noted, LISTING_AT)?;

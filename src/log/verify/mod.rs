@@ -222,7 +222,8 @@ impl Verifying<'_> {
     }
 
     fn segments(&mut self, mut logs: Vec<(Offset, u64)>) -> Result<()> {
-        let (mut next, mut sparse_before) = (0, false);
+        let mut next = 0;
+        let mut sparse_before = false;
         while let Some(&(base, len)) = logs.get(next) {
             let later = logs.get(next + 1..).unwrap_or_default();
             let piece = Piece {

@@ -76,7 +76,8 @@ impl Ended {
             }
         }
         for txn in &self.aborted {
-            let (id, offset) = (txn.producer_id, txn.last_offset);
+            let id = txn.producer_id;
+            let offset = txn.last_offset;
             if !entries.contains(&(id, offset)) {
                 let why = "is missing, so its records would count as committed";
                 tell(
