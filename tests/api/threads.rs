@@ -42,7 +42,8 @@ fn records_per_sync(producer_of: impl Fn(&Store) -> Box<dyn Fn() -> Producer>) -
     let topic = store.create_topic("t", TopicConfig::default()).unwrap();
     let producer = producer_of(&store);
     let start = Arc::new(Barrier::new(THREADS));
-    disk.set_sync_time(Duration::from_millis(5));
+    // On a busy machine, too, most threads get to send while a sync lasts.
+    disk.set_sync_time(Duration::from_millis(25));
     let before = disk.counts().syncs;
     let threads: Vec<_> = (0..THREADS)
         .map(|i| {
@@ -518,7 +519,8 @@ fn close_waits_for_a_topic_that_is_being_made_and_leaves_none_open() {
     let disk = SimDisk::new(1);
     let store = open(&disk, Maintenance::Manual);
     let before = disk.counts().creates;
-    disk.set_sync_time(Duration::from_millis(5));
+    // On a busy machine, too, most threads get to send while a sync lasts.
+    disk.set_sync_time(Duration::from_millis(25));
     let maker = store.clone();
     let made = thread::spawn(move || maker.create_topic("t", TopicConfig::default().partitions(4)));
     let deadline = Instant::now() + HANG;
