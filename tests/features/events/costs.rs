@@ -2,7 +2,7 @@
 //! what they leave alone has no erased data. `docs/limits.md` lists the exceptions.
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -124,6 +124,8 @@ fn after_an_erasure_only_its_segment_is_indexed_again() {
 
 #[test]
 fn the_index_has_no_entry_of_an_erased_event_after_a_close_or_a_crash() -> Result<()> {
+    // A close writes the entries of such events to a file, however few they are.
+    const EVENT_BYTES: usize = 17 << 10;
     let open = |disk: &SimDisk| {
         let store = options(disk).index_run_entries(32).open("/s")?;
         Events::open(&store, "e").map(|events| (store, events))
@@ -139,10 +141,10 @@ fn the_index_has_no_entry_of_an_erased_event_after_a_close_or_a_crash() -> Resul
     };
     let disk = SimDisk::new(seed());
     let (store, events) = open(&disk)?;
-    fill(&events, 0..50, 1)?;
+    fill(&events, 0..50, EVENT_BYTES)?;
     close_and_check(&disk, (store, events))?;
     let (store, events) = open(&disk)?;
-    fill(&events, 50..60, 1)?;
+    fill(&events, 50..60, EVENT_BYTES)?;
     disk.record_states(true);
     // Their entries are in a full file, in the last file, and in memory.
     events.erase(["s3", "s35", "s55"])?;
@@ -153,6 +155,24 @@ fn the_index_has_no_entry_of_an_erased_event_after_a_close_or_a_crash() -> Resul
             telling(|| format!("operation {}", point.op()), || close_and_check(&disk, open(&disk)?))?;
         }
     }
+    Ok(())
+}
+
+#[test]
+fn short_runs_seldom_write_the_index_and_find_all_events() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let mut files = BTreeSet::new();
+    for run in 0..40 {
+        let (store, events) = open(&disk)?;
+        fill(&events, run..run + 1, 1_000)?;
+        for stream in 0..=run {
+            assert_eq!(events.version(&format!("s{stream}"))?, 1);
+        }
+        store.close()?;
+        files.extend(disk.files().into_iter().filter(|file| file.to_string_lossy().contains("keys-")));
+    }
+    // The first run writes a file, and then each that has left more than 16 KiB unindexed.
+    assert_eq!(files.len(), 3, "{files:?}");
     Ok(())
 }
 
