@@ -130,7 +130,8 @@ fn the_used_and_the_unread_bytes_need_no_sync() {
 #[test]
 fn freeing_a_segment_of_a_full_queue_needs_few_syncs() {
     // With the journal of the simulations, restart points are far more frequent than usual.
-    let site = Site::with(|options| options.journal(true));
+    const USUAL_RESTART_BYTES: u64 = 4 << 20;
+    let site = Site::with(|options| options.journal(true).restart_interval_bytes(USUAL_RESTART_BYTES));
     site.fill("q");
     let (group, producer) = (site.store.group("g"), site.producer(0));
     group.commit_offsets([("q", 0, 15)]).unwrap();
