@@ -65,7 +65,7 @@ impl Skip<'_> {
         let config = LogCore::segment_config(&log.config(), log.is_created_here);
         let segment = Segment::create(&log.env.storage, &log.dir, to, config, &log.source.pins)?;
         segment.sync()?;
-        log.producers.keep_end_at(to)?;
+        log.producers.keep_state_of(log.log_end(), to)?;
         write_start(log.env.storage.as_ref(), &log.dir, records_end..to)
     }
 }

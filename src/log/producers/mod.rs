@@ -485,21 +485,16 @@ impl Producers {
     /// Writes a durable snapshot at `first` if it may be needed, because the segments before it will be
     /// removed. The state must be loaded.
     pub(super) fn keep(&self, first: Offset) -> Result<()> {
-        if !self.would_miss_snapshot() {
-            return Ok(());
-        }
-        match self.snapshot_at(first)? {
-            Some(bytes) => self.write_snapshot(first, &bytes, true),
-            None => Ok(()),
-        }
+        self.keep_state_of(first, first)
     }
 
-    /// Does the same with the state at the end of a log that is going to start at `first`, a later offset.
-    pub(super) fn keep_end_at(&self, first: Offset) -> Result<()> {
+    /// Like [`Producers::keep`], but the snapshot has the state at the offset `end`. A log that skips has no records
+    /// between `end` and `first`.
+    pub(super) fn keep_state_of(&self, end: Offset, first: Offset) -> Result<()> {
         if !self.would_miss_snapshot() {
             return Ok(());
         }
-        match self.snapshot_at(self.ends.log_end())? {
+        match self.snapshot_at(end)? {
             Some(bytes) => self.write_snapshot(first, &bytes, true),
             None => Ok(()),
         }
