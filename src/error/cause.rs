@@ -28,7 +28,7 @@ impl Cause {
         Cause::copy(error, CHAIN_MAX)
     }
 
-    fn copy(error: &(dyn StdError + 'static), room: usize) -> Cause {
+    fn copy(error: &(dyn StdError + 'static), levels: usize) -> Cause {
         if let Some(ours) = error.downcast_ref::<Error>() {
             return Cause::Ours(ours.clone());
         }
@@ -39,7 +39,7 @@ impl Cause {
             ));
         }
         let cause = match error.source() {
-            Some(source) if room > 1 => Some(Cause::copy(source, room - 1)),
+            Some(source) if levels > 1 => Some(Cause::copy(source, levels - 1)),
             _ => None,
         };
         Cause::Other(Box::new(Copied { text: error.to_string(), cause }))

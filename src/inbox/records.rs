@@ -171,7 +171,8 @@ pub(super) fn append(store: &Store, request: &Request, send: &Batches) -> Result
             incoming.build(send, part, &mut room)?;
         }
         check_not_grown(store, request)?;
-        // This thread also serves the commits that make room, so it is the caller that waits.
+        // This thread must not wait for space in a queue, because it also handles the commits that free that space.
+        // The process that sent the request waits instead.
         let _rooms = parts.iter_mut().map(Incoming::take_room).collect::<Result<Vec<_>>>()?;
         is_begun = true;
         for incoming in &mut parts {

@@ -457,7 +457,7 @@ impl Log {
         self.counters.written.add_alone(records, bytes);
         self.env.quota.add(bytes);
         self.env.reserve.add_records(bytes);
-        // Whoever sees the new end must also see the flags.
+        // The flags are set first, so that a consumer that reads the new end does not skip this partition as idle.
         self.waiters.set_flags();
         self.ends.log_end.store(tail.next_offset, Ordering::SeqCst);
         if self.settings.on_disk() {

@@ -33,11 +33,11 @@ const RETRY_PAUSE_MIN: Duration = Duration::from_millis(10);
 /// How often the reader looks whether the records of keys that have moved may begin.
 const MOVED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often the reader checks whether a topic with `queue.max.bytes` is out of room. Then no more records may come, so
-/// batches must stop waiting for them.
+/// How often the reader checks whether a topic with `queue.max.bytes` is full. A full queue accepts no more records,
+/// so the reader must pass on a batch that is not complete.
 const QUEUE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often the reader checks whether a queue or the store is short of room, while it has offsets to commit.
+/// How often a reader with uncommitted offsets checks whether a queue or the store is nearly full.
 const TIGHT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Reader {

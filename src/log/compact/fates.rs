@@ -1,4 +1,5 @@
-//! What the reading of the keys has found out about each record, so that the rewrite need not look its key up again.
+//! Stores what the first pass of a compaction has decided about each record. The second pass, which rewrites the
+//! segments, then does not have to look up the key again.
 
 use crate::storage::Buffer;
 use crate::types::Offset;

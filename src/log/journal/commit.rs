@@ -44,7 +44,7 @@ struct Part<'c> {
     lead: Lead<'c>,
 }
 
-/// Who has the right to sync a log of the frame.
+/// The right to sync one log of the frame. This thread holds it, or a waiting thread has lent it.
 enum Lead<'c> {
     Own { _guard: LeaderGuard<'c> },
     Lent(&'c LentLog),

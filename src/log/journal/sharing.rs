@@ -46,7 +46,7 @@ struct FrameQueue {
 #[derive(Debug)]
 pub(super) struct LentLog {
     pub(super) log: Arc<Log>,
-    /// What the commit has left for the leader.
+    /// The wake-ups and hooks of the commit. The thread that lent the log runs them.
     pub(super) notifications: Notifications,
 }
 

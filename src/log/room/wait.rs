@@ -151,7 +151,8 @@ impl RoomWait {
         }
     }
 
-    /// Has `task` woken when there may be room. An async task calls this before each attempt to send.
+    /// Registers a waker, which is woken when space may have become free. An async task calls this before each attempt
+    /// to send.
     pub(crate) fn prepare_task(&self, task: &Waker) {
         if let Some(waiter) = self.waiter.get() {
             waiter.notify.wake_task(task);

@@ -46,12 +46,12 @@ pub(crate) struct Claims {
     pub(crate) lock_holder: LockHolder,
 }
 
-/// Who has the lock of a store, if it is taken.
+/// Tells verification whether a locked store has a writer, or is locked by the repair that calls it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum LockHolder {
     #[default]
     Writer,
-    /// The repair that asks. It changes nothing meanwhile.
+    /// The repair changes no file while verification runs.
     Repair,
 }
 
