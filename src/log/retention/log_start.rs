@@ -44,6 +44,9 @@ const RELEASE_PAUSE: Duration = Duration::from_secs(1);
 /// that is shorter. So consumers see them, and a program that has imported them can still change the setting.
 const NEW_RECORDS_MS: u64 = 30_000;
 
+/// Space is short if fewer than this many segments of a size would fit. Then such a segment is worth closing.
+const SPARE_SEGMENTS: u64 = 64;
+
 /// A planned move of the log's start. Segments completely below it will be removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LogStartMove {
@@ -243,13 +246,27 @@ impl<'l> Retention<'l> {
         active.base() < before && active.written() >= WORTH_CLOSING
     }
 
+    /// Returns true if the store needs the space of the active segment, however small it is. One more record in it would
+    /// keep all of that space.
+    fn is_space_needed(&self) -> bool {
+        let Some(active) = self.log.segments.last() else { return false };
+        let env = &self.log.env;
+        let needed_bytes = active.written().saturating_mul(SPARE_SEGMENTS);
+        let on_disk = env.storage.free_bytes(&self.log.dir);
+        let in_store = env.quota.limit().map(|limit| limit.saturating_sub(env.quota.used()));
+        on_disk.into_iter().chain(in_store).any(|free_bytes| free_bytes < needed_bytes)
+    }
+
     /// Closes the active segment if records before this offset are to be deleted from it, so that its space can be
-    /// freed. A small segment stays active, and so does one whose size the program has set.
+    /// freed. A segment stays active if the program has set its size. So does a small one, unless it can go as a whole
+    /// and space is short.
     pub(crate) fn close_before_deleting(&self, before: Offset) -> Result<()> {
         if !self.log.has_automatic_sizes(&self.log.config()) {
             return Ok(());
         }
-        let roll = || self.log.roll_active_if(|_| self.is_worth_closing(before));
+        let is_needed = before == self.log.log_end() && self.is_space_needed();
+        let roll =
+            || self.log.roll_active_if(|end| is_needed && end == before || self.is_worth_closing(before));
         match self.log.env.reserve.write(Purpose::Commit, roll) {
             // Deleting must work on a full disk.
             Err(error) if error.is_full() => Ok(()),

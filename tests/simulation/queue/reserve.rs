@@ -126,3 +126,18 @@ fn a_name_gives_a_topic_no_more_room() {
     }
     assert_eq!(ends[0], ends[1]);
 }
+
+#[test]
+fn deleting_all_records_frees_a_small_segment_only_if_space_is_short() {
+    const FREE_BYTES: u64 = 1 << 20;
+    for is_short in [false, true] {
+        let site = Site::manual();
+        write(&site, 100_000).unwrap();
+        if is_short {
+            site.disk.set_capacity(Some(site.disk.used_bytes() + FREE_BYTES));
+        }
+        site.store.delete_records("t", 0, -1).unwrap();
+        write(&site, 1).unwrap();
+        assert_eq!(site.partition("t").size_bytes() < 100_000, is_short);
+    }
+}
