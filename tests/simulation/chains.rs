@@ -571,3 +571,27 @@ fn a_reader_shows_no_record_whose_sync_has_failed_just_before_a_kill() -> Result
     }
     Ok(())
 }
+
+/// A power cut can take `logstead-committed`, which is not synced, together with the end of a segment.
+#[test]
+fn unsynced_records_that_lack_before_a_later_segment_are_no_damage() -> Result<()> {
+    let first = "/data/t-0/00000000000000000000.log";
+    for has_old_content in [false, true] {
+        let disk = SimDisk::new(1);
+        let store = options(&disk).open(DIR)?;
+        let partition =
+            store.create_topic("t", TopicConfig::keep_all().segment_bytes(1_000))?.partition(0)?;
+        for acks in [Acks::All, Acks::Leader, Acks::Leader] {
+            partition.append([Record::to("t").value(&[7; 400])], None, acks)?;
+        }
+        let disk = disk.kill();
+        let batch_bytes = partition.size_bytes() as usize / 3;
+        let first_batch = &disk.read_file(first)?[..batch_bytes];
+        disk.write_file(first, first_batch.repeat(if has_old_content { 2 } else { 1 }))?;
+        disk.delete_file("/data/t-0/logstead-committed")?;
+        check_verify(&disk)?;
+        let store = options(&disk).open(DIR)?;
+        assert_eq!(store.topic("t")?.partition(0)?.try_log_end_offset()?, 1);
+    }
+    Ok(())
+}

@@ -265,6 +265,29 @@ pub(in crate::log) struct ValidBatches {
     pub(in crate::log) next_offset: Offset,
 }
 
+/// Returns how many bytes from the start of `bad` on reach to the last whole batch of a log, or `None` if none follows.
+/// `bad` ends with its segment, and `here` are the whole batches in it. `whole_in` finds those of a `later` segment,
+/// by its base and length. Zeros after the data of a segment do not count.
+pub(in crate::log) fn reach_of_whole(
+    bad: Range<u64>,
+    here: Option<ValidBatches>,
+    later: &[(Offset, u64)],
+    whole_in: impl Fn(Offset, u64) -> Result<Option<ValidBatches>>,
+) -> Result<Option<u64>> {
+    let mut reach = here.map(|last| last.end.saturating_sub(bad.start));
+    let mut passed = reach.unwrap_or(bad.end - bad.start);
+    for &(base, len) in later.iter().filter(|(_, len)| *len > 0) {
+        match whole_in(base, len)? {
+            Some(last) => {
+                passed += last.end;
+                reach = Some(passed);
+            }
+            None => passed += len,
+        }
+    }
+    Ok(reach)
+}
+
 /// Returns the whole batches in `bad`, which begins with an invalid byte, with offsets from `expected` on.
 pub(in crate::log) fn whole_behind(
     segment: &Segment,

@@ -20,7 +20,7 @@ use crate::log::flush::committed_file::{self, is_outlived, sync_unproven};
 use crate::log::flush::late_index::LATE_BYTES_MAX;
 use crate::log::offset_files::LEADER_EPOCHS;
 use crate::log::recovery::classify::{
-    RecoveryEvent, ValidBatches, Verdict, classify, crash_window, is_whole, whole_behind,
+    RecoveryEvent, ValidBatches, Verdict, classify, crash_window, is_whole, reach_of_whole, whole_behind,
 };
 use crate::log::recovery::marks::{Listing, Marks, OpenHints};
 use crate::log::{LogCore, LogEnv};
@@ -564,11 +564,7 @@ impl<'c> Opening<'c> {
         later: &[(Offset, u64)],
         why: Invalid,
     ) -> Result<bool> {
-        let here = whole.map(|last| last.end.saturating_sub(bad.start));
-        let behind = match self.whole_in(later)? {
-            Some(bytes) => Some(here.unwrap_or(bad.end - bad.start) + bytes),
-            None => here,
-        };
+        let behind = reach_of_whole(bad.clone(), whole, later, |base, len| self.whole_in(base, len))?;
         let mut verdict =
             classify(expected, self.proven, behind, self.window(segment, bad.clone(), expected)?);
         if self.env.is_read_only() && is_whole(segment, bad.clone(), expected)? {
@@ -590,19 +586,8 @@ impl<'c> Opening<'c> {
         }
     }
 
-    /// Returns how far whole batches reach in these segments, in bytes from the start of the first, or `None` if
-    /// there are none. Zeros after the data of a segment do not count.
-    fn whole_in(&self, later: &[(Offset, u64)]) -> Result<Option<u64>> {
-        let mut before = 0;
-        let mut reach = None;
-        for &(base, len) in later.iter().filter(|later| later.1 > 0) {
-            let whole = whole_behind(&self.segment(base), 0..len, base)?;
-            before += whole.map_or(len, |last| last.end);
-            if whole.is_some() {
-                reach = Some(before);
-            }
-        }
-        Ok(reach)
+    fn whole_in(&self, base: Offset, len: u64) -> Result<Option<ValidBatches>> {
+        whole_behind(&self.segment(base), 0..len, base)
     }
 
     /// Returns true if the log ends with this segment, because the next one does not follow it: a crash has
@@ -615,7 +600,7 @@ impl<'c> Opening<'c> {
         later: &[(Offset, u64)],
     ) -> Result<bool> {
         let next_offset = walked.next_offset;
-        let behind = self.whole_in(later)?;
+        let behind = reach_of_whole(0..0, None, later, |base, len| self.whole_in(base, len))?;
         let window = self.window(segment, walked.bad_end.clone(), next_offset)?;
         match classify(next_offset, self.proven, behind, window) {
             Verdict::Residue => Ok(true),

@@ -15,7 +15,7 @@ use std::path::Path;
 use super::compact::{self, Cleaned, Unsettled};
 use super::flush::committed_file::Committed;
 use super::origin;
-use super::recovery::classify::{Verdict, classify, crash_window, last_whole};
+use super::recovery::classify::{ValidBatches, Verdict, classify, crash_window, last_whole, reach_of_whole};
 use super::recovery::marks::{Listing, Marks, OpenHints, WITHOUT_LOG};
 use super::state::is_in_use;
 use super::verify::findings::VerifyReport;
@@ -75,14 +75,21 @@ struct Verifying<'v> {
 }
 
 #[derive(Clone, Copy)]
-struct Piece {
+struct Piece<'l> {
     base: Offset,
     len: u64,
     next_base: Option<Offset>,
     /// Whether offsets have no gaps.
     contiguous: bool,
-    /// Whether later segments contain anything.
-    more_behind: bool,
+    /// The bases and lengths of the later segments.
+    later: &'l [(Offset, u64)],
+}
+
+impl Piece<'_> {
+    /// Returns true if later segments contain anything.
+    fn has_more_behind(&self) -> bool {
+        self.later.iter().any(|(_, len)| *len > 0)
+    }
 }
 
 /// Verifies the partition in `dir` as a recovery would leave it, and adds what is wrong to `report`.
@@ -226,13 +233,8 @@ impl Verifying<'_> {
         let mut sparse_before = false;
         while let Some(&(base, len)) = logs.get(next) {
             let later = logs.get(next + 1..).unwrap_or_default();
-            let piece = Piece {
-                base,
-                len,
-                next_base: later.first().map(|next| next.0),
-                contiguous: false,
-                more_behind: later.iter().any(|later| later.1 > 0),
-            };
+            let piece =
+                Piece { base, len, next_base: later.first().map(|next| next.0), contiguous: false, later };
             next += 1;
             if let Some(slot) = self.slot.filter(|slot| !self.claims.hints.clean && slot.segment_base < base)
             {
@@ -338,31 +340,26 @@ impl Verifying<'_> {
         self.cleaned.swap.is_some_and(|swap| (swap.base..swap.end).contains(&base))
     }
 
-    /// Returns true if a power cut can have left these bytes, which begin with an invalid one, whatever follows them.
-    fn may_lack_any_page(&self, file: &dyn File, bad: Range<u64>) -> Result<bool> {
-        let OpenHints { clean, is_created_here, .. } = self.claims.hints;
-        Ok(is_created_here && !clean && self.window(file, bad)?.is_none())
-    }
-
-    fn window(&self, file: &dyn File, bad: Range<u64>) -> Result<Option<u64>> {
-        let expected = self.expected.unwrap_or(self.floor);
-        crash_window(self.storage, self.claims.unsynced_window, file, bad, expected)
+    /// Returns true if a power cut can have taken records from a segment that is not the last one.
+    fn may_have_gaps(&self) -> bool {
+        self.claims.hints.is_created_here && !self.claims.hints.clean
     }
 
     /// Returns true if a recovery ends the log with this segment, because a power cut has taken its last records.
-    fn ends_before_gap(&self, piece: Piece, file: &dyn File) -> Result<bool> {
+    fn ends_before_gap(&self, piece: Piece<'_>, file: &dyn File) -> Result<bool> {
         let is_unsynced_gap = |(next, expected)| (self.proven..next).contains(&expected);
         Ok(piece.contiguous
             && piece.next_base.zip(self.expected).is_some_and(is_unsynced_gap)
-            && self.may_lack_any_page(file, piece.len..piece.len)?)
+            && self.may_have_gaps()
+            && self.is_residue(piece, file, piece.len..piece.len)?)
     }
 
     /// Checks that the next segment begins where this one ended.
-    fn follow(&mut self, piece: Piece) {
+    fn follow(&mut self, piece: Piece<'_>) {
         if let (Some(next), Some(expected)) = (piece.next_base, self.expected)
             && piece.contiguous
             && next != expected
-            && piece.more_behind
+            && piece.has_more_behind()
         {
             let why = format!("the records from offset {expected} to {next} after it are missing");
             self.report.damage(&self.dir.join(name::log(piece.base)), piece.len, why);
@@ -400,7 +397,7 @@ impl Verifying<'_> {
     }
 
     /// Verifies a segment. Returns `false` if the committed log ends in it.
-    fn segment(&mut self, piece: Piece, file: &Arc<dyn File>) -> Result<bool> {
+    fn segment(&mut self, piece: Piece<'_>, file: &Arc<dyn File>) -> Result<bool> {
         let path = self.dir.join(name::log(piece.base));
         let mut pass = ReadOnce::begin(file.as_ref(), 0..piece.len);
         // This reads the bytes from the device, not from the cache.
@@ -451,7 +448,7 @@ impl Verifying<'_> {
                 || slot.is_some()
                 || self.was_exchanged(piece.base)
                 || self.expected.is_none_or(|next| next < self.proven);
-            let can_end_here = !piece.more_behind || self.may_lack_any_page(file.as_ref(), position..end)?;
+            let can_end_here = !piece.has_more_behind() || self.may_have_gaps();
             if !surely && can_end_here && self.is_residue(piece, file.as_ref(), position..end)? {
                 self.report.uncommitted_bytes += end - position;
                 return Ok(false);
@@ -478,20 +475,30 @@ impl Verifying<'_> {
     }
 
     /// Returns true if a crash or an unfinished write can have left these bytes, which begin with an invalid one.
-    fn is_residue(&self, piece: Piece, file: &dyn File, bad: Range<u64>) -> Result<bool> {
+    fn is_residue(&self, piece: Piece<'_>, file: &dyn File, bad: Range<u64>) -> Result<bool> {
         let expected = self.expected.unwrap_or(self.floor);
-        let whole = last_whole(self.scan(piece, file, bad.clone()), piece.base, expected)?;
-        let behind = whole.map(|last| last.end - bad.start);
-        Ok(classify(expected, self.proven, behind, self.window(file, bad)?) == Verdict::Residue)
+        let here = last_whole(self.scan(piece.base, file, bad.clone()), piece.base, expected)?;
+        let behind = reach_of_whole(bad.clone(), here, piece.later, |base, len| self.whole_in(base, len))?;
+        let window = crash_window(self.storage, self.claims.unsynced_window, file, bad, expected)?;
+        Ok(classify(expected, self.proven, behind, window) == Verdict::Residue)
     }
 
-    fn scan<'f>(&self, piece: Piece, file: &'f dyn File, bytes: Range<u64>) -> Scan<'f> {
+    fn whole_in(&self, base: Offset, len: u64) -> Result<Option<ValidBatches>> {
+        match self.open(base) {
+            Ok(file) => last_whole(self.scan(base, file.as_ref(), 0..len), base, base),
+            // The check of that segment says whether this is damage.
+            Err(error) if error.is_not_found() || error.is_corrupt() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn scan<'f>(&self, base: Offset, file: &'f dyn File, bytes: Range<u64>) -> Scan<'f> {
         let scan = Scan::new(file, bytes.start, bytes.end);
-        if self.claims.hints.is_created_here { scan } else { scan.of_broker(piece.base) }
+        if self.claims.hints.is_created_here { scan } else { scan.of_broker(base) }
     }
 
     /// Scans the first `end` bytes of a segment.
-    fn batches<'f>(&mut self, piece: Piece, file: &'f dyn File, end: u64) -> Result<Batches<'f>> {
+    fn batches<'f>(&mut self, piece: Piece<'_>, file: &'f dyn File, end: u64) -> Result<Batches<'f>> {
         let slot_end =
             self.slot.filter(|slot| slot.segment_base == piece.base && u64::from(slot.position) == end);
         let is_last_at_stop = self.claims.hints.clean && piece.next_base.is_none();
@@ -503,14 +510,14 @@ impl Verifying<'_> {
             end: piece.next_base.or(slot_end.map(|slot| slot.end_offset)).or(at_stop),
         };
         let knows = self.digest(piece)?.map(|knows| -> BatchCheck<'f> { Box::new(knows) });
-        let scan = self.scan(piece, file, 0..end).reading_ahead();
+        let scan = self.scan(piece.base, file, 0..end).reading_ahead();
         let floor = self.floor.max(piece.base);
         let first = self.expected.filter(|expected| !piece.contiguous || *expected >= piece.base);
         Ok(Batches::new(scan, range, knows, first.unwrap_or(floor), first.is_some()))
     }
 
     /// Returns the check for the headers of a segment that was compacted. A damaged digest is reported.
-    fn digest(&mut self, piece: Piece) -> Result<Option<impl Fn(u64, &[u8]) -> bool + use<>>> {
+    fn digest(&mut self, piece: Piece<'_>) -> Result<Option<impl Fn(u64, &[u8]) -> bool + use<>>> {
         // During an exchange, the digest can be that of the other segment with this base.
         if self.claims.hints.is_created_here && piece.contiguous || self.is_in_motion(piece.base) {
             return Ok(None);
@@ -526,7 +533,7 @@ impl Verifying<'_> {
 
     /// Returns the indexes of a segment that is known to be closed. Those of others are hints and still being
     /// written.
-    fn indexes(&mut self, piece: Piece) -> Result<Option<IndexCheck>> {
+    fn indexes(&mut self, piece: Piece<'_>) -> Result<Option<IndexCheck>> {
         let end = piece.next_base.unwrap_or(Offset::MAX);
         // Only the segment before the committed one can still wait for its indexes.
         let is_far_behind = self.slot.is_some_and(|slot| end < slot.segment_base);
