@@ -20,8 +20,11 @@ use crate::storage::{self, File, Open, Region};
 use crate::sync::{Arc, Ordering};
 use crate::types::Offset;
 
-/// How many index entries are collected in memory before they are written to the files.
-const UNFLUSHED_ENTRIES_MAX: usize = 1_024;
+/// Writing the index takes a sync. So a bulk load, which syncs much at once, writes it only once in this many syncs.
+const SYNCS_PER_INDEX_WRITE: u64 = 3;
+
+/// However large its syncs are, a bulk load writes the index after this many bytes of records.
+const UNINDEXED_BYTES_MAX: u64 = 20 << 20;
 
 /// The indexes of a segment, depending on its state.
 #[derive(Debug)]
@@ -97,12 +100,6 @@ impl GrowingIndex {
             offsets: self.synced.offsets == Some(offsets.len()),
             times: self.synced.times == Some(times.len()) || is_closing_entry,
         }
-    }
-
-    /// Returns true if many entries are only in memory, so that they should be written to the files.
-    pub(super) fn has_many_unflushed(&self) -> bool {
-        let unflushed = (self.offsets.bytes().len() - self.flushed.offsets) / offset_index::ENTRY_BYTES;
-        unflushed >= UNFLUSHED_ENTRIES_MAX
     }
 }
 
@@ -280,13 +277,27 @@ impl Segment {
         !is_missing() || self.repair_index().is_ok() && !is_missing()
     }
 
-    /// Writes index entries that are only in memory to the files, if there are many or `all` is set.
-    pub(crate) fn flush_index(&self, all: bool) -> Result<()> {
-        if !all && !self.index.is_due.load(Ordering::Relaxed) {
-            return Ok(());
+    /// Returns true if the index files of the active segment should be written, after a sync of `synced_bytes`. A
+    /// recovery reads the records that these files lack, and `interval_bytes` of them are tolerated.
+    pub(crate) fn is_index_due(&self, interval_bytes: u64, synced_bytes: u64) -> bool {
+        if self.is_sealed() {
+            return false;
         }
+        let Index::Growing(growing) = &*self.index.entries.read() else { return false };
+        let flushed_entries = growing.flushed.offsets / offset_index::ENTRY_BYTES;
+        let Some(first_missing) = offset_index::entry(growing.offsets.bytes(), self.base, flushed_entries)
+        else {
+            return false;
+        };
+        let unindexed_bytes = self.written().saturating_sub(u64::from(first_missing.position));
+        let bulk_bytes = synced_bytes.saturating_mul(SYNCS_PER_INDEX_WRITE).min(UNINDEXED_BYTES_MAX);
+        unindexed_bytes >= interval_bytes.max(bulk_bytes)
+    }
+
+    /// Writes the index entries that are only in memory to the files.
+    pub(crate) fn flush_index(&self) -> Result<()> {
         let (offsets, times, flushed, is_synced) = match &*self.index.entries.read() {
-            Index::Growing(growing) if all || growing.has_many_unflushed() => (
+            Index::Growing(growing) => (
                 growing.offsets.bytes().get(growing.flushed.offsets..).unwrap_or_default().to_vec(),
                 growing.times.bytes().get(growing.flushed.times..).unwrap_or_default().to_vec(),
                 growing.flushed,
@@ -306,7 +317,6 @@ impl Segment {
             growing.flushed.times = flushed.times + times.len();
             growing.synced.times = Some(growing.flushed.times);
             growing.closing_entry = None;
-            self.index.is_due.store(growing.has_many_unflushed(), Ordering::Relaxed);
         }
         Ok(())
     }
@@ -331,7 +341,7 @@ impl Segment {
 
     /// Makes the index files complete and durable.
     pub(crate) fn sync_index(&self) -> Result<()> {
-        self.flush_index(true)?;
+        self.flush_index()?;
         if matches!(&*self.index.entries.read(), Index::Growing(growing) if growing.is_synced().offsets) {
             return Ok(());
         }

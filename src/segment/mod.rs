@@ -160,8 +160,6 @@ pub(crate) struct Segment {
 #[derive(Debug)]
 struct IndexState {
     entries: RwLock<Index>,
-    /// Whether many entries of the growing index are not in its files yet.
-    is_due: AtomicBool,
     /// Whether the index files were removed, because they could not be written.
     lacks_files: AtomicBool,
     /// Set if the index was built from a damaged log. It lacks the timestamps of the damaged part.
@@ -270,7 +268,6 @@ impl Segment {
             requests: OnceLock::new(),
             index: IndexState {
                 entries: RwLock::ranked(Rank::SegmentIndex, Index::NotLoaded),
-                is_due: false.into(),
                 lacks_files: false.into(),
                 damaged: false.into(),
                 last_found: AtomicU64::new(0),
@@ -477,7 +474,6 @@ impl Segment {
                 at += header.size() as u64;
                 self.ends_before(header.next_offset());
             }
-            self.index.is_due.store(growing.has_many_unflushed(), Ordering::Relaxed);
         }
         self.ends.written.store(at, Ordering::Release);
         index.fill()

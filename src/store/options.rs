@@ -375,7 +375,8 @@ impl StoreOptions {
         self
     }
 
-    /// Sets how many bytes of a segment lie between two restart points, so that a small test has some.
+    /// Sets how many bytes of a segment lie between two restart points, and between two writes of its index. So a
+    /// small test has some.
     #[cfg(any(test, feature = "testing"))]
     #[doc(hidden)]
     #[must_use]

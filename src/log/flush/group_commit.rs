@@ -269,13 +269,6 @@ impl Log {
             self.flush.times.add(took);
         }
         self.flush.late_index.add(self, &covered.sealed);
-        // The index of the active segment is only a hint. While a restart point is pending,
-        // `write_restart_point` writes the index instead.
-        if !self.producers.has_restart_point()
-            && let Some(active) = also
-        {
-            let _ = active.flush_index(false);
-        }
         drop(one_at_a_time);
         // Without the active segment nothing is committed, even if the topic has just become a `Disk` topic.
         let commits = active_too && self.settings.on_disk();
@@ -288,9 +281,8 @@ impl Log {
         }
         let committed = if commits { Some((active.as_ref(), position)) } else { None };
         let (before, bytes) = self.publish_durable(&self.ends.recovery_point, proven, committed);
-        if self.producers.has_restart_point() {
-            let _one_at_a_time = self.flush.file_sync.take_turn();
-            self.producers.write_restart_point(bytes);
+        if active_too {
+            self.write_recovery_hints(&active, bytes);
         }
         // The first recovery point shows that a partition is not empty, also if its directory is lost.
         let can_wait = commits && before > 0 && covered.sealed.is_empty();
@@ -298,6 +290,21 @@ impl Log {
             if can_wait { self.env.note_committed(bytes) } else { self.env.ask_for_offset_files() }
         }
         Ok((active, position, end))
+    }
+
+    /// Writes the index and the restart point of the active segment if they are due, after a sync of `synced_bytes`.
+    /// After an error here a recovery only reads more.
+    pub(in crate::log) fn write_recovery_hints(&self, active: &Segment, synced_bytes: u64) {
+        let is_index_due = || active.is_index_due(self.env.producers.restart_interval_bytes, synced_bytes);
+        if !is_index_due() && !self.producers.has_restart_point() {
+            return;
+        }
+        let _one_at_a_time = self.flush.file_sync.take_turn();
+        // Another sync may have completed the index of this segment meanwhile.
+        if is_index_due() {
+            let _ = active.flush_index();
+        }
+        self.producers.write_restart_point();
     }
 
     /// Ends a sync or a frame of the journal, which has made the log durable below `end`, and raises `point` to that.

@@ -346,17 +346,14 @@ impl Turnover<'_> {
 /// poisoned, and this returns the error of the sync.
 fn sync_journaled(log: &Log, end: &Journaled) -> Result<()> {
     log.writer.lock_end().release_copies();
-    let _one_at_a_time = log.flush.file_sync.take_turn();
+    let one_at_a_time = log.flush.file_sync.take_turn();
     if log.is_synced(end.offset) {
         return Ok(());
     }
     log.sync_files(|| end.segment.sync_to(end.position))?;
-    // The index of the active segment is only a hint, and that of a closed one is written after its next sync.
-    if !end.segment.is_sealed() {
-        let _ = end.segment.flush_index(false);
-    }
     log.ends.recovery_point.fetch_max(end.offset, Ordering::AcqRel);
-    // The frames have covered the bytes.
-    log.producers.write_restart_point(0);
+    drop(one_at_a_time);
+    // The frames were small syncs, so this is no bulk load.
+    log.write_recovery_hints(&end.segment, 0);
     Ok(())
 }

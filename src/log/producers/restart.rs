@@ -26,13 +26,6 @@ use crate::types::Offset;
 const FILE_NAME: &str = "logstead-restart";
 const VERSION: i16 = 1;
 
-/// How many bytes a bulk load writes before a point syncs the index. Doing so at each point would double its syncs.
-const UNINDEXED_BYTES_MAX: u64 = 20 << 20;
-
-/// A sync of at least this many bytes counts as part of a bulk load, and may delay the write of the index. The value
-/// is slightly below a producer's default `buffer.memory`.
-const BULK_SYNC_BYTES: u64 = 7 << 20;
-
 #[derive(Debug, Default)]
 pub(super) struct RestartPoints {
     /// The base of the segment with the last point.
@@ -42,8 +35,6 @@ pub(super) struct RestartPoints {
     /// The first and the last state whose records are not synced yet. A sync beside a busy writer reaches only the
     /// first, and the last one is near the end when the writer stops.
     waiting: Vec<ProducerState>,
-    /// The bytes of the syncs since the last point that has written the index.
-    unindexed_bytes: u64,
 }
 
 impl Producers {
@@ -54,7 +45,7 @@ impl Producers {
     /// Keeps the state at `position`, the end of an append, if the last point is far enough behind.
     #[inline]
     pub(super) fn note_restart_point(&self, known: &mut ProducerCache, active: &Segment, position: u64) {
-        let RestartPoints { last_base, last_position, waiting, .. } = &mut known.restart;
+        let RestartPoints { last_base, last_position, waiting } = &mut known.restart;
         let is_same_segment = *last_base == active.base();
         let previous = if is_same_segment { *last_position } else { 0 };
         let is_due = position >= previous + self.interval_bytes();
@@ -67,27 +58,20 @@ impl Producers {
         }
     }
 
-    /// Writes the latest restart point whose records are synced. It is called after a sync of `bytes` bytes, while the
-    /// caller still holds `file_sync`.
-    pub(in crate::log) fn write_restart_point(&self, bytes: u64) {
-        if !self.has_restart_point.load(Ordering::Acquire) {
+    /// Writes the latest restart point whose records are synced. The caller holds `file_sync`.
+    pub(in crate::log) fn write_restart_point(&self) {
+        if !self.has_restart_point() {
             return;
         }
         let synced = self.ends.recovery_point().min(self.ends.high_watermark());
-        let (state, with_index) = {
-            let RestartPoints { waiting, unindexed_bytes, .. } = &mut self.known.lock().restart;
+        let state = {
+            let waiting = &mut self.known.lock().restart.waiting;
             let reached = waiting.partition_point(|state| state.end() <= synced);
             let state = waiting.drain(..reached).next_back();
-            let lags = state.is_some() || *unindexed_bytes > 0;
-            let lag = if lags { *unindexed_bytes + bytes } else { 0 };
-            let with_index = lags && (bytes < BULK_SYNC_BYTES || lag >= UNINDEXED_BYTES_MAX);
-            *unindexed_bytes = if with_index { 0 } else { lag };
-            self.has_restart_point.store(!waiting.is_empty() || *unindexed_bytes > 0, Ordering::Release);
-            (state, with_index)
+            self.has_restart_point.store(!waiting.is_empty(), Ordering::Release);
+            state
         };
-        // Recovery reads from the last entry of the index on. After an error here it only reads more.
         if let Some(active) = self.segments.last()
-            && (!with_index || active.flush_index(true).is_ok())
             && let Some(state) = state
         {
             let _ = self.store_point(&active, &state);
