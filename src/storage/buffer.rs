@@ -4,20 +4,14 @@
 //! keep the freed memory for each thread that has done such work. That of glibc would also keep more for all other
 //! threads, because it adapts its limits to the largest block.
 
-use std::alloc::{Layout, handle_alloc_error};
 use std::ops::{Deref, DerefMut};
 use std::sync::LazyLock;
 
-use memmap2::MmapMut;
-
 use crate::limits::ARCHIVE_OBJECT_BYTES;
+use crate::sys::MappedVec;
 
 #[derive(Debug, Default)]
-pub(crate) struct Buffer {
-    /// Only the pages that were written take memory.
-    map: Option<MmapMut>,
-    len: usize,
-}
+pub(crate) struct Buffer(MappedVec<u8>);
 
 impl Buffer {
     /// Returns the initial capacity of a growing buffer, up to which an archive fills its objects. It is smaller
@@ -30,11 +24,11 @@ impl Buffer {
 
     /// Returns `None` if the system refuses the memory.
     pub(crate) fn try_zeroed(len: usize) -> Option<Buffer> {
-        Some(Buffer { map: Some(MmapMut::map_anon(len).ok()?), len })
+        MappedVec::try_zeroed(len).map(Buffer)
     }
 
     pub(crate) fn zeroed(len: usize) -> Buffer {
-        Buffer { map: Some(map(len)), len }
+        Buffer::try_zeroed(len).unwrap_or_else(|| Buffer(MappedVec::filled(0, len)))
     }
 
     pub(crate) fn copy_of(bytes: &[u8]) -> Buffer {
@@ -45,15 +39,11 @@ impl Buffer {
 
     /// Adds this many bytes, and returns them for the caller to fill.
     pub(crate) fn grow(&mut self, added: usize) -> &mut [u8] {
-        let at = self.len;
-        let len = self.len + added;
-        if len > self.map.as_ref().map_or(0, |map| map.len()) {
-            let mut larger = map(len.max(2 * at).max(Buffer::usual_bytes()));
-            larger.split_at_mut(at).0.copy_from_slice(self);
-            self.map = Some(larger);
+        let len = self.len() + added;
+        if len > self.0.capacity() {
+            self.0.make_room(len.max(Buffer::usual_bytes()));
         }
-        self.len = len;
-        self.split_at_mut(at).1
+        self.0.grow(added)
     }
 
     pub(crate) fn extend_from_slice(&mut self, bytes: &[u8]) {
@@ -61,27 +51,21 @@ impl Buffer {
     }
 
     pub(crate) fn clear(&mut self) {
-        self.len = 0;
+        self.0.truncate(0);
     }
-}
-
-/// Without memory, this ends the process as a `Vec` does.
-fn map(len: usize) -> MmapMut {
-    MmapMut::map_anon(len)
-        .unwrap_or_else(|_| handle_alloc_error(Layout::array::<u8>(len).unwrap_or(Layout::new::<u8>())))
 }
 
 impl Deref for Buffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        self.map.as_ref().map_or(&[], |map| map.split_at(self.len).0)
+        &self.0
     }
 }
 
 impl DerefMut for Buffer {
     fn deref_mut(&mut self) -> &mut [u8] {
-        self.map.as_mut().map_or(&mut [], |map| map.split_at_mut(self.len).0)
+        &mut self.0
     }
 }
 

@@ -23,7 +23,7 @@ enum Memory<T> {
 
 impl<T: Copy> MappedVec<T> {
     pub(crate) fn new() -> Self {
-        MappedVec(Memory::Heap(Vec::new()))
+        MappedVec::default()
     }
 
     fn with_capacity(capacity: usize) -> Self {
@@ -76,7 +76,7 @@ impl<T: Copy> MappedVec<T> {
     }
 
     /// Raises the capacity to at least `len`.
-    fn make_room(&mut self, len: usize) {
+    pub(crate) fn make_room(&mut self, len: usize) {
         if len > self.capacity() {
             let mut larger = MappedVec::with_capacity(len.max(2 * self.capacity()));
             larger.extend_to_capacity(self.iter().copied());
@@ -106,6 +106,32 @@ impl<T: Copy> MappedVec<T> {
             Memory::Map { len, .. } => *len = kept.min(*len),
             Memory::Heap(items) => items.truncate(kept),
         }
+    }
+}
+
+impl MappedVec<u8> {
+    /// Returns `None` if the system refuses the memory. Only the pages that are written take memory.
+    pub(crate) fn try_zeroed(len: usize) -> Option<Self> {
+        let map = MmapMut::map_anon(len).ok()?;
+        Some(MappedVec(Memory::Map { map, len }))
+    }
+
+    /// Adds this many bytes, and returns them for the caller to fill.
+    pub(crate) fn grow(&mut self, added: usize) -> &mut [u8] {
+        let before = self.len();
+        self.make_room(before + added);
+        match &mut self.0 {
+            // All bytes of a map are initialized.
+            Memory::Map { len, .. } => *len += added,
+            Memory::Heap(bytes) => bytes.resize(before + added, 0),
+        }
+        self.split_at_mut(before).1
+    }
+}
+
+impl<T> Default for MappedVec<T> {
+    fn default() -> Self {
+        MappedVec(Memory::Heap(Vec::new()))
     }
 }
 

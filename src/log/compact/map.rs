@@ -242,9 +242,12 @@ impl Table {
     /// Returns `None` for a free slot.
     #[inline]
     fn slot(&self, at: usize) -> Option<Entry> {
-        let slots: &[Slot] = self.slots.as_chunks().0.as_chunks().0;
-        let [first, second, offset] = slots.get(at)?.map(u64::from_ne_bytes);
-        Some(Entry { hash: [first, second], offset: offset.checked_sub(1)? as Offset })
+        entry_in(self.slots().get(at)?)
+    }
+
+    #[inline]
+    fn slots(&self) -> &[Slot] {
+        self.slots.as_chunks().0.as_chunks().0
     }
 
     /// Returns the slot at which the search for a hash begins.
@@ -255,12 +258,20 @@ impl Table {
     /// Returns the slot of a hash, or the free slot for it. There is one, because the table never fills up.
     #[inline]
     fn place(&self, hash: [u64; 2]) -> usize {
+        let slots = self.slots();
         let mut at = self.first_place(hash);
-        while self.slot(at).is_some_and(|entry| entry.hash != hash) {
-            at = if at + 1 == self.capacity() { 0 } else { at + 1 };
+        while slots.get(at).and_then(entry_in).is_some_and(|entry| entry.hash != hash) {
+            at = if at + 1 == slots.len() { 0 } else { at + 1 };
         }
         at
     }
+}
+
+/// Returns `None` for a free slot.
+#[inline]
+fn entry_in(slot: &Slot) -> Option<Entry> {
+    let [first, second, offset] = slot.map(u64::from_ne_bytes);
+    Some(Entry { hash: [first, second], offset: offset.checked_sub(1)? as Offset })
 }
 
 #[cfg(test)]
