@@ -101,8 +101,6 @@ pub(super) struct Writer {
     confirmed_at: Instant,
     /// Whether the current round has put off that check until it has something to put.
     is_unconfirmed: bool,
-    /// Is true if no caller waits for the current round.
-    has_no_caller: bool,
     /// The round that has all that the store had when it was last asked for changes.
     up_to_date: Option<Header>,
     has_read_index: bool,
@@ -131,7 +129,6 @@ impl Writer {
             audited: None,
             confirmed_at: Instant::now(),
             is_unconfirmed: false,
-            has_no_caller: false,
             up_to_date: None,
             has_read_index: false,
             has_succeeded: false,
@@ -159,10 +156,9 @@ impl Writer {
         self.audited = None;
     }
 
-    /// Notes that no caller waits for the next round. In an idle store it takes no cut and makes no request.
+    /// Notes that no caller waits for the next round. In an idle store it then makes no request.
     pub(super) fn expect_no_caller(&mut self) {
         self.is_unconfirmed = self.confirmed_at.elapsed() < IDLE_CHECK_INTERVAL;
-        self.has_no_caller = true;
     }
 
     /// Returns a round that has everything that was committed before the call. Returns `None` if `pace` has
@@ -173,8 +169,10 @@ impl Writer {
         if self.common.config.interval.is_none() && self.audited.is_some_and(is_old) {
             self.request_check();
         }
-        let is_idle = std::mem::take(&mut self.has_no_caller) && !self.store.may_have_changed();
         let up_to_date = self.up_to_date.take();
+        // Asking for changes opens the partitions, which would not pay for a single round.
+        let has_many_rounds = self.common.config.interval.is_some() || up_to_date.is_some();
+        let is_idle = has_many_rounds && wanted == Wanted::Any && !self.store.may_have_changed();
         let known = if is_idle { up_to_date } else { None };
         let outcome = self.repeat(|writer, end| {
             let is_whole = end.is_compared && end.lost.is_empty();

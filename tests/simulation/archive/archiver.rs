@@ -42,6 +42,27 @@ fn an_idle_round_puts_nothing_and_one_record_among_many_partitions_is_one_small_
 }
 
 #[test]
+fn a_wait_in_another_process_reads_no_records_until_the_store_has_changed() {
+    const RECORD_BYTES: usize = 100_000;
+    let site = Site::new();
+    let store = site.open();
+    append(&store, "t", &"x".repeat(RECORD_BYTES));
+    let reader = site.options().open_read_only(DATA).unwrap();
+    let archiver = reader.archive_to(directory(&site.disk), on_request()).unwrap();
+    let first = archiver.wait().unwrap();
+    archiver.wait().unwrap();
+    let before = site.disk.counts().bytes_read;
+    assert_eq!(archiver.wait().unwrap(), first);
+    let read = site.disk.counts().bytes_read - before;
+    assert!(read < RECORD_BYTES as u64 / 10, "{read}");
+
+    append(&store, "t", "later");
+    assert_eq!(archiver.wait().unwrap().number, first.number + 1);
+    store.delete_records("t", 0, 1).unwrap();
+    assert_eq!(archiver.wait().unwrap().number, first.number + 2);
+}
+
+#[test]
 fn all_who_wait_share_the_next_round_and_appends_go_on_while_a_put_hangs() {
     let (site, store, objects, archiver) = faulty(on_request());
     archiver.wait().unwrap();
