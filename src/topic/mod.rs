@@ -199,14 +199,8 @@ impl TopicInner {
 
     /// Syncs everything that was appended before the call, even in a `PageCache` topic.
     pub(crate) fn sync_all(&self) -> Result<()> {
-        // The caller may hold a lock. So notifications are collected, and sent by the caller's thread when
-        // that is allowed.
-        let gathered = Arc::new(callback::Notifications::default());
-        let shared = Arc::clone(&gathered);
-        let each = move |(_, log): &(i32, Arc<Log>)| shared.hold(|| log.sync_all());
-        let synced = self.env.pool.for_each(self.opened_logs(), each);
-        gathered.notify();
-        synced
+        let logs = self.opened_logs().into_iter().map(|(_, log)| log).collect();
+        self.env.sync_each(logs)
     }
 
     pub(crate) fn id(&self) -> Option<TopicId> {

@@ -106,6 +106,16 @@ fn trim(store: &Store) -> Result<()> {
     store.delete_records("t", 0, -1).map(drop)
 }
 
+fn release(store: &Store) -> Result<()> {
+    let partition = store.topic("t")?.partition(0)?;
+    partition.release_before(partition.try_log_end_offset()?)
+}
+
+fn sync_store(store: &Store) -> Result<()> {
+    store.topic("t")?.partition(0)?.append([Record::to("t").value("v")], None, Acks::Leader)?;
+    store.sync()
+}
+
 /// Chooses the steps that are counted besides the work.
 #[derive(Clone, Copy, PartialEq)]
 enum With {
@@ -137,6 +147,8 @@ const STEPS: &[Step] = &[
     Step { name: "brief topic", with: With::Nothing, work: brief_topic, budget: [24, 70, 40], grows_with: &[] },
     Step { name: "trim", with: With::Nothing, work: trim, budget: [3, 10, 1], grows_with: &[] },
     Step { name: "send", with: With::Nothing, work: |s| send(s, "t"), budget: [1, 2, 1], grows_with: &[] },
+    Step { name: "release", with: With::Nothing, work: release, budget: [0, 0, 0], grows_with: &[] },
+    Step { name: "Store::sync", with: With::Nothing, work: sync_store, budget: [1, 2, 1], grows_with: &[] },
     Step { name: "idle", with: With::Nothing, work: |s| s.maintain().map(drop), budget: [0, 0, 0], grows_with: &[] },
 ];
 
@@ -264,6 +276,28 @@ fn records_for_many_partitions_need_few_writes_and_a_poll_reads_only_one() -> Re
         let [syncs, calls, _] = totals(disk.counts());
         assert_eq!(syncs, totals(before)[0]);
         assert_eq!(calls - totals(before)[1], 3, "{partitions} partitions");
+    }
+    Ok(())
+}
+
+#[test]
+fn partitions_beyond_half_of_the_open_files_cost_at_most_one_sync_for_each_write() -> Result<()> {
+    const OPEN_FILES: usize = 64;
+    for partitions in [32, 320] {
+        let disk = SimDisk::new(1);
+        let store = options(&disk).max_open_files(OPEN_FILES).open(DIR)?;
+        let config = TopicConfig::keep_all().durability(logstead::Durability::PageCache);
+        let topic = store.create_topic("t", config.partitions(partitions))?;
+        let mut syncs = 0;
+        for _round in 0..3 {
+            let before = disk.counts().syncs;
+            for partition in topic.iter_partitions() {
+                partition.append([Record::to("t").value("v")], None, Acks::Leader)?;
+            }
+            syncs = disk.counts().syncs - before;
+        }
+        let allowed = if partitions as usize > OPEN_FILES / 2 { partitions + 2 } else { 0 };
+        assert!(syncs <= u64::from(allowed), "{syncs} syncs for {partitions} partitions");
     }
     Ok(())
 }

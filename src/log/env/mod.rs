@@ -12,6 +12,7 @@ pub(crate) mod reserve;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use super::Log;
 use super::flush::multi_log::{SyncRequest, SyncRounds};
 use super::flush::unsynced::UnsyncedLogs;
 use super::follower::watcher::Watcher;
@@ -380,10 +381,22 @@ impl LogEnv {
         if callback::is_inside() {
             return;
         }
-        for log in self.flush.unsynced.oldest_over(max) {
+        let oldest = self.flush.unsynced.oldest_over(max);
+        if !oldest.is_empty() {
             // A sync reports its own failure.
-            let _ = log.sync_all();
+            let _ = self.sync_each(oldest);
         }
+    }
+
+    /// Syncs the files of these logs in parallel. Returns the first error.
+    pub(crate) fn sync_each(&self, logs: Vec<Arc<Log>>) -> Result<()> {
+        // The caller may hold a lock. So notifications are collected, and sent by the caller's thread when that is
+        // allowed.
+        let gathered = Arc::new(callback::Notifications::default());
+        let shared = Arc::clone(&gathered);
+        let synced = self.pool.for_each(logs, move |log| shared.hold(|| log.sync_all()));
+        gathered.notify();
+        synced
     }
 
     /// Requests that the offset files are written soon.

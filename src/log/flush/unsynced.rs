@@ -1,8 +1,8 @@
 //! Keeps track of the data that a log has written and not synced, and of a store's logs that have such data.
 //!
 //! A file with unsynced bytes stays open, because the error of a failed write can be lost when the file is closed. So
-//! the number of logs with unsynced bytes is limited to half of `max_open_files`. An append to one more log first syncs
-//! the log that has waited longest.
+//! the number of logs with unsynced bytes is limited to half of `max_open_files`. An append to one more log syncs
+//! the logs that have waited longest.
 //!
 //! Invariants:
 //! - A partition of a `Disk` topic never has more than [`TopicConfig::unsynced_window`] unsynced bytes.
@@ -47,6 +47,10 @@ pub(in crate::log) struct Unsynced {
 
 /// How many sealed segments of a log may be unsynced. Each keeps a file descriptor open.
 const SEALED_MAX: usize = 32;
+
+/// If too many logs are unsynced, this part of them is synced at once. The device joins their syncs, and the list is
+/// not searched for each one.
+const SYNCED_PART: usize = 16;
 
 /// A value of `since_ms`.
 const AT_ONCE: u64 = 1;
@@ -335,15 +339,18 @@ impl UnsyncedLogs {
         true
     }
 
-    /// If there are more than `max` logs, returns the excess: those that have waited longest for a sync. The
-    /// caller syncs them, so they move to the end of the list.
+    /// If there are more than `max` logs, returns the excess and some more: those that have waited longest for a sync.
+    /// The caller syncs them, so they move to the end of the list.
     pub(in crate::log) fn oldest_over(&self, max: usize) -> Vec<Arc<Log>> {
         if self.len.load(Ordering::Relaxed) <= max {
             return Vec::new();
         }
         let mut logs = self.logs.lock();
         self.retain_unsynced(&mut logs);
-        let over = logs.len().saturating_sub(max);
+        if logs.len() <= max {
+            return Vec::new();
+        }
+        let over = logs.len() - max + max / SYNCED_PART;
         logs.rotate_left(over);
         logs.iter().skip(logs.len() - over).map(Arc::clone).collect()
     }
