@@ -276,3 +276,63 @@ fn members_that_sleep_are_woken_by_each_other_and_by_records() {
         assert_eq!(store.group("g").lag().unwrap().total, 0);
     });
 }
+
+#[test]
+fn threads_that_share_frames_are_all_served_and_their_records_survive_a_power_cut() {
+    const LOGS: i32 = 5;
+    check_some(200, || {
+        let disk = SimDisk::new(1);
+        let options = Store::options().maintenance(Maintenance::Manual).clock(ManualClock::new(1));
+        let store = options.eager_journal(1 << 20, true).disk(&disk).open("/s").unwrap();
+        let topic = store.create_topic("t", TopicConfig::default().partitions(LOGS as u32)).unwrap();
+        let first_records = (0..LOGS).map(|partition| Record::to(&topic).partition(partition).value("v"));
+        store.producer().unwrap().send_all(first_records).unwrap();
+        let mut threads = Vec::new();
+        for partition in topic.iter_partitions() {
+            threads.push(shuttle::thread::spawn(move || {
+                partition.append([Record::to("t").value("v")], None, Acks::All).unwrap();
+                assert_eq!(partition.try_high_watermark().unwrap(), 2);
+            }));
+        }
+        for thread in threads {
+            thread.join().unwrap();
+        }
+        let recovered = open(&disk.crash(1), "/s");
+        for partition in recovered.topic("t").unwrap().iter_partitions() {
+            assert_eq!(partition.try_high_watermark().unwrap(), 2);
+        }
+    });
+}
+
+#[test]
+fn a_record_wakes_a_reader_whose_partitions_become_idle_meanwhile() {
+    /// One of the next polls makes the partitions idle.
+    const POLLS_BEFORE: usize = 30;
+    for durability in [Durability::PageCache, Durability::Disk] {
+        check_some(200, move || {
+            let (store, _, _disk) = store(durability);
+            let topic = store.create_topic("u", TopicConfig::default().durability(durability).partitions(6));
+            let topic = topic.unwrap();
+            let mut consumer = store.consumer().unwrap();
+            consumer.assign_all(["u"]).unwrap();
+            consumer.seek_to_beginning().unwrap();
+            for _ in 0..POLLS_BEFORE {
+                assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
+            }
+            let reader = shuttle::thread::spawn(move || {
+                let mut seen = 0;
+                for _ in 0..3 {
+                    seen += consumer.poll(Duration::ZERO).unwrap().len();
+                }
+                while seen < 3 {
+                    seen += consumer.poll(Duration::from_secs(1_000)).unwrap().len();
+                }
+            });
+            for number in [0, 5, 0] {
+                let partition = topic.partition(number).unwrap();
+                partition.append([Record::to(&topic).value("v")], None, Acks::All).unwrap();
+            }
+            reader.join().unwrap();
+        });
+    }
+}
