@@ -63,8 +63,8 @@ impl ReadOptions {
     }
 
     /// For readers that need neither values nor headers, so that nothing is decrypted.
-    pub(crate) fn without_values(max_bytes: usize) -> Self {
-        ReadOptions { decrypt_to: 0, ..ReadOptions::max_bytes(max_bytes) }
+    pub(crate) fn without_values(self) -> Self {
+        ReadOptions { decrypt_to: 0, ..self }
     }
 }
 
@@ -339,7 +339,8 @@ impl Log {
             else {
                 break;
             };
-            let options = ReadOptions { isolation_level, ..ReadOptions::without_values(SEARCH_BYTES) };
+            let options =
+                ReadOptions { isolation_level, ..ReadOptions::max_bytes(SEARCH_BYTES).without_values() };
             let mut walk = self.walk(chosen, landing, start, end, options)?;
             walk.not_older_than = timestamp;
             while let Some(part) = walk.next(&mut Records::default())? {

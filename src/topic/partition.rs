@@ -285,20 +285,16 @@ impl Partition {
     pub fn read_stored(&self, offsets: Range<Offset>, max_bytes: usize) -> Result<StoredBatches> {
         let options = ReadOptions {
             up_to: offsets.end,
-            decrypt_to: 0,
             keeps_stored: true,
-            ..self.read_options(max_bytes)
+            ..self.read_options(max_bytes).without_values()
         };
         self.log()?.read(offsets.start, options).map(Records::into_stored)
     }
 
     fn read_options(&self, max_bytes: usize) -> ReadOptions {
-        let options = if self.without_values {
-            ReadOptions::without_values(max_bytes)
-        } else {
-            ReadOptions::max_bytes(max_bytes)
-        };
-        ReadOptions { isolation_level: self.isolation_level, ..options }
+        let options =
+            ReadOptions { isolation_level: self.isolation_level, ..ReadOptions::max_bytes(max_bytes) };
+        if self.without_values { options.without_values() } else { options }
     }
 
     /// Returns an iterator over the records from `from` to the current end of the log. It is empty if `from`

@@ -42,7 +42,7 @@ impl ReadMark {
         if self.holds_from(log, offset) {
             return Ok(None);
         }
-        match log.read(offset, ReadOptions::without_values(1)) {
+        match log.read(offset, ReadOptions::max_bytes(1).without_values()) {
             Ok(records) if records.iter().next().is_some_and(|first| first.offset() == offset) => Ok(None),
             Ok(_) => Ok(Some(Removal::Rewritten)),
             Err(_) if offset < log.log_start() => Ok(Some(Removal::Deleted)),

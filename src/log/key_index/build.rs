@@ -51,7 +51,7 @@ pub(super) fn index_records(
     let mut entries = Vec::new();
     // Keys are not encrypted.
     let options = if spec.by.headers.is_empty() {
-        ReadOptions { decrypt_to: 0, ..ReadOptions::for_replay() }
+        ReadOptions::for_replay().without_values()
     } else {
         ReadOptions::for_replay()
     };

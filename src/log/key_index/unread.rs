@@ -90,7 +90,7 @@ pub(super) fn search_unread(
     };
     // Keys are not encrypted, so a changed value of another key is no reason to fail.
     if matches!(wanted, SearchTerm::Key(_)) {
-        options.decrypt_to = 0;
+        options = options.without_values();
     }
     let mut found = VecDeque::new();
     let mut at = offsets.start.max(log.log_start());

@@ -251,7 +251,7 @@ fn walk(
     take: &mut dyn FnMut(Step<'_>) -> bool,
 ) -> Result<(), Interrupted> {
     let read =
-        ReadOptions { isolation_level, decrypt_to: 0, up_to: offsets.end, ..ReadOptions::for_replay() };
+        ReadOptions { isolation_level, up_to: offsets.end, ..ReadOptions::for_replay().without_values() };
     let mut cursor = Cursor::at(offsets.start);
     while let Some(found) = cursor.advance(log, read)? {
         if (options.stop)() {
