@@ -170,8 +170,8 @@ impl Dialog {
             }
         };
         // Only with this protocol does librdkafka count the partitions of a deleted topic as lost.
-        let store =
-            self.consumer.base.store().ok().filter(|_| self.consumer.protocol == Protocol::Cooperative);
+        let is_cooperative = self.consumer.protocol == Protocol::Cooperative;
+        let store = if is_cooperative { self.consumer.base.store().ok() } else { None };
         let is_deleted = |key: &Key| store.as_ref().is_some_and(|store| store.topic(&key.0).is_err());
         let (deleted, partitions): (BTreeSet<Key>, _) = partitions.into_iter().partition(is_deleted);
         if !deleted.is_empty() {

@@ -151,7 +151,10 @@ impl Producer {
     /// Takes over the `transactional.id`. This fences an earlier producer with it, and aborts its transaction.
     pub(crate) fn init_transactions(&self) -> Result<()> {
         let mut session = self.session.lock();
-        self.enter("initialize transactions", |phase| (*phase == Phase::New).then_some(Phase::New))?;
+        self.enter(
+            "initialize transactions",
+            |phase| if *phase == Phase::New { Some(Phase::New) } else { None },
+        )?;
         if self.base.settings.duration("transaction.timeout.ms") > TIMEOUT_MAX {
             drop(session);
             let why =
@@ -168,7 +171,10 @@ impl Producer {
 
     pub(crate) fn begin_transaction(&self) -> Result<()> {
         let mut session = self.session.lock();
-        self.enter("begin a transaction", |phase| (*phase == Phase::Ready).then_some(Phase::Ready))?;
+        self.enter(
+            "begin a transaction",
+            |phase| if *phase == Phase::Ready { Some(Phase::Ready) } else { None },
+        )?;
         match session.producer.as_ref().map(logstead::Producer::begin).transpose().map_err(Error::from) {
             Ok(transaction) => {
                 session.transaction = transaction;
@@ -185,7 +191,7 @@ impl Producer {
     }
 
     pub(crate) fn send_offsets(&self, entries: &[Entry], member: &Membership) -> Result<()> {
-        self.enter("send offsets", |phase| (*phase == Phase::Open).then_some(Phase::Open))?;
+        self.enter("send offsets", |phase| if *phase == Phase::Open { Some(Phase::Open) } else { None })?;
         if offsets::to_commit(entries).next().is_none() {
             return Ok(());
         }
@@ -206,8 +212,10 @@ impl Producer {
             if let (None, Phase::Failed(error)) = (self.base.fatal(), &self.state.lock().phase) {
                 return Err(error.clone());
             }
-            let next =
-                |phase: &Phase| matches!(phase, Phase::Open | Phase::Committing).then_some(Phase::Committing);
+            let next = |phase: &Phase| match phase {
+                Phase::Open | Phase::Committing => Some(Phase::Committing),
+                _ => None,
+            };
             self.enter("commit a transaction", next)
         };
         check()?;
@@ -222,7 +230,10 @@ impl Producer {
 
     pub(crate) fn abort_transaction(&self, deadline: Deadline, flush: impl FnOnce() -> bool) -> Result<()> {
         let is_begun = |phase: &Phase| !matches!(phase, Phase::Plain | Phase::New | Phase::Ready);
-        self.enter("abort a transaction", |phase| is_begun(phase).then_some(Phase::Aborting))?;
+        self.enter(
+            "abort a transaction",
+            |phase| if is_begun(phase) { Some(Phase::Aborting) } else { None },
+        )?;
         self.purge();
         self.finish_messages(deadline, flush)?;
         let aborted = self.session.lock().abort(self.base.settings.duration("transaction.timeout.ms"));

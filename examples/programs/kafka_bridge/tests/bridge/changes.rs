@@ -14,7 +14,8 @@ use crate::common::{bridge, copy, fail, finish, in_store, mismatch, record, stor
 #[ignore = "starts a broker; .ci/run runs it"]
 fn a_position_counts_only_for_the_topic_of_the_store_that_it_was_saved_for() {
     let broker = Broker::shared();
-    let (first, second) = (store_with("twin", "a b"), store_with("twin", "x y z"));
+    let first = store_with("twin", "a b");
+    let second = store_with("twin", "x y z");
     let [of_first, of_second] = [&first, &second].map(|store| broker.bridge(store, "twin").to_kafka("twin"));
     let mut running = of_first.start().unwrap();
     until(&mut running, |progress| progress.records == 2);
@@ -42,7 +43,8 @@ fn a_position_counts_only_for_the_topic_of_the_store_that_it_was_saved_for() {
 fn a_restored_store_is_noticed_even_after_it_has_grown_past_the_position() {
     let broker = Broker::shared();
     let home = tempfile::tempdir().unwrap();
-    let (data, backup) = (home.path().join("data"), home.path().join("backup"));
+    let data = home.path().join("data");
+    let backup = home.path().join("backup");
     let store = Store::open(&data).unwrap();
     store.create_topic("restored", TopicConfig::keep_all()).unwrap();
     broker.create("restored-in", 1, &[]);
@@ -125,7 +127,8 @@ fn a_source_that_was_created_again_in_kafka_is_noticed_even_with_more_records() 
 #[ignore = "starts a broker; .ci/run runs it"]
 fn retention_is_an_error_only_where_it_has_deleted_what_was_not_copied() {
     let broker = Broker::shared();
-    let (store, other) = (store_with("retained", "a b"), Store::in_memory().unwrap());
+    let store = store_with("retained", "a b");
+    let other = Store::in_memory().unwrap();
     let to_kafka = broker.bridge(&store, "retained").to_kafka("retained");
     let from_kafka = broker.bridge(&other, "retained").from_kafka("retained");
     let txn = store.producer().unwrap().begin().unwrap();
@@ -207,7 +210,8 @@ fn positions_of_earlier_versions_are_found_in_every_partition() {
 #[ignore = "starts a broker; .ci/run runs it"]
 fn a_bridge_without_its_positions_does_not_copy_records_again() {
     let broker = Broker::shared();
-    let (store, other) = (store_with("renamed", "a b"), Store::in_memory().unwrap());
+    let store = store_with("renamed", "a b");
+    let other = Store::in_memory().unwrap();
     let to_kafka = |name| broker.bridge(&store, name).to_kafka("renamed");
     let from_kafka = |name| broker.bridge(&other, name).from_kafka("renamed");
     assert_eq!((copy(&to_kafka("renamed")).unwrap(), copy(&from_kafka("renamed")).unwrap()), (2, 2));

@@ -185,7 +185,8 @@ pub(crate) fn in_kafka(client: &ClientConfig, topic: &str, from: Offset) -> Vec<
     start.add_partition_range(topic, 0, partitions - 1);
     start.set_all_offsets(from).unwrap();
     consumer.assign(&start).unwrap();
-    let (mut found, mut ended) = (vec![Vec::new(); partitions as usize], BTreeSet::new());
+    let mut found = vec![Vec::new(); partitions as usize];
+    let mut ended = BTreeSet::new();
     while ended.len() < found.len() {
         let message = match consumer.poll(ANSWER).unwrap() {
             Err(KafkaError::PartitionEOF(partition)) => {
@@ -210,7 +211,8 @@ pub(crate) fn in_store(store: &Store, topic: &str) -> Vec<Vec<Plain>> {
     let topic = store.topic(topic).unwrap();
     let read = |partition| {
         let partition = topic.partition(partition).unwrap().isolation_level(IsolationLevel::ReadCommitted);
-        let (mut found, mut next) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut next = 0;
         loop {
             let records = partition.read(next, 1 << 20).unwrap();
             let Some(after) = records.next_offset() else { return found };

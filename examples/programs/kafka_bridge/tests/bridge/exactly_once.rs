@@ -145,7 +145,8 @@ fn from_kafka(broker: &mut Broker, kills: usize, random: &mut Random) {
     let mut counts = [0; PARTITIONS as usize];
     // Every fourth transaction is aborted, and its records must not arrive.
     let mut write = |random: &mut Random| {
-        let (before, aborted) = (counts, random.below(4) == 0);
+        let before = counts;
+        let aborted = random.below(4) == 0;
         producer.begin_transaction().unwrap();
         for _ in 0..200 {
             let partition = random.below(counts.len());

@@ -14,7 +14,8 @@ use crate::common::{ANSWER, bridge, copy, in_store, store_with, text, until, wri
 #[ignore = "starts a broker; .ci/run runs it"]
 fn the_earlier_of_two_bridges_with_one_name_ends() {
     let broker = Broker::shared();
-    let (store, other) = (store_with("rivals", "a"), Store::in_memory().unwrap());
+    let store = store_with("rivals", "a");
+    let other = Store::in_memory().unwrap();
     let to_kafka = broker.bridge(&store, "rivals").to_kafka("rivals");
     let from_kafka = broker.bridge(&other, "rivals").from_kafka("rivals");
     for (bridge, before, word) in [(to_kafka, 1, "b"), (from_kafka, 2, "c")] {
@@ -40,7 +41,9 @@ fn records_as_large_as_their_topic_allows_arrive_and_small_limits_are_kept() {
     let broker = Broker::shared();
     let store = store_with("large", &"x".repeat(1_040_000));
     store.create_topic("small", TopicConfig::keep_all().max_message_bytes(2_000)).unwrap();
-    (0..30).for_each(|_| write(&store, "small", 0, &"y".repeat(500)));
+    for _ in 0..30 {
+        write(&store, "small", 0, &"y".repeat(500));
+    }
     assert_eq!(copy(&broker.bridge(&store, "large").to_kafka("large").to_kafka("small")).unwrap(), 31);
     assert_eq!(broker.values("large").len(), 1_040_000);
 }

@@ -64,8 +64,9 @@ fn the_move_of_the_manual_has_no_gap_and_no_repetition() {
     broker.create("shop-keys", 2, &[]);
     let producer: BaseProducer = broker.client().set("partitioner", "murmur2_random").create().unwrap();
     let keys = ["a", "b", "c", "d", "e", "f", "g", "h"];
-    keys.into_iter()
-        .for_each(|key| producer.send(BaseRecord::to("shop-keys").key(key).payload(key)).unwrap());
+    for key in keys {
+        producer.send(BaseRecord::to("shop-keys").key(key).payload(key)).unwrap();
+    }
     producer.flush(ANSWER).unwrap();
     let topic = store.topic("shop").unwrap();
     let keys_of = |partition| {
@@ -89,22 +90,26 @@ fn the_move_of_the_manual_has_no_gap_and_no_repetition() {
 #[ignore = "starts a broker; .ci/run runs it"]
 fn a_group_gets_exactly_its_unread_records_however_the_offsets_differ() {
     let broker = Broker::shared();
-    let (store, mut random) = (Store::in_memory().unwrap(), Random::new());
+    let store = Store::in_memory().unwrap();
+    let mut random = Random::new();
     // Each partition is another random case.
     let partitions = 6;
     store.create_topic("shifted", TopicConfig::keep_all().partitions(partitions as u32)).unwrap();
-    let (bridge, producer) =
-        (broker.bridge(&store, "shifted").to_kafka("shifted"), store.producer().unwrap());
+    let bridge = broker.bridge(&store, "shifted").to_kafka("shifted");
+    let producer = store.producer().unwrap();
     for round in 0..3 {
         for _ in 0..30 {
-            let (txn, partition) = (producer.begin().unwrap(), random.below(partitions) as i32);
+            let txn = producer.begin().unwrap();
+            let partition = random.below(partitions) as i32;
             // Many records are equal. Partition 0 has more than are read at once.
             for _ in 0..=random.below(if partition == 0 { 500 } else { 4 }) {
                 txn.send(record("shifted", partition, ["a", "b"][random.below(2)])).unwrap();
             }
             if random.below(3) == 0 { txn.abort().unwrap() } else { txn.commit().unwrap() }
         }
-        (0..partitions).for_each(|partition| write(&store, "shifted", partition as i32, "a"));
+        for partition in 0..partitions {
+            write(&store, "shifted", partition as i32, "a");
+        }
         copy(&bridge).unwrap();
         if round == 1 {
             broker.write("shifted", 1, "foreign");
@@ -152,7 +157,8 @@ fn a_group_gets_exactly_its_unread_records_however_the_offsets_differ() {
 fn a_move_waits_for_the_bridge_and_is_refused_if_unread_records_are_gone() {
     let broker = Broker::shared();
     let store = store_with("ahead", "a b c d");
-    let (bridge, group) = (broker.bridge(&store, "ahead").to_kafka("ahead"), store.group("ahead"));
+    let bridge = broker.bridge(&store, "ahead").to_kafka("ahead");
+    let group = store.group("ahead");
     let refusal = || bridge.move_group("ahead").unwrap_err().to_string();
     assert!(refusal().contains("no offsets"));
     group.commit_offsets([("ahead", 0, 3)]).unwrap();
@@ -231,7 +237,8 @@ fn encrypted_topics_are_copied_with_their_keys_and_not_without() {
 
     let setting = format!("bootstrap.servers={}", broker.address);
     let run = |dir, more: &[&str]| bridge(dir, &[&["--name", "secret", "--set", &setting], more].concat());
-    let (keys, vault) = (keys.to_str().unwrap(), vault.to_str().unwrap());
+    let keys = keys.to_str().unwrap();
+    let vault = vault.to_str().unwrap();
     let why = fail(run(&data, &["--to-kafka", "secret"]));
     assert!(why.contains("--key-file"), "{why}");
     finish(run(&data, &["--to-kafka", "secret", "--key-file", keys, "--vault", vault]));

@@ -54,12 +54,15 @@ fn tls_and_sasl_work_by_the_names_of_kafkas_settings_and_a_refusal_ends_the_brid
         broker.kill();
         broker.start_again();
     }
-    let (home, secure) = (&broker.home, &broker.secure_address);
+    let home = &broker.home;
+    let secure = &broker.secure_address;
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
     store.create_topic("orders", TopicConfig::keep_all().partitions(PARTITIONS as u32)).unwrap();
     let producer = store.producer().unwrap();
-    (0..100).for_each(|number| Plain::new(0, number).send(&producer, "orders", 0));
+    for number in 0..100 {
+        Plain::new(0, number).send(&producer, "orders", 0);
+    }
     producer.flush().unwrap();
 
     let client = home.join("client.properties");

@@ -193,9 +193,12 @@ exports!(
         if let Some(conf) = &conf {
             merged.merge(conf.settings.clone());
         }
-        let Some(name) = name.get().filter(|_| merged.check(base.kind).is_ok()) else {
-            set_last_error(Code::_INVALID_ARG);
-            return ptr::null();
+        let name = match name.get() {
+            Some(name) if merged.check(base.kind).is_ok() => name,
+            _ => {
+                set_last_error(Code::_INVALID_ARG);
+                return ptr::null();
+            }
         };
         let differs = |name: &&str| *name != "partitioner" && merged.get(name) != base.settings.get(name);
         for setting in merged.names().filter(differs) {

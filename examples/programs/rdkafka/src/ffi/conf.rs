@@ -167,9 +167,10 @@ exports!(
     fn rd_kafka_conf_dump_free(texts: *mut *mut c_void, count: usize) {
         // SAFETY: by the contract, these are the array and the length of a dump, whose texts come from `malloc`.
         unsafe {
-            Box::from_raw(ptr::slice_from_raw_parts_mut(texts, count))
-                .iter()
-                .for_each(|text| libc::free(*text))
+            let texts = Box::from_raw(ptr::slice_from_raw_parts_mut(texts, count));
+            for text in texts.iter() {
+                libc::free(*text);
+            }
         }
     }
 

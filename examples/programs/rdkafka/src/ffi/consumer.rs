@@ -79,9 +79,10 @@ fn consumer_of(topic: &Topic) -> Result<Arc<Consumer>> {
 /// Returns the topic of a message, and the entry with which the group continues after it.
 fn after(message: &Fields) -> Result<(&Topic, Entry)> {
     // SAFETY: by the contract, the message is ours, and so it keeps its topic alive.
-    let topic = unsafe { message.topic.as_ref() }.filter(|_| message.error == Code::NO_ERROR);
-    let topic =
-        topic.ok_or_else(|| Code::_INVALID_ARG.because("the message is an error, and has no offset"))?;
+    let topic = match unsafe { message.topic.as_ref() } {
+        Some(topic) if message.error == Code::NO_ERROR => topic,
+        _ => return Err(Code::_INVALID_ARG.because("the message is an error, and has no offset")),
+    };
     Ok((topic, Entry::new((topic.name.clone(), message.partition), message.offset.saturating_add(1))))
 }
 

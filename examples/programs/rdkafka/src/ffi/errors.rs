@@ -92,7 +92,8 @@ static DESCRIPTIONS: LazyLock<Vec<Description>> = LazyLock::new(|| {
         };
         let is_limit = [Code::_BEGIN, Code::_END].contains(&Code(number));
         let first = |text: &'static CString| text.as_bytes_with_nul().first();
-        Description { code: Code(number), name: first(name), text: first(text).filter(|_| !is_limit) }
+        let text = if is_limit { None } else { first(text) };
+        Description { code: Code(number), name: first(name), text }
     };
     (NAMES[0].0.0..=NAMES[NAMES.len() - 1].0.0).map(describe).collect()
 });

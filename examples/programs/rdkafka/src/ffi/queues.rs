@@ -306,7 +306,8 @@ exports!(
         let bytes = unsafe { bytes.get(len) }.unwrap_or_default().to_vec();
         // SAFETY: `write` only reads the bytes. If it fails, the descriptor is full, so the program wakes up anyway.
         let write = move || _ = unsafe { libc::write(descriptor, bytes.as_ptr().cast(), bytes.len()) };
-        queue.set_callback((descriptor >= 0).then(|| -> Callback { Arc::new(write) }));
+        let callback: Option<Callback> = if descriptor >= 0 { Some(Arc::new(write)) } else { None };
+        queue.set_callback(callback);
     }
 
     fn rd_kafka_queue_poll(queue: QueueRef, timeout_ms: i32) -> Option<Box<ShownEvent>> {

@@ -106,7 +106,7 @@ pub fn partitioners(cluster: &Cluster) -> Result {
     for name in ["consistent_random", "consistent", "murmur2", "murmur2_random", "fnv1a", "fnv1a_random"] {
         let producer: FutureProducer =
             config(&cluster.0, &[("partitioner", name), ("linger.ms", "0")]).create()?;
-        let without = [None, Some("")].into_iter().filter(|_| !name.ends_with("random"));
+        let without = if name.ends_with("random") { vec![] } else { vec![None, Some("")] };
         let partition = |key| {
             let record = FutureRecord::<str, str> { key, ..FutureRecord::to("keys") };
             block_on(producer.send(record, TIMEOUT)).map(|sent| sent.partition).map_err(|failed| failed.0)
