@@ -81,13 +81,11 @@ impl Plan<'_> {
                 }
             }
         }
-        run.figures.circumstances = format!(
-            "{} The run took {} minutes, and {} of its {} steps began while the machine was busy.",
-            machine::describe(self.home),
-            start.elapsed().as_secs().div_ceil(60),
-            run.disturbed,
-            run.steps
-        );
+        let load = match run.disturbed {
+            0 => "No step began while the machine was busy.".to_owned(),
+            busy => format!("{busy} of {} steps began while the machine was busy.", run.steps),
+        };
+        run.figures.circumstances = format!("{} {load}", machine::describe(self.home));
         (run.figures, run.failures)
     }
 

@@ -7,12 +7,14 @@
 //!
 //! The default is 30 minutes. The files are written below the directory for temporary files.
 //!
-//! The figures for memory include freed memory that glibc keeps in its arenas and thread caches. To exclude most of it,
-//! set `GLIBC_TUNABLES=glibc.malloc.tcache_count=0:glibc.malloc.arena_max=1`.
+//! "live" is what Rust code has allocated and not freed. "heap" adds the caches of glibc's threads, and "anonymous" also
+//! the stacks and the free memory in glibc's arenas.
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 #![allow(clippy::disallowed_methods, reason = "this program is not part of the library")]
 
+use std::alloc::{GlobalAlloc, Layout, System};
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use logstead::archive::{ArchiveConfig, Directory};
@@ -27,7 +29,40 @@ use logstead::{CleanupPolicy, Record, Store, TopicConfig};
 const SECOND: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(100);
 const PERIODS: u32 = 15;
-const COLUMNS: [&str; 6] = ["heap KiB", "anonymous KiB", "descriptors", "threads", "files", "disk KiB"];
+const COLUMNS: [&str; 7] =
+    ["live KiB", "heap KiB", "anonymous KiB", "descriptors", "threads", "files", "disk KiB"];
+
+static LIVE_BYTES: AtomicUsize = AtomicUsize::new(0);
+
+/// The system's allocator, which also updates [`LIVE_BYTES`].
+struct Counting;
+
+#[global_allocator]
+static ALLOCATOR: Counting = Counting;
+
+// SAFETY: each call goes to the system's allocator with the same arguments.
+unsafe impl GlobalAlloc for Counting {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        LIVE_BYTES.fetch_add(layout.size(), Ordering::Relaxed);
+        unsafe { System.alloc(layout) }
+    }
+
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        LIVE_BYTES.fetch_add(layout.size(), Ordering::Relaxed);
+        unsafe { System.alloc_zeroed(layout) }
+    }
+
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
+        LIVE_BYTES.fetch_add(new_size, Ordering::Relaxed);
+        LIVE_BYTES.fetch_sub(layout.size(), Ordering::Relaxed);
+        unsafe { System.realloc(block, layout, new_size) }
+    }
+
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        LIVE_BYTES.fetch_sub(layout.size(), Ordering::Relaxed);
+        unsafe { System.dealloc(block, layout) }
+    }
+}
 
 fn main() {
     let minutes = std::env::args().nth(1).map_or(30, |minutes| minutes.parse().unwrap());
@@ -125,6 +160,7 @@ fn application(store: &Store) -> RunningApp {
 type Usage = [u64; COLUMNS.len()];
 
 fn usage(store: &Path) -> Usage {
+    let live_bytes = LIVE_BYTES.load(Ordering::Relaxed) as u64;
     // SAFETY: the call has no arguments, and returns a structure of integers.
     let heap = unsafe { libc::mallinfo2() };
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
@@ -138,6 +174,7 @@ fn usage(store: &Path) -> Usage {
     let (heap, descriptors) =
         ((heap.uordblks + heap.hblkhd) as u64, list("/proc/self/fd".as_ref()).count() as u64);
     [
+        live_bytes >> 10,
         heap >> 10,
         field("RssAnon:"),
         descriptors,
