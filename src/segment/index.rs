@@ -280,18 +280,24 @@ impl Segment {
     /// Returns true if the index files of the active segment should be written, after a sync of `synced_bytes`. A
     /// recovery reads the records that these files lack, and `interval_bytes` of them are tolerated.
     pub(crate) fn is_index_due(&self, interval_bytes: u64, synced_bytes: u64) -> bool {
-        if self.is_sealed() {
+        let bulk_bytes = synced_bytes.saturating_mul(SYNCS_PER_INDEX_WRITE).min(UNINDEXED_BYTES_MAX);
+        let tolerated_bytes = interval_bytes.max(bulk_bytes);
+        let written = self.written();
+        let is_too_far = |position: u64| written.saturating_sub(position) >= tolerated_bytes;
+        if self.is_sealed() || !is_too_far(self.index.flushed_to.load(Ordering::Relaxed)) {
             return false;
         }
-        let Index::Growing(growing) = &*self.index.entries.read() else { return false };
+        let flushed_to = self.first_unflushed_position().unwrap_or(written);
+        self.index.flushed_to.store(flushed_to, Ordering::Relaxed);
+        is_too_far(flushed_to)
+    }
+
+    /// Returns the position in the first entry of the offset index that is only in memory.
+    fn first_unflushed_position(&self) -> Option<u64> {
+        let Index::Growing(growing) = &*self.index.entries.read() else { return None };
         let flushed_entries = growing.flushed.offsets / offset_index::ENTRY_BYTES;
-        let Some(first_missing) = offset_index::entry(growing.offsets.bytes(), self.base, flushed_entries)
-        else {
-            return false;
-        };
-        let unindexed_bytes = self.written().saturating_sub(u64::from(first_missing.position));
-        let bulk_bytes = synced_bytes.saturating_mul(SYNCS_PER_INDEX_WRITE).min(UNINDEXED_BYTES_MAX);
-        unindexed_bytes >= interval_bytes.max(bulk_bytes)
+        let entry = offset_index::entry(growing.offsets.bytes(), self.base, flushed_entries)?;
+        Some(u64::from(entry.position))
     }
 
     /// Writes the index entries that are only in memory to the files.

@@ -160,6 +160,8 @@ pub(crate) struct Segment {
 #[derive(Debug)]
 struct IndexState {
     entries: RwLock<Index>,
+    /// The files of the growing index lack no entry before this position. With it, most syncs need not lock `entries`.
+    flushed_to: AtomicU64,
     /// Whether the index files were removed, because they could not be written.
     lacks_files: AtomicBool,
     /// Set if the index was built from a damaged log. It lacks the timestamps of the damaged part.
@@ -268,6 +270,7 @@ impl Segment {
             requests: OnceLock::new(),
             index: IndexState {
                 entries: RwLock::ranked(Rank::SegmentIndex, Index::NotLoaded),
+                flushed_to: AtomicU64::new(0),
                 lacks_files: false.into(),
                 damaged: false.into(),
                 last_found: AtomicU64::new(0),
