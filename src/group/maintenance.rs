@@ -217,8 +217,8 @@ impl Groups {
         if topic == OFFSETS_TOPIC || !self.has_offsets() {
             return Ok(());
         }
-        // Offsets that cannot be read are not returned to anybody either.
-        let groups = self.written_groups().unwrap_or_default();
+        // Offsets that cannot be read now would come back after a recovery, so the topic cannot be created before.
+        let groups = self.written_groups()?;
         let with = groups.into_iter().filter(|(_, group)| group.partitions(topic).next().is_some());
         // The log does not show commits that are not synced yet, or whose transaction has not ended.
         let mut cells = self.known_cells();

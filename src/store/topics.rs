@@ -44,7 +44,8 @@ impl Store {
     /// # Errors
     /// Returns [`ErrorKind::TopicExists`], [`ErrorKind::InvalidTopic`], [`ErrorKind::InvalidConfig`],
     /// [`ErrorKind::Full`], [`ErrorKind::ReadOnly`], or [`ErrorKind::WouldWaitForItself`] if a delivery hook
-    /// calls this.
+    /// calls this. If a partition of `__consumer_offsets` cannot be opened, this returns its error, because it may have
+    /// offsets of an earlier topic with this name.
     pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<Topic> {
         let name = TopicName::new(name)?;
         config.validate()?;

@@ -721,6 +721,28 @@ fn the_offsets_topic_cannot_be_deleted_and_stays_compacted_and_synced() {
 }
 
 #[test]
+fn offsets_that_could_not_be_read_while_their_topic_was_deleted_do_not_apply_to_a_new_one() {
+    let mut bench = Bench::new();
+    bench.fill("t", 0, 9);
+    bench.group().commit_offsets([("t", 0, 5)]).unwrap();
+    let disk = bench.disk.kill();
+    let file = "/s/__consumer_offsets-0/00000000000000000000.log";
+    let commits = disk.read_file(file).unwrap();
+    disk.make_unreadable(file).unwrap();
+    bench.reopen(disk);
+    bench.store.delete_topic("t").unwrap();
+    let error = bench.store.create_topic("t", TopicConfig::default()).unwrap_err();
+    assert!(error.to_string().contains(OFFSETS), "{error}");
+
+    let disk = bench.disk.kill();
+    disk.delete_file(file).unwrap();
+    disk.write_file(file, commits).unwrap();
+    bench.reopen(disk);
+    bench.store.create_topic("t", TopicConfig::default()).unwrap();
+    assert_eq!(bench.committed(0), None);
+}
+
+#[test]
 fn damage_in_the_offsets_topic_is_reported_to_every_affected_group() {
     let mut bench = Bench::new();
     (0..4).for_each(|p| bench.fill("t", p, 9));
