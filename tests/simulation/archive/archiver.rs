@@ -46,7 +46,8 @@ fn a_wait_in_another_process_reads_no_records_until_the_store_has_changed() {
     const RECORD_BYTES: usize = 100_000;
     let site = Site::new();
     let store = site.open();
-    append(&store, "t", &"x".repeat(RECORD_BYTES));
+    store.create_topic("large", TopicConfig::keep_all()).unwrap();
+    append(&store, "large", &"x".repeat(RECORD_BYTES));
     let reader = site.options().open_read_only(DATA).unwrap();
     let archiver = reader.archive_to(directory(&site.disk), on_request()).unwrap();
     let first = archiver.wait().unwrap();
@@ -56,9 +57,9 @@ fn a_wait_in_another_process_reads_no_records_until_the_store_has_changed() {
     let read = site.disk.counts().bytes_read - before;
     assert!(read < RECORD_BYTES as u64 / 10, "{read}");
 
-    append(&store, "t", "later");
+    append(&store, "large", "later");
     assert_eq!(archiver.wait().unwrap().number, first.number + 1);
-    store.delete_records("t", 0, 1).unwrap();
+    store.delete_records("large", 0, 1).unwrap();
     assert_eq!(archiver.wait().unwrap().number, first.number + 2);
 }
 
