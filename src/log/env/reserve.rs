@@ -185,6 +185,16 @@ impl Reserve {
         Err(ErrorKind::Full { path: files.path().to_owned() }.into())
     }
 
+    /// Takes back what is free, and returns true if the file then has two thirds of its size. Work that can keep some
+    /// of the space for good begins only then, so that a part stays for commits.
+    pub(crate) fn is_mostly_there(&self) -> bool {
+        if self.restore().is_ok() {
+            return true;
+        }
+        let needed_bytes = self.wanted_bytes() / 3 * 2;
+        self.files.as_ref().is_some_and(|files| files.len().is_ok_and(|len| len >= needed_bytes))
+    }
+
     fn wanted_bytes(&self) -> u64 {
         if self.is_wanted() { self.bytes.load(Ordering::Relaxed) } else { 0 }
     }

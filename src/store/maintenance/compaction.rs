@@ -60,6 +60,10 @@ pub(in crate::store) struct CompactorOptions {
 /// Segments are merged by the sizes that they had before a pass. So the first one frees blocks, and the second inodes.
 const PASSES_ON_FULL_DISK: usize = 2;
 
+/// The first compaction of a partition adds five small files, each with a block of its own. So on a full disk, a smaller
+/// active segment is left as it is.
+const WORTH_COMPACTING_BYTES: u64 = 32 * 1024;
+
 impl CompactorOptions {
     pub(super) fn for_pass<'o>(&self, wait: bool, stop: &'o (dyn Fn() -> bool + Sync)) -> CompactOptions<'o> {
         CompactOptions {
@@ -320,9 +324,13 @@ impl CompactionScheduler {
     /// commits and deletions. Returns `true` if the log has fewer bytes or fewer files afterwards.
     fn compact_on_full_disk(&self, log: &Arc<Log>) -> Result<bool> {
         let reserve = &self.env.reserve;
+        if !reserve.is_mostly_there() {
+            return Ok(false);
+        }
         // The files of a new segment stay in any case.
         let is_mostly_active = log.closed_bytes() < log.size_bytes() / 2;
-        if is_mostly_active && log.compactor().is_active_old_enough()? {
+        let can_free_space = log.size_bytes() >= WORTH_COMPACTING_BYTES;
+        if is_mostly_active && can_free_space && log.compactor().is_active_old_enough()? {
             reserve.write(Purpose::Tombstones, || log.roll_active())?;
         }
         let options = CompactOptions { merges: true, ..self.options.for_pass(true, &|| false) };

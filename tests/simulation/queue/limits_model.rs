@@ -109,7 +109,9 @@ impl Device {
         let partitions = case.partitions as u64;
         match case.limit {
             Limit::Blocks => {
-                let small_files = partitions * 4 * BLOCK;
+                // A compaction frees blocks only if the records take more than the small files that it adds.
+                let blocks_each = if case.way == Way::Compaction { 12 } else { 4 };
+                let small_files = partitions * blocks_each * BLOCK;
                 disk.set_capacity(Some(disk.used_bytes() + small_files + SPACE + random.below(20) * BLOCK));
             }
             Limit::Inodes => {

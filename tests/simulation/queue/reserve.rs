@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logstead::{Acks, Error, ErrorKind, Record, TopicConfig};
+use logstead::{Acks, CleanupPolicy, Error, ErrorKind, Record, TopicConfig};
 
 use super::{Site, job};
 use crate::common::manual;
@@ -119,7 +119,7 @@ fn a_name_gives_a_topic_no_more_room() {
     let mut ends = Vec::new();
     for name in ["egg.alarms", "egg.timers"] {
         let site = Site::with(|options| options.max_store_bytes(400_000));
-        let config = TopicConfig::default().cleanup_policy(logstead::CleanupPolicy::COMPACT);
+        let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
         let partition = site.store.create_topic(name, config).unwrap().partition(0).unwrap();
         let append = |key: u32| partition.append([job(name).key(&key.to_be_bytes())], None, Acks::Leader);
         ends.push((0..1_000).take_while(|key| append(*key).is_ok()).count());
@@ -140,4 +140,34 @@ fn deleting_all_records_frees_a_small_segment_only_if_space_is_short() {
         write(&site, 1).unwrap();
         assert_eq!(site.partition("t").size_bytes() < 100_000, is_short);
     }
+}
+
+#[test]
+fn partitions_that_are_too_small_to_gain_from_a_compaction_do_not_use_up_the_reserve() {
+    let site = full_site(|site| {
+        let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).partitions(20);
+        let topic = site.store.create_topic("small", config).unwrap();
+        for partition in topic.iter_partitions() {
+            let record = Record::to(&topic).key("key").value(&[1; 1_000]);
+            partition.append([record; 2], None, Acks::All).unwrap();
+        }
+    });
+    site.clock.advance(Duration::from_secs(60));
+    assert!(write(&site, 100_000).unwrap_err().is_full());
+    assert_eq!(reserve_bytes(&site), Some(192 * 1024));
+}
+
+#[test]
+fn compactions_that_free_nothing_leave_enough_of_the_reserve_for_a_commit() {
+    let site = full_site(|site| {
+        let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).partitions(20);
+        let topic = site.store.create_topic("distinct", config).unwrap();
+        for partition in topic.iter_partitions() {
+            let record = Record::to(&topic).key("key").value(&[1; 40_000]);
+            partition.append([record], None, Acks::All).unwrap();
+        }
+    });
+    site.clock.advance(Duration::from_secs(60));
+    assert!(write(&site, 100_000).unwrap_err().is_full());
+    site.store.group("g").commit_offsets([("t", 0, 1)]).unwrap();
 }

@@ -60,7 +60,7 @@ impl ReserveFiles {
         Ok(())
     }
 
-    fn len(&self) -> Result<u64> {
+    pub(super) fn len(&self) -> Result<u64> {
         match self.storage.open(&self.path, Open::Read) {
             Err(error) if error.is_not_found() => Ok(0),
             file => file?.len(),
