@@ -246,8 +246,8 @@ impl<'l> Retention<'l> {
         active.base() < before && active.written() >= WORTH_CLOSING
     }
 
-    /// Returns true if the store needs the space of the active segment, however small it is. One more record in it would
-    /// keep all of that space.
+    /// Returns true if the store needs the space of the active segment, however small it is. One more record in it
+    /// would keep all of that space.
     fn is_space_needed(&self) -> bool {
         let Some(active) = self.log.segments.last() else { return false };
         let env = &self.log.env;

@@ -60,8 +60,8 @@ pub(in crate::store) struct CompactorOptions {
 /// Segments are merged by the sizes that they had before a pass. So the first one frees blocks, and the second inodes.
 const PASSES_ON_FULL_DISK: usize = 2;
 
-/// The first compaction of a partition adds five small files, each with a block of its own. So on a full disk, a smaller
-/// active segment is left as it is.
+/// The first compaction of a partition adds five small files, each with a block of its own. So on a full disk, a
+/// smaller active segment is left as it is.
 const WORTH_COMPACTING_BYTES: u64 = 32 * 1024;
 
 impl CompactorOptions {
