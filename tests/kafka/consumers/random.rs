@@ -174,12 +174,30 @@ impl Writer {
     fn compact(&mut self) {
         // With an open transaction, the result depends on where the segments end.
         self.end_all();
+        self.send_against_the_key();
         let mut partitions = self.player.partitions();
         partitions
             .retain(|name| name.starts_with('c') && self.start_and_end(name).0 < self.start_and_end(name).1);
         self.compactions += 1;
         let at = self.compactions * ROLL_MS;
         self.call(json!({"call": "compact", "topic": "c", "partitions": partitions, "at": at}));
+    }
+
+    /// Sends a record to a partition that its key has never had. Without one, logstead assumes that the keys have
+    /// chosen the partitions, and after a growth it compacts across them.
+    fn send_against_the_key(&mut self) {
+        let topic = self.player.store.topic("c").unwrap();
+        let last = topic.partitions() as i32 - 1;
+        if last == 0 {
+            return;
+        }
+        let mut keys = (0..).map(|number| format!("k{number}"));
+        let key = keys.find(|key| topic.partition_for_key(key) != last).unwrap();
+        self.records += 1;
+        let record = json!([key, self.records.to_string(), self.time(self.records)]);
+        self.call(
+            json!({"call": "send", "partition": format!("c-{last}"), "txn": null, "records": [record]}),
+        );
     }
 
     fn has_member(&self) -> bool {
