@@ -142,15 +142,16 @@ impl Writer {
         );
     }
 
+    fn next_record(&mut self, key: &str) -> Value {
+        self.records += 1;
+        json!([key, self.records.to_string(), self.time(self.records)])
+    }
+
     fn send(&mut self, at: &str, txn: Option<i64>) {
         let mut records = Vec::new();
         for _ in 0..=self.below(4) {
-            self.records += 1;
-            records.push(json!([
-                format!("k{}", self.below(4)),
-                self.records.to_string(),
-                self.time(self.records)
-            ]));
+            let key = format!("k{}", self.below(4));
+            records.push(self.next_record(&key));
         }
         let offsets = self.call(json!({"call": "send", "partition": at, "txn": txn, "records": records}));
         if let Some(txn) = txn {
@@ -174,7 +175,7 @@ impl Writer {
     fn compact(&mut self) {
         // With an open transaction, the result depends on where the segments end.
         self.end_all();
-        self.send_against_the_key();
+        self.send_to_other_partition();
         let mut partitions = self.player.partitions();
         partitions
             .retain(|name| name.starts_with('c') && self.start_and_end(name).0 < self.start_and_end(name).1);
@@ -183,9 +184,9 @@ impl Writer {
         self.call(json!({"call": "compact", "topic": "c", "partitions": partitions, "at": at}));
     }
 
-    /// Sends a record to a partition that its key has never had. Without one, logstead assumes that the keys have
-    /// chosen the partitions, and after a growth it compacts across them.
-    fn send_against_the_key(&mut self) {
+    /// Sends a record to a partition that the hash of its key has never selected. Then logstead compacts each partition
+    /// separately, as Kafka does, also after partitions were added.
+    fn send_to_other_partition(&mut self) {
         let topic = self.player.store.topic("c").unwrap();
         let last = topic.partitions() as i32 - 1;
         if last == 0 {
@@ -193,8 +194,7 @@ impl Writer {
         }
         let mut keys = (0..).map(|number| format!("k{number}"));
         let key = keys.find(|key| topic.partition_for_key(key) != last).unwrap();
-        self.records += 1;
-        let record = json!([key, self.records.to_string(), self.time(self.records)]);
+        let record = self.next_record(&key);
         self.call(
             json!({"call": "send", "partition": format!("c-{last}"), "txn": null, "records": [record]}),
         );
