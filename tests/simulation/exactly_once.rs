@@ -9,8 +9,8 @@
 use std::time::Duration;
 
 use logstead::{
-    Acks, Compression, Delivery, Durability, ErrorKind, FaultKind, FaultOp, ManualClock, Partition, Producer,
-    Record, SimDisk, Store, TopicConfig,
+    Acks, CleanupPolicy, Compression, Delivery, Durability, ErrorKind, FaultKind, FaultOp, ManualClock,
+    Partition, Producer, Record, SimDisk, Store, TopicConfig,
 };
 
 use crate::common::{
@@ -397,6 +397,62 @@ fn last_offset_survives_retention_and_power_cuts() {
             assert_eq!(last, Some(19), "before operation {}", point.op());
         }
     }
+}
+
+/// `remove` takes the only durable record of a named producer, whose next record is in the page cache. The power is cut
+/// at every moment of the removal.
+fn check_last_offset_after_a_removal(config: TopicConfig, remove: impl Fn(&Store)) {
+    let disk = crash_disk(seed());
+    let clock = ManualClock::new(1_700_000_000_000);
+    let store = manual(&clock).disk(&disk).open(DIR).unwrap();
+    let config = config.durability(Durability::PageCache).segment_ms(60_000);
+    let topic = store.create_topic("t", config).unwrap();
+    let partition = topic.partition(0).unwrap();
+    let named = || producer_config(Acks::All).producer_name("import");
+    let producer = store.producer_with(named()).unwrap();
+    producer.send_all([Record::to("t").key("k").value("old")]).unwrap();
+    partition.append([Record::to("t").key("k").value("new")], None, Acks::Leader).unwrap();
+    clock.advance(Duration::from_secs(61));
+    partition
+        .append([Record::to("t").key("first").value("in the next segment")], None, Acks::Leader)
+        .unwrap();
+    store.sync().unwrap();
+    producer.send_all([Record::to("t").key("other").value("not durable")]).unwrap();
+
+    disk.record_states(true);
+    remove(&store);
+    assert!(partition.get(0).unwrap().is_none());
+
+    let mut lost_both = false;
+    for point in disk.crash_points() {
+        for disk in point.states(common::cases(4, 16), 1) {
+            let store = manual(&clock).disk(&disk).open(DIR).unwrap();
+            let partition = store.topic("t").unwrap().partition(0).unwrap();
+            let is_lost = partition.high_watermark() == 3;
+            let is_removed = partition.get(0).unwrap().is_none();
+            lost_both |= is_lost && is_removed;
+            let expected = if is_lost { 0 } else { 3 };
+            let last = store.producer_with(named()).unwrap().last_offset("t", 0).unwrap();
+            assert_eq!(last, Some(expected), "before operation {}", point.op());
+        }
+    }
+    assert!(lost_both);
+}
+
+#[test]
+fn last_offset_survives_a_compaction_and_a_power_cut_that_takes_later_records() {
+    let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
+    check_last_offset_after_a_removal(config, |store| {
+        store.maintain().unwrap();
+    });
+}
+
+#[cfg(feature = "events")]
+#[test]
+fn last_offset_survives_an_erasure_and_a_power_cut_that_takes_later_records() {
+    check_last_offset_after_a_removal(TopicConfig::keep_all(), |store| {
+        store.erase_records("t", |record| record.offset() == 0).unwrap();
+    });
 }
 
 /// After a write that failed and could not be undone, it is not known which batches are on the disk. The

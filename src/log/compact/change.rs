@@ -126,7 +126,7 @@ impl Compactor<'_> {
         let mut closed = self.closed(&config, now, true)?;
         closed.keep_synced(self.log);
         let aborted = self.log.producers.aborted_in(self.log.log_start()..closed.active_base)?;
-        let producers = self.log.producers.last_of_each()?;
+        let producers = self.log.producers.last_of_each(closed.active_base)?;
         let mut pass = CompactionPass::new(self.log, options, config, closed, now.now_ms);
         // Each erasure can close a tiny segment, so these must not add up.
         let bytes_max = match change {

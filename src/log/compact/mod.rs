@@ -395,7 +395,7 @@ impl<'l> Compactor<'l> {
         }
         let began = Instant::now();
         let aborted = self.log.producers.aborted_in(self.log.log_start()..what.first_uncleanable)?;
-        let producers = self.log.producers.last_of_each()?;
+        let producers = self.log.producers.last_of_each(pass.closed.active_base)?;
         let (map, map_was_full) = pass.gather(&what, &aborted)?;
         let end = map.latest() + 1;
         let mut report = CompactionReport {

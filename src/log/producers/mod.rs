@@ -401,9 +401,20 @@ impl Producers {
         self.with(|state| state.get(producer_id).and_then(|entry| entry.txn_first))
     }
 
-    /// Returns what compaction must keep of each producer.
-    pub(crate) fn last_of_each(&self) -> Result<HashMap<i64, LastOfProducer>> {
-        self.with(|state| state.last_of_producers())
+    /// Returns what must be kept of each producer when the segments before `end` are rewritten.
+    ///
+    /// These segments are durable, but a power cut can take what follows. So a named producer keeps its last batch
+    /// before `end`, even if it has written later ones.
+    pub(crate) fn last_of_each(&self, end: Offset) -> Result<HashMap<i64, LastOfProducer>> {
+        let names = &self.env.producers.names;
+        let mut kept = self.with(|state| state.last_of_producers())?;
+        let named_wrote_later =
+            kept.iter().any(|(id, last)| last.last_data_offset >= Some(end) && names.is_named(*id));
+        if named_wrote_later {
+            let durable = self.state_at(end)?.last_of_producers();
+            kept.extend(durable.into_iter().filter(|(id, _)| names.is_named(*id)));
+        }
+        Ok(kept)
     }
 
     /// Returns all producers in the order of their ids.
