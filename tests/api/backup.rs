@@ -1,7 +1,7 @@
 //! Tests of `Store::checkpoint` and `Store::verify`: under load, with a crash at every disk operation, and
 //! with target directories that must not be overwritten.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex};
@@ -351,6 +351,69 @@ fn a_crash_during_a_checkpoint_keeps_the_source_and_the_previous_copy() {
 #[test]
 fn a_crash_during_a_checkpoint_without_hard_links_keeps_both_too() {
     crash_everywhere(false, if soak() { 300 } else { 1 });
+}
+
+/// Returns the offsets of the records in the only partition of the topic `t`.
+fn offsets_in(store: &Store) -> Vec<i64> {
+    let partition = store.topic("t").unwrap().partition(0).unwrap();
+    let mut offsets = Vec::new();
+    for records in partition.scan(partition.try_log_start_offset().unwrap()) {
+        offsets.extend(records.unwrap().iter().map(|record| record.offset()));
+    }
+    offsets
+}
+
+/// The store has deleted records that the copy never got. So the old segments and the new ones have a gap between them.
+#[test]
+fn an_interrupted_refresh_after_a_deletion_leaves_the_old_records_or_the_new_ones() {
+    let seed = seed();
+    for starts_inside_segment in [false, true] {
+        let disk = SimDisk::new(seed);
+        let clock = ManualClock::new(1_700_000_000_000);
+        let store = manual(&clock).disk(&disk).open(DATA).unwrap();
+        store.create_topic("t", topic_config(Durability::Disk)).unwrap();
+        let mut sent = Vec::new();
+        fill(&store, "t", &mut sent, seed, 10);
+        store.checkpoint(COPY).unwrap();
+        let old = offsets_in(&store);
+        fill(&store, "t", &mut sent, seed, 150);
+        let logs = disk.files().into_iter().filter(|file| {
+            file.starts_with(format!("{DATA}/t-0")) && file.extension().is_some_and(|it| it == "log")
+        });
+        let second = logs.skip(1).min().unwrap();
+        let base: i64 = second.file_stem().unwrap().to_str().unwrap().parse().unwrap();
+        store.delete_records("t", 0, base + i64::from(starts_inside_segment)).unwrap();
+        let new = offsets_in(&store);
+        assert!(base > 10 && !new.is_empty());
+
+        disk.record_states(true);
+        store.checkpoint(COPY).unwrap();
+
+        let mut found = BTreeSet::new();
+        for point in disk.crash_points() {
+            for state in point.states(common::cases(2, 8), seed) {
+                let check = || {
+                    let options = || manual(&clock).disk(&state.kill());
+                    // Only an open for writing completes interrupted renames.
+                    match options().open_read_only(COPY) {
+                        Ok(copy) => {
+                            found.insert(offsets_in(&copy));
+                            let report = options().verify(COPY).unwrap();
+                            assert!(report.is_sound(), "{report}");
+                        }
+                        Err(error) => assert!(error.to_string().contains("not finished"), "{error}"),
+                    }
+                    found.insert(offsets_in(&options().open(COPY).unwrap()));
+
+                    let source = manual(&clock).disk(&state).open(DATA).unwrap();
+                    source.checkpoint(COPY).unwrap();
+                    assert_eq!(offsets_in(&options().open_read_only(COPY).unwrap()), new);
+                };
+                telling(|| format!("seed {seed}, crash before operation {}", point.op()), check);
+            }
+        }
+        assert_eq!(found, BTreeSet::from([old, new]));
+    }
 }
 
 #[test]

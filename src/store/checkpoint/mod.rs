@@ -88,8 +88,9 @@ impl Store {
     /// topics that were deleted since**. If the first call is interrupted, the directory cannot be opened until another
     /// call succeeds. If a later call is interrupted, each partition is in its previous state or newer, so a
     /// transaction can be in the copy in part. [`Store::verify`] reports that until a refresh has succeeded. If it is
-    /// interrupted just while it renames the segments of a compacted partition, the copy cannot be read until then,
-    /// or until a [repair](crate::archive::Repair) or opening it for writing has completed these renames.
+    /// interrupted just while it renames the files of a partition that was compacted, or whose copied segments were all
+    /// deleted, the copy cannot be read until then. A [repair](crate::archive::Repair) also completes these renames,
+    /// and so does opening the copy for writing.
     ///
     /// This also works for a store that was opened with [`Store::open_read_only`], so a second process can make
     /// the backup. It cannot stop the writer, so the partitions are copied as they were at slightly different times.

@@ -8,7 +8,8 @@
 //!   data.
 //! - A file gets its final name when it is complete and durable. There is one exception: the last segment
 //!   grows in place, after the bytes that the marker lists as correct.
-//! - If segments were compacted since the last checkpoint, all new files get their names together ([`renames`]).
+//! - If segments were compacted since the last checkpoint, or all that the copy has were deleted, all new files get
+//!   their names together ([`renames`]).
 //! - Only the `.log` files of closed segments are shared, because they never change. Indexes and all other
 //!   files are copied.
 //! - If a `.log` file is up to date, so are its indexes, because they were durable before it got its name.
@@ -198,14 +199,19 @@ impl PartitionCopy<'_, '_> {
         self.copier.storage
     }
 
-    /// Returns `true` if the old segments and only some of the new ones would lack records, without a sign of that.
+    /// Returns `true` if the old segments and only some of the new ones would lack records.
     fn needs_all_together(&self, pieces: &[SegmentPart<'_>]) -> bool {
         let is_compacted = self.snapshot.cleaned.sparse_below > 0;
-        pieces.iter().enumerate().any(|(number, SegmentPart { step, segment, .. })| {
-            let follows_gap = number == 0 && !self.there.contains_key(&name::log(segment.base()));
-            *step == Step::Exchange
-                || *step == Step::Put && is_compacted && (follows_gap || !segment.is_contiguous())
-        })
+        let is_newly_compacted = |SegmentPart { step, segment, .. }: &SegmentPart<'_>| {
+            *step == Step::Exchange || *step == Step::Put && is_compacted && !segment.is_contiguous()
+        };
+        self.lacks_first_segment(pieces) || pieces.iter().any(is_newly_compacted)
+    }
+
+    /// Returns `true` if the copy lacks the first segment of the source. Then the source has deleted the segments of
+    /// the copy, and there can be a gap between these and the new ones.
+    fn lacks_first_segment(&self, pieces: &[SegmentPart<'_>]) -> bool {
+        pieces.first().is_some_and(|first| !self.there.contains_key(&name::log(first.segment.base())))
     }
 
     fn piece(&mut self, piece: &mut SegmentPart<'_>) -> Result<()> {
@@ -241,8 +247,11 @@ impl PartitionCopy<'_, '_> {
     /// Writes the files that describe the segments, which must be written already.
     fn other_files(&mut self, pieces: &[SegmentPart<'_>], here: &Names) -> Result<()> {
         let snapshot = self.snapshot;
-        // Write the start of the log before any data before it is removed.
-        if pieces.iter().all(|piece| piece.segment.base() != snapshot.log_start) {
+        // Write the start of the log before any data before it is removed. It also hides old segments that the new ones
+        // do not follow, until the checkpoint is finished and they are removed.
+        let is_inside_segment = pieces.iter().all(|piece| piece.segment.base() != snapshot.log_start);
+        let hides_old_segments = self.deferred.is_some() && self.lacks_first_segment(pieces);
+        if is_inside_segment || hides_old_segments {
             self.small_file(start::FILE_NAME, Some(start::start_file(snapshot.log_start)))?;
         }
         if !snapshot.epochs.is_empty() {

@@ -1,8 +1,9 @@
-//! Replaces the files of a compacted partition in a checkpoint, all together.
+//! Replaces the files of a partition in a checkpoint, all together.
 //!
-//! A mix of old and new segments would lack keys, or have deleted ones. So all new files are first written under
-//! temporary names. Then the marker says `incomplete` and lists them, and they are renamed. If that is interrupted, the
-//! next refresh completes it. So do a repair and opening it for writing, for which the source is not needed.
+//! After a compaction, a mix of old and new segments would lack keys, or have deleted ones. After a deletion of all old
+//! segments, it can have a gap. So all new files are first written under temporary names. Then the marker says
+//! `incomplete` and lists them, and they are renamed. If that is interrupted, the next refresh completes it. So do a
+//! repair and opening it for writing, for which the source is not needed.
 //!
 //! The marker's line for a file is `<partition>/<temporary name> <end> 0`. For a `.log` that replaces older segments,
 //! `<end>` is the first offset after them. For other files it is 0.
