@@ -282,7 +282,12 @@ impl World {
         for t in 0..2 {
             self.store.recover(topic_of(t), 0).unwrap();
             self.look(t, true);
+            let durable = self.models[t].durable;
             self.settle(t);
+            if self.threads {
+                // The store's thread may have written a waiting record since the recovery, without a sync.
+                self.models[t].durable = durable;
+            }
         }
         // The old producer knows offsets from before the recovery, so a new one replaces it. Its unsent
         // records can still arrive.
