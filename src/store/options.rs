@@ -385,14 +385,14 @@ impl StoreOptions {
         self
     }
 
-    /// Makes the store begin with a journal whose files have this length, so that a small test uses it and fills it.
-    /// Without `replays` the journal is ignored after a crash, which a test of crashes must notice.
+    /// Makes the store begin with a journal whose files take frames up to this position, so that a small test uses it
+    /// and fills it. Without `replays` the journal is ignored after a crash, which a test of crashes must notice.
     #[cfg(any(test, feature = "testing"))]
     #[doc(hidden)]
     #[must_use]
     pub fn eager_journal(mut self, file_bytes: usize, replays: bool) -> Self {
         self.uses_journal = Some(true);
-        self.journal = JournalOptions { file_bytes, is_eager: true, replays };
+        self.journal = JournalOptions { frames_end: file_bytes, is_eager: true, replays };
         self
     }
 

@@ -264,7 +264,7 @@ impl Journal {
         let (file, mark, at, has_switched) = {
             let files = &mut self.state.lock().files;
             let is_full =
-                self.options.is_some_and(|options| files[0].end + frame.len_with(0) > options.file_bytes);
+                self.options.is_some_and(|options| files[0].end + frame.len_with(0) > options.frames_end);
             if is_full {
                 files.swap(0, 1);
             }

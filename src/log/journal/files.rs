@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use super::format::{self, ALIGNMENT, BEING_EMPTIED, Entry, FIRST_FRAME, Frame, FrameBuilder, Header, Mark};
+use super::format::{self, ALIGNMENT, Entry, FIRST_FRAME, Frame, FrameBuilder, Header, Mark};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::JOURNAL_FILE_BYTES_MAX;
 use crate::log::state::is_in_use;
@@ -35,7 +35,7 @@ pub(super) fn paths(root: &Path) -> [PathBuf; 2] {
 pub(super) fn new_mark() -> Result<Mark> {
     let mut mark = Mark::default();
     getrandom::fill(&mut mark).map_err(|error| Error::io(Path::new("getrandom"), "read", &error.into()))?;
-    // Neither zeros nor `BEING_EMPTIED` may look like a frame.
+    // Neither zeros nor the trailer may look like a frame.
     mark[0] |= 1;
     Ok(mark)
 }
@@ -60,16 +60,22 @@ pub(super) fn create(
     Ok(files)
 }
 
-/// Overwrites the frames up to `end` with zeros, durably. Meanwhile the first one is replaced by [`BEING_EMPTIED`], so
-/// that recovery does not take the file for a [damaged](format::has_gap) one.
-pub(super) fn clear(file: &dyn File, end: usize) -> Result<()> {
-    let second = FIRST_FRAME + ALIGNMENT;
-    if end > second {
-        file.write_at(BEING_EMPTIED, FIRST_FRAME as u64)?;
-        file.sync_data()?;
-        write_zeros(file, second..end)?;
+/// Overwrites the frames up to `end` with zeros, durably. A power cut can leave any part of them. So the trailer is
+/// durable before the first byte of a frame changes, and recovery does not take the file for a
+/// [damaged](format::has_gap) one.
+pub(super) fn clear(file: &dyn File, mark: Mark, end: usize, trailer_at: usize) -> Result<()> {
+    if end <= FIRST_FRAME + ALIGNMENT {
+        // A single frame can leave no gap.
+        return write_zeros(file, FIRST_FRAME..end);
     }
-    write_zeros(file, FIRST_FRAME..end.min(second))
+    let trailer = format::trailer(mark);
+    file.write_at(&trailer, trailer_at as u64)?;
+    file.sync_data()?;
+    // Earlier versions do not know the trailer. From the end to the beginning, a kill leaves no gap for them either.
+    for at in (FIRST_FRAME..end).step_by(ZEROS_BYTES).rev() {
+        write_zeros(file, at..end.min(at + ZEROS_BYTES))?;
+    }
+    write_zeros(file, trailer_at..trailer_at + trailer.len())
 }
 
 fn write_zeros(file: &dyn File, range: Range<usize>) -> Result<()> {
@@ -193,6 +199,8 @@ pub(super) struct Content {
     marks: [Option<Mark>; 2],
     /// The files that are missing or too short, or of which a part cannot be read.
     incomplete: [bool; 2],
+    /// The files that have a trailer.
+    being_emptied: [bool; 2],
     /// When the journal was last written, in milliseconds since 1970.
     pub(super) modified_ms: i64,
 }
@@ -238,6 +246,9 @@ impl Content {
             content.incomplete[number] = !is_whole;
             content.files[number] = bytes;
         }
+        let has_trailer =
+            |n: usize| content.mark(n).is_some_and(|mark| format::has_trailer(&content.files[n], mark));
+        content.being_emptied = [0, 1].map(has_trailer);
         Ok(content)
     }
 
@@ -263,7 +274,8 @@ impl Content {
     /// catalog does not name it.
     pub(super) fn judge(&self, storage: &dyn Storage, root: &Path) -> Result<Vec<PathBuf>> {
         let frames = self.frames();
-        let is_damaged = |n: usize| self.incomplete[n] || format::has_gap(&self.files[n], &frames[n]);
+        let has_gap = |n: usize| !self.being_emptied[n] && format::has_gap(&self.files[n], &frames[n]);
+        let is_damaged = |n: usize| self.incomplete[n] || has_gap(n);
         let damaged = paths(root).into_iter().enumerate().filter(|(number, _)| is_damaged(*number));
         let damaged = Vec::from_iter(damaged.map(|(_, path)| path));
         if damaged.is_empty() || frames.iter().all(Vec::is_empty) && !is_named(storage, root)? {
@@ -275,7 +287,9 @@ impl Content {
     /// Frees the space after the last frame of each file, as far as that is possible.
     pub(super) fn release_zeros(&self, storage: &dyn Storage, root: &Path) {
         for (number, (path, frames)) in paths(root).iter().zip(self.frames()).enumerate() {
-            let end = frames.last().map_or(FIRST_FRAME, |last| last.range.end);
+            // The cut removes the trailer, so the frames that it has made obsolete must go too.
+            let last = frames.last().filter(|_| !self.being_emptied[number]);
+            let end = last.map_or(FIRST_FRAME, |last| last.range.end);
             let _ = shorten(storage, path, self.mark(number).unwrap_or(NO_MARK), end);
         }
     }

@@ -6,8 +6,10 @@
 //! frame             mark (8), length of the entries (4), their checksum (4), checksum of these 16 bytes (4), entries
 //! entry             zero (1), tag of the topic (8), length of the topic (1), topic, partition (4),
 //!                   base of the segment (8), position (4), next offset (8), length (4), bytes
+//! trailer           "being emptied", mark (8); only while frames are overwritten with zeros
 //! ```
-//! The first frame begins at 4096, and each further one at the next multiple of 512. The rest of the file is zeros.
+//! The first frame begins at 4096, and each further one at the next multiple of 512. The trailer begins 4096 bytes
+//! before the end. The rest of the file is zeros.
 //! The mark is a random number, so a record cannot contain anything that looks like a frame. A header of
 //! version 1 ends after its first checksum. An entry lacks its first two fields before version 3, and if its
 //! partition has no id.
@@ -16,6 +18,7 @@ use std::ops::Range;
 
 use crate::limits::SEGMENT_BYTES_MAX;
 use crate::record::Input;
+use crate::sorted::SortedSet;
 use crate::types::{Offset, TopicName};
 
 const NAME: &[u8; 16] = b"logstead-journal";
@@ -24,14 +27,17 @@ const VERSION: u32 = 3;
 /// The header has a block of its own, so no write of a frame can damage it.
 pub(super) const FIRST_FRAME: usize = 4096;
 
+/// The trailer has a block of its own too, so a power cut during its write can damage no frame.
+pub(super) const TRAILER_BYTES: usize = 4096;
+
 pub(super) const ALIGNMENT: usize = 512;
 const FRAME_HEADER_BYTES: usize = 20;
 
 /// The size of an entry without its tag, its topic and its bytes.
 const ENTRY_FIELDS_BYTES: usize = 29;
 
-/// Takes the place of the first frame while a file is being emptied. No mark begins with an even byte.
-pub(super) const BEING_EMPTIED: &[u8] = b"being emptied";
+/// Begins the trailer. Up to version 0.1.6 it took the place of the first frame. No mark begins with an even byte.
+const BEING_EMPTIED: &[u8] = b"being emptied";
 
 /// The random number with which the frames of a file begin.
 pub(super) type Mark = [u8; 8];
@@ -219,15 +225,32 @@ pub(super) fn frames(file: &[u8], mark: Mark) -> Vec<Frame<'_>> {
     frames
 }
 
+/// Returns the trailer of a file that is being emptied. All entries of such a file are synced in their partitions.
+pub(super) fn trailer(mark: Mark) -> Vec<u8> {
+    [BEING_EMPTIED, &mark].concat()
+}
+
+pub(super) fn has_trailer(file: &[u8], mark: Mark) -> bool {
+    let block = file.last_chunk::<TRAILER_BYTES>();
+    block.is_some_and(|block| block.starts_with(&trailer(mark)))
+}
+
 /// Returns true if a frame is missing before one of these whole frames of a file. Each frame is synced before the
-/// next one is written, so such a gap is damage. Returns false if the file was being emptied, because then its entries
-/// are synced in their partitions.
+/// next one is written, so such a gap is damage, unless the file [has a trailer](has_trailer). Returns false if an
+/// earlier version was emptying the file.
 pub(super) fn has_gap(file: &[u8], frames: &[Frame<'_>]) -> bool {
-    let places = frames.iter().map(|frame| frame.range.end.next_multiple_of(ALIGNMENT));
     let is_first_version = matches!(Header::decode(file), Header::Valid { len: None, .. });
     let being_emptied = if is_first_version { &[0; size_of::<Mark>()] } else { BEING_EMPTIED };
-    !file.get(FIRST_FRAME..).unwrap_or_default().starts_with(being_emptied)
-        && [FIRST_FRAME].into_iter().chain(places).zip(frames).any(|(at, frame)| frame.range.start != at)
+    if file.get(FIRST_FRAME..).unwrap_or_default().starts_with(being_emptied) {
+        return false;
+    }
+    let ends = frames.iter().map(|frame| frame.range.end.next_multiple_of(ALIGNMENT));
+    let places = [FIRST_FRAME].into_iter().chain(ends);
+    let in_place = places.zip(frames).take_while(|(at, frame)| frame.range.start == *at).count();
+    let (before, after) = frames.split_at(in_place);
+    // An interrupted write can leave any bytes, also a copy of an earlier frame. A copy is no sign of a later write.
+    let known: SortedSet<FrameHeader> = before.iter().map(|frame| frame.header).collect();
+    after.iter().any(|frame| !known.contains(&frame.header))
 }
 
 /// Returns the bytes that belong to a valid header of a frame, and the checksum that they should have.

@@ -46,13 +46,13 @@ impl Journal {
     pub(crate) fn create(&self, env: &LogEnv, announce: impl FnOnce() -> Result<()>) {
         let Some(options) = self.options else { return };
         let now = env.clock.monotonic();
-        let needed = 2 * options.file_bytes as u64 * SPACE_SHARE;
+        let needed = 2 * options.file_bytes() as u64 * SPACE_SHARE;
         let limits = [env.storage.free_bytes(&env.root), env.quota.limit()];
         let has_space = limits.into_iter().flatten().all(|bytes| bytes >= needed);
         let create = || {
             // Tests compare the files of two runs.
             let mark = if options.is_eager { *b"for test" } else { files::new_mark()? };
-            let files = files::create(env.storage.as_ref(), &env.root, options.file_bytes, mark)?;
+            let files = files::create(env.storage.as_ref(), &env.root, options.file_bytes(), mark)?;
             announce().map(|()| (files, mark))
         };
         let created = if has_space { Some(create()) } else { None };

@@ -7,6 +7,7 @@
 //! Invariants:
 //! - A frame is removed only when all its bytes are synced in their own files. It is overwritten with zeros, so the
 //!   journal keeps no deleted or erased record.
+//! - No byte of a frame changes before the trailer of its file is durable, unless it is the only frame.
 //! - Before a segment is replaced, a log is opened again, or a topic is deleted, their entries are removed durably. On
 //!   a full disk a log can be opened without that, if it has all their bytes.
 //! - The high watermark moves when a frame or the file is synced. The recovery point moves only with the file.
@@ -39,7 +40,7 @@ use crate::sorted::SortedMap;
 use crate::storage::{File, HintWriter};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
 use crate::types::Offset;
-use format::{FIRST_FRAME, FrameBuilder, Mark};
+use format::{FIRST_FRAME, FrameBuilder, Mark, TRAILER_BYTES};
 use sharing::SharedFrames;
 
 pub(super) use copies::Copies;
@@ -48,6 +49,9 @@ pub(super) use format::TopicTag;
 pub(crate) use replay::replay_all;
 pub(super) use sharing::Committing;
 pub(crate) use view::JournalView;
+
+/// The length of each file.
+const FILE_BYTES: usize = 8 << 20;
 
 /// A file is emptied at the latest when its first frame has this age.
 const FRAME_AGE: Duration = Duration::from_secs(5);
@@ -60,8 +64,8 @@ const RETRY: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct JournalOptions {
-    /// The length of each file.
-    pub(crate) file_bytes: usize,
+    /// The position in each file up to which it takes frames. The block of the trailer follows.
+    pub(crate) frames_end: usize,
     /// The store makes a journal whenever it could use one, and also when it is opened. For tests.
     pub(crate) is_eager: bool,
     /// Recovery and readers use the journal. Tests turn this off to show that they would notice.
@@ -70,7 +74,13 @@ pub(crate) struct JournalOptions {
 
 impl Default for JournalOptions {
     fn default() -> Self {
-        JournalOptions { file_bytes: 8 << 20, is_eager: false, replays: true }
+        JournalOptions { frames_end: FILE_BYTES - TRAILER_BYTES, is_eager: false, replays: true }
+    }
+}
+
+impl JournalOptions {
+    fn file_bytes(self) -> usize {
+        self.frames_end + TRAILER_BYTES
     }
 }
 
@@ -232,14 +242,14 @@ impl Journal {
         let state = self.state.lock();
         let (Phase::Open, [current, other]) = (state.phase, state.files.as_slice()) else { return None };
         let used = if other.logs.is_empty() { FIRST_FRAME } else { current.end };
-        Some(Place { room: self.options?.file_bytes.saturating_sub(used), device: current.file.id().0 })
+        Some(Place { room: self.options?.frames_end.saturating_sub(used), device: current.file.id().0 })
     }
 
     /// Returns the device of the journal, if it has room for more than a few frames.
     fn device_if_free(&self) -> Option<u64> {
         let place = self.place()?;
-        let file_bytes = self.options?.file_bytes;
-        if place.room >= file_bytes / 4 { Some(place.device) } else { None }
+        let frames_end = self.options?.frames_end;
+        if place.room >= frames_end / 4 { Some(place.device) } else { None }
     }
 
     // ───────── when it exists

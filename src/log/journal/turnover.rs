@@ -193,11 +193,21 @@ impl Turnover<'_> {
                 state.files.swap(0, 1);
             }
             let older = if is_open { state.files.get(1) } else { None };
-            older.map(|older| (Arc::clone(&older.file), older.end, older.logs.values().cloned().collect()))
+            older.map(|older| {
+                let members = Vec::from_iter(older.logs.values().cloned());
+                (Arc::clone(&older.file), older.mark, older.end, members)
+            })
         };
-        let Some((file, end, members)) = older else { return self.stop() };
+        let (Some((file, mark, end, members)), Some(options)) = (older, self.journal.options) else {
+            return self.stop();
+        };
+        if members.is_empty() {
+            // Another turnover came first. Commits may switch to an empty file at any time, so it is left alone.
+            return Ok(());
+        }
         let is_all_synced = self.sync(members)?.is_empty();
-        let cleared = if is_all_synced { Some(files::clear(file.as_ref(), end)) } else { None };
+        let clear = || files::clear(file.as_ref(), mark, end, options.frames_end);
+        let cleared = if is_all_synced { Some(clear()) } else { None };
         if let Some(cleared) = &cleared {
             self.env.failures.report(Work::Journal, "", cleared);
         }

@@ -1,5 +1,6 @@
 //! Damage to the journal is reported by every route. A full disk and a failed later sync only delay its records.
 
+use std::collections::HashSet;
 use std::path::Path;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use super::{
     DIR, JOURNAL, PARTITIONS, Site, after_power_cut, assert_has_all, contains, eager, has_journal, numbers,
     plain,
 };
-use crate::common::{sample, seed, telling, used};
+use crate::common::{cases, sample, seed, telling, used};
 
 /// Returns the new content of a file of the journal, or `None` if it is lost.
 type Damage = fn(&str, Vec<u8>) -> Option<Vec<u8>>;
@@ -118,6 +119,63 @@ fn no_crash_makes_a_journal_look_damaged() {
         assert!(!names_journal(&plain().disk(&disk).open_read_only(DIR).unwrap()));
         assert!(!names_journal(&plain().disk(&disk).open(DIR).unwrap()));
     }
+}
+
+/// Returns the disks that a power cut can leave during `work`, as far as they differ in the journal.
+fn journals_during(site: &mut Site, work: impl FnOnce(&mut Site)) -> Vec<SimDisk> {
+    site.disk.record_states(true);
+    work(site);
+    let mut seen = HashSet::new();
+    let frames = |disk: &SimDisk| [0, 1].map(|n| disk.read_file(format!("{JOURNAL}/frames-{n}")).unwrap());
+    let mut disks = Vec::new();
+    for point in site.disk.crash_points() {
+        let states = (0..cases(4, 64)).map(|salt| seed() + salt).flat_map(|seed| point.states(40, seed));
+        disks.extend(states.filter(|disk| seen.insert(frames(disk))));
+    }
+    disks
+}
+
+fn assert_recovers_without_damage(disk: &SimDisk, committed: usize) {
+    let report = plain().disk(disk).verify(DIR).unwrap();
+    assert!(report.is_sound(), "{report}");
+    let store = plain().disk(disk).open(DIR).unwrap();
+    assert!(!names_journal(&store));
+    for partition in 0..PARTITIONS {
+        assert!(numbers(&store, "t", partition).unwrap().starts_with(&Vec::from_iter(0..committed)));
+    }
+}
+
+#[test]
+fn a_power_cut_that_garbles_a_write_of_a_turnover_is_no_damage() {
+    let mut site = Site::journaled();
+    let disks = journals_during(&mut site, |site| site.wait(5_000));
+    assert!(disks.len() > 10, "{} states", disks.len());
+    disks.iter().for_each(|disk| assert_recovers_without_damage(disk, site.written));
+}
+
+#[test]
+fn a_copy_of_an_earlier_frame_in_the_place_of_an_interrupted_one_is_no_damage() {
+    let site = Site::journaled();
+    let copy_of_the_first_frame: Damage = |name, mut bytes| {
+        if name == "frames-0" {
+            bytes.copy_within(4096..4096 + 512, 16 * 1024);
+        }
+        Some(bytes)
+    };
+    let disk = damaged(&after_power_cut(&site.disk), copy_of_the_first_frame);
+    assert_recovers_without_damage(&disk, site.written);
+}
+
+#[test]
+fn a_file_that_an_earlier_version_was_emptying_is_no_damage() {
+    let site = Site::journaled();
+    let being_emptied: Damage = |name, mut bytes| {
+        if name == "frames-0" {
+            bytes[4096..][..13].copy_from_slice(b"being emptied");
+        }
+        Some(bytes)
+    };
+    assert_recovers_without_damage(&damaged(&site.disk.kill(), being_emptied), site.written);
 }
 
 #[test]
