@@ -76,6 +76,8 @@ struct PoolState {
     /// for.
     watchers: usize,
     moves: u64,
+    /// When the reader first waited for records while the pool was stopping, on the store's clock.
+    stopping_since: Option<Duration>,
 }
 
 struct Attempt {
@@ -102,6 +104,7 @@ impl PoolContext {
             receivers: Receivers::default(),
             watchers: 0,
             moves: 0,
+            stopping_since: None,
         };
         let context = Arc::new(PoolContext {
             group: group.clone(),
@@ -344,13 +347,15 @@ impl PoolContext {
     /// most `timeout` on the store's clock.
     pub(super) fn drain(&self, partitions: &[TopicPartition], timeout: Option<Duration>) {
         let _unavailable = self.stop_reading();
-        let begun = self.clock.monotonic();
+        let mut begun = self.start_of_wait(self.clock.monotonic());
         let leave =
             |schedule: &mut Schedule| partitions.iter().map(|name| schedule.leave(name)).sum::<usize>();
         self.change(leave);
         loop {
             let changes = self.watch.changes();
-            let left = timeout.map(|timeout| timeout.saturating_sub(self.clock.monotonic() - begun));
+            let now = self.clock.monotonic();
+            begun = begun.min(self.start_of_wait(now));
+            let left = timeout.map(|timeout| timeout.saturating_sub(now.saturating_sub(begun)));
             let mut state = self.state.lock();
             if leave(&mut state.scheduler.schedule) == 0 || left == Some(Duration::ZERO) {
                 return;
@@ -361,6 +366,12 @@ impl PoolContext {
                 state.watchers -= 1;
             }
         }
+    }
+
+    /// Returns the time from which a wait for records counts. A stop waits several times, because leaving the group
+    /// revokes the partitions. Its waits share one timeout.
+    fn start_of_wait(&self, now: Duration) -> Duration {
+        if self.is_stopping() { *self.state.lock().stopping_since.get_or_insert(now) } else { now }
     }
 
     // ───────── for the owner of the pool

@@ -1,11 +1,15 @@
 //! Jobs that are given back or cancelled, receivers that do not wait, and jobs that must not delay others.
 
 use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use logstead::pool::{Jobs, OnError, OrderBy, PoolConfig, Received};
-use logstead::{Record, TopicConfig};
+use logstead::{Clock, ManualClock, Record, SimDisk, TopicConfig};
 
-use super::{SECOND, World, next, number, until};
+use super::{DIR, SECOND, World, next, number, until};
+use crate::common::manual;
 use crate::tasks::{block_on, poll};
 
 fn without_retries() -> PoolConfig {
@@ -40,6 +44,49 @@ fn jobs_that_are_cancelled_after_the_stop_come_again_at_the_next_start() {
 
     let jobs = world.jobs(without_retries());
     assert_eq!([(); 3].map(|()| number_now(&jobs)), [Some(0), Some(1), None]);
+}
+
+/// Once it runs, a second passes whenever the thread that reads for a pool looks at it. So the time that this thread
+/// waits does not depend on the speed of the machine.
+#[derive(Clone, Debug, Default)]
+struct ReaderClock {
+    time: ManualClock,
+    runs: Arc<AtomicBool>,
+}
+
+impl Clock for ReaderClock {
+    fn now_ms(&self) -> i64 {
+        self.time.now_ms()
+    }
+
+    fn monotonic(&self) -> Duration {
+        if self.runs.load(Ordering::SeqCst) && std::thread::current().name() == Some("logstead-pool") {
+            self.time.advance(SECOND);
+        }
+        self.time.monotonic()
+    }
+
+    fn wake_on_change(&self, wake: Weak<dyn Fn() + Send + Sync>) -> bool {
+        self.time.wake_on_change(wake)
+    }
+}
+
+#[test]
+fn a_stop_waits_for_an_unfinished_job_for_one_revoke_timeout() {
+    let clock = ReaderClock::default();
+    let store = manual(&clock.time).clock(clock.clone()).disk(&SimDisk::new(1)).open(DIR).unwrap();
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    store.producer().unwrap().send_all([Record::to("t").value("slow")]).unwrap();
+    let timeout = 100 * SECOND;
+    let config = PoolConfig::default().revoke_timeout(timeout);
+    let jobs = store.group("g").from_beginning().jobs(["t"], config).unwrap();
+    let _unfinished = next(&jobs);
+    jobs.stopper().stop();
+    clock.runs.store(true, Ordering::SeqCst);
+    clock.time.advance(SECOND);
+    jobs.stop().unwrap();
+    let waited = clock.time.monotonic();
+    assert!((timeout..2 * timeout).contains(&waited), "{waited:?}");
 }
 
 #[test]
