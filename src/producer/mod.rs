@@ -243,7 +243,8 @@ impl Producer {
     ///
     /// # Errors
     /// Returns the first error. Other records may have been sent nevertheless, in particular those before a
-    /// record that `send` rejects.
+    /// record that `send` rejects. If a delivery fails, its error stands for the later records too, and
+    /// [`Store::close`](crate::Store::close) does not return it again.
     pub fn send_all<'r>(&self, records: impl IntoIterator<Item = Record<'r>>) -> Result<Vec<Receipt>> {
         callback::check_outside("Producer::send_all")?;
         self.wait_all(records.into_iter().map(|record| self.send(record)))
@@ -268,7 +269,32 @@ impl Producer {
         self.0.shared.env.check_process()?;
         let deliveries = sent.into_iter().collect::<Result<Vec<_>>>()?;
         self.commit_together();
-        deliveries.into_iter().map(Delivery::wait).collect()
+        let mut receipts = Vec::with_capacity(deliveries.len());
+        let mut deliveries = deliveries.into_iter();
+        while let Some(delivery) = deliveries.next() {
+            match delivery.wait() {
+                Ok(receipt) => receipts.push(receipt),
+                Err(error) => {
+                    self.take_outcomes(deliveries, &error);
+                    return Err(error);
+                }
+            }
+        }
+        Ok(receipts)
+    }
+
+    /// Waits for the deliveries that follow one that has failed with `error`, so that their errors count as returned.
+    /// Together they get one `delivery.timeout.ms`, unless that has passed already.
+    #[cold]
+    fn take_outcomes(&self, deliveries: impl Iterator<Item = Delivery>, error: &Error) {
+        if matches!(error.kind(), ErrorKind::TimedOut { .. }) {
+            return;
+        }
+        let timeout = Duration::from_millis(self.0.shared.config.delivery_timeout_ms);
+        let began = Instant::now();
+        for delivery in deliveries {
+            let _ = delivery.wait_timeout(timeout.saturating_sub(began.elapsed()));
+        }
     }
 
     /// Sets a function that is called once for every batch that is opened from now on. It gets the offsets
@@ -554,6 +580,13 @@ impl ProducerShared {
     pub(crate) fn leave_deleted(&self, topic: &TopicInner) {
         for queue in self.all_queues() {
             queue.leave_deleted(topic);
+        }
+    }
+
+    /// Rejects further records. The producer of a transaction stays open, because its commit may still send some.
+    pub(crate) fn close_unless_in_transaction(&self) {
+        if self.slot.is_none() {
+            self.close();
         }
     }
 

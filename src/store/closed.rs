@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use super::checkpoint::marker::{self, Marker};
 use super::checkpoint::renames;
 use super::dirs::{is_neutral, list_root, parse_dir, partition_dirs, remove_partition_dir};
-use super::open::{CLEAN_MARK, CLEAN_SHUTDOWN, LOCK, check_ours};
+use super::open::{CLEAN_SHUTDOWN, LOCK, check_ours};
+use super::stop_mark;
 use super::verify::verify_store;
 use super::{Maintenance, Store, StoreOptions};
 use crate::error::{ErrorKind, Result};
@@ -177,7 +178,7 @@ impl ClosedStore {
     /// the name of its directory.
     pub(crate) fn finish_restore(&self, tails: SortedMap<String, (Offset, u64)>) -> Result<()> {
         let storage = self.storage.as_ref();
-        write_new(storage, &self.root.join(CLEAN_SHUTDOWN), CLEAN_MARK)?;
+        write_new(storage, &self.root.join(CLEAN_SHUTDOWN), stop_mark::PLAIN)?;
         storage.sync_dir(&self.root)?;
         Marker { complete: true, tails, ..Marker::default() }.write(storage, &self.root)
     }

@@ -2,8 +2,9 @@
 //!
 //! Invariants:
 //! - The lock is taken before anything is written, and released after everything else is closed.
-//! - The marker of a clean shutdown is written last, and only if every partition was closed without an error. It is not
-//!   synced: if a power cut takes it or its content, the next open only checks more.
+//! - A close refuses new work, then ends what runs, then closes the logs. Only then does it look at what is left.
+//! - The marker of a clean shutdown is written last, and only if every partition was closed without an error and every
+//!   transaction has ended. It is not synced: if a power cut takes it or its content, the next open only checks more.
 
 mod archivers;
 mod attached;
@@ -28,11 +29,13 @@ mod open;
 mod options;
 mod partitions;
 mod producers;
+mod running;
 #[cfg(all(test, logstead_shuttle))]
 mod schedules;
 mod small_files;
 mod space;
 mod stats;
+mod stop_mark;
 mod topics;
 mod transactions;
 mod verify;
@@ -58,11 +61,12 @@ use crate::sync::{Arc, AtomicBool, Mutex, OpenStore, Ordering, Rank, Weak, callb
 use crate::time::Clock;
 use crate::topic::catalog::Catalog;
 use crate::topic::{TopicInner, Topics};
-use crate::txn::{Coordinator, Ended};
+use crate::txn::{Coordinator, Ended, STATE_TOPIC};
 use maintenance::retention::{partition_bytes, stored_bytes};
 use maintenance::threads::Threads;
 use maintenance::{CLOSING_TIME, Scheduler};
 use offset_files::OffsetFiles;
+use open::LeftTransactions;
 
 pub(crate) use archivers::{ArchivedStore, StoreArchiver};
 pub(crate) use attached::Attachment;
@@ -78,6 +82,7 @@ pub use options::{Maintenance, StoreOptions};
 pub use producers::ProducerDescription;
 pub(crate) use small_files::{SMALL_FILES, Scope, SmallFile};
 pub use stats::{ArchiveStats, FailedPool, PartitionMetrics, PartitionStats, Stats, TopicStats};
+pub(crate) use stop_mark::LEFT_OPEN;
 pub(crate) use transactions::Deferred;
 pub use transactions::{Transaction, TransactionDescription, TransactionState};
 
@@ -164,6 +169,7 @@ struct StoreInner {
     #[cfg(feature = "metrics")]
     exporter: metrics_export::MetricsExporter,
     closed: AtomicBool,
+    running: running::RunningChanges,
 }
 
 /// The owner of a store. Dropping the last reference closes the store.
@@ -345,11 +351,13 @@ impl Store {
             })?;
         let topics = Arc::new(opened.topics);
         let coordinator = Coordinator::new(&env, &topics);
-        if opened.may_have_transactions {
-            // What fails is tried again, so a full disk does not prevent opening the store.
-            let ended = coordinator.recover(&opened.unchanged).unwrap_or_default();
-            opened.report.forget_transactions(&ended);
-        }
+        let ended = match opened.left_transactions {
+            LeftTransactions::None => Ok(Vec::new()),
+            LeftTransactions::Listed => coordinator.recover_listed(),
+            LeftTransactions::Anywhere => coordinator.recover(&opened.unchanged),
+        };
+        // What fails is tried again, so a full disk does not prevent opening the store.
+        opened.report.forget_transactions(&ended.unwrap_or_default());
         let groups = Arc::new(Groups::new(&env, &topics, options.offsets_retention));
         let moved_back = groups.begin();
         warn_of(&env, &moved_back);
@@ -383,6 +391,7 @@ impl Store {
             #[cfg(feature = "metrics")]
             exporter: Default::default(),
             closed: AtomicBool::new(false),
+            running: Default::default(),
         });
         if !read_only && let Some(limit) = options.max_store_bytes {
             shared.env.quota.begin(limit, stored_bytes(&shared.topics));
@@ -436,7 +445,6 @@ impl Store {
     /// [`ErrorKind::WouldWaitForItself`] if a delivery hook calls this.
     pub fn producer_with(&self, config: ProducerConfig) -> Result<Producer> {
         config.validate()?;
-        self.shared().check_writable()?;
         self.make_producer(config)
     }
 
@@ -522,6 +530,9 @@ impl Store {
 
     /// Commits everything and closes the store for all handles. Their calls then return
     /// [`ErrorKind::Closed`]. An [archiver](Store::archive_to) makes a last round, and ends.
+    ///
+    /// Other threads may be using the store. The close waits for transactions that are being committed, and aborts the
+    /// other open ones.
     ///
     /// The last records of a [`Writer`](crate::Writer) are only in the writer. Flush or drop it first. Otherwise this
     /// returns [`ErrorKind::WriterNotFlushed`].
@@ -671,7 +682,7 @@ impl StoreInner {
         partition: i32,
         reopen: impl FnOnce(&TopicInner) -> Result<Option<PartitionReport>>,
     ) -> Result<Option<PartitionReport>> {
-        self.check_writable()?;
+        let _running = self.begin_change()?;
         let handle = self.topics.get(topic)?;
         let quota = &self.env.quota;
         let bytes = || partition_bytes(&handle, partition);
@@ -702,23 +713,37 @@ impl StoreInner {
             let archived = self.archivers.stop();
             return self.topics.close().and(archived);
         }
-        let settled = self.coordinator.close();
-        for producer in self.live_producers() {
-            producer.shut();
-        }
+        self.refuse_work();
+        self.end_work();
         if let Some(end) = clean_until {
             self.scheduler.clean_until(&self.env, end);
         }
         // The last round has the segments as they stay, so that it can repair them.
         let archived = self.archivers.stop();
         // A writer that is dropped meanwhile records its error before it stops counting.
-        let closed = self.close_partitions(settled).and(self.topics.check_writers());
+        let closed = self.close_partitions().and(self.topics.check_writers());
         let unreported = self.env.producers.unreported.lock().take();
         closed.and(unreported.map_or(Ok(()), Err)).and(archived)
     }
 
-    /// `settled`: no transaction is left for the next open to end.
-    fn close_partitions(&self, settled: bool) -> Result<()> {
+    /// Makes the handles refuse new work. The store itself does so already, and makes no more handles.
+    fn refuse_work(&self) {
+        self.coordinator.refuse_transactions();
+        for producer in self.live_producers() {
+            producer.close_unless_in_transaction();
+        }
+    }
+
+    /// Waits for the changes and commits that run, aborts the other transactions, and appends what was sent.
+    fn end_work(&self) {
+        self.running.wait();
+        self.coordinator.end_transactions();
+        for producer in self.live_producers() {
+            producer.shut();
+        }
+    }
+
+    fn close_partitions(&self) -> Result<()> {
         // With the catalog locked, no topic can be created any more, and one that is being created is
         // finished first. An error is only logged: this version can also read the files as they are.
         let LogEnv { storage, root, failures, producers, .. } = &*self.env;
@@ -730,7 +755,8 @@ impl StoreInner {
         );
         let closed = self.topics.close();
         self.env.flush.unsynced.clear();
-        let mark = || self.close_journal().and_then(|()| self.mark_as_clean(closed.is_ok() && settled));
+        let is_complete = closed.is_ok() && self.coordinator.is_settled();
+        let mark = || self.close_journal().and_then(|()| self.mark_as_clean(is_complete));
         let marked = self.env.reserve.write(Purpose::Commit, mark);
         closed?;
         match marked {
@@ -758,10 +784,9 @@ impl StoreInner {
         if self.env.clean_mark.is_kept() {
             return Ok(());
         }
-        self.env
-            .storage
-            .open(&self.env.root.join(open::CLEAN_SHUTDOWN), Open::Truncate)?
-            .write_hint(open::CLEAN_MARK, 0)
+        let content = if self.topics.contains(STATE_TOPIC) { stop_mark::SETTLED } else { stop_mark::PLAIN };
+        let mark = self.env.storage.open(&self.env.root.join(open::CLEAN_SHUTDOWN), Open::Truncate)?;
+        mark.write_hint(content, 0)
     }
 
     /// Returns `true` if a broker may treat the current state as cleanly shut down.

@@ -13,6 +13,7 @@ use super::checkpoint::renames;
 use super::dirs::{self, PartitionDirs, list_root, parse_dir, partition_dirs, remove_partition_dir};
 use super::offset_files::SavedOffsets;
 use super::partitions::{make_partitions, partition_dir, unmake_partitions};
+use super::stop_mark::StopMark;
 use super::{RecoveryReport, journal, meta};
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result, unless_lost};
@@ -27,7 +28,7 @@ use crate::log::state::RecoveryMark;
 use crate::log::{LogEnv, OpenHints, PartitionReport, RecoveryEvent};
 use crate::segment::name::SegmentFile;
 use crate::sorted::{SortedMap, SortedSet};
-use crate::storage::{Entry, EntryKind, Ledger, LockGuard, Storage, read_small};
+use crate::storage::{Entry, EntryKind, Ledger, LockGuard, Storage};
 use crate::sync::{Arc, Mutex, in_parallel};
 use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicId, TopicState};
 use crate::topic::{TopicInner, Topics};
@@ -36,7 +37,6 @@ use crate::types::TopicName;
 
 pub(super) const LOCK: &str = crate::storage::LOCK_FILE;
 pub(super) const CLEAN_SHUTDOWN: &str = crate::log::state::CLEAN_MARK;
-pub(super) const CLEAN_MARK: &[u8] = b"{\"version\":0,\"brokerEpoch\":-1}";
 
 pub(super) struct OpenedStore {
     pub(super) lock: Option<Box<dyn LockGuard>>,
@@ -50,8 +50,16 @@ pub(super) struct OpenedStore {
     /// The partitions of a crashed store that are as they were when they were last closed.
     pub(super) unchanged: SortedSet<(String, i32)>,
     pub(super) report: RecoveryReport,
-    /// Whether an earlier process may have left transactions open.
-    pub(super) may_have_transactions: bool,
+    pub(super) left_transactions: LeftTransactions,
+}
+
+/// Where an earlier process may have left transactions open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LeftTransactions {
+    None,
+    /// In the partitions that `__transaction_state` lists.
+    Listed,
+    Anywhere,
 }
 
 /// Finds the topics of a read-only store again.
@@ -102,7 +110,9 @@ fn open_for_writing(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedS
     let mut report = new_report(&entries);
     let marker = read_marker(env, &mut report, |marker| renames::complete(storage, root, marker))?;
     let is_clean = has(&entries, CLEAN_SHUTDOWN);
-    let needs_recovery = !is_clean || was_closed_by_broker(env)?;
+    let stop_mark = if is_clean { StopMark::read(storage, root)? } else { None };
+    // The producers of a broker may have left open transactions, which nobody can end any more.
+    let needs_recovery = !is_clean || stop_mark == Some(StopMark::Foreign);
     if is_clean {
         env.clean_mark.keep();
     }
@@ -119,8 +129,7 @@ fn open_for_writing(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedS
     let mut found = partition_dirs(storage, root, &entries, &opened.catalog)?;
     opened.lock = Some(lock);
     opened.clean = is_clean;
-    // A copy has the transactions that were open when it was made.
-    opened.may_have_transactions = needs_recovery || marker.is_some();
+    let is_copy = marker.is_some();
     if let Some(marker) = marker {
         leave_checkpoint(env, &marker, &mut opened, &mut found)?;
     } else if !is_clean {
@@ -130,6 +139,15 @@ fn open_for_writing(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedS
     env.failures.report(Work::Files, "deleted topics", &remove_deleted(env, &entries).1);
     finish_topic_changes(env, &mut opened, &mut found)?;
     add_topics(env, &mut opened, found);
+    if stop_mark == Some(StopMark::Plain) && opened.topics.contains(STATE_TOPIC) {
+        opened.left_transactions = LeftTransactions::Listed;
+        // The close then writes a mark that saves later opens this check.
+        env.clean_mark.remove()?;
+    }
+    // A copy has the transactions that were open when it was made.
+    if needs_recovery || is_copy {
+        opened.left_transactions = LeftTransactions::Anywhere;
+    }
     if needs_recovery {
         recover_all(env, &mut opened)?;
     }
@@ -185,12 +203,6 @@ fn sync_root(env: &LogEnv, entries: &[Entry]) -> Result<()> {
         Ledger::sync_changes(storage, &env.root.join(&entry.name), entry.len)?;
     }
     Ok(())
-}
-
-/// All partitions are checked then. Producers may have left open transactions, which nobody can end any more.
-fn was_closed_by_broker(env: &LogEnv) -> Result<bool> {
-    let mark = read_small(env.storage.as_ref(), &env.root.join(CLEAN_SHUTDOWN))?;
-    Ok(mark.is_some_and(|mark| mark != CLEAN_MARK))
 }
 
 /// Takes the lock of the directory. The system's locks cannot wait with a timeout, so this tries again and again.
@@ -452,7 +464,7 @@ impl OpenedStore {
             clean: false,
             unchanged: SortedSet::new(),
             report,
-            may_have_transactions: false,
+            left_transactions: LeftTransactions::None,
         })
     }
 

@@ -61,6 +61,8 @@ impl OpenProducers {
 impl Store {
     pub(super) fn make_producer(&self, config: ProducerConfig) -> Result<Producer> {
         let shared = self.shared();
+        // A close finds the producer in the list, and no name is claimed after it.
+        let _running = shared.begin_change()?;
         let identity = match &config.name {
             Some(name) => {
                 // This may have to wait for an earlier producer with the same name.
@@ -115,7 +117,7 @@ impl Store {
     /// [`ErrorKind::Full`](crate::ErrorKind::Full) or [`ErrorKind::Closed`](crate::ErrorKind::Closed).
     pub fn forget_producer(&self, name: &str) -> Result<bool> {
         let shared = self.shared();
-        shared.check_writable()?;
+        let _running = shared.begin_change()?;
         shared.env.producers.names.forget(shared.env.storage.as_ref(), &shared.env.root, name)
     }
 

@@ -107,7 +107,7 @@ impl Producer {
             Some(session) => session,
             None => store.make_session(self)?,
         };
-        session.slot.begin();
+        session.slot.begin()?;
         // A newer producer with the same name aborts the transactions that it finds after it has closed this one.
         if let Err(closed) = self.check_open() {
             let _ = session.slot.abort(&closed, false);

@@ -5,6 +5,7 @@ use std::path::Path;
 use super::checkpoint::marker::{self, Marker};
 use super::dirs::{METADATA, PartitionDirs, list_root, parse_dir, partition_dirs};
 use super::open::{CLEAN_SHUTDOWN, check_not_empty, lacks_catalog, list_existing_root};
+use super::stop_mark::{StopMark, report_open_transactions};
 use super::{SMALL_FILES, Store, StoreOptions, meta};
 use crate::error::Result;
 use crate::log::journal::{self, JournalView};
@@ -17,6 +18,7 @@ use crate::log::{Claims, LockHolder, OpenHints, VerifyReport, readable, verify};
 use crate::storage::{File, Open, Storage, read_small};
 use crate::sync::Arc;
 use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicState};
+use crate::txn::STATE_TOPIC;
 use crate::types::TopicName;
 
 impl Store {
@@ -38,7 +40,8 @@ impl Store {
     /// data is read from the device. On Linux, what was not in the page cache before does not stay there, if the
     /// process owns the files or may write to them. Memory use is limited to one batch and one index.
     ///
-    /// Opening the store does not repair what this reports. [`Repair`](crate::archive::Repair) does.
+    /// Opening the store does not repair what this reports. [`Repair`](crate::archive::Repair) does. The exception is a
+    /// transaction that the close of version 0.1.6 or earlier has left open: the next open for writing ends it.
     ///
     /// # Errors
     /// Returns [`NotAStore`](crate::ErrorKind::NotAStore) if the directory is empty or contains something else,
@@ -86,6 +89,8 @@ struct Root<'v> {
 struct RootFiles {
     /// The mark of a clean stop, which was opened before the other files were read.
     clean_mark: Option<Arc<dyn File>>,
+    /// Whether that stop may have left transactions open.
+    may_have_transactions: bool,
     /// Set if the directory is a checkpoint.
     marker: Option<Marker>,
     catalog: Option<Catalog>,
@@ -189,7 +194,21 @@ impl Root<'_> {
         {
             self.report.damage(&path, 0, "it has no line with \"version=\"");
         }
-        Ok(RootFiles { clean_mark, marker, catalog: topics, recovery_points, log_starts })
+        let has_states = topics
+            .as_ref()
+            .is_some_and(|catalog| catalog.topics.keys().any(|name| name.as_str() == STATE_TOPIC));
+        // A checkpoint has the transactions that were open in its source.
+        let may_have_transactions = has_states
+            && marker.is_none()
+            && matches!(StopMark::read(storage, root), Ok(Some(StopMark::Plain)));
+        Ok(RootFiles {
+            clean_mark,
+            may_have_transactions,
+            marker,
+            catalog: topics,
+            recovery_points,
+            log_starts,
+        })
     }
 
     /// `entry` is set if this crate created the topic.
@@ -211,6 +230,9 @@ impl Root<'_> {
             is_created_here: entry.is_some(),
             cleaned_to: None,
         };
+        if clean && said.may_have_transactions {
+            report_open_transactions(self.storage, &dir, &hints, self.report)?;
+        }
         let claims = Claims {
             hints,
             unsynced_window: entry.and_then(|entry| entry.config.unsynced_window()),

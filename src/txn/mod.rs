@@ -116,7 +116,7 @@ impl Coordinator {
         }
         let slot = {
             let mut ids = self.ids.lock();
-            // Checked with the ids locked: `close` sets this before it looks at them.
+            // Checked with the ids locked: `refuse_transactions` sets this before it looks at them.
             self.check_open()?;
             let name = owner.as_ref().map(|(name, _)| &**name);
             let id = ids.find_free(name, is_here);
@@ -272,25 +272,38 @@ impl Coordinator {
         self.decisions.write()
     }
 
-    /// Aborts all open transactions and completes the others. Returns true if nothing is left for a recovery.
-    pub(crate) fn close(&self) -> bool {
+    /// The first step of a close. When this returns, no transaction begins any more, under a new id or a known one.
+    pub(crate) fn refuse_transactions(&self) {
         self.closed.store(true, Ordering::SeqCst);
+        for slot in self.slots() {
+            slot.close();
+        }
+    }
+
+    /// The second step of a close: aborts all open transactions and completes the others.
+    pub(crate) fn end_transactions(&self) {
         let slots = self.slots();
         let closed: Error = ErrorKind::Closed.into();
         let mut cache = StateCache::default();
         // The next recovery does what fails here.
         for slot in &slots {
             let _ = slot.abort(&closed, false);
+        }
+        for slot in &slots {
             slot.wait_for_outcome();
-            let _ = slot.resolve(&mut cache).and_then(|()| slot.advance());
+            let _ = slot.resolve(&mut cache).and_then(|()| slot.finish_markers());
         }
         self.sync_markers(slots.iter());
         for slot in &slots {
             // Writes that the transaction is complete. Closing the log of the states syncs that.
             let _ = slot.prepare_next();
         }
+    }
+
+    /// Returns true if nothing is left for a recovery. The logs must be closed, so that the answer stays true.
+    pub(crate) fn is_settled(&self) -> bool {
         self.recoveries.load(Ordering::SeqCst) == 0
             && !self.has_left.load(Ordering::SeqCst)
-            && slots.iter().all(|slot| slot.is_settled())
+            && self.slots().iter().all(|slot| slot.is_settled())
     }
 }

@@ -29,6 +29,8 @@ pub(super) enum RecoveryScope<'l> {
     /// In all partitions but these, which are known to have none.
     Except(&'l SortedSet<PartitionKey>),
     In(&'l Arc<Log>),
+    /// In no others.
+    Listed,
 }
 
 /// A transaction of an earlier process that was ended in a partition.
@@ -50,7 +52,13 @@ impl Coordinator {
         self.attempt(look, || self.end_left(look))
     }
 
-    /// Does the same while the store is in use. It first reserves the ids whose states it may write.
+    /// Like [`Coordinator::recover`], for a store whose logs were closed in order. `__transaction_state` then lists all
+    /// partitions with open transactions, so no others are opened.
+    pub(crate) fn recover_listed(&self) -> Result<Vec<Ended>> {
+        self.attempt(RecoveryScope::Listed, || self.end_left(RecoveryScope::Listed))
+    }
+
+    /// Recovers while the store is in use. It first reserves the ids whose states it may write.
     pub(super) fn recover_again(&self, look: RecoveryScope<'_>) -> Result<()> {
         self.attempt(look, || self.reserve_incomplete().and_then(|_| self.end_left(look))).map(drop)
     }
@@ -97,6 +105,7 @@ impl Coordinator {
             RecoveryScope::In(log) => {
                 places.insert((log.topic().to_owned(), log.partition()));
             }
+            RecoveryScope::Listed => {}
         }
         let mut failure = None;
         for place in places {

@@ -3,6 +3,7 @@
 //! Invariants:
 //! - A partition is part of the transaction, and named in `__transaction_state`, before a record is written to it.
 //! - Either the owner ends the transaction, or somebody else aborts it. While the owner commits, nobody else can.
+//! - No transaction begins in a slot that is closed.
 //! - Markers of an abort have a higher epoch than the records. So a partition refuses what is appended after them.
 //! - A marker that cannot be written is tried again. The outcome does not change any more.
 //! - A slot keeps its id until its markers are synced, and writes them again if a partition loses them. Otherwise the
@@ -89,7 +90,26 @@ struct SlotState {
     is_prepared: bool,
     /// A thread is writing markers.
     is_busy: bool,
+    /// The store is being closed.
+    is_closed: bool,
     on_end: Vec<OnEnd>,
+}
+
+/// What a thread does that has to write markers while another one does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum IfBusy {
+    Return,
+    Wait,
+}
+
+/// Clears [`SlotState::is_busy`] when it is dropped, so that a close does not wait for a thread that has panicked.
+struct WritingMarkers<'s>(&'s TxnSlot);
+
+impl Drop for WritingMarkers<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().is_busy = false;
+        self.0.changed.notify_all();
+    }
 }
 
 /// A partition of the transaction.
@@ -122,6 +142,7 @@ impl TxnSlot {
             parts: Vec::new(),
             is_prepared: false,
             is_busy: false,
+            is_closed: false,
             on_end: Vec::new(),
         };
         TxnSlot {
@@ -158,14 +179,23 @@ impl TxnSlot {
         self.released.load(Ordering::Acquire)
     }
 
+    /// Refuses further transactions. One that is open stays so.
+    pub(super) fn close(&self) {
+        self.state.lock().is_closed = true;
+    }
+
     // ───────── the owner
 
     /// Begins a transaction. [`TxnSlot::prepare_next`] has returned [`Awaits::Nothing`].
-    pub(crate) fn begin(&self) {
+    pub(crate) fn begin(&self) -> Result<()> {
         let mut state = self.state.lock();
+        if state.is_closed {
+            return Err(ErrorKind::Closed.into());
+        }
         debug_assert_eq!(state.phase, Phase::Free);
         state.phase = Phase::Open;
         state.started = None;
+        Ok(())
     }
 
     /// Adds partitions to the transaction, before anything is written to them.
@@ -317,18 +347,28 @@ impl TxnSlot {
 
     /// Writes the missing markers of an ended transaction. An aborted one is then over.
     pub(super) fn advance(&self) -> Result<()> {
-        let marked = self.write_markers();
+        let marked = self.write_markers(IfBusy::Return);
         if self.is_stuck() {
             self.states.retry_later();
         }
         marked
     }
 
-    fn write_markers(&self) -> Result<()> {
+    /// Like [`TxnSlot::advance`], for a close. It waits for another thread that writes the markers.
+    pub(super) fn finish_markers(&self) -> Result<()> {
+        self.write_markers(IfBusy::Wait)
+    }
+
+    fn write_markers(&self, if_busy: IfBusy) -> Result<()> {
         let (kind, epoch, mut parts) = {
             let mut state = self.state.lock();
+            while state.is_busy && if_busy == IfBusy::Wait {
+                self.changed.wait(&mut state);
+            }
             let kind = match state.phase {
-                Phase::Committed => ControlType::Commit,
+                Phase::Committed if state.may_lack_markers() || !state.on_end.is_empty() => {
+                    ControlType::Commit
+                }
                 Phase::Aborted => ControlType::Abort,
                 Phase::Over if state.may_lack_markers() => ControlType::Abort,
                 _ => return Ok(()),
@@ -339,6 +379,7 @@ impl TxnSlot {
             state.is_busy = true;
             (kind, state.epoch, state.parts.clone())
         };
+        let writing = WritingMarkers(self);
         if kind == ControlType::Abort {
             // This is for a broker that takes over the files. Recovery aborts without it, too.
             let _ = self.prepare_abort();
@@ -352,9 +393,9 @@ impl TxnSlot {
         let on_end = {
             let mut state = self.state.lock();
             state.parts = parts;
-            state.is_busy = false;
             if missing.is_none() { std::mem::take(&mut state.on_end) } else { state.on_end.clone() }
         };
+        drop(writing);
         for call in &on_end {
             match missing {
                 Some(error) => call(Err(error.clone())),

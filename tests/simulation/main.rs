@@ -15,6 +15,7 @@ mod tasks;
 
 mod archive;
 mod chains;
+mod closing;
 mod commands_crash;
 mod costs;
 mod crash_states;

@@ -32,7 +32,7 @@ use crate::log::producers::names::{self, ProducerNames};
 use crate::log::{Finding, VerifyReport, compact, journal, origin};
 use crate::sorted::SortedSet;
 use crate::storage::{read_small, replace};
-use crate::store::{ClosedStore, METADATA, StoreOptions};
+use crate::store::{ClosedStore, LEFT_OPEN, METADATA, StoreOptions};
 use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicId, TopicState};
 use crate::types::Offset;
 use backup::Backup;
@@ -273,6 +273,10 @@ impl Repair {
         let is_clean = store.is_clean()?;
         if end_compactions(store, &catalog, &verified, &mut report)? {
             verified = self.verify(store)?;
+        }
+        for finding in verified.damaged.extract_if(.., |finding| finding.why == LEFT_OPEN) {
+            // The store is opened after each repair that has something to report.
+            report.note(finding.file, 0, "the transaction that was left open is ended");
         }
         let of_broker = TopicConfig::default();
         for id in partitions(store, &catalog)? {

@@ -11,7 +11,8 @@ use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{Storage, read_small, remove_if_there, replace};
 use crate::store::dirs::{is_neutral, partition_dirs, remove_partition_dir};
 use crate::store::meta;
-use crate::store::open::{CLEAN_MARK, CLEAN_SHUTDOWN};
+use crate::store::open::CLEAN_SHUTDOWN;
+use crate::store::stop_mark;
 use crate::topic::TopicInner;
 use crate::topic::catalog::{Catalog, CatalogEntry, TopicState};
 use crate::types::TopicName;
@@ -177,7 +178,7 @@ impl<'s> Target<'s> {
             self.catalog.write(storage)?;
         }
         if clean && !storage.list(root)?.iter().any(|entry| entry.name == CLEAN_SHUTDOWN) {
-            replace(storage, &root.join(CLEAN_SHUTDOWN), CLEAN_MARK)?;
+            replace(storage, &root.join(CLEAN_SHUTDOWN), stop_mark::PLAIN)?;
         }
         if self.marker != marker {
             marker.write(storage, root)?;
