@@ -505,6 +505,9 @@ impl Consumer {
             next = self.step(&mut records, &mut caller);
         }
         self.end_poll(matches!(next, Ok(Next::Park)));
+        if next.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::TopicDeleted { .. })) {
+            self.assigned.all_mut().iter_mut().for_each(Assigned::let_go_if_deleted);
+        }
         // The positions have moved past these records, so they are returned even after an error.
         if records.is_empty() && next? == Next::Park {
             return Ok(None);

@@ -198,6 +198,14 @@ impl Assigned {
         self.fetched.is_empty() && self.read_from.as_ref().is_some_and(is_at_end)
     }
 
+    /// Drops what keeps the files of the topic open, if it was deleted.
+    pub(super) fn let_go_if_deleted(&mut self) {
+        if self.topic.check_not_deleted().is_err() {
+            self.read_from = None;
+            self.fetched = Records::default();
+        }
+    }
+
     /// Returns `true` if the partition is at its end, and the flag with this index is set when that changes.
     pub(super) fn try_become_idle(&self, flags: &Arc<ChangeFlags>, index: usize) -> bool {
         let (Some(log), Some(position)) = (&self.read_from, self.position) else { return false };

@@ -12,7 +12,7 @@ use super::{Events, RecordedEvent};
 use crate::sorted::SortedSet;
 use crate::store::Attachment;
 use crate::sync::{Arc, AtomicU64, Ordering, callback};
-use crate::topic::internal::Generation;
+use crate::topic::internal::{Generation, Purpose};
 use crate::{Acks, ErrorKind, Offset, Partition, Record, RecordRef, Result, Store};
 
 /// Counts the erasures in one event store, for all its handles.
@@ -211,7 +211,8 @@ impl Events {
         self.inner.erasures.removals.fetch_add((!positions.is_empty()).into(), Ordering::SeqCst);
         drop(erasing);
         // An empty record moves the end of the log. So every handle forgets what it remembers of the streams.
-        let moved = self.inner.partition.append([Record::to(&self.inner.topic)], None, Acks::All);
+        let empty = Record::to(&self.inner.topic).for_purpose(Purpose::Deletion);
+        let moved = self.inner.partition.append([empty], None, Acks::All);
         erased?;
         moved?;
         self.remove_unused_view_files()?;

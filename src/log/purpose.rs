@@ -21,11 +21,11 @@ pub(crate) enum Purpose<'h> {
     Records,
     /// New records that follow from a job. The job cannot end without them, and its commit makes room.
     ResultOf(&'h Handling),
-    /// Tombstones of the library, which let a compaction free space.
+    /// Tombstones of a compacted topic, which let a compaction free space.
     Tombstones,
     /// Offsets of groups, states and markers of transactions, and what opening and closing write.
     Commit,
-    /// The files that have to be written before records can be removed.
+    /// What has to be written so that records can be removed.
     Deletion,
 }
 
@@ -99,8 +99,10 @@ impl Handling {
     pub(super) fn of(purpose: Purpose<'_>) -> Option<Handling> {
         match purpose {
             Purpose::ResultOf(handling) => Some(handling.clone()),
-            Purpose::Records => OF_HANDLER.try_with(|handling| handling.borrow().clone()).ok().flatten(),
-            Purpose::Tombstones | Purpose::Commit | Purpose::Deletion => None,
+            Purpose::Records | Purpose::Tombstones => {
+                OF_HANDLER.try_with(|handling| handling.borrow().clone()).ok().flatten()
+            }
+            Purpose::Commit | Purpose::Deletion => None,
         }
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use super::LogCore;
 use crate::config::TopicConfig;
 use crate::log::env::cleaner::CHECK_PAUSE;
+use crate::sync::Ordering;
 use crate::types::TopicRole;
 
 /// A limit is divided into this many segments, so it is exceeded by at most one such part.
@@ -151,16 +152,27 @@ impl LogCore {
     }
 
     pub(super) fn roll_limits(&self, config: &TopicConfig) -> RollLimits {
-        let bytes = if self.has_automatic_sizes(config) {
-            roll_bytes(config, self.env.quota.limit(), self.segments.closed_bytes())
-        } else {
+        let bytes = if !self.has_automatic_sizes(config) {
             config.segment_bytes
+        } else if self.env.quota.is_tight() && self.has_dead_records_in_active() {
+            // The active segments of many partitions can take a whole store, and only a closed one can go before all of
+            // its records are released.
+            BYTES_MIN
+        } else {
+            roll_bytes(config, self.env.quota.limit(), self.segments.closed_bytes())
         };
         // Jobs may exceed the limit of a store by less than they may exceed that of a queue. So for the size of its
         // segments, a queue counts as at most half of the store.
         let of_store = self.env.quota.limit().map_or(u64::MAX, |limit| limit / 2);
         let of_queue = config.retention.queue_bytes.map(|limit| queue_segment_bytes(limit.min(of_store)));
         RollLimits { bytes: bytes.min(of_queue.unwrap_or(bytes)), span_ms: span_ms(config) }
+    }
+
+    /// Returns true if records of the active segment are released or deleted.
+    #[cold]
+    fn has_dead_records_in_active(&self) -> bool {
+        let first_needed = self.ends.released.load(Ordering::Acquire).max(self.log_start());
+        self.segments.last().is_some_and(|active| active.base() < first_needed)
     }
 
     /// Returns up to which size closed segments are merged.

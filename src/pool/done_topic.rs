@@ -51,6 +51,6 @@ pub(super) fn load(group: &Group, stored: StoredWord) -> Result<Option<String>> 
 pub(super) fn delete(group: &Group, name: &TopicPartition) -> Result<()> {
     let topic = group.store().topic(TOPIC)?;
     let key = key(group, name);
-    let tombstone = Record::to(&topic).key(&key).for_purpose(Purpose::Tombstones);
+    let tombstone = Record::to(&topic).key(&key);
     topic.partition(0)?.append([tombstone], None, Acks::Leader).map(drop)
 }

@@ -57,8 +57,13 @@ impl PartitionQueue {
     pub(super) fn append_left(self: &Arc<Self>, first: Result<Drained>, which: Batches) -> Result<bool> {
         let deadline = if let Batches::All(deadline) = which { deadline } else { None };
         let mut first = Some(first);
+        let mut drain = || match first.take() {
+            Some(Err(full)) if !self.has_more_space() => Err(full),
+            Some(Ok(left)) => Ok(left),
+            Some(Err(_)) | None => self.try_drain(which),
+        };
         loop {
-            match self.shared.env.with_room(|| first.take().unwrap_or_else(|| self.try_drain(which))) {
+            match self.shared.env.with_room(&mut drain) {
                 Ok(Drained::Done) => return Ok(true),
                 Ok(Drained::NotBegun) => return Ok(false),
                 Ok(Drained::NeedsSync) => {
@@ -72,6 +77,12 @@ impl PartitionQueue {
                 Err(full) => self.state.lock().refused = Some(full),
             }
         }
+    }
+
+    /// Returns true if the store has freed space since the last attempt to append began.
+    #[cold]
+    fn has_more_space(&self) -> bool {
+        self.state.lock().removals_at_drain != self.shared.env.quota.removals()
     }
 
     /// Appends all that was sent, for the last time. What cannot be appended now fails. The call that closes
@@ -93,6 +104,7 @@ impl PartitionQueue {
         mut state: MutexGuard<'s, QueueState>,
     ) -> Result<Drained> {
         state.draining = true;
+        state.removals_at_drain = self.shared.env.quota.removals();
         let _busy = callback::Busy::begin();
         let mut panic = None;
         let left = loop {

@@ -472,7 +472,7 @@ impl ProducerInner {
         let key = record.key;
         let value = record.value;
         let headers = record.all_headers();
-        let purpose = record.purpose;
+        let purpose = topic.purpose_of(&record);
         let mut incoming =
             Incoming { timestamp, key, value, headers, bytes, ticket: None, purpose, wait: task };
         loop {

@@ -60,6 +60,8 @@ pub(super) struct QueueState {
     /// Set if the batches in `appender` have to fail with this error.
     pub(super) refused: Option<Error>,
     pub(super) draining: bool,
+    /// How often the store had freed space when the last drain began.
+    pub(super) removals_at_drain: u64,
     /// A thread of the pool was asked to append the full batches, and has not begun to do so.
     is_drain_queued: bool,
     /// A sender has waited for the draining thread, which has not taken the full batches since. No other one does.
@@ -247,6 +249,10 @@ impl PartitionQueue {
             .builder
             .push(record.timestamp, record.key, record.value, record.headers)
             .map_err(Error::from)?;
+        if !record.purpose.leads_to_free_space() {
+            // A batch that began with a tombstone must not take new records into the reserve.
+            open.owner.purpose = Purpose::Records;
+        }
         let delivery = open.owner.cell.delivery(index, record.timestamp);
         if open.builder.bytes() >= open.batch_size {
             if let Some(sticky) = sticky {

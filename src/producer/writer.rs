@@ -120,10 +120,11 @@ impl Writer {
             return Err(ErrorKind::RecordTooLarge { bytes, limit, setting: "max.request.size" }.into());
         }
         self.partition.topic().inner.check_record(&record)?;
+        let purpose = self.partition.topic().inner.purpose_of(&record);
         let total = self.builder.bytes() + bytes;
         let count = self.builder.count() + 1;
         let fits = total <= self.batch_size
-            && self.room.as_mut().is_none_or(|room| room.grow_to(total, count, Purpose::Records));
+            && self.room.as_mut().is_none_or(|room| room.grow_to(total, count, purpose));
         if !fits && !self.builder.is_empty() {
             self.close_batch()?;
         }
@@ -132,7 +133,7 @@ impl Writer {
             self.partition.topic().inner.env.check_process()?;
             // First, so that a store that is being closed either sees the record or refuses it.
             self.set_unflushed(true);
-            if let Err(error) = self.partition.log().and_then(|log| self.take_room(&log, bytes)) {
+            if let Err(error) = self.partition.log().and_then(|log| self.take_room(&log, bytes, purpose)) {
                 self.note_flushed();
                 return Err(error);
             }
@@ -150,15 +151,15 @@ impl Writer {
     }
 
     /// Reserves space for a batch that begins with a record of this size.
-    fn take_room(&mut self, log: &Arc<Log>, bytes: usize) -> Result<()> {
+    fn take_room(&mut self, log: &Arc<Log>, bytes: usize, purpose: Purpose<'_>) -> Result<()> {
         self.room = None;
         if log.space().is_limited() {
             let bytes = log.space().stored_bound(bytes + BATCH_HEADER_BYTES, 1);
-            self.room = log.space().try_room(bytes, Purpose::Records, None);
+            self.room = log.space().try_room(bytes, purpose, None);
             if self.room.is_none() {
                 // Readers can only make room for records that they get.
                 self.append()?;
-                self.room = Some(log.space().take_room(bytes, Purpose::Records, self.config.room_wait())?);
+                self.room = Some(log.space().take_room(bytes, purpose, self.config.room_wait())?);
             }
         }
         Ok(())

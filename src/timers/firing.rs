@@ -14,7 +14,6 @@ use crate::failures::Work;
 use crate::sorted::{SortedMap, sort_by_key};
 use crate::store::Attachment;
 use crate::time;
-use crate::topic::internal::Purpose;
 use crate::{Error, ErrorKind, Record, Result, Transaction};
 
 /// Up to this many timers, and about this many bytes of records, fire together.
@@ -188,7 +187,7 @@ impl<'s> FiringRound<'s> {
                 continue;
             }
             let tombstone = Record::to(&self.shared.topic).partition(0).key(timer.id());
-            txn.send(tombstone.for_purpose(Purpose::Tombstones))?;
+            txn.send(tombstone)?;
             sent.push(*entry);
         }
         self.in_doubt = sent.iter().map(|entry| entry.id).collect();

@@ -6,7 +6,6 @@ use std::str::FromStr;
 
 use super::due::DueTime;
 use crate::producer::check_storable;
-use crate::topic::internal::Purpose;
 use crate::workers::{OwnedHeaders, check_destination};
 use crate::{Error, ErrorKind, Headers, Record, RecordRef, Result, SharedRecord, Store, Topic, TopicRef};
 
@@ -232,6 +231,6 @@ impl Change {
         let headers = self.headers.get();
         let mut record = Record::to(timers).partition(0).key(&self.id).copied_headers(headers);
         record.value = self.value.as_deref();
-        if self.value.is_none() { record.for_purpose(Purpose::Tombstones) } else { record }
+        record
     }
 }

@@ -4,6 +4,7 @@ use super::appender::Codec;
 use super::{Record, TopicInner};
 use crate::config::{ProducerConfig, TopicConfig};
 use crate::error::{Error, ErrorKind, Result};
+use crate::log::Purpose;
 use crate::sync::Ordering;
 use crate::types::{Compression, TopicRole};
 
@@ -69,6 +70,20 @@ impl TopicInner {
             return Err(ErrorKind::InvalidRecord { why }.into());
         }
         Ok(())
+    }
+
+    /// Returns the purpose of a record in this topic. Each tombstone of a compacted topic leads to free space.
+    #[inline]
+    pub(crate) fn purpose_of<'r>(&self, record: &Record<'r>) -> Purpose<'r> {
+        if record.value.is_some() || !self.hot_config.needs_keys.load(Ordering::Relaxed) {
+            return record.purpose;
+        }
+        match record.purpose {
+            // The job of a queue has the margin already, and can wait for the commit of its pool.
+            Purpose::ResultOf(job) if self.env.queues.is_read_by(job.pool.group()) => record.purpose,
+            Purpose::Records | Purpose::ResultOf(_) => Purpose::Tombstones,
+            Purpose::Tombstones | Purpose::Commit | Purpose::Deletion => record.purpose,
+        }
     }
 
     pub(super) fn takes_timestamp(&self, timestamp: i64, now: impl FnOnce() -> i64) -> bool {

@@ -165,7 +165,10 @@ impl Partition {
         let mut wrong_times = Vec::new();
         let mut purpose = Purpose::Records;
         for record in records {
-            purpose = record.purpose;
+            // One new record decides for the whole batch.
+            if builder.is_empty() || purpose.leads_to_free_space() {
+                purpose = topic.purpose_of(&record);
+            }
             topic.check_key(record.key)?;
             let timestamp = record.timestamp_ms.unwrap_or(now);
             let index = builder

@@ -393,3 +393,140 @@ fn a_writer_that_is_faster_than_the_deletion_does_not_overfill_a_buffer() {
     producer.flush().unwrap();
     assert_eq!(topic.partition(0).unwrap().try_log_end_offset().unwrap(), cases(300, 5_000));
 }
+
+fn delete(topic: &Topic, key: u64) -> logstead::Result<()> {
+    topic.partition(0)?.append([Record::to(topic).key(&key.to_string())], None, Acks::All).map(drop)
+}
+
+#[test]
+fn a_full_store_takes_the_tombstones_that_empty_it_from_each_kind_of_sender() {
+    type Delete = fn(&Store, &Topic, u64) -> logstead::Result<()>;
+    let by_producer: Delete =
+        |store, topic, key| store.producer()?.send(Record::to(topic).key(&key.to_string()))?.wait().map(drop);
+    let by_writer: Delete = |_, topic, key| {
+        let mut writer = topic.partition(0)?.writer(ProducerConfig::default())?;
+        writer.send(Record::to(topic).key(&key.to_string()))?;
+        writer.flush().map(drop)
+    };
+    for send in [|_: &Store, topic: &Topic, key| delete(topic, key), by_producer, by_writer] as [Delete; 3] {
+        let limited = |options: StoreOptions| options.max_store_bytes(200 * KIB);
+        let mut bench = Bench::new(limited);
+        let topic = bench.topic(compacted());
+        let mut rows = 0;
+        for bytes in [4 * KIB, 1] {
+            while put(&topic, rows, bytes).is_ok() {
+                rows += 1;
+            }
+        }
+        bench.restart(limited);
+        let topic = bench.store.topic("t").unwrap();
+        let mixed = [Record::to(&topic).key("new").value("value"), Record::to(&topic).key("0")];
+        assert!(topic.partition(0).unwrap().append(mixed, None, Acks::All).unwrap_err().is_full());
+        (0..rows).for_each(|key| send(&bench.store, &topic, key).unwrap());
+        put(&topic, 0, 150 * KIB).unwrap();
+    }
+}
+
+#[test]
+fn a_compaction_is_due_when_most_values_are_deleted_also_after_a_restart() {
+    const ROWS: u64 = 100;
+    for (deleted, is_compacted) in [(ROWS / 4, false), (ROWS / 4 * 3, true)] {
+        let mut bench = Bench::new(|options| options);
+        let topic = bench.topic(compacted());
+        // Each row is written three times, so the compacted part has more offsets than records.
+        (0..3 * ROWS).for_each(|n| put(&topic, n % ROWS, if n < 2 * ROWS { 1 } else { 30 * KIB }).unwrap());
+        bench.store.compact_now("t").unwrap();
+        (0..deleted).for_each(|key| delete(&topic, key).unwrap());
+        bench.restart(|options| options);
+        for _ in 0..3 {
+            bench.clock.advance(Duration::from_secs(300));
+            bench.store.maintain().unwrap();
+        }
+        assert_eq!(bench.store.used_bytes().unwrap() < MIB, is_compacted, "{deleted}");
+    }
+}
+
+#[test]
+fn a_release_makes_room_for_the_next_append() {
+    let bench = Bench::new(|options| options.max_store_bytes(MIB));
+    let topic = bench.topic(TopicConfig::keep_all());
+    let stored = (0..).take_while(|_| put(&topic, 0, 50 * KIB).is_ok()).count();
+    topic.partition(0).unwrap().release_before(stored as i64).unwrap();
+    put(&topic, 0, 50 * KIB).unwrap();
+}
+
+#[test]
+fn the_released_records_of_many_active_segments_do_not_fill_a_store() {
+    let bench = Bench::new(|options| options.max_store_bytes(4 * MIB));
+    let topic = bench.topic(TopicConfig::keep_all().partitions(24));
+    let append = |shard: &logstead::Partition, bytes: usize| {
+        shard.append([Record::to(&topic).value(&vec![7; bytes])], None, Acks::All)
+    };
+    for _ in 0..40 {
+        for shard in topic.iter_partitions() {
+            shard.release_before(append(&shard, 10_000).unwrap().offsets.start).unwrap();
+        }
+    }
+}
+
+#[test]
+fn the_error_of_a_full_store_names_released_records() {
+    let bench = Bench::new(|options| options.max_store_bytes(MIB));
+    let topic = bench.topic(TopicConfig::keep_all().segment_bytes(8 * MIB));
+    let stored = (0..).take_while(|_| put(&topic, 0, 50 * KIB).is_ok()).count();
+    topic.partition(0).unwrap().release_before(stored as i64 - 1).unwrap();
+    let error = put(&topic, 0, 50 * KIB).unwrap_err().to_string();
+    assert!(error.contains("are released records"), "{error}");
+}
+
+#[test]
+fn a_compaction_without_space_for_a_copy_first_empties_the_segments_that_are_replaced() {
+    let bench = Bench::new(|options| options);
+    let topic = bench.topic(compacted().segment_bytes(101 * KIB));
+    // The first segment stays as it is, the next two are replaced by the last two.
+    for key in (0..5).chain(5..15).chain(5..15) {
+        put(&topic, key, 20 * KIB).unwrap();
+    }
+    bench.disk.set_capacity(Some(bench.disk.used_bytes() + 10 * KIB));
+    let reports = bench.store.compact_now("t").unwrap();
+    assert_eq!((reports[0].records_before, reports[0].records_after), (25, 15));
+    assert_eq!(reports[0].bytes_before / (100 * KIB), 5);
+    assert_eq!(bench.keys_of("t"), 15);
+    assert!(manual(&bench.clock).disk(&bench.disk.kill()).verify("/s").unwrap().is_sound());
+}
+
+#[test]
+fn a_consumer_that_is_told_of_the_deletion_of_its_topic_keeps_none_of_its_space() {
+    let bench = Bench::new(|options| options);
+    let topic = bench.topic(TopicConfig::keep_all());
+    (0..4).for_each(|key| put(&topic, key, 100 * KIB).unwrap());
+    let mut consumer = bench.store.consumer().unwrap();
+    consumer.assign_all(["t"]).unwrap();
+    consumer.seek_to_beginning().unwrap();
+    while !consumer.poll(Duration::ZERO).unwrap().is_empty() {}
+    bench.store.delete_topic("t").unwrap();
+    for _ in 0..2 {
+        assert!(matches!(consumer.poll(Duration::ZERO).unwrap_err().kind(), ErrorKind::TopicDeleted { .. }));
+    }
+    assert!(bench.disk.used_bytes() < 100 * KIB, "{}", bench.disk.used_bytes());
+}
+
+#[test]
+fn all_writers_go_on_when_one_of_them_has_freed_the_disk() {
+    let bench = Bench::new(|options| options);
+    let topic = bench.store.create_topic("t", TopicConfig::default().partitions(4)).unwrap();
+    let append =
+        |shard: &logstead::Partition| shard.append([Record::to(&topic).value(&[7; 50_000])], None, Acks::All);
+    for _ in 0..5 {
+        topic.iter_partitions().for_each(|shard| drop(append(&shard).unwrap()));
+    }
+    bench.disk.set_capacity(Some(bench.disk.used_bytes()));
+    bench.clock.advance(8 * DAY);
+    // The deletion takes long enough for all writes to fail first.
+    bench.disk.set_sync_time(Duration::from_millis(2));
+    std::thread::scope(|scope| {
+        for shard in topic.iter_partitions() {
+            scope.spawn(move || append(&shard).unwrap());
+        }
+    });
+}

@@ -30,7 +30,7 @@ use crate::{record::RecordIter, segment::name::QUARANTINE_PREFIX, storage::Entry
 /// For a change that is neither stopped nor slowed down.
 #[cfg(any(feature = "events", feature = "encryption"))]
 const AT_ONCE: CompactOptions<'static> =
-    CompactOptions { map_bytes: 0, bytes_per_second: None, wait: true, merges: false, stop: &|| false };
+    CompactOptions { map_bytes: 0, bytes_per_second: None, wait: true, is_disk_full: false, stop: &|| false };
 
 impl Compactor<'_> {
     /// Removes the records at these offsets, which must be sorted. Returns `false` if it was told to stop first.

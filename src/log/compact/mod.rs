@@ -9,7 +9,8 @@
 //!   touched.
 //! - The old segments are durable before they are compacted, and the new ones before any old one is removed.
 //! - A pass may stop anywhere without changing the meaning of the log. It goes from low offsets to high ones,
-//!   and each removed record is replaced by one in the same group or after it.
+//!   and each removed record is replaced by one in the same group or after it. If space is short, it first empties
+//!   the segments whose records are all replaced.
 //! - A pass that was stopped is continued by the next one, also after a restart ([`progress`]).
 //! - Readers of an old segment keep its files open and can continue. Later readers find the new one.
 //! - `file_names` is locked while files are renamed, but not while records are read or written. Only one pass runs
@@ -62,8 +63,9 @@ pub(crate) struct CompactOptions<'o> {
     pub(crate) bytes_per_second: Option<u64>,
     /// Whether to wait if another pass is running. A pass that does not wait also gives way to a [`Reservation`].
     pub(crate) wait: bool,
-    /// Whether a pass runs only to merge the empty segments that the last one has left. That frees their inodes.
-    pub(crate) merges: bool,
+    /// Whether a write has found the disk full. A pass then also runs only to merge the empty segments that the last
+    /// one has left, which frees their inodes.
+    pub(crate) is_disk_full: bool,
     /// Called between batches. If it returns `true`, the pass ends without leaving anything incomplete.
     pub(crate) stop: &'o (dyn Fn() -> bool + Sync),
 }
@@ -248,6 +250,14 @@ impl<'l> Compactor<'l> {
         Ok(Some(plan::cleanable(&self.view(&closed)?, &config, now.now_ms)))
     }
 
+    /// Closes the active segment if a compaction is due with it, and the program has not chosen the size of segments.
+    pub(crate) fn close_active_if_due(&self, what: &Cleanable) -> Result<()> {
+        if what.is_due_with_active && self.log.has_automatic_sizes(&self.log.config()) {
+            self.log.roll_active()?;
+        }
+        Ok(())
+    }
+
     /// Returns true if `min.compaction.lag.ms` allows compacting the active segment once it is closed.
     pub(crate) fn is_active_old_enough(&self) -> Result<bool> {
         let log = self.log;
@@ -265,6 +275,7 @@ impl<'l> Compactor<'l> {
         Ok(CleanerView {
             closed: &closed.pieces,
             active_base: closed.active_base,
+            active_bytes: self.log.segments.last().map_or(0, |active| active.written()),
             log_start: self.log.log_start(),
             log_end: self.log.log_end(),
             stable_end: self.log.read_end(IsolationLevel::ReadCommitted)?,
@@ -385,7 +396,7 @@ impl<'l> Compactor<'l> {
         }
         let has_old_tombstones =
             what.clean_bytes > 0 && self.log.compaction.progress().first_horizon <= now.now_ms;
-        let merges = options.merges && pass.can_merge_empty_segments(&what);
+        let merges = options.is_disk_full && pass.can_merge_empty_segments(&what);
         if what.cleanable_bytes == 0 && !has_old_tombstones && !merges {
             return Ok(None);
         }

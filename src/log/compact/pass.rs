@@ -17,7 +17,7 @@ use crate::config::TopicConfig;
 use crate::error::{Error, Result};
 use crate::log::producers::state::LastOfProducer;
 use crate::log::{Log, LogCore};
-use crate::record::RecordIter;
+use crate::record::{RawRecord, RecordIter};
 use crate::segment::{AbortedTxn, Digested, Fault, Segment, SegmentConfig, name};
 use crate::sorted::{SortedSet, sort};
 use crate::storage::{Entry, EntryKind, Open};
@@ -294,7 +294,12 @@ impl<'p> CompactionPass<'p> {
         } else {
             TransactionTracker::continuing(aborted)
         };
-        for group in self.groups(first..count, what.first_uncleanable, u64::MAX) {
+        let mut groups = self.groups(first..count, what.first_uncleanable, u64::MAX);
+        if self.is_space_short(&groups) {
+            self.empty_replaced_segments(first..count, map, &mut filter, report)?;
+            groups = self.groups(first..count, what.first_uncleanable, u64::MAX);
+        }
+        for group in groups {
             let base = self.closed.pieces.get(group.start).map_or(0, |piece| piece.base);
             let made = self.rewrite_group(group.clone(), &mut filter, &mut walked, old_horizon);
             let exchanged = made.and_then(|made| self.exchange(group.clone(), made, end));
@@ -317,8 +322,74 @@ impl<'p> CompactionPass<'p> {
         // The rest of the log can have tombstones that an earlier pass has seen.
         let is_partial = end < what.first_uncleanable.min(self.log.compaction.cleaned().sparse_below);
         let of_rest = if is_partial { before.first_horizon } else { i64::MAX };
-        self.save(end, filter.first_horizon.min(of_rest), None);
+        let first_horizon = filter.first_horizon.min(of_rest);
+        let record_bytes = report.bytes_after.checked_div(report.records_after);
+        let done = Progress {
+            cleaned_to: end,
+            first_horizon,
+            paused: None,
+            record_bytes,
+            ..self.log.compaction.progress()
+        };
+        self.log.compaction.save(self.log, done);
         Ok(())
+    }
+
+    /// Returns true if the new segment of a group may not fit on the disk.
+    fn is_space_short(&self, groups: &[Range<usize>]) -> bool {
+        let bytes_of = |group: &Range<usize>| -> u64 {
+            self.closed.pieces.get(group.clone()).unwrap_or_default().iter().map(|piece| piece.bytes).sum()
+        };
+        let largest = groups.iter().map(bytes_of).max().unwrap_or(0);
+        let free_bytes = self.log.env.storage.free_bytes(&self.log.dir);
+        self.options.is_disk_full || free_bytes.is_some_and(|free_bytes| free_bytes < largest)
+    }
+
+    /// Empties those of these segments whose records are all replaced, which needs no space for a copy. Later records
+    /// replace them, so the order of the segments does not matter.
+    fn empty_replaced_segments(
+        &mut self,
+        segments: Range<usize>,
+        map: &OffsetMap,
+        filter: &mut Filter<'_>,
+        report: &mut CompactionReport,
+    ) -> Result<(), Stopped> {
+        for index in segments {
+            if !self.is_all_replaced(index, map)? {
+                continue;
+            }
+            let Some(old) = self.closed.pieces.get(index).copied() else { break };
+            let group = index..index + 1;
+            let made = self.rewrite_group(group.clone(), filter, &mut TransactionTracker::default(), 0);
+            let exchanged = made.and_then(|made| self.exchange(group, made, map.latest() + 1));
+            let bytes = exchanged.inspect_err(|_| self.discard(old.base))?.written();
+            report.bytes_before += old.bytes.saturating_sub(bytes);
+            if let Some(piece) = self.closed.pieces.get_mut(index) {
+                *piece = SegmentInfo { base: old.base, bytes, ..SegmentInfo::default() };
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns true if a closed segment has records, and the map has a later one for each. The fate of a marker depends
+    /// on earlier segments, so a segment with one does not count.
+    fn is_all_replaced(&mut self, index: usize, map: &OffsetMap) -> Result<bool, Stopped> {
+        let Some(segment) = self.closed.segments.get(index).map(Arc::clone) else { return Ok(false) };
+        let mut source = BatchReader::open(&segment, self.closed.next_base(index), segment.base())?;
+        let mut has_records = false;
+        while let Some(batch) = source.next()? {
+            let header = batch.header;
+            let is_replaced = |record: RawRecord<'_>| {
+                let offset = header.base_offset + Offset::from(record.offset_delta);
+                offset <= map.latest() && record.key.is_some_and(|key| map.is_replaced(key, offset))
+            };
+            if header.is_control() || !RecordIter::new(&batch.section).all(is_replaced) {
+                return Ok(false);
+            }
+            has_records |= header.count != 0;
+            self.check_progress(batch.bytes.len() as u64)?;
+        }
+        Ok(has_records)
     }
 
     /// Notes where the next pass continues if this one does not end.
@@ -328,8 +399,8 @@ impl<'p> CompactionPass<'p> {
     }
 
     fn save(&self, cleaned_to: Offset, first_horizon: i64, paused: Option<Paused>) {
-        let replaced_to = self.log.compaction.replaced_to();
-        self.log.compaction.save(self.log, Progress { cleaned_to, first_horizon, paused, replaced_to });
+        let before = self.log.compaction.progress();
+        self.log.compaction.save(self.log, Progress { cleaned_to, first_horizon, paused, ..before });
     }
 
     /// Removes the files that were written for a group. If the log has failed, the next open does this,

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use super::progress::{Paused, Progress};
 use crate::config::TopicConfig;
+use crate::log::sizes::WORTH_CLOSING;
 use crate::types::Offset;
 
 /// Each pass rewrites the whole log. So tombstones are not removed one by one, but may be late by this part of
@@ -33,6 +34,7 @@ pub(super) struct CleanerView<'v> {
     /// In the order of their bases, without the active one.
     pub(crate) closed: &'v [SegmentInfo],
     pub(crate) active_base: Offset,
+    pub(crate) active_bytes: u64,
     pub(crate) log_start: Offset,
     pub(crate) log_end: Offset,
     /// Below this offset all records are committed and all transactions have ended.
@@ -50,6 +52,10 @@ pub(crate) struct Cleanable {
     pub(crate) first_uncleanable: Offset,
     pub(crate) clean_bytes: u64,
     pub(crate) cleanable_bytes: u64,
+    /// The size of as many compacted records as there are cleanable ones. A tombstone frees more than its own size.
+    pub(crate) replaced_bytes: u64,
+    /// Whether a compaction is due if the active segment counts, whose records are far smaller than what they replace.
+    pub(crate) is_due_with_active: bool,
     /// Whether a deadline has passed: that of `max.compaction.lag.ms`, or that of a tombstone.
     pub(crate) overdue: bool,
     /// The next time at which more is due or can be compacted.
@@ -63,10 +69,10 @@ pub(crate) struct Cleanable {
 }
 
 impl Cleanable {
-    /// Returns the share of the closed segments that was never compacted.
+    /// Returns the share of the closed segments that was never compacted. New records count at least with the size of
+    /// those that they can replace.
     pub(crate) fn ratio(&self) -> f64 {
-        let all = self.clean_bytes + self.cleanable_bytes;
-        if all == 0 { 0.0 } else { self.cleanable_bytes as f64 / all as f64 }
+        share(self.cleanable_bytes.max(self.replaced_bytes), self.clean_bytes + self.cleanable_bytes)
     }
 
     /// Returns true if the topic's settings require a compaction now.
@@ -74,6 +80,16 @@ impl Cleanable {
         // As in Kafka, a ratio that equals the limit is not enough.
         self.ratio() > config.min_cleanable_dirty_ratio.0 || self.overdue || self.paused.is_some()
     }
+}
+
+fn share(bytes: u64, all: u64) -> f64 {
+    if all == 0 { 0.0 } else { bytes.min(all) as f64 / all as f64 }
+}
+
+/// Returns the mean size of a compacted record. Without a figure from the last pass, each offset counts as a record.
+fn record_bytes(view: &CleanerView<'_>, first_dirty: Offset, clean_bytes: u64) -> u64 {
+    let offsets = first_dirty.abs_diff(view.log_start);
+    view.progress.record_bytes.or(clean_bytes.checked_div(offsets)).unwrap_or(0)
 }
 
 /// Returns the segment that contains `offset`, and all later ones.
@@ -115,11 +131,20 @@ pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i6
     let continues = |paused: &Paused| {
         (view.progress.cleaned_to..=paused.end).contains(&first_dirty) && paused.end <= first_uncleanable
     };
+    let record_bytes = record_bytes(view, first_dirty, clean_bytes);
+    let replaced_by =
+        |from: Offset, to: Offset| u64::try_from(to - from).unwrap_or(0).saturating_mul(record_bytes);
+    let is_active_worth_closing =
+        replaced_by(view.active_base, view.log_end).min(clean_bytes) >= view.active_bytes + WORTH_CLOSING;
+    let ratio_with_active =
+        share(replaced_by(first_dirty, view.log_end), sum(view.closed) + view.active_bytes);
     Cleanable {
         first_dirty,
         first_uncleanable,
         clean_bytes,
         cleanable_bytes,
+        replaced_bytes: if cleanable_bytes > 0 { replaced_by(first_dirty, first_uncleanable) } else { 0 },
+        is_due_with_active: is_active_worth_closing && ratio_with_active > config.min_cleanable_dirty_ratio.0,
         overdue: cleanable_bytes > 0 && lag_ends.is_some_and(|at| at <= now_ms)
             || clean_bytes + cleanable_bytes > 0 && tombstones_go <= now_ms,
         next_ms: times.filter(|at| *at > now_ms).min(),
@@ -191,6 +216,7 @@ mod tests {
         CleanerView {
             closed,
             active_base,
+            active_bytes: 50,
             log_start: closed.first().map_or(active_base, |first| first.base),
             log_end: active_base + 5,
             stable_end: active_base + 5,

@@ -20,6 +20,8 @@ pub(super) struct Progress {
     pub(super) paused: Option<Paused>,
     /// See [`super::CompactionState::replaced_to`]. It is 0 unless the topic may have grown.
     pub(super) replaced_to: Offset,
+    /// The mean size of the records that the last pass has kept.
+    pub(super) record_bytes: Option<u64>,
 }
 
 /// A pass that began at [`Progress::cleaned_to`] and has not ended.
@@ -42,6 +44,7 @@ impl Progress {
             first_horizon: if exchanges > 0 || is_compacted { i64::MIN } else { i64::MAX },
             paused: None,
             replaced_to: 0,
+            record_bytes: None,
         }
     }
 
@@ -56,6 +59,7 @@ impl Progress {
             return None;
         }
         let replaced_to = lines.clone().find_map(|line| line.strip_prefix("replaced-to ")?.parse().ok());
+        let record_bytes = lines.clone().find_map(|line| line.strip_prefix("record-bytes ")?.parse().ok());
         let mut field = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ')?.parse::<i64>().ok();
         let cleaned_to = field("cleaned-to")?;
         let first_horizon = field("horizon")?;
@@ -67,7 +71,13 @@ impl Progress {
             }),
             None => None,
         };
-        Some(Progress { cleaned_to, first_horizon, paused, replaced_to: replaced_to.unwrap_or(0) })
+        Some(Progress {
+            cleaned_to,
+            first_horizon,
+            paused,
+            replaced_to: replaced_to.unwrap_or(0),
+            record_bytes,
+        })
     }
 
     fn encode(&self, exchanges: u64) -> Vec<u8> {
@@ -80,6 +90,9 @@ impl Progress {
         }
         if self.replaced_to > 0 {
             text.push_str(&format!("replaced-to {}\n", self.replaced_to));
+        }
+        if let Some(bytes) = self.record_bytes {
+            text.push_str(&format!("record-bytes {bytes}\n"));
         }
         FILE.encode(&text)
     }
@@ -99,7 +112,9 @@ mod tests {
     fn the_file_counts_only_if_it_is_whole_and_no_segment_was_exchanged_since() {
         let paused = Paused { end: 90, rewritten_to: 40, first_horizon: i64::MAX };
         for (paused, replaced_to) in [(None, 0), (None, 30), (Some(paused), 0), (Some(paused), 30)] {
-            let progress = Progress { cleaned_to: 70, first_horizon: i64::MIN, paused, replaced_to };
+            let record_bytes = paused.map(|_| 120);
+            let progress =
+                Progress { cleaned_to: 70, first_horizon: i64::MIN, paused, replaced_to, record_bytes };
             let bytes = progress.encode(3);
             assert_eq!((Progress::parse(&bytes, 3), Progress::parse(&bytes, 4)), (Some(progress), None));
             assert!((0..bytes.len() - 1).all(|len| Progress::parse(&bytes[..len], 3).is_none()));

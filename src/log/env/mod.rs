@@ -297,12 +297,16 @@ impl LogEnv {
 
     // ───────── space
 
-    /// Repeats a write as long as it finds the disk full, and there is something to delete. Other writes may take the
-    /// space first, so this can happen several times. Only for callers that may wait.
+    /// Repeats a write as long as it finds the disk full, and this thread or another one frees space. Other writes may
+    /// take the space first, so this can happen several times. Only for callers that may wait.
     pub(crate) fn with_room<T>(&self, mut write: impl FnMut() -> Result<T>) -> Result<T> {
         loop {
+            let removals = self.quota.removals();
             let written = write();
-            if !is_disk_full(&written) || !self.free_space(Need::Disk) {
+            if !is_disk_full(&written) {
+                return written;
+            }
+            if !self.free_space(Need::Disk) && self.quota.removals() == removals {
                 return written;
             }
         }

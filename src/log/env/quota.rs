@@ -48,8 +48,10 @@ pub(crate) struct Quota {
     margin_start: AtomicU64,
     /// See [`EXCESS_BYTES`].
     excess: AtomicU64,
-    /// How often commits were appended to a full store or a full disk.
+    /// How often commits were appended to a full store or a full disk, or records were released.
     commits: AtomicU64,
+    /// How often files with records were removed.
+    removals: AtomicU64,
     /// What counts of the other files.
     other_files: AtomicU64,
     /// How much may still be written before they are measured again.
@@ -129,6 +131,20 @@ impl Quota {
         if self.holders.load(Ordering::SeqCst) == 0 {
             self.subtract_deleted();
         }
+        if bytes > 0 {
+            self.note_removal();
+        }
+    }
+
+    /// Notes that space has become free.
+    pub(in crate::log) fn note_removal(&self) {
+        self.removals.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Returns a number that changes whenever the store frees space.
+    #[inline]
+    pub(crate) fn removals(&self) -> u64 {
+        self.removals.load(Ordering::SeqCst)
     }
 
     /// From now on deleted bytes count as used, because their files may stay open.
@@ -189,10 +205,15 @@ impl Quota {
     /// Counts a commit that was appended to a full store or a full disk.
     pub(in crate::log) fn add_excess(&self, bytes: u64) {
         self.excess.fetch_add(bytes, Ordering::Relaxed);
+        self.note_commit();
+    }
+
+    /// Notes a commit or a release, after which more records may be deletable.
+    pub(in crate::log) fn note_commit(&self) {
         self.commits.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns a number that changes with each such commit.
+    /// Returns a number that changes with each of these.
     pub(crate) fn commits(&self) -> u64 {
         self.commits.load(Ordering::Relaxed)
     }

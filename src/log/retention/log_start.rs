@@ -194,7 +194,9 @@ impl<'l> Retention<'l> {
         if !(0..=end).contains(&before) {
             return Err(self.log.out_of_range(before, self.log.log_start()..end));
         }
-        self.log.ends.released.fetch_max(before, Ordering::AcqRel);
+        if self.log.ends.released.fetch_max(before, Ordering::AcqRel) < before {
+            self.log.env.quota.note_commit();
+        }
         let segments = &self.log.segments;
         let first_end = segments.first_base().and_then(|first| segments.next_base(first));
         if first_end.is_some_and(|end| end <= before) || self.is_worth_closing(before) {
@@ -434,6 +436,8 @@ impl<'l> Retention<'l> {
         self.log.counters.deleted.add(0, gone.bytes);
         self.log.env.reserve.remove_records(gone.bytes);
         self.log.env.storage.empty_trash();
+        // The files are closed only now.
+        self.log.env.quota.note_removal();
         self.log.env.senders.wake();
         (gone, removed.and(synced))
     }

@@ -22,7 +22,7 @@ const HINTS: OpenHints = OpenHints {
 };
 
 fn options(stop: &(dyn Fn() -> bool + Sync)) -> CompactOptions<'_> {
-    CompactOptions { map_bytes: 1 << 20, bytes_per_second: None, wait: false, merges: false, stop }
+    CompactOptions { map_bytes: 1 << 20, bytes_per_second: None, wait: false, is_disk_full: false, stop }
 }
 
 fn try_compact(log: &Arc<Log>, map_bytes: usize) -> Result<Option<CompactionReport>> {

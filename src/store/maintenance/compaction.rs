@@ -68,7 +68,7 @@ impl CompactorOptions {
     pub(super) fn for_pass<'o>(&self, wait: bool, stop: &'o (dyn Fn() -> bool + Sync)) -> CompactOptions<'o> {
         CompactOptions {
             wait,
-            merges: false,
+            is_disk_full: false,
             map_bytes: self.dedupe_buffer_bytes,
             bytes_per_second: self.bytes_per_second,
             stop,
@@ -222,6 +222,10 @@ impl CompactionScheduler {
             return Some(*until - now);
         }
         let what = what.unwrap_or_default();
+        let closed = log.compactor().close_active_if_due(&what);
+        if closed.is_err() {
+            log.report(Work::Compaction, &closed);
+        }
         if is_replacing_due || what.is_due(&log.config()) {
             // A deadline comes before every ratio.
             let urgency = what.ratio() + f64::from(what.overdue || is_replacing_due);
@@ -333,7 +337,7 @@ impl CompactionScheduler {
         if is_mostly_active && can_free_space && log.compactor().is_active_old_enough()? {
             reserve.write(Purpose::Tombstones, || log.roll_active())?;
         }
-        let options = CompactOptions { merges: true, ..self.options.for_pass(true, &|| false) };
+        let options = CompactOptions { is_disk_full: true, ..self.options.for_pass(true, &|| false) };
         let mut has_shrunk = false;
         for _ in 0..PASSES_ON_FULL_DISK {
             let Some(report) = reserve.write(Purpose::Commit, || self.compact_with(log, &options))? else {

@@ -201,10 +201,12 @@ impl Cleaner {
             return HeldSpace::new(name, partition, bytes, "it is not opened".to_owned(), is_deletable);
         };
 
-        let live_bytes = bytes_from(&log, log.log_start());
+        let released = if held.is_none() { log.retention().released_to() } else { 0 };
+        let live_bytes = bytes_from(&log, released);
         if live_bytes < bytes / 2 {
+            let dead = if released > log.log_start() { "released" } else { "deleted" };
             let why = format!(
-                "{} of them are deleted records in a segment that also has later ones; a smaller segment.bytes frees \
+                "{} of them are {dead} records in a segment that also has later ones; a smaller segment.bytes frees \
                  such space sooner",
                 bytes - live_bytes
             );

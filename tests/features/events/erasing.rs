@@ -323,3 +323,18 @@ fn an_erasure_goes_on_when_records_are_deleted_during_its_search() -> logstead::
     assert!(partition.get(3)?.is_none());
     Ok(())
 }
+
+#[test]
+fn an_erasure_succeeds_in_a_store_that_is_above_its_limit() {
+    let disk = SimDisk::in_memory();
+    let store = Store::options().disk(&disk).open("/s").unwrap();
+    let events = Events::open(&store, "shop").unwrap();
+    events.append("ada", 0, [Event::new("moved", "Elm Street")]).unwrap();
+    events.append("bob", 0, [Event::new("moved", vec![7; 500_000])]).unwrap();
+    store.close().unwrap();
+
+    let store = Store::options().disk(&disk).max_store_bytes(100_000).open("/s").unwrap();
+    let events = Events::open(&store, "shop").unwrap();
+    events.erase(["ada"]).unwrap();
+    assert_eq!((events.version("ada").unwrap(), events.version("bob").unwrap()), (0, 1));
+}
