@@ -238,7 +238,7 @@ impl PartitionQueue {
 
     /// Completes the deliveries of a batch with the error.
     fn fail(&self, cell: &Arc<BatchCell>, error: &Error, work: &mut DrainState) {
-        let error = work.stopped.as_ref().unwrap_or(error).clone();
+        let error = work.stopped.clone().unwrap_or_else(|| self.reason_for(error));
         if self.is_named() && work.stopped.is_none() {
             work.stopped = Some(self.stopped(&error));
         }
@@ -248,6 +248,14 @@ impl PartitionQueue {
             self.shared.env.failures.report_at::<()>(Work::Delivery, place, &Err(error.clone()));
         }
         work.failed.push(cell.fail(error));
+    }
+
+    /// Returns the error for the sender of a batch that a log has refused. If another thread has aborted the
+    /// transaction of the batch, the log knows only that the epoch is over.
+    fn reason_for(&self, refusal: &Error) -> Error {
+        let is_fenced = matches!(refusal.kind(), ErrorKind::InvalidProducerEpoch { .. });
+        let aborted = if is_fenced { self.shared.aborted() } else { None };
+        aborted.unwrap_or_else(|| refusal.clone())
     }
 
     /// Returns the error for everything that a producer with a name sends after a record that was not stored.
