@@ -170,7 +170,9 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 graph.join("KTABLE-FK-JOIN-SUBSCRIPTION", &[source, other.step], StepKind::TableChange);
             graph.step("KTABLE-SINK", &[step], StepKind::Sink(answers));
             *known.get_or_init(|| {
-                Rows::new(graph.state::<Subscription<K2::Inner, K>, u64>(Layout::Plain, step))
+                let state = graph.state::<Subscription<K2::Inner, K>, u64>(Layout::Plain, step);
+                graph.states[state.0].rows_begin_with_key = false;
+                Rows::new(state)
             })
         };
         other.node.out.add(Box::new(move |task, key, change, time| {

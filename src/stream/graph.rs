@@ -87,6 +87,10 @@ pub(super) struct StateSpec {
     is_row: fn(&[u8], &[u8]) -> bool,
     /// Whether the tasks that have this state share its stream time.
     pub(super) shares_time: bool,
+    /// Whether the key of a row, without the times of the layout, begins with its [`task_key`](Self::task_key).
+    pub(super) rows_begin_with_key: bool,
+    /// For a step that keeps an index of its rows in memory.
+    pub(super) on_move: Option<Box<OnMove>>,
     /// `None` unless its step aggregates records in windows, or joins streams.
     pub(super) closing: Option<Closing>,
     pub(super) close: Option<Box<Close>>,
@@ -116,11 +120,25 @@ impl StateSpec {
         (self.record_key)(self.layout.without_times(row)?)
     }
 
+    /// Tells the step that a row changes its task. The row must be in `task`.
+    pub(super) fn note_move(&self, task: &mut Task, row: &[u8], direction: RowMove) -> StepResult {
+        self.on_move.as_ref().map_or(Ok(()), |on_move| task.guard(|task| on_move(task, row, direction)))
+    }
+
     /// Whether a record of a changelog has the types of this state.
     pub(super) fn can_read(&self, key: &[u8], row: &[u8]) -> bool {
         self.layout.without_times(key).is_some_and(|key| (self.is_row)(key, row))
     }
 }
+
+#[derive(Clone, Copy)]
+pub(super) enum RowMove {
+    Leaving,
+    Arrived,
+}
+
+/// Gets the stored key of a row that changes its task.
+pub(super) type OnMove = dyn Fn(&mut Task, &[u8], RowMove) -> StepResult + Send + Sync;
 
 /// Advances the stream time of a step without a record, and emits the results that have waited for it. Returns a time
 /// before which no further result is due, unless the step gets a record.
@@ -244,6 +262,8 @@ impl Graph {
             encodings: [K::encodings(), V::encodings()].concat(),
             is_row: is_row::<K, V>,
             shares_time: false,
+            rows_begin_with_key: true,
+            on_move: None,
             closing: None,
             close: None,
             pass_on: None,

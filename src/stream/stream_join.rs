@@ -104,6 +104,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             let step = graph.join("KSTREAM-MERGE", &[this, that], StepKind::Processor);
             let waiting = if alone.left {
                 let state = graph.state::<Waiting<K::Inner>, Vec<u8>>(Layout::Plain, step);
+                graph.states[state.0].rows_begin_with_key = false;
                 // The bytes are values of both sides.
                 graph.states[state.0]
                     .encodings

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::builder::Builder;
 use super::edge::Change;
 use super::fault::{Refusal, StepResult};
-use super::graph::StepKind;
+use super::graph::{RowMove, StepKind};
 use super::ids::StepId;
 use super::pair::Pair;
 use super::semantics::Semantics;
@@ -95,6 +95,9 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let buffer = Arc::new(Buffer { rows, queue, table: Arc::clone(&node), rule, semantics });
         let closing = Arc::clone(&buffer);
         self.app.graph().holds_results(rows.state(), move |task, now| closing.close(task, now));
+        let indexing = Arc::clone(&buffer);
+        self.app.graph().states[rows.state().0].on_move =
+            Some(Box::new(move |task, row, direction| indexing.note_move(task, row, direction)));
         self.node.out.add(Box::new(move |task, key, change, time| {
             buffer.add(task, key, change, time)?;
             buffer.close(task, time).map(drop)
@@ -161,6 +164,17 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
             }
         };
         self.rows.put(task, key, &Some(Pair { mark, first, second }), time)
+    }
+
+    fn note_move(&self, task: &mut Task, stored_key: &[u8], direction: RowMove) -> StepResult {
+        let Some((row, _)) = self.rows.get_stored(task, stored_key)? else { return Ok(()) };
+        let key = super::fault::stored(K::load(stored_key))?;
+        let place = sort_key(row.mark, &key)?;
+        match direction {
+            RowMove::Leaving => self.keys(task)?.remove(&place),
+            RowMove::Arrived => self.keys(task)?.insert(place, stored_key.to_owned()),
+        };
+        Ok(())
     }
 
     /// See [`Close`](super::graph::Close).

@@ -10,14 +10,15 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
 use super::context::AppContext;
+use super::former::FormerTask;
 use super::inputs::{Inputs, Origin, PASSED_ON};
+use super::migration::Migration;
 use super::outbox::{self, Outbox, is_refusal};
-use super::router::Router;
+use super::router::{Route, Router};
 use super::routes::Routes;
 use super::unit::{Failure, Order, Unit};
 use crate::sorted::sort_by_key;
-use crate::stream::clock::UNKNOWN;
-use crate::stream::fault::Fault;
+use crate::stream::fault::{Fault, StepResult};
 use crate::stream::graph::TimerClock;
 use crate::stream::messages::{Message, Messages};
 use crate::stream::state::StateLookup;
@@ -213,15 +214,19 @@ impl<'a> Engine<'a> {
             bytes += message.value.map_or(0, <[u8]>::len);
             let AppContext { topology, is_encrypted, .. } = self.context;
             let failed = |fault: Box<Fault>| fault.into_error(&topology.name, None, *is_encrypted);
-            let route = self.router.task_of(&message, offset, &self.units).map_err(failed)?;
-            let partition = route.task;
-            if input > 0 && (route.rows_in.is_some() || route.needs_other_task()) {
+            let mut route = self.router.task_of(&message, offset, &self.units).map_err(failed)?;
+            let moves_rows = route.rows_in.is_some() || route.migrates_from.is_some();
+            if input > 0 && (moves_rows || route.needs_other_task()) {
                 // The records before this one may still change these rows and clocks.
                 let origin = self.origins.pop();
                 self.finish_round()?;
                 self.origins.extend(origin);
                 done += std::mem::take(&mut input);
             }
+            if let Some(from) = route.migrates_from {
+                route = self.migrate(&message, from, route).map_err(failed)?;
+            }
+            let partition = route.task;
             if let Some(from) = route.rows_in {
                 self.router.move_rows(&message, from, partition).map_err(failed)?;
             }
@@ -250,27 +255,39 @@ impl<'a> Engine<'a> {
         Ok(taken)
     }
 
+    /// Moves the rows of a record's key from the task `from` to that of its route, and returns the final route.
+    #[cold]
+    fn migrate(&mut self, message: &Message<'_>, from: i32, route: Route) -> StepResult<Route> {
+        let plan = self.routes.plan;
+        let topic = &plan.topics[message.topic.0];
+        let mut buffer = Vec::new();
+        let (Some(key), Some(part)) = (topic.task_key(message.key, &mut buffer), topic.reader) else {
+            return Ok(route);
+        };
+        let Some(former) = &mut self.router.former[part] else { return Ok(route) };
+        let migration =
+            Migration { routes: self.routes, units: &mut self.units, part, key, from, to: route.task };
+        if migration.run(former, message)? {
+            return Ok(route);
+        }
+        Ok(self.router.stay_in(part, key, message, from))
+    }
+
     /// Tells the task of a record how far the time has advanced for its key in these former tasks.
-    fn set_former_times(&mut self, message: &Message<'_>, tasks: &[i32]) {
+    fn set_former_times(&mut self, message: &Message<'_>, former_tasks: &[FormerTask]) {
         let plan = self.routes.plan;
         let Some(part) = plan.topics[message.topic.0].reader else { return };
         let mut times = Vec::new();
-        for &number in tasks {
-            let (unit, slot) = self.routes.slot(part, number);
-            let task = &mut self.units[unit].tasks[slot].task;
-            let Some(former) = &mut self.router.former[part] else { return };
-            let departures = former.departures(number).latest;
-            let mut latest = UNKNOWN;
+        for former in former_tasks {
+            let task = self.task(part, former.task);
             times.resize(plan.topology.states.len(), None);
             for &id in &plan.parts[part].states {
                 let state = &plan.topology.states[id.0];
                 let Some(closing) = state.closing else { continue };
                 // The records of a join expire by the newest one of their own side.
                 let now = if state.layout.has_windows() { task.clock(id).now } else { task.state(id).top };
-                latest = latest.max(now);
-                times[id.0] = times[id.0].max(Some(now.min(departures.saturating_add(closing.reach()))));
+                times[id.0] = times[id.0].max(former.time_for_key(closing, now));
             }
-            former.set_now(number, latest);
         }
         self.task(part, message.partition).former_times = times;
     }

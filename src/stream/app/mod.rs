@@ -10,6 +10,7 @@ mod engine;
 mod former;
 mod growth;
 mod inputs;
+mod migration;
 mod moves;
 mod outbox;
 mod plan;
@@ -192,9 +193,10 @@ impl Drop for NameGuard {
 /// The results of a processor can have new keys, so they are repartitioned before a window. The row of a joined table
 /// moves to the task of the stream's partition.
 ///
-/// **After a growth**, a window that the former task of a key has closed stays closed for that key. The hash of the key
-/// tells which task that was. If your producers place keys in another way, the last 100,000 records of each partition
-/// before the growth tell it. A key that is not among them counts as moved only if it comes from a new partition.
+/// **After a growth**, a key takes its rows to the task of its new partition, at the latest with its first record that
+/// is newer than all from before the growth. A window that had closed before the growth stays closed for the keys that
+/// it can include. These keys are read from the last 100,000 records of each partition before the growth; for any other
+/// key, only the time of its own partition counts.
 ///
 /// The hash of a key always chooses its processor. Records whose windows are in another task than their processor are
 /// processed one at a time, with any number of threads. `Stream::repartition` before the processor avoids that.

@@ -120,7 +120,7 @@ fn recent_keys(plan: &Plan, part: &SubTopology) -> Result<KeyTasks> {
     {
         let Some(topic) = &planned.stored else { continue };
         for number in numbers(planned.partitions).rev() {
-            let mut add = |key: &[u8]| {
+            let mut add = |key: &[u8], _| {
                 tasks.get_or(planned.task_key(Some(key), &mut buffer).unwrap_or(key), number);
             };
             // A key that is not found stays in its task, so not all records have to be read.

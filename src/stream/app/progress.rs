@@ -127,17 +127,6 @@ pub(super) struct StateMetadata {
     pub(super) start: Option<Offset>,
     /// Whether rows of its part can be in other tasks than those of their hashes: see `router`.
     pub(super) has_strays: bool,
-    /// `None` unless an input of its part has grown: see `former`.
-    pub(super) departures: Option<Departures>,
-}
-
-/// Describes the keys that leave a task because an input has grown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Departures {
-    /// The number of partitions of all inputs. If it changes, further keys leave.
-    pub(super) partitions: u32,
-    /// The greatest timestamp that the task has had for such a key.
-    pub(super) latest: i64,
 }
 
 /// The content of the topic.
@@ -326,16 +315,12 @@ impl StateMetadata {
             deleted,
             start,
             has_strays,
-            departures,
         } = self;
-        let mut meta = json!({
+        let meta = json!({
             "now": now, "closes": closes, "closed": closed, "oldest": oldest, "due": due,
             "top": top, "sequence": sequence, "written": written, "deleted": deleted, "start": start,
             "strays": has_strays,
         });
-        if let Some(Departures { partitions, latest }) = departures {
-            meta["departures"] = json!([partitions, latest]);
-        }
         meta.to_string()
     }
 
@@ -352,8 +337,6 @@ impl StateMetadata {
             deleted: field(value, "deleted")?,
             start: field(value, "start"),
             has_strays: value["strays"] == true,
-            departures: field(value, "departures")
-                .map(|(partitions, latest)| Departures { partitions, latest }),
         })
     }
 }

@@ -62,7 +62,7 @@ fn fill_all(
     }
 
     let routes = Routes::new(plan, 1, context.config.skips());
-    let mut router = states.router();
+    let mut router = states.router()?;
     let units = Unit::all(&routes, |part, partition| {
         let task = plan.new_task(part, |id| {
             if is_new(&id) {
@@ -100,8 +100,5 @@ fn fill_all(
         entry.clock = *engine.task(entry.part, entry.changelog.number()).clock(entry.id);
     }
     states.has_strays = (0..plan.parts.len()).map(|part| engine.router.has_strays(part)).collect();
-    for (former, replayed) in states.former.iter_mut().flatten().zip(engine.router.former.iter().flatten()) {
-        former.take_departures(replayed);
-    }
     Ok(!context.is_stopping() && !inputs.have_grown)
 }

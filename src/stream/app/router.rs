@@ -7,6 +7,8 @@
 //! A key that has only rows of plain tables is not *bound* to its task. These rows move to the task of the partition
 //! from which its first record for a window comes. So the layout of a joined table does not decide its stream time.
 //!
+//! In a topic that has grown, a bound key moves too when it arrives in the partition of its hash (`migration`).
+//!
 //! The rows of a processor do not name their keys, so a key always has the processors of the task of its hash. If its
 //! record goes to another task, that task borrows them for this record, and no other record is processed meanwhile.
 //!
@@ -16,7 +18,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::former::{FormerTasks, Routed};
+use super::former::{FormerTask, FormerTasks};
 use super::plan::Plan;
 use super::unit::Unit;
 use crate::Offset;
@@ -64,10 +66,12 @@ pub(super) struct Route {
     pub(super) task: i32,
     /// The task that still has the rows of its key, if that is another one: see [`Router::move_rows`].
     pub(super) rows_in: Option<i32>,
+    /// The task to which its key is bound, if a growth has moved the key from there: see `migration`.
+    pub(super) migrates_from: Option<i32>,
     /// The task that has the processors of its key, if that is another one.
     pub(super) processors_in: Option<i32>,
     /// The former tasks of its key that may have closed its windows.
-    pub(super) closed_in: Vec<i32>,
+    pub(super) closed_in: Vec<FormerTask>,
 }
 
 impl Route {
@@ -119,7 +123,7 @@ impl<'a> Router<'a> {
         let owner = topic.processors_of(key, message.partition);
         let route_to = |task, rows_in| {
             let processors_in = owner.filter(|owner| *owner != task);
-            Route { task, rows_in, processors_in, closed_in: Vec::new() }
+            Route { task, rows_in, migrates_from: None, processors_in, closed_in: Vec::new() }
         };
         let (true, Some(key), Some(part)) = (topic.follows_rows, key, topic.reader) else {
             return Ok(route_to(hashed, None));
@@ -137,15 +141,29 @@ impl<'a> Router<'a> {
             let rows_in = if moves { Some(std::mem::replace(&mut known.task, wanted)) } else { None };
             known.is_bound |= topic.is_timed;
             route = route_to(known.task, rows_in);
+            if known.task != wanted
+                && self.former[part].as_ref().is_some_and(|former| former.has_grown(message.topic))
+                && topic.partition_of(message.key, wanted) == wanted
+            {
+                let migrates_from = Some(std::mem::replace(&mut known.task, wanted));
+                route = Route { migrates_from, ..route_to(wanted, None) };
+            }
         }
         if let Some(former) = &mut self.former[part]
             && topic.is_timed
         {
-            let record = Routed { message, offset, key, task: route.task, is_stray: route.task != wanted };
-            route.closed_in = former.ahead_of(self.plan, &record)?;
-            former.add(&record);
+            route.closed_in = former.ahead_of(self.plan, message, offset, key)?;
         }
         Ok(route)
+    }
+
+    /// Returns the route of a record whose key could not migrate, and so stays in `task`.
+    #[cold]
+    pub(super) fn stay_in(&mut self, part: usize, key: &[u8], message: &Message<'_>, task: i32) -> Route {
+        self.parts[part].tasks.entry(key, task).task = task;
+        let owner = self.plan.topics[message.topic.0].processors_of(Some(key), message.partition);
+        let processors_in = owner.filter(|owner| *owner != task);
+        Route { task, rows_in: None, migrates_from: None, processors_in, closed_in: Vec::new() }
     }
 
     /// Moves the rows of a record's key from one task to another. No record may wait for a task.

@@ -170,7 +170,7 @@ context.name()
     context.show_tables(tables.collect(), keys.clone());
     let inputs = Inputs::resume(context, &plan, &resume, consumer)?;
     std::thread::scope(|scope| {
-        let engine = Engine::new(context, &routes, states.router(), units, Some(outbox));
+        let engine = Engine::new(context, &routes, states.router()?, units, Some(outbox));
         engine.start_threads(scope)?;
         let committed_at = context.clock.monotonic();
         let mut run = Run {

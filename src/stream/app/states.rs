@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use super::context::AppContext;
 use super::engine::Engine;
 use super::former::FormerTasks;
-use super::plan::{Plan, SubTopology};
+use super::plan::Plan;
 use super::progress::{self, DESCRIPTION, RECORD_OVERHEAD, StateMetadata, metadata_key};
 use super::resume::{Resume, Start};
 use super::router::Router;
@@ -49,8 +49,6 @@ pub(super) struct States<'a> {
     pub(super) entries: Vec<Vec<RestoredState>>,
     /// [`StateMetadata::has_strays`] of each part, until the run has its router.
     pub(super) has_strays: Vec<bool>,
-    /// Those of each part, until then too.
-    pub(super) former: Vec<Option<FormerTasks>>,
     /// The changes of the first commit in the topic of progress: the description, and the metadata of states that
     /// are gone.
     first_changes: Vec<(String, Option<String>)>,
@@ -96,26 +94,29 @@ impl<'a> States<'a> {
         }
         let description = resume.description.iter().map(|new| (DESCRIPTION.to_owned(), Some(new.encode())));
         let first_changes = description.chain(unused.into_keys().map(|key| (key, None))).collect();
-        let former =
-            plan.parts.iter().map(|part| former_tasks(plan, part, &entries)).collect::<Result<_>>()?;
         Ok(Some(States {
             context,
             plan,
             progress: resume.progress.clone(),
             entries,
             has_strays,
-            former,
             first_changes,
         }))
     }
 
     /// Returns a router that sends records to the tasks with the rows of their keys.
-    pub(super) fn router(&self) -> Router<'a> {
-        let mut router = Router::new(self.plan, &self.has_strays, self.former.clone());
+    pub(super) fn router(&self) -> Result<Router<'a>> {
+        let mut former = Vec::new();
+        for part in &self.plan.parts {
+            let entries = part.states.iter().flat_map(|id| &self.entries[id.0]);
+            let latest = entries.map(|entry| entry.clock.now).fold(UNKNOWN, i64::max);
+            former.push(FormerTasks::new(self.plan, part, latest)?);
+        }
+        let mut router = Router::new(self.plan, &self.has_strays, former);
         for entry in self.entries.iter().flatten() {
             router.add(entry.part, entry.changelog.number(), entry.id, &entry.state);
         }
-        router
+        Ok(router)
     }
 
     /// Computes the encrypted states that have the data of several subjects in one row. Their changelogs get no rows.
@@ -166,7 +167,6 @@ impl<'a> States<'a> {
                 deleted,
                 start: Some(entry.start),
                 has_strays: engine.router.has_strays(entry.part),
-                departures: engine.router.former[entry.part].as_ref().map(|former| former.departures(number)),
             };
             if let Some(outbox) = &mut engine.outbox
                 && state.changed() > 0
@@ -240,21 +240,6 @@ impl<'a> States<'a> {
             }
         }
     }
-}
-
-/// `entries` have the clocks of the last commit.
-fn former_tasks(
-    plan: &Plan,
-    part: &SubTopology,
-    entries: &[Vec<RestoredState>],
-) -> Result<Option<FormerTasks>> {
-    FormerTasks::new(plan, part, |task| {
-        let timed = part.states.iter().filter(|id| plan.topology.states[id.0].closing.is_some());
-        let timed = Vec::from_iter(timed.map(|id| &entries[id.0][task]));
-        let departures = timed.iter().find_map(|entry| entry.meta?.departures);
-        let now = timed.iter().map(|entry| entry.clock.now).fold(UNKNOWN, i64::max);
-        (departures, now)
-    })
 }
 
 /// Opens the store for the rows of one state in one task. There are `shares` of them.

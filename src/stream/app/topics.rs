@@ -35,25 +35,26 @@ pub(super) fn is_used(topic: &Topic) -> Result<bool> {
     Ok(false)
 }
 
-/// Calls `visit` with the keys of the last records at these offsets of a partition. Returns `false` if earlier ones
-/// were left out, were deleted or cannot be read.
+/// Calls `visit` with the keys and timestamps of the last records at these offsets of a partition. It ends at a record
+/// that cannot be read.
 pub(super) fn read_last_keys(
     topic: &Topic,
     number: i32,
     offsets: Range<Offset>,
-    visit: &mut dyn FnMut(&[u8]),
-) -> Result<bool> {
+    visit: &mut dyn FnMut(&[u8], i64),
+) -> Result<()> {
     let partition = topic.partition(number)?;
     let end = offsets.end.min(partition.try_high_watermark()?);
     let start = offsets.start.max(partition.try_log_start_offset()?).max(end - RECENT_RECORDS);
-    for records in partition.scan(start) {
-        let Ok(records) = records else { return Ok(false) };
-        for key in records.iter().filter(|record| record.offset() < end).filter_map(|record| record.key()) {
-            visit(key);
+    for records in partition.scan(start).map_while(Result::ok) {
+        for record in records.iter().filter(|record| record.offset() < end) {
+            if let Some(key) = record.key() {
+                visit(key, record.timestamp_ms());
+            }
         }
         if records.next_offset().is_none_or(|next| next >= end) {
             break;
         }
     }
-    Ok(start == offsets.start || end <= offsets.start)
+    Ok(())
 }

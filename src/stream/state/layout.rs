@@ -108,6 +108,23 @@ impl Layout {
         }
     }
 
+    /// Returns the common beginning of the first range of rows whose keys, without their times, begin with `prefix`.
+    pub(super) fn first_range(self, prefix: &[u8]) -> Vec<u8> {
+        match self {
+            Layout::Plain => prefix.to_owned(),
+            Layout::Windows { .. } => [&[0; TIME], prefix].concat(),
+            Layout::Spans { .. } => [&[BY_KEY], prefix].concat(),
+        }
+    }
+
+    /// Returns the next such range, given the first row after `range`. Windows have a range for each start.
+    pub(super) fn next_range(self, range: &[u8], row_after: &[u8]) -> Option<Vec<u8>> {
+        let Layout::Windows { .. } = self else { return None };
+        let (start, prefix) = range.split_first_chunk::<TIME>()?;
+        let next_start = i64::from_be_bytes(*row_after.first_chunk()?).max(i64::from_be_bytes(*start) + 1);
+        Some([&next_start.to_be_bytes(), prefix].concat())
+    }
+
     /// Whether the rows are the results of windows or sessions.
     pub(in crate::stream) fn has_windows(self) -> bool {
         !matches!(self, Layout::Plain | Layout::Spans { of: SpansOf::Records, .. })

@@ -129,6 +129,12 @@ pub(super) struct LocalState {
 /// function of the user runs.
 pub(super) type SharedState = Arc<Mutex<LocalState>>;
 
+/// A row as its changelog has it.
+pub(super) struct StoredRow {
+    pub(super) key: Vec<u8>,
+    pub(super) value: Vec<u8>,
+}
+
 /// The owner of states, which is a task.
 pub(super) trait StateLookup {
     /// Locks a state.
@@ -228,6 +234,30 @@ impl LocalState {
             }
             Ok(!row.is_empty())
         })
+    }
+
+    /// Returns the rows that `is_wanted`, among those whose keys begin with `prefix` if their times are left out.
+    pub(super) fn find_rows(
+        &self,
+        layout: Layout,
+        prefix: &[u8],
+        is_wanted: impl Fn(&[u8]) -> bool,
+    ) -> StepResult<Vec<StoredRow>> {
+        let mut rows = Vec::new();
+        let mut next = Some(layout.first_range(prefix));
+        while let Some(range) = next.take() {
+            self.scan_from(&range, |key, value| {
+                if !key.starts_with(&range) {
+                    next = layout.next_range(&range, key);
+                    return Ok(false);
+                }
+                if is_wanted(key) {
+                    rows.push(StoredRow { key: key.to_owned(), value: value.to_owned() });
+                }
+                Ok(true)
+            })?;
+        }
+        Ok(rows)
     }
 
     /// Like [`LocalState::restore`], but as a change for the changelog. Returns whether there was such a row.

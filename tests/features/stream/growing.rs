@@ -1,4 +1,4 @@
-//! A window that is closed stays closed when its topic grows, and the partitions keep their own times.
+//! A window that has closed before a growth stays closed, and later windows follow the time of their own partition.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use logstead::stream::{
 use logstead::{Record, Store, TopicConfig};
 
 use super::{DIR, caught_up, old, once, run, store, values};
-use crate::common::{in_parallel, sample, telling};
+use crate::common::{Random, cases, fewer, in_parallel, sample, seed, telling};
 
 type Steps = fn(&Stream<'_, String, String>);
 
@@ -81,8 +81,8 @@ enum Story {
     Stopped,
     /// The application starts for the first time after the growth.
     StartedLater,
-    /// The keys have rows during the growth. Their windows close later, and then the application starts again.
-    ClosedAfter,
+    /// The keys have open windows during the growth, and keep sending. No record is late.
+    StillOpen,
 }
 
 /// Returns the results and the number of late records. Partition 0 is far ahead of partition 1.
@@ -110,7 +110,7 @@ fn results(
     send(&store, &behind, chosen(1), 25);
     send(&store, &ahead, chosen(0), 55);
     send(&store, &ahead, chosen(0), 56);
-    if story != Story::ClosedAfter {
+    if story != Story::StillOpen {
         send(&store, &busy, None, 300);
     }
     let mut running = None;
@@ -122,20 +122,18 @@ fn results(
     }
     grow(&store, partitions);
     let mut running = running.unwrap_or_else(|| start(steps, &store, threads));
-    let mut late_time = 57;
-    if story == Story::ClosedAfter {
+    send(&store, &behind, chosen(1), 26);
+    caught_up(&running);
+    for time in [57, 58] {
+        send_moved(time);
+        caught_up(&running);
+    }
+    if story == Story::StillOpen {
+        running.stop().unwrap();
+        running = start(steps, &store, threads);
         send_moved(155);
         caught_up(&running);
         send(&store, &busy, None, 300);
-        caught_up(&running);
-        running.stop().unwrap();
-        running = start(steps, &store, threads);
-        late_time = 157;
-    }
-    send(&store, &behind, chosen(1), 26);
-    caught_up(&running);
-    for time in [late_time, late_time + 1] {
-        send_moved(time);
         caught_up(&running);
     }
     let late = running.dropped().late;
@@ -147,7 +145,7 @@ fn results(
 fn late_records_of_keys_that_a_growth_has_moved_have_the_results_that_they_have_without_it() {
     let mut cases = Vec::new();
     for kind in KINDS {
-        for story in [Story::ClosedBefore, Story::Stopped, Story::StartedLater, Story::ClosedAfter] {
+        for story in [Story::ClosedBefore, Story::Stopped, Story::StartedLater, Story::StillOpen] {
             cases.extend([(kind, story, true), (kind, story, false)]);
         }
     }
@@ -181,6 +179,129 @@ fn a_partition_that_lags_loses_no_record_for_a_window_that_no_former_task_can_ha
     caught_up(&running);
     assert!(!moved.is_empty());
     assert_eq!(running.dropped().late, 0);
+}
+
+#[test]
+fn a_moved_key_loses_no_record_for_a_window_that_cannot_have_its_earlier_ones() {
+    let store = store(&[("in", 2), ("out", 1)]);
+    let ahead = keys_of(0);
+    let (known, new) = ahead.split_at(ahead.len() / 2);
+    send(&store, known, None, 55);
+    send(&store, &known[..1], None, 300);
+    send(&store, &keys_of(1), None, 5);
+    let running = start(TUMBLING, &store, 1);
+    grow(&store, 4);
+    let topic = store.topic("in").unwrap();
+    let moved = |keys: &[String]| {
+        Vec::from_iter(keys.iter().filter(|key| topic.partition_for_key(key) != 0).cloned())
+    };
+    assert!(!moved(new).is_empty() && !moved(&known[1..]).is_empty());
+    send(&store, &moved(new), None, 56);
+    send(&store, &moved(&known[1..]), None, 100);
+    caught_up(&running);
+    assert_eq!(running.dropped().late, 0);
+}
+
+#[test]
+fn neither_the_growth_of_a_joined_table_nor_a_new_input_makes_a_record_late() {
+    let store = store(&[("in", 2), ("names", 1), ("more-names", 3), ("out", 1)]);
+    let start_with = |tables: &[&str]| {
+        let app = Builder::new("app");
+        let input = app.stream::<String, String>("in");
+        input.group_by_key().windowed_by(Tumbling::of_ms(10)).count().named("counts");
+        for table in tables {
+            let names = app.table::<String, String>(table).named(table);
+            input.join_table(&names, |_, _| ()).for_each(|_, _| ());
+        }
+        run(app, &store, once())
+    };
+    let everybody = [keys_of(0), keys_of(1)].concat();
+    let running = start_with(&["names"]);
+    send(&store, &everybody, None, 5);
+    send(&store, &keys_of(0), None, 300);
+    caught_up(&running);
+    store.update_topic("names", TopicConfig::default().partitions(4)).unwrap();
+    send(&store, &keys_of(1), None, 6);
+    caught_up(&running);
+    assert_eq!(running.dropped().late, 0);
+    running.stop().unwrap();
+    let running = start_with(&["names", "more-names"]);
+    send(&store, &keys_of(1), None, 7);
+    caught_up(&running);
+    assert_eq!(running.dropped().late, 0);
+}
+
+/// No record before the growth of [`later_windows`] has a later timestamp.
+const GROWTH_TIME: i64 = 200;
+
+/// Runs a random program, in which the partitions lag behind each other. The topic has `to` partitions in the end, and
+/// `from` until the growth. Returns the results of the windows that begin after the growth.
+fn later_windows(steps: Steps, seed: u64, from: u32, to: u32) -> BTreeMap<String, Vec<String>> {
+    let mut random = Random(seed);
+    let grown = store(&[("in", to)]).topic("in").unwrap();
+    let store = store(&[("in", from), ("out", 1)]);
+    let keys = Vec::from_iter((0..12).map(|number| format!("k{number}")));
+    let threads = 1 + random.below(2) as usize;
+    let mut running = start(steps, &store, threads);
+    let mut clocks = Vec::from_iter((0..to).map(|_| 100 + random.below(90) as i64));
+    for step in 0..90 {
+        let is_before_growth = step < 25;
+        if step == 25 {
+            let is_stopped = random.one_in(2);
+            if is_stopped {
+                running.stop().unwrap();
+                grow(&store, to);
+                running = start(steps, &store, threads);
+            } else {
+                grow(&store, to);
+            }
+        } else if random.one_in(20) {
+            running.stop().unwrap();
+            running = start(steps, &store, threads);
+        }
+        let key = random.below(keys.len() as u64) as usize;
+        let clock = &mut clocks[grown.partition_for_key(&keys[key]) as usize];
+        let step_max = if random.one_in(15) { 150 } else { 8 };
+        *clock += random.below(step_max) as i64;
+        let delay_max = if random.one_in(6) { 30 } else { 3 };
+        let mut time = *clock - random.below(delay_max) as i64;
+        if is_before_growth {
+            *clock = GROWTH_TIME.min(*clock);
+            time = GROWTH_TIME.min(time);
+        } else if time > GROWTH_TIME {
+            // The pause keeps a session or a sliding window after the growth from depending on a record before it.
+            time += 30;
+        }
+        send(&store, &keys[key..=key], None, time);
+        caught_up(&running);
+    }
+    running.stop().unwrap();
+    let mut results = values(&store, "out");
+    for of_key in results.values_mut() {
+        // A result begins with the start of its window, or with the timestamp of a joined record.
+        of_key.retain(|result| {
+            let first: i64 = result.split(['.', ' ']).next().unwrap().parse().unwrap();
+            first > GROWTH_TIME + 1
+        });
+    }
+    results.retain(|_, of_key| !of_key.is_empty());
+    results
+}
+
+#[test]
+fn windows_that_begin_after_a_growth_are_those_of_a_topic_that_always_had_the_new_partitions() {
+    let first = seed();
+    in_parallel(fewer(cases(32_usize, 400)), |number| {
+        let seed = first + number as u64;
+        let (name, steps) = KINDS[seed as usize % KINDS.len()];
+        let mut random = Random(seed);
+        let from = 1 + random.below(3) as u32;
+        let to = from + 1 + random.below(2) as u32;
+        telling(
+            || format!("{name}, from {from} to {to} partitions: replay with LOGSTEAD_SEED={seed}"),
+            || assert_eq!(later_windows(steps, seed, from, to), later_windows(steps, seed, to, to)),
+        );
+    });
 }
 
 #[test]

@@ -1,0 +1,112 @@
+//! Moves all rows of one key to the task of its partition, after a growth has sent the key there.
+//!
+//! So the windows of a key that keeps sending follow the time of its own partition, and its records do not advance the
+//! time of its former one.
+//!
+//! A record for windows from before the growth leaves its key in the former task, if the move would lose records:
+//! - The new task is ahead of the record and of the former task, so it may have closed a window that is still open.
+//! - The key has a row with a later time. Rows expire by the newest one of their task, so that row could expire windows
+//!   which the new partition has not reached.
+
+use super::former::FormerTasks;
+use super::routes::Routes;
+use super::unit::Unit;
+use crate::stream::clock::UNKNOWN;
+use crate::stream::fault::StepResult;
+use crate::stream::graph::RowMove;
+use crate::stream::ids::StateId;
+use crate::stream::messages::Message;
+use crate::stream::state::{StateLookup, StoredRow};
+use crate::stream::task::Task;
+
+/// A key that is to change its task. No record may wait for a task.
+pub(super) struct Migration<'m> {
+    pub(super) routes: &'m Routes<'m>,
+    pub(super) units: &'m mut [Unit],
+    pub(super) part: usize,
+    /// The bytes of the key that choose its task.
+    pub(super) key: &'m [u8],
+    pub(super) from: i32,
+    pub(super) to: i32,
+}
+
+impl Migration<'_> {
+    /// Moves the rows for this record, or returns `false` if the key has to stay.
+    #[cold]
+    pub(super) fn run(mut self, former: &mut FormerTasks, message: &Message<'_>) -> StepResult<bool> {
+        let plan = self.routes.plan;
+        let is_new_task_ahead = self.time_of(self.to) > self.time_of(self.from).max(message.time);
+        if is_new_task_ahead && former.is_time_before_growth(plan, message)? {
+            return Ok(false);
+        }
+        let mut leaving = Vec::new();
+        for &id in plan.parts[self.part].states.iter().filter(|id| !plan.topology.is_of_processor(**id)) {
+            let rows = self.rows_of_key(id)?;
+            let layout = plan.topology.states[id.0].layout;
+            let mut times = rows.iter().filter_map(|row| layout.times(&row.key));
+            if times.any(|(row_time, ..)| row_time > message.time) {
+                return Ok(false);
+            }
+            leaving.push((id, rows));
+        }
+        for (id, rows) in leaving {
+            self.move_rows(id, &rows)?;
+        }
+        // A failure of the record must not roll the move back.
+        self.task(self.from).settle(true)?;
+        self.task(self.to).settle(true)?;
+        Ok(true)
+    }
+
+    fn task(&mut self, number: i32) -> &mut Task {
+        let (unit, slot) = self.routes.slot(self.part, number);
+        &mut self.units[unit].tasks[slot].task
+    }
+
+    /// Returns the stream time of a task, apart from the steps whose time all tasks share.
+    fn time_of(&mut self, number: i32) -> i64 {
+        let plan = self.routes.plan;
+        let mut time = UNKNOWN;
+        for &id in &plan.parts[self.part].states {
+            let spec = &plan.topology.states[id.0];
+            if spec.closing.is_some() && !spec.shares_time {
+                time = time.max(self.task(number).clock(id).now);
+            }
+        }
+        time
+    }
+
+    fn rows_of_key(&mut self, id: StateId) -> StepResult<Vec<StoredRow>> {
+        let spec = &self.routes.plan.topology.states[id.0];
+        let has_windows = self.routes.plan.parts[self.part].has_windows;
+        let key = self.key;
+        let prefix = if spec.rows_begin_with_key { key } else { &[] };
+        let is_of_key = |row: &[u8]| spec.task_key(row, has_windows) == key;
+        self.task(self.from).state(id).find_rows(spec.layout, prefix, is_of_key)
+    }
+
+    fn move_rows(&mut self, id: StateId, rows: &[StoredRow]) -> StepResult {
+        let topology = &self.routes.plan.topology;
+        let spec = &topology.states[id.0];
+        let _moving = topology.moving.write();
+        for StoredRow { key, value } in rows {
+            let from = self.task(self.from);
+            spec.note_move(from, key, RowMove::Leaving)?;
+            from.state(id).replace_row(spec.layout, key, None)?;
+            let to = self.task(self.to);
+            to.state(id).replace_row(spec.layout, key, Some(value))?;
+            spec.note_move(to, key, RowMove::Arrived)?;
+        }
+        if spec.shares_time {
+            // Only a task with results to emit notes how far it has emitted. The new task must not emit them again.
+            let emitted = *self.task(self.from).clock(id);
+            let to = self.task(self.to);
+            let clock = to.clock(id);
+            clock.closes = clock.closes.max(emitted.closes);
+            clock.closed = clock.closed.max(emitted.closed);
+            clock.oldest = None;
+            to.closes_at.fill(i64::MIN);
+        }
+        Ok(())
+    }
+}
