@@ -30,6 +30,13 @@ pub fn without_values(partition: Partition) -> Partition {
     partition.keys_only()
 }
 
+/// For `logstead describe`: whether a record of a compacted topic also replaces those of its key in the partitions that
+/// the key had before a growth.
+#[doc(hidden)]
+pub fn compacts_across_partitions(topic: &crate::Topic) -> crate::Result<bool> {
+    topic.inner.compacts_across_partitions()
+}
+
 /// Like [`TopicConfig::from_properties`], but the values are not yet checked against each other: the topic that they
 /// change may have the rest.
 ///

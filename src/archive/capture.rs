@@ -206,7 +206,7 @@ fn partition(
         for file in SmallFile::of_topic() {
             let own = read(file.name)?.filter(|bytes| check_sum(bytes).is_ok()).map(Arc::from);
             // If the file is lost or damaged, the archive keeps its copy.
-            let bytes = own.or_else(|| known?.get(file.name).cloned());
+            let bytes = own.or_else(|| Some(file.of_stale_copy(known?.get(file.name)?).into()));
             files.extend(bytes.map(|bytes| (file.name.to_owned(), bytes)));
         }
     }

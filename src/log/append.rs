@@ -126,8 +126,8 @@ impl Log {
     /// Appends the first of `batches`, and as many more as fit into the same segment, with one write. Returns
     /// their number, and sets the offsets in their headers. After an error nothing was appended.
     ///
-    /// Returns 0 if too many bytes or segments are unsynced, or a buffer is overfull. Then call
-    /// [`Log::wait_for_sync_window`] and try again.
+    /// Returns 0 if too many bytes or segments are unsynced, a buffer is overfull, or the topic has just begun to grow.
+    /// Then call [`Log::wait_for_sync_window`] and try again.
     ///
     /// A batch that its producer has sent before is not appended again. It gets the offsets that it has in
     /// the log.
@@ -154,6 +154,11 @@ impl Log {
     ) -> Result<usize> {
         self.env.measure_if_due();
         self.env.with_room(|| self.after_syncs(|| self.append(batches, expected_end, purpose)))
+    }
+
+    /// Returns the end of the log after the append that is running, if there is one.
+    pub(crate) fn end_between_appends(&self) -> Offset {
+        self.writer.with_end(|_, end| end)
     }
 
     /// Calls `append` until it has appended a batch, and waits for a sync each time that it returns 0.
@@ -222,6 +227,7 @@ impl Log {
     /// Stamps and encrypts batches if the topic asks for that, and appends them.
     fn stamp_and_append(&self, batches: &mut [Sealed], expected_end: Option<Offset>) -> Result<usize> {
         self.producers.prepare_to_write()?;
+        self.placement.record(self, batches)?;
         // Done before the tail is locked, because the clock is the user's, and new timestamps need a new
         // checksum.
         let now_ms = self.env.clock.now_ms();
@@ -318,6 +324,9 @@ impl Log {
             let fitting = fitting(&tail.config, batches)?;
             let batches = batches.get_mut(..fitting).unwrap_or_default();
             self.check_offsets_left(tail.next_offset, batches)?;
+            if self.placement.is_unrecorded(batches) {
+                return Ok(0);
+            }
             if let Some(expected) = expected_end
                 && expected != tail.next_offset
             {

@@ -133,6 +133,7 @@ impl Log {
             let mut encrypted = encryption.cipher.seal(batches, &keys, end)?;
             for (new, old) in encrypted.iter_mut().zip(&*batches) {
                 new.accepted_bytes = old.accepted_bytes;
+                new.has_chosen_keys = old.has_chosen_keys;
             }
             let appended = self.append_plain(&mut encrypted, Some(end), now_ms);
             let is_overtaken = |error: &Error| matches!(error.kind(), ErrorKind::OffsetMismatch { .. });

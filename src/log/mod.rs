@@ -34,6 +34,7 @@ mod maxima;
 pub(crate) mod offset_files;
 mod open;
 pub(crate) mod origin;
+mod placement;
 mod position;
 pub(crate) mod producers;
 mod purpose;
@@ -84,6 +85,7 @@ pub(crate) use follower::snapshot::{open_snapshot, open_written};
 pub(crate) use follower::watcher::QuietLogs;
 pub(crate) use follower::watcher::Watcher;
 pub(crate) use key_index::{IndexMemory, SearchTerm};
+pub(crate) use placement::PlacementWatch;
 pub(crate) use position::{bytes_from, read_up_to, record_sum, records_end, still_has, sync_below};
 pub(crate) use producers::markers::{Markers, marker, show_commits};
 pub(crate) use producers::names::Identity;
@@ -126,6 +128,7 @@ pub(crate) struct Log {
     follow: Option<Box<FollowerState>>,
     /// Only in encrypted topics, and boxed for the same reason.
     encryption: Option<Box<encryption::Encryption>>,
+    pub(crate) placement: placement::PlacementGate,
 }
 
 impl std::fmt::Debug for Log {

@@ -95,6 +95,7 @@ impl Log {
         let source = Source { topic: topic.shared(), partition, instance, pins, read, has_events };
         source.configure(config);
         let log = Arc::new(Log {
+            placement: super::placement::PlacementGate::default(),
             core: LogCore {
                 env: Arc::clone(env),
                 topic: topic.clone(),

@@ -473,8 +473,17 @@ impl ProducerInner {
         let value = record.value;
         let headers = record.all_headers();
         let purpose = topic.purpose_of(&record);
-        let mut incoming =
-            Incoming { timestamp, key, value, headers, bytes, ticket: None, purpose, wait: task };
+        let mut incoming = Incoming {
+            timestamp,
+            key,
+            value,
+            headers,
+            bytes,
+            ticket: None,
+            is_hashed: false,
+            purpose,
+            wait: task,
+        };
         loop {
             let partition = match (record.partition, record.key) {
                 (Some(partition), _) => partition,
@@ -486,6 +495,7 @@ impl ProducerInner {
                 (None, Some(key)) if !shared.config.partitioner_ignore_keys => {
                     incoming.ticket = Some(topic.ticket());
                     queues.partition_counts.check(shared, topic)?;
+                    incoming.is_hashed = true;
                     partition_of(key, topic.partitions()) as i32
                 }
                 (None, _) => return shared.send_or_wait(incoming, |record| queues.send_anywhere(record)),

@@ -176,6 +176,8 @@ pub(super) struct Incoming<'a> {
     pub(super) bytes: usize,
     /// Set if the partition was chosen by the number of partitions.
     pub(super) ticket: Option<Ticket>,
+    /// The default partitioner has chosen the partition, by the hash of the key.
+    pub(super) is_hashed: bool,
     pub(super) purpose: Purpose<'a>,
     /// `None` in the first attempt of a thread, which usually finds room.
     pub(super) wait: Option<&'a RoomWait>,
@@ -252,6 +254,9 @@ impl PartitionQueue {
         if !record.purpose.leads_to_free_space() {
             // A batch that began with a tombstone must not take new records into the reserve.
             open.owner.purpose = Purpose::Records;
+        }
+        if record.is_hashed {
+            open.builder.mark_last_as_hashed();
         }
         let delivery = open.owner.cell.delivery(index, record.timestamp);
         if open.builder.bytes() >= open.batch_size {

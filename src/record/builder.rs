@@ -102,6 +102,8 @@ pub(crate) struct BatchBuilder {
     end: usize,
     capacity: usize,
     count: i32,
+    /// How many records have a key, apart from those that the default partitioner has placed.
+    chosen_keys: u32,
     last_offset_delta: i32,
     base_timestamp: i64,
     max_timestamp: i64,
@@ -128,6 +130,7 @@ impl BatchBuilder {
             end: 0,
             capacity,
             count: 0,
+            chosen_keys: 0,
             last_offset_delta: -1,
             base_timestamp: at::NONE.into(),
             max_timestamp: at::NONE.into(),
@@ -189,7 +192,14 @@ impl BatchBuilder {
             write_headers(&mut writer, &headers);
         }
         let len = writer.len();
+        self.chosen_keys += u32::from(key.is_some());
         Ok(self.count_in(len, offset_delta, timestamp))
+    }
+
+    /// Notes that the default partitioner has placed the last record, by the hash of its key.
+    #[inline(always)]
+    pub(crate) fn mark_last_as_hashed(&mut self) {
+        self.chosen_keys -= 1;
     }
 
     /// Checks a record whose other fields take `payload` bytes, makes room for it, and writes its length, attributes
@@ -246,6 +256,7 @@ impl BatchBuilder {
         writer.varint(count as i32);
         writer.bytes(headers);
         let len = writer.len();
+        self.chosen_keys += u32::from(record.key.is_some());
         Ok(self.count_in(len, record.offset_delta, timestamp))
     }
 
@@ -406,8 +417,10 @@ impl BatchBuilder {
         header.attributes |= i16::from(compression.id());
         header.batch_length = (len - at::UNCOUNTED) as i32;
         header.finish(&mut bytes[..len]);
+        // The key of a marker only says how its transaction has ended.
+        let has_chosen_keys = self.chosen_keys > 0 && !self.fields.control;
         self.clear();
-        Ok(Sealed::new(bytes, header))
+        Ok(Sealed::new(bytes, header, has_chosen_keys))
     }
 
     fn header(&self) -> Result<BatchHeader, Invalid> {

@@ -13,12 +13,14 @@ pub(crate) struct Sealed {
     /// The size limit of its topic when its records were accepted, or 0. A limit that was lowered since does not refuse
     /// them.
     pub(crate) accepted_bytes: usize,
+    /// It has a record with a key whose partition the default partitioner has not chosen.
+    pub(crate) has_chosen_keys: bool,
 }
 
 impl Sealed {
     /// Creates a sealed batch from `bytes`, which must start with the batch that `header` describes, checksum included.
-    pub(super) fn new(bytes: Vec<u8>, header: BatchHeader) -> Self {
-        Sealed { bytes, header, accepted_bytes: 0 }
+    pub(super) fn new(bytes: Vec<u8>, header: BatchHeader, has_chosen_keys: bool) -> Self {
+        Sealed { bytes, header, accepted_bytes: 0, has_chosen_keys }
     }
 
     /// Returns the bytes of the whole batch.

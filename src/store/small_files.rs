@@ -78,6 +78,11 @@ pub(crate) const SMALL_FILES: [SmallFile; 8] = [
 ];
 
 impl SmallFile {
+    /// Returns the bytes to use for a copy of the file that may be older than the records of its topic.
+    pub(crate) fn of_stale_copy(&self, bytes: &[u8]) -> Vec<u8> {
+        if self.name == growth::FILE_NAME { growth::without_promise(bytes) } else { bytes.to_vec() }
+    }
+
     pub(crate) fn of_topic() -> impl Iterator<Item = &'static SmallFile> {
         SMALL_FILES.iter().filter(|file| matches!(file.scope, Scope::Topic { .. }))
     }

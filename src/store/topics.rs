@@ -132,8 +132,8 @@ impl Store {
     /// either all settings are changed or none. If the topic becomes a
     /// [`Durability::Disk`](crate::Durability::Disk) topic, it is synced first. With more partitions, keys
     /// are assigned to different partitions than before, as in Kafka. The topic records where its partitions ended, so
-    /// that [searches](crate::guide::keys), tables and compaction keep the order of each key. Producers wait meanwhile
-    /// with records for which they choose the partition by the key, for up to five seconds.
+    /// that searches and tables keep the order of each key: see [more partitions](crate::guide::compaction). Producers
+    /// wait meanwhile with records for which they choose the partition by the key, for up to five seconds.
     ///
     /// Encryption can be switched on only for a topic whose settings were lost, as its first change. An event store
     /// keeps its one partition, and its index by keys and tags.

@@ -77,6 +77,8 @@ pub(crate) enum Rank {
     Coordinator,
     /// The number of partitions that a named producer knows of a topic: `producer::resume`.
     Spread,
+    /// The file that records how a topic has grown: `topic::growth::promise`.
+    Growth,
     /// The files with the names of producers: `log::producers::names`.
     ProducerNames,
     /// The files with the recovery points and starts of logs: `store::Shared`.

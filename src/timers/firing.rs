@@ -211,10 +211,13 @@ impl<'s> FiringRound<'s> {
     }
 
     fn send(&self, txn: &Transaction, timer: &Timer) -> Result<()> {
-        let record = timer.record();
-        let partition = partition_of(&destination(&self.shared.store, &record)?, timer.id(), &record);
-        txn.send(record.partition(partition).timestamp_ms(record.timestamp_ms.unwrap_or(self.now_ms)))
-            .map(drop)
+        let mut record = timer.record();
+        let topic = destination(&self.shared.store, &record)?;
+        // The producer places a record with a key, so that it does not count as placed by its sender after a growth.
+        if record.key.is_none() {
+            record = record.partition(partition_of(&topic, timer.id(), &record));
+        }
+        txn.send(record.timestamp_ms(record.timestamp_ms.unwrap_or(self.now_ms))).map(drop)
     }
 
     /// Sets timers aside for a later attempt. Returns the error if it concerns all timers.

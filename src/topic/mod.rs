@@ -124,6 +124,7 @@ impl TopicInner {
         env: Arc<LogEnv>,
         hints: Vec<Option<OpenHints>>,
     ) -> Self {
+        let growth = growth::GrowthState::new(&env, &name, id, hints.len() as u32);
         let topic = TopicInner {
             index,
             place: AtomicU32::new(0),
@@ -134,7 +135,7 @@ impl TopicInner {
             config: RwLock::new(Arc::new(config)),
             slots: Table::default(),
             partitions: AtomicU32::new(0),
-            growth: growth::GrowthState::default(),
+            growth,
             unflushed_writers: AtomicU32::new(0),
         };
         topic.hot_config.set(&topic.config());
@@ -358,6 +359,7 @@ impl TopicInner {
                 if !self.env.is_read_only() {
                     self.env.opened.note(self.name.shared(), partition, log.log_end());
                 }
+                self.watch_placement(&log);
                 *state = PartitionState::Open(Arc::clone(&log));
                 slot.first_log.get_or_init(|| Arc::downgrade(&log));
                 Ok((log, self.report(partition, events)))

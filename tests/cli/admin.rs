@@ -27,6 +27,16 @@ fn topics_and_their_partitions_are_listed() {
 }
 
 #[test]
+fn describe_says_whether_a_compaction_replaces_records_across_partitions() {
+    let shell = orders();
+    assert!(shell.json(&["describe", "orders"])["compaction"].is_null());
+    shell.good(&["create", "table", "cleanup.policy=compact"]);
+    assert_eq!(shell.json(&["describe", "table"])["compaction"], "each partition alone");
+    shell.good(&["alter", "table", "--partitions", "2"]);
+    assert!(shell.good(&["describe", "table"]).contains("compaction: across partitions"));
+}
+
+#[test]
 fn topics_are_created_changed_and_deleted() {
     let shell = Shell::new();
     shell.good(&["create", "prices", "--partitions", "2", "cleanup.policy=compact"]);

@@ -8,6 +8,9 @@ pub(crate) fn reason_for_row(deletion: &Deletion, situation: Situation) -> Optio
     if deletion.source == Source::Events && situation == Situation::Grown {
         return Some("an event store has one partition");
     }
+    if deletion.name == "newer value that is deleted" && situation == Situation::Grown {
+        return Some("without compaction, a deletion removes nothing from another partition");
+    }
     if deletion.takes_whole_log && situation == Situation::Busy {
         return Some("a release frees only whole segments, and a skip needs a log without records");
     }

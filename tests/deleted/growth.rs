@@ -1,4 +1,4 @@
-//! A record replaces those of its key in other partitions, after its topic has grown.
+//! After a compacted topic has grown, a record that the hash has placed replaces those of its key in other partitions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,63 +9,63 @@ use logstead::{CleanupPolicy, IsolationLevel, ManualClock, Record, SimDisk, Stor
 use crate::common::{self, Random, manual};
 use crate::world::DAY;
 
-const LAG: Duration = Duration::from_secs(3_600);
+pub(crate) const LAG: Duration = Duration::from_secs(3_600);
 
-struct Bench {
-    disk: SimDisk,
-    clock: ManualClock,
-    store: Store,
+pub(crate) struct Bench {
+    pub(crate) disk: SimDisk,
+    pub(crate) clock: ManualClock,
+    pub(crate) store: Store,
 }
 
-fn compacted() -> TopicConfig {
+pub(crate) fn compacted() -> TopicConfig {
     let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true);
     config.max_compaction_lag_ms(LAG.as_millis() as u64)
 }
 
-fn keys() -> Vec<String> {
+pub(crate) fn keys() -> Vec<String> {
     (0..30).map(|number| format!("key-{number}")).collect()
 }
 
 impl Bench {
-    fn open(disk: SimDisk, clock: ManualClock) -> Bench {
+    pub(crate) fn open(disk: SimDisk, clock: ManualClock) -> Bench {
         disk.set_time_ms(clock.now_ms());
         // Only a part of the keys fits into memory.
         let store = manual(&clock).disk(&disk).cleaner_dedupe_buffer_bytes(2_048).open("/data").unwrap();
         Bench { disk, clock, store }
     }
 
-    fn new(config: TopicConfig) -> Bench {
+    pub(crate) fn new(config: TopicConfig) -> Bench {
         let bench = Bench::open(SimDisk::new(1), ManualClock::new(1_800_000_000_000));
         bench.store.create_topic("t", config).unwrap();
         bench
     }
 
-    fn reopened(self) -> Bench {
+    pub(crate) fn reopened(self) -> Bench {
         self.store.close().unwrap();
         Bench::open(self.disk, self.clock)
     }
 
-    fn topic(&self) -> Topic {
+    pub(crate) fn topic(&self) -> Topic {
         self.store.topic("t").unwrap()
     }
 
-    fn grow(&self) {
+    pub(crate) fn grow(&self) {
         let partitions = self.topic().partitions() + 1;
         self.store.update_topic("t", TopicConfig::default().partitions(partitions)).unwrap();
     }
 
-    fn send(&self, record: Record<'_>) {
+    pub(crate) fn send(&self, record: Record<'_>) {
         self.store.producer().unwrap().send_all([record]).unwrap();
     }
 
     /// Gives all keys a value, or deletes them.
-    fn set_all(&self, value: Option<&str>) {
+    pub(crate) fn set_all(&self, value: Option<&str>) {
         let keys = keys();
         let records = keys.iter().map(|key| record(key, value));
         self.store.producer().unwrap().send_all(records).unwrap();
     }
 
-    fn pass(&self, time: Duration) {
+    pub(crate) fn pass(&self, time: Duration) {
         self.clock.advance(time + Duration::from_millis(1));
         self.disk.set_time_ms(self.clock.now_ms());
         while self.store.maintain().unwrap().next_due == Some(Duration::ZERO) {}
@@ -85,37 +85,35 @@ impl Bench {
         stored
     }
 
-    fn count(&self, value: Option<&str>) -> usize {
+    pub(crate) fn count(&self, value: Option<&str>) -> usize {
         self.stored().values().flatten().filter(|stored| stored.as_deref() == value).count()
     }
 
-    fn last_of(&self, key: &str) -> Option<String> {
+    pub(crate) fn last_of(&self, key: &str) -> Option<String> {
         self.topic().last_of(key).unwrap()?.value().map(text)
     }
 }
 
-fn text(bytes: &[u8]) -> String {
+pub(crate) fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-fn record<'r>(key: &'r str, value: Option<&'r str>) -> Record<'r> {
+pub(crate) fn record<'r>(key: &'r str, value: Option<&'r str>) -> Record<'r> {
     match value {
         Some(value) => Record::to("t").key(key).value(value),
         None => Record::to("t").key(key),
     }
 }
 
-/// Writes, deletes, aborts, grows and restarts at random. Some records go to the partition that their key had first.
+/// Writes, deletes, aborts, grows, restarts and cuts the power at random. The hash places all records.
 fn check_bounds(seed: u64) {
     let mut random = Random(seed);
     let first_partitions = 1 + random.below(3) as u32;
     let mut bench = Bench::new(compacted().partitions(first_partitions));
     let keys = keys();
-    let first_homes = Vec::from_iter(keys.iter().map(|key| bench.topic().partition_for_key(key)));
     let mut last = BTreeMap::<String, Option<String>>::new();
     for step in 0..150 {
-        let number = random.below(keys.len() as u64) as usize;
-        let key = &keys[number];
+        let key = &keys[random.below(keys.len() as u64) as usize];
         bench.clock.advance(Duration::from_millis(1));
         match random.below(40) {
             0 | 1 => bench.grow(),
@@ -128,10 +126,10 @@ fn check_bounds(seed: u64) {
                 transaction.send(record(key, None)).unwrap().wait().unwrap();
                 transaction.abort().unwrap();
             }
+            7 => bench = Bench::open(bench.disk.crash(random.next()), bench.clock),
             _ => {
                 let value = if random.one_in(3) { None } else { Some(step.to_string()) };
-                let record = record(key, value.as_deref());
-                bench.send(if random.one_in(5) { record.partition(first_homes[number]) } else { record });
+                bench.send(record(key, value.as_deref()));
                 last.insert(key.clone(), value);
             }
         }
@@ -189,7 +187,7 @@ fn no_power_cut_during_the_removal_loses_a_key_or_brings_one_back() {
 }
 
 #[test]
-fn retention_by_size_deletes_no_value_before_the_older_ones_of_its_key() {
+fn retention_by_size_deletes_a_value_after_the_older_ones_of_its_key_only_in_a_compacted_topic() {
     let policies = [CleanupPolicy::DELETE, CleanupPolicy::COMPACT_DELETE];
     for (policy, is_called) in policies.into_iter().flat_map(|policy| [(policy, false), (policy, true)]) {
         let config = TopicConfig::keep_all().cleanup_policy(policy).min_cleanable_dirty_ratio(1.0);
@@ -213,7 +211,8 @@ fn retention_by_size_deletes_no_value_before_the_older_ones_of_its_key() {
             bench.pass(LAG);
         }
         assert_eq!(bench.count(Some("new")), 0, "{policy}");
-        assert!(moved.iter().all(|key| bench.last_of(key).is_none()), "{policy}");
+        let left = (policy == CleanupPolicy::DELETE).then(|| "old".to_owned());
+        assert!(moved.iter().all(|key| bench.last_of(key) == left), "{policy}");
         assert_eq!(bench.last_of(&unchanged).as_deref(), Some("old"));
     }
 }
@@ -231,13 +230,31 @@ fn records_from_before_a_growth_expire_before_later_ones_also_without_an_index()
 }
 
 #[test]
-fn records_that_wait_for_a_group_are_not_replaced() {
-    let bench = Bench::new(TopicConfig::queue_for("workers", 1 << 20).index_keys(true));
+fn without_compaction_a_deletion_or_a_release_acts_on_its_own_partition() {
+    for config in [TopicConfig::keep_all(), TopicConfig::queue_for("workers", 1 << 20)] {
+        let bench = Bench::new(config.index_keys(true));
+        bench.set_all(Some("old"));
+        bench.grow();
+        bench.set_all(Some("new"));
+        bench.store.delete_records("t", 1, 3).unwrap();
+        let added = bench.topic().partition(1).unwrap();
+        added.release_before(added.try_high_watermark().unwrap()).unwrap();
+        bench.store.run_retention_now().unwrap();
+        assert_eq!(bench.count(Some("old")), keys().len());
+    }
+}
+
+#[test]
+fn in_a_compacted_topic_no_value_comes_back_when_the_newer_one_is_deleted() {
+    let bench = Bench::new(compacted().cleanup_policy(CleanupPolicy::COMPACT_DELETE));
     bench.set_all(Some("old"));
     bench.grow();
     bench.set_all(Some("new"));
     bench.store.delete_records("t", 1, -1).unwrap();
-    assert_eq!(bench.count(Some("old")), keys().len());
+    for key in keys() {
+        let has_stayed = bench.topic().partition_for_key(&key) == 0;
+        assert_eq!(bench.last_of(&key).as_deref(), has_stayed.then_some("new"));
+    }
 }
 
 #[test]

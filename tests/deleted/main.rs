@@ -21,6 +21,7 @@ mod batches;
 mod deletions;
 mod exceptions;
 mod growth;
+mod placement;
 mod readers;
 mod replays;
 mod world;

@@ -63,14 +63,6 @@ enum State {
     Committed,
     Aborted,
     Compacted,
-    /// It was deleted, and a record in another partition may have replaced it just before. Readers need not be told.
-    DeletedOrReplaced,
-}
-
-impl State {
-    fn is_committed(self) -> bool {
-        !matches!(self, State::Open | State::Aborted)
-    }
 }
 
 /// The value and the state of every record that was sent and not lost in a power cut, also of deleted ones.
@@ -86,16 +78,6 @@ impl Reference {
     fn owes(&self, at: &Place, from: i64, to: i64) -> bool {
         let to = self.first(at, 0, State::Open).map_or(to, |open| open.min(to));
         self.first(at, from, State::Committed).is_some_and(|offset| offset < to)
-    }
-
-    /// Returns whether a reader may be told that it has missed a record from `from` on, and below `to`.
-    fn may_miss(&self, at: &Place, from: i64, to: i64) -> bool {
-        let replaced = self.first(at, from, State::DeletedOrReplaced);
-        self.owes(at, from, to) || replaced.is_some_and(|offset| offset < to)
-    }
-
-    fn set(&mut self, at: &Place, offset: i64, state: State) {
-        self.0.get_mut(at).unwrap().get_mut(&offset).unwrap().1 = state;
     }
 }
 
@@ -121,7 +103,9 @@ impl Reader {
 
     fn gets(&mut self, reference: &Reference, at: Place, offset: i64, value: &[u8]) -> Outcome {
         let sent = reference.0.get(&at).and_then(|records| records.get(&offset));
-        let is_committed = |(sent, state): &(String, State)| sent.as_bytes() == value && state.is_committed();
+        let is_committed = |(sent, state): &(String, State)| {
+            sent.as_bytes() == value && matches!(state, State::Committed | State::Compacted)
+        };
         check(sent.is_some_and(is_committed), || format!("it gets {offset} of {at:?}, which is {sent:?}"))?;
         check(offset >= self.next(&at), || format!("it gets {offset} of {at:?} again, or before its start"))?;
         self.skip_to(reference, &at, offset)?;
@@ -142,7 +126,7 @@ impl Reader {
                 }
                 Err(gap) => {
                     let at = (gap.partition.topic.to_string(), gap.partition.partition);
-                    let has_missed = reference.may_miss(&at, self.next(&at).max(*offset), gap.offsets.end);
+                    let has_missed = reference.owes(&at, self.next(&at).max(*offset), gap.offsets.end);
                     check(has_missed, || format!("it has missed nothing, but {gap}"))?;
                     self.skip_to(reference, &at, *offset)?;
                     self.next.insert(at.clone(), gap.offsets.end);
@@ -167,8 +151,7 @@ struct World {
     durability: Durability,
     reference: Reference,
     open: Option<Transaction>,
-    /// The key of each value. The values are the numbers from 1 on.
-    keys: Vec<String>,
+    sent: u64,
 }
 
 impl World {
@@ -216,9 +199,8 @@ impl World {
         let (at, producer) = (self.any_place(), self.store.producer().unwrap());
         let mut sent = Vec::new();
         for _ in 0..=self.random.below(3) {
-            let key = self.random.below(3).to_string();
-            self.keys.push(key.clone());
-            let value = self.keys.len().to_string();
+            self.sent += 1;
+            let (key, value) = (self.random.below(3).to_string(), self.sent.to_string());
             let record = Record::to(at.0.as_str()).partition(at.1).key(&key).value(&value);
             let delivery = match in_transaction {
                 true => self.open.get_or_insert_with(|| producer.begin().unwrap()).send(record),
@@ -231,7 +213,7 @@ impl World {
             sent.into_iter().map(|(delivery, value)| (delivery.wait().unwrap().offset, (value, state)));
         self.reference.0.entry(at).or_default().extend(sent);
         if !in_transaction {
-            let value = self.keys.len().to_string();
+            let value = self.sent.to_string();
             let appended =
                 self.events().unwrap().append("s", Expected::Any, [Event::new("e", &*value)]).unwrap();
             self.reference.0.entry((EVENTS.into(), 0)).or_default().insert(appended.start, (value, state));
@@ -269,43 +251,6 @@ impl World {
         gone
     }
 
-    /// Returns true if another partition of the compacted topic has got a later record with the same key.
-    fn is_replaced(&self, at: &Place, offset: i64) -> bool {
-        let number_of = |value: &str| value.parse::<usize>().unwrap();
-        let own = number_of(&self.reference.0[at][&offset].0);
-        let others = self.reference.0.iter().filter(|(other, _)| other.0 == FIRST && *other != at);
-        let replaces = |(value, state): &(String, State)| {
-            let number = number_of(value);
-            state.is_committed() && number > own && self.keys[number - 1] == self.keys[own - 1]
-        };
-        at.0 == FIRST && others.flat_map(|(_, records)| records.values()).any(replaces)
-    }
-
-    /// After a growth, the deletion of a record first removes the older ones of its key from the other partitions.
-    fn note_replaced(&mut self) {
-        for (at, offset) in self.vanished() {
-            if self.is_replaced(&at, offset) {
-                self.reference.set(&at, offset, State::Compacted);
-            }
-        }
-    }
-
-    /// Deletes records with `delete`, and notes which records were replaced, or may have been.
-    fn delete_with(&mut self, delete: impl FnOnce(&Store)) {
-        let places = self.places(Assign);
-        let starts = Vec::from_iter(places.iter().map(|at| self.start_of(at)));
-        delete(&self.store);
-        self.note_replaced();
-        for (at, old_start) in places.iter().zip(starts) {
-            for offset in old_start..self.start_of(at) {
-                let is_committed = self.reference.first(at, offset, State::Committed) == Some(offset);
-                if is_committed && self.is_replaced(at, offset) {
-                    self.reference.set(at, offset, State::DeletedOrReplaced);
-                }
-            }
-        }
-    }
-
     fn restart(&mut self, readers: &mut [Reader]) {
         let (how, seed) = (self.random.below(4), self.random.next());
         if how == 0 {
@@ -316,7 +261,6 @@ impl World {
         self.disk = if how <= 1 { self.disk.kill() } else { self.disk.crash(seed) };
         (self.store, self.open) = (manual(&self.clock).disk(&self.disk).open("/data").unwrap(), None);
         self.settle(State::Aborted);
-        self.note_replaced();
         for (at, offset) in self.vanished() {
             assert!(how > 1 && self.durability == Durability::PageCache, "{offset} of {at:?} is lost");
             self.reference.0.get_mut(&at).unwrap().remove(&offset);
@@ -341,22 +285,18 @@ impl World {
             10..=11 => {
                 let at = self.any_place();
                 let before = self.partition(&at).try_high_watermark().unwrap() - self.random.below(3) as i64;
-                self.delete_with(|store| {
-                    store.delete_records(&at.0, at.1, before.max(0)).unwrap();
-                });
+                self.store.delete_records(&at.0, at.1, before.max(0)).unwrap();
                 "delete records"
             }
             12 => {
                 self.clock.advance(2 * HOUR);
-                self.delete_with(|store| {
-                    store.run_retention_now().unwrap();
-                });
+                self.store.run_retention_now().unwrap();
                 "retention"
             }
             13..=14 => {
                 self.store.compact_now(FIRST).unwrap();
                 for (at, offset) in self.vanished() {
-                    self.reference.set(&at, offset, State::Compacted);
+                    self.reference.0.get_mut(&at).unwrap().get_mut(&offset).unwrap().1 = State::Compacted;
                 }
                 "compact"
             }
@@ -521,7 +461,7 @@ impl World {
         }
         // These routes only count what they have missed, and may tell it again until they get a later record.
         let is_deleted = |at: &Place| {
-            self.reference.may_miss(at, reader.stored.get(at).map_or(0, |at| *at), self.start_of(at))
+            self.reference.owes(at, reader.stored.get(at).map_or(0, |at| *at), self.start_of(at))
         };
         check(missed == 0 || places.iter().any(is_deleted), || {
             format!("it has missed nothing, not {missed}")
@@ -596,7 +536,7 @@ fn run(seed: u64, steps: usize) -> Vec<(Route, String)> {
     let store = manual(&clock).disk(&disk).open("/data").unwrap();
     let durability = [Durability::Disk, Durability::PageCache][seed as usize % 2];
     let (random, reference) = (Random(seed), Reference::default());
-    let mut world = World { random, clock, disk, store, durability, reference, open: None, keys: Vec::new() };
+    let mut world = World { random, clock, disk, store, durability, reference, open: None, sent: 0 };
     world.store.create_topic(FIRST, world.config(FIRST)).unwrap();
     world.send(false);
     let end = world.partition(&(FIRST.into(), 0)).try_high_watermark().unwrap();

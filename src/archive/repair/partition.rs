@@ -138,11 +138,11 @@ impl PartitionRepair<'_> {
         }
         let cleaned = if survey.cleaned == Cleaned::default() { None } else { Some(survey.cleaned.encode()) };
         wanted.push((compact::FILE_NAME, cleaned));
-        for &SmallFile { name, scope, .. } in SmallFile::of_topic() {
+        for file @ &SmallFile { name, scope, .. } in SmallFile::of_topic() {
             let saved = backup.and_then(|backup| backup.summary.files.get(name));
             let has_remedy = saved.is_some() || scope == Scope::Topic { is_replaceable: true };
             if has_remedy && own(name).is_none_or(|own| check_sum(&own).is_err()) {
-                wanted.push((name, saved.map(|saved| saved.to_vec())));
+                wanted.push((name, saved.map(|saved| file.of_stale_copy(saved))));
             }
         }
         for (name, bytes) in wanted.into_iter().filter(|(name, bytes)| own(name) != *bytes) {

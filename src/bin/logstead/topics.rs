@@ -139,6 +139,7 @@ impl Describe {
                 ages.insert(number, age);
             }
         }
+        let compaction = problems.ok(compaction_rule(&topic)).flatten();
         let stats = store.stats();
         let partitions =
             stats.topic(&self.topic).map(|topic| topic.partitions.as_slice()).unwrap_or_default();
@@ -156,12 +157,16 @@ let (oldest, newest) = age(p); let known = if p.opened { Some(p) } else { None }
             let all: BTreeMap<_, _> =
                 TopicConfig::default().properties().into_iter().chain(topic.config().properties()).collect();
             output::json(&json!({
-                "topic": self.topic, "id": topic.id(), "settings": all, "partitions": partitions.collect::<Vec<_>>(),
+                "topic": self.topic, "id": topic.id(), "settings": all, "compaction": compaction,
+                "partitions": partitions.collect::<Vec<_>>(),
             }))?;
         } else {
             let settings = settings(&topic.config());
             let settings = if settings.is_empty() { "defaults" } else { &settings };
             output::line(format_args!("{}, settings: {settings}", self.topic))?;
+            if let Some(rule) = compaction {
+                output::line(format_args!("compaction: {rule}"))?;
+            }
             let times = Times::local();
             let time = |ms: Option<i64>| or_dash(ms.map(|ms| times.show_seconds(ms)));
             output::table(
@@ -184,6 +189,16 @@ let (oldest, newest) = age(p); let known = if p.opened { Some(p) } else { None }
         }
         problems.end()
     }
+}
+
+/// Says which records a compaction compares with each other. Returns `None` if the topic is not compacted.
+fn compaction_rule(topic: &logstead::Topic) -> logstead::Result<Option<&'static str>> {
+    let compacting = [logstead::CleanupPolicy::COMPACT, logstead::CleanupPolicy::COMPACT_DELETE];
+    if !compacting.contains(&topic.config().get_cleanup_policy()) {
+        return Ok(None);
+    }
+    let is_across = logstead::inspect::compacts_across_partitions(topic)?;
+    Ok(Some(if is_across { "across partitions" } else { "each partition alone" }))
 }
 
 /// Returns an error if the first records are lost. The offsets of a partition do not show that, even if all are.

@@ -278,9 +278,9 @@ impl Broker<'_> {
         let start = log_start.unwrap_or(first).max(first);
         write_new(storage, &to.join(METADATA), id.metadata().as_bytes())?;
         write_new(storage, &to.join(LEADER_EPOCHS), epochs_text(&[(0, start)]).as_bytes())?;
-        for SmallFile { name, .. } in SmallFile::of_topic() {
-            if let Some(bytes) = read_small(storage, &from.join(name))? {
-                write_new(storage, &to.join(name), &bytes)?;
+        for file in SmallFile::of_topic() {
+            if let Some(bytes) = read_small(storage, &from.join(file.name))? {
+                write_new(storage, &to.join(file.name), &file.of_stale_copy(&bytes))?;
             }
         }
         storage.sync_dir(to)

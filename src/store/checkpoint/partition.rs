@@ -145,7 +145,7 @@ impl<'s> PartitionCopier<'s> {
         copy.small_file(METADATA, metadata)?;
         // Write these files before the copy's catalog lists more partitions.
         for file in SmallFile::of_topic() {
-            copy.if_valid(&here, file.name, |bytes| check_sum(bytes).is_ok())?;
+            copy.topic_file(&here, file)?;
         }
         // Without `known`, the directory is not a part of a complete checkpoint.
         let marker = if known.is_some() && copy.needs_all_together(&pieces) {
@@ -401,6 +401,20 @@ impl PartitionCopy<'_, '_> {
             Some(bytes) if is_valid(&bytes) => self.small_file(name, Some(bytes)),
             _ => Ok(()),
         }
+    }
+
+    /// Copies a file about the whole topic. If it is lost or damaged, the checkpoint keeps the copy that it has.
+    fn topic_file(&mut self, here: &Names, file: &SmallFile) -> Result<()> {
+        let mut bytes = None;
+        if here.contains_key(file.name) {
+            bytes = read_small(self.snapshot.storage(), &self.from.join(file.name))?;
+            bytes.take_if(|bytes| check_sum(bytes).is_err());
+        }
+        if bytes.is_none() && self.there.contains_key(file.name) {
+            let kept = read_small(self.storage(), &self.to.join(file.name))?;
+            bytes = kept.map(|kept| file.of_stale_copy(&kept));
+        }
+        if bytes.is_some() { self.small_file(file.name, bytes) } else { Ok(()) }
     }
 
     /// Writes both indexes of a segment, durably.

@@ -557,8 +557,8 @@ impl Store {
     /// before stay valid. Reading from before the offset returns [`ErrorKind::OffsetOutOfRange`]. The topic's
     /// settings that keep records for groups have no effect here.
     ///
-    /// If the topic has got more partitions, this can also remove older values of the same keys from other partitions:
-    /// see [`guide::keys`](crate::guide::keys).
+    /// Other partitions keep their records. Only in a compacted topic that has got more partitions can this first
+    /// remove the values that the deleted records have replaced: see [compaction](crate::guide::compaction).
     ///
     /// ```
     /// use logstead::{Acks, ErrorKind, Record, Store, TopicConfig};

@@ -3,11 +3,13 @@
 //! logstead-growth 1
 //! partitions 2 4 1200 1187
 //! producer 4107553126871306240 2
+//! placement hash
 //! crc32 0a1b2c3d
 //! ```
 //! A `partitions` line has the old and the new number, and where each old partition ended. It has no ends if one of
 //! them was not known. A `producer` line has the id of a named producer, and the number of partitions that it keeps
-//! using.
+//! using. The line `placement` says who has placed the records with a key since the first growth: see `promise`. It is
+//! missing if that was not recorded.
 //!
 //! Earlier versions wrote only the producers, to `logstead-spread`. That file is still read.
 
@@ -28,6 +30,25 @@ const OLD_FILE: TextFile = TextFile(OLD_FILE_NAME);
 pub(crate) struct GrowthFile {
     pub(super) growths: Vec<Growth>,
     pub(super) producers: SortedMap<i64, u32>,
+    pub(super) placement: Option<Placement>,
+}
+
+/// Who has chosen the partitions of keys since the first growth.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Placement {
+    /// The default partitioner, for every record.
+    Hash,
+    /// A sender may have done so.
+    Sender,
+}
+
+impl Placement {
+    fn line(self) -> &'static str {
+        match self {
+            Placement::Hash => "placement hash",
+            Placement::Sender => "placement sender",
+        }
+    }
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -46,13 +67,36 @@ impl GrowthFile {
         Ok(OLD_FILE.read(storage, dir, parse_old)?.unwrap_or_default())
     }
 
+    /// Returns where the partitions ended at the last growth, or no ends unless the hash has placed all keys since.
+    pub(super) fn into_promised_ends(mut self) -> Vec<Offset> {
+        if self.placement != Some(Placement::Hash) {
+            return Vec::new();
+        }
+        self.growths.pop().and_then(|last| last.ends).unwrap_or_default()
+    }
+
     pub(super) fn write(&self, storage: &dyn Storage, dir: &Path) -> Result<()> {
+        FILE.write(storage, dir, &self.lines())
+    }
+
+    fn lines(&self) -> String {
         let growths = self.growths.iter().map(|Growth { from, to, ends }| {
             let ends: String = ends.iter().flatten().map(|end| format!(" {end}")).collect();
             format!("partitions {from} {to}{ends}\n")
         });
         let producers = self.producers.iter().map(|(id, count)| format!("producer {id} {count}\n"));
-        FILE.write(storage, dir, &growths.chain(producers).collect::<String>())
+        let placement = self.placement.map(|placement| format!("{}\n", placement.line()));
+        growths.chain(producers).chain(placement).collect()
+    }
+}
+
+/// Returns the bytes of a growth file for a topic that may have got records since they were read.
+pub(crate) fn without_promise(bytes: &[u8]) -> Vec<u8> {
+    match FILE.parse(bytes, parse) {
+        Ok(file) if file.placement == Some(Placement::Hash) => {
+            FILE.encode(&GrowthFile { placement: Some(Placement::Sender), ..file }.lines())
+        }
+        _ => bytes.to_vec(),
     }
 }
 
@@ -61,6 +105,12 @@ fn parse(lines: Lines<'_>) -> Option<GrowthFile> {
     for line in lines {
         if let Some(rest) = line.strip_prefix("producer ") {
             file.producers.extend([producer(rest)?]);
+            continue;
+        }
+        if let Some(placement) =
+            [Placement::Hash, Placement::Sender].into_iter().find(|one| one.line() == line)
+        {
+            file.placement = Some(placement);
             continue;
         }
         let mut words = line.strip_prefix("partitions ")?.split(' ');
@@ -102,7 +152,9 @@ mod tests {
         assert!(old(b"logstead-spread 1\n7 2\n").is_err());
 
         assert_eq!(parse("partitions 1 2 5\npartitions 3 4\nproducer 7 1".lines()).unwrap().growths.len(), 2);
-        for rest in ["0 1", "2 2", "2 3 5", "1 2 -1", "1 3\npartitions 2 4", "1 2\nproducer 7"] {
+        for rest in
+            ["0 1", "2 2", "2 3 5", "1 2 -1", "1 3\npartitions 2 4", "1 2\nproducer 7", "1 2\nplacement"]
+        {
             assert_eq!(parse(format!("partitions {rest}").lines()), None, "{rest:?}");
         }
     }

@@ -13,27 +13,45 @@
 pub(crate) mod file;
 mod newer;
 pub(crate) mod pause;
+mod promise;
 mod replaced;
 
-use std::path::PathBuf;
-
 use super::TopicInner;
+use super::catalog::TopicId;
 use super::partitioner::{murmur2, partition_of_hash};
 use crate::error::Result;
-use crate::log::RecordRef;
+use crate::log::origin::is_of_ours;
+use crate::log::{Log, LogEnv, RecordRef};
 use crate::sorted::{SortedMap, sort};
 use crate::storage::read_small;
-use crate::sync::{Arc, Mutex};
-use crate::types::Offset;
-use file::{Growth, GrowthFile};
+use crate::sync::Arc;
+use crate::types::{Offset, TopicName};
+use file::{Growth, GrowthFile, Placement};
+use promise::Promise;
 
 /// Each open topic keeps this state about its growth.
-#[derive(Default)]
 pub(super) struct GrowthState {
-    /// With the number of partitions for which it was read.
-    history: Mutex<Option<(u32, Arc<History>)>>,
+    promise: Arc<Promise>,
     pauses: pause::Pauses,
     replacing: replaced::Replacing,
+}
+
+impl GrowthState {
+    pub(super) fn new(
+        env: &Arc<LogEnv>,
+        name: &TopicName,
+        id: Option<TopicId>,
+        partitions: u32,
+    ) -> GrowthState {
+        let dir = env.root.join(format!("{name}-0"));
+        let promise = Arc::new(Promise::new(env, dir, !has_never_grown(id, partitions)));
+        GrowthState { promise, pauses: pause::Pauses::default(), replacing: replaced::Replacing::default() }
+    }
+}
+
+/// Whether that is certain without a look at the growth file.
+fn has_never_grown(id: Option<TopicId>, partitions: u32) -> bool {
+    partitions == 1 || id.is_some_and(|id| id.first_partitions() == partitions)
 }
 
 #[derive(Debug)]
@@ -43,12 +61,14 @@ pub(crate) struct History {
     /// The named producers that keep using an earlier number of partitions, by their ids.
     pub(crate) producers: SortedMap<i64, u32>,
     /// It is certain that the topic has had fewer partitions.
-    has_grown: bool,
+    pub(crate) has_grown: bool,
+    /// It is recorded that the default partitioner has placed every record with a key since the first growth.
+    is_hashed: bool,
 }
 
 /// The place of a record among those of its key.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct KeyPlace {
     order: Order,
     /// The key belongs to another partition now.
     has_moved: bool,
@@ -121,7 +141,7 @@ impl History {
     }
 
     /// Returns where a record is in the order of [`History::ranges_of`], or `None` if it is in none of these ranges.
-    fn place_of(&self, key: &[u8], record: RecordRef<'_>) -> Option<Place> {
+    fn place_of(&self, key: &[u8], record: RecordRef<'_>) -> Option<KeyPlace> {
         let hash = murmur2(key);
         let partition = record.partition();
         let period = self.periods.iter().position(|period| record.offset() < period.end(partition))?;
@@ -139,7 +159,11 @@ impl History {
         let rank = rank?;
         let group = if self.is_ordered(&self.periods[period]) { rank } else { 0 };
         let order = Order { period, group, timestamp_ms: record.timestamp_ms(), rank, partition };
-        Some(Place { order, has_moved: partition_of_hash(hash, self.partitions()) != partition, has_others })
+        Some(KeyPlace {
+            order,
+            has_moved: partition_of_hash(hash, self.partitions()) != partition,
+            has_others,
+        })
     }
 
     /// Returns the other partitions that had the key of a record before it was written, each with the end that it had
@@ -185,13 +209,17 @@ impl History {
 }
 
 impl TopicInner {
-    fn partition_dir(&self, partition: u32) -> PathBuf {
-        self.env.root.join(format!("{}-{partition}", self.name))
+    /// Makes a log that was just opened report its appends, as far as they matter for a growth.
+    pub(super) fn watch_placement(&self, log: &Log) {
+        if self.check_user_topic().is_ok() {
+            log.placement.set_watch(Arc::clone(&self.growth.promise) as _);
+        }
     }
 
     /// In a read-only store, takes over the partitions that the writer has added.
     pub(super) fn follow_growth(&self) -> Result<()> {
-        let next = || self.partition_dir(self.partitions()).join("partition.metadata");
+        let next =
+            || self.env.root.join(format!("{}-{}", self.name, self.partitions())).join("partition.metadata");
         if self.env.is_read_only()
             && !matches!(read_small(self.env.storage.as_ref(), &next()), Ok(None))
             && let Some(store) = self.env.hooks()
@@ -201,24 +229,31 @@ impl TopicInner {
         Ok(())
     }
 
+    /// Returns the growth file without the growths that did not happen. The lock of the promise must be held.
     fn read_growths(&self, partitions: u32) -> Result<GrowthFile> {
         let storage = self.env.storage.as_ref();
-        let dir = self.partition_dir(0);
-        let mut file = GrowthFile::read(storage, &dir)?;
+        let dir = &self.growth.promise.dir;
+        let mut file = GrowthFile::read(storage, dir)?;
         file.growths.retain(|growth| growth.to <= partitions);
-        file.producers.extend(GrowthFile::read_old(storage, &dir)?);
+        file.producers.extend(GrowthFile::read_old(storage, dir)?);
+        // A broker appends records and adds partitions without changing the file.
+        let is_complete = file.growths.last().is_some_and(|last| last.to == partitions);
+        if file.placement == Some(Placement::Hash) && !(is_complete && is_of_ours(storage, &self.env.root)?) {
+            file.placement = Some(Placement::Sender);
+        }
         Ok(file)
     }
 
     pub(crate) fn history(&self) -> Result<Arc<History>> {
         let partitions = self.partitions();
-        if let Some((_, known)) = self.growth.history.lock().as_ref().filter(|(of, _)| *of == partitions) {
-            return Ok(Arc::clone(known));
+        let config = self.config();
+        let mut known = self.growth.promise.known.lock();
+        if let Some((_, history)) = known.history.as_ref().filter(|(of, _)| *of == partitions) {
+            return Ok(Arc::clone(history));
         }
-        let GrowthFile { growths, producers } = self.read_growths(partitions)?;
+        let GrowthFile { growths, producers, placement } = self.read_growths(partitions)?;
         let first = growths.first().map_or(partitions, |first| first.from);
         let created = self.id.map(|id| id.first_partitions()).filter(|created| (1..=first).contains(created));
-        let config = self.config();
         let mut least = created.unwrap_or(1);
         let has_grown = !growths.is_empty()
             || created.is_some_and(|created| created < partitions)
@@ -236,31 +271,44 @@ impl TopicInner {
             }
         }
         periods.push(period);
-        let history = Arc::new(History { periods, producers, has_grown });
-        *self.growth.history.lock() = Some((partitions, Arc::clone(&history)));
+        let is_hashed = placement == Some(Placement::Hash);
+        let history = Arc::new(History { periods, producers, has_grown, is_hashed });
+        known.history = Some((partitions, Arc::clone(&history)));
         Ok(history)
     }
 
     /// Must be called before the topic gets `to` partitions. These named producers keep the number that it has now.
     pub(crate) fn record_growth(&self, to: u32, producers: &[i64]) -> Result<()> {
         let from = self.partitions();
-        let mut file = self.read_growths(from)?;
-        for id in producers {
-            file.producers.entry(*id).or_insert(from);
-        }
-        // Otherwise later records would keep the earlier ones of their segment beyond the newer values of their keys.
+        let has_grown_before = self.history()?.has_grown;
+        // Close the active segments. Retention deletes whole segments, so an old value that shares one with later
+        // records could outlive its replacement in another partition.
         if self.config().cleanup.delete && self.config().retention.ms.is_some() {
             for number in 0..from as i32 {
                 // A topic can grow on a full disk too. The users of a partition that has failed get its error.
                 let _ = self.log(number).and_then(|log| log.roll_active());
             }
         }
+        let promise = &self.growth.promise;
+        promise.arm();
         // A topic can grow although a partition is damaged. The users of that partition get its error.
         let ends: Result<Vec<Offset>> =
-            (0..from as i32).map(|number| Ok(self.log(number)?.log_end())).collect();
+            (0..from as i32).map(|number| Ok(self.log(number)?.end_between_appends())).collect();
         let ends = ends.and_then(|ends| self.sync_all().map(|()| ends)).ok();
+
+        let mut known = promise.known.lock();
+        let mut file = self.read_growths(from)?;
+        for id in producers {
+            file.producers.entry(*id).or_insert(from);
+        }
+        if !has_grown_before {
+            file.placement = Some(Placement::Hash);
+        }
+        if known.is_broken || ends.is_none() {
+            file.placement = Some(Placement::Sender);
+        }
         file.growths.push(Growth { from, to, ends });
-        match file.write(self.env.storage.as_ref(), &self.partition_dir(0)) {
+        match promise.write(&mut known, &file) {
             // Without a first partition the growth counts as unknown.
             Err(error) if error.is_not_found() && producers.is_empty() => Ok(()),
             written => written,

@@ -1,14 +1,15 @@
-//! Finds the records that a part of one partition replaces in the other partitions. It changes nothing.
+//! Finds the records that a part of one partition replaces in the other partitions, and its tombstones that hide a
+//! value there. It changes nothing.
 //!
 //! Invariants:
-//! - "Older" means what it means for searches: see [`History::place_of`].
-//! - The records of a key that are found in a partition are its first ones there. So their removal lets no earlier
-//!   record count again.
+//! - A record replaces one of its key that a smaller number of partitions has placed, if the hash has placed all keys
+//!   since the first growth. In a topic that had not grown, both would be in one partition, in this order.
+//! - A tombstone hides a value that a search finds before it: see [`History::place_of`].
 
 use std::ops::Range;
 use std::path::Path;
 
-use super::{History, Place};
+use super::{History, KeyPlace};
 use crate::config::IsolationLevel;
 use crate::error::{Error, Result};
 use crate::log::compact::{CompactOptions, OffsetMap};
@@ -32,15 +33,11 @@ impl From<Error> for Interrupted {
 
 /// The last record of a key.
 struct Newer {
-    place: Place,
+    place: KeyPlace,
     offset: Offset,
     is_tombstone: bool,
-    /// Another partition has an older value.
-    has_older_value: bool,
-    /// One of these values is behind a record that is not older, so it cannot be removed.
+    /// Another partition has an older value, which this record does not replace.
     has_value_that_stays: bool,
-    /// The last partition in which a record of the key was not older.
-    passed_in: Option<i32>,
 }
 
 /// What is known about the keys of a partition, so that most of it is read only once.
@@ -51,8 +48,6 @@ pub(super) struct Survey {
     read_to: Offset,
     /// All records below `read_to` whose keys belong to another partition now are in this range.
     moved: Range<Offset>,
-    /// A record is in a partition to which its key has never belonged.
-    pub(super) has_placed_by_sender: bool,
 }
 
 impl Survey {
@@ -112,7 +107,7 @@ impl<'k> NewerKeys<'k> {
         };
         walk(log, offsets.clone(), IsolationLevel::ReadCommitted, options, &mut |step| {
             // Nothing is known of damaged records, so they replace nothing.
-            let Step::Record(record) = step else { return true };
+            let WalkStep::Record(record) = step else { return true };
             let fits = keys.records.len() < records_max && keys.add(record);
             if !fits {
                 keys.end = record.offset();
@@ -136,19 +131,12 @@ impl<'k> NewerKeys<'k> {
         let Some(place) = self.history.place_of(key, record) else { return true };
         // Encrypted values are not read, so each of them can be a tombstone.
         let is_tombstone = record.value().is_none();
-        // Values are only removed after a growth that is certain, so otherwise only tombstones matter.
-        if !place.has_others || !is_tombstone && !self.history.has_grown {
+        // Where no record replaces one in another partition, only tombstones matter.
+        if !place.has_others || !is_tombstone && !self.history.is_hashed {
             return true;
         }
         self.has_moved_keys |= place.has_moved;
-        let newer = Newer {
-            place,
-            offset: record.offset(),
-            is_tombstone,
-            has_older_value: false,
-            has_value_that_stays: false,
-            passed_in: None,
-        };
+        let newer = Newer { place, offset: record.offset(), is_tombstone, has_value_that_stays: false };
         if let Some(known) = self.get(key) {
             *known = newer;
             return true;
@@ -186,8 +174,8 @@ impl<'k> NewerKeys<'k> {
         for offsets in [moved, unread] {
             walk(log, offsets, IsolationLevel::ReadUncommitted, self.options, &mut |step| {
                 match step {
-                    Step::Record(record) => self.compare(record, is_encrypted, &mut known, &mut older),
-                    Step::Damage(offsets) => {
+                    WalkStep::Record(record) => self.compare(record, is_encrypted, &mut known, &mut older),
+                    WalkStep::Damage(offsets) => {
                         older.has_damage |= !is_own;
                         known.include(offsets);
                     }
@@ -201,25 +189,20 @@ impl<'k> NewerKeys<'k> {
 
     fn compare(&mut self, record: RecordRef<'_>, is_encrypted: bool, survey: &mut Survey, older: &mut Older) {
         let Some(key) = record.key() else { return };
-        let Some(place) = self.history.place_of(key, record) else {
-            survey.has_placed_by_sender = true;
-            return;
-        };
+        let Some(place) = self.history.place_of(key, record) else { return };
         if place.has_moved {
             survey.include(record.offset()..record.offset() + 1);
         }
         if record.partition() == self.partition {
             return;
         }
+        let is_hashed = self.history.is_hashed;
         let Some(newer) = self.get(key) else { return };
-        if place.order >= newer.place.order {
-            newer.passed_in = Some(record.partition());
-            return;
-        }
-        let is_value = is_encrypted || record.value().is_some();
-        newer.has_older_value |= is_value;
-        if newer.passed_in == Some(record.partition()) {
-            newer.has_value_that_stays |= is_value;
+        // The rank 0 stands for a number of partitions that the topic may never have had.
+        let is_replaced = is_hashed && (1..newer.place.order.rank).contains(&place.order.rank);
+        if !is_replaced {
+            let is_value = is_encrypted || record.value().is_some();
+            newer.has_value_that_stays |= is_value && place.order < newer.place.order;
         } else if self.room == 0 {
             older.has_more = true;
         } else {
@@ -228,16 +211,14 @@ impl<'k> NewerKeys<'k> {
         }
     }
 
-    /// Returns the tombstones that still hide a value, after the records that were found were removed or not.
-    pub(super) fn needed_tombstones(&self, were_removed: bool) -> impl Iterator<Item = Offset> {
-        let hides_value = move |newer: &&Newer| {
-            newer.is_tombstone && (newer.has_value_that_stays || newer.has_older_value && !were_removed)
-        };
+    /// Returns the tombstones that still hide a value when the replaced records are removed.
+    pub(super) fn needed_tombstones(&self) -> impl Iterator<Item = Offset> {
+        let hides_value = |newer: &&Newer| newer.is_tombstone && newer.has_value_that_stays;
         self.records.iter().filter(hides_value).map(|newer| newer.offset)
     }
 }
 
-enum Step<'r> {
+enum WalkStep<'r> {
     Record(RecordRef<'r>),
     Damage(Range<Offset>),
 }
@@ -248,7 +229,7 @@ fn walk(
     offsets: Range<Offset>,
     isolation_level: IsolationLevel,
     options: &CompactOptions<'_>,
-    take: &mut dyn FnMut(Step<'_>) -> bool,
+    take: &mut dyn FnMut(WalkStep<'_>) -> bool,
 ) -> Result<(), Interrupted> {
     let read =
         ReadOptions { isolation_level, up_to: offsets.end, ..ReadOptions::for_replay().without_values() };
@@ -260,13 +241,13 @@ fn walk(
         match found {
             Found::Records(records) => {
                 for record in &records {
-                    if record.offset() >= offsets.end || !take(Step::Record(record)) {
+                    if record.offset() >= offsets.end || !take(WalkStep::Record(record)) {
                         return Ok(());
                     }
                 }
             }
             Found::Damage(offsets, _) => {
-                take(Step::Damage(offsets));
+                take(WalkStep::Damage(offsets));
             }
             Found::Gap(_) | Found::Reopened => {}
         }

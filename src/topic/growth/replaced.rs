@@ -1,22 +1,21 @@
-//! Lets a record replace the older records of its key in other partitions, after its topic has got more partitions.
+//! Lets a record of a compacted topic replace the older records of its key in other partitions, after the topic has
+//! got more partitions. They are removed when the newer one was compacted, or before it is deleted.
 //!
-//! This applies to topics in which a key has a value: those with compaction, and those with an index by key that keep
-//! no records for groups. The older records are removed when the newer one was compacted, or before it is deleted.
-//!
-//! Nothing is removed on a guess. If the growth is not certain, or if senders choose the partitions, the same key can
-//! mean different things in two partitions. Then the older values stay, and so do the tombstones that hide them.
+//! That needs the promise that the hash has placed all keys (`promise`). Without it, the same key can mean different
+//! things in two partitions. Then the older values stay, and so do the tombstones that hide them.
 //!
 //! Invariants:
 //! - A tombstone is compacted away only after the other partitions were searched for its key, and have no older value.
-//! - Retention and `delete_records` pass a record only after that search, unless it fails while space is needed.
+//! - With the promise, retention and `delete_records` pass a record only after that search, unless it fails while
+//!   space is needed.
 //! - The newer record is committed and durable before an older one is removed.
-//! - One thread at a time does this for a topic. So two records never remove each other.
+//! - One thread at a time does this for a topic.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use super::History;
 use super::newer::{Interrupted, NewerKeys, Older, Survey};
+use super::{History, has_never_grown};
 use crate::config::IsolationLevel;
 use crate::error::{ErrorKind, Result};
 use crate::log::compact::CompactOptions;
@@ -89,36 +88,20 @@ struct Searched {
 }
 
 impl TopicInner {
-    /// Returns the history, if a record can replace one in another partition.
-    fn replacing_history(&self) -> Result<Option<Arc<History>>> {
-        let partitions = self.partitions();
-        if partitions == 1 || self.id.is_some_and(|id| id.first_partitions() == partitions) {
+    /// Returns the history of a compacted topic that may have grown.
+    fn compacted_history(&self) -> Result<Option<Arc<History>>> {
+        if has_never_grown(self.id, self.partitions())
+            || !self.config().cleanup.compact
+            || self.check_user_topic().is_err()
+        {
             return Ok(None);
         }
-        let config = self.config();
-        let has_values =
-            config.cleanup.compact || config.get_index_keys() && config.get_hold_for().is_empty();
-        if !has_values || self.check_user_topic().is_err() || self.env.is_read_only() {
-            return Ok(None);
-        }
-        let history = self.history()?;
-        let matters = if config.cleanup.compact {
-            history.may_have_grown()
-        } else {
-            history.has_grown && !self.has_deleted_all_before_growth(&history)
-        };
-        Ok(if matters { Some(history) } else { None })
+        Ok(Some(self.history()?).filter(|history| history.may_have_grown()))
     }
 
-    fn has_deleted_all_before_growth(&self, history: &History) -> bool {
-        let [.., before, last] = &history.periods[..] else { return false };
-        if last.may_have_grown() || !history.producers.is_empty() {
-            return false;
-        }
-        let has_deleted = |partition| {
-            self.log_as_it_is(partition).is_ok_and(|log| log.log_start() >= before.end(partition))
-        };
-        (0..before.partitions() as i32).all(has_deleted)
+    /// Whether a record replaces those of its key in the partitions that the key had before a growth.
+    pub(crate) fn compacts_across_partitions(&self) -> Result<bool> {
+        Ok(self.compacted_history()?.is_some_and(|history| history.is_hashed))
     }
 
     fn with_state<T>(&self, log: &Log, work: impl FnOnce(&mut PartitionState) -> T) -> T {
@@ -138,7 +121,7 @@ impl TopicInner {
     }
 
     pub(crate) fn needed_tombstones(&self, log: &Log) -> Result<NeededTombstones> {
-        if self.replacing_history()?.is_none() {
+        if self.compacted_history()?.is_none() {
             return Ok(NeededTombstones { all_from: Offset::MAX, ..NeededTombstones::default() });
         }
         Ok(self.with_state(log, |state| state.tombstones.clone()))
@@ -153,7 +136,7 @@ impl TopicInner {
 
     /// Returns how far the start of a log may move towards `to`. For the rest, [`TopicInner::remove_replaced`] is due.
     pub(crate) fn deletable_to(&self, log: &Log, to: Offset) -> Result<Offset> {
-        if !self.replacing_history()?.is_some_and(|history| history.has_grown) {
+        if self.env.is_read_only() || !self.compacts_across_partitions()? {
             return Ok(to);
         }
         let wanted_to = to.min(log.read_end(IsolationLevel::ReadCommitted)?);
@@ -176,14 +159,16 @@ impl TopicInner {
     }
 
     pub(crate) fn is_replacing_due(&self, log: &Log) -> Result<bool> {
-        Ok(log.is_in_use() && self.replacing_history()?.is_some() && self.replacing_due_to(log).is_some())
+        if self.env.is_read_only() || !log.is_in_use() {
+            return Ok(false);
+        }
+        Ok(self.compacted_history()?.is_some() && self.replacing_due_to(log).is_some())
     }
 
     /// Removes from the other partitions what the records of a log replace, as far as these were compacted or are about
     /// to be deleted. Returns `false` if it was told to stop. The next call then continues.
     pub(crate) fn remove_replaced(&self, log: &Arc<Log>, options: &CompactOptions<'_>) -> Result<bool> {
-        let Some(history) = self.replacing_history()? else { return Ok(true) };
-        if self.replacing_due_to(log).is_none() {
+        if !self.is_replacing_due(log)? {
             return Ok(true);
         }
         let _turn = loop {
@@ -198,7 +183,7 @@ impl TopicInner {
         let mut from = self.with_state(log, |state| state.done_to).max(log.log_start());
         let mut tombstones = NeededTombstones { all_from: from, ..NeededTombstones::default() };
         while from < to {
-            let searched = match self.remove_replaced_by(log, from..to, &history, options) {
+            let searched = match self.remove_replaced_by(log, from..to, options) {
                 Ok(searched) => searched,
                 Err(Interrupted::Stopped) => return Ok(false),
                 Err(Interrupted::Failed(error)) => return Err(error),
@@ -219,26 +204,26 @@ impl TopicInner {
         Ok(true)
     }
 
-    /// Does this for as many of these offsets as fit into memory.
+    /// Removes what the first records at these offsets replace, for as many of them as fit into memory.
     fn remove_replaced_by(
         &self,
         log: &Arc<Log>,
         offsets: Range<Offset>,
-        history: &History,
         options: &CompactOptions<'_>,
     ) -> Result<Searched, Interrupted> {
         loop {
-            let mut keys = NewerKeys::read(log, offsets.clone(), history, options)?;
+            let history = self.history()?;
+            let mut keys = NewerKeys::read(log, offsets.clone(), &history, options)?;
             if keys.is_empty() {
                 return Ok(Searched { end: keys.end, needed: Some(Vec::new()) });
             }
-            let found = self.find_older(&mut keys, history)?;
-            let may_remove = history.has_grown && !found.has_placed_by_sender;
+            let found = self.find_older(&mut keys, &history)?;
+            // If the promise was withdrawn or the topic has grown meanwhile, the search may have misjudged new records.
+            if !Arc::ptr_eq(&history, &self.history()?) {
+                continue;
+            }
             let mut has_more = false;
-            for (other, older) in &found.older {
-                if !may_remove || older.offsets.is_empty() {
-                    continue;
-                }
+            for (other, older) in found.older.iter().filter(|(_, older)| !older.offsets.is_empty()) {
                 sync_below(log, keys.end)?;
                 if !other.compactor().remove(&older.offsets, options)? {
                     return Err(Interrupted::Stopped);
@@ -246,11 +231,9 @@ impl TopicInner {
                 has_more |= found.has_more;
             }
             if !has_more {
-                if found.has_damage || may_remove && found.has_more {
-                    return Ok(Searched { end: keys.end, needed: None });
-                }
-                let needed = keys.needed_tombstones(may_remove).collect();
-                return Ok(Searched { end: keys.end, needed: Some(needed) });
+                let is_complete = !found.has_damage && !found.has_more;
+                let needed = is_complete.then(|| keys.needed_tombstones().collect());
+                return Ok(Searched { end: keys.end, needed });
             }
         }
     }
@@ -271,7 +254,6 @@ impl TopicInner {
             };
             let mut survey = self.with_state(&log, |state| state.survey.clone());
             let older = keys.older_in(&log, &mut survey)?;
-            found.has_placed_by_sender |= survey.has_placed_by_sender;
             found.has_damage |= older.has_damage;
             found.has_more |= older.has_more;
             self.with_state(&log, |state| state.survey = survey);
@@ -290,5 +272,4 @@ struct InTopic {
     older: Vec<(Arc<Log>, Older)>,
     has_more: bool,
     has_damage: bool,
-    has_placed_by_sender: bool,
 }

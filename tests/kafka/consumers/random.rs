@@ -107,7 +107,17 @@ impl Writer {
             0..13 => self.send(&at, None),
             13..25 => self.send(&at, Some(txn)),
             25..32 if self.transactions.contains_key(&txn) => self.end(txn, json!({})),
-            32..35 => self.delete(&at),
+            32..35 => {
+                let before = self.offset_in(&at) + i64::from(self.random.one_in(6));
+                // An open transaction keeps its records.
+                let before = self
+                    .transactions
+                    .values()
+                    .filter_map(|first| first.get(&at).copied())
+                    .fold(before, i64::min);
+                let before = self.after_a_record(&at, before);
+                self.call(json!({"call": "delete", "partition": at, "before": before}));
+            }
             35..38 => self.compact(),
             38..40 => {
                 let partitions = self.player.store.topic(topic).unwrap().partitions() + 1;
@@ -162,44 +172,15 @@ impl Writer {
         self.transactions.clone().into_keys().for_each(|txn| self.end(txn, json!({})));
     }
 
-    fn delete(&mut self, at: &str) {
-        if at.starts_with('c') {
-            self.send_to_other_partition();
-        }
-        let before = self.offset_in(at) + i64::from(self.random.one_in(6));
-        // An open transaction keeps its records.
-        let firsts = self.transactions.values().filter_map(|first| first.get(at).copied());
-        let before = firsts.fold(before, i64::min);
-        let before = self.after_a_record(at, before);
-        self.call(json!({"call": "delete", "partition": at, "before": before}));
-    }
-
     fn compact(&mut self) {
         // With an open transaction, the result depends on where the segments end.
         self.end_all();
-        self.send_to_other_partition();
         let mut partitions = self.player.partitions();
         partitions
             .retain(|name| name.starts_with('c') && self.start_and_end(name).0 < self.start_and_end(name).1);
         self.compactions += 1;
         let at = self.compactions * ROLL_MS;
         self.call(json!({"call": "compact", "topic": "c", "partitions": partitions, "at": at}));
-    }
-
-    /// Sends a record to a partition that the hash of its key has never selected. Then logstead compacts and deletes in
-    /// each partition separately, as Kafka does, also after partitions were added.
-    fn send_to_other_partition(&mut self) {
-        let topic = self.player.store.topic("c").unwrap();
-        let last = topic.partitions() as i32 - 1;
-        if last == 0 {
-            return;
-        }
-        let mut keys = (0..).map(|number| format!("k{number}"));
-        let key = keys.find(|key| topic.partition_for_key(key) != last).unwrap();
-        let record = self.next_record(&key);
-        self.call(
-            json!({"call": "send", "partition": format!("c-{last}"), "txn": null, "records": [record]}),
-        );
     }
 
     fn has_member(&self) -> bool {

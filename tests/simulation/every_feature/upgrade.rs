@@ -19,6 +19,8 @@ const OF_3196F112: &[u8] = include_bytes!("../../fixtures/every-feature-3196f112
 /// Its killed store has a journal in the second format. The store in `cut` also has a restart point, and the report of
 /// a command's recovery.
 const OF_E0F0CD3E: &[u8] = include_bytes!("../../fixtures/every-feature-e0f0cd3e.tar.zst");
+/// The store in `shards` has a reserve, a skip, a release, and a compacted topic that has grown.
+const OF_9A1361F0: &[u8] = include_bytes!("../../fixtures/every-feature-9a1361f0.tar.zst");
 
 /// Returns the files below a folder of an archive.
 fn unpacked(archive: &[u8], folder: &str) -> Files {
@@ -57,6 +59,36 @@ fn stores_of_3196f112_give_the_same_answers() {
 #[test]
 fn stores_of_e0f0cd3e_give_the_same_answers() {
     check_answers(OF_E0F0CD3E);
+}
+
+#[test]
+fn stores_of_9a1361f0_give_the_same_answers() {
+    check_answers(OF_9A1361F0);
+}
+
+/// The log of `wal` has skipped to 1,000, got ten records there, and released the first four.
+#[test]
+fn a_log_that_9a1361f0_has_skipped_and_released_continues() {
+    let disk = disk_of(&unpacked(OF_9A1361F0, "shards/"));
+    assert!(options(&disk).verify("/home/data").unwrap().is_sound());
+    let store = options(&disk).open("/home/data").unwrap();
+    let wal = store.topic("wal").unwrap().partition(0).unwrap();
+    let last = wal.last(6).unwrap();
+    assert!(last.iter().map(|record| record.offset()).eq(1_004..1_010));
+    let appended = wal.append([logstead::Record::to("wal").value("more")], None, logstead::Acks::All);
+    assert_eq!(appended.unwrap().offsets, 1_010..1_011);
+}
+
+/// Two shards have stored their states under one key, the second one after its partition was added.
+#[test]
+fn a_topic_that_9a1361f0_has_grown_is_compacted_in_each_partition_alone() {
+    let disk = disk_of(&unpacked(OF_9A1361F0, "shards/"));
+    let store = options(&disk).open("/home/data").unwrap();
+    store.update_topic("states", logstead::TopicConfig::default().partitions(3)).unwrap();
+    store.compact_now("states").unwrap();
+    for shard in 0..2 {
+        assert_eq!(store.topic("states").unwrap().partition(shard).unwrap().last(5).unwrap().len(), 1);
+    }
 }
 
 #[test]

@@ -1,0 +1,54 @@
+//! Lets a topic that has grown record, before an append, that a sender has chosen the partition of a key.
+//!
+//! The check is in the log so that it covers every way to append: a record with a key counts as the sender's choice
+//! unless the default partitioner has said otherwise (`BatchBuilder::mark_last_as_hashed`).
+
+use super::LogCore;
+use crate::error::Result;
+use crate::record::Sealed;
+use crate::sync::{Arc, OnceLock};
+use crate::types::Offset;
+
+/// The part of a topic that has to hear of appends: see `topic::growth::promise`.
+pub(crate) trait PlacementWatch: Send + Sync {
+    /// Whether [`PlacementWatch::before_append`] has to be called. It takes no lock.
+    fn is_armed(&self) -> bool;
+
+    /// Makes durable what an append at `log_end` changes for the topic. With `has_chosen_keys`, it disarms the watch.
+    fn before_append(&self, partition: i32, log_end: Offset, has_chosen_keys: bool) -> Result<()>;
+}
+
+/// The watch of a log. Only the topics of the program have one, because only these can grow.
+#[derive(Default)]
+pub(crate) struct PlacementGate(OnceLock<Arc<dyn PlacementWatch>>);
+
+impl PlacementGate {
+    /// Must be called before other threads can append to the log.
+    pub(crate) fn set_watch(&self, watch: Arc<dyn PlacementWatch>) {
+        self.0.get_or_init(|| watch);
+    }
+
+    #[inline]
+    fn armed_watch(&self) -> Option<&Arc<dyn PlacementWatch>> {
+        self.0.get().filter(|watch| watch.is_armed())
+    }
+
+    /// Tells the topic of these batches. It can sync a file, so the tail must not be locked.
+    #[inline]
+    pub(super) fn record(&self, log: &LogCore, batches: &[Sealed]) -> Result<()> {
+        let Some(watch) = self.armed_watch() else { return Ok(()) };
+        log.check_writable()?;
+        watch.before_append(log.partition, log.log_end(), has_chosen_keys(batches))
+    }
+
+    /// Whether a growth has begun since [`PlacementGate::record`], so that it has to be called again. The tail must be
+    /// locked: a growth arms the watch first, and then reads the end of the log under that lock.
+    #[inline]
+    pub(super) fn is_unrecorded(&self, batches: &[Sealed]) -> bool {
+        self.armed_watch().is_some() && has_chosen_keys(batches)
+    }
+}
+
+fn has_chosen_keys(batches: &[Sealed]) -> bool {
+    batches.iter().any(|batch| batch.has_chosen_keys)
+}

@@ -1,0 +1,96 @@
+//! Keeps the line `placement` of the growth file true. `placement hash` promises that the default partitioner has
+//! placed every record with a key since the topic first grew. Only then may a record replace one in another partition.
+//!
+//! Invariants:
+//! - The promise is withdrawn durably before a record that breaks it is appended, and is never given again.
+//! - The file is read and written only under the lock of [`Promise`]. No log is synced or opened under that lock.
+
+use std::path::PathBuf;
+
+use super::History;
+use super::file::{GrowthFile, Placement};
+use crate::error::Result;
+use crate::log::{LogEnv, PlacementWatch};
+use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
+use crate::types::Offset;
+
+pub(super) struct Promise {
+    env: Arc<LogEnv>,
+    /// The directory of the first partition, which has the growth file.
+    pub(super) dir: PathBuf,
+    /// The file may have the promise, or a growth that is running may give it.
+    is_armed: AtomicBool,
+    pub(super) known: Mutex<KnownGrowth>,
+}
+
+/// What is kept in memory of the growth file.
+#[derive(Default)]
+pub(super) struct KnownGrowth {
+    /// With the number of partitions for which it was read.
+    pub(super) history: Option<(u32, Arc<History>)>,
+    /// Where the partitions ended at the last growth. It is empty if there is no promise, and `None` until it is read.
+    promised_ends: Option<Vec<Offset>>,
+    /// A sender has chosen the partition of a key since [`Promise::arm`].
+    pub(super) is_broken: bool,
+}
+
+impl Promise {
+    pub(super) fn new(env: &Arc<LogEnv>, dir: PathBuf, may_have_grown: bool) -> Promise {
+        let known = Mutex::ranked(Rank::Growth, KnownGrowth::default());
+        Promise { env: Arc::clone(env), dir, is_armed: AtomicBool::new(may_have_grown), known }
+    }
+
+    /// Must be called before a growth reads the ends of the partitions.
+    pub(super) fn arm(&self) {
+        let mut known = self.known.lock();
+        known.is_broken = false;
+        self.is_armed.store(true, Ordering::SeqCst);
+    }
+
+    pub(super) fn write(&self, known: &mut KnownGrowth, file: &GrowthFile) -> Result<()> {
+        known.history = None;
+        known.promised_ends = None;
+        file.write(self.env.storage.as_ref(), &self.dir)
+    }
+
+    /// A damaged file promises nothing, and neither does the copy that a repair puts in its place.
+    fn read_unless_damaged(&self) -> Result<GrowthFile> {
+        match GrowthFile::read(self.env.storage.as_ref(), &self.dir) {
+            Err(error) if error.is_corrupt() => Ok(GrowthFile::default()),
+            read => read,
+        }
+    }
+
+    /// Whether new records would get offsets from before the last growth, and so would count as older than they are.
+    /// A repair or a copy of the store can end a log that early.
+    fn reuses_offsets(&self, known: &mut KnownGrowth, partition: i32, log_end: Offset) -> Result<bool> {
+        let ends = match &mut known.promised_ends {
+            Some(ends) => ends,
+            unread => unread.insert(self.read_unless_damaged()?.into_promised_ends()),
+        };
+        Ok(ends.get(partition as usize).is_some_and(|end| log_end < *end))
+    }
+}
+
+impl PlacementWatch for Promise {
+    fn is_armed(&self) -> bool {
+        self.is_armed.load(Ordering::SeqCst)
+    }
+
+    fn before_append(&self, partition: i32, log_end: Offset, has_chosen_keys: bool) -> Result<()> {
+        let mut known = self.known.lock();
+        let breaks_promise = has_chosen_keys || self.reuses_offsets(&mut known, partition, log_end)?;
+        if !breaks_promise || !self.is_armed() {
+            return Ok(());
+        }
+        known.is_broken = true;
+        let mut file = self.read_unless_damaged()?;
+        // A withdrawal that is in the file already is written again: a kill or an error may have come before its sync.
+        if file.placement.is_some() {
+            file.placement = Some(Placement::Sender);
+            self.write(&mut known, &file)?;
+        }
+        self.is_armed.store(false, Ordering::SeqCst);
+        Ok(())
+    }
+}
