@@ -244,9 +244,7 @@ impl Segment {
     pub(crate) fn settle_index(&self) -> bool {
         self.end_index();
         let is_written = self.sync_index().is_ok();
-        if is_written {
-            self.index.lacks_files.store(false, Ordering::Release);
-        } else {
+        if !is_written {
             self.remove_index_files();
         }
         is_written
@@ -348,6 +346,16 @@ impl Segment {
     /// Makes the index files complete and durable.
     pub(crate) fn sync_index(&self) -> Result<()> {
         self.flush_index()?;
+        self.sync_offset_index()?;
+        if self.index.lacks_files.load(Ordering::Acquire) {
+            // The files were removed and have been created again, so their names are new.
+            self.storage.sync_dir(&self.dir)?;
+            self.index.lacks_files.store(false, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    fn sync_offset_index(&self) -> Result<()> {
         if matches!(&*self.index.entries.read(), Index::Growing(growing) if growing.is_synced().offsets) {
             return Ok(());
         }

@@ -2,6 +2,7 @@
 
 use std::sync::Mutex;
 use std::sync::mpsc::channel;
+use std::time::Duration;
 
 use logstead::archive::Repair;
 use logstead::{
@@ -179,6 +180,29 @@ fn a_store_without_transactions_gets_the_mark_of_earlier_versions() {
     let disk = SimDisk::new(1);
     store_with_topic(&disk, DIR).close().unwrap();
     assert_eq!(disk.read_file(MARK).unwrap(), EARLIER_MARK.as_bytes());
+}
+
+#[test]
+fn index_files_that_a_full_disk_has_cost_are_durable_before_the_mark_of_a_clean_stop() {
+    let disk = SimDisk::new(1);
+    let clock = ManualClock::new(1_800_000_000_000);
+    let store = manual(&clock).journal(false).disk(&disk).open(DIR).unwrap();
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    store.producer().unwrap().send_all([to(0, "deleted"), to(0, "kept")]).unwrap();
+    disk.fail_nth(FaultOp::Create, 1, FaultKind::NoSpace, true);
+    assert!(store.delete_records("t", 0, 1).unwrap_err().is_full());
+    disk.clear_faults();
+    store.delete_records("t", 0, 1).unwrap();
+    // This leaves the close no other file for which it would sync the directory.
+    clock.advance(Duration::from_secs(10));
+    store.maintain().unwrap();
+    assert!(disk.read_file("/s/t-0/00000000000000000000.index").is_err());
+    store.close().unwrap();
+    assert!(disk.read_file(MARK).is_ok());
+    for disk in disk.crash_points().last().unwrap().states(64, seed()) {
+        let report = on(&disk).verify(DIR).unwrap();
+        assert!(report.is_sound(), "{report}");
+    }
 }
 
 #[test]
