@@ -195,8 +195,8 @@ fn partition(
     if !snapshot.epochs.is_empty() {
         add(LEADER_EPOCHS, epochs_text(&snapshot.epochs).into_bytes());
     }
-    if !segments.contains_key(&start) {
-        add(start::FILE_NAME, start::start_file(start));
+    if !segments.contains_key(&start) || snapshot.records_end < start {
+        add(start::FILE_NAME, start::start_file(snapshot.records_end..start));
     }
     if cleaned != Cleaned::default() {
         add(compact::FILE_NAME, cleaned.encode());

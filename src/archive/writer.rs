@@ -403,12 +403,13 @@ impl Writer {
         let none = State::default();
         self.common.held.begin(self.store.env());
         // Snapshots of another history must not be used.
-        let mut capture =
-            Capture::take(&self.store, &mut self.busy, if end.is_compared { &last } else { &none })?;
-        if let Some((id, error)) = capture.failed.first() {
+        let known = if end.is_compared { &last } else { &none };
+        let mut capture = self.store.env().retried_after_skip(|| {
+            let capture = Capture::take(&self.store, &mut self.busy, known)?;
+            let Some((id, error)) = capture.failed.first() else { return Ok(capture) };
             self.busy.insert(id.key());
-            return Err(error.clone());
-        }
+            Err(error.clone())
+        })?;
         let is_other = end.store.is_some_and(|store| store != capture.store());
         let held = std::mem::take(&mut capture.held);
         let mut compared = compare(capture, &last, end.is_compared)?;

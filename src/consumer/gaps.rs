@@ -18,12 +18,17 @@ pub struct Gap {
     pub partition: TopicPartition,
     /// From the position that no longer existed to the offset at which reading continued.
     pub offsets: Range<Offset>,
+    /// How many of these offsets are known to have had no record.
+    pub(crate) without_records: u64,
 }
 
 impl Gap {
     /// Returns the number of offsets. This is the number of records, unless the topic has compaction or transactions.
+    ///
+    /// The offsets that [`Partition::skip_to`](crate::Partition::skip_to) has passed do not count, until records behind
+    /// them are deleted too. Then the store no longer knows them.
     pub fn count(&self) -> u64 {
-        self.offsets.end.abs_diff(self.offsets.start)
+        self.offsets.end.abs_diff(self.offsets.start).saturating_sub(self.without_records)
     }
 }
 
@@ -57,9 +62,6 @@ impl Consumer {
     ///
     /// Of more than 10,000 gaps the oldest are dropped. [`PartitionMetrics::missed`](crate::PartitionMetrics::missed)
     /// counts all of them.
-    ///
-    /// A backup does not record that deleted offsets were only markers or aborted records. So in a restored store, a
-    /// reader that had stopped before these gets a gap.
     ///
     /// ```
     /// # use std::time::Duration;

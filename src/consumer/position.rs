@@ -7,7 +7,7 @@ use crate::config::{AutoOffsetReset, ConsumerConfig};
 use crate::error::{ErrorKind, Result};
 use crate::group::LostPartition;
 use crate::log::compact::ReadMark;
-use crate::log::{Log, ReadCursor, ReadOptions, Records, read_up_to};
+use crate::log::{Log, ReadCursor, ReadOptions, Records, deleted_records_end, read_up_to};
 use crate::sync::{Arc, AtomicI64, ChangeFlags, Ordering};
 use crate::topic::internal::ReadOrigin;
 use crate::topic::{TopicInner, Topics};
@@ -368,7 +368,10 @@ impl Assigned {
     }
 
     fn record_gap(&self, log: &Log, offsets: Range<Offset>, gaps: &mut Gaps) {
-        let gap = Gap { partition: self.name(), offsets };
+        let start = log.log_start();
+        let records_end = deleted_records_end(log, start).max(offsets.start);
+        let without_records = u64::try_from(start.min(offsets.end) - records_end).unwrap_or(0);
+        let gap = Gap { partition: self.name(), offsets, without_records };
         log.record_missed(gap.count());
         gaps.push(gap);
     }

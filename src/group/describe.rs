@@ -7,7 +7,7 @@ use super::coordinator::{Coordinator, Member};
 use super::slots::PartitionRef;
 use super::{GroupCell, Groups, OFFSETS_TOPIC};
 use crate::config::IsolationLevel;
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 use crate::log::state::may_continue;
 use crate::log::{Log, read_up_to};
 use crate::sorted::{SortedMap, SortedSet, sort};
@@ -265,13 +265,25 @@ impl Groups {
         };
         let all =
             self.all_stored(cell, owners.keys().cloned().chain(whole.into_iter().flat_map(partitions_of)))?;
+        if self.env.is_read_only() {
+            // The writer removes the offsets of a topic after it has deleted it. If the list of topics cannot be read,
+            // the known ones count.
+            let _ = read.iter().try_for_each(|name| self.topics.find(name).map(drop));
+        }
         for (at, stored) in all {
             if topics.is_some_and(|topics| !topics.iter().any(|topic| topic.name.as_str() == &*at.topic)) {
                 continue;
             }
             // A deleted topic has no lag.
-            let Ok(inner) = self.topics.known(&at.topic) else { continue };
-            let log = inner.log(at.partition);
+            let found = self.topics.known(&at.topic).map(|inner| (inner.log(at.partition), inner));
+            let (log, inner) = match found {
+                Ok((Err(error), _)) | Err(error) if matches!(error.kind(), ErrorKind::Closed) => {
+                    return Err(error);
+                }
+                Ok((Err(error), _)) if matches!(error.kind(), ErrorKind::TopicDeleted { .. }) => continue,
+                Ok(found) => found,
+                Err(_) => continue,
+            };
             let unavailable = log.as_ref().err().map(|error| error.to_string());
             let (start, end) = log.as_ref().map_or((-1, -1), |log| (log.log_start(), log.high_watermark()));
             let committed = stored.as_ref().filter(|stored| !stored.is_start()).map(|stored| stored.offset);

@@ -9,13 +9,14 @@
 //! - In a read-only store, only a log that [`open_snapshot`](super::open_snapshot) has opened is copied, because its
 //!   files do not change.
 
+use std::ops::Range;
 use std::path::Path;
 
 use super::compact::Cleaned;
 use super::flush::committed_file::Committed;
 use super::offset_files::{LEADER_EPOCHS, read_epochs};
 use super::producers::state::ProducerState;
-use super::recovery::start::{below, epochs_from};
+use super::recovery::start::{below, epochs_from, read_records_end};
 use super::{Log, LogEnv};
 use crate::error::{Error, ErrorKind, Result};
 use crate::segment::{AbortedTxn, Fault, Segment};
@@ -71,6 +72,8 @@ pub(crate) struct LogSnapshot {
     pub(crate) end: Offset,
     /// The first offset.
     pub(crate) log_start: Offset,
+    /// The offsets from here to `log_start` have had no records, so a reader there has missed none.
+    pub(crate) records_end: Offset,
     pub(crate) cleaned: Cleaned,
     /// The leader epochs from the start on. There are none if a broker's file is missing or damaged.
     pub(crate) epochs: Vec<(i32, Offset)>,
@@ -86,6 +89,8 @@ pub(crate) struct PendingSnapshot {
     position: u64,
     end: Offset,
     log_start: Offset,
+    /// The offsets without records before the start that the log had when this was begun.
+    without_records: Range<Offset>,
     cleaned: Cleaned,
     /// Read before the rest, when the log may have had an earlier start.
     epochs: Vec<(i32, Offset)>,
@@ -101,12 +106,15 @@ impl PendingSnapshot {
             epochs => epochs?,
         };
         let segments = log.segments.all();
+        let log_start = log.log_start();
+        let records_end = read_records_end(log.env.storage.as_ref(), &log.dir, log_start)?;
         Ok(PendingSnapshot {
             log: Arc::clone(log),
             position: segments.last().map_or(0, |last| last.written()),
             segments,
             end: log.high_watermark(),
-            log_start: log.log_start(),
+            log_start,
+            without_records: records_end..log_start,
             cleaned: log.compaction.cleaned(),
             epochs,
             producers: Ok(log.producers.state()?),
@@ -144,12 +152,26 @@ impl PendingSnapshot {
     /// Commits and syncs what was noted, whatever the durability. Otherwise a power cut could remove records that a
     /// copy has, and other records would get their offsets.
     pub(crate) fn finish(self) -> Result<LogSnapshot> {
-        let PendingSnapshot { log, mut segments, position, end, log_start, cleaned, epochs, producers } =
-            self;
+        let PendingSnapshot {
+            log,
+            mut segments,
+            position,
+            end,
+            log_start,
+            without_records,
+            cleaned,
+            epochs,
+            producers,
+        } = self;
         let is_final = log.is_synced(end) && log.flush.unsynced.first_unfinished().is_none();
         if !log.env.is_read_only() && (!is_final || log.high_watermark() < end) {
             log.sync_all()?;
         }
+        let records_end = if without_records.end == log_start {
+            without_records.start
+        } else {
+            read_records_end(log.env.storage.as_ref(), &log.dir, log_start)?
+        };
         let producer_snapshot = {
             let _frozen = log.freeze_clock();
             let _names = log.keep_file_names()?;
@@ -175,6 +197,7 @@ impl PendingSnapshot {
             position,
             end,
             log_start,
+            records_end,
             cleaned,
             epochs,
             producer_snapshot,

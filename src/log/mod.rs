@@ -42,6 +42,7 @@ mod read;
 mod records;
 pub(crate) mod recovery;
 pub(crate) mod retention;
+mod retry;
 mod roll;
 mod room;
 mod segments;
@@ -86,7 +87,9 @@ pub(crate) use follower::watcher::QuietLogs;
 pub(crate) use follower::watcher::Watcher;
 pub(crate) use key_index::{IndexMemory, SearchTerm};
 pub(crate) use placement::PlacementWatch;
-pub(crate) use position::{bytes_from, read_up_to, record_sum, records_end, still_has, sync_below};
+pub(crate) use position::{
+    bytes_from, deleted_records_end, read_up_to, record_sum, records_end, still_has, sync_below,
+};
 pub(crate) use producers::markers::{Markers, marker, show_commits};
 pub(crate) use producers::names::Identity;
 pub(crate) use producers::outcomes::{Decided, Decision};
@@ -98,6 +101,7 @@ pub use recovery::classify::{PartitionReport, RecoveryEvent};
 pub(crate) use recovery::marks::OpenHints;
 pub(crate) use retention::log_start::{LogStartMove, RemovedSegments};
 pub use retention::{GroupPositions, RetentionDecision};
+pub(crate) use retry::retried;
 pub(crate) use room::Room;
 pub(crate) use room::wait::{RoomWait, room_pause};
 pub(crate) use skip::Skip;

@@ -3,10 +3,11 @@
 //! Markers of transactions and compacted offsets are not records, and neither are aborted ones for a reader that does
 //! not get them. The lag, `is_caught_up`, gaps, resets and holds all ask [`read_up_to`].
 
-use super::recovery::start::read_without_records;
+use super::recovery::start::read_records_end;
 use super::{Log, RecordRef};
 use crate::config::IsolationLevel;
 use crate::error::Result;
+use crate::log::retry::retried;
 use crate::record::BatchHeader;
 use crate::segment::Segment;
 use crate::sync::Arc;
@@ -22,11 +23,8 @@ pub(crate) fn record_sum(record: &RecordRef<'_>) -> u32 {
 /// What cannot be read counts as a record, and so does what was deleted, unless it is known to be none.
 pub(crate) fn read_up_to(log: &Log, position: Offset, level: IsolationLevel) -> Offset {
     let start = log.log_start();
-    if position < start {
-        let known = read_without_records(log.env.storage.as_ref(), &log.dir);
-        if known.is_none_or(|known| position < known.start || known.end < start) {
-            return position;
-        }
+    if position < start && position < deleted_records_end(log, start) {
+        return position;
     }
     let from = position.max(start);
     let is_record = |batch: BatchHeader| {
@@ -44,6 +42,11 @@ pub(crate) fn read_up_to(log: &Log, position: Offset, level: IsolationLevel) -> 
     next.max(from)
 }
 
+/// Returns the offset after the last one before `start` that may have had a record. The log starts there.
+pub(crate) fn deleted_records_end(log: &Log, start: Offset) -> Offset {
+    read_records_end(log.env.storage.as_ref(), &log.dir, start).unwrap_or(start)
+}
+
 /// Returns the size of the batches that a reader at `position` has not read to their end.
 pub(crate) fn bytes_from(log: &Log, position: Offset) -> u64 {
     let from = read_up_to(log, position.max(log.log_start()), IsolationLevel::ReadCommitted);
@@ -52,9 +55,7 @@ pub(crate) fn bytes_from(log: &Log, position: Offset) -> u64 {
             return segment.written();
         }
         // What cannot be read counts as unread.
-        let Ok(found) = segment.find(from) else { return segment.written() };
-        let read = found.map_or(segment.visible(), |batch| batch.position);
-        segment.written().saturating_sub(read)
+        segment.written().saturating_sub(segment.written_position(from).unwrap_or(0))
     };
     let segments = log.segments.overlapping(from..Offset::MAX, |_| true);
     segments.iter().map(|chosen| unread(&chosen.segment)).sum()
@@ -95,7 +96,7 @@ pub(crate) fn still_has(log: &Log, offset: Offset, is_same: &dyn Fn(&RecordRef<'
 /// Makes the records below a position durable, so that no power cut gives their offsets to others.
 pub(crate) fn sync_below(log: &Arc<Log>, position: Offset) -> Result<()> {
     match log.follower() {
-        Some(follower) => log.retried(|| follower.sync()),
+        Some(follower) => retried(log, || follower.sync()),
         None if log.is_durable(position) => Ok(()),
         None => log.sync_all(),
     }

@@ -12,6 +12,7 @@ use crate::config::IsolationLevel;
 use crate::error::{Error, ErrorKind, Result};
 use crate::failures::Work;
 use crate::limits::BATCH_HEADER_BYTES;
+use crate::log::retry::retried;
 use crate::record::{
     BatchHeader, Compression, Invalid, RecordIter, check_records, decompress, unpack, verify_crc,
 };
@@ -85,6 +86,10 @@ impl ReadCursor {
 impl Log {
     /// One past the last offset that a reader may see.
     pub(crate) fn read_end(&self, isolation_level: IsolationLevel) -> Result<Offset> {
+        retried(self, || self.read_end_once(isolation_level))
+    }
+
+    fn read_end_once(&self, isolation_level: IsolationLevel) -> Result<Offset> {
         match isolation_level {
             IsolationLevel::ReadUncommitted => Ok(self.high_watermark()),
             IsolationLevel::ReadCommitted => self.stable_end(),
@@ -104,7 +109,7 @@ impl Log {
         from: Offset,
         options: ReadOptions,
     ) -> Result<Records> {
-        self.retried(|| self.read_once(cursor, from, options))
+        retried(self, || self.read_once(cursor, from, options))
     }
 
     fn read_once(
@@ -118,7 +123,7 @@ impl Log {
         if !(start..=committed).contains(&from) {
             return Err(self.out_of_range(from, start..committed));
         }
-        let end = self.read_end(options.isolation_level)?.min(committed).min(options.up_to);
+        let end = self.read_end_once(options.isolation_level)?.min(committed).min(options.up_to);
         let end = self.readable_end(from..end)?;
         let mut records = Records::default();
         let mut at = from;
@@ -256,7 +261,7 @@ impl Log {
     /// Returns offset and timestamp of the first record that is not older than `timestamp`, among those that a read at
     /// this isolation level returns. A marker of a transaction is no record, and has the time of its commit.
     pub(crate) fn find_time(&self, timestamp: i64, level: IsolationLevel) -> Result<Option<(Offset, i64)>> {
-        self.retried(|| self.find_time_once(0, timestamp, level))
+        retried(self, || self.find_time_once(0, timestamp, level))
     }
 
     /// Returns where a reader begins that wants the records from this time on: at the first one, or at the end.
@@ -273,7 +278,7 @@ impl Log {
     ) -> Result<Offset> {
         // Taken first, so that records that are appended during the search are not skipped.
         let end = self.read_end(level)?;
-        Ok(self.retried(|| self.find_time_once(from, timestamp, level))?.map_or(end, |(offset, _)| offset))
+        Ok(retried(self, || self.find_time_once(from, timestamp, level))?.map_or(end, |(offset, _)| offset))
     }
 
     fn find_time_once(
@@ -283,7 +288,7 @@ impl Log {
         level: IsolationLevel,
     ) -> Result<Option<(Offset, i64)>> {
         let mut at = self.log_start().max(from);
-        let wanted_end = self.read_end(level)?;
+        let wanted_end = self.read_end_once(level)?;
         let end = self.readable_end(at..wanted_end)?;
         loop {
             at = self.segments.skip_older(at, timestamp);
@@ -356,32 +361,19 @@ impl Log {
         Ok(None)
     }
 
+    /// Returns how the transactions in these offsets have ended.
+    pub(super) fn transaction_ends(&self, offsets: Range<Offset>) -> Result<TxnEnds> {
+        let ends = self.producers.ends_in(offsets)?;
+        // The lists of aborted transactions go with their topic, and a missing list looks like an empty one.
+        self.check_not_deleted().map(|()| ends)
+    }
+
     pub(super) fn segment_of(&self, offset: Offset) -> Option<Chosen> {
         let chosen = self.segments.of(offset)?;
         if let Some(follower) = self.follower() {
             follower.record_read(&chosen.segment);
         }
         Some(chosen)
-    }
-
-    /// Repeats a read that failed only because files have changed meanwhile, by retention or by another process.
-    pub(super) fn retried<T>(&self, mut read: impl FnMut() -> Result<T>) -> Result<T> {
-        let mut left = RETRIES_MAX;
-        loop {
-            let result = read();
-            let Err(error) = &result else { return result };
-            if left == 0 {
-                return result;
-            }
-            left -= 1;
-            let may_succeed = match self.follower() {
-                Some(follower) => follower.reload_after(error, left == 0)?,
-                None => error.is_moved(),
-            };
-            if !may_succeed {
-                return result;
-            }
-        }
     }
 
     fn read_segment(
@@ -663,9 +655,6 @@ const LINEAR_SEARCH_MAX: u32 = 32;
 /// For reads of this size, checking the length of the file first costs no measurable time.
 const LARGE_READ_BYTES: usize = 256 * 1024;
 
-/// How often a read is repeated while files change.
-const RETRIES_MAX: usize = 100;
-
 /// This many bytes stay in the CPU's cache until they are used.
 const CACHED_BYTES: usize = 64 * 1024;
 
@@ -832,7 +821,7 @@ impl BatchWalk<'_> {
             let count =
                 before.max(header.next_offset() - header.base_offset).saturating_mul(TXN_OFFSETS_GROWTH);
             let end = header.base_offset.saturating_add(count).min(self.end).min(self.chosen.next_base);
-            self.txn_ends = self.log.producers.ends_in(header.base_offset..end)?;
+            self.txn_ends = self.log.transaction_ends(header.base_offset..end)?;
             self.txn_offsets = header.base_offset..end;
             // Retention may have removed the segment meanwhile, and with it the list of its aborted transactions.
             let start = self.log.log_start();

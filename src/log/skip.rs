@@ -8,7 +8,7 @@
 //! - Before that, the new segment is empty and does not follow the old one. So a recovery removes it.
 //! - The new segment and the snapshot of the producers are durable before the start.
 
-use super::position::records_end;
+use super::position::{read_up_to, records_end};
 use super::recovery::start::write_start;
 use super::{Log, LogCore};
 use crate::config::IsolationLevel;
@@ -25,43 +25,74 @@ pub(crate) struct Skip<'l> {
     pub(crate) to: Offset,
 }
 
+/// The log as it was when its skip was prepared.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PreparedSkip {
+    log_end: Offset,
+    /// The offset after the last record that the log has had.
+    records_end: Offset,
+}
+
 impl Skip<'_> {
-    /// Returns an error if the log cannot skip.
-    pub(crate) fn check(&self) -> Result<()> {
+    /// Returns false if the log ends at the offset already, and an error if it cannot skip.
+    pub(crate) fn is_needed(&self) -> Result<bool> {
+        self.check().map(|end| end < self.to)
+    }
+
+    /// Returns the end of the log, or an error if it cannot skip.
+    fn check(&self) -> Result<Offset> {
         let Skip { log, to } = *self;
+        log.check_writable()?;
+        log.retention().check_deletable()?;
+        let committed = log.high_watermark();
         let end = log.log_end();
         if !(end..=SKIP_MAX).contains(&to) {
             let (topic, partition) = log.key();
             let kind = ErrorKind::OffsetOutOfRange { topic, partition, requested: to, valid: end..SKIP_MAX };
             return Err(Error::with_advice(kind, "a log only moves forward, and not beyond 2^62"));
         }
-        let why = if !log.is_created_here {
-            "a broker has created it, so its offsets cannot be moved here"
-        } else if log.log_start() < end {
+        if !log.is_created_here {
+            return Err(self.refusal("a broker has created it, so its offsets cannot be moved here"));
+        }
+        // A deletion leaves the marker of a transaction if that is not committed yet, and only a read tells it from a
+        // record.
+        log.wait_committed(end, None)?;
+        let first_record = read_up_to(log, log.log_start(), IsolationLevel::ReadUncommitted);
+        let why = if first_record < committed {
             "only a partition without records can skip offsets; call Store::delete_records first"
+        } else if first_record < end {
+            "it has uncommitted records, which no deletion reaches; call Store::sync before Store::delete_records"
         } else if log.producers.has_open_transactions() {
             "a transaction is open in the partition; end it first"
         } else {
-            return Ok(());
+            return Ok(end);
         };
-        Err(ErrorKind::InvalidTopic { topic: log.topic.to_string(), why }.into())
+        Err(self.refusal(why))
     }
 
-    /// Does what needs an open log, and returns the offset after the last record that the log has had.
-    pub(crate) fn prepare(&self) -> Result<Offset> {
+    #[cold]
+    fn refusal(&self, why: &'static str) -> Error {
+        ErrorKind::InvalidTopic { topic: self.log.topic.to_string(), why }.into()
+    }
+
+    /// Does what needs an open log.
+    pub(crate) fn prepare(&self) -> Result<PreparedSkip> {
         let log = self.log;
         log.producers.prepare()?;
-        self.check()?;
+        let log_end = self.check()?;
         log.env.clean_mark.remove()?;
         log.sync_all()?;
-        Ok(records_end(log, log.log_end(), IsolationLevel::ReadCommitted))
+        Ok(PreparedSkip { log_end, records_end: records_end(log, log_end, IsolationLevel::ReadCommitted) })
     }
 
     /// Changes the files of the log after it was abandoned, so that it starts and ends at `to` when it is opened again.
-    pub(crate) fn write(&self, records_end: Offset) -> Result<()> {
+    pub(crate) fn write(&self, PreparedSkip { log_end, records_end }: PreparedSkip) -> Result<()> {
         let Skip { log, to } = *self;
-        // An append may have come before the log was abandoned.
-        self.check()?;
+        if log.log_end() != log_end {
+            return Err(
+                self.refusal("another thread has appended to it during the skip; stop its writers first")
+            );
+        }
         let config = LogCore::segment_config(&log.config(), log.is_created_here);
         let segment = Segment::create(&log.env.storage, &log.dir, to, config, &log.source.pins)?;
         segment.sync()?;

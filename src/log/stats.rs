@@ -51,7 +51,7 @@ impl LogStats {
             deleted: log.counters.deleted.get(),
             missed: log.counters.missed.load(Ordering::Relaxed),
             syncs: log.flush.times.get(),
-            failure: log.failure().cloned(),
+            failure: log.failure().filter(|_| !log.is_retired()).cloned(),
         }
     }
 }

@@ -338,7 +338,7 @@ impl PoolContext {
     /// Counts records that were deleted or damaged before the pool read them.
     pub(super) fn count_gap(&self, gap: &Gap, is_damage: bool) {
         let Scheduler { counts, schedule, .. } = &mut self.state.lock().scheduler;
-        let missed = gap.count() - schedule.done_earlier(&gap.partition, &gap.offsets);
+        let missed = gap.count().saturating_sub(schedule.done_earlier(&gap.partition, &gap.offsets));
         counts.missed += missed;
         counts.damaged += if is_damage { missed } else { 0 };
     }

@@ -145,7 +145,8 @@ impl Reader {
         let position = self.consumer.position(&name.topic, name.partition).ok();
         let Some(position) = position.filter(|position| *position < next) else { return Err(error) };
         self.consumer.seek(&name.topic, name.partition, next)?;
-        self.context.count_gap(&Gap { partition: name.clone(), offsets: position..next }, true);
+        self.context
+            .count_gap(&Gap { partition: name.clone(), offsets: position..next, without_records: 0 }, true);
         self.context.report_damage(error);
         self.update_positions(vec![name]);
         Ok(())

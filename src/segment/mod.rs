@@ -584,6 +584,31 @@ impl Segment {
         Ok(None)
     }
 
+    /// Returns the position of the first batch that ends at or after `offset`, or the end of the segment. Unlike
+    /// [`Segment::find`], this includes the batches that are not committed yet.
+    pub(crate) fn written_position(&self, offset: Offset) -> Result<u64, Fault> {
+        let visible = self.visible();
+        if let Some(found) = self.find(offset)? {
+            return Ok(found.position);
+        }
+        let written = self.written();
+        if visible >= written {
+            return Ok(written);
+        }
+        let mut position = match self.hint(None, offset, written)? {
+            Hint::Batch { position, .. } => position.max(visible),
+            Hint::Nothing | Hint::Wrong => visible,
+        };
+        while position < written {
+            let header = self.header_at(None, position, written)?;
+            if header.last_offset() >= offset {
+                break;
+            }
+            position += header.size() as u64;
+        }
+        Ok(position)
+    }
+
     /// Returns the batch of the last search if `offset` is in it or shortly after it, and if the log confirms it. So a
     /// reader at the end of a log does not pass all batches since the last entry of the index again and again.
     fn near_last_found(&self, map: Option<&Arc<Map>>, offset: Offset, visible: u64) -> Option<Hint> {

@@ -232,8 +232,12 @@ impl Segment {
         Ok(())
     }
 
-    /// Removes the entries from memory if the file has all of them.
+    /// Removes the entries from memory if the file has all of them. They stay if another process can remove that file,
+    /// which would then say that nothing was aborted.
     pub(super) fn forget_aborted(&self) {
+        if self.config.followed {
+            return;
+        }
         let mut aborted = self.aborted.entries.write();
         if matches!(&*aborted, Aborted::Known { bytes, in_file, .. } if *in_file == Some(bytes.len())) {
             *aborted = Aborted::InFile;

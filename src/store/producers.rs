@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use super::Store;
 use crate::config::ProducerConfig;
 use crate::error::Result;
-use crate::log::Identity;
+use crate::log::{Identity, retried};
 use crate::producer::{Producer, ProducerShared};
 use crate::sync::{Arc, callback};
 use crate::topic::weak_list::WeakList;
@@ -143,7 +143,8 @@ impl Store {
     /// cannot be read.
     pub fn describe_producers(&self, topic: &str, partition: i32) -> Result<Vec<ProducerDescription>> {
         let names = &self.shared().env.producers.names;
-        let known = self.shared().topics.get(topic)?.log(partition)?.producers.describe()?;
+        let log = self.shared().topics.get(topic)?.log(partition)?;
+        let known = retried(&log, || log.producers.describe())?;
         Ok(known
             .into_iter()
             .map(|(producer_id, entry)| ProducerDescription {

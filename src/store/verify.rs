@@ -239,7 +239,7 @@ impl Root<'_> {
             tail: said.marker.as_ref().and_then(|m| m.tails.get(&format!("{name}-{partition}"))).copied(),
             lock_holder: self.lock_holder,
         };
-        let before = (self.report.damaged.len(), self.report.damaged_more);
+        let findings = self.report.findings();
         let looked = verify(self.disk, &dir, claims, self.report)
             .and_then(|()| self.small_files(&dir))
             .and_then(|()| self.metadata(&dir, entry));
@@ -256,11 +256,8 @@ impl Root<'_> {
         }
         // If the topic was deleted in the meantime, the findings may concern its removal, or a new topic with
         // the same name.
-        if before != (self.report.damaged.len(), self.report.damaged_more)
-            && !self.is_still_there(name, partition, entry)?
-        {
-            self.report.damaged.truncate(before.0);
-            self.report.damaged_more = before.1;
+        if self.report.findings() != findings && !self.is_still_there(name, partition, entry)? {
+            self.report.withdraw_since(findings);
         }
         (self.progress)(self.report.bytes);
         Ok(())

@@ -37,7 +37,8 @@ impl Partition {
     /// otherwise the errors of [`Partition::read`]. In a read-only store, and on a full disk, it can also return
     /// [`ErrorKind::IndexBehind`](crate::ErrorKind::IndexBehind).
     pub fn last_of<K: AsRef<[u8]> + ?Sized>(&self, key: &K) -> Result<Option<SharedRecord>> {
-        self.log()?.key_index().last_of(SearchTerm::Key(key.as_ref().to_vec()), self.isolation_level)
+        let wanted = || SearchTerm::Key(key.as_ref().to_vec());
+        self.with_log(|log| log.key_index().last_of(wanted(), self.isolation_level))
     }
 
     /// Returns the records with this key and with offsets in `offsets`, in order. `rev()` returns the last one
@@ -68,11 +69,7 @@ impl Partition {
         key: &K,
         offsets: impl RangeBounds<Offset>,
     ) -> Result<KeyRecords> {
-        self.log()?.key_index().find(
-            SearchTerm::Key(key.as_ref().to_vec()),
-            offset_range(&offsets),
-            self.isolation_level,
-        )
+        self.find(&SearchTerm::Key(key.as_ref().to_vec()), offset_range(&offsets))
     }
 
     /// Returns the records that have a header with this name and value, like [`Partition::of_key`]. The topic needs
@@ -98,7 +95,11 @@ impl Partition {
         offsets: impl RangeBounds<Offset>,
     ) -> Result<KeyRecords> {
         let wanted = SearchTerm::Header(name.to_owned(), value.as_ref().to_vec());
-        self.log()?.key_index().find(wanted, offset_range(&offsets), self.isolation_level)
+        self.find(&wanted, offset_range(&offsets))
+    }
+
+    fn find(&self, wanted: &SearchTerm, offsets: Range<Offset>) -> Result<KeyRecords> {
+        self.with_log(|log| log.key_index().find(wanted.clone(), offsets.clone(), self.isolation_level))
     }
 }
 
@@ -140,8 +141,9 @@ impl Topic {
         for group in self.ranges_of(key.as_ref())?.iter().rev() {
             let last = match group[..] {
                 [(partition, Range { start: 0, end: Offset::MAX })] => {
-                    let wanted = SearchTerm::Key(key.as_ref().to_vec());
-                    self.inner.log(partition)?.key_index().last_not_aborted(wanted, self.isolation_level)?
+                    let wanted = || SearchTerm::Key(key.as_ref().to_vec());
+                    let level = self.isolation_level;
+                    self.inner.with_log(partition, |log| log.key_index().last_not_aborted(wanted(), level))?
                 }
                 _ => self.search(key.as_ref(), group, &(0..Offset::MAX))?.next_back().transpose()?,
             };
@@ -202,7 +204,10 @@ impl Topic {
     }
 
     fn find_in(&self, partition: i32, wanted: SearchTerm, offsets: Range<Offset>) -> Result<KeyRecords> {
-        self.inner.log(partition)?.key_index().find_not_aborted(wanted, offsets, self.isolation_level)
+        let level = self.isolation_level;
+        self.inner.with_log(partition, |log| {
+            log.key_index().find_not_aborted(wanted.clone(), offsets.clone(), level)
+        })
     }
 
     fn ranges_of(&self, key: &[u8]) -> Result<Vec<Vec<KeyRange>>> {

@@ -305,6 +305,15 @@ impl TopicInner {
         }
     }
 
+    /// Calls `call` with the log of a partition, and again with the next log if a skip has closed that one.
+    pub(crate) fn with_log<T>(
+        &self,
+        partition: i32,
+        mut call: impl FnMut(&Arc<Log>) -> Result<T>,
+    ) -> Result<T> {
+        self.env.retried_after_skip(|| call(&self.log(partition)?))
+    }
+
     /// Reads the topic's current entry from the catalog.
     #[cold]
     fn reread_entry(&self) -> Result<Option<CatalogEntry>> {
@@ -365,9 +374,7 @@ impl TopicInner {
                 Ok((log, self.report(partition, events)))
             }
             Err(error) if error.is_transient() => Err(error),
-            Err(error) if self.env.is_read_only() && error.is_not_found() && self.is_deleted_elsewhere() => {
-                Err(self.deleted())
-            }
+            Err(_) if self.env.is_read_only() && self.is_deleted_elsewhere() => Err(self.deleted()),
             // Another process may be writing to the files, so the next call tries again.
             Err(error) if self.env.is_read_only() => Err(self.as_damage(partition, error)),
             Err(error) => {
@@ -392,7 +399,7 @@ impl TopicInner {
         match open_snapshot(env, &self.name, partition, config, &hints, room) {
             Ok(log) => self.check_directory(partition).map(|()| log),
             Err(error) if error.is_transient() => Err(error),
-            Err(error) if error.is_not_found() && self.is_deleted_elsewhere() => Err(self.deleted()),
+            Err(_) if self.is_deleted_elsewhere() => Err(self.deleted()),
             Err(error) => Err(self.as_damage(partition, error)),
         }
     }
@@ -663,10 +670,12 @@ impl Topic {
     pub fn sync(&self) -> Result<()> {
         callback::check_outside("Topic::sync")?;
         self.inner.env.check_writable()?;
-        let synced = self.inner.sync_all();
-        let writable =
-            (0..self.partitions() as i32).try_for_each(|number| self.inner.log(number)?.check_writable());
-        synced.and(writable)
+        self.inner.env.retried_after_skip(|| {
+            let synced = self.inner.sync_all();
+            let writable =
+                (0..self.partitions() as i32).try_for_each(|number| self.inner.log(number)?.check_writable());
+            synced.and(writable)
+        })
     }
 }
 

@@ -98,6 +98,10 @@ impl Partition {
         self.topic.inner.log(self.partition)
     }
 
+    pub(super) fn with_log<T>(&self, call: impl Fn(&Arc<Log>) -> Result<T>) -> Result<T> {
+        self.topic.inner.with_log(self.partition, call)
+    }
+
     /// Returns the topic.
     pub fn topic(&self) -> &Topic {
         &self.topic
@@ -332,15 +336,12 @@ impl Partition {
     /// # Errors
     /// Returns the errors of [`Partition::read`].
     pub fn last(&self, count: usize) -> Result<Records> {
-        let start = self.try_log_start_offset()?;
         let end = self.read_end()?;
         let mut back = Offset::try_from(count).unwrap_or(Offset::MAX);
         loop {
+            let start = self.try_log_start_offset()?;
             let from = end.saturating_sub(back).max(start);
-            let mut records = Records::default();
-            for more in self.scan(from) {
-                records.extend(more?);
-            }
+            let Some(mut records) = self.read_to_end(from)? else { continue };
             if records.len() >= count || from == start {
                 let surplus = records.len().saturating_sub(count);
                 records.take_front(surplus);
@@ -349,6 +350,19 @@ impl Partition {
             // Some offsets have no record, so start further back.
             back = back.saturating_mul(2);
         }
+    }
+
+    /// Returns all records from an offset on, or `None` if a deletion has passed that offset meanwhile.
+    fn read_to_end(&self, from: Offset) -> Result<Option<Records>> {
+        let mut records = Records::default();
+        for more in self.scan(from) {
+            match more {
+                Ok(more) => records.extend(more),
+                Err(_) if from < self.try_log_start_offset()? => return Ok(None),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Some(records))
     }
 
     /// Returns the record at an offset. Returns `None` if compaction has removed the record, or if the offset

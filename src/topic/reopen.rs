@@ -43,10 +43,11 @@ impl TopicInner {
     /// Moves a partition without records forward. It is open again afterwards, also if the move has failed.
     pub(crate) fn skip_to(&self, partition: i32, to: Offset) -> Result<Option<PartitionReport>> {
         let slot = self.slot(partition)?;
+        let _running = self.env.skips.begin();
         loop {
             let log = self.log(partition)?;
             let skip = Skip { log: &log, to };
-            let records_end = skip.prepare()?;
+            let prepared = skip.prepare()?;
             stop_using(&log);
             let _frozen = self.env.freeze_clock();
             let mut state = slot.state.write();
@@ -55,7 +56,7 @@ impl TopicInner {
                 // Another call has opened the log again, or has closed it for good.
                 continue;
             }
-            let written = skip.write(records_end);
+            let written = skip.write(prepared);
             *state = to_be_recovered(&log);
             let opened = self.open_in(slot, &mut state, partition);
             written?;

@@ -11,7 +11,8 @@ impl Partition {
     /// returns at once, and writes nothing. After a restart or [`Store::recover`](crate::Store::recover), say it again.
     ///
     /// Retention deletes whole segments, so released records stay readable for a while. A
-    /// [hold](crate::TopicConfig::hold_for) keeps them too. To delete records at once and durably, call
+    /// [hold](crate::TopicConfig::hold_for) keeps them too, and so does a topic that becomes append-only. To delete
+    /// records at once and durably, call
     /// [`Store::delete_records`](crate::Store::delete_records). An offset below an earlier one changes nothing.
     ///
     /// ```
@@ -29,7 +30,7 @@ impl Partition {
     /// records cannot be deleted, it returns the errors of [`Store::delete_records`](crate::Store::delete_records).
     pub fn release_before(&self, offset: Offset) -> Result<()> {
         self.topic().inner.check_user_topic()?;
-        self.log()?.retention().release_before(offset)
+        self.with_log(|log| log.retention().release_before(offset))
     }
 
     /// Returns the size of the batches with records that are neither deleted nor [released](Self::release_before). It
@@ -50,7 +51,8 @@ impl Partition {
     /// this returns. After a crash the partition is at its old offset or at the new one.
     ///
     /// The partition is then as if the skipped offsets had been written and deleted, except that no reader has missed a
-    /// record. It is opened again for this, so an append at the same time can fail with [`ErrorKind::Closed`].
+    /// record. It is opened again for this, so an append at the same time can fail with [`ErrorKind::Closed`]. Other
+    /// calls are repeated. The next skip waits for those, which can take as long as a checkpoint.
     ///
     /// ```
     /// # use logstead::{Acks, Record, Store, TopicConfig};
@@ -66,18 +68,15 @@ impl Partition {
     /// # Errors
     /// - [`ErrorKind::OffsetOutOfRange`] if `offset` is before the end of the log, or above 2<sup>62</sup>
     /// - [`ErrorKind::InvalidTopic`] if the partition has records or an open transaction. Released records count
-    ///   until they are deleted, so call [`Store::delete_records`](crate::Store::delete_records) first
+    ///   until they are deleted, so call [`Store::sync`](crate::Store::sync) and
+    ///   [`Store::delete_records`](crate::Store::delete_records) first
     /// - The errors of [`Store::delete_records`](crate::Store::delete_records) and of the disk. After an error of the
     ///   disk, [`Partition::try_log_end_offset`] tells whether the partition has moved
     pub fn skip_to(&self, offset: Offset) -> Result<()> {
         callback::check_outside("Partition::skip_to")?;
         let topic = &self.topic().inner;
         topic.check_user_topic()?;
-        let log = self.log()?;
-        log.check_writable()?;
-        log.retention().check_deletable()?;
-        Skip { log: &log, to: offset }.check()?;
-        if offset == log.log_end() {
+        if !self.with_log(|log| Skip { log, to: offset }.is_needed())? {
             return Ok(());
         }
         let store = topic.env.hooks().ok_or(ErrorKind::Closed)?;

@@ -18,7 +18,7 @@ use super::{Coordinator, Listed};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::producers::names::is_for_transactions;
 use crate::log::producers::state::ProducerEntry;
-use crate::log::{Log, Markers, show_commits};
+use crate::log::{Log, Markers, retried, show_commits};
 use crate::record::ControlType;
 use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::{Arc, Mutex, Ordering, in_parallel};
@@ -232,7 +232,11 @@ impl Coordinator {
         let mut left: SortedMap<i64, Listed> = SortedMap::new();
         for (topic, partition) in self.all_places() {
             let Ok(Some(log)) = self.log_of(&(topic.clone(), partition)) else { continue };
-            for (producer_id, entry) in open_in(&log)?.into_iter().filter(|(id, _)| !self.is_own(*id)) {
+            let open = match retried(&log, || open_in(&log)) {
+                Err(error) if matches!(error.kind(), ErrorKind::TopicDeleted { .. }) => continue,
+                open => open?,
+            };
+            for (producer_id, entry) in open.into_iter().filter(|(id, _)| !self.is_own(*id)) {
                 let known = states.get(&producer_id).filter(|state| state.status.is_open());
                 let listed = left.entry(producer_id).or_insert_with(|| {
                     let started_ms = known.map_or(entry.last_timestamp, |state| state.started_ms);

@@ -14,6 +14,7 @@ mod common;
 mod tasks;
 
 mod archive;
+mod beside;
 mod chains;
 mod closing;
 mod commands_crash;

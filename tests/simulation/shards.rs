@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use logstead::archive::{Archive, ArchiveConfig, Directory, Repair, Restore};
 use logstead::retention::RetentionDecision;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
@@ -320,4 +321,132 @@ fn a_skip_disturbs_neither_a_consumer_nor_a_sync_in_another_thread() -> Result<(
         is_over.store(true, Ordering::Relaxed);
         other.join().unwrap().and(skipped)
     })
+}
+
+/// Returns the offsets that a group at `position` reads, and how many records it is told that it has missed.
+fn read_from(store: &Store, position: i64, reset: AutoOffsetReset) -> Result<(Vec<i64>, u64)> {
+    let mut consumer = store.consumer_with(ConsumerConfig::default().auto_offset_reset(reset))?;
+    consumer.assign([(TOPIC, 0)])?;
+    consumer.seek(TOPIC, 0, position)?;
+    let offsets = consumer.poll(Duration::ZERO)?.iter().map(|record| record.offset()).collect();
+    Ok((offsets, consumer.take_gaps().iter().map(|gap| gap.count()).sum()))
+}
+
+fn commit_one(store: &Store) -> Result<()> {
+    let producer = store.producer()?;
+    let transaction = producer.begin()?;
+    transaction.send(Record::to(TOPIC).value("v"))?;
+    transaction.commit()
+}
+
+#[test]
+fn copies_and_repairs_keep_that_the_offsets_before_the_start_had_no_records() -> Result<()> {
+    for skips in [true, false] {
+        let disk = SimDisk::new(1);
+        disk.set_hard_links(false);
+        let store = options(&disk).open(DIR)?;
+        let shard = store.create_topic(TOPIC, TopicConfig::keep_all())?.partition(0)?;
+        commit_one(&store)?;
+        store.sync()?;
+        store.checkpoint("/refreshed")?;
+        store.delete_records(TOPIC, 0, -1)?;
+        if skips {
+            shard.skip_to(5_000)?;
+        }
+        let next = append(&shard, 100)?;
+        store.checkpoint("/refreshed")?;
+        options(&disk).open_read_only(DIR)?.checkpoint("/first")?;
+        let objects = || Directory::with_options("/archive", options(&disk));
+        store.archive_to(objects(), ArchiveConfig::default())?.stop()?;
+        store.close()?;
+        let archive = Archive::new(objects());
+        archive.restore("/restored", Restore::latest().options(options(&disk)))?;
+
+        // A reader that has read the only record is at offset 1, before the marker.
+        let check = |dir: &str| -> Result<()> {
+            let store = options(&disk).open_read_only(dir)?;
+            assert_eq!(read_from(&store, 1, AutoOffsetReset::Latest)?, (vec![next], 0), "{dir}, {skips}");
+            Ok(())
+        };
+        for dir in [DIR, "/refreshed", "/first", "/restored"] {
+            check(dir)?;
+        }
+        let last_segment = format!("{:020}.log", if skips { next } else { 0 });
+        for damaged in [last_segment.as_str(), "logstead-start"] {
+            disk.rot(format!("{DIR}/{TOPIC}-0/{damaged}"), 20, 1)?;
+            Repair::from_archive(&archive).options(options(&disk)).execute(DIR)?;
+            check(DIR)?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_skip_passes_an_uncommitted_marker_and_names_the_sync_that_uncommitted_records_need() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let store = options(&disk).open(DIR)?;
+    let shard = store.create_topic(TOPIC, TopicConfig::keep_all())?.partition(0)?;
+    commit_one(&store)?;
+    assert!(store.delete_records(TOPIC, 0, -1)? < shard.try_log_end_offset()?);
+    shard.skip_to(100)?;
+    let recovered = options(&disk.crash(1)).open(DIR)?;
+    assert_eq!(recovered.topic(TOPIC)?.partition(0)?.last_stable_offset()?, 100);
+
+    assert_eq!(append(&shard, 100)?, 100);
+    store.delete_records(TOPIC, 0, -1)?;
+    assert!(shard.skip_to(200).unwrap_err().to_string().contains("Store::sync"));
+    store.sync()?;
+    assert_eq!(offsets(&shard)?, [100]);
+    store.delete_records(TOPIC, 0, -1)?;
+    shard.skip_to(200)
+}
+
+#[test]
+fn skipped_offsets_do_not_count_as_missed_records() -> Result<()> {
+    let store = options(&SimDisk::new(1)).open(DIR)?;
+    let shard = store.create_topic(TOPIC, TopicConfig::keep_all())?.partition(0)?;
+    for _ in 0..5 {
+        append(&shard, 10)?;
+    }
+    store.sync()?;
+    store.delete_records(TOPIC, 0, -1)?;
+    shard.skip_to(1 << 40)?;
+    append(&shard, 10)?;
+    store.sync()?;
+    assert_eq!(read_from(&store, 3, AutoOffsetReset::Earliest)?, (vec![1 << 40], 2));
+    assert_eq!(read_from(&store, 3, AutoOffsetReset::Latest)?, (vec![], 3));
+    assert_eq!(store.stats().total().missed, 5);
+    Ok(())
+}
+
+#[test]
+fn live_bytes_leave_out_released_batches_before_they_are_committed() -> Result<()> {
+    let store = options(&SimDisk::new(1)).open(DIR)?;
+    let shard = store.create_topic(TOPIC, TopicConfig::keep_all())?.partition(0)?;
+    append(&shard, 1_000)?;
+    let batch_bytes = shard.size_bytes();
+    store.sync()?;
+    for _ in 1..20 {
+        append(&shard, 1_000)?;
+    }
+    for released in 0..=20 {
+        shard.release_before(released)?;
+        assert_eq!(shard.live_bytes()?, batch_bytes * (20 - released.cast_unsigned()));
+    }
+    assert_eq!(shard.try_high_watermark()?, 1);
+    Ok(())
+}
+
+#[test]
+fn a_release_ends_when_its_topic_becomes_append_only() -> Result<()> {
+    let store = options(&SimDisk::new(1)).open(DIR)?;
+    let shard = store.create_topic(TOPIC, TopicConfig::keep_all())?.partition(0)?;
+    append(&shard, 100)?;
+    store.sync()?;
+    shard.release_before(1)?;
+    store.update_topic(TOPIC, TopicConfig::default().append_only())?;
+    store.run_retention_now()?;
+    assert_eq!(offsets(&shard)?, [0]);
+    assert_eq!(shard.live_bytes()?, shard.size_bytes());
+    Ok(())
 }

@@ -131,8 +131,16 @@ impl PartitionRepair<'_> {
         if topic_id.is_some() || self.is_damaged(&dir.join(LEADER_EPOCHS)) {
             wanted.push((LEADER_EPOCHS, Some(epochs_text(&survey.epochs).into_bytes())));
         }
-        if survey.segments.first().is_some_and(|first| first.base < survey.start) {
-            wanted.push((start::FILE_NAME, Some(start::start_file(survey.start))));
+        let saved_start =
+            survey.facts.backup_of_store().and_then(|backup| backup.summary.files.get(start::FILE_NAME));
+        let own_start = own(start::FILE_NAME);
+        let start_files = own_start.as_deref().into_iter().chain(saved_start.map(|saved| &**saved));
+        let records_end = start_files.map(|file| start::records_end_in(file, survey.start)).min();
+        let without_records = records_end.unwrap_or(survey.start)..survey.start;
+        if survey.segments.first().is_some_and(|first| first.base < survey.start)
+            || !without_records.is_empty()
+        {
+            wanted.push((start::FILE_NAME, Some(start::start_file(without_records))));
         } else if self.is_damaged(&dir.join(start::FILE_NAME)) {
             wanted.push((start::FILE_NAME, None));
         }

@@ -114,7 +114,7 @@ impl<'f> Facts<'f> {
     }
 
     /// Returns the backup if it is known to be of this store.
-    fn backup_of_store(&self) -> Option<&'f BackupPartition> {
+    pub(super) fn backup_of_store(&self) -> Option<&'f BackupPartition> {
         if self.is_same_store { self.backup } else { None }
     }
 

@@ -1,6 +1,6 @@
 //! Tells a reader that has read ahead whether a log still has these records. It asks before it returns one.
 
-use crate::error::{ErrorKind, Result};
+use crate::error::Result;
 use crate::log::{Log, ReadOptions};
 use crate::sync::Ordering;
 use crate::types::Offset;
@@ -34,11 +34,7 @@ impl ReadMark {
     /// Returns whether the record that was read at this offset is gone. The log is only read if segments were replaced
     /// since the mark. The deletion of its topic is an error.
     pub(crate) fn removal(self, log: &Log, offset: Offset) -> Result<Option<Removal>> {
-        if let Some(failure) = log.failure()
-            && matches!(failure.kind(), ErrorKind::TopicDeleted { .. })
-        {
-            return Err(failure.clone());
-        }
+        log.check_not_deleted()?;
         if self.holds_from(log, offset) {
             return Ok(None);
         }

@@ -8,6 +8,7 @@ mod queues;
 mod quota;
 mod reopening;
 pub(crate) mod reserve;
+mod skips;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -65,6 +66,7 @@ pub(crate) struct LogEnv {
     pub(crate) journal: Journal,
     pub(crate) cleaner: CleanerQueue,
     pub(crate) reopening: reopening::Reopening,
+    pub(crate) skips: skips::Skips,
     pub(crate) quota: Quota,
     pub(crate) reserve: Reserve,
     pub(crate) queues: queues::Queues,
@@ -178,6 +180,7 @@ impl LogEnv {
             flush: FlushScheduler { max_open_files, ..Default::default() },
             cleaner: CleanerQueue::default(),
             reopening: Default::default(),
+            skips: Default::default(),
             quota: Quota::default(),
             queues: Default::default(),
             senders: WaitingSenders::default(),

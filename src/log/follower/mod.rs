@@ -36,7 +36,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::record::BatchHeader;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Fault, Segment, Step};
-use crate::storage::{File, Open, read_small};
+use crate::storage::{Entry, File, Open, read_small};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
 use crate::types::{Durability, Offset, ReadVisibility};
 use last_batch::LastBatch;
@@ -432,13 +432,7 @@ impl<'l> Follower<'l> {
         if (now.exchanges, now.swap) != (known.exchanges, known.swap) {
             return Ok(Some(Reload::Moved));
         }
-        let entries = match self.log.env.storage.list(&self.log.dir) {
-            Err(error) if error.is_not_found() => {
-                state.gone = true;
-                return Err(self.deleted());
-            }
-            entries => entries?,
-        };
+        let entries = self.list(state)?;
         if self.has_lost_active() {
             return Ok(Some(Reload::Moved));
         }
@@ -584,12 +578,11 @@ impl<'l> Follower<'l> {
                     continue;
                 }
                 Ok(found) => found,
-                // If the directory is gone, the next comparison of names reports it.
-                Err(error) if error.is_moved() && self.is_there() => {
+                Err(error) if error.is_moved() => {
+                    self.list(state)?;
                     std::thread::sleep(PAUSE);
                     continue;
                 }
-                Err(error) if error.is_moved() => break,
                 Err(error) => return Err(error),
             };
             let is_shorter = next < self.log.high_watermark();
@@ -627,8 +620,15 @@ impl<'l> Follower<'l> {
         Ok(())
     }
 
-    fn is_there(&self) -> bool {
-        self.log.env.storage.list(&self.log.dir).is_ok()
+    /// Lists the directory. If it is gone, so is the topic.
+    fn list(&self, state: &mut FollowerProgress) -> Result<Vec<Entry>> {
+        match self.log.env.storage.list(&self.log.dir) {
+            Err(error) if error.is_not_found() => {
+                state.gone = true;
+                Err(self.deleted())
+            }
+            entries => entries,
+        }
     }
 
     /// What is known already: all that was read so far or, after a cut, what the offset files prove.

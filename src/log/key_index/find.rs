@@ -12,6 +12,7 @@ use crate::error::{ErrorKind, Result};
 use crate::key_index::Run;
 use crate::log::compact::ReadMark;
 use crate::log::records::Picked;
+use crate::log::retry::retried;
 use crate::log::{Log, Records, SharedRecord};
 use crate::sync::Arc;
 use crate::types::Offset;
@@ -61,7 +62,9 @@ impl Visible {
             return Ok(self == Visible::NotAborted);
         }
         let offsets = offset..offset + 1;
-        Ok(!log.producers.ends_in(offsets.clone())?.is_aborted(id, offsets)?)
+        let ends = retried(log, || log.transaction_ends(offsets.clone()))?;
+        // The outcome of a deleted record may be gone with its segment.
+        Ok(offset >= log.log_start() && !ends.is_aborted(id, offsets)?)
     }
 }
 
@@ -225,7 +228,7 @@ impl KeyIndex<'_> {
     /// Returns the last committed record with this value after the start of an open transaction. Reads end there, but a
     /// program must find what it has committed, whatever other transactions do.
     fn last_behind_open(&self, wanted: &SearchTerm) -> Result<Option<SharedRecord>> {
-        let stable = self.log.stable_end()?;
+        let stable = self.log.read_end(IsolationLevel::ReadCommitted)?;
         if stable >= self.log.high_watermark() {
             return Ok(None);
         }

@@ -32,6 +32,7 @@ use super::{Log, ReadCursor, RecordRef};
 use crate::config::IndexedBy;
 use crate::error::{ErrorKind, Result, unless_lost};
 use crate::key_index::{Hasher, Run, range_of};
+use crate::log::retry::retried;
 use crate::sorted::sort_by_key;
 use crate::sync::{
     Arc, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, OnceLock, Ordering, Rank, RwLock, in_parallel,
@@ -267,7 +268,7 @@ impl LoadedIndex {
             return Ok(false);
         }
         self.listed_to.store(to + step as Offset, Ordering::Relaxed);
-        let files = log.env.storage.list(&log.dir)?;
+        let files = retried(log, || log.env.storage.list(&log.dir))?;
         let ends = files.iter().filter_map(|file| range_of(&file.name)).map(|range| range.end);
         Ok(ends.filter(|end| *end <= to).max().is_some_and(|end| end > covered))
     }
@@ -285,7 +286,7 @@ impl LoadedIndex {
         let storage = log.env.storage.as_ref();
         let log_start = log.log_start();
         let checksum = by.checksum();
-        let mut entries = storage.list(&log.dir)?;
+        let mut entries = retried(log, || storage.list(&log.dir))?;
         if may_write_index(log) && entries.iter().any(|entry| entry.name == ERASURE_MARK) {
             entries.clear();
             // After an error the mark stays, and the next erasure tries again and returns it.

@@ -13,6 +13,7 @@
 
 use crate::error::{Result, each};
 use crate::log::producers::outcomes::{DecisionWindow, Outcome};
+use crate::log::retry::retried;
 use crate::log::{Log, LogEnv};
 use crate::sync::Arc;
 use crate::types::Offset;
@@ -21,8 +22,9 @@ use crate::types::Offset;
 /// them is shown in all. `None`: this is not known, and a read returns the reason.
 pub(crate) fn stable_ends(env: &LogEnv, logs: &[Option<Arc<Log>>]) -> Vec<Option<Offset>> {
     let known = || logs.iter().flatten();
+    let end_of = |log: &Log, looked: Option<&DecisionWindow>| retried(log, || log.stable_end_after(looked));
     let ends = |looked: Option<&DecisionWindow>| {
-        logs.iter().map(|log| log.as_ref()?.stable_end_after(looked).ok()).collect::<Vec<_>>()
+        logs.iter().map(|log| end_of(log.as_ref()?, looked).ok()).collect::<Vec<_>>()
     };
     if !env.is_read_only() {
         // Loading the state of the producers can take long. Nobody must wait for that.
@@ -61,7 +63,9 @@ impl Log {
     /// Returns the high watermark, and the first offset and producer of each transaction whose outcome is not shown.
     pub(in crate::log) fn undecided(&self) -> Result<(Offset, Vec<(Offset, i64)>)> {
         let looked = self.env.decisions_around(|| self.refresh())?;
-        self.with_decisions(looked.as_ref(), |is_decided| self.producers.unstable(is_decided))
+        retried(self, || {
+            self.with_decisions(looked.as_ref(), |is_decided| self.producers.unstable(is_decided))
+        })
     }
 
     fn stable_end_after(&self, looked: Option<&DecisionWindow>) -> Result<Offset> {

@@ -21,8 +21,9 @@
 
 use std::ops::Range;
 use std::path::Path;
+use std::str::Lines;
 
-use crate::error::Result;
+use crate::error::{Result, unless_lost};
 use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS, epochs_text};
 use crate::log::recovery::classify::RecoveryEvent;
 use crate::log::recovery::open::Opening;
@@ -41,17 +42,36 @@ pub(crate) fn read_start(storage: &dyn Storage, dir: &Path) -> Result<Option<Off
     Ok(read(storage, dir)?.map(|without_records| without_records.end))
 }
 
-/// Returns deleted offsets that are known to have had no records.
-pub(in crate::log) fn read_without_records(storage: &dyn Storage, dir: &Path) -> Option<Range<Offset>> {
-    read(storage, dir).ok()?
+/// Returns the first of the offsets directly before `start` that are known to have had no records, or `start`. A file
+/// that is lost or damaged knows none.
+pub(crate) fn read_records_end(storage: &dyn Storage, dir: &Path, start: Offset) -> Result<Offset> {
+    if start == 0 {
+        return Ok(start);
+    }
+    Ok(records_end_before(start, unless_lost(read(storage, dir))?.flatten()))
+}
+
+/// Like [`read_records_end`], for the content of the file.
+pub(crate) fn records_end_in(content: &[u8], start: Offset) -> Offset {
+    records_end_before(start, FILE.parse(content, parse).ok())
+}
+
+fn records_end_before(start: Offset, without_records: Option<Range<Offset>>) -> Offset {
+    without_records.filter(|known| known.end >= start).map_or(start, |known| known.start.min(start))
 }
 
 fn read(storage: &dyn Storage, dir: &Path) -> Result<Option<Range<Offset>>> {
-    FILE.read(storage, dir, |mut lines| {
-        let mut offset = || lines.next()?.parse().ok().filter(|offset| *offset >= 0);
-        let start = offset()?;
-        Some(offset().unwrap_or(start)..start)
-    })
+    FILE.read(storage, dir, parse)
+}
+
+fn parse(mut lines: Lines<'_>) -> Option<Range<Offset>> {
+    let mut offset = || lines.next()?.parse().ok().filter(|offset| *offset >= 0);
+    let start = offset()?;
+    Some(offset().unwrap_or(start)..start)
+}
+
+fn text(Range { start, end }: Range<Offset>) -> String {
+    if start < end { format!("{end}\n{start}\n") } else { format!("{end}\n") }
 }
 
 /// Writes [`FILE_NAME`], durably. The log starts at the end of `without_records`.
@@ -60,13 +80,12 @@ pub(in crate::log) fn write_start(
     dir: &Path,
     without_records: Range<Offset>,
 ) -> Result<()> {
-    let Range { start, end } = without_records;
-    FILE.write(storage, dir, &if start < end { format!("{end}\n{start}\n") } else { format!("{end}\n") })
+    FILE.write(storage, dir, &text(without_records))
 }
 
-/// The content of [`FILE_NAME`].
-pub(crate) fn start_file(start: Offset) -> Vec<u8> {
-    FILE.encode(&format!("{start}\n"))
+/// The content of [`FILE_NAME`] for a log that starts at the end of `without_records`.
+pub(crate) fn start_file(without_records: Range<Offset>) -> Vec<u8> {
+    FILE.encode(&text(without_records))
 }
 
 /// The log's start according to each of the files.

@@ -65,7 +65,7 @@ impl Opening<'_> {
                 Some(SegmentFile::Swap) if !self.env.is_read_only() => {
                     return Err(self.interrupted(&entry.name));
                 }
-                Some(SegmentFile::Swap) if self.marks.cleaned.swap.is_none() => {
+                Some(SegmentFile::Swap) if self.marks.cleaned.swap.is_none() && !self.marks.is_moving => {
                     self.in_flux = Some(entry.name.clone())
                 }
                 Some(SegmentFile::Swap) | None => {}

@@ -182,8 +182,10 @@ impl<'l> Retention<'l> {
         Ok(LogStartMove { to, records_end, settled, is_inside, is_at_end, held_at: None })
     }
 
+    /// Returns the offset below which records are released. A release counts only while the settings allow it.
     pub(crate) fn released_to(&self) -> Offset {
-        self.log.ends.released.load(Ordering::Acquire)
+        let released = self.log.ends.released.load(Ordering::Acquire);
+        if released > 0 && self.check_deletable().is_ok() { released } else { 0 }
     }
 
     /// Lets retention delete the records before this offset, and asks for a check if that frees a file.
@@ -320,6 +322,10 @@ impl<'l> Retention<'l> {
     /// producers that only the removed segments contain, the file for a start inside a segment, and the
     /// leader epochs. The caller has locked `file_names`.
     pub(crate) fn begin_move(&self, plan: LogStartMove) -> Result<()> {
+        if plan.to > self.log.log_start() && self.log.config().append_only {
+            // The topic has become append-only since the move was planned.
+            self.check_deletable()?;
+        }
         let last_going = self.segments_to_remove(plan).last().map(|last| last.base());
         if let Some(first) = last_going.and_then(|last| self.log.segments.next_base(last)) {
             self.log.producers.keep(first)?;

@@ -67,6 +67,17 @@ impl VerifyReport {
         }
     }
 
+    /// Returns the number of findings of damage so far.
+    pub(crate) fn findings(&self) -> u64 {
+        self.damaged.len() as u64 + self.damaged_more
+    }
+
+    /// Keeps only this many of them.
+    pub(crate) fn withdraw_since(&mut self, findings: u64) {
+        self.damaged.truncate(usize::try_from(findings).unwrap_or(usize::MAX));
+        self.damaged_more = findings - self.damaged.len() as u64;
+    }
+
     pub(in crate::log) fn not_checked(&mut self, file: &Path, position: u64, why: String) {
         if self.unchecked.len() < FINDINGS_MAX {
             self.unchecked.push(Finding { file: file.to_owned(), position, why });

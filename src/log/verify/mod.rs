@@ -281,7 +281,13 @@ impl Verifying<'_> {
                 // The first records of a transaction may be gone, and only the index says where it began.
                 self.transactions = None;
             }
+            let findings = self.report.findings();
             let goes_on = self.segment(piece, &file)? && !self.ends_before_gap(piece, file.as_ref())?;
+            if self.report.findings() != findings && self.is_superseded(base, file.as_ref())? {
+                self.report.withdraw_since(findings);
+                self.forget_to(piece.next_base);
+                continue;
+            }
             if !goes_on {
                 self.report.uncommitted_bytes += later.iter().map(|later| later.1).sum::<u64>();
                 return Ok(());
@@ -304,6 +310,20 @@ impl Verifying<'_> {
                 }
             }
             _ => own,
+        }
+    }
+
+    /// Returns true if a writer has deleted or replaced a segment since its `.log` was opened. Its other files are
+    /// opened later, so they may have been missing, or those of its successor.
+    fn is_superseded(&self, base: Offset, file: &dyn File) -> Result<bool> {
+        let cleaned = compact::readable(self.storage, self.dir)?;
+        if cleaned != self.cleaned && cleaned.swap.is_some_and(|swap| (swap.base..swap.end).contains(&base)) {
+            return Ok(true);
+        }
+        match self.open(base) {
+            Err(error) if error.is_not_found() => Ok(true),
+            Err(error) if error.is_passing() => Err(error),
+            now => Ok(now.is_ok_and(|now| now.id() != file.id())),
         }
     }
 
@@ -550,9 +570,6 @@ impl Verifying<'_> {
             self.claims.hints.clean,
             &mut told,
         )?;
-        if !told.is_empty() && !self.is_listed(piece.base)? {
-            return Ok(None);
-        }
         for (file, position, why) in told {
             self.report.damage(&file, position, why);
         }

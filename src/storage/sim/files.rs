@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::SimDisk;
 use super::fault::{FaultKind, FaultOp};
 use super::image::Image;
-use super::inner::SimInner;
+use super::inner::{SimInner, lock_for};
 use super::state::{Child, FileOp, fail, parts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::storage::tolerant::RawStorage;
@@ -32,7 +32,7 @@ impl RawStorage for SimDisk {
 
 impl Storage for SimDisk {
     fn list(&self, dir: &Path) -> Result<Vec<Entry>> {
-        let mut inner = self.0.lock();
+        let mut inner = lock_for(&self.0, FaultOp::Read);
         inner.counts.lists += 1;
         let id = inner.state.find_dir(dir, "list")?;
         let names = inner.state.dirs.get(&id).map(|dir| &dir.now);
@@ -58,11 +58,12 @@ impl Storage for SimDisk {
     }
 
     fn create_dir(&self, dir: &Path) -> Result<()> {
-        self.0.lock().create_dir(dir)
+        lock_for(&self.0, FaultOp::Create).create_dir(dir)
     }
 
     fn open(&self, path: &Path, how: Open) -> Result<Arc<dyn File>> {
-        let mut inner = self.0.lock();
+        let op = if matches!(how, Open::New | Open::Truncate) { FaultOp::Create } else { FaultOp::Open };
+        let mut inner = lock_for(&self.0, op);
         let found = inner.state.find(path, "open")?;
         let id = match (found, how) {
             (Some(_), Open::New) => return Err(fail(path, "open", io::ErrorKind::AlreadyExists)),
@@ -134,11 +135,11 @@ impl Storage for SimDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        self.0.lock().rename(from, to)
+        lock_for(&self.0, FaultOp::Rename).rename(from, to)
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> Result<bool> {
-        self.0.lock().hard_link(from, to)
+        lock_for(&self.0, FaultOp::Create).hard_link(from, to)
     }
 
     fn canonical(&self, path: &Path) -> Result<PathBuf> {
@@ -150,15 +151,15 @@ impl Storage for SimDisk {
     }
 
     fn remove_file(&self, path: &Path) -> Result<()> {
-        self.0.lock().remove(path, false)
+        lock_for(&self.0, FaultOp::Remove).remove(path, false)
     }
 
     fn remove_dir(&self, dir: &Path) -> Result<()> {
-        self.0.lock().remove(dir, true)
+        lock_for(&self.0, FaultOp::Remove).remove(dir, true)
     }
 
     fn sync_dir(&self, dir: &Path) -> Result<()> {
-        self.0.lock().sync_dir(dir)
+        lock_for(&self.0, FaultOp::SyncDir).sync_dir(dir)
     }
 
     fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>> {
@@ -248,7 +249,7 @@ impl File for SimFile {
     }
 
     fn read_at(&self, into: &mut [u8], position: u64) -> Result<usize> {
-        let mut inner = self.disk.lock();
+        let mut inner = lock_for(&self.disk, FaultOp::Read);
         inner.begin_or_fail(FaultOp::Read, &self.path, "read")?;
         if inner.state.files.get(&self.id).is_some_and(|file| file.unreadable) {
             return Err(Error::io(&self.path, "read", &FaultKind::Io.error()));
@@ -261,7 +262,7 @@ impl File for SimFile {
     fn write_all_at(&self, parts: &[&[u8]], position: u64) -> Result<()> {
         let total: usize = parts.iter().map(|part| part.len()).sum();
         let end = self.check("write", position.checked_add(total as u64))?;
-        let mut inner = self.disk.lock();
+        let mut inner = lock_for(&self.disk, FaultOp::Write);
         let struck = inner.begin(FaultOp::Write);
         let mut allowed = struck.as_ref().map_or(total, |struck| struck.written.min(total));
         let len = inner.image(self.id).map_or(0, Image::len);
@@ -296,7 +297,7 @@ impl File for SimFile {
 
     fn set_len(&self, len: u64) -> Result<()> {
         self.check("set length", Some(len))?;
-        let mut inner = self.disk.lock();
+        let mut inner = lock_for(&self.disk, FaultOp::SetLen);
         let now = inner.image(self.id).map_or(0, Image::len);
         if len < now {
             inner.uses.check_unmapped(self.id, &self.path, "set length")?;
@@ -314,7 +315,7 @@ impl File for SimFile {
         if !time.is_zero() {
             std::thread::sleep(time);
         }
-        let mut inner = self.disk.lock();
+        let mut inner = lock_for(&self.disk, FaultOp::SyncData);
         let struck = inner.begin(FaultOp::SyncData);
         let seq = inner.ops;
         let can_crash = inner.state.can_crash;

@@ -13,6 +13,7 @@ use super::state::{Child, DiskState, FileOp, NameOp, ROOT, fail, parts};
 use super::windows::Uses;
 use crate::error::{Error, Result};
 use crate::storage::{parent, sync_error};
+use crate::sync::{Arc, Mutex, MutexGuard};
 use crate::time::{Clock, SystemClock};
 
 /// The state that all clones of a disk share.
@@ -33,6 +34,20 @@ pub(super) struct SimInner {
     pub(super) sync_time: Duration,
     pub(super) hard_links: bool,
     pub(super) uses: Uses,
+    pub(super) observer: Option<Observer>,
+}
+
+/// A function of a test that is called before each operation.
+pub(super) type Observer = Arc<dyn Fn(FaultOp) + Send + Sync>;
+
+/// Locks the disk for an operation. The observer is called first, without the lock, so that it can stop this thread
+/// while others use the disk.
+pub(super) fn lock_for(disk: &Mutex<SimInner>, op: FaultOp) -> MutexGuard<'_, SimInner> {
+    let inner = disk.lock();
+    let Some(observer) = inner.observer.clone() else { return inner };
+    drop(inner);
+    observer(op);
+    disk.lock()
 }
 
 impl SimInner {

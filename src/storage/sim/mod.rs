@@ -66,6 +66,7 @@ impl SimDisk {
             sync_time: Duration::ZERO,
             hard_links: true,
             uses: Uses::default(),
+            observer: None,
         })))
     }
 }
@@ -149,6 +150,12 @@ impl SimDisk {
     /// Makes the `nth` write from now fail after `written` of its bytes.
     pub fn fail_write_short(&self, nth: u64, kind: FaultKind, written: usize) {
         self.0.lock().faults.add(FaultOp::Write, nth, kind, false, written);
+    }
+
+    /// Calls `observer` before each operation, in the thread that is about to do it. A listing counts as a read.
+    #[doc(hidden)]
+    pub fn observe(&self, observer: impl Fn(FaultOp) + Send + Sync + 'static) {
+        self.0.lock().observer = Some(Arc::new(observer));
     }
 
     /// Removes all planned faults, including sticky ones.

@@ -96,12 +96,17 @@ impl Store {
         self.shared().check_writable()?;
         let topic = self.shared().topics.get(topic)?;
         let broker = Broker::lock(&self.shared().env, log_dir.as_ref(), &topic.name)?;
-        let mut done = broker.check_target(&topic)?.report();
-        let prepared = broker.prepare(&topic, &mut done);
-        if prepared.is_err() {
-            broker.remove_copies(topic.partitions());
-        }
-        broker.exchange(&prepared?)?;
+        let found = broker.check_target(&topic)?;
+        let (prepared, done) = topic.env.retried_after_skip(|| {
+            let mut done = found.report();
+            let prepared = broker.prepare(&topic, &mut done);
+            if prepared.is_err() {
+                broker.remove_copies(topic.partitions());
+                topic.check_not_deleted()?;
+            }
+            Ok((prepared?, done))
+        })?;
+        broker.exchange(&prepared)?;
         Ok(done)
     }
 }

@@ -273,7 +273,16 @@ impl<'s> Checkpointer<'s> {
         }
         let lock = storage.lock(&root.join(LOCK))?;
         let mut busy = ChangingPartitions::new();
-        let mut attempt = |left| self.fill(Target::open(storage, &root, &meta)?, &meta, &mut busy, left > 0);
+        let mut attempt = |left| {
+            let fill = || self.fill(Target::open(storage, &root, &meta)?, &meta, &mut busy, left > 0);
+            match self.env.retried_after_skip(fill) {
+                // A partition was recovered after the cut.
+                Err(error) if matches!(error.kind(), ErrorKind::Closed) && left > 0 => {
+                    self.store.check_open().map(|()| None)
+                }
+                filled => filled,
+            }
+        };
         let done = (0..ATTEMPTS).rev().find_map(|left| attempt(left).transpose());
         let done = done.unwrap_or_else(|| Err(self.changes_too_often()));
         // A copy contains no lock file. The file is removed before the lock is released. A process that waits
@@ -353,8 +362,6 @@ impl<'s> Checkpointer<'s> {
                     }
                     // This is a broker's topic, and the directory contains only some of its partitions.
                     ErrorKind::UnknownPartition { .. } => {}
-                    // The partition was recovered after the cut.
-                    ErrorKind::Closed if may_repeat => return Ok(None),
                     // There are too many files to keep all of them open, and the writer has replaced one.
                     _ if error.is_moved() && may_repeat && self.env.is_read_only() => {
                         busy.insert((topic.name.to_string(), partition));

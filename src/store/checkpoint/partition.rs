@@ -251,8 +251,9 @@ impl PartitionCopy<'_, '_> {
         // do not follow, until the checkpoint is finished and they are removed.
         let is_inside_segment = pieces.iter().all(|piece| piece.segment.base() != snapshot.log_start);
         let hides_old_segments = self.deferred.is_some() && self.lacks_first_segment(pieces);
-        if is_inside_segment || hides_old_segments {
-            self.small_file(start::FILE_NAME, Some(start::start_file(snapshot.log_start)))?;
+        let without_records = snapshot.records_end..snapshot.log_start;
+        if is_inside_segment || hides_old_segments || !without_records.is_empty() {
+            self.small_file(start::FILE_NAME, Some(start::start_file(without_records)))?;
         }
         if !snapshot.epochs.is_empty() {
             self.small_file(LEADER_EPOCHS, Some(epochs_text(&snapshot.epochs).into_bytes()))?;

@@ -49,7 +49,8 @@ impl Store {
     pub fn restore_topic(&self, topic: &str, from: &Store) -> Result<()> {
         callback::check_outside("Store::restore_topic")?;
         self.shared().check_writable()?;
-        self.shared().restore_topic(&TopicName::new(topic)?, from.shared())?;
+        let name = TopicName::new(topic)?;
+        from.env().retried_after_skip(|| self.shared().restore_topic(&name, from.shared()))?;
         self.shared().topics.notify_change();
         Ok(())
     }

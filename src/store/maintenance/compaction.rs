@@ -147,13 +147,12 @@ impl Store {
         let mut reports = Vec::new();
         let mut outcome = Ok(());
         for partition in 0..topic.partitions() {
-            let log = topic.log(i32::try_from(partition).unwrap_or(i32::MAX));
-            let compacted = log.and_then(|log| {
+            let compacted = topic.with_log(i32::try_from(partition).unwrap_or(i32::MAX), |log| {
                 let _reserved = log.compaction.reserve();
                 log.roll_active()?;
                 loop {
                     let before = log.size_bytes();
-                    match shared.scheduler.compactor.compact(&log, true, &|| false) {
+                    match shared.scheduler.compactor.compact(log, true, &|| false) {
                         // The space that was freed before the disk was full may be enough for the rest.
                         Err(error)
                             if matches!(error.kind(), ErrorKind::Full { .. })
@@ -256,13 +255,17 @@ impl CompactionScheduler {
             return Ok(());
         }
         let Some(log) = self.take_most_urgent() else { return Ok(()) };
+        log.unless_retired(self.compact_queued(&log, stop))
+    }
+
+    fn compact_queued(&self, log: &Arc<Log>, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
         // This comes first, so that the log is queued again whatever happens.
         self.env.cleaner.request_check(log.key(), CHECK_PAUSE);
         // It may have been queued while it was being compacted.
         let compacted = if log.compactor().cleanable()?.is_some_and(|what| what.is_due(&log.config())) {
-            self.compact(&log, false, stop)
-        } else if self.is_replacing_due(&log) {
-            self.remove_replaced(&log, stop).map(|()| None)
+            self.compact(log, false, stop)
+        } else if self.is_replacing_due(log) {
+            self.remove_replaced(log, stop).map(|()| None)
         } else {
             return Ok(());
         };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::retention::Cleaner;
 use crate::config::CleanupPolicy;
 use crate::error::{Error, Result};
-use crate::log::{AgeBasis, RetentionDecision};
+use crate::log::{AgeBasis, RetentionDecision, retried};
 use crate::store::Store;
 use crate::store::stats::{size, table};
 use crate::topic::TopicInner;
@@ -111,8 +111,11 @@ fn explain(cleaner: &Cleaner, topic: &TopicInner) -> Result<RetentionReport> {
             }
             log => log?,
         };
-        let input = log.retention().input(trusted, cleaner.held(topic, partition, &config));
-        let decisions = log.retention().decide(&input, true)?;
+        let held = cleaner.held(topic, partition, &config);
+        let (decisions, input) = retried(&log, || {
+            let input = log.retention().input(trusted, held.clone());
+            Ok((log.retention().decide(&input, true)?, input))
+        })?;
         let segments = input.views.iter().zip(decisions).map(|(view, decisions)| SegmentRetention {
             base: view.base,
             end: view.end,

@@ -71,10 +71,11 @@ impl Indexer {
         let done = each(logs.iter().map(|log| {
             let result = log.key_index().maintain();
             log.report(Work::Indexing, &result);
-            let result = result?;
-            has_grown |= result.has_grown;
-            has_more |= result.has_more;
-            Ok(())
+            let result = result.map(|result| {
+                has_grown |= result.has_grown;
+                has_more |= result.has_more;
+            });
+            log.unless_retired(result)
         }));
         let pause = match (&done, has_more) {
             (Err(_), _) => PAUSE_AFTER_ERROR,

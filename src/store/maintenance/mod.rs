@@ -85,10 +85,12 @@ impl Job {
     fn run(&self, store: &StoreInner) -> Result<()> {
         match self {
             Job::Drain(producer) => producer.drain_due(store.env.clock.monotonic()),
-            Job::Sync(log) => log.sync_due()?,
+            Job::Sync(log) => log.unless_retired(log.sync_due())?,
             Job::SyncTogether(logs) => {
                 store.env.commit_in_journal(logs);
-                each(logs.iter().filter(|log| log.is_sync_due()).map(Log::sync_due))?;
+                each(
+                    logs.iter().filter(|log| log.is_sync_due()).map(|log| log.unless_retired(log.sync_due())),
+                )?;
             }
             Job::Journal => store.maintain_journal()?,
             Job::OffsetFiles => store.offset_files.write()?,

@@ -17,9 +17,7 @@ use std::time::{Duration, Instant};
 
 use super::compaction::CompactorOptions;
 use crate::config::TopicConfig;
-#[cfg(doc)]
-use crate::error::ErrorKind;
-use crate::error::{Error, Result, each};
+use crate::error::{Error, ErrorKind, Result, each};
 use crate::failures::{Place, Work};
 use crate::group::Groups;
 use crate::limits::BATCH_HEADER_BYTES;
@@ -448,6 +446,8 @@ impl Cleaner {
             match log.lock_file_names(wait) {
                 Ok(Some(names)) => locked.push((log, *plan, names)),
                 Ok(None) => {}
+                // The topic is deleted, or the next log of the partition has its own check.
+                Err(_) if log.is_retired() && !wait => {}
                 Err(error) => done = done.and(Err(error)),
             }
         }
@@ -517,7 +517,10 @@ impl Store {
             return Ok(shared.env.quota.used());
         }
         let bytes = |(topic, partition): &(Arc<TopicInner>, i32)| match topic.opened_log(*partition) {
-            Some(log) => log.refresh().map(|()| log.size_bytes()),
+            Some(log) => match log.refresh() {
+                Err(error) if matches!(error.kind(), ErrorKind::TopicDeleted { .. }) => Ok(0),
+                refreshed => refreshed.map(|()| log.size_bytes()),
+            },
             None => bytes_in_directory(topic, *partition),
         };
         partitions(&shared.topics).iter().map(bytes).sum()
@@ -585,6 +588,10 @@ impl Store {
     ///
     /// After any other error the records may or may not be deleted. Call this again to make sure.
     pub fn delete_records(&self, topic: &str, partition: i32, before: Offset) -> Result<Offset> {
+        self.shared().env.retried_after_skip(|| self.delete_records_once(topic, partition, before))
+    }
+
+    fn delete_records_once(&self, topic: &str, partition: i32, before: Offset) -> Result<Offset> {
         self.shared().check_writable()?;
         let inner = self.shared().topics.get(topic)?;
         let log = inner.log(partition)?;
