@@ -4,6 +4,7 @@
 //! reports those that end in a deadlock: see `src/store/schedules.rs`. Debug builds check the order in which
 //! a thread takes locks: see [`Rank`].
 
+pub(crate) mod atomic64;
 mod background;
 pub(crate) mod callback;
 mod changes;
@@ -39,9 +40,11 @@ pub(crate) use turn::{OwnedTurn, Turn, TurnGuard};
 pub(crate) use user_clock::UserClock;
 
 #[cfg(not(logstead_shuttle))]
+pub(crate) use atomic64::{AtomicI64, AtomicU64};
+#[cfg(not(logstead_shuttle))]
 pub(crate) use std::sync::OnceLock;
 #[cfg(not(logstead_shuttle))]
-pub(crate) use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+pub(crate) use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 #[cfg(not(logstead_shuttle))]
 pub(crate) use std::thread_local;
 

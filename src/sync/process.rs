@@ -9,8 +9,9 @@
 //! child that inherits a count above zero opens none.
 
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
+use super::atomic64::AtomicU64;
 use crate::error::{Error, ErrorKind, Result};
 
 const ADVICE: &str = "fork before any store is open, or start the child as a new program";

@@ -5,9 +5,10 @@
 //! - Under a memory limit, a thread that only adds speed is started only if [`has_room_for_thread`] says so.
 
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::thread::{Builder, JoinHandle, Scope};
 
+use super::atomic64::AtomicU64;
 use crate::sys;
 
 static THREADS: AtomicU64 = AtomicU64::new(0);

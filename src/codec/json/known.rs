@@ -2,11 +2,12 @@
 //!
 //! This is a cache of a fixed size. A path that was pushed out only causes one more value to be decoded.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 
 use serde::Serialize;
 
 use super::parts::{Parts, mix, walk};
+use crate::sync::atomic64::AtomicU64;
 
 const BUCKET_BITS: u32 = 11;
 

@@ -3,12 +3,13 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 
+use crate::sync::atomic64::AtomicU64;
 use crate::sys::{MemoryLimits, uninterrupted};
 
 /// Returns how many files the process may have open, if there is a limit.

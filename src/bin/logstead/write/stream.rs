@@ -2,7 +2,6 @@
 //! looks for it again when the next row comes.
 
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -27,7 +26,7 @@ const LINGER: Duration = Duration::from_millis(20);
 /// What has become of the records that were sent.
 #[derive(Default)]
 struct Delivered {
-    stored: AtomicU64,
+    stored: Mutex<u64>,
     /// The input may never end, so the command must not learn of an error only when it closes the producer.
     error: OnceLock<Error>,
 }
@@ -73,7 +72,7 @@ pub(super) fn write(command: &Write, common: &Common, reading: &Reading) -> Resu
     let read = count(stream.sent);
     if let Some(error) = stream.delivered.error.get() {
         let why = Failure::from(error.clone());
-        let stored = count(stream.delivered.stored.load(Ordering::SeqCst));
+        let stored = count(*lock(&stream.delivered.stored));
         return Err(Failure::Data(format!(
             "standard input: {why}; {stored} of the first {read} rows were stored"
         )));
@@ -122,7 +121,7 @@ impl Stream<'_> {
             producer.on_delivery(move |batch| match batch {
                 Ok(batch) => {
                     let records = batch.offsets.end.abs_diff(batch.offsets.start);
-                    delivered.stored.fetch_add(records, Ordering::SeqCst);
+                    *lock(&delivered.stored) += records;
                 }
                 Err(error) => {
                     let _ = delivered.error.set(error.clone());
@@ -169,7 +168,8 @@ impl Stream<'_> {
             Outlet::Own(producer) => producer.close(),
             Outlet::Beside(feed) => {
                 let flushed = lock(&feed).flush();
-                self.delivered.stored.fetch_add(lock(&feed).stored, Ordering::SeqCst);
+                let stored = lock(&feed).stored;
+                *lock(&self.delivered.stored) += stored;
                 flushed
             }
         };
