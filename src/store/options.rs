@@ -289,8 +289,8 @@ impl StoreOptions {
     }
 
     /// Sets the source of groups' positions, for topics that keep records for groups
-    /// ([`TopicConfig::hold_for`](crate::TopicConfig::hold_for)). By default these are the groups of this
-    /// store.
+    /// ([`TopicConfig::hold_for`](crate::TopicConfig::hold_for)). Where it has no position for a group, the
+    /// commits of that group in this store count.
     #[must_use]
     pub fn group_positions(mut self, positions: impl GroupPositions + 'static) -> Self {
         self.group_positions = Some(Arc::new(positions));

@@ -713,6 +713,24 @@ fn a_hold_keeps_records_for_groups_up_to_its_limits() {
 }
 
 #[test]
+fn the_commits_of_a_group_count_where_the_program_has_no_position_for_it() {
+    let positions = Positions::default();
+    let bench = Bench::with(|options| options.group_positions(positions.clone()));
+    let config = TopicConfig::default().retention_ms(1).hold_for(["own", "plain"]).hold_max_bytes(1 << 40);
+    append(&bench.topic(config), 15, NOW);
+    bench.advance(DAY);
+    let deleted = || bench.store.run_retention_now().unwrap().segments;
+    positions.set("own", 5);
+    assert_eq!(deleted(), 0, "a group with neither holds everything");
+    for group in ["own", "plain"] {
+        bench.store.group(group).commit_offsets([("t", 0, 10)]).unwrap();
+    }
+    assert_eq!(deleted(), 1, "the position of the program comes before a commit");
+    positions.set("own", 15);
+    assert_eq!(deleted(), 1);
+}
+
+#[test]
 fn explain_retention_says_how_long_a_group_can_hold_a_segment() {
     let positions = Positions::default();
     let bench = Bench::with(|options| options.group_positions(positions.clone()));

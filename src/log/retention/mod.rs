@@ -29,7 +29,8 @@ use crate::types::Offset;
 /// The store notices within 15 seconds that a group no longer holds a segment.
 pub trait GroupPositions: Send + Sync {
     /// Returns the offset after the last record that the group has finally processed. `None` means that the
-    /// group has no position yet. In that case, and after an error, everything is held.
+    /// program has no position for the group, so that its commits in the store count. If it has none either, and after
+    /// an error, everything is held.
     ///
     /// # Errors
     ///

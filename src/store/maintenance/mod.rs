@@ -20,7 +20,7 @@ use super::{Maintenance, StoreInner, StoreOptions};
 use crate::error::{Result, each};
 use crate::failures::Work;
 use crate::group::{Groups, Positions};
-use crate::log::{Log, LogEnv};
+use crate::log::{GroupPositions, Log, LogEnv};
 use crate::producer::ProducerShared;
 use crate::sync::{Arc, Mutex, TaskWaker};
 use crate::topic::Topics;
@@ -167,6 +167,21 @@ pub(super) struct Scheduler {
     expired_at: Mutex<Duration>,
 }
 
+/// The positions that the program keeps, and for all other groups their commits in the store.
+struct ProgramPositionsFirst {
+    of_program: Arc<dyn GroupPositions>,
+    committed: Arc<dyn GroupPositions>,
+}
+
+impl GroupPositions for ProgramPositionsFirst {
+    fn position(&self, group: &str, topic: &str, partition: i32) -> Result<Option<crate::types::Offset>> {
+        match self.of_program.position(group, topic, partition)? {
+            Some(position) => Ok(Some(position)),
+            None => self.committed.position(group, topic, partition),
+        }
+    }
+}
+
 impl Scheduler {
     pub(super) fn new(
         options: &StoreOptions,
@@ -175,9 +190,9 @@ impl Scheduler {
         groups: &Arc<Groups>,
         offset_files: &Arc<OffsetFiles>,
     ) -> Self {
-        let positions =
-            options.group_positions.clone().unwrap_or_else(|| Arc::new(Positions(Arc::downgrade(groups))));
-        if options.group_positions.is_some() {
+        let mut positions: Arc<dyn GroupPositions> = Arc::new(Positions(Arc::downgrade(groups)));
+        if let Some(of_program) = options.group_positions.clone() {
+            positions = Arc::new(ProgramPositionsFirst { of_program, committed: positions });
             env.senders.set_has_own_positions();
         }
         Scheduler {
