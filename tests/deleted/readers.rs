@@ -71,6 +71,13 @@ pub(crate) static ALL: &[Reader] = &[
     Reader { name: "aggregate", begin: aggregate, ..OF_EVENTS },
     Reader { name: "aggregate with snapshots", begin: aggregate_with_snapshots, ..OF_EVENTS },
     Reader { name: "view", returns: Returns::Rows, needs_writer: true, begin: view, ..OF_EVENTS },
+    Reader {
+        name: "view iterator",
+        returns: Returns::Rows,
+        needs_writer: true,
+        begin: view_rows,
+        ..OF_EVENTS
+    },
 ];
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -412,13 +419,26 @@ fn aggregate_with_snapshots(place: &Place) -> Result<Rest> {
     states(place, world::with_snapshots(&place.events()?)?)
 }
 
-fn view(place: &Place) -> Result<Rest> {
-    let view = place.events()?.view(&place.name_of_rows(), Query::all(), |event, rows| {
+fn open_view(place: &Place, kind: &str) -> Result<logstead::events::View> {
+    place.events()?.view(&format!("{}{kind}", place.name_of_rows()), Query::all(), |event, rows| {
         if let Note::Written(text) = event.decode()? {
             rows.put(event.stream(), text);
         }
         Ok(())
-    })?;
+    })
+}
+
+fn view_rows(place: &Place) -> Result<Rest> {
+    let mut rows = open_view(place, "-rows")?.rows().into_iter();
+    let seen = place.seen.clone();
+    if let Some(first) = rows.next() {
+        seen.add(Some(&first?.1));
+    }
+    Ok(Box::new(move || rows.try_for_each(|row| row.map(|(_, value)| seen.add(Some(&value))))))
+}
+
+fn view(place: &Place) -> Result<Rest> {
+    let view = open_view(place, "")?;
     place.twice(move |seen| {
         for value in view.all()?.values() {
             seen.add(Some(value));

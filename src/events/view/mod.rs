@@ -37,6 +37,7 @@ use crate::codec::{self, Ordered, Plain};
 use crate::state::{KeyRange, Overlay, StateStorage};
 use crate::store::Attachment;
 use crate::sync::{Arc, Condvar, Mutex, Turn, callback};
+use crate::topic::internal::Generation;
 use crate::types::TopicRole;
 use crate::{
     Acks, CleanupPolicy, Durability, Error, ErrorKind, Offset, Partition, Record, Result, Topic, TopicConfig,
@@ -106,6 +107,14 @@ struct ViewState {
     unstored: Option<Arc<Unstored>>,
     /// `None` while a thread applies events.
     projector: Option<Box<Projector>>,
+}
+
+/// Changes with each erasure of events, each compaction or erasure of rows, and each subject that is forgotten.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Removals {
+    of_events: Generation,
+    of_rows: Generation,
+    of_keys: Option<u64>,
 }
 
 /// Changes that are only in memory.
@@ -317,6 +326,15 @@ impl View {
     /// Selects the rows whose keys are in a range. A range that ends before its start has no rows.
     pub fn range<Q: AsKey<String>>(&self, keys: impl RangeBounds<Q>) -> RowRange<String, Vec<u8>> {
         self.rows().within(&keys)
+    }
+
+    fn removals(&self) -> Result<Removals> {
+        let events = &self.inner.events;
+        Ok(Removals {
+            of_events: events.inner.partition.generation()?,
+            of_rows: self.inner.partition.generation()?,
+            of_keys: events.key_deletions()?,
+        })
     }
 
     /// Returns the first `count` rows of a range.

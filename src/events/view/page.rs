@@ -25,11 +25,13 @@ impl Page {
         self.rows.len()
     }
 
-    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (&[u8], &[u8])> {
-        self.rows.iter().map(|row| {
-            let key = &self.bytes[row.key_start..row.value_start];
-            let value = &self.bytes[row.value_start..row.end];
-            (key, value)
-        })
+    /// Returns the key and the value of a row.
+    pub(super) fn get(&self, index: usize) -> Option<(&[u8], &[u8])> {
+        let row = self.rows.get(index)?;
+        Some((&self.bytes[row.key_start..row.value_start], &self.bytes[row.value_start..row.end]))
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        (0..self.len()).filter_map(|index| self.get(index))
     }
 }

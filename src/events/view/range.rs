@@ -3,8 +3,9 @@
 use std::fmt;
 use std::ops::{Bound, RangeBounds};
 
-use super::View;
 use super::codecs::{AsKey, Codecs};
+use super::page::Page;
+use super::{Removals, View};
 use crate::Result;
 use crate::codec::Prefix;
 use crate::state::KeyRange;
@@ -142,18 +143,17 @@ impl<K: 'static, V: 'static> RowRange<K, V> {
     /// Returns the errors of [`View::all`], [`ErrorKind::UndecodableRow`](crate::ErrorKind::UndecodableRow), and
     /// [`ErrorKind::Unencodable`](crate::ErrorKind::Unencodable) for a key of the range.
     pub fn take(mut self, count: usize) -> Result<Vec<(K, V)>> {
-        self.next_page(count)
+        let page = self.next_page(count)?;
+        page.iter().map(|(key, value)| self.decode(key, value)).collect()
     }
 
-    fn next_page(&mut self, count: usize) -> Result<Vec<(K, V)>> {
+    fn next_page(&mut self, count: usize) -> Result<Page> {
         let keys = self.keys.as_mut().map_err(|error| error.clone())?;
-        let page = self.view.page(keys.pass_cursor(), count)?;
-        let mut rows = Vec::with_capacity(page.len());
-        for (key, value) in page.iter() {
-            rows.push((self.codecs.decode_key(key)?, self.codecs.decode_value(key, value)?));
-        }
-        keys.cursor = page.iter().next_back().map(|(key, _)| key.to_owned());
-        Ok(rows)
+        self.view.page(keys.pass_cursor(), count)
+    }
+
+    fn decode(&self, key: &[u8], value: &[u8]) -> Result<(K, V)> {
+        Ok((self.codecs.decode_key(key)?, self.codecs.decode_value(key, value)?))
     }
 }
 
@@ -168,33 +168,58 @@ impl<K: 'static, V: 'static> IntoIterator for RowRange<K, V> {
     type IntoIter = RowIter<K, V>;
 
     fn into_iter(self) -> RowIter<K, V> {
-        RowIter { rest: Some(self), page: Vec::new().into_iter() }
+        RowIter { rest: Some(self), page: Page::default(), returned: 0, removals: None }
     }
 }
 
 /// An iterator over the rows of a [`RowRange`]. It ends after an error.
 ///
-/// It reads one page after the other, so the rows need not fit into memory. Later pages include newer events.
-#[derive(Debug)]
+/// It reads one page after the other, so the rows need not fit into memory. Later pages include newer events. After an
+/// erasure, or after a subject was forgotten, it reads the rest of its page again.
 pub struct RowIter<K, V> {
+    /// The rows from the page on. `None` at the end.
     rest: Option<RowRange<K, V>>,
-    page: std::vec::IntoIter<(K, V)>,
+    page: Page,
+    /// How many rows of the page were returned.
+    returned: usize,
+    /// As they were before the page was read. `None` before the first page.
+    removals: Option<Removals>,
+}
+
+impl<K: 'static, V: 'static> RowIter<K, V> {
+    fn next_row(&mut self) -> Result<Option<(K, V)>> {
+        let Some(rest) = &mut self.rest else { return Ok(None) };
+        let removals = Some(rest.view.removals()?);
+        if self.returned == ROWS_AT_ONCE || removals != self.removals {
+            let last = self.returned.checked_sub(1).and_then(|index| self.page.get(index));
+            if let (Some((key, _)), Ok(keys)) = (last, &mut rest.keys) {
+                keys.cursor = Some(key.to_owned());
+            }
+            self.page = rest.next_page(ROWS_AT_ONCE)?;
+            self.returned = 0;
+            self.removals = removals;
+        }
+        let Some((key, value)) = self.page.get(self.returned) else { return Ok(None) };
+        self.returned += 1;
+        rest.decode(key, value).map(Some)
+    }
 }
 
 impl<K: 'static, V: 'static> Iterator for RowIter<K, V> {
     type Item = Result<(K, V)>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.page.len() == 0 {
-            let mut rest = self.rest.take()?;
-            match rest.next_page(ROWS_AT_ONCE) {
-                Ok(page) => self.page = page.into_iter(),
-                Err(error) => return Some(Err(error)),
-            }
-            if self.page.len() == ROWS_AT_ONCE {
-                self.rest = Some(rest);
-            }
+        let row = self.next_row().transpose();
+        if !matches!(row, Some(Ok(_))) {
+            self.rest = None;
+            self.page = Page::default();
         }
-        self.page.next().map(Ok)
+        row
+    }
+}
+
+impl<K, V> fmt::Debug for RowIter<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RowIter").field("rest", &self.rest).finish_non_exhaustive()
     }
 }

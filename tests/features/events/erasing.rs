@@ -200,6 +200,30 @@ fn a_command_decides_again_if_events_are_erased_meanwhile_although_the_version_i
 }
 
 #[test]
+fn an_open_iterator_over_a_view_goes_on_without_the_rows_of_an_erased_customer() {
+    let events = Events::open(&Store::in_memory().unwrap(), "shop").unwrap();
+    let view = events.view("names", logstead::events::Query::all(), |event, rows| {
+        match event.kind() {
+            "forgotten" => rows.delete(event.stream()),
+            _ => rows.put(event.stream(), event.data()),
+        }
+        Ok(())
+    });
+    let view = view.unwrap();
+    for customer in ["a", "b", "c", "d", "e"] {
+        events.append(customer, 0, [Event::new("registered", "name")]).unwrap();
+    }
+    let mut forward = view.rows().into_iter().map(|row| row.unwrap().0);
+    let mut backward = view.rows().rev().into_iter().map(|row| row.unwrap().0);
+    assert_eq!([forward.next().unwrap(), backward.next().unwrap()], ["a", "e"]);
+    events.append("c", 1, [Event::new("forgotten", "")]).unwrap();
+    view.update().unwrap();
+    events.erase(["c"]).unwrap();
+    assert_eq!(Vec::from_iter(forward), ["b", "d", "e"]);
+    assert_eq!(Vec::from_iter(backward), ["d", "b", "a"]);
+}
+
+#[test]
 fn a_subscription_does_not_continue_in_a_new_event_store_of_the_same_name() {
     let (store, events) = open_manual(&SimDisk::new(1));
     let mut all = events.subscribe("all", Query::all()).unwrap();
