@@ -8,7 +8,7 @@ use super::ids::{StateId, StepId, TopicId};
 use super::keys::{KeyType, SourceKey};
 use super::semantics::Semantics;
 use super::serde::Stored;
-use super::state::{Layout, RowChange, is_row};
+use super::state::{Layout, RowChange, is_respelled, is_row};
 use super::task::Task;
 use crate::Headers;
 use crate::sorted::sort;
@@ -85,6 +85,7 @@ pub(super) struct StateSpec {
     /// [`Stored::encodings`] of the types of its keys and values.
     pub(super) encodings: Vec<&'static str>,
     is_row: fn(&[u8], &[u8]) -> bool,
+    is_respelled: fn(&[u8]) -> bool,
     /// Whether the tasks that have this state share its stream time.
     pub(super) shares_time: bool,
     /// Whether the key of a row, without the times of the layout, begins with its [`task_key`](Self::task_key).
@@ -123,6 +124,11 @@ impl StateSpec {
     /// Tells the step that a row changes its task. The row must be in `task`.
     pub(super) fn note_move(&self, task: &mut Task, row: &[u8], direction: RowMove) -> StepResult {
         self.on_move.as_ref().map_or(Ok(()), |on_move| task.guard(|task| on_move(task, row, direction)))
+    }
+
+    /// Whether the row with this key of a changelog is looked up under other bytes.
+    pub(super) fn is_respelled(&self, key: &[u8]) -> bool {
+        self.layout.without_times(key).is_some_and(self.is_respelled)
     }
 
     /// Whether a record of a changelog has the types of this state.
@@ -261,6 +267,7 @@ impl Graph {
             has_new_keys: false,
             encodings: [K::encodings(), V::encodings()].concat(),
             is_row: is_row::<K, V>,
+            is_respelled: is_respelled::<K>,
             shares_time: false,
             rows_begin_with_key: true,
             on_move: None,

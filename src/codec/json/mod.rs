@@ -30,8 +30,9 @@ use declared::Declared;
 /// value of each shape is decoded for this. If your `Deserialize` refuses some numbers or texts that its type can
 /// have, refuse them in `Serialize` too.
 ///
-/// The entries of a `HashMap` or a `HashSet` are sorted, so equal values have equal bytes and can be keys. That does
-/// not hold for a map with `#[serde(flatten)]`.
+/// **Give a key a `BTreeMap` or a `BTreeSet`**, because equal keys must have equal bytes. The entries of a `HashMap` or
+/// a `HashSet` are sorted, but not where `serde` hides their type: with `#[serde(flatten)]`, and in an enum with
+/// `#[serde(tag)]` or in a flattened one.
 ///
 /// ```
 /// use logstead::codec::{Codec, Json};

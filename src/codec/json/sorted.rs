@@ -1,9 +1,11 @@
 //! Writes the entries of hash maps and hash sets in the order of their JSON, so that equal values have equal bytes.
 //!
 //! Other collections keep their order, because it is a part of their value, and stored keys have it. `serde` passes all
-//! collections in the same way, so only the name of the type tells which ones have no order.
+//! collections in the same way, so only the name of the type tells which ones have no order. Rust does not promise
+//! these names. If a compiler changes them, collections are refused, because their keys could get other partitions.
 
 use std::any::type_name;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt::Display;
 
 use serde::ser::{self, Error as _, Serialize, Serializer};
@@ -29,10 +31,27 @@ impl<T: Serialize> Serialize for Sorted<T> {
 /// Passes everything on to a serializer, or to its state for one collection.
 struct Sorting<S>(S);
 
+/// The names of a hash map, a hash set, and a map with an order, as `serde` passes them.
 #[inline]
-fn has_no_order<Collection>() -> bool {
-    let name = type_name::<Collection>();
+fn standard_names() -> [&'static str; 3] {
+    [type_name::<&HashMap<u8, u8>>(), type_name::<&HashSet<u8>>(), type_name::<&BTreeMap<u8, u8>>()]
+}
+
+#[inline]
+fn is_name_of_hashed(name: &str) -> bool {
     name.starts_with("&std::collections::hash::") || name.starts_with("&hashbrown::")
+}
+
+/// Whether the collection with this name has no order. An optimized build decides that while it compiles.
+#[inline]
+fn has_no_order(name: &str, [map, set, ordered]: [&str; 3]) -> Result<bool, &'static str> {
+    if is_name_of_hashed(map) && is_name_of_hashed(set) && !is_name_of_hashed(ordered) {
+        return Ok(is_name_of_hashed(name));
+    }
+    Err(
+        "this version of Rust gives hash maps a name that logstead does not know, so equal values could get different \
+         bytes; update logstead, or use an earlier compiler",
+    )
 }
 
 /// Returns the indexes of these keys in the order of their JSON.
@@ -139,7 +158,7 @@ impl<S: Serializer> Serializer for Sorting<S> {
 
     #[inline]
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Result<S::Ok, S::Error> {
-        if !has_no_order::<I>() {
+        if !has_no_order(type_name::<I>(), standard_names()).map_err(S::Error::custom)? {
             return self.0.collect_seq(items.into_iter().map(Sorted));
         }
         let items = Vec::from_iter(items);
@@ -152,7 +171,7 @@ impl<S: Serializer> Serializer for Sorting<S> {
         self,
         entries: I,
     ) -> Result<S::Ok, S::Error> {
-        if !has_no_order::<I>() {
+        if !has_no_order(type_name::<I>(), standard_names()).map_err(S::Error::custom)? {
             return self.0.collect_map(entries.into_iter().map(|(key, value)| (key, Sorted(value))));
         }
         let entries = Vec::from_iter(entries);
@@ -191,4 +210,18 @@ collections! {
     SerializeMap: serialize_key(), serialize_value();
     SerializeStruct: serialize_field(name: &'static str);
     SerializeStructVariant: serialize_field(name: &'static str);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn collections_are_refused_if_the_compiler_names_hash_maps_in_another_way() {
+        let [map, set, ordered] = standard_names();
+        assert_eq!(has_no_order(map, [map, set, ordered]), Ok(true));
+        assert_eq!(has_no_order(ordered, [map, set, ordered]), Ok(false));
+        let renamed = "&std::collections::HashMap<u8, u8>";
+        assert!(has_no_order(renamed, [renamed, set, ordered]).is_err());
+    }
 }

@@ -45,6 +45,8 @@ pub(super) struct StateDescription {
     /// The topics from which the rows follow, each with the number of partitions that have a committed offset.
     pub(super) sources: BTreeMap<String, u32>,
     pub(super) derived: Derived,
+    /// Its keys are JSON, and none has the unsorted hash maps that versions before 0.1.6 wrote.
+    pub(super) has_sorted_keys: bool,
 }
 
 /// Which task has a row.
@@ -265,13 +267,18 @@ impl Description {
                 placement,
                 sources,
                 derived,
+                has_sorted_keys,
             } = state;
             let derived = Derived::NAMES.iter().find(|(known, _)| known == derived).map(|(_, name)| name);
-            json!({
+            let mut described = json!({
                 "name": name, "meaning": meaning, "inputs": inputs, "encodings": encodings,
                 "partitions": partitions, "sources": sources, "derived": derived,
                 "placement": placement.encode(), "by_key": *placement != Placement::Partition,
-            })
+            });
+            if *has_sorted_keys {
+                described["sorted_keys"] = true.into();
+            }
+            described
         };
         let states: Vec<Value> = self.states.iter().map(state).collect();
         json!({"format": FORMAT, "states": states, "unfinished": self.unfinished, "leftovers": self.leftovers}).to_string()
@@ -288,6 +295,7 @@ impl Description {
                 placement: Placement::decode(state)?,
                 sources: field(state, "sources")?,
                 derived: Derived::NAMES.iter().find(|(_, name)| state["derived"] == *name)?.0,
+                has_sorted_keys: state["sorted_keys"] == true,
             })
         };
         if value["format"] != FORMAT {

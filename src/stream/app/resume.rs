@@ -232,6 +232,7 @@ impl Comparison<'_> {
                 partitions,
                 placement: Placement::Partition,
                 sources,
+                has_sorted_keys: false,
                 ..state.clone()
             });
         }
@@ -281,6 +282,9 @@ impl Comparison<'_> {
             let state = same.map(|id| &self.plan.topology.states[id]);
             let Some(state) = state else { continue };
             is_whole &= !self.is_cut(state, &partition, meta)?;
+            if has_json_keys(state) && !old.has_sorted_keys && has_respelled_key(state, &partition)? {
+                same = None;
+            }
             let Some(written) = written else { continue };
             is_whole &= partition.try_log_end_offset()? > written;
             if !has_same_types(old, state) && !can_read(state, partition, written) {
@@ -385,6 +389,27 @@ fn can_read(state: &StateSpec, changelog: Partition, written: Offset) -> bool {
     rows.take(ROWS).all(|(key, row)| state.can_read(key, row))
 }
 
+fn has_json_keys(state: &StateSpec) -> bool {
+    state.encodings.first() == Some(&JSON)
+}
+
+/// Whether a changelog has a row that is looked up under other bytes. This reads all of it.
+fn has_respelled_key(state: &StateSpec, changelog: &Partition) -> Result<bool> {
+    let changelog = changelog.clone().isolation_level(IsolationLevel::ReadCommitted);
+    let mut respelled = BTreeSet::new();
+    for records in changelog.scan(changelog.try_log_start_offset()?) {
+        for record in &records? {
+            let key = record.key().unwrap_or_default();
+            if record.value().is_none() {
+                respelled.remove(key);
+            } else if state.is_respelled(key) {
+                respelled.insert(key.to_owned());
+            }
+        }
+    }
+    Ok(!respelled.is_empty())
+}
+
 /// The steps whose results reach a state.
 pub(super) fn steps_before(plan: &Plan, state: StateId) -> Vec<StepId> {
     plan.topology.upstream(plan.topology.states[state.0].step, |topic| plan.topics[topic.0].is_passed_on)
@@ -445,6 +470,7 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
         placement,
         sources: sources.collect(),
         derived,
+        has_sorted_keys: has_json_keys(state),
     }
 }
 

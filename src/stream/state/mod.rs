@@ -398,13 +398,17 @@ impl LocalState {
     }
 }
 
+/// Whether a stored key is looked up under other bytes, so that its row is never found.
+pub(super) fn is_respelled<K: Stored>(key: &[u8]) -> bool {
+    let has_other_bytes = |loaded: K| bytes_of(&loaded).is_ok_and(|bytes| bytes != key);
+    K::IS_CHECKED && catch_unwind(|| K::load(key).is_ok_and(has_other_bytes)).unwrap_or(false)
+}
+
 /// Whether these are the bytes of a row with these types. A key must also have the bytes under which it is looked up.
 pub(super) fn is_row<K: Stored, V: Stored>(key: &[u8], row: &[u8]) -> bool {
-    let is_found = |loaded: K| !K::IS_CHECKED || bytes_of(&loaded).ok().is_none_or(|bytes| bytes == key);
-    let reads =
-        || K::load(key).is_ok_and(is_found) && read_time(row).and_then(|(_, value)| V::load(value)).is_ok();
+    let reads = || K::load(key).is_ok() && read_time(row).and_then(|(_, value)| V::load(value)).is_ok();
     // The `decode` of a program may panic for the bytes of another type.
-    catch_unwind(reads).unwrap_or(false)
+    catch_unwind(reads).unwrap_or(false) && !is_respelled::<K>(key)
 }
 
 #[cold]

@@ -142,6 +142,26 @@ fn equal_keys_with_a_hash_map_have_one_row_also_after_a_restart() {
     }
 }
 
+#[derive(Clone, Serialize, Deserialize)]
+struct Labels(HashMap<String, u8>);
+
+impl Json for Labels {}
+
+#[test]
+fn a_table_with_an_unsorted_key_from_any_earlier_commit_is_built_again() {
+    let store = Store::options().disk(&old::disk_with_hash_map_keys()).open(DIR).unwrap();
+    for count in [11, 12] {
+        send(&store, "samples", &[("", r#"{"app":1,"env":1,"host":1,"tier":1,"zone":1}"#, 5)]);
+        let app = Builder::new("metrics");
+        app.stream::<(), Labels>("samples").group_by(|_, labels| labels.clone()).count().named("counts");
+        let running = run(app, &store, once());
+        let rows = running.table::<Labels, u64>("counts").unwrap().rows().unwrap();
+        let of_five = rows.iter().filter(|row| row.key.0.len() == 5).map(|row| row.value);
+        assert_eq!(Vec::from_iter(of_five), [count]);
+        running.stop().unwrap();
+    }
+}
+
 #[test]
 fn json_sorts_the_collections_without_an_order_and_no_others() {
     let sets = HashMap::from([3, 10, 2].map(|key| (key, Some(HashSet::from([5, 40, 6, 7])))));

@@ -39,6 +39,11 @@ pub(super) fn disk_of_e0f0cd3e() -> SimDisk {
     unpack(include_bytes!("../../fixtures/state-e0f0cd3e.tar.zst"), "both")
 }
 
+/// Returns a disk on which commit e0f0cd3e has counted ten records with five labels, and then ten with one.
+pub(super) fn disk_with_hash_map_keys() -> SimDisk {
+    unpack(include_bytes!("../../fixtures/hash-map-keys-e0f0cd3e.tar.zst"), "keys")
+}
+
 fn unpack(fixture: &[u8], folder: &str) -> SimDisk {
     let bytes = zstd::decode_all(fixture).unwrap();
     let disk = SimDisk::new(1);
