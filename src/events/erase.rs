@@ -101,7 +101,8 @@ impl Events {
     /// streams with one call. If a crash interrupts it, the next call erases the rest. Events that are appended to the
     /// streams at the same time remain, with their versions. Events whose encryption key is lost are erased too.
     ///
-    /// Commands and loads can run meanwhile. When this returns, no snapshot has the data, and no state that is loaded.
+    /// Commands and loads can run meanwhile. When this returns, no snapshot of these streams or of a query has the
+    /// data, and no state that is loaded. A snapshot that the program has saved under another key keeps it.
     /// The first erasure after the event store was opened reads all snapshots. It also erases those of earlier versions
     /// of this crate, because these can have data that was erased before.
     ///
@@ -159,7 +160,8 @@ impl Events {
     /// Erases all events that have one of these tags, like [`Events::erase`], whether they have a stream or not.
     ///
     /// The other events of their streams stay, with their versions. Such a stream has the version of its last event
-    /// that is left, and its state follows from the events that are left.
+    /// that is left, and its state follows from the events that are left. **So tag only events on which no state
+    /// depends**: an aggregate would get a `Returned` without its `Lent`.
     ///
     /// ```
     /// use logstead::Store;
