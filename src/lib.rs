@@ -273,6 +273,9 @@ pub mod guide {
     #[doc = include_str!("../docs/inbox.md")]
     pub mod inbox {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[doc = include_str!("../docs/job-recipes.md")]
+    pub mod job_recipes {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/kafka.md")]
     pub mod kafka {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
@@ -287,6 +290,9 @@ pub mod guide {
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/metrics.md")]
     pub mod metrics {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[doc = include_str!("../docs/outbox.md")]
+    pub mod outbox {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/platforms.md")]
     pub mod platforms {}
@@ -305,6 +311,9 @@ pub mod guide {
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[cfg_attr(any(not(doctest), feature = "stream"), doc = include_str!("../docs/streams.md"))]
     pub mod streams {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[doc = include_str!("../docs/table.md")]
+    pub mod table {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[cfg_attr(any(not(doctest), all(feature = "events", feature = "serde")), doc = include_str!("../docs/timers.md"))]
     pub mod timers {}

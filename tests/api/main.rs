@@ -54,6 +54,7 @@ mod settings;
 mod space;
 mod standby;
 mod stored_batches;
+mod table;
 mod threads;
 mod transactions;
 mod upgrade;

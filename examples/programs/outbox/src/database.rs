@@ -1,0 +1,108 @@
+//! The tables of the service. Each task has a connection of its own.
+
+use std::path::Path;
+use std::time::Duration;
+
+use logstead::{Offset, Records};
+use rusqlite::{Connection, Transaction, TransactionBehavior, params};
+
+use crate::Result;
+
+/// With less than `FULL`, a power cut could take rows whose records are stored, or a position that was committed.
+const TABLES: &str = "
+    PRAGMA journal_mode = WAL;
+    PRAGMA synchronous = FULL;
+    CREATE TABLE IF NOT EXISTS orders (id INTEGER PRIMARY KEY, goods TEXT NOT NULL);
+    CREATE TABLE IF NOT EXISTS outbox (offset INTEGER PRIMARY KEY, key TEXT NOT NULL, value TEXT NOT NULL);
+    CREATE TABLE IF NOT EXISTS invoices (id INTEGER PRIMARY KEY, order_id INTEGER NOT NULL, goods TEXT NOT NULL);
+    CREATE TABLE IF NOT EXISTS offsets (name TEXT PRIMARY KEY, next INTEGER NOT NULL);
+    INSERT OR IGNORE INTO offsets VALUES ('outbox', 0), ('billing', 0);";
+
+/// The rows of one append must fit into `max.message.bytes`.
+const ROWS_PER_APPEND: i64 = 500;
+const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(crate) struct Database(Connection);
+
+pub(crate) struct OutboxRow {
+    pub(crate) key: String,
+    pub(crate) value: String,
+}
+
+impl Database {
+    pub(crate) fn open(path: &Path) -> Result<Database> {
+        let connection = Connection::open(path)?;
+        connection.busy_timeout(BUSY_TIMEOUT)?;
+        connection.execute_batch(TABLES)?;
+        Ok(Database(connection))
+    }
+
+    fn begin(&mut self) -> Result<Transaction<'_>> {
+        Ok(self.0.transaction_with_behavior(TransactionBehavior::Immediate)?)
+    }
+
+    pub(crate) fn last_order(&mut self) -> Result<i64> {
+        Ok(self.0.query_row("SELECT coalesce(max(id), 0) FROM orders", [], |row| row.get(0))?)
+    }
+
+    /// Stores an order together with its record, or neither. Returns its id.
+    pub(crate) fn place_order(&mut self, goods: &str) -> Result<i64> {
+        let transaction = self.begin()?;
+        transaction.execute("INSERT INTO orders (goods) VALUES (?)", [goods])?;
+        let id = transaction.last_insert_rowid();
+        let offset = next_offset(&transaction, "outbox")?;
+        transaction.execute("INSERT INTO outbox VALUES (?, ?, ?)", params![offset, id.to_string(), goods])?;
+        set_next_offset(&transaction, "outbox", offset + 1)?;
+        transaction.commit()?;
+        Ok(id)
+    }
+
+    /// Deletes the rows that a log with this committed end has, and returns the next ones.
+    pub(crate) fn outbox_from(&mut self, end: Offset) -> Result<Vec<OutboxRow>> {
+        let transaction = self.begin()?;
+        let next = next_offset(&transaction, "outbox")?;
+        let first: Offset =
+            transaction.query_row("SELECT coalesce(min(offset), ?) FROM outbox", [next], |row| row.get(0))?;
+        if !(first..=next).contains(&end) {
+            let why = format!(
+                "the log ends at {end}, but the outbox continues between {first} and {next}; restore the store and the \
+                 database from the same time"
+            );
+            return Err(why.into());
+        }
+        transaction.execute("DELETE FROM outbox WHERE offset < ?", [end])?;
+        let rows = transaction
+            .prepare("SELECT key, value FROM outbox ORDER BY offset LIMIT ?")?
+            .query_map([ROWS_PER_APPEND], |row| Ok(OutboxRow { key: row.get(0)?, value: row.get(1)? }))?
+            .collect::<rusqlite::Result<_>>()?;
+        transaction.commit()?;
+        Ok(rows)
+    }
+
+    /// Returns the offset of the first order without an invoice.
+    pub(crate) fn position(&mut self) -> Result<Offset> {
+        next_offset(&self.0, "billing")
+    }
+
+    /// Stores the invoices for these orders together with the position after them, or neither.
+    pub(crate) fn write_invoices(&mut self, orders: &Records, position: Offset) -> Result<()> {
+        let transaction = self.begin()?;
+        for order in orders {
+            let id: i64 = str::from_utf8(order.key().unwrap_or_default())?.parse()?;
+            let goods = str::from_utf8(order.value().unwrap_or_default())?;
+            transaction
+                .execute("INSERT INTO invoices (order_id, goods) VALUES (?, ?)", params![id, goods])?;
+        }
+        set_next_offset(&transaction, "billing", position)?;
+        Ok(transaction.commit()?)
+    }
+}
+
+fn next_offset(connection: &Connection, name: &str) -> Result<Offset> {
+    Ok(connection.query_row("SELECT next FROM offsets WHERE name = ?", [name], |row| row.get(0))?)
+}
+
+fn set_next_offset(connection: &Connection, name: &str, next: Offset) -> Result<()> {
+    connection.execute("UPDATE offsets SET next = ? WHERE name = ?", params![next, name])?;
+    Ok(())
+}

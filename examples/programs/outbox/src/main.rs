@@ -1,0 +1,146 @@
+//! A service that takes orders and writes one invoice for each, whenever it is stopped or killed.
+//!
+//! `outbox DIR COUNT` takes orders until its database has COUNT of them, and ends when all have their invoices.
+//! Ctrl-C and SIGTERM stop it earlier. `docs/outbox.md` explains the pattern.
+
+mod database;
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use database::Database;
+use logstead::{Acks, Consumer, Partition, Record, Store, TopicConfig};
+use tokio::sync::{Notify, watch};
+use tokio::task::block_in_place;
+
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
+
+const TOPIC: &str = "orders";
+const GROUP: &str = "billing";
+const QUEUE_BYTES: u64 = 20_000_000;
+const TIME_BETWEEN_ORDERS: Duration = Duration::from_millis(2);
+
+/// Becomes `true` when the service has to stop.
+type Stop = watch::Receiver<bool>;
+
+#[tokio::main]
+async fn main() -> Result<()> {
+    let arguments = Vec::from_iter(std::env::args().skip(1));
+    let [dir, count] = &arguments[..] else { return Err("usage: outbox DIR COUNT".into()) };
+    let dir = Path::new(dir);
+    let count: i64 = count.parse().map_err(|_| format!("COUNT must be a number, not {count:?}"))?;
+    let signal = stop_signal()?;
+
+    let store = Store::open(dir.join("store"))?;
+    let orders = store.open_topic(TOPIC, TopicConfig::queue_for(GROUP, QUEUE_BYTES))?.partition(0)?;
+    let open_database = || Database::open(&dir.join("shop.db"));
+    let of_shop = open_database()?;
+    let of_billing = open_database()?;
+    let mut of_relay = open_database()?;
+    // The first round also checks that the store and the database belong together, before any order is taken.
+    relay_once(&mut of_relay, &orders)?;
+    let consumer = store.group(GROUP).consumer()?;
+
+    let (stopper, stop) = watch::channel(false);
+    let has_rows = Arc::new(Notify::new());
+    let mut tasks = tokio::task::JoinSet::new();
+    tasks.spawn(take_orders(of_shop, count, has_rows.clone(), stop.clone()));
+    tasks.spawn(relay(of_relay, orders, has_rows, stop.clone()));
+    tasks.spawn(bill(of_billing, consumer, count, stop));
+
+    // The first task that ends has failed, or has written the last invoice.
+    let mut outcome = tokio::select! {
+        () = signal => Ok(()),
+        Some(ended) = tasks.join_next() => ended?,
+    };
+    stopper.send_replace(true);
+    while let Some(ended) = tasks.join_next().await {
+        outcome = outcome.and(ended?);
+    }
+    block_in_place(|| store.close())?;
+    outcome
+}
+
+/// Listens from now on, so that no early signal kills the process.
+#[cfg(unix)]
+fn stop_signal() -> Result<impl Future<Output = ()>> {
+    use tokio::signal::unix::{SignalKind, signal};
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    })
+}
+
+#[cfg(windows)]
+fn stop_signal() -> Result<impl Future<Output = ()>> {
+    let mut interrupt = tokio::signal::windows::ctrl_c()?;
+    Ok(async move {
+        interrupt.recv().await;
+    })
+}
+
+/// Stands for the handlers of requests.
+async fn take_orders(
+    mut database: Database,
+    count: i64,
+    has_rows: Arc<Notify>,
+    mut stop: Stop,
+) -> Result<()> {
+    let mut last = block_in_place(|| database.last_order())?;
+    while last < count && !*stop.borrow() {
+        last = block_in_place(|| database.place_order("2 apples"))?;
+        has_rows.notify_one();
+        println!("placed {last}");
+        tokio::time::sleep(TIME_BETWEEN_ORDERS).await;
+    }
+    stop.wait_for(|is_due| *is_due).await?;
+    Ok(())
+}
+
+/// Appends the rows of the outbox. The number of a row is the offset of its record, so the end of the log tells which
+/// rows are stored, also after a crash between the append and their deletion.
+async fn relay(mut database: Database, log: Partition, has_rows: Arc<Notify>, mut stop: Stop) -> Result<()> {
+    while !*stop.borrow() {
+        if block_in_place(|| relay_once(&mut database, &log))? == 0 {
+            tokio::select! {
+                () = has_rows.notified() => {}
+                _ = stop.changed() => {}
+            }
+        }
+    }
+    Ok(())
+}
+
+fn relay_once(database: &mut Database, log: &Partition) -> Result<usize> {
+    let end = log.try_high_watermark()?;
+    let rows = database.outbox_from(end)?;
+    if rows.is_empty() {
+        return Ok(0);
+    }
+    let records = rows.iter().map(|row| Record::without_topic().key(&row.key).value(&row.value));
+    log.append(records, Some(end), Acks::All)?;
+    Ok(rows.len())
+}
+
+/// Writes invoices. The position is committed in the same transaction as they are.
+async fn bill(mut database: Database, mut consumer: Consumer, count: i64, mut stop: Stop) -> Result<()> {
+    let mut position = block_in_place(|| database.position())?;
+    consumer.assign([(TOPIC, 0)])?;
+    consumer.seek(TOPIC, 0, position)?;
+    while position < count {
+        let records = tokio::select! {
+            records = consumer.recv_async() => records?,
+            _ = stop.changed() => break,
+        };
+        position = consumer.position(TOPIC, 0)?;
+        block_in_place(|| database.write_invoices(&records, position))?;
+        // The commit only lets the queue delete what is done. A start never reads it.
+        consumer.commit_async()?;
+    }
+    Ok(block_in_place(|| consumer.close())?)
+}

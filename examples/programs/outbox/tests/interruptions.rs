@@ -1,0 +1,60 @@
+//! Each order gets exactly one invoice, however the service ends.
+
+#![cfg(unix)]
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use rusqlite::Connection;
+
+const STOPS: usize = 25;
+const KILLS: usize = 25;
+
+fn service(dir: &Path, count: i64) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_outbox"));
+    command.arg(dir).arg(count.to_string());
+    command
+}
+
+fn numbers(dir: &Path, query: &str) -> Vec<i64> {
+    let database = Connection::open(dir.join("shop.db")).unwrap();
+    let mut query = database.prepare(query).unwrap();
+    query.query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
+}
+
+#[test]
+fn each_order_has_one_invoice_after_stops_and_kills() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut last_reported = 0;
+    for run in 0..STOPS + KILLS {
+        let mut child = service(dir.path(), i64::MAX).stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        let last_line = lines.nth(run * 7 % 11).unwrap().unwrap();
+        last_reported = last_line.strip_prefix("placed ").unwrap().parse().unwrap();
+        if run % 2 == 0 {
+            child.kill().unwrap();
+            child.wait().unwrap();
+        } else {
+            let terminate = format!("kill -TERM {}", child.id());
+            assert!(Command::new("sh").args(["-c", &terminate]).status().unwrap().success());
+            lines.for_each(drop);
+            assert!(child.wait().unwrap().success(), "run {run} did not stop in order");
+        }
+    }
+    let orders = numbers(dir.path(), "SELECT id FROM orders ORDER BY id");
+    assert!(orders.contains(&last_reported));
+    assert!(service(dir.path(), orders.len() as i64).status().unwrap().success());
+    assert_eq!(numbers(dir.path(), "SELECT order_id FROM invoices ORDER BY id"), orders);
+}
+
+#[test]
+fn a_store_that_does_not_belong_to_the_database_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    assert!(service(dir.path(), 5).output().unwrap().status.success());
+    std::fs::remove_file(dir.path().join("shop.db")).unwrap();
+    let output = service(dir.path(), 0).output().unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(said.contains("restore the store and the database from the same time"), "{said}");
+}
