@@ -422,7 +422,11 @@ impl Segment {
         if let Some(file) = self.log.get() {
             return Ok(file);
         }
-        let file = self.storage.open(&self.path(), how)?;
+        let file = match self.storage.open(&self.path(), how) {
+            Ok(file) => file,
+            // A deletion opens the file before it removes the name.
+            Err(error) => return self.log.get().ok_or(error),
+        };
         if self.config.followed && self.is_sealed() && file.len()? != self.written() {
             let why = "it was replaced by another file".to_owned();
             return Err(ErrorKind::BadFile { file: self.path(), why }.into());

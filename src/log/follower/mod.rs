@@ -614,6 +614,8 @@ impl<'l> Follower<'l> {
             self.publish(next);
             state.reloads += 1;
             state.slot = None;
+            // The hints are older than the listing, which may lack only some of the segments that are being deleted.
+            self.take_start()?;
             return self.remember_last(state);
         }
         state.compared_at = Duration::ZERO;

@@ -245,8 +245,14 @@ impl Marks {
     /// If files are created during a listing, it may contain later ones and miss earlier ones. So there are two: the
     /// second one has every segment up to the newest of the first one, and the final lengths of the closed ones.
     fn list_beside_writer(&mut self, storage: &dyn Storage) -> Result<()> {
-        let first = storage.list(&self.dir)?;
+        let mut first = storage.list(&self.dir)?;
         self.entries = storage.list(&self.dir)?;
+        // A deletion may have taken all segments of the first listing.
+        while let Some(newest) = first.iter().filter_map(base_of).max()
+            && self.entries.iter().all(|entry| base_of(entry) != Some(newest))
+        {
+            first = std::mem::replace(&mut self.entries, storage.list(&self.dir)?);
+        }
         // Files that are renamed during a listing may appear twice or not at all.
         let names = |entries: &[Entry]| -> SortedSet<_> {
             entries.iter().map(|entry| (entry.name.clone(), entry.file)).collect()

@@ -249,6 +249,7 @@ fn the_calls_that_have_failed_beside_an_event_work() {
         ("verify", Event::DeleteRecords, Side::NewReader),
         ("seek_to_end", Event::Retention, Side::OpenReader),
         ("last_stable_offset", Event::Compaction, Side::OpenReader),
+        ("compact_now", Event::DeleteRecords, Side::Writer),
         ("Topic::sync", Event::Skip, Side::Writer),
         ("restore_topic", Event::Skip, Side::Writer),
         ("read", Event::DeleteTopic, Side::Writer),
