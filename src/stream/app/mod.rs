@@ -186,8 +186,8 @@ impl Drop for NameGuard {
 /// until both sides have passed it.
 ///
 /// **The time of a partition.** Before windows and joins of streams, a key goes to the task of the partition that it
-/// comes from, and stays there while it has rows. A new partition gets a new task, which begins at the time of the
-/// slowest one. If keys are not in the partitions of their hashes, each key with rows takes some memory, and a start
+/// comes from, and stays there while it has rows. A new partition gets a new task, whose time begins with its first
+/// record. If keys are not in the partitions of their hashes, each key with rows takes some memory, and a start
 /// reads all rows. The hash of the key chooses the task instead if the same tasks also get repartitioned records or
 /// pass held-back results to a processor, and for the one of two joined or merged streams that has fewer partitions.
 /// The results of a processor can have new keys, so they are repartitioned before a window. The row of a joined table

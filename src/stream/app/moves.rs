@@ -20,6 +20,8 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
     for (index, part) in plan.parts.iter().enumerate() {
         let had_strays = std::mem::take(&mut states.has_strays[index]);
         let checks_tables = had_strays || part.learns_partitions || !part.moved.is_empty();
+        let has_time_for_each_partition =
+            part.inputs.iter().any(|id| plan.topics[id.0].has_own_tasks && plan.topics[id.0].is_timed);
         let mut tasks = if part.learns_partitions { recent_keys(plan, part)? } else { KeyTasks::default() };
         // The first row of a key decides its task, and rows that depend on the stream time should stay.
         let mut ids = part.states.clone();
@@ -27,7 +29,10 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
         for id in ids {
             let spec = &topology.states[id.0];
             let entries = &mut states.entries[id.0];
-            start_clocks(entries);
+            // Nothing is known about the time of a new partition, which may lag behind all others.
+            if spec.closing.is_none() || spec.shares_time || !has_time_for_each_partition {
+                start_clocks(entries);
+            }
             match part.placement_of(id) {
                 Placement::Shared if part.moved.contains(&id) => {
                     move_state(entries, spec.layout, &mut |_, _| 0)?

@@ -203,6 +203,23 @@ fn a_moved_key_loses_no_record_for_a_window_that_cannot_have_its_earlier_ones() 
 }
 
 #[test]
+fn a_new_partition_may_lag_behind_all_others() {
+    let store = store(&[("in", 1), ("out", 1)]);
+    let added = keys_of(1);
+    let (known, new) = added.split_at(1);
+    send(&store, known, None, 5);
+    send(&store, &keys_of(0), None, 300);
+    let running = start(TUMBLING, &store, 1);
+    grow(&store, 2);
+    send(&store, new, None, 6);
+    caught_up(&running);
+    assert_eq!(running.dropped().late, 0);
+    send(&store, known, None, 7);
+    caught_up(&running);
+    assert_eq!(running.dropped().late, 1, "its window had closed with a result for this key");
+}
+
+#[test]
 fn neither_the_growth_of_a_joined_table_nor_a_new_input_makes_a_record_late() {
     let store = store(&[("in", 2), ("names", 1), ("more-names", 3), ("out", 1)]);
     let start_with = |tables: &[&str]| {
