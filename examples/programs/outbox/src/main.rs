@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use database::Database;
-use logstead::{Acks, Consumer, Partition, Record, Store, TopicConfig};
+use logstead::{Acks, Consumer, ErrorKind, Partition, Record, Store, TopicConfig};
 use tokio::sync::{Notify, watch};
 use tokio::task::block_in_place;
 
@@ -20,6 +20,7 @@ const TOPIC: &str = "orders";
 const GROUP: &str = "billing";
 const QUEUE_BYTES: u64 = 20_000_000;
 const TIME_BETWEEN_ORDERS: Duration = Duration::from_millis(2);
+const FULL_QUEUE_PAUSE: Duration = Duration::from_millis(100);
 
 /// Becomes `true` when the service has to stop.
 type Stop = watch::Receiver<bool>;
@@ -106,25 +107,38 @@ async fn take_orders(
 /// rows are stored, also after a crash between the append and their deletion.
 async fn relay(mut database: Database, log: Partition, has_rows: Arc<Notify>, mut stop: Stop) -> Result<()> {
     while !*stop.borrow() {
-        if block_in_place(|| relay_once(&mut database, &log))? == 0 {
-            tokio::select! {
+        match block_in_place(|| relay_once(&mut database, &log))? {
+            Round::Appended => {}
+            Round::QueueFull => tokio::time::sleep(FULL_QUEUE_PAUSE).await,
+            Round::OutboxEmpty => tokio::select! {
                 () = has_rows.notified() => {}
                 _ = stop.changed() => {}
-            }
+            },
         }
     }
     Ok(())
 }
 
-fn relay_once(database: &mut Database, log: &Partition) -> Result<usize> {
+/// How a round of the relay has ended.
+enum Round {
+    Appended,
+    /// The rows stay in the outbox until the consumer has made room.
+    QueueFull,
+    OutboxEmpty,
+}
+
+fn relay_once(database: &mut Database, log: &Partition) -> Result<Round> {
     let end = log.try_high_watermark()?;
     let rows = database.outbox_from(end)?;
     if rows.is_empty() {
-        return Ok(0);
+        return Ok(Round::OutboxEmpty);
     }
     let records = rows.iter().map(|row| Record::without_topic().key(&row.key).value(&row.value));
-    log.append(records, Some(end), Acks::All)?;
-    Ok(rows.len())
+    match log.append(records, Some(end), Acks::All) {
+        Ok(_) => Ok(Round::Appended),
+        Err(error) if matches!(error.kind(), ErrorKind::QueueFull { .. }) => Ok(Round::QueueFull),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Writes invoices. The position is committed in the same transaction as they are.
@@ -132,6 +146,8 @@ async fn bill(mut database: Database, mut consumer: Consumer, count: i64, mut st
     let mut position = block_in_place(|| database.position())?;
     consumer.assign([(TOPIC, 0)])?;
     consumer.seek(TOPIC, 0, position)?;
+    // A kill can have come before the last commit, and a full queue gets no record that would cause another.
+    consumer.commit_async()?;
     while position < count {
         let records = tokio::select! {
             records = consumer.recv_async() => records?,
