@@ -269,19 +269,46 @@ power_cuts() {
   python3 tests/process/power_cut.py "$(test_program process)" "$@"
 }
 
-# full_disks SECONDS: a store fills a tmpfs and an ext4 of 16 MiB, for so long each. This needs root and loop devices.
+# full_disk PROGRAM DIRECTORY KIND USER ROUNDS: a store fills the last 16 MB of a new file system in that directory.
+full_disk() (
+  local disk=$2/$3-$4 settings=()
+  mkdir "$disk"
+  case $3 in
+  tmpfs) mount -t tmpfs -o size=16m none "$disk" || skip "a tmpfs cannot be mounted here" ;;
+  ext4) truncate -s 64M "$disk.image" && mkfs.ext4 -q -b 4096 "$disk.image" ;;
+  xfs) truncate -s 4G "$disk.image" && mkfs.xfs -q "$disk.image" ;;
+  btrfs) truncate -s 256M "$disk.image" && mkfs.btrfs -q "$disk.image" >/dev/null ;;
+  mixed) truncate -s 64M "$disk.image" && mkfs.btrfs -q --mixed "$disk.image" >/dev/null ;;
+  esac
+  [ "$3" = tmpfs ] || mount -o loop "$disk.image" "$disk" || skip "$3 cannot be mounted here"
+  trap 'umount -q -l "$disk" || true' EXIT
+  [ "$3" = tmpfs ] || fallocate -l $(($(df -B1 --output=avail "$disk" | tail -1) - 16000000)) "$disk/ballast"
+  # The reserve is too small for such a Btrfs.
+  [ "$3" != mixed ] || settings=(LOGSTEAD_OWN_DISK=1)
+  chown "$4" "$disk"
+  setpriv --reuid "$4" env "${settings[@]}" LOGSTEAD_ROUNDS="$5" LOGSTEAD_SMALL_DISK="$disk" \
+    "$1" --ignored --nocapture full_disk::a_device >"$disk.out" 2>&1 || true
+  sed "s/^/$3, $4: /" "$disk.out"
+  grep -q ' 1 passed;' "$disk.out" || fail "the test of full disks has failed on $3 as $4"
+)
+
+# full_disks ROUNDS: a store fills each kind of file system so often, as root and as another user. This needs root and
+# loop devices.
 full_disks() {
-  local program disk
-  program=$(test_program process)
-  mkdir -p "$work"/small/{tmpfs,ext4}
-  mount -t tmpfs -o size=16m none "$work/small/tmpfs" || skip "a tmpfs cannot be mounted here"
-  trap 'umount -q -l "$work"/small/{tmpfs,ext4} || true' EXIT
+  local kind as_root
   need mkfs.ext4 e2fsprogs
-  truncate -s 16M "$work/small/image"
-  mkfs.ext4 -q -F -b 4096 "$work/small/image"
-  mount -o loop "$work/small/image" "$work/small/ext4" || skip "a loop device cannot be mounted here"
-  for disk in tmpfs ext4; do
-    LOGSTEAD_SECONDS=$1 LOGSTEAD_SMALL_DISK=$work/small/$disk "$program" --ignored --nocapture full_disk:: | tee "$work/small/out"
-    grep -q ' 1 passed;' "$work/small/out" || fail "the test of full disks did not run"
+  need mkfs.xfs xfsprogs
+  need mkfs.btrfs btrfs-progs
+  # The other user must be able to reach the program and the disks.
+  small=$(mktemp -d)
+  # Images in memory keep the many syncs short.
+  mount -t tmpfs -o mode=755 none "$small" || skip "a tmpfs cannot be mounted here"
+  trap 'wait; umount -l "$small"; rmdir "$small"' EXIT
+  install -m 755 "$(test_program process)" "$small/program"
+  for kind in tmpfs ext4 xfs btrfs mixed; do
+    full_disk "$small/program" "$small" "$kind" root "$1" &
+    as_root=$!
+    full_disk "$small/program" "$small" "$kind" nobody "$1"
+    wait "$as_root"
   done
 }

@@ -19,7 +19,7 @@ use super::{Key, KeyId, KeyLookup, Keyring, KeyringError, json_key};
 use crate::cipher::{fingerprint, random};
 use crate::failures::{Failures, Work};
 use crate::sync::{Arc, Mutex, Rank, RwLock, ThreadPool};
-use crate::topic::internal::{Cursor, Found};
+use crate::topic::internal::{Cursor, Found, Purpose};
 use crate::{
     Acks, CleanupPolicy, ErrorKind, IsolationLevel, Offset, Partition, Record, RecordRef, Result, Store,
     TopicConfig,
@@ -269,12 +269,15 @@ impl SubjectKeys {
                 let forgotten = named(b'f', &id.to_bytes());
                 let value = [FORGOTTEN, &print].concat();
                 had_key = true;
+                let records =
+                    [Record::to(topic).key(&deleted), Record::to(topic).key(&forgotten).value(&value)];
+                inner.append_at(end, records.map(|record| record.for_purpose(Purpose::Deletion)))?
+            } else if !is_forgotten && !inner.is_read_only() {
+                let name = named(b'u', &random::<8>()?);
                 inner.append_at(
                     end,
-                    [Record::to(topic).key(&deleted), Record::to(topic).key(&forgotten).value(&value)],
+                    [Record::to(topic).key(&name).value(&print).for_purpose(Purpose::Deletion)],
                 )?
-            } else if !is_forgotten && !inner.is_read_only() {
-                inner.append_at(end, [Record::to(topic).key(&named(b'u', &random::<8>()?)).value(&print)])?
             } else {
                 true
             };

@@ -477,10 +477,11 @@ pub enum ErrorKind {
         /// The reason.
         why: String,
     },
-    /// The file system is full, or a disk quota is reached.
+    /// The file system is full, or a disk quota is reached. For new records a disk is full when only
+    /// [`StoreOptions::keep_free_bytes`](crate::StoreOptions::keep_free_bytes) is left.
     #[error("there is no space left for {}; free space, then repeat the call, or open the store again", path.display())]
     Full {
-        /// The file that could not be written.
+        /// The file that could not be written, or the directory of the store.
         path: PathBuf,
     },
     /// The process has no free file descriptors.

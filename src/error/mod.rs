@@ -4,6 +4,7 @@ mod cause;
 mod io;
 mod kind;
 
+use std::borrow::Cow;
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ struct Details {
     /// The partition of [`ErrorKind::Corrupt`]. A new field in that variant would break the patterns of programs.
     partition: Option<TopicPartition>,
     /// Replaces the advice at the end of the kind's text, where that would not work.
-    advice: Option<&'static str>,
+    advice: Option<Cow<'static, str>>,
     /// The request of [`ErrorKind::RequestInDoubt`]. It has records, which `Debug` must not print.
     request: Option<Vec<u8>>,
     cause: Option<Cause>,
@@ -81,8 +82,8 @@ impl Error {
     }
 
     /// Returns an error whose text ends with other advice than that of its kind.
-    pub(crate) fn with_advice(kind: ErrorKind, advice: &'static str) -> Self {
-        Error(Arc::new(Details { advice: Some(advice), ..Details::of(kind) }))
+    pub(crate) fn with_advice(kind: ErrorKind, advice: impl Into<Cow<'static, str>>) -> Self {
+        Error(Arc::new(Details { advice: Some(advice.into()), ..Details::of(kind) }))
     }
 
     /// Returns an error whose source is a copy of `cause`. For an error of the user, no lock may be held.
@@ -97,6 +98,7 @@ impl Error {
         cause: &(dyn std::error::Error + 'static),
         advice: Option<&'static str>,
     ) -> Self {
+        let advice = advice.map(Cow::Borrowed);
         Error(Arc::new(Details { advice, cause: Some(Cause::copy_of(cause)), ..Details::of(kind) }))
     }
 
@@ -309,7 +311,7 @@ impl fmt::Debug for Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Some(advice) = self.0.advice else { return fmt::Display::fmt(self.kind(), f) };
+        let Some(advice) = &self.0.advice else { return fmt::Display::fmt(self.kind(), f) };
         let text = self.kind().to_string();
         write!(f, "{}; {advice}", text.rsplit_once("; ").map_or(text.as_str(), |(what, _)| what))
     }

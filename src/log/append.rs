@@ -209,6 +209,7 @@ impl Log {
         let env = &self.env;
         let stored = env.reserve.write(purpose, || self.stamp_and_append(batches, expected_end));
         if stored.as_ref().is_err_and(Error::is_full) {
+            env.quota.ask_disk_soon();
             env.cleaner.request(CleanerWork::FreeSpace);
         }
         if matches!(purpose, Purpose::Commit) && self.has_commits() {
@@ -465,7 +466,6 @@ impl Log {
         let records = group.iter().map(|batch| u64::from(batch.header().count.unsigned_abs())).sum();
         self.counters.written.add_alone(records, bytes);
         self.env.quota.add(bytes);
-        self.env.reserve.add_records(bytes);
         // The flags are set first, so that a consumer that reads the new end does not skip this partition as idle.
         self.waiters.set_flags();
         self.ends.log_end.store(tail.next_offset, Ordering::SeqCst);

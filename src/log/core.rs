@@ -179,11 +179,6 @@ impl LogCore {
         self.segments.size().1
     }
 
-    /// Returns the total length of the `.log` files besides the active one.
-    pub(crate) fn closed_bytes(&self) -> u64 {
-        self.segments.closed_bytes()
-    }
-
     /// The reason why the log accepts no more appends, if it has failed.
     pub(crate) fn failure(&self) -> Option<&Error> {
         self.health.failure.get()

@@ -55,7 +55,7 @@ impl Log {
         }
         if let Ok((log, _)) = &opened {
             env.queues.add(log);
-            env.reserve.add_records(log.size_bytes());
+            env.quota.add_found(log.size_bytes());
         }
         if opened.as_ref().is_err_and(|error| error.is_transient()) {
             env.reopening.add((topic.to_string(), partition));

@@ -1,11 +1,13 @@
 //! Why a write is made. Its purpose decides whether it goes on in a full queue, a full store or a full disk.
 //!
-//! | purpose | full queue | `max_store_bytes` | the reserve of a full disk |
+//! A size limit is `max_store_bytes`, or the free space of the disk without its headroom.
+//!
+//! | purpose | full queue | size limit | the reserve, if the file system refuses |
 //! |---|---|---|---|
 //! | `Records` | refused | refused | none of it |
 //! | `ResultOf` | a little more; the oldest job much more | 5 % more, if its group reads a queue | none of it |
 //! | `Tombstones` | | 5 % and 64 KiB more | half of it |
-//! | `Commit` | | no limit; the log is compacted | three quarters of it |
+//! | `Commit` | | no limit; the log is compacted | all of it |
 //! | `Deletion` | | no limit | all of it |
 
 use std::cell::RefCell;

@@ -164,10 +164,11 @@ pub(crate) struct Space<'l> {
 }
 
 impl Space<'_> {
-    /// Returns true if records need a [`Room`].
+    /// Brings the limits up to date, and returns true if records need a [`Room`]. No lock may be held.
     #[inline]
     pub(crate) fn is_limited(&self) -> bool {
-        self.log.queue_bytes().is_some() || self.log.env.quota.limit().is_some()
+        self.log.env.measure_if_due();
+        self.log.queue_bytes().is_some() || self.log.env.quota.is_limited()
     }
 
     /// Returns the room that a batch of this size needs.
@@ -291,7 +292,7 @@ impl Space<'_> {
             return Ok(room);
         }
         let job = Handling::of(purpose);
-        let is_queue = self.log.queue_bytes().is_some();
+        let is_queue = self.log.queue_bytes().is_some() && !self.lacks_only_disk_space(bytes, wait);
         // These come before the space is freed, so that no commit is missed.
         let awaits_own_commit = job.as_ref().is_some_and(|job| self.awaits_commit_of(job));
         let is_stopped = job.as_ref().is_some_and(|job| job.ends_at_stop && job.pool.is_stop_asked());
@@ -322,6 +323,15 @@ impl Space<'_> {
         Err(self.refuse(bytes))
     }
 
+    /// Returns true if nothing but the headroom refuses these bytes. A sender to a queue does not wait for that,
+    /// because no reader of the queue may be able to change it.
+    fn lacks_only_disk_space(&self, bytes: u64, wait: &RoomWait) -> bool {
+        let quota = &self.log.env.quota;
+        !quota.disk_has_room(bytes)
+            && quota.store_has_room(bytes)
+            && self.queue_takes(bytes, bytes, InQueue::Limit, Some(wait))
+    }
+
     /// Returns true if the pool of a job is about to commit records of a queue, which can free space.
     fn awaits_commit_of(&self, job: &Handling) -> bool {
         self.log.env.queues.is_read_by(job.pool.group()) && job.pool.will_commit()
@@ -338,7 +348,6 @@ impl Space<'_> {
         if batches.is_empty() || !self.is_limited() {
             return Ok(None);
         }
-        self.log.env.measure_if_due();
         let bound =
             |batch: &Sealed| self.stored_bound(batch.bytes().len(), batch.header().count.unsigned_abs());
         let bytes = batches.iter().map(bound).sum();
@@ -351,6 +360,7 @@ impl Space<'_> {
         let env = &self.log.env;
         if callback::is_inside() {
             env.cleaner.request_check(self.log.key(), Duration::ZERO);
+            env.confirm_lack_of_space(bytes);
             if !env.quota.has_room(bytes) {
                 env.cleaner.request(CleanerWork::FreeSpace);
             }
@@ -376,8 +386,8 @@ impl Space<'_> {
     #[cold]
     pub(crate) fn refuse(&self, bytes: u64) -> Error {
         let quota = &self.log.env.quota;
-        let Some(max_bytes) = self.log.queue_bytes() else { return quota.full() };
+        let Some(max_bytes) = self.log.queue_bytes() else { return quota.full(bytes) };
         self.note_refusal(bytes);
-        if quota.has_room(bytes) { self.queue_full(max_bytes) } else { quota.full() }
+        if quota.has_room(bytes) { self.queue_full(max_bytes) } else { quota.full(bytes) }
     }
 }

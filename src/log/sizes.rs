@@ -30,6 +30,9 @@ const BYTES_MIN: u64 = 16 * 1024;
 /// closing a store may take.
 const COMPACTED_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
+/// On a full disk, the results of the jobs of one segment have to fit into the headroom.
+const QUEUE_BYTES_MAX: u64 = 64 * 1024 * 1024;
+
 /// However short `retention.ms` is, a segment is written for this long.
 const SPAN_MS_MIN: u64 = 1_000;
 
@@ -54,7 +57,7 @@ pub(super) fn is_automatic(topic: &str, config: &TopicConfig) -> bool {
 }
 
 /// Returns the largest segment that the limits in bytes allow. `closed_bytes` is the size of the other segments.
-fn within_limits(config: &TopicConfig, max_store_bytes: Option<u64>, closed_bytes: u64) -> u64 {
+fn within_limits(config: &TopicConfig, store_scale: Option<u64>, closed_bytes: u64) -> u64 {
     let retention = &config.retention;
     let hold = &config.retention.hold;
     // A hold keeps more than `retention.bytes`, which alone would divide that into thousands of files.
@@ -73,9 +76,7 @@ fn within_limits(config: &TopicConfig, max_store_bytes: Option<u64>, closed_byte
     {
         limit_to(bytes / PARTS);
     }
-    if !config.append_only
-        && let Some(bytes) = max_store_bytes
-    {
+    if let Some(bytes) = store_scale {
         limit_to(bytes / FINE_PARTS);
     }
     if config.cleanup.compact || config.append_only {
@@ -93,9 +94,10 @@ pub(super) fn largest_bytes(config: &TopicConfig) -> u64 {
 }
 
 /// Returns the size at which the active segment is closed. `closed_bytes` is the size of the other segments.
-fn roll_bytes(config: &TopicConfig, max_store_bytes: Option<u64>, closed_bytes: u64) -> u64 {
+fn roll_bytes(config: &TopicConfig, store_scale: Option<u64>, closed_bytes: u64) -> u64 {
     let of_state = if config.cleanup.compact { (closed_bytes / PARTS).max(WORTH_CLOSING) } else { u64::MAX };
-    within_limits(config, max_store_bytes, closed_bytes).min(of_state)
+    let of_queue = if config.retention.queue_bytes.is_some() { QUEUE_BYTES_MAX } else { u64::MAX };
+    within_limits(config, store_scale, closed_bytes).min(of_state).min(of_queue)
 }
 
 /// Returns true if these are the settings of a buffer, and a partition of this size is more than two segments above
@@ -159,13 +161,19 @@ impl LogCore {
             // its records are released.
             BYTES_MIN
         } else {
-            roll_bytes(config, self.env.quota.limit(), self.segments.closed_bytes())
+            roll_bytes(config, self.store_scale(config), self.segments.closed_bytes())
         };
         // Jobs may exceed the limit of a store by less than they may exceed that of a queue. So for the size of its
         // segments, a queue counts as at most half of the store.
-        let of_store = self.env.quota.limit().map_or(u64::MAX, |limit| limit / 2);
+        let of_store = self.env.quota.scale().map_or(u64::MAX, |scale| scale / 2);
         let of_queue = config.retention.queue_bytes.map(|limit| queue_segment_bytes(limit.min(of_store)));
         RollLimits { bytes: bytes.min(of_queue.unwrap_or(bytes)), span_ms: span_ms(config) }
+    }
+
+    /// Returns the size limit of the store that is divided into segments.
+    fn store_scale(&self, config: &TopicConfig) -> Option<u64> {
+        // An append-only topic frees no segments. But an erasure copies them, and the copy has to fit on the disk.
+        if config.append_only { self.env.quota.scale_of_disk() } else { self.env.quota.scale() }
     }
 
     /// Returns true if records of the active segment are released or deleted.
@@ -178,7 +186,7 @@ impl LogCore {
     /// Returns up to which size closed segments are merged.
     pub(super) fn merged_bytes(&self, config: &TopicConfig) -> u64 {
         if self.has_automatic_sizes(config) {
-            within_limits(config, self.env.quota.limit(), self.segments.closed_bytes())
+            within_limits(config, self.store_scale(config), self.segments.closed_bytes())
         } else {
             config.segment_bytes
         }
@@ -211,7 +219,7 @@ mod tests {
         assert_eq!(roll_bytes(&plain().retention_bytes(8 * MIB), Some(16 * MIB), 0), MIB);
         assert_eq!(roll_bytes(&plain().hold_max_bytes(8 * MIB), None, 0), 2 * MIB);
         assert_eq!(roll_bytes(&plain().retention_bytes(0), None, 0), BYTES_MIN);
-        assert_eq!(roll_bytes(&plain().append_only(), Some(MIB), 0), 64 * MIB);
+        assert_eq!(roll_bytes(&plain().append_only(), None, 0), 64 * MIB);
     }
 
     #[test]

@@ -209,7 +209,8 @@ impl Producer {
     ///   compaction
     /// - [`ErrorKind::InvalidTimestamp`] or [`ErrorKind::RecordTooLarge`]
     /// - [`ErrorKind::BufferFull`] or [`ErrorKind::QueueFull`] if there was still no room after `max.block.ms`
-    /// - [`ErrorKind::StoreFull`], [`ErrorKind::Poisoned`], [`ErrorKind::Damaged`] or [`ErrorKind::Closed`]
+    /// - [`ErrorKind::StoreFull`] or [`ErrorKind::Full`] if the store has reached its limit or that of its disk
+    /// - [`ErrorKind::Poisoned`], [`ErrorKind::Damaged`] or [`ErrorKind::Closed`]
     /// - [`ErrorKind::ProducerFenced`] if another producer was opened with the same name
     /// - [`ErrorKind::ProducerStopped`] if the producer has a name and an earlier record of the partition
     ///   could not be stored

@@ -56,9 +56,9 @@ impl PartitionQueue {
         let space = log.space();
         let bytes = space.stored_bound(bytes, 1);
         space.check_fits_queue(bytes)?;
-        if log.queue_bytes().is_some() && record.wait.is_some_and(RoomWait::is_of_task) {
-            self.shared.env.measure_if_due();
-        } else {
+        let is_left_to_maintenance =
+            log.queue_bytes().is_some() && record.wait.is_some_and(RoomWait::is_of_task);
+        if !is_left_to_maintenance {
             self.shared.env.prepare_room(0);
         }
         if let Some(room) = space.try_room(bytes, record.purpose, record.wait) {

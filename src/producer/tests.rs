@@ -88,7 +88,7 @@ fn old_segments_are_deleted_on_a_full_disk_before_records_fail() {
         let disk = SimDisk::new(1);
         let clock = ManualClock::new(1_700_000_000_000);
         let options = Store::options().maintenance(Maintenance::Manual).clock(clock.clone());
-        let store = options.disk(&disk).open("/s").unwrap();
+        let store = options.keep_free_bytes(0).disk(&disk).open("/s").unwrap();
         let config = TopicConfig::default().segment_bytes(10_000).retention_bytes(20_000);
         let topic = store.create_topic("t", config.durability(durability)).unwrap();
         let producer = store.producer_with(ProducerConfig::default().acks(acks)).unwrap();

@@ -304,6 +304,11 @@ impl Storage for RawDisk {
         sys::fs::free_bytes(dir).ok()
     }
 
+    fn settle_free_bytes(&self, dir: &Path) {
+        // After an error the free space is reported a little later.
+        let _ = sys::fs::settle_free_bytes(dir);
+    }
+
     fn free_inodes(&self, dir: &Path) -> Option<u64> {
         sys::fs::free_inodes(dir)
     }

@@ -188,6 +188,8 @@ pub(crate) trait Storage: fmt::Debug + Send + Sync {
     fn check_process(&self) -> Result<()>;
     /// Returns how many bytes this process can still write to the file system of a directory, if that is known.
     fn free_bytes(&self, dir: &Path) -> Option<u64>;
+    /// Waits until [`Storage::free_bytes`] includes the files that were removed. That can sync the whole file system.
+    fn settle_free_bytes(&self, _dir: &Path) {}
     /// Returns how many files can still be created there, if the file system limits that.
     fn free_inodes(&self, _dir: &Path) -> Option<u64> {
         None

@@ -1,6 +1,6 @@
 //! Answers the calls that lower layers make to the store.
 
-use super::{StoreInner, space};
+use super::{StoreInner, space, stored_bytes};
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
 use crate::log::env::hooks::{Need, StoreHooks};
@@ -24,8 +24,9 @@ impl StoreHooks for StoreInner {
         let deleted = self.scheduler.cleaner.free_space(need, &self.scheduler.compactor);
         // An archiver may have taken a new cut meanwhile.
         let freed = self.archivers.release_segments(&self.env) || released || deleted;
-        // The journal does not count for the limit of the store, so removing it only helps a full disk.
-        freed || need == Need::Disk && self.free_journal()
+        // The journal does not count for `max_store_bytes`, so removing it only helps a full disk.
+        let is_for_disk = need == Need::Disk || need == Need::Now && self.env.quota.is_disk_tight();
+        freed || is_for_disk && self.free_journal()
     }
 
     fn apply_retention(&self, topic: &str, partition: i32) {
@@ -40,6 +41,10 @@ impl StoreHooks for StoreInner {
         self.reopen_with(topic, partition, |handle| handle.skip_to(partition, offset))?;
         self.env.ask_for_offset_files();
         Ok(())
+    }
+
+    fn record_bytes(&self) -> u64 {
+        stored_bytes(&self.topics)
     }
 
     fn measure_space(&self) {

@@ -290,7 +290,7 @@ impl InboxDir {
         }
     }
 
-    /// Calls `write`. While the disk is full, this frees a little of the store's reserve, and calls it again.
+    /// Calls `write`. While the disk is full, this frees a part of the store's reserve, and calls it again.
     fn with_reserve(&self, write: &dyn Fn() -> Result<()>) -> Result<()> {
         let mut written = write();
         for _ in 0..RESERVE_ATTEMPTS {

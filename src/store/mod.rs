@@ -393,11 +393,14 @@ impl Store {
             closed: AtomicBool::new(false),
             running: Default::default(),
         });
+        if !read_only {
+            shared.env.quota.limit_to_disk(&shared.env.root, options.keep_free_bytes);
+        }
         if !read_only && let Some(limit) = options.max_store_bytes {
-            shared.env.quota.begin(limit, stored_bytes(&shared.topics));
-            space::measure(&shared.env, &shared.topics);
+            shared.env.quota.limit_store(limit, stored_bytes(&shared.topics));
         }
         shared.size_reserve();
+        space::measure(&shared.env, &shared.topics);
         shared.env.set_hooks(Arc::downgrade(&shared) as Weak<dyn StoreHooks>);
         if !read_only && !shared.report.clean {
             // On a full disk the store opens nevertheless. The files are written again later.

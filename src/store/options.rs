@@ -51,6 +51,8 @@ pub struct StoreOptions {
     /// `None` unless the program has set it.
     pub(super) retention_check_interval: Option<Duration>,
     pub(super) max_store_bytes: Option<u64>,
+    /// `None` unless the program has set it.
+    pub(super) keep_free_bytes: Option<u64>,
     pub(super) group_positions: Option<Arc<dyn GroupPositions>>,
     pub(super) offsets_retention: OffsetsRetention,
     pub(super) index_memory_bytes: usize,
@@ -82,6 +84,7 @@ impl Default for StoreOptions {
             compactor: CompactorOptions::default(),
             retention_check_interval: None,
             max_store_bytes: None,
+            keep_free_bytes: None,
             group_positions: None,
             offsets_retention: OffsetsRetention::default(),
             index_memory_bytes: crate::sys::memory_share(8).min(32 << 20),
@@ -113,6 +116,7 @@ impl fmt::Debug for StoreOptions {
             .field("max_open_files", &self.max_open_files)
             .field("retention_check_interval", &self.retention_check_interval)
             .field("max_store_bytes", &self.max_store_bytes)
+            .field("keep_free_bytes", &self.keep_free_bytes)
             .finish_non_exhaustive()
     }
 }
@@ -239,17 +243,39 @@ impl StoreOptions {
     /// uncompressed size of its record, so the limit refuses no record later. A store that is above its limit opens,
     /// and can be read.
     ///
-    /// Records count until their files are removed, and so do indexes and the databases of views and tables. The
-    /// directory exceeds the limit by at most 10 % and a fixed part: 600 KiB, 100 KiB for each partition, 4 MiB for
-    /// each database, and the [reserve for a full disk](crate::guide::retention). The handlers of queues and the
-    /// cancelling of timers may use half of the 10 %. Commits of groups and transactions are never refused, so the
-    /// offsets of new groups come on top.
+    /// Records count until their files are removed, and so do indexes, the databases of views and tables, and the
+    /// reserve for a full disk. The directory exceeds the limit by at most 10 % and a fixed part: 600 KiB, 100 KiB for
+    /// each partition, and 4 MiB for each database. The handlers of queues and the tombstones of compacted topics may
+    /// use half of the 10 %. Commits of groups and transactions are never refused, so the offsets of new groups come on
+    /// top.
     ///
     /// Files that are being replaced do not count: the copy of a segment that is being compacted, the copy of an index
     /// by keys that is being merged, and its entries of deleted records.
     #[must_use]
     pub fn max_store_bytes(mut self, bytes: u64) -> Self {
         self.max_store_bytes = Some(bytes);
+        self
+    }
+
+    /// How much of its disk the store leaves free, in bytes. Default: a sixth of its records and the free space
+    /// together, and at most 128 MiB.
+    ///
+    /// The rest of the free space is a size limit, with the rules of [`StoreOptions::max_store_bytes`]. But the error
+    /// is [`ErrorKind::Full`], and a send to a queue does not wait for the disk. Commits, tombstones, the results of
+    /// jobs and compactions use the space that is kept free. With less than the default, they can find the disk full.
+    ///
+    /// With 0 the store writes until the file system refuses. So it does if the file system does not tell its free
+    /// space, or if a disk quota of the account is reached first. Set `max_store_bytes` below such a quota.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// // The logs and updates of the device need 2 GiB.
+    /// let store = logstead::Store::options().keep_free_bytes(2 << 30).open(dir.path())?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use]
+    pub fn keep_free_bytes(mut self, bytes: u64) -> Self {
+        self.keep_free_bytes = Some(bytes);
         self
     }
 

@@ -1,5 +1,5 @@
-//! Measures what a store with a size limit needs besides its records: indexes, databases and the other files of its
-//! partitions.
+//! Measures what a store with a size limit needs besides its records: indexes, databases, the other files of its
+//! partitions, and its reserve.
 //!
 //! Invariant: index entries count only while their records exist. They are removed much later, so a full store could
 //! otherwise stay full for ever.
@@ -35,7 +35,7 @@ pub(super) fn measure(env: &LogEnv, topics: &Topics) {
             derived += own_derived;
         }
     }
-    env.quota.set_other_files(small.saturating_sub(SEGMENTS_BYTES) + derived);
+    env.quota.set_other_files(small.saturating_sub(SEGMENTS_BYTES) + derived + env.reserve.wanted_bytes());
 }
 
 /// Returns the space that a partition needs for its small files, and for its index by keys and its database.

@@ -523,7 +523,6 @@ impl StoreInner {
             // The next open removes what could not be removed now.
             let (given_back, _) = remove_partition_dir(self.env.storage.as_ref(), &dir);
             self.env.quota.subtract(given_back);
-            self.env.reserve.remove_records(given_back);
         }
         self.env.senders.wake();
         // A full disk has space for the note now.

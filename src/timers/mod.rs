@@ -141,7 +141,8 @@ fn check_has_timers(topic: &crate::Topic) -> Result<()> {
 /// | The store is restored from a backup. | Those that were waiting at the backup fire again. |
 ///
 /// With `max_store_bytes`, setting a timer fails with `ErrorKind::StoreFull` if less than a sixteenth of the limit
-/// would stay free. If other records take that space, the timers wait for room. They can still be cancelled.
+/// would stay free, and on a nearly full disk with `ErrorKind::Full`. If other records take that space, the timers wait
+/// for room. They can still be cancelled.
 ///
 /// If records in the topic of [timers](crate::guide::timers) are damaged, the timers in these records are lost. Timers
 /// that were set before them count as failing, because the damaged records may have cancelled or fired them. Set these

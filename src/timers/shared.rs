@@ -100,7 +100,7 @@ impl SharedTimers {
 
     // ───────── a store with a size limit
 
-    /// Refuses changes that set timers and would leave less than a sixteenth of `max_store_bytes`. Firing and
+    /// Refuses changes that set timers and would leave less than a sixteenth of a size limit. Firing and
     /// cancelling need room before they can free any.
     pub(super) fn check_room(&self, changes: &[Change]) -> Result<()> {
         let bytes: usize = changes.iter().filter_map(Change::timer_bytes).sum();

@@ -69,16 +69,16 @@ impl Topic {
 
     /// Returns how many bytes the store can still take, if it has a limit.
     pub(crate) fn room(&self) -> Option<u64> {
-        let quota = &self.inner.env.quota;
-        quota.limit().map(|limit| limit.saturating_sub(quota.used()))
+        self.inner.env.quota.room()
     }
 
     /// Returns an error unless the store can take these bytes and keep `1 / share` of its limit free. Retention may
     /// make room first.
     pub(crate) fn check_room(&self, bytes: u64, share: u64) -> Result<()> {
         let env = &self.inner.env;
-        let Some(limit) = env.quota.limit() else { return Ok(()) };
-        let needed = bytes + limit / share;
+        env.measure_if_due();
+        let Some(scale) = env.quota.scale() else { return Ok(()) };
+        let needed = bytes + scale / share;
         env.prepare_room(needed);
         env.quota.admit(needed)
     }

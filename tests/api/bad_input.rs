@@ -463,8 +463,12 @@ fn a_second_process_is_refused_and_may_read() {
 // ───────── no space
 
 fn sim() -> (SimDisk, Store) {
+    sim_with(Store::options())
+}
+
+fn sim_with(options: logstead::StoreOptions) -> (SimDisk, Store) {
     let disk = SimDisk::new(1);
-    let store = Store::options().disk(&disk).maintenance(Maintenance::Manual).open("/s").unwrap();
+    let store = options.disk(&disk).maintenance(Maintenance::Manual).open("/s").unwrap();
     store.create_topic("t", TopicConfig::default().partitions(2)).unwrap();
     append(&store, "first");
     (disk, store)
@@ -472,7 +476,8 @@ fn sim() -> (SimDisk, Store) {
 
 #[test]
 fn a_full_disk_stores_no_partial_batch_and_works_again_with_free_space() {
-    let (disk, store) = sim();
+    // With a headroom, the store would refuse the batch before it writes.
+    let (disk, store) = sim_with(Store::options().keep_free_bytes(0));
     let topic = store.topic("t").unwrap();
     let partition = topic.partition(0).unwrap();
     let full = is!(ErrorKind::Full { .. });

@@ -267,8 +267,9 @@ impl TopicConfig {
     /// - With `retention.bytes` or `logstead.hold.max.bytes`, a quarter of the lower limit, and at least 16 KiB. With a
     ///   hold, segments grow with the unread records, up to a sixteenth of the hold's limit.
     /// - With `max_store_bytes`, a sixteenth of that, and at least 16 KiB, unless the topic is append-only.
+    /// - On a disk with less than 768 MiB free, a sixteenth of what the store may grow to, and at most 40 MiB.
     /// - With compaction, a quarter of the closed segments, at least 1 MiB and at most 64 MiB.
-    /// - In an append-only topic, such as an event store, 64 MiB.
+    /// - In a queue, and in an append-only topic such as an event store, 64 MiB.
     ///
     /// A segment takes at least one batch, so these sizes do not limit a record. It is also closed `segment.ms` after
     /// its first write, or when its timestamps would span more than that. With the default `segment.ms`, the topic's

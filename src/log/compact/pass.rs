@@ -130,10 +130,14 @@ impl<'p> CompactionPass<'p> {
         let limits = Limits {
             segment_bytes: self.log.merged_bytes(&self.config).min(bytes_max),
             index_bytes: self.config.segment_index_bytes,
-            segments: (self.log.env.max_open_files() / 4).max(2),
+            segments: self.group_segments_max(),
         };
         let groups = plan::groups(self.closed.pieces.get(segments.clone()).unwrap_or_default(), limits, end);
         groups.into_iter().map(|group| segments.start + group.start..segments.start + group.end).collect()
+    }
+
+    fn group_segments_max(&self) -> usize {
+        (self.log.env.max_open_files() / 4).max(2)
     }
 
     /// Returns true if a pass would merge an empty segment of the compacted part with another one.
@@ -275,7 +279,6 @@ impl<'p> CompactionPass<'p> {
     ) -> Result<(), Stopped> {
         let first = self.first_to_rewrite(what);
         let end = map.latest() + 1;
-        let count = self.closed.pieces.partition_point(|piece| piece.base < end);
         let mut filter = Filter::new(FilterRules {
             map,
             change: None,
@@ -294,12 +297,13 @@ impl<'p> CompactionPass<'p> {
         } else {
             TransactionTracker::continuing(aborted)
         };
-        let mut groups = self.groups(first..count, what.first_uncleanable, u64::MAX);
-        if self.is_space_short(&groups) {
-            self.empty_replaced_segments(first..count, map, &mut filter, report)?;
-            groups = self.groups(first..count, what.first_uncleanable, u64::MAX);
+        let count_below_end =
+            |closed: &ClosedSegments| closed.pieces.partition_point(|piece| piece.base < end);
+        if self.is_space_short(first..count_below_end(&self.closed), what) {
+            self.empty_replaced_segments(first, map, &mut filter, report)?;
         }
-        for group in groups {
+        let count = count_below_end(&self.closed);
+        for group in self.groups(first..count, what.first_uncleanable, u64::MAX) {
             let base = self.closed.pieces.get(group.start).map_or(0, |piece| piece.base);
             let made = self.rewrite_group(group.clone(), &mut filter, &mut walked, old_horizon);
             let exchanged = made.and_then(|made| self.exchange(group.clone(), made, end));
@@ -335,8 +339,9 @@ impl<'p> CompactionPass<'p> {
         Ok(())
     }
 
-    /// Returns true if the new segment of a group may not fit on the disk.
-    fn is_space_short(&self, groups: &[Range<usize>]) -> bool {
+    /// Returns true if the copy of a group of these segments may not fit on the disk.
+    fn is_space_short(&self, segments: Range<usize>, what: &Cleanable) -> bool {
+        let groups = self.groups(segments, what.first_uncleanable, u64::MAX);
         let bytes_of = |group: &Range<usize>| -> u64 {
             self.closed.pieces.get(group.clone()).unwrap_or_default().iter().map(|piece| piece.bytes).sum()
         };
@@ -345,30 +350,46 @@ impl<'p> CompactionPass<'p> {
         self.options.is_disk_full || free_bytes.is_some_and(|free_bytes| free_bytes < largest)
     }
 
-    /// Empties those of these segments whose records are all replaced, which needs no space for a copy. Later records
-    /// replace them, so the order of the segments does not matter.
+    /// Empties the segments from `first` on whose records are all replaced, which needs no space for a copy. Later
+    /// records replace them, so their order does not matter. Neighbours become one segment, which frees their inodes.
     fn empty_replaced_segments(
         &mut self,
-        segments: Range<usize>,
+        first: usize,
         map: &OffsetMap,
         filter: &mut Filter<'_>,
         report: &mut CompactionReport,
     ) -> Result<(), Stopped> {
-        for index in segments {
-            if !self.is_all_replaced(index, map)? {
-                continue;
-            }
-            let Some(old) = self.closed.pieces.get(index).copied() else { break };
-            let group = index..index + 1;
+        let mut index = first;
+        while self.closed.pieces.get(index).is_some_and(|piece| piece.base <= map.latest()) {
+            let group = self.replaced_group(index, map)?;
+            index += 1;
+            let old = self.closed.pieces.get(group.clone()).unwrap_or_default();
+            let Some(base) = old.first().map(|piece| piece.base) else { continue };
+            let old_bytes: u64 = old.iter().map(|piece| piece.bytes).sum();
             let made = self.rewrite_group(group.clone(), filter, &mut TransactionTracker::default(), 0);
-            let exchanged = made.and_then(|made| self.exchange(group, made, map.latest() + 1));
-            let bytes = exchanged.inspect_err(|_| self.discard(old.base))?.written();
-            report.bytes_before += old.bytes.saturating_sub(bytes);
-            if let Some(piece) = self.closed.pieces.get_mut(index) {
-                *piece = SegmentInfo { base: old.base, bytes, ..SegmentInfo::default() };
-            }
+            let exchanged = made.and_then(|made| self.exchange(group.clone(), made, map.latest() + 1));
+            let new = exchanged.inspect_err(|_| self.discard(base))?;
+            // The rest of the pass counts the new segment.
+            report.segments_before += group.len() as u64 - 1;
+            report.bytes_before += old_bytes.saturating_sub(new.written());
+            let piece = SegmentInfo { base, bytes: new.written(), ..SegmentInfo::default() };
+            self.closed.pieces.splice(group.clone(), [piece]);
+            self.closed.segments.splice(group, [new]);
         }
         Ok(())
+    }
+
+    /// Returns the segments from `first` on whose records are all replaced, as far as they can become one.
+    fn replaced_group(&mut self, first: usize, map: &OffsetMap) -> Result<Range<usize>, Stopped> {
+        let base = self.closed.pieces.get(first).map_or(0, |piece| piece.base);
+        let mut end = first;
+        while end - first < self.group_segments_max()
+            && self.closed.next_base(end) - base <= Offset::from(i32::MAX)
+            && self.is_all_replaced(end, map)?
+        {
+            end += 1;
+        }
+        Ok(first..end)
     }
 
     /// Returns true if a closed segment has records, and the map has a later one for each. The fate of a marker depends
@@ -554,7 +575,6 @@ impl<'p> CompactionPass<'p> {
         log.key_index.note_exchange(swap.base..end);
         let before = old.iter().map(|old| old.written()).sum::<u64>();
         let quota = &log.env.quota;
-        log.env.reserve.remove_records(before.saturating_sub(made.bytes));
         match before.checked_sub(made.bytes) {
             Some(less) => quota.subtract(less),
             None => quota.add(made.bytes - before),

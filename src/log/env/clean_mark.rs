@@ -144,6 +144,7 @@ impl Storage for MarkedDisk {
         fn use_for_copy(dir: &Path);
         fn check_process() -> Result<()>;
         fn free_bytes(dir: &Path) -> Option<u64>;
+        fn settle_free_bytes(dir: &Path);
         fn free_inodes(dir: &Path) -> Option<u64>;
         fn open_files() -> usize;
         fn max_open_files() -> usize;

@@ -10,9 +10,9 @@ use crate::types::Offset;
 pub(crate) enum Need {
     /// Little is left. Only work that frees much is worth it.
     Soon,
-    /// The limit of the store refuses a write otherwise.
+    /// A size limit refuses a write otherwise.
     Now,
-    /// The disk is full.
+    /// The file system has refused a write.
     Disk,
 }
 
@@ -30,6 +30,9 @@ pub(crate) trait StoreHooks: Send + Sync {
 
     /// Moves a partition without records forward, and opens it again.
     fn skip_to(&self, topic: &str, partition: i32, offset: Offset) -> Result<()>;
+
+    /// Returns the size of the records of all partitions, for which it lists their directories.
+    fn record_bytes(&self) -> u64;
 
     /// Measures the files that count for the limit of the store besides its records.
     fn measure_space(&self);

@@ -24,7 +24,7 @@ use super::producers::outcomes::{DecisionWindow, Outcomes};
 use super::room::wait::WaitingSenders;
 use crate::cipher::SharedKeyring;
 use crate::error::{Error, ErrorKind, Result};
-use crate::failures::Failures;
+use crate::failures::{Failures, Work};
 use crate::metrics::AllPins;
 use crate::storage::Storage;
 use crate::sync::{
@@ -45,6 +45,9 @@ pub(crate) const OFFSET_FILES_INTERVAL: Duration = Duration::from_secs(1);
 /// Until then `logstead-committed` shows that they were synced, and recovery reads them again.
 pub(crate) const FEW_COMMITS_INTERVAL: Duration = Duration::from_secs(300);
 const FEW_COMMITS_BYTES: u64 = 1 << 20;
+
+/// The place of the failure that lasts while the headroom refuses records.
+const FREE_SPACE: &str = "the free space of the disk";
 
 /// The environment of the logs of one store.
 pub(crate) struct LogEnv {
@@ -67,7 +70,7 @@ pub(crate) struct LogEnv {
     pub(crate) cleaner: CleanerQueue,
     pub(crate) reopening: reopening::Reopening,
     pub(crate) skips: skips::Skips,
-    pub(crate) quota: Quota,
+    pub(crate) quota: Arc<Quota>,
     pub(crate) reserve: Reserve,
     pub(crate) queues: queues::Queues,
     pub(crate) senders: WaitingSenders,
@@ -159,10 +162,9 @@ impl LogEnv {
         });
         let clean_mark = clean_mark::CleanMark::new(&storage, &root);
         let storage = if matches!(mode, Mode::Writer { .. }) { clean_mark.disk() } else { storage };
-        let reserve = match mode {
-            Mode::Writer { in_memory: false, .. } => Reserve::new(Some(&storage), &root, &options.failures),
-            Mode::Writer { .. } | Mode::Reader { .. } => Reserve::new(None, &root, &options.failures),
-        };
+        let quota = Arc::new(Quota::default());
+        let disk = Some(&storage).filter(|_| matches!(mode, Mode::Writer { in_memory: false, .. }));
+        let reserve = Reserve::new(disk, &root, &options.failures, &quota);
         LogEnv {
             journal,
             storage,
@@ -181,7 +183,7 @@ impl LogEnv {
             cleaner: CleanerQueue::default(),
             reopening: Default::default(),
             skips: Default::default(),
-            quota: Quota::default(),
+            quota,
             queues: Default::default(),
             senders: WaitingSenders::default(),
             producers: ProducerRegistry {
@@ -319,18 +321,52 @@ impl LogEnv {
     /// much. Returns true if that has freed space.
     pub(crate) fn prepare_room(&self, bytes: u64) -> bool {
         self.measure_if_due();
-        if self.reserve.is_short() {
-            self.free_space(Need::Disk)
+        self.confirm_lack_of_space(bytes);
+        let need = if self.reserve.is_short() {
+            Need::Disk
         } else if !self.quota.has_room(bytes) {
-            self.free_space(Need::Now)
+            Need::Now
+        } else if self.quota.is_tight() {
+            Need::Soon
         } else {
-            self.quota.is_tight() && self.free_space(Need::Soon)
+            return false;
+        };
+        let has_freed = self.free_space(need);
+        self.confirm_lack_of_space(bytes);
+        if !has_freed && self.quota.is_disk_tight() && !self.quota.disk_has_room(bytes) {
+            self.failures.report::<()>(Work::Files, FREE_SPACE, &Err(self.quota.full(bytes)));
+        }
+        has_freed
+    }
+
+    /// Asks the disk again if its last answer leaves no room for these bytes, so that nothing is refused by an old one.
+    pub(super) fn confirm_lack_of_space(&self, bytes: u64) {
+        if self.quota.disk_has_room(bytes) {
+            return;
+        }
+        self.ask_disk();
+        if !self.quota.disk_has_room(bytes) && !callback::is_inside() && self.quota.take_removals() {
+            self.storage.settle_free_bytes(&self.root);
+            self.ask_disk();
         }
     }
 
-    /// Keeps the size of the store up to date. For callers that may wait.
+    /// Sets the limit that follows from the free space of the disk.
+    #[cold]
+    pub(crate) fn ask_disk(&self) {
+        let count_records = || self.hooks().map(|store| store.record_bytes());
+        self.quota.ask_disk(&|| self.storage.free_bytes(&self.root), &count_records);
+        if !self.quota.is_disk_tight() {
+            self.failures.report(Work::Files, FREE_SPACE, &Ok(()));
+        }
+    }
+
+    /// Keeps the size of the store and its limits up to date. For callers that may wait.
     #[inline]
     pub(crate) fn measure_if_due(&self) {
+        if self.quota.is_asking_due() && !callback::is_inside() {
+            self.ask_disk();
+        }
         if self.quota.limit().is_some()
             && !callback::is_inside()
             && self.quota.take_measurement()

@@ -1,129 +1,322 @@
-//! Limits the size of a store. Records are counted as they are written. The other files are measured from time to time,
-//! and more often the less room is left.
+//! The size limits of a store: `max_store_bytes`, and the free space of its disk ([`headroom`]). Both are a [`Limit`],
+//! and every rule here applies to each of them.
+//!
+//! Records are counted as they are written. The other files are measured, and the disk is asked, from time to time:
+//! more often the less room is left.
+
+mod headroom;
+
+use std::path::Path;
 
 use crate::error::{Error, ErrorKind, HeldSpace, Result};
 use crate::sync::{Arc, AtomicBool, AtomicI64, AtomicU64, Mutex, OnceLock, Ordering};
+use headroom::Headroom;
 
 /// Commits are never refused, because without them a hold would never release its records. Their logs are compacted
 /// each time that they have added this much to a full store or a full disk.
 const EXCESS_BYTES: u64 = 16 * 1024;
 
-/// The margin for the other writes that lead to free space is the limit divided by this.
+/// The margin for the other writes that lead to free space is the scale of a limit divided by this.
 const MARGIN_PARTS: u64 = 20;
 /// This is more than the smallest segment.
 const MARGIN_MIN: u64 = 20 * 1024;
 
-/// Files besides the records count as far as they exceed the limit divided by this. So in most stores the records can
-/// use all of it.
+/// Files besides the records count as far as they exceed `max_store_bytes` divided by this. So in most stores the
+/// records can use all of it.
 const OTHER_FILES_PARTS: u64 = 20;
 
 /// What a new segment adds besides its records: two indexes, a snapshot, and the rest of its last block.
 const SEGMENT_FILES_BYTES: u64 = 16 * 1024;
 
-/// A store is tight if less than its limit divided by this is left.
+/// A store is tight if less than the scale of a limit divided by this is left.
 const TIGHT_PARTS: u64 = 16;
 
-/// The other files are measured again after the free space divided by this is written.
-const STEPS_IN_FREE_SPACE: u64 = 16;
-/// They are not measured more often than this while a store fills up to its limit.
-const STEPS_IN_LIMIT: u64 = 64;
+/// The next measurement is due after the remaining room divided by this is written.
+const STEPS_IN_ROOM: u64 = 16;
+/// There are no more measurements than this while a store grows by the scale of its limit.
+const STEPS_IN_SCALE: u64 = 64;
 
-/// See [`Quota::few_commits_bytes`], which is at most the limit divided by this.
+/// Other programs write to the disk too, so it is asked after this many bytes at the latest.
+const DISK_STEP_BYTES_MAX: u64 = 16 << 20;
+
+/// See [`Quota::few_commits_bytes`], which is at most the scale divided by this.
 const FEW_COMMITS_PARTS: u64 = 16;
 
-/// Returns the size above which a store with this limit is tight.
-fn tight_above(limit: u64) -> u64 {
-    limit - limit / TIGHT_PARTS
+/// A limit, and the bytes that count for it.
+#[derive(Clone, Copy, Debug)]
+struct Limit {
+    used: u64,
+    /// New records are refused beyond this size.
+    end: u64,
+    /// Where the margin begins: at the end, or at the size of a store that has found itself above it.
+    margin_start: u64,
+    /// Margins and segments are shares of this size.
+    scale: u64,
+}
+
+impl Limit {
+    fn room(self) -> u64 {
+        self.end.saturating_sub(self.used)
+    }
+
+    fn has_room(self, bytes: u64) -> bool {
+        self.used.saturating_add(bytes) <= self.end
+    }
+
+    fn has_margin(self, bytes: u64, extra: u64) -> bool {
+        let over = self.used.saturating_add(bytes).saturating_sub(self.margin_start);
+        over <= (self.scale / MARGIN_PARTS).max(MARGIN_MIN) + extra
+    }
+
+    fn is_tight(self) -> bool {
+        !self.has_room(self.scale / TIGHT_PARTS)
+    }
+
+    /// Returns how much may be written between two measurements.
+    fn step(self) -> u64 {
+        (self.room() / STEPS_IN_ROOM).max(self.scale / STEPS_IN_SCALE).max(SEGMENT_FILES_BYTES)
+    }
+}
+
+/// Says when a measurement is due, by the bytes that were added to the store. The first one is due at once.
+#[derive(Debug, Default)]
+struct Due(AtomicI64);
+
+impl Due {
+    #[inline]
+    fn is_reached(&self, added: u64) -> bool {
+        self.0.load(Ordering::Relaxed) <= added.cast_signed()
+    }
+
+    fn set(&self, added: u64) {
+        self.0.store(added.cast_signed(), Ordering::Relaxed);
+    }
+
+    fn advance(&self, bytes: u64) {
+        self.0.fetch_sub(bytes.cast_signed(), Ordering::Relaxed);
+    }
+}
+
+/// `max_store_bytes`.
+#[derive(Debug)]
+struct StoreLimit {
+    bytes: u64,
+    margin_start: u64,
 }
 
 /// How many bytes a store may have, and how many it has.
 #[derive(Debug, Default)]
 pub(crate) struct Quota {
-    limit: OnceLock<u64>,
-    /// The bytes of records.
-    used: AtomicU64,
+    of_store: OnceLock<StoreLimit>,
+    /// Not set if the store keeps no space free.
+    headroom: OnceLock<Headroom>,
+    /// The records take the difference of these two. So an append changes only one counter.
+    added: AtomicU64,
+    removed: AtomicU64,
+    /// Whether that includes the partitions that are not open.
+    is_counted: AtomicBool,
     /// The bytes of records that are accepted and not written yet.
     reserved: AtomicU64,
-    /// Where the margin begins: at the limit, or at the size of a store that was opened above it.
-    margin_start: AtomicU64,
     /// See [`EXCESS_BYTES`].
     excess: AtomicU64,
     /// How often commits were appended to a full store or a full disk, or records were released.
     commits: AtomicU64,
     /// How often files with records were removed.
     removals: AtomicU64,
-    /// What counts of the other files.
+    /// What counts of the other files for `max_store_bytes`.
     other_files: AtomicU64,
-    /// How much may still be written before they are measured again.
-    unmeasured: AtomicI64,
-    /// Whether little or nothing of it is left.
-    tight: AtomicBool,
+    files_due: Due,
+    disk_due: Due,
     /// What uses most of the space, according to the last check.
     held: Mutex<Arc<[HeldSpace]>>,
-    /// How many archivers keep segments open, and how much of `used` the store has deleted meanwhile.
+    /// How many archivers keep segments open, and how much of the records the store has deleted meanwhile.
     holders: AtomicU64,
     deleted: AtomicU64,
 }
 
 impl Quota {
-    pub(crate) fn begin(&self, limit: u64, used: u64) {
-        // This is called only once, when the store is opened.
-        let _ = self.limit.set(limit);
-        self.margin_start.store(limit.max(used), Ordering::Relaxed);
-        self.add(used);
+    // ───────── the limits
+
+    /// Sets `max_store_bytes`, when the store is opened.
+    pub(crate) fn limit_store(&self, bytes: u64, record_bytes: u64) {
+        let _ = self.of_store.set(StoreLimit { bytes, margin_start: bytes.max(record_bytes) });
+        self.set_records(record_bytes);
     }
 
-    pub(crate) fn limit(&self) -> Option<u64> {
-        self.limit.get().copied()
-    }
-
-    pub(crate) fn used(&self) -> u64 {
-        self.used.load(Ordering::Relaxed) + self.other_files.load(Ordering::Relaxed)
-    }
-
-    /// Returns true if the other files should be measured, and then false until more is written.
-    #[inline]
-    pub(crate) fn take_measurement(&self) -> bool {
-        self.unmeasured.load(Ordering::Relaxed) < 0
-            && self.unmeasured.swap(self.step(), Ordering::Relaxed) < 0
-    }
-
-    /// Returns how much may be written between two measurements.
-    fn step(&self) -> i64 {
-        let Some(limit) = self.limit() else { return 0 };
-        let free = limit.saturating_sub(self.used());
-        let step = (free / STEPS_IN_FREE_SPACE).max(limit / STEPS_IN_LIMIT).max(SEGMENT_FILES_BYTES);
-        step.cast_signed()
-    }
-
-    /// Sets what the store needs besides its records.
-    pub(crate) fn set_other_files(&self, bytes: u64) {
-        let Some(limit) = self.limit() else { return };
-        self.other_files.store(bytes.saturating_sub(limit / OTHER_FILES_PARTS), Ordering::Relaxed);
-        self.unmeasured.store(self.step(), Ordering::Relaxed);
-        self.tight.store(self.used() > tight_above(limit), Ordering::Relaxed);
-    }
-
-    pub(crate) fn add_segment(&self) {
-        if self.limit().is_some() {
-            self.unmeasured.fetch_sub(SEGMENT_FILES_BYTES.cast_signed(), Ordering::Relaxed);
+    /// Makes the free space a limit, when the store is opened. `kept_bytes` is the option of the program.
+    pub(crate) fn limit_to_disk(&self, root: &Path, kept_bytes: Option<u64>) {
+        if kept_bytes != Some(0) {
+            let _ = self.headroom.set(Headroom::new(root, kept_bytes));
         }
+    }
+
+    /// Returns `max_store_bytes`.
+    pub(crate) fn limit(&self) -> Option<u64> {
+        self.of_store.get().map(|limit| limit.bytes)
+    }
+
+    #[inline]
+    fn of_store(&self) -> Option<Limit> {
+        let StoreLimit { bytes, margin_start } = *self.of_store.get()?;
+        Some(Limit { used: self.used(), end: bytes, margin_start, scale: bytes })
+    }
+
+    #[inline]
+    fn of_disk(&self) -> Option<Limit> {
+        self.headroom.get()?.limit(|| self.record_bytes())
+    }
+
+    #[inline]
+    fn holds_for_each(&self, rule: impl Fn(Limit) -> bool) -> bool {
+        self.of_store().is_none_or(&rule) && self.of_disk().is_none_or(&rule)
+    }
+
+    #[inline]
+    fn lowest(&self, figure: fn(Limit) -> u64) -> Option<u64> {
+        match (self.of_store().map(figure), self.of_disk().map(figure)) {
+            (Some(of_store), Some(of_disk)) => Some(of_store.min(of_disk)),
+            (of_store, of_disk) => of_store.or(of_disk),
+        }
+    }
+
+    /// Returns false if there is no `max_store_bytes`, and the store is far from the headroom of its disk.
+    #[inline]
+    pub(crate) fn is_limited(&self) -> bool {
+        self.of_store.get().is_some() || self.is_near_headroom()
+    }
+
+    #[inline]
+    pub(crate) fn is_near_headroom(&self) -> bool {
+        self.headroom.get().is_some_and(Headroom::is_near)
+    }
+
+    /// Returns the size of which margins and segments are shares.
+    #[inline]
+    pub(crate) fn scale(&self) -> Option<u64> {
+        self.lowest(|limit| limit.scale)
+    }
+
+    pub(in crate::log) fn scale_of_disk(&self) -> Option<u64> {
+        self.of_disk().map(|limit| limit.scale)
+    }
+
+    /// Returns how many bytes of new records the store can still take.
+    pub(crate) fn room(&self) -> Option<u64> {
+        self.lowest(Limit::room)
     }
 
     /// Returns true if less than a sixteenth is left.
     #[inline]
     pub(crate) fn is_tight(&self) -> bool {
-        self.tight.load(Ordering::Relaxed)
+        !self.holds_for_each(|limit| !limit.is_tight())
     }
 
-    pub(crate) fn add(&self, bytes: u64) {
-        if let Some(limit) = self.limit() {
-            self.used.fetch_add(bytes, Ordering::Relaxed);
-            self.unmeasured.fetch_sub(bytes.cast_signed(), Ordering::Relaxed);
-            if self.used() > tight_above(limit) {
-                self.tight.store(true, Ordering::Relaxed);
-            }
+    pub(crate) fn is_disk_tight(&self) -> bool {
+        self.of_disk().is_some_and(Limit::is_tight)
+    }
+
+    /// Returns an error if the store has no room for this many more bytes.
+    #[inline]
+    pub(crate) fn admit(&self, bytes: u64) -> Result<()> {
+        if self.has_room(bytes) { Ok(()) } else { Err(self.full(bytes)) }
+    }
+
+    #[inline]
+    pub(in crate::log) fn has_room(&self, bytes: u64) -> bool {
+        self.store_has_room(bytes) && self.disk_has_room(bytes)
+    }
+
+    #[inline]
+    pub(in crate::log) fn store_has_room(&self, bytes: u64) -> bool {
+        let bytes = self.with_reserved(bytes);
+        self.of_store().is_none_or(|limit| limit.has_room(bytes))
+    }
+
+    #[inline]
+    pub(in crate::log) fn disk_has_room(&self, bytes: u64) -> bool {
+        let bytes = self.with_reserved(bytes);
+        self.of_disk().is_none_or(|limit| limit.has_room(bytes))
+    }
+
+    /// Returns true if these bytes exceed the margin by at most `extra`.
+    pub(in crate::log) fn has_margin(&self, bytes: u64, extra: u64) -> bool {
+        let bytes = self.with_reserved(bytes);
+        self.holds_for_each(|limit| limit.has_margin(bytes, extra))
+    }
+
+    /// Called before the records are counted, so that a batch that is appended meanwhile is not missed.
+    #[inline]
+    fn with_reserved(&self, bytes: u64) -> u64 {
+        self.reserved.load(Ordering::SeqCst).saturating_add(bytes)
+    }
+
+    pub(in crate::log) fn reserve(&self, bytes: u64) {
+        self.reserved.fetch_add(bytes, Ordering::SeqCst);
+    }
+
+    pub(in crate::log) fn unreserve(&self, bytes: u64) {
+        self.reserved.fetch_sub(bytes, Ordering::SeqCst);
+    }
+
+    /// Returns the error for bytes that have got no room.
+    #[cold]
+    pub(in crate::log) fn full(&self, bytes: u64) -> Error {
+        let held = Arc::clone(&self.held.lock());
+        let is_disk = self.limit().is_none() || self.store_has_room(bytes) && !self.disk_has_room(bytes);
+        if let Some(headroom) = self.headroom.get().filter(|_| is_disk) {
+            return headroom.full(&held);
         }
+        let max_store_bytes = self.limit().unwrap_or(u64::MAX);
+        ErrorKind::StoreFull { max_store_bytes, used_bytes: self.with_reserved(self.used()), held }.into()
+    }
+
+    pub(crate) fn set_held(&self, held: Vec<HeldSpace>) {
+        *self.held.lock() = held.into();
+    }
+
+    // ───────── counting
+
+    /// Returns the size of the records. Until [`Quota::set_records`], only the logs that this run has opened count.
+    #[inline]
+    pub(in crate::log) fn record_bytes(&self) -> u64 {
+        let removed = self.removed.load(Ordering::SeqCst);
+        self.added.load(Ordering::SeqCst).saturating_sub(removed)
+    }
+
+    /// Returns the bytes that count for `max_store_bytes`.
+    #[inline]
+    pub(crate) fn used(&self) -> u64 {
+        self.record_bytes() + self.other_files.load(Ordering::Relaxed)
+    }
+
+    /// Takes the size of the records of all partitions.
+    fn set_records(&self, bytes: u64) {
+        let before = self.record_bytes();
+        self.add(bytes.saturating_sub(before));
+        self.remove(before.saturating_sub(bytes));
+        self.is_counted.store(true, Ordering::SeqCst);
+    }
+
+    #[inline]
+    pub(crate) fn add(&self, bytes: u64) {
+        self.added.fetch_add(bytes, Ordering::SeqCst);
+    }
+
+    /// Counts the records of a log that was opened, unless they are counted already.
+    pub(in crate::log) fn add_found(&self, bytes: u64) {
+        if !self.is_counted.load(Ordering::SeqCst) {
+            self.add(bytes);
+        }
+    }
+
+    pub(crate) fn add_segment(&self) {
+        self.files_due.advance(SEGMENT_FILES_BYTES);
+        self.disk_due.advance(SEGMENT_FILES_BYTES);
+    }
+
+    fn remove(&self, bytes: u64) {
+        let more = |removed: u64| Some(removed.saturating_add(bytes).min(self.added.load(Ordering::SeqCst)));
+        let _ = self.removed.fetch_update(Ordering::SeqCst, Ordering::SeqCst, more);
     }
 
     pub(crate) fn subtract(&self, bytes: u64) {
@@ -159,48 +352,89 @@ impl Quota {
 
     fn subtract_deleted(&self) -> bool {
         let bytes = self.deleted.swap(0, Ordering::SeqCst);
-        if let Some(limit) = self.limit() {
-            let less = |used: u64| Some(used.saturating_sub(bytes));
-            let _ = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
-            // Indexes have gone with the records.
-            if bytes > 0 && self.other_files.load(Ordering::Relaxed) > 0 {
-                self.unmeasured.store(-1, Ordering::Relaxed);
-            }
-            if self.used() <= tight_above(limit) {
-                self.tight.store(false, Ordering::Relaxed);
-            }
+        self.remove(bytes);
+        // Indexes have gone with the records.
+        if bytes > 0 && self.other_files.load(Ordering::Relaxed) > 0 {
+            self.measure_files_soon();
         }
         bytes > 0
     }
 
-    /// Returns an error if the store has no room for this many more bytes.
+    // ───────── measuring
+
+    /// Returns true if the other files should be measured, and then false until more is written.
     #[inline]
-    pub(crate) fn admit(&self, bytes: u64) -> Result<()> {
-        if self.has_room(bytes) { Ok(()) } else { Err(self.full()) }
+    pub(crate) fn take_measurement(&self) -> bool {
+        let is_due = self.of_store.get().is_some() && self.files_due.is_reached(self.added());
+        if is_due {
+            self.plan_measurement();
+        }
+        is_due
+    }
+
+    /// Sets what the store needs besides its records.
+    pub(crate) fn set_other_files(&self, bytes: u64) {
+        let Some(limit) = self.limit() else { return };
+        self.other_files.store(bytes.saturating_sub(limit / OTHER_FILES_PARTS), Ordering::Relaxed);
+        self.plan_measurement();
+    }
+
+    fn plan_measurement(&self) {
+        if let Some(limit) = self.of_store() {
+            self.files_due.set(self.added() + limit.step());
+        }
+    }
+
+    pub(in crate::log) fn measure_files_soon(&self) {
+        self.files_due.set(0);
     }
 
     #[inline]
-    pub(in crate::log) fn has_room(&self, bytes: u64) -> bool {
-        self.limit().is_none_or(|limit| self.taken().saturating_add(bytes) <= limit)
+    pub(in crate::log) fn is_asking_due(&self) -> bool {
+        self.disk_due.is_reached(self.added()) && self.headroom.get().is_some()
     }
 
-    /// Returns true if these bytes exceed the margin by at most `extra`.
-    pub(in crate::log) fn has_margin(&self, bytes: u64, extra: u64) -> bool {
-        let over = (self.taken() + bytes).saturating_sub(self.margin_start.load(Ordering::Relaxed));
-        self.limit().is_none_or(|limit| over <= (limit / MARGIN_PARTS).max(MARGIN_MIN) + extra)
+    /// Has the disk asked before the next records are accepted.
+    pub(in crate::log) fn ask_disk_soon(&self) {
+        self.disk_due.set(0);
     }
 
-    fn taken(&self) -> u64 {
-        self.reserved.load(Ordering::SeqCst) + self.used()
+    /// Sets the limit of the disk from its `free_bytes`. Near the headroom, the first call needs the size of all
+    /// records, and does nothing if `count_records` cannot tell it.
+    pub(in crate::log) fn ask_disk(
+        &self,
+        free_bytes: &dyn Fn() -> Option<u64>,
+        count_records: &dyn Fn() -> Option<u64>,
+    ) {
+        let Some(headroom) = self.headroom.get() else { return };
+        let before = self.record_bytes();
+        let Some(free) = free_bytes().filter(|free| headroom.is_near_with(*free)) else {
+            headroom.set_far();
+            self.disk_due.set(self.added() + DISK_STEP_BYTES_MAX);
+            return;
+        };
+        // An append or a deletion at the same time must not raise the limit.
+        let mut record_bytes = self.record_bytes().min(before);
+        if !self.is_counted.load(Ordering::SeqCst) {
+            let Some(counted) = count_records() else { return };
+            self.set_records(counted);
+            record_bytes = counted;
+        }
+        let step = headroom.set_free(free, record_bytes).step();
+        self.disk_due.set(self.added() + step.min(DISK_STEP_BYTES_MAX));
     }
 
-    pub(in crate::log) fn reserve(&self, bytes: u64) {
-        self.reserved.fetch_add(bytes, Ordering::SeqCst);
+    /// Returns true if the store has removed files since the last call.
+    pub(in crate::log) fn take_removals(&self) -> bool {
+        self.headroom.get().is_some_and(|headroom| headroom.note_removals(self.removals()))
     }
 
-    pub(in crate::log) fn unreserve(&self, bytes: u64) {
-        self.reserved.fetch_sub(bytes, Ordering::SeqCst);
+    #[inline]
+    fn added(&self) -> u64 {
+        self.added.load(Ordering::Relaxed)
     }
+
+    // ───────── commits
 
     /// Counts a commit that was appended to a full store or a full disk.
     pub(in crate::log) fn add_excess(&self, bytes: u64) {
@@ -225,24 +459,17 @@ impl Quota {
 
     /// Returns how many bytes an internal topic of commits may gain before it is worth compacting it to free space.
     pub(crate) fn few_commits_bytes(&self) -> u64 {
-        self.limit().map_or(u64::MAX, |limit| limit / FEW_COMMITS_PARTS).min(EXCESS_BYTES / 2)
-    }
-
-    #[cold]
-    pub(in crate::log) fn full(&self) -> Error {
-        let max_store_bytes = self.limit().unwrap_or(u64::MAX);
-        let held = Arc::clone(&self.held.lock());
-        ErrorKind::StoreFull { max_store_bytes, used_bytes: self.taken(), held }.into()
-    }
-
-    pub(crate) fn set_held(&self, held: Vec<HeldSpace>) {
-        *self.held.lock() = held.into();
+        self.scale().map_or(u64::MAX, |scale| scale / FEW_COMMITS_PARTS).min(EXCESS_BYTES / 2)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use super::*;
+
+    const MIB: u64 = 1 << 20;
 
     #[test]
     fn a_quota_counts_used_bytes_and_reports_when_little_is_left() {
@@ -251,7 +478,7 @@ mod tests {
         quota.admit(1 << 60).unwrap();
         assert!(!quota.is_tight(), "without a limit nothing is full");
         let quota = Quota::default();
-        quota.begin(1_600, 1_000);
+        quota.limit_store(1_600, 1_000);
         quota.add(400);
         assert!(!quota.is_tight());
         quota.add(101);
@@ -269,5 +496,41 @@ mod tests {
         assert_eq!(quota.used(), 100);
         quota.subtract(1_000);
         assert_eq!(quota.used(), 0);
+    }
+
+    /// Appends batches of 4 KiB to an empty disk. Returns their size, how often the disk was asked, and how often the
+    /// records were counted.
+    fn fill(disk_bytes: u64, bytes_max: u64) -> (u64, u64, u64) {
+        let quota = Quota::default();
+        quota.limit_to_disk(Path::new("/s"), None);
+        let (questions, counts) = (Cell::new(0), Cell::new(0));
+        let free_bytes = || {
+            questions.set(questions.get() + 1);
+            Some(disk_bytes - quota.used())
+        };
+        let count_records = || {
+            counts.set(counts.get() + 1);
+            Some(quota.used())
+        };
+        while quota.used() < bytes_max {
+            if quota.is_asking_due() {
+                quota.ask_disk(&free_bytes, &count_records);
+            }
+            if !quota.has_room(4_096) {
+                break;
+            }
+            quota.add(4_096);
+        }
+        (quota.used(), questions.get(), counts.get())
+    }
+
+    #[test]
+    fn the_disk_is_asked_seldom_and_the_records_are_counted_once_near_the_headroom() {
+        assert_eq!(fill(10_000 * MIB, 160 * MIB), (160 * MIB, 10, 0));
+        for (disk_bytes, kept_bytes) in [(12 * MIB, 2 * MIB), (1_000 * MIB, 128 * MIB)] {
+            let (written, questions, counts) = fill(disk_bytes, u64::MAX);
+            assert_eq!((written, counts), (disk_bytes - kept_bytes, 1));
+            assert!(questions < 70, "{questions}");
+        }
     }
 }

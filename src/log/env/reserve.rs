@@ -1,11 +1,11 @@
-//! Keeps space on the disk for the writes that lead to free space.
+//! Keeps space for the writes that lead to free space, for the case that the file system refuses them: another program
+//! has filled the disk, or the account has reached its disk quota.
 //!
-//! A write that finds the disk full gets a part of the reserve, and is repeated. The parts are given up one at a time,
-//! and only when they are needed, because another program can take whatever becomes free.
+//! The reserve has two parts. A write that finds the disk full gets one of them, and is repeated.
 //!
 //! Invariants:
-//! - New records are refused until the reserve is whole again. So they cannot take the space that a deletion needs.
-//! - The last part is only for deletions.
+//! - A write is refused while a part is missing that it may not use. So new records cannot take the space that a
+//!   deletion needs, and neither can tombstones or compactions.
 //! - The reserve does not grow while a write uses it.
 //! - Nothing of it is synced, and nothing but its size is read. A store works without it.
 
@@ -13,6 +13,7 @@ mod files;
 
 use std::path::Path;
 
+use super::quota::Quota;
 use crate::error::{ErrorKind, Result};
 use crate::failures::{Failures, Work};
 use crate::log::purpose::Purpose;
@@ -21,47 +22,56 @@ use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, Ordering, Rank};
 use files::PARTS;
 pub(crate) use files::ReserveFiles;
 
-/// Each part is enough for the first commit of a store, or for a deletion in a few partitions.
-const BASE_BYTES: u64 = 192 * 1024;
+/// The size of a part. XFS creates a file only while about 190 KiB are free.
+const BASE_BYTES: u64 = 256 * 1024;
 
 /// A partition has a line in each of four offset files, and an offset in a commit.
-const PARTITION_BYTES: u64 = 2 * 1024;
+const PARTITION_BYTES: u64 = 1024;
 
-/// The size grows in such steps.
-const STEP_BYTES: u64 = 64 * 1024;
+/// The size of a part grows in such steps.
+const STEP_BYTES: u64 = 32 * 1024;
+
+/// A part has at most `max_store_bytes` divided by this.
+const PARTS_IN_LIMIT: u64 = 40;
 
 /// A store with fewer bytes of records is small, and so is one with less than its reserve would have.
-const SMALL_STORE_BYTES: u64 = 512 * 1024;
+const SMALL_STORE_BYTES: u64 = PARTS * BASE_BYTES;
 
-/// What a small store keeps if it has an inbox, so that other processes can ask for a deletion.
-const INBOX_BYTES: u64 = 64 * 1024;
+/// The size of a part in a small store with an inbox, through which other processes can ask for a deletion.
+const INBOX_BYTES: u64 = 32 * 1024;
 
 #[derive(Debug)]
 pub(crate) struct Reserve {
     /// `None` in a read-only store, and in a store in memory.
     files: Option<ReserveFiles>,
     failures: Failures,
-    /// The size of the whole reserve.
-    bytes: AtomicU64,
-    /// The records in the logs that this run has opened. They are counted only while the store is small.
-    record_bytes: AtomicU64,
+    quota: Arc<Quota>,
+    part_bytes: AtomicU64,
     /// The files have to be looked at before the next records are written.
     is_due: AtomicBool,
-    /// A part is missing, and new records are refused.
-    is_short: AtomicBool,
+    /// Whether the store was too small for a reserve when they were last looked at.
+    was_small: AtomicBool,
+    /// How many parts were given up or did not fit.
+    missing_parts: AtomicU64,
     /// The number of writes that use the reserve. Locked while its files are changed.
     users: Mutex<usize>,
 }
 
 impl Reserve {
-    pub(super) fn new(storage: Option<&Arc<dyn Storage>>, root: &Path, failures: &Failures) -> Reserve {
+    pub(super) fn new(
+        storage: Option<&Arc<dyn Storage>>,
+        root: &Path,
+        failures: &Failures,
+        quota: &Arc<Quota>,
+    ) -> Reserve {
         Reserve {
             files: storage.map(|storage| ReserveFiles::new(storage, root)),
             failures: failures.clone(),
-            bytes: AtomicU64::new(BASE_BYTES),
-            record_bytes: AtomicU64::new(0),
+            quota: Arc::clone(quota),
+            part_bytes: AtomicU64::new(BASE_BYTES),
             is_due: AtomicBool::new(true),
-            is_short: AtomicBool::new(false),
+            was_small: AtomicBool::new(true),
+            missing_parts: AtomicU64::new(0),
             users: Mutex::ranked(Rank::Reserve, 0),
         }
     }
@@ -70,41 +80,26 @@ impl Reserve {
 
     /// Takes the number of all partitions of the store.
     pub(crate) fn set_partitions(&self, partitions: u64) {
-        let bytes = BASE_BYTES + partitions * PARTITION_BYTES / STEP_BYTES * STEP_BYTES;
-        if self.bytes.swap(bytes, Ordering::Relaxed) < bytes {
+        let needed = BASE_BYTES + partitions * PARTITION_BYTES / STEP_BYTES * STEP_BYTES;
+        let bytes = needed.min(self.quota.limit().map_or(u64::MAX, |limit| limit / PARTS_IN_LIMIT));
+        if self.part_bytes.swap(bytes, Ordering::Relaxed) < bytes {
             self.check_soon();
         }
     }
 
-    /// Counts records that were written, or found in a log that was opened.
-    #[inline]
-    pub(in crate::log) fn add_records(&self, bytes: u64) {
-        if self.is_wanted() {
-            return;
-        }
-        self.record_bytes.fetch_add(bytes, Ordering::Relaxed);
-        if self.is_wanted() {
-            self.check_soon();
-        }
-    }
-
-    /// Counts records that were removed. A store that has a reserve keeps it.
-    pub(crate) fn remove_records(&self, bytes: u64) {
-        if !self.is_wanted() {
-            let less = |before: u64| Some(before.saturating_sub(bytes));
-            let _ = self.record_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+    /// Returns the size that the reserve should have now.
+    pub(crate) fn wanted_bytes(&self) -> u64 {
+        if self.files.is_some() && self.is_wanted() {
+            PARTS * self.part_bytes.load(Ordering::Relaxed)
+        } else {
+            0
         }
     }
 
     /// Returns false for a small store.
     #[inline]
     pub(crate) fn is_wanted(&self) -> bool {
-        !self.is_small(self.record_bytes.load(Ordering::Relaxed))
-    }
-
-    #[inline]
-    fn is_small(&self, record_bytes: u64) -> bool {
-        record_bytes < SMALL_STORE_BYTES.max(self.bytes.load(Ordering::Relaxed))
+        self.quota.record_bytes() >= SMALL_STORE_BYTES.max(PARTS * self.part_bytes.load(Ordering::Relaxed))
     }
 
     /// Has the files looked at before the next records are written.
@@ -112,9 +107,15 @@ impl Reserve {
         self.is_due.store(true, Ordering::SeqCst);
     }
 
+    /// Returns true if a part is missing, so that new records are refused.
     #[inline]
     pub(crate) fn is_short(&self) -> bool {
-        self.is_short.load(Ordering::SeqCst)
+        self.lacks_more_than(0)
+    }
+
+    #[inline]
+    fn lacks_more_than(&self, parts: u64) -> bool {
+        self.missing_parts.load(Ordering::SeqCst) > parts
     }
 
     // ───────── writing
@@ -123,80 +124,88 @@ impl Reserve {
     /// parts that the purpose may use, and calls `write` again after each.
     #[inline]
     pub(crate) fn write<T>(&self, purpose: Purpose<'_>, mut write: impl FnMut() -> Result<T>) -> Result<T> {
-        let kept_parts = match purpose {
-            Purpose::Records | Purpose::ResultOf(_) => {
-                self.restore()?;
-                return write();
-            }
-            Purpose::Tombstones => 2,
-            Purpose::Commit => 1,
-            Purpose::Deletion => 0,
+        let usable_parts = match purpose {
+            Purpose::Records | Purpose::ResultOf(_) => 0,
+            Purpose::Tombstones => 1,
+            Purpose::Commit | Purpose::Deletion => PARTS,
         };
+        if self.lacks_more_than(usable_parts) || usable_parts == 0 && self.is_look_due() {
+            self.restore();
+            self.check_lacks_at_most(usable_parts)?;
+        }
         let mut written = write();
-        if is_disk_full(&written) {
+        if usable_parts > 0 && is_disk_full(&written) {
             let _user = User::of(self);
-            while is_disk_full(&written) && self.give_up_part(kept_parts) {
+            while is_disk_full(&written) && self.give_up_part(usable_parts) {
                 written = write();
             }
         }
         written
     }
 
-    /// Returns false if nothing is left besides the `kept_parts`.
+    #[inline]
+    fn is_look_due(&self) -> bool {
+        self.is_due.load(Ordering::SeqCst) || self.was_small.load(Ordering::Relaxed) && self.is_wanted()
+    }
+
+    fn check_lacks_at_most(&self, parts: u64) -> Result<()> {
+        match &self.files {
+            Some(files) if self.lacks_more_than(parts) => Err(ErrorKind::Full { path: files.path(0) }.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns false if none of the `usable_parts` is left.
     #[cold]
-    fn give_up_part(&self, kept_parts: u64) -> bool {
+    fn give_up_part(&self, usable_parts: u64) -> bool {
         let Some(files) = &self.files else { return false };
         let _users = self.users.lock();
-        let part_bytes = self.bytes.load(Ordering::Relaxed) / PARTS;
-        if !files.give_up_part(part_bytes, kept_parts) {
-            return false;
+        let Some(part) = files.give_up_part(usable_parts) else { return false };
+        if self.is_wanted() {
+            self.missing_parts.fetch_max(PARTS - part, Ordering::SeqCst);
         }
-        self.is_short.store(self.is_wanted(), Ordering::SeqCst);
         self.check_soon();
         true
     }
 
-    /// Makes the reserve whole if that is due. Returns [`ErrorKind::Full`] if a part is still missing.
-    #[inline]
-    pub(crate) fn restore(&self) -> Result<()> {
-        if self.is_due.load(Ordering::SeqCst) { self.restore_now() } else { Ok(()) }
-    }
-
+    /// Makes as much of the reserve as fits, and reports it if a part stays missing.
     #[cold]
-    fn restore_now(&self) -> Result<()> {
-        let Some(files) = &self.files else {
-            self.is_due.store(false, Ordering::SeqCst);
-            return Ok(());
-        };
+    pub(crate) fn restore(&self) {
         let users = self.users.lock();
-        if *users == 0 {
-            self.is_due.store(false, Ordering::SeqCst);
-            let filled = files.fill(self.wanted_bytes());
-            // A small store can do without the inodes that it did not get.
-            let filled = if self.is_wanted() { filled } else { Ok(()) };
-            self.failures.report(Work::Files, "the reserve", &filled);
-            // Other errors say nothing about the space. The next new segment tries again.
-            self.is_short.store(is_disk_full(&filled), Ordering::SeqCst);
+        if *users > 0 {
+            return;
         }
-        if !self.is_short() {
-            return Ok(());
+        let is_wanted = self.is_wanted();
+        self.is_due.store(false, Ordering::SeqCst);
+        self.was_small.store(!is_wanted, Ordering::Relaxed);
+        let Some(files) = &self.files else { return };
+        let mut part_bytes = self.wanted_bytes() / PARTS;
+        // What was given up is taken back at any price. A new reserve must not come out of the headroom.
+        if !self.is_short() && !self.quota.disk_has_room(files.lacking_bytes(part_bytes)) {
+            part_bytes = 0;
         }
-        self.check_soon();
-        Err(ErrorKind::Full { path: files.path().to_owned() }.into())
+        let (whole_parts, filled) = self.fill(files, part_bytes);
+        // A small store can do without the inodes that it did not get.
+        let filled = if is_wanted { filled } else { Ok(()) };
+        self.failures.report(Work::Files, "the reserve", &filled);
+        // Other errors say nothing about the space. The next new segment tries again.
+        let missing_parts = if is_disk_full(&filled) { PARTS - whole_parts } else { 0 };
+        self.missing_parts.store(missing_parts, Ordering::SeqCst);
     }
 
-    /// Takes back what is free, and returns true if the file then has two thirds of its size. Work that can keep some
-    /// of the space for good begins only then, so that a part stays for commits.
-    pub(crate) fn is_mostly_there(&self) -> bool {
-        if self.restore().is_ok() {
-            return true;
+    /// Returns how many parts have this size afterwards, and why the next one has not.
+    fn fill(&self, files: &ReserveFiles, part_bytes: u64) -> (u64, Result<()>) {
+        for part in 0..PARTS {
+            let has_grown = files.fill(part, part_bytes);
+            if !matches!(has_grown, Ok(false)) {
+                self.quota.ask_disk_soon();
+                self.quota.measure_files_soon();
+            }
+            if let Err(error) = has_grown {
+                return (part, Err(error));
+            }
         }
-        let needed_bytes = self.wanted_bytes() / 3 * 2;
-        self.files.as_ref().is_some_and(|files| files.len().is_ok_and(|len| len >= needed_bytes))
-    }
-
-    fn wanted_bytes(&self) -> u64 {
-        if self.is_wanted() { self.bytes.load(Ordering::Relaxed) } else { 0 }
+        (PARTS, Ok(()))
     }
 
     /// Makes the reserve whole, also in a small store. Another process may have used it for a request.
@@ -206,22 +215,7 @@ impl Reserve {
         if *users > 0 {
             return Ok(());
         }
-        files.fill(self.wanted_bytes().max(INBOX_BYTES))
-    }
-
-    /// Removes the reserve if the store has become small. Returns true if it did. Otherwise a store that has deleted
-    /// all its records could wait for ever for space that other programs have taken.
-    pub(crate) fn remove_if_small(&self, record_bytes: u64) -> bool {
-        let Some(files) = &self.files else { return false };
-        if !self.is_small(record_bytes) {
-            return false;
-        }
-        let _users = self.users.lock();
-        self.record_bytes.store(record_bytes, Ordering::Relaxed);
-        files.remove();
-        self.is_short.store(false, Ordering::SeqCst);
-        self.failures.report(Work::Files, "the reserve", &Ok(()));
-        true
+        self.fill(files, INBOX_BYTES.max(self.wanted_bytes() / PARTS)).1
     }
 }
 

@@ -257,8 +257,7 @@ impl<'l> Retention<'l> {
         let env = &self.log.env;
         let needed_bytes = active.written().saturating_mul(SPARE_SEGMENTS);
         let on_disk = env.storage.free_bytes(&self.log.dir);
-        let in_store = env.quota.limit().map(|limit| limit.saturating_sub(env.quota.used()));
-        on_disk.into_iter().chain(in_store).any(|free_bytes| free_bytes < needed_bytes)
+        on_disk.into_iter().chain(env.quota.room()).any(|free_bytes| free_bytes < needed_bytes)
     }
 
     /// Closes the active segment if records before this offset are to be deleted from it, so that its space can be
@@ -440,7 +439,6 @@ impl<'l> Retention<'l> {
         }));
         let synced = self.log.env.storage.sync_dir(&self.log.dir);
         self.log.counters.deleted.add(0, gone.bytes);
-        self.log.env.reserve.remove_records(gone.bytes);
         self.log.env.storage.empty_trash();
         // The files are closed only now.
         self.log.env.quota.note_removal();

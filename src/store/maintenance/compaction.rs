@@ -45,6 +45,14 @@ pub(in crate::store) struct CompactionScheduler {
     failed: Mutex<SortedMap<(String, i32), (Duration, Duration)>>,
 }
 
+/// The result of compacting logs to make room. The later variants take precedence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Compacted {
+    Unchanged,
+    LackedSpace,
+    Smaller,
+}
+
 /// A log whose compaction is due.
 struct Queued {
     urgency: f64,
@@ -290,66 +298,65 @@ impl CompactionScheduler {
         queue.remove(&key)?.log.upgrade()
     }
 
-    /// Compacts the chosen logs including their active segments, because the store is near its limit or its disk is
-    /// full. Returns `true` if one of them became smaller. If a log cannot be compacted, the others still are.
-    pub(super) fn compact_for_room(&self, need: Need, is_chosen: &dyn Fn(&Log) -> bool) -> bool {
+    /// Compacts the chosen logs including their active segments, because the store is near a limit or its disk is full.
+    /// If a log cannot be compacted, the others still are.
+    pub(super) fn compact_for_room(&self, need: Need, is_chosen: &dyn Fn(&Log) -> bool) -> Compacted {
         let topics = self.topics.sorted().into_iter().filter(|topic| topic.config().cleanup.compact);
         let logs = topics.flat_map(|topic| {
             let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX);
             partitions.filter_map(move |partition| topic.log_to_clean(partition, |_| true))
         });
-        let shrink = |log: &Arc<Log>| -> Result<bool> {
-            let Some(what) = log.compactor().cleanable()? else { return Ok(false) };
-            let new_bytes = log.size_bytes().saturating_sub(what.clean_bytes);
-            // Otherwise each commit would make the next refusal compact again.
-            let few = if log.has_commits() { self.env.quota.few_commits_bytes() } else { 0 };
-            let least = if need == Need::Soon { what.clean_bytes / TIGHT_PARTS } else { 0 };
-            let is_for_disk = need == Need::Disk && !log.has_commits();
-            if new_bytes <= few.max(least) && !is_for_disk {
-                return Ok(false);
-            }
-            log.wait_committed(log.log_end(), None)?;
-            let _reserved = log.compaction.reserve();
-            if is_for_disk {
-                return self.compact_on_full_disk(log);
-            }
-            let purpose = if log.has_commits() { Purpose::Deletion } else { Purpose::Commit };
-            let report = self.env.reserve.write(purpose, || {
-                log.roll_active()?;
-                self.compact(log, true, &|| false)
-            })?;
-            Ok(report.is_some_and(|report| report.bytes_after < report.bytes_before))
-        };
-        let mut has_shrunk = false;
+        let mut best = Compacted::Unchanged;
         for log in logs.filter(|log| is_chosen(log)) {
-            has_shrunk |= shrink(&log).unwrap_or(false);
+            best = best.max(match self.shrink(&log, need) {
+                Ok(true) => Compacted::Smaller,
+                Err(error) if error.is_full() => Compacted::LackedSpace,
+                Ok(false) | Err(_) => Compacted::Unchanged,
+            });
         }
-        has_shrunk
+        best
     }
 
-    /// Compacts a topic of the program with the reserve. That can fail or free nothing, so it must leave enough for
-    /// commits and deletions. Returns `true` if the log has fewer bytes or fewer files afterwards.
-    fn compact_on_full_disk(&self, log: &Arc<Log>) -> Result<bool> {
-        let reserve = &self.env.reserve;
-        if !reserve.is_mostly_there() {
+    /// Returns `true` if the log has fewer bytes afterwards, or on a full disk fewer files.
+    fn shrink(&self, log: &Arc<Log>, need: Need) -> Result<bool> {
+        let Some(what) = log.compactor().cleanable()? else { return Ok(false) };
+        let new_bytes = log.size_bytes().saturating_sub(what.clean_bytes);
+        // Otherwise each commit would make the next refusal compact again.
+        let few = if log.has_commits() { self.env.quota.few_commits_bytes() } else { 0 };
+        let least = if need == Need::Soon { what.clean_bytes / TIGHT_PARTS } else { 0 };
+        let is_disk_full = need == Need::Disk && !log.has_commits();
+        if new_bytes <= few.max(least) && !is_disk_full {
             return Ok(false);
         }
-        // The files of a new segment stay in any case.
-        let is_mostly_active = log.closed_bytes() < log.size_bytes() / 2;
-        let can_free_space = log.size_bytes() >= WORTH_COMPACTING_BYTES;
-        if is_mostly_active && can_free_space && log.compactor().is_active_old_enough()? {
-            reserve.write(Purpose::Tombstones, || log.roll_active())?;
+        log.wait_committed(log.log_end(), None)?;
+        let _reserved = log.compaction.reserve();
+        // The compaction of a topic of the program can fail or free nothing, so it must leave space for commits.
+        let purpose = if log.has_commits() { Purpose::Commit } else { Purpose::Tombstones };
+        if self.is_worth_rolling(log, need)? {
+            match self.env.reserve.write(purpose, || log.roll_active()) {
+                // The closed segments can be compacted nevertheless.
+                Err(error) if error.is_full() => {}
+                rolled => rolled?,
+            }
         }
-        let options = CompactOptions { is_disk_full: true, ..self.options.for_pass(true, &|| false) };
+        let options = CompactOptions { is_disk_full, ..self.options.for_pass(true, &|| false) };
         let mut has_shrunk = false;
-        for _ in 0..PASSES_ON_FULL_DISK {
-            let Some(report) = reserve.write(Purpose::Commit, || self.compact_with(log, &options))? else {
+        for _ in 0..if is_disk_full { PASSES_ON_FULL_DISK } else { 1 } {
+            let Some(report) = self.env.reserve.write(purpose, || self.compact_with(log, &options))? else {
                 break;
             };
             has_shrunk |= report.bytes_after < report.bytes_before;
-            has_shrunk |= report.segments_after < report.segments_before;
+            has_shrunk |= is_disk_full && report.segments_after < report.segments_before;
         }
         Ok(has_shrunk)
+    }
+
+    /// Returns false if the disk is short of space, and the files of a new segment would take more than they free.
+    fn is_worth_rolling(&self, log: &Arc<Log>, need: Need) -> Result<bool> {
+        if log.has_commits() || need != Need::Disk && !self.env.quota.is_disk_tight() {
+            return Ok(true);
+        }
+        Ok(log.size_bytes() >= WORTH_COMPACTING_BYTES && log.compactor().is_active_old_enough()?)
     }
 
     fn remove_replaced(&self, log: &Arc<Log>, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {

@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use super::compaction::CompactionScheduler;
+use super::compaction::{Compacted, CompactionScheduler};
 use super::retention::{Attempt, Cleaner, partition_bytes, partitions};
 use crate::error::HeldSpace;
 use crate::log::env::cleaner::CHECK_PAUSE;
@@ -71,11 +71,6 @@ impl Cleaner {
             freed = self.compact(attempt, compactor) || has_shrunk();
             self.restore_reserve();
         }
-        if !freed && self.env.reserve.is_short() {
-            let sizes =
-                partitions(&self.topics).into_iter().map(|(topic, number)| partition_bytes(&topic, number));
-            freed = self.env.reserve.remove_if_small(sizes.sum());
-        }
 
         // The indexes of deleted records are gone too.
         if quota.take_measurement() {
@@ -91,22 +86,17 @@ impl Cleaner {
 
     /// Returns `true` if a log became smaller.
     fn compact(&self, attempt: Attempt, compactor: &CompactionScheduler) -> bool {
-        if attempt.need != Need::Disk {
-            return compactor.compact_for_room(attempt.need, &|_| true);
-        }
         // Commits must go on, and their logs are small.
-        if compactor.compact_for_room(Need::Disk, &|log| log.has_commits()) {
-            return true;
-        }
-        // Other compactions can read much before they find that their output does not fit.
+        let of_commits = compactor.compact_for_room(attempt.need, &|log| log.has_commits());
         if attempt.at < self.attempts.lock().compacts_from {
-            return false;
+            return of_commits == Compacted::Smaller;
         }
-        let has_shrunk = compactor.compact_for_room(Need::Disk, &|log| !log.has_commits());
-        if !has_shrunk {
+        let of_program = compactor.compact_for_room(attempt.need, &|log| !log.has_commits());
+        // A compaction can read much before it finds that its output does not fit.
+        if of_program == Compacted::LackedSpace {
             self.attempts.lock().compacts_from = attempt.at + CHECK_PAUSE;
         }
-        has_shrunk
+        of_commits.max(of_program) == Compacted::Smaller
     }
 
     /// Closes the active segments that contain only deleted records. Returns `true` if there were any.

@@ -106,7 +106,7 @@ pub(in crate::store) struct Cleaner {
 pub(super) struct Attempts {
     /// The last attempt, if it failed.
     pub(super) failed: Option<Attempt>,
-    /// When the program's compacted topics may be compacted again on a full disk.
+    /// When the program's compacted topics may be compacted again, after the disk had no space for that.
     pub(super) compacts_from: Duration,
 }
 
@@ -235,11 +235,13 @@ impl Cleaner {
             self.topics.known(topic).map(|topic| self.retain(&[(topic, partition)], Some(&mut Vec::new())));
     }
 
-    /// Takes back the space that a deletion has freed, before another program does.
+    /// Takes back the space that a deletion has freed, before another program does, and notes how much is left.
     pub(super) fn restore_reserve(&self) {
         if self.env.reserve.is_short() {
-            // The reserve reports its own failure.
-            let _ = self.env.reserve.restore();
+            self.env.reserve.restore();
+        }
+        if self.env.quota.is_disk_tight() {
+            self.env.ask_disk();
         }
     }
 

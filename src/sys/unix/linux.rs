@@ -16,6 +16,7 @@ use std::time::Duration;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::fs::{Advice, AtFlags, StatxFlags, fadvise, statx};
+use rustix::ioctl::{Getter, Opcode, ioctl, opcode};
 use rustix::time::ClockId;
 
 use super::host::new_descriptor;
@@ -67,6 +68,42 @@ pub(crate) fn size_and_names(file: &File) -> io::Result<(u64, u64)> {
 
 pub(crate) fn drop_cache(file: &File) -> io::Result<()> {
     Ok(fadvise(file, 0, None, Advice::DontNeed)?)
+}
+
+const XFS: u32 = 0x5846_5342;
+const BTRFS: u32 = 0x9123_683E;
+
+/// Waits until the free space includes the files that were removed. XFS frees their blocks in the background, and Btrfs
+/// with its next commit, which can be 30 seconds away.
+pub(crate) fn settle_free_bytes(dir: &Path) -> io::Result<()> {
+    if matches!(kind_of_file_system(dir)?, XFS | BTRFS) {
+        rustix::fs::syncfs(File::open(dir)?)?;
+    }
+    Ok(())
+}
+
+/// Returns how much of the space that a file system reports as free cannot be used. A Btrfs that was made with
+/// `--mixed` takes its metadata from that space, and refuses to create or rename files in the last 4 MB.
+pub(super) fn unusable_bytes(dir: &Path) -> u64 {
+    const MIXED_BYTES: u64 = 4 << 20;
+    let is_btrfs = kind_of_file_system(dir).is_ok_and(|kind| kind == BTRFS);
+    if is_btrfs && has_mixed_groups(dir).unwrap_or(false) { MIXED_BYTES } else { 0 }
+}
+
+/// The directory must be on Btrfs.
+fn has_mixed_groups(dir: &Path) -> io::Result<bool> {
+    /// `btrfs_ioctl_feature_flags`
+    type Features = [u64; 3];
+    const GET_FEATURES: Opcode = opcode::read::<Features>(0x94, 57);
+    const MIXED_GROUPS: u64 = 1 << 2;
+    let dir = File::open(dir)?;
+    // SAFETY: on Btrfs this is BTRFS_IOC_GET_FEATURES, which only writes three numbers of 64 bits to its argument.
+    let [_, _, incompatible] = unsafe { ioctl(&dir, Getter::<GET_FEATURES, Features>::new()) }?;
+    Ok(incompatible & MIXED_GROUPS != 0)
+}
+
+fn kind_of_file_system(dir: &Path) -> io::Result<u32> {
+    Ok(i128::from(rustix::fs::statfs(dir)?.f_type) as u32)
 }
 
 pub(crate) fn read_ahead(file: &File, range: Range<u64>) -> io::Result<()> {
@@ -210,12 +247,20 @@ impl Notifier {
 
     /// Returns true for ext4, XFS, Btrfs, F2FS, ZFS and tmpfs. Others can be changed without this kernel seeing it.
     pub(crate) fn reports_all(dir: &Path) -> bool {
-        const LOCAL: [u32; 6] = [0xEF53, 0x5846_5342, 0x9123_683E, 0xF2F5_2010, 0x2FC1_2FC1, 0x0102_1994];
-        rustix::fs::statfs(dir).is_ok_and(|found| LOCAL.contains(&(i128::from(found.f_type) as u32)))
+        const LOCAL: [u32; 6] = [0xEF53, XFS, BTRFS, 0xF2F5_2010, 0x2FC1_2FC1, 0x0102_1994];
+        kind_of_file_system(dir).is_ok_and(|kind| LOCAL.contains(&kind))
     }
 
     pub(crate) fn wake(&self) {
         // This fails only if the counter is at its maximum, and then the wait ends anyway.
         let _ = rustix::io::write(&self.wakes, &1_u64.to_ne_bytes());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_file_system_without_a_size_does_not_count_as_full() {
+        assert!(crate::sys::fs::free_bytes(std::path::Path::new("/proc")).is_err());
     }
 }

@@ -75,6 +75,15 @@ pub(crate) fn drop_cache(_file: &File) -> io::Result<()> {
     Ok(())
 }
 
+pub(super) fn unusable_bytes(_dir: &std::path::Path) -> u64 {
+    0
+}
+
+/// No call here waits for the space of removed files.
+pub(crate) fn settle_free_bytes(_dir: &std::path::Path) -> io::Result<()> {
+    Ok(())
+}
+
 pub(crate) fn read_ahead(_file: &File, _range: Range<u64>) -> io::Result<()> {
     Ok(())
 }

@@ -112,6 +112,11 @@ pub(crate) fn set_len(file: &File, len: u64) -> io::Result<()> {
     file.set_len(len)
 }
 
+/// The space of a removed file is reported at once here.
+pub(crate) fn settle_free_bytes(_dir: &Path) -> io::Result<()> {
+    Ok(())
+}
+
 /// The number of files has no limit of its own here.
 pub(crate) fn free_inodes(_dir: &Path) -> Option<u64> {
     None

@@ -16,10 +16,13 @@ const HOUR: Duration = Duration::from_secs(3_600);
 
 /// How much the records may take under each limit.
 const SPACE: u64 = 1_200_000;
+const RESERVE: u64 = 512 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Limit {
     Blocks,
+    /// The store writes until the disk refuses, as it does under a disk quota.
+    BlocksWithoutHeadroom,
     Inodes,
     StoreBytes,
     Queue,
@@ -58,7 +61,7 @@ struct Case {
 
 impl Case {
     fn applies(&self) -> bool {
-        let is_disk = matches!(self.limit, Limit::Blocks | Limit::Inodes);
+        let is_disk = matches!(self.limit, Limit::Blocks | Limit::BlocksWithoutHeadroom | Limit::Inodes);
         // A queue deletes only what was committed, or what the program deletes.
         let fits_way = self.limit != Limit::Queue || self.is_queue();
         // Only a disk is shared with other programs.
@@ -108,11 +111,12 @@ impl Device {
         store.create_topic("other", TopicConfig::keep_all()).unwrap();
         let partitions = case.partitions as u64;
         match case.limit {
-            Limit::Blocks => {
+            Limit::Blocks | Limit::BlocksWithoutHeadroom => {
                 // A compaction frees blocks only if the records take more than the small files that it adds.
                 let blocks_each = if case.way == Way::Compaction { 12 } else { 4 };
                 let small_files = partitions * blocks_each * BLOCK;
-                disk.set_capacity(Some(disk.used_bytes() + small_files + SPACE + random.below(20) * BLOCK));
+                let free_bytes = small_files + RESERVE + SPACE + random.below(20) * BLOCK;
+                disk.set_capacity(Some(disk.used_bytes() + free_bytes));
             }
             Limit::Inodes => {
                 // A compaction frees inodes only by merging, so each partition gets several segments.
@@ -252,7 +256,11 @@ impl Device {
 }
 
 fn options(case: Case, clock: &ManualClock) -> StoreOptions {
-    if case.limit == Limit::StoreBytes { manual(clock).max_store_bytes(SPACE) } else { manual(clock) }
+    match case.limit {
+        Limit::StoreBytes => manual(clock).max_store_bytes(SPACE),
+        Limit::BlocksWithoutHeadroom => manual(clock).keep_free_bytes(0),
+        Limit::Blocks | Limit::Inodes | Limit::Queue => manual(clock),
+    }
 }
 
 fn run(case: Case, random: &mut Random) {
@@ -270,18 +278,20 @@ fn run(case: Case, random: &mut Random) {
 }
 
 #[test]
-fn writes_succeed_again_under_each_limit_after_each_way_to_free_space() {
+fn a_compaction_of_many_replaced_segments_frees_their_inodes() {
+    let case = Case { limit: Limit::Inodes, way: Way::Compaction, trouble: Trouble::None, partitions: 1 };
+    run(case, &mut Random(1));
+}
+
+fn run_each_way(limit: Limit) {
     let mut random = Random(seed());
     let mut all = Vec::new();
-    for limit in [Limit::Blocks, Limit::Inodes, Limit::StoreBytes, Limit::Queue] {
-        for way in
-            [Way::Age, Way::LowerSize, Way::DeleteRecords, Way::DeleteTopic, Way::Commit, Way::Compaction]
-        {
-            for trouble in [Trouble::None, Trouble::Kill, Trouble::OtherProgram, Trouble::LostRace] {
-                let any = [1, 2, 5, 16, 64][random.below(5) as usize];
-                for partitions in cases(vec![any], vec![1, 2, 5, 16, 64]) {
-                    all.push(Case { limit, way, trouble, partitions });
-                }
+    for way in [Way::Age, Way::LowerSize, Way::DeleteRecords, Way::DeleteTopic, Way::Commit, Way::Compaction]
+    {
+        for trouble in [Trouble::None, Trouble::Kill, Trouble::OtherProgram, Trouble::LostRace] {
+            let any = [1, 2, 5, 16, 64][random.below(5) as usize];
+            for partitions in cases(vec![any], vec![1, 2, 5, 16, 64]) {
+                all.push(Case { limit, way, trouble, partitions });
             }
         }
     }
@@ -289,4 +299,29 @@ fn writes_succeed_again_under_each_limit_after_each_way_to_free_space() {
     for case in sample(all, 4) {
         telling(|| format!("{case:?}"), || run(case, &mut random));
     }
+}
+
+#[test]
+fn writes_succeed_again_after_each_way_to_free_blocks() {
+    run_each_way(Limit::Blocks);
+}
+
+#[test]
+fn writes_succeed_again_after_each_way_to_free_blocks_without_a_headroom() {
+    run_each_way(Limit::BlocksWithoutHeadroom);
+}
+
+#[test]
+fn writes_succeed_again_after_each_way_to_free_inodes() {
+    run_each_way(Limit::Inodes);
+}
+
+#[test]
+fn writes_succeed_again_after_each_way_to_free_a_store() {
+    run_each_way(Limit::StoreBytes);
+}
+
+#[test]
+fn writes_succeed_again_after_each_way_to_free_a_queue() {
+    run_each_way(Limit::Queue);
 }

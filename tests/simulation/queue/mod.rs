@@ -1,6 +1,7 @@
 //! Bounded queues and full stores: what each kind of sender gets, and that readers can always make room.
 
 mod draining;
+mod headroom;
 mod limits_model;
 mod model;
 mod readers;

@@ -7,17 +7,21 @@ use logstead::{Acks, CleanupPolicy, Error, ErrorKind, Record, TopicConfig};
 use super::{Site, job};
 use crate::common::manual;
 
-const RESERVE: &str = "/s/logstead-reserve";
+const PARTS: [&str; 2] = ["/s/logstead-reserve", "/s/logstead-reserve.more"];
 
 fn reserve_bytes(site: &Site) -> Option<usize> {
-    site.disk.read_file(RESERVE).ok().map(|bytes| bytes.len())
+    PARTS
+        .iter()
+        .filter_map(|part| site.disk.read_file(part).ok())
+        .map(|bytes| bytes.len())
+        .reduce(|a, b| a + b)
 }
 
 fn write(site: &Site, bytes: usize) -> Result<(), Error> {
     site.partition("t").append([Record::to("t").value(&vec![1; bytes])], None, Acks::All).map(drop)
 }
 
-/// Returns a store with a reserve, whose disk is full.
+/// Returns a store with a reserve, whose disk another program has filled.
 fn full_site(prepare: impl Fn(&Site)) -> Site {
     let site = Site::manual();
     site.disk.set_block_size(4_096);
@@ -38,25 +42,27 @@ fn a_small_store_and_a_run_that_only_reads_get_no_reserve() {
     }
     assert_eq!(reserve_bytes(&site), None);
     write(&site, 100_000).unwrap();
-    site.store.close().unwrap();
-    assert!(site.disk.read_file(RESERVE).is_err());
+    site.store.clone().close().unwrap();
+    assert_eq!(reserve_bytes(&site), None);
 
     site.store = manual(&site.clock).disk(&site.disk).open("/s").unwrap();
     assert_eq!(site.partition("t").scan(0).map(|records| records.unwrap().len()).sum::<usize>(), 6);
     site.store.maintain().unwrap();
     assert_eq!(reserve_bytes(&site), None);
     write(&site, 1).unwrap();
-    assert_eq!(reserve_bytes(&site), Some(192 * 1024));
+    assert_eq!(reserve_bytes(&site), Some(512 * 1024));
 
     site.store.create_topic("many", TopicConfig::keep_all().partitions(64)).unwrap();
+    write(&site, 100_000).unwrap();
     write(&site, 1).unwrap();
-    assert_eq!(reserve_bytes(&site), Some(320 * 1024));
+    assert_eq!(reserve_bytes(&site), Some(640 * 1024));
 }
 
 #[test]
 fn new_records_are_refused_until_the_reserve_is_whole_and_the_statistics_say_so() {
     let site = full_site(|_| {});
     site.store.group("g").commit_offsets([("t", 0, 1)]).unwrap();
+    assert!(site.disk.read_file(PARTS[1]).is_err(), "a part is removed whole");
     site.disk.set_capacity(Some(site.disk.used_bytes() + 8_192));
     let error = write(&site, 1).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Full { .. }), "{error}");
@@ -65,7 +71,7 @@ fn new_records_are_refused_until_the_reserve_is_whole_and_the_statistics_say_so(
 
     site.disk.set_capacity(None);
     write(&site, 1).unwrap();
-    assert_eq!(reserve_bytes(&site), Some(192 * 1024));
+    assert_eq!(reserve_bytes(&site), Some(512 * 1024));
     assert!(!is_listed());
 }
 
@@ -108,10 +114,31 @@ fn a_store_that_has_become_small_takes_records_although_its_reserve_does_not_fit
     site.store.group("g").commit_offsets([("t", 0, 1)]).unwrap();
     site.store.delete_topic("t").unwrap();
     site.store.create_topic("t", TopicConfig::keep_all()).unwrap();
-    site.disk.set_capacity(Some(site.disk.used_bytes()));
+    site.disk.set_capacity(Some(site.disk.used_bytes() + 100_000));
     site.clock.advance(Duration::from_secs(2));
     write(&site, 50_000).unwrap();
-    assert_eq!(reserve_bytes(&site), None);
+}
+
+#[test]
+fn tombstones_leave_half_of_the_reserve_for_commits_and_deletions() {
+    let site = Site::with(|options| options.keep_free_bytes(0));
+    let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
+    let table = site.store.create_topic("table", config).unwrap().partition(0).unwrap();
+    (0..7).for_each(|_| write(&site, 100_000).unwrap());
+    site.disk.set_capacity(Some(site.disk.used_bytes()));
+    let delete = |key: u32| table.append([Record::to("table").key(&format!("{key:20000}"))], None, Acks::All);
+    assert!((10..14).contains(&(0..).take_while(|key| delete(*key).is_ok()).count()));
+    site.disk.set_capacity(Some(site.disk.used_bytes()));
+    site.store.group("g").commit_offsets([("t", 0, 1)]).unwrap();
+    assert!(delete(100).unwrap_err().is_full());
+    site.store.delete_records("t", 0, -1).unwrap();
+}
+
+#[test]
+fn the_reserve_of_a_store_with_a_limit_is_at_most_a_twentieth_of_it() {
+    let site = Site::with(|options| options.max_store_bytes(2_000_000));
+    (0..7).for_each(|_| write(&site, 100_000).unwrap());
+    assert_eq!(reserve_bytes(&site), Some(100_000));
 }
 
 #[test]
@@ -154,7 +181,7 @@ fn partitions_that_are_too_small_to_gain_from_a_compaction_do_not_use_up_the_res
     });
     site.clock.advance(Duration::from_secs(60));
     assert!(write(&site, 100_000).unwrap_err().is_full());
-    assert_eq!(reserve_bytes(&site), Some(192 * 1024));
+    assert_eq!(reserve_bytes(&site), Some(512 * 1024));
 }
 
 #[test]

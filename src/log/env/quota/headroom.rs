@@ -1,0 +1,120 @@
+//! Turns the free space of the disk into a size limit, which leaves some of it free: the *headroom*.
+//!
+//! Commits, the margin of the limit and the copy that a compaction writes fit into the headroom. So a store that has
+//! filled its disk by itself gets no error from the file system.
+//!
+//! Invariant: the limit is a size of the records. So the store's own appends and deletions count at once, and all other
+//! changes of the disk with its next answer.
+
+use std::path::{Path, PathBuf};
+
+use super::Limit;
+use crate::error::{Error, ErrorKind, HeldSpace};
+use crate::sync::{AtomicBool, AtomicU64, Mutex, Ordering};
+
+/// The headroom is the records and the free space together, divided by this.
+const PARTS: u64 = 6;
+const BYTES_MAX: u64 = 128 << 20;
+
+/// The limit that has the largest headroom. Margins and segments do not grow beyond those of this limit, because they
+/// must fit into the headroom. With more room than this, the disk sets no limit.
+const SCALE_MAX: u64 = BYTES_MAX * (PARTS - 1);
+
+#[derive(Debug)]
+pub(super) struct Headroom {
+    root: PathBuf,
+    /// `None` unless the program has set the headroom.
+    chosen_bytes: Option<u64>,
+    /// Whether the next three fields are valid. They are those of a [`Limit`].
+    is_near: AtomicBool,
+    end: AtomicU64,
+    margin_start: AtomicU64,
+    scale: AtomicU64,
+    /// Locked while these fields are changed.
+    last: Mutex<Answer>,
+    /// See [`Headroom::note_removals`].
+    removals: AtomicU64,
+}
+
+/// The last answer of the disk near the headroom.
+#[derive(Clone, Copy, Debug, Default)]
+struct Answer {
+    free_bytes: u64,
+    kept_bytes: u64,
+}
+
+impl Headroom {
+    pub(super) fn new(root: &Path, chosen_bytes: Option<u64>) -> Headroom {
+        Headroom {
+            root: root.to_owned(),
+            chosen_bytes,
+            is_near: AtomicBool::new(false),
+            end: AtomicU64::new(0),
+            margin_start: AtomicU64::new(0),
+            scale: AtomicU64::new(0),
+            last: Mutex::default(),
+            removals: AtomicU64::new(0),
+        }
+    }
+
+    #[inline]
+    pub(super) fn is_near(&self) -> bool {
+        self.is_near.load(Ordering::Acquire)
+    }
+
+    pub(super) fn is_near_with(&self, free_bytes: u64) -> bool {
+        free_bytes.saturating_sub(self.chosen_bytes.unwrap_or(BYTES_MAX)) < SCALE_MAX
+    }
+
+    #[inline]
+    pub(super) fn limit(&self, record_bytes: impl FnOnce() -> u64) -> Option<Limit> {
+        if !self.is_near() {
+            return None;
+        }
+        Some(Limit {
+            used: record_bytes(),
+            end: self.end.load(Ordering::Relaxed),
+            margin_start: self.margin_start.load(Ordering::Relaxed),
+            scale: self.scale.load(Ordering::Relaxed),
+        })
+    }
+
+    /// Ends the limit, because much is free or the disk gives no answer.
+    pub(super) fn set_far(&self) {
+        self.is_near.store(false, Ordering::Release);
+    }
+
+    /// Takes an answer of the disk, and returns the limit that follows from it.
+    pub(super) fn set_free(&self, free_bytes: u64, record_bytes: u64) -> Limit {
+        let all_bytes = record_bytes.saturating_add(free_bytes);
+        let kept_bytes = self.chosen_bytes.unwrap_or((all_bytes / PARTS).min(BYTES_MAX));
+        let end = all_bytes.saturating_sub(kept_bytes);
+        let scale = end.max(record_bytes).min(SCALE_MAX);
+
+        let mut last = self.last.lock();
+        *last = Answer { free_bytes, kept_bytes };
+        // What is written into the margin must not move the margin.
+        let earlier_start = if self.is_near() { self.margin_start.load(Ordering::Relaxed) } else { u64::MAX };
+        let margin_start = end.max(record_bytes.min(earlier_start));
+        self.end.store(end, Ordering::Relaxed);
+        self.margin_start.store(margin_start, Ordering::Relaxed);
+        self.scale.store(scale, Ordering::Relaxed);
+        self.is_near.store(true, Ordering::Release);
+        Limit { used: record_bytes, end, margin_start, scale }
+    }
+
+    /// Takes how often the store has removed files. Returns true if that has changed since the last call.
+    pub(super) fn note_removals(&self, removals: u64) -> bool {
+        self.removals.swap(removals, Ordering::Relaxed) != removals
+    }
+
+    pub(super) fn full(&self, held: &[HeldSpace]) -> Error {
+        let Answer { free_bytes, kept_bytes } = *self.last.lock();
+        let held: String = held.iter().map(|held| format!("; {held}")).collect();
+        let advice = format!(
+            "its disk has {free_bytes} bytes free, and {kept_bytes} are kept free (keep_free_bytes){held}; free \
+             space, then repeat the call"
+        );
+        Error::with_advice(ErrorKind::Full { path: self.root.clone() }, advice)
+    }
+}
