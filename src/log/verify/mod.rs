@@ -10,7 +10,7 @@ pub(super) mod findings;
 mod transactions;
 
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::compact::{self, Cleaned, Unsettled};
 use super::flush::committed_file::Committed;
@@ -172,7 +172,7 @@ fn verify_files(
         transactions: Some(Transactions::default()),
     };
     verifying.report.partitions += 1;
-    verifying.listing();
+    verifying.listing()?;
     if let (Some(stop), Some(&(base, len))) = (verifying.marks.stop, logs.last())
         && let Some((position, why)) = stop.compare(base, len, verifying.open(base)?.as_ref())?
     {
@@ -180,6 +180,18 @@ fn verify_files(
     }
     verifying.segments(logs)?;
     verifying.contradictions()
+}
+
+/// How often a directory is listed again while a writer exchanges segments in it.
+const LISTINGS_MAX: usize = 100;
+
+/// Returns the path and the text of the finding, if the log does not start with the first segment of a listing.
+fn missing_start(dir: &Path, marks: &Marks) -> Option<(PathBuf, String)> {
+    let Some(&(first, _)) = marks.logs.first() else {
+        return Some((dir.to_owned(), "it has no segment file".to_owned()));
+    };
+    let lost = marks.lost_before(first)?;
+    Some((dir.join(name::log(lost.end)), format!("offsets {lost:?} before it are missing")))
 }
 
 /// Returns true if the position in `slot` refers to the current files. A compaction may have replaced its
@@ -190,19 +202,27 @@ fn is_of_these_bytes(slot: Committed, cleaned: Cleaned, logs: &[(Offset, u64)]) 
 
 impl Verifying<'_> {
     /// Checks that the segments are files, and that the log starts with the first one.
-    fn listing(&mut self) {
+    fn listing(&mut self) -> Result<()> {
         for entry in self.marks.entries.iter().filter(|entry| entry.kind != EntryKind::File) {
             if let Some(SegmentFile::Log(_)) = SegmentFile::parse(&entry.name) {
                 self.report.damage(&self.dir.join(&entry.name), 0, "it is not a regular file");
             }
         }
-        let Some(&(first, _)) = self.marks.logs.first() else {
-            return self.report.damage(self.dir, 0, "it has no segment file");
-        };
-        if let Some(lost) = self.marks.lost_before(first) {
-            let why = format!("offsets {lost:?} before it are missing");
-            self.report.damage(&self.dir.join(name::log(lost.end)), 0, why);
+        let mut missing = missing_start(self.dir, &self.marks);
+        let mut is_moving = self.marks.is_moving;
+        // A listing can miss the segment that a compaction is renaming, so only one without an exchange counts.
+        for _ in 0..LISTINGS_MAX {
+            if missing.is_none() || !is_moving {
+                break;
+            }
+            let again = self.read_marks()?;
+            missing = missing_start(self.dir, &again);
+            is_moving = again.is_moving;
         }
+        if let Some((path, why)) = missing {
+            self.report.damage(&path, 0, why);
+        }
+        Ok(())
     }
 
     /// Reports the marks that contradict the others, and the segments that have lost their `.log`.

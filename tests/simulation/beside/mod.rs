@@ -7,6 +7,7 @@
 //! reports damage or a missing file, and never `OffsetOutOfRange` for an offset that the caller did not name.
 
 mod calls;
+mod exchange;
 mod turns;
 mod world;
 
