@@ -220,6 +220,11 @@ impl Log {
         let active = self.writer.wait_for_roll();
 
         self.wait_for_maintenance();
+        // A handle can outlive the store. The next recovery would have to copy each file that is still mapped, which a
+        // full disk refuses.
+        for segment in self.segments.all().iter() {
+            segment.unmap_log();
+        }
         let synced = active.cut_zeros().and_then(|()| self.sync_everything());
         let _lead = synced?;
         active.check_name()?;

@@ -198,3 +198,19 @@ fn compactions_that_free_nothing_leave_enough_of_the_reserve_for_a_commit() {
     assert!(write(&site, 100_000).unwrap_err().is_full());
     site.store.group("g").commit_offsets([("t", 0, 1)]).unwrap();
 }
+
+#[test]
+fn a_store_is_recovered_on_a_full_disk_while_a_handle_of_the_closed_one_lives() {
+    let site = Site::manual();
+    let old_handle = site.partition("t");
+    for _ in 0..40 {
+        old_handle.append([Record::to("t").value(&[1; 20_000])], None, Acks::All).unwrap();
+    }
+    assert_eq!(old_handle.last(40).unwrap().len(), 40);
+    site.store.close().unwrap();
+    // A close on a full disk cannot write this mark.
+    site.disk.delete_file("/s/.kafka_cleanshutdown").unwrap();
+    site.disk.set_capacity(Some(site.disk.used_bytes() + 100_000));
+    let store = manual(&site.clock).disk(&site.disk).open("/s").unwrap();
+    assert_eq!(store.topic("t").unwrap().partition(0).unwrap().last(40).unwrap().len(), 40);
+}
