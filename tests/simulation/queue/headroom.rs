@@ -140,7 +140,7 @@ fn events_that_have_filled_the_disk_can_be_erased() {
 
     let site = site_with(3 * MIB, |options| options);
     let events = Events::open(&site.store, "shop").unwrap();
-    let append = |number: u32| events.append(&number.to_string(), 0, [Event::new("seen", vec![7; 20_000])]);
+    let append = |number: u32| events.append(number.to_string(), 0, [Event::new("seen", vec![7; 20_000])]);
     assert!((0..).find_map(|number| append(number).err()).unwrap().is_full());
     events.erase(["3"]).unwrap();
     assert_eq!((events.version("3").unwrap(), events.version("4").unwrap()), (0, 1));
