@@ -526,7 +526,9 @@ fn a_store_closes_on_a_full_disk_and_keeps_all_records() {
 #[test]
 fn a_full_disk_fails_appends_and_nothing_else() {
     let run = Run::new(3);
-    let store = run.made(Durability::Disk);
+    run.made(Durability::Disk).close().unwrap();
+    // Without a headroom the file system refuses the append, after a part of it was written.
+    let store = manual(&run.clock).keep_free_bytes(0).disk(&run.disk).open(DIR).unwrap();
     let topic = store.topic("t").unwrap();
     let partition = topic.partition(0).unwrap();
     let mut sent = Vec::new();

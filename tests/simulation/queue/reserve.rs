@@ -23,7 +23,8 @@ fn write(site: &Site, bytes: usize) -> Result<(), Error> {
 
 /// Returns a store with a reserve, whose disk another program has filled.
 fn full_site(prepare: impl Fn(&Site)) -> Site {
-    let site = Site::manual();
+    // A store frees its journal before it touches the reserve.
+    let site = Site::with(|options| options.journal(false));
     site.disk.set_block_size(4_096);
     prepare(&site);
     for _ in 0..7 {
@@ -121,7 +122,7 @@ fn a_store_that_has_become_small_takes_records_although_its_reserve_does_not_fit
 
 #[test]
 fn tombstones_leave_half_of_the_reserve_for_commits_and_deletions() {
-    let site = Site::with(|options| options.keep_free_bytes(0));
+    let site = Site::with(|options| options.keep_free_bytes(0).journal(false));
     let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
     let table = site.store.create_topic("table", config).unwrap().partition(0).unwrap();
     (0..7).for_each(|_| write(&site, 100_000).unwrap());
