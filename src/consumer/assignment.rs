@@ -19,7 +19,7 @@ use crate::sync::{Arc, ChangeFlags};
 /// visits.
 const PASSES_BETWEEN_SWEEPS: u32 = 32;
 
-/// So few partitions stay active, because visiting them costs less than their flags.
+/// With at most this many active partitions, none becomes idle, because visiting them costs less than their flags.
 const FEW_PARTITIONS: usize = 4;
 
 #[derive(Debug, Default)]
@@ -46,14 +46,14 @@ impl Deref for Assignment {
 }
 
 impl Assignment {
-    /// Returns the partitions for any change, and makes all of them active.
+    /// Returns the partitions for an arbitrary change. This makes all of them active.
     pub(super) fn all_mut(&mut self) -> &mut Vec<Assigned> {
         self.subset = None;
         self.passes = 0;
         &mut self.all
     }
 
-    /// Returns the partitions for a caller that changes the position of no idle one.
+    /// Returns the partitions without activating the idle ones. The caller must not change the position of an idle one.
     pub(super) fn in_place(&mut self) -> &mut [Assigned] {
         &mut self.all
     }
@@ -99,7 +99,8 @@ impl Assignment {
         }
     }
 
-    /// Counts a pass, and makes partitions idle if that is due. The consumer must not be counted as a sleeper.
+    /// Counts a pass over the partitions. Every `PASSES_BETWEEN_SWEEPS` passes, makes those idle that are at their end.
+    /// The consumer must not be armed.
     pub(super) fn sweep_if_due(&mut self) {
         if self.active_len() <= FEW_PARTITIONS {
             return;

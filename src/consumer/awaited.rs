@@ -29,7 +29,8 @@ impl Consumer {
     }
 }
 
-/// A member that waits for records never exceeds `max.poll.interval.ms`. That must end when its future is dropped.
+/// Ends the poll when a `recv_async` future is dropped. A parked member cannot exceed `max.poll.interval.ms`, so
+/// without this it would never expire.
 struct Waiting<'c>(&'c mut Consumer);
 
 impl Drop for Waiting<'_> {

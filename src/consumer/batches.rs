@@ -51,7 +51,7 @@ impl Iterator for Batches<'_> {
 
     fn next(&mut self) -> Option<Result<Records>> {
         while !self.done {
-            match self.consumer.poll(LONG) {
+            match self.consumer.poll(POLL_TIMEOUT) {
                 Ok(records) if records.is_empty() => {}
                 Err(error) if matches!(error.kind(), ErrorKind::Woken | ErrorKind::Closed) => {
                     self.done = true
@@ -64,4 +64,4 @@ impl Iterator for Batches<'_> {
 }
 
 /// The timeout of each poll of [`Batches`]. New records end it earlier.
-const LONG: Duration = Duration::from_secs(3_600);
+const POLL_TIMEOUT: Duration = Duration::from_secs(3_600);

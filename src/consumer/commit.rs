@@ -49,7 +49,7 @@ impl Consumer {
         self.commit_all(&self.positions(), true)
     }
 
-    /// Commits without waiting for the disk, and returns no future: it has the name of Kafka's `commitAsync`.
+    /// This is no future: it commits at once without waiting for the disk, like Kafka's `commitAsync`.
     /// The awaited form of `commit` is [`Consumer::commit_durable_async`].
     ///
     /// It commits the same offsets as [`Consumer::commit`]. When it returns, the commit is written to the page cache.
@@ -122,7 +122,8 @@ impl Consumer {
         })
     }
 
-    /// Returns the topics of the partitions that the program has assigned.
+    /// Returns the topics of the partitions that the program has assigned with `assign`. For a subscribed consumer
+    /// there are none.
     fn assigned_by_hand(&self) -> Vec<Arc<TopicInner>> {
         if self.member.as_ref().is_some_and(|member| member.is_subscribed()) {
             return Vec::new();
@@ -131,7 +132,7 @@ impl Consumer {
         topics.filter_map(|of_topic| Some(Arc::clone(&of_topic.first()?.topic))).collect()
     }
 
-    /// Returns the positions, for a transaction.
+    /// Returns the positions as offsets that a transaction can commit.
     pub(crate) fn done(&self) -> Result<TxnOffsets> {
         Ok(TxnOffsets::positions(self.group_metadata()?, self.positions()))
     }
@@ -165,10 +166,10 @@ impl Consumer {
         &mut self,
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
     ) -> Result<()> {
-        self.commit_these(offsets, true)
+        self.commit_named_offsets(offsets, true)
     }
 
-    /// Commits like [`Consumer::commit_offsets`], but does not wait for the disk. See
+    /// This is no future: it commits like [`Consumer::commit_offsets`], but does not wait for the disk. See
     /// [`Consumer::commit_async`].
     ///
     /// # Errors
@@ -177,10 +178,10 @@ impl Consumer {
         &mut self,
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
     ) -> Result<()> {
-        self.commit_these(offsets, false)
+        self.commit_named_offsets(offsets, false)
     }
 
-    fn commit_these<'t, O: Into<OffsetAndMetadata>>(
+    fn commit_named_offsets<'t, O: Into<OffsetAndMetadata>>(
         &mut self,
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
         sync: bool,
@@ -243,8 +244,9 @@ impl Consumer {
         member.groups.committed(&member.cell, &partitions)?.into_iter().collect()
     }
 
-    /// Lets another process commit: `commit` gets the name of the group and the positions. Where the group has another
-    /// offset afterwards, because it was reset, the consumer continues there.
+    /// Commits through the process that writes the store: `commit` gets the name of the group and the positions.
+    /// Afterwards the consumer continues at the group's committed offsets, which differ from its positions if the group
+    /// was reset.
     pub(crate) fn commit_through(
         &mut self,
         commit: impl FnOnce(&str, &[Advance<'_>]) -> Result<()>,
@@ -260,6 +262,7 @@ impl Consumer {
                 position: one.valid_position()?,
             })
         }));
+        // A position must not be committed if the writer has replaced the log to which it refers.
         for advance in advances.iter().filter(|advance| advance.committed != Some(advance.position)) {
             let log = advance.topic.log(advance.partition)?;
             if let Some(follower) = log.follower() {

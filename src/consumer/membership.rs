@@ -4,7 +4,7 @@
 //! - The consumer's partitions are those that the coordinator has assigned to it, or fewer. It removes a
 //!   partition before it gives it back, and adds one after it has received it.
 //! - Every poll asks the coordinator before it returns records.
-//! - No record is returned while the listener has not accepted a new partition. It is told about the loss only of
+//! - No record is returned until the listener has accepted each new partition. `revoked` and `lost` are called only for
 //!   partitions that it has accepted.
 //! - The listener, the pattern and the assignor run with no lock held.
 
@@ -54,10 +54,11 @@ pub(super) struct Membership {
     assignors: Arc<[NamedAssignor]>,
     pub(super) signal: Arc<Signal>,
     listener: Option<Box<dyn RebalanceListener>>,
-    listening: bool,
-    /// The version of the topic registry at the last check.
+    /// The listener is running.
+    is_in_listener: bool,
+    /// The version of the topic registry at the last `refresh_subscription`.
     topics_seen: u64,
-    /// When the time until the next automatic commit has begun.
+    /// When the interval until the next automatic commit began.
     auto_commit_from: Option<Duration>,
     /// Records were returned since the last automatic commit.
     has_returned: bool,
@@ -92,7 +93,7 @@ impl Membership {
             assignors,
             signal: Arc::new(signal),
             listener: None,
-            listening: false,
+            is_in_listener: false,
             topics_seen: topics.version(),
             auto_commit_from: None,
             has_returned: false,
@@ -119,7 +120,8 @@ impl Membership {
         self.handle.as_ref().map(|_| if by_pattern { Route::Pattern } else { Route::Names })
     }
 
-    /// Returns the topics that a member waits for. The topic of offsets stands for a pattern.
+    /// Returns the subscribed topics that do not exist yet. For a pattern it returns the topic of offsets, which stands
+    /// for all topics that will match.
     pub(super) fn awaited(&self, topics: &Topics) -> Vec<Arc<str>> {
         match self.route() {
             Some(Route::Pattern) => vec![OFFSETS_TOPIC.into()],
@@ -133,7 +135,7 @@ impl Membership {
         }
     }
 
-    /// Returns the right with which the consumer commits now.
+    /// Returns the role in which the consumer commits now.
     pub(super) fn committer(&self) -> Committer {
         match self.handle.as_ref().or(self.former.as_ref()) {
             Some(handle) => Committer::Member(handle.clone()),
@@ -143,18 +145,18 @@ impl Membership {
     }
 
     /// Returns `false` if the next poll may change the consumer's partitions. This may call the user's code.
-    pub(super) fn is_settled(&mut self, topics: &Topics) -> bool {
+    pub(super) fn is_reconciled(&mut self, topics: &Topics) -> bool {
         if !self.is_subscribed() {
             return true;
         }
-        self.look_at_topics(topics);
+        self.refresh_subscription(topics);
         !self.list_changed
             && self.unaccepted.is_empty()
-            && self.handle.as_ref().is_some_and(|handle| self.groups.is_settled(handle))
+            && self.handle.as_ref().is_some_and(|handle| self.groups.is_reconciled(handle))
     }
 
-    /// Notes which partitions exist at the time of a new subscription. For topics that the consumer wanted before, the
-    /// earlier subscription counts. This may call the user's code.
+    /// Records how many partitions each topic of a new subscription has, so that the group can recognize those that are
+    /// added later. A topic that was subscribed before keeps its earlier count. This may call the user's pattern.
     fn note_existing(&self, topics: &Topics, wanted: &Subscription, list: &[Arc<str>]) {
         let by_pattern = matches!(wanted, Subscription::Matching(_));
         let found = if by_pattern {
@@ -190,15 +192,16 @@ impl Membership {
     }
 
     /// How long the consumer may sleep before it has to check for expired members.
-    pub(super) fn next_look(&self) -> Option<Duration> {
-        self.groups.next_look(self.handle.as_ref()?)
+    pub(super) fn next_expiry_check(&self) -> Option<Duration> {
+        self.groups.next_expiry_check(self.handle.as_ref()?)
     }
 
     /// Returns an error during a call of the listener, because `call` would wait for the listener.
-    pub(super) fn check_not_listening(&self, call: &'static str) -> Result<()> {
-        if self.listening { Err(ErrorKind::WouldWaitForItself { call }.into()) } else { Ok(()) }
+    pub(super) fn check_not_in_listener(&self, call: &'static str) -> Result<()> {
+        if self.is_in_listener { Err(ErrorKind::WouldWaitForItself { call }.into()) } else { Ok(()) }
     }
 
+    /// Joins the group with the present subscription. A consumer that was fenced cannot join again.
     fn join(&mut self, config: &ConsumerConfig) -> Result<MemberHandle> {
         if let Some(fenced) = &self.fenced {
             return Err(fenced.clone());
@@ -226,7 +229,7 @@ impl Membership {
 
     /// Updates the list of subscribed topics. Calls the user's pattern if topics were created or deleted
     /// since the last check.
-    fn look_at_topics(&mut self, topics: &Topics) {
+    fn refresh_subscription(&mut self, topics: &Topics) {
         let version = topics.version();
         if version == std::mem::replace(&mut self.topics_seen, version) && !self.list_changed {
             return;
@@ -302,7 +305,7 @@ impl Consumer {
         let mut list: Vec<Arc<str>> = names.collect::<Result<_>>()?;
         sort(&mut list);
         list.dedup();
-        self.want(Subscription::Topics, list.into())
+        self.set_subscription(Subscription::Topics, list.into())
     }
 
     /// Subscribes to all topics whose names match, including topics that are created later. Internal topics,
@@ -330,10 +333,11 @@ impl Consumer {
         &mut self,
         wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
     ) -> Result<()> {
-        self.want(Subscription::Matching(Arc::new(wanted)), Arc::default())
+        self.set_subscription(Subscription::Matching(Arc::new(wanted)), Arc::default())
     }
 
-    fn want(&mut self, wanted: Subscription, list: Arc<[Arc<str>]>) -> Result<()> {
+    /// Replaces the subscription, and drops the partitions of `assign`. The coordinator learns of it in the next poll.
+    fn set_subscription(&mut self, wanted: Subscription, list: Arc<[Arc<str>]>) -> Result<()> {
         let Some(member) = &mut self.member else { return Err(ErrorKind::NoGroup.into()) };
         let by_hand = !member.is_subscribed();
         member.note_existing(&self.topics, &wanted, &list);
@@ -356,7 +360,7 @@ impl Consumer {
     /// from the group. The consumer has left the group nevertheless.
     pub fn unsubscribe(&mut self) -> Result<()> {
         let Some(member) = &self.member else { return Ok(()) };
-        member.check_not_listening("Consumer::unsubscribe")?;
+        member.check_not_in_listener("Consumer::unsubscribe")?;
         self.topics.env.check_process()?;
         if !member.is_subscribed() {
             return Ok(());
@@ -368,7 +372,7 @@ impl Consumer {
             outcome =
                 if self.config.enable_auto_commit { self.commit() } else { self.commit_all(&[], false) };
             outcome = match outcome {
-                Err(error) if is_gone(&error) => Err(self.lose(error)),
+                Err(error) if is_membership_lost(&error) => Err(self.handle_membership_error(error)),
                 outcome => {
                     let all = self.accepted(self.owned());
                     outcome.and(
@@ -407,9 +411,10 @@ impl Consumer {
         }
     }
 
-    /// Notes that the library drives this consumer. From now on the offsets of its group do not expire, and it stays a
-    /// member however long it does not poll, unless the program has set `max.poll.interval.ms`. A poll that
-    /// has passed a gap or the marker of a transaction returns at once, even without records.
+    /// Marks the consumer as driven by the library, such as by a worker pool. From now on the offsets of its group do
+    /// not expire, and it stays a member however long it does not poll, unless the program has set
+    /// `max.poll.interval.ms`. A poll that has passed a gap or the marker of a transaction returns at once, even
+    /// without records.
     pub(crate) fn drive(&mut self) {
         let Some(member) = &self.member else { return };
         self.is_driven = true;
@@ -417,7 +422,7 @@ impl Consumer {
         if let Some(handle) = &member.handle {
             member.groups.allow_poll_interval(handle, self.config.get_max_poll_interval());
         }
-        // If older offsets cannot be written again now, the next commit of each one keeps it.
+        // If the existing offsets cannot be rewritten as non-expiring now, the next commit of each one does that.
         let _ = member.groups.keep_offsets(&member.cell);
     }
 
@@ -474,7 +479,7 @@ impl Consumer {
 
     /// Gets the partitions of a new subscription now, so that a seek applies to them.
     pub(super) fn join_for_seek(&mut self) -> Result<()> {
-        if !self.member.as_ref().is_some_and(|member| member.list_changed && !member.listening) {
+        if !self.member.as_ref().is_some_and(|member| member.list_changed && !member.is_in_listener) {
             return Ok(());
         }
         let joined = self.follow_group();
@@ -482,38 +487,43 @@ impl Consumer {
         joined
     }
 
+    /// Joins the group if needed, and sends heartbeats until the coordinator has no more partitions to revoke or assign
+    /// and the listener has accepted all new ones.
     fn follow_group(&mut self) -> Result<()> {
         while let Some(member) = &mut self.member
             && member.is_subscribed()
         {
-            member.look_at_topics(&self.topics);
+            member.refresh_subscription(&self.topics);
             self.has_unstarted |= member.list_changed;
             let handle = match &member.handle {
                 Some(handle) => handle.clone(),
                 None => member.join(&self.config)?,
             };
-            let changed = if member.list_changed { Some(Arc::clone(&member.list)) } else { None };
+            let changed = member.list_changed.then(|| Arc::clone(&member.list));
             member.list_changed = false;
             match member.groups.heartbeat(&handle, changed) {
                 Ok(AssignmentChange::Nothing) if member.unaccepted.is_empty() => break,
                 Ok(AssignmentChange::Nothing) => {
-                    // The listener may take any time.
+                    // End the poll for the coordinator, so that `max.poll.interval.ms` applies while the listener runs.
                     member.groups.end_poll(&handle, false);
                     self.offer_partitions()?;
                 }
                 Ok(AssignmentChange::GiveBack(revoked)) => self.give_back(&handle, &revoked)?,
                 Ok(AssignmentChange::Take(assigned)) => self.take_over(&assigned)?,
-                Err(error) => return Err(self.lose(error)),
+                Err(error) => return Err(self.handle_membership_error(error)),
             }
         }
         Ok(())
     }
 
+    /// Gives revoked partitions back: commits automatically, calls the listener, unassigns them, and confirms that to
+    /// the coordinator. The partitions are released even if the commit or the listener fails.
     fn give_back(&mut self, handle: &MemberHandle, revoked: &[AssignedPartition]) -> Result<()> {
         let partitions = self.accepted(names(revoked));
         let before = self.next_moment();
         let committed = if self.config.enable_auto_commit { self.commit() } else { Ok(()) };
-        let told = self.call_listener(&partitions, |listener, consumer, all| listener.revoked(consumer, all));
+        let listener_result =
+            self.call_listener(&partitions, |listener, consumer, all| listener.revoked(consumer, all));
         self.remove_lost(before, |assigned| {
             revoked.iter().any(|h| h.instance == assigned.topic.index && h.partition == assigned.partition)
         });
@@ -523,9 +533,10 @@ impl Consumer {
                 .retain(|at| !revoked.iter().any(|h| h.topic == at.topic && h.partition == at.partition));
             member.groups.confirm_revoked(handle, revoked);
         }
-        committed.and(told)
+        committed.and(listener_result)
     }
 
+    /// Adds the partitions that the coordinator has assigned, and offers them to the listener.
     fn take_over(&mut self, assigned: &[AssignedPartition]) -> Result<()> {
         for one in assigned {
             // If the topic was just deleted, the group will take the partition away.
@@ -543,7 +554,7 @@ impl Consumer {
         self.offer_partitions()
     }
 
-    /// Tells the listener about the partitions that it has not accepted yet.
+    /// Calls [`RebalanceListener::assigned`] with the partitions that the listener has not accepted yet.
     fn offer_partitions(&mut self) -> Result<()> {
         let new = self.member.as_ref().map(|member| member.unaccepted.clone()).unwrap_or_default();
         self.call_listener(&new, |listener, consumer, all| listener.assigned(consumer, all))?;
@@ -565,7 +576,8 @@ impl Consumer {
         Some(self.member.as_ref()?.groups.next_moment())
     }
 
-    /// Removes partitions, and notes that for transactions. `before` is the moment before the listener was told.
+    /// Unassigns the partitions that `which` accepts, and records their loss, so that transactions with their offsets
+    /// can be refused. `before` is the moment before the listener was called.
     fn remove_lost(&mut self, before: Option<Moment>, which: impl Fn(&Assigned) -> bool) {
         if let (Some(member), Some(before)) = (&self.member, before) {
             let lost = self.assigned.iter().filter(|assigned| which(assigned)).map(Assigned::as_lost);
@@ -574,9 +586,10 @@ impl Consumer {
         self.unassign(which);
     }
 
-    /// Removes all partitions if the error means that the consumer is no longer a member. Returns the error.
-    fn lose(&mut self, error: Error) -> Error {
-        if !is_gone(&error) {
+    /// If `error` means that the consumer is no longer a member, calls [`RebalanceListener::lost`] and unassigns all
+    /// partitions, even if the listener panics. Returns `error`.
+    fn handle_membership_error(&mut self, error: Error) -> Error {
+        if !is_membership_lost(&error) {
             return error;
         }
         let all = self.accepted(self.owned());
@@ -588,10 +601,10 @@ impl Consumer {
             }
         }
         // The caller gets the reason for the loss, not the listener's error.
-        let tell = || self.call_listener(&all, |listener, consumer, all| listener.lost(consumer, all));
-        let told = catch_unwind(AssertUnwindSafe(tell));
+        let call_lost = || self.call_listener(&all, |listener, consumer, all| listener.lost(consumer, all));
+        let listener_result = catch_unwind(AssertUnwindSafe(call_lost));
         self.remove_lost(before, |_| true);
-        if let Err(panic) = told {
+        if let Err(panic) = listener_result {
             resume_unwind(panic);
         }
         error
@@ -613,24 +626,24 @@ impl Consumer {
             return Ok(());
         }
         let Some(mut listener) = member.listener.take() else { return Ok(()) };
-        member.listening = true;
-        let told = catch_unwind(AssertUnwindSafe(|| call(&mut *listener, self, partitions)));
+        member.is_in_listener = true;
+        let listener_result = catch_unwind(AssertUnwindSafe(|| call(&mut *listener, self, partitions)));
         if let Some(member) = &mut self.member {
-            member.listening = false;
+            member.is_in_listener = false;
             // The listener may have set another one.
             member.listener.get_or_insert(listener);
         }
-        told.unwrap_or_else(|panic| resume_unwind(panic))
+        listener_result.unwrap_or_else(|panic| resume_unwind(panic))
     }
 
     /// Begins a poll: refuses a call from within the listener, and commits automatically if that is due.
     pub(super) fn begin_poll(&mut self) -> Result<()> {
         let Some(member) = &mut self.member else { return Ok(()) };
-        member.check_not_listening("Consumer::poll")?;
+        member.check_not_in_listener("Consumer::poll")?;
         self.auto_commit(false)
     }
 
-    /// Notes that a poll returns these records.
+    /// Records that a poll returns records, which the next automatic commit has to cover.
     pub(super) fn note_returned(&mut self, records: &Records) {
         if let Some(member) = &mut self.member {
             member.has_returned |= self.config.enable_auto_commit && !records.is_empty();
@@ -644,7 +657,9 @@ impl Consumer {
         Some((member.auto_commit_from? + interval).saturating_sub(member.groups.now()))
     }
 
-    /// Makes the automatic commit if it is due, or `at_once`. The current poll must not have taken records.
+    /// Commits the positions if the interval of automatic commits has passed, or with `at_once`. The first call only
+    /// starts the interval. The current poll must not have taken records, because their positions would be committed
+    /// too.
     pub(super) fn auto_commit(&mut self, at_once: bool) -> Result<()> {
         if !self.config.enable_auto_commit {
             return Ok(());
@@ -660,8 +675,12 @@ impl Consumer {
             }
         }
         match self.commit_async() {
-            // The poll handles the consequences for the partitions.
-            Err(error) if is_gone(&error) || matches!(error.kind(), ErrorKind::NotOwner { .. }) => Ok(()),
+            // The consumer has lost partitions. The poll finds that out itself, in its heartbeat.
+            Err(error)
+                if is_membership_lost(&error) || matches!(error.kind(), ErrorKind::NotOwner { .. }) =>
+            {
+                Ok(())
+            }
             committed => committed,
         }
     }
@@ -700,7 +719,7 @@ fn names(assigned: &[AssignedPartition]) -> Vec<TopicPartition> {
     assigned.iter().map(name).collect()
 }
 
-/// Returns `true` if the consumer is no longer a member.
-fn is_gone(error: &Error) -> bool {
+/// Returns `true` if the error means that the consumer is no longer a member.
+fn is_membership_lost(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::RemovedFromGroup { .. } | ErrorKind::FencedInstance { .. })
 }

@@ -73,10 +73,10 @@ pub struct Consumer {
     whole: WholeTopics,
     /// The index of the next partition to read.
     turn: usize,
-    /// That partition has begun its turn with a fetch.
+    /// The partition at `turn` has a fetch that is not completely returned.
     is_in_turn: bool,
     notify: Arc<Notify>,
-    /// The partitions know that this consumer sleeps and have to wake it.
+    /// The consumer is registered as a sleeping waiter, so its partitions have to wake it.
     armed: bool,
     woken: Arc<AtomicBool>,
     /// `Some` if the consumer belongs to a group.
@@ -84,16 +84,17 @@ pub struct Consumer {
     /// Some of the assigned partitions may not have their first position yet.
     has_unstarted: bool,
     gaps: Gaps,
-    /// The library drives this consumer, and has to learn at once when a position moves without records.
+    /// A worker pool or another part of the library polls this consumer, and has to learn at once when a position moves
+    /// without records.
     is_driven: bool,
     wants_sync: Option<Box<WantsSync>>,
-    /// The last answer of the watcher of a read-only store.
+    /// In a read-only store, the logs that the watcher last reported as unchanged.
     quiet: Option<Arc<crate::log::QuietLogs>>,
     /// Keeps the store open.
     _store: Arc<dyn Any + Send + Sync>,
 }
 
-/// Says whether so many records of a partition, which are written and not committed, are worth a sync.
+/// Decides whether this number of written but uncommitted records in a partition is worth a sync.
 type WantsSync = dyn Fn(&TopicPartition, u64) -> bool + Send + Sync;
 
 /// Wakes a consumer that waits in [`Consumer::poll`]. It is cheap to clone and can be used from any thread.
@@ -158,10 +159,11 @@ impl Consumer {
                 wanted.push((topic, partition));
             }
         }
-        self.assign_these(wanted)
+        self.replace_assignment(wanted)
     }
 
-    fn assign_these(&mut self, wanted: Vec<(Arc<TopicInner>, i32)>) -> Result<()> {
+    /// Replaces the assignment by `wanted`. Partitions that stay assigned keep their positions and their turn.
+    fn replace_assignment(&mut self, wanted: Vec<(Arc<TopicInner>, i32)>) -> Result<()> {
         self.unsubscribe()?;
         self.forget_whole_topics();
         self.unregister_waiter();
@@ -175,7 +177,8 @@ impl Consumer {
             self.assigned.all_mut().push(same.unwrap_or_else(|| Assigned::new(topic, partition)));
         }
         self.has_unstarted = true;
-        // The turns continue, also if the program assigns the same partitions before each poll.
+        // Keep the turn with its partition, so that none starves if the program assigns the same partitions before each
+        // poll.
         let turn = self.assigned.iter().position(|assigned| Some(key(assigned)) == next);
         (self.turn, self.is_in_turn) = (turn.unwrap_or(0), self.is_in_turn && turn.is_some());
         Ok(())
@@ -279,7 +282,7 @@ impl Consumer {
     /// it has the committed offsets.
     pub fn seek_to_committed(&mut self) -> Result<()> {
         self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
-        // A seek before the first poll has chosen the start.
+        // Start first, so that a seek before the first poll still decides where the group starts.
         let started = self.start();
         for assigned in self.assigned.all_mut() {
             assigned.await_committed();
@@ -331,14 +334,14 @@ impl Consumer {
     pub fn is_caught_up(&mut self) -> Result<bool> {
         if let Some(member) = &mut self.member {
             member.check_topics(&self.topics)?;
-            if !member.is_settled(&self.topics) {
+            if !member.is_reconciled(&self.topics) {
                 return Ok(false);
             }
         }
         if !self.has_read_assigned()? {
             return Ok(false);
         }
-        // Only now, because this reads a file in a read-only store.
+        // Check for added partitions last, because that reads a file in a read-only store.
         let before = self.assigned.len();
         self.follow_topics()?;
         Ok(self.assigned.len() == before || self.has_read_assigned()?)
@@ -396,19 +399,21 @@ impl Consumer {
         partitions.into_iter().map(|(name, partition)| self.topics.get(name)?.log(partition)).collect()
     }
 
-    /// Whoever changes the answer to `true` must wake the consumer.
+    /// Makes polls sync uncommitted records only if `wants_sync` returns `true`. The caller must wake the consumer when
+    /// that answer changes to `true`.
     pub(crate) fn sync_only_if(&mut self, wants_sync: Box<WantsSync>) {
         self.wants_sync = Some(wants_sync);
     }
 
-    /// Has the records that were fetched and not returned read again.
+    /// Discards the records that were fetched and not returned, so that the next poll reads them again.
     pub(crate) fn discard_fetched(&mut self) {
         for assigned in self.assigned.all_mut() {
             assigned.discard_fetched();
         }
     }
 
-    /// Returns the partitions that have returned records since the last call, for a caller that keeps these for later.
+    /// Returns the read origin of each partition that has returned records since the last call, for a caller that keeps
+    /// records for later.
     pub(crate) fn take_origins(&mut self) -> Vec<(TopicPartition, ReadOrigin)> {
         let with_name =
             |assigned: &mut Assigned| assigned.take_origin().map(|origin| (assigned.name(), origin));
@@ -477,18 +482,17 @@ impl Consumer {
     ///   first
     pub fn poll(&mut self, timeout: Duration) -> Result<Records> {
         let start = Instant::now();
-        let deadline = start.checked_add(timeout).unwrap_or(start + AGES);
+        let deadline = start.checked_add(timeout).unwrap_or(start + MAX_TIMEOUT);
         let full_by = deadline.min(start + Duration::from_millis(self.config.fetch_max_wait_ms));
         let partitions = self.assigned.len();
         let polled = self.poll_for(Caller::Thread { deadline, full_by, partitions, has_committed: false });
         polled.map(Option::unwrap_or_default)
     }
 
-    /// Polls from a task of an async runtime, like [`Consumer::poll`]. It never waits for records, but wakes
-    /// the task when there are more, and it ignores `fetch.min.bytes`. Where `poll` would commit records, this has
-    /// the store's maintenance do it at once. A member of a group may block
-    /// for a sync of the committed offsets when it takes partitions, gives them back, or commits
-    /// automatically.
+    /// Polls from a task of an async runtime, like [`Consumer::poll`]. It never waits for records, but wakes the task
+    /// when there are more, and it ignores `fetch.min.bytes`. Where `poll` would commit records, this asks the store's
+    /// maintenance to do it at once. A member of a group may block for a sync of the committed offsets when it takes
+    /// partitions, gives them back, or commits automatically.
     ///
     /// # Errors
     /// Returns the errors of [`Consumer::poll`].
@@ -496,28 +500,30 @@ impl Consumer {
         self.poll_for(Caller::Task(cx.waker())).transpose().map_or(task::Poll::Pending, task::Poll::Ready)
     }
 
-    /// Returns `None` if a task has to wait.
+    /// Runs the steps of a poll until it has a result. Returns `None` if an async task has to park.
     fn poll_for(&mut self, mut caller: Caller<'_>) -> Result<Option<Records>> {
         self.begin_poll()?;
         let mut records = Records::default();
-        let mut next = Ok(Next::Step);
-        while matches!(next, Ok(Next::Step)) {
+        let mut next = Ok(PollAction::Step);
+        while matches!(next, Ok(PollAction::Step)) {
             next = self.step(&mut records, &mut caller);
         }
-        self.end_poll(matches!(next, Ok(Next::Park)));
+        self.end_poll(matches!(next, Ok(PollAction::Park)));
         if next.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::TopicDeleted { .. })) {
-            self.assigned.all_mut().iter_mut().for_each(Assigned::let_go_if_deleted);
+            self.assigned.all_mut().iter_mut().for_each(Assigned::release_if_deleted);
         }
         // The positions have moved past these records, so they are returned even after an error.
-        if records.is_empty() && next? == Next::Park {
+        if records.is_empty() && next? == PollAction::Park {
             return Ok(None);
         }
         self.note_returned(&records);
         Ok(Some(records))
     }
 
-    /// Adds the records that can be read now. If these are not enough, waits or prepares the wait for more.
-    fn step(&mut self, records: &mut Records, caller: &mut Caller<'_>) -> Result<Next> {
+    /// One iteration of a poll. It applies the group's changes and adds the records that can be read now. If these are
+    /// not enough, it commits pending records or offsets, or waits: a thread sleeps here, and a task is registered for
+    /// a wake-up.
+    fn step(&mut self, records: &mut Records, caller: &mut Caller<'_>) -> Result<PollAction> {
         self.disarm();
         if records.is_empty() {
             if self.woken.swap(false, Ordering::SeqCst) {
@@ -525,11 +531,11 @@ impl Consumer {
             }
             self.reconcile()?;
         }
-        let before = if self.is_driven { Some(self.sum_of_positions()) } else { None };
+        let before = self.is_driven.then(|| self.sum_of_positions());
         let found = self.gather(records)?;
         let is_empty = records.is_empty();
         let until = match caller {
-            Caller::Task(_) if !is_empty => return Ok(Next::Return),
+            Caller::Task(_) if !is_empty => return Ok(PollAction::Return),
             Caller::Task(task) => {
                 self.notify.wake_task(task);
                 None
@@ -537,58 +543,60 @@ impl Consumer {
             Caller::Thread { deadline, full_by, partitions, has_committed } => {
                 let until = if is_empty { *deadline } else { *full_by };
                 let has_skipped = is_empty && before.is_some_and(|sum| sum != self.sum_of_positions());
-                if self.is_enough(records) || has_skipped || found == Found::Error {
-                    return Ok(Next::Return);
+                if self.is_enough(records) || has_skipped || found == Gathered::Error {
+                    return Ok(PollAction::Return);
                 }
                 // Commit once even if the time is up. Only once, because others may write faster than this commits.
-                let in_time = found != Found::Nothing
+                let in_time = found != Gathered::Nothing
                     && (!std::mem::replace(has_committed, true) || Instant::now() < until);
                 if in_time && self.commit_pending(until)? {
-                    return Ok(Next::Step);
+                    return Ok(PollAction::Step);
                 }
-                // The library polls without a timeout, and must learn that its partitions have changed.
+                // The library polls without a timeout, so return to it when its partitions have changed.
                 if Instant::now() >= until || self.is_driven && self.assigned.len() != *partitions {
-                    return Ok(Next::Return);
+                    return Ok(PollAction::Return);
                 }
                 Some(until)
             }
         };
         let commit_in = if is_empty { self.until_auto_commit() } else { None };
-        // Nothing would wake a task when the commit is due.
+        // Commit offsets if that is due. A task commits early, because nothing would wake it at the deadline.
         if commit_in.is_some_and(|left| left.is_zero() || until.is_none()) {
-            return self.auto_commit(true).map(|()| Next::Step);
+            return self.auto_commit(true).map(|()| PollAction::Step);
         }
         self.arm()?;
         // A poll that has records does not assign new partitions.
-        let look_at = if is_empty { self.whole.look_at } else { None };
+        let next_check = if is_empty { self.whole.next_check } else { None };
+        // Check again after `arm`, so that no wake-up is lost. `until` is `None` for a task.
         match until {
             _ if self.has_news() || is_empty && self.whole.have_grown() => {}
             Some(_) if self.pending_logs().next().is_some() => {}
             Some(until) => {
-                let by_hand = self.assigned.active().any(|assigned| assigned.topic.needs_regular_checks());
-                let look_in = self.member.as_ref().and_then(|member| member.next_look());
-                let look_in = if by_hand { Some(FOLLOW_INTERVAL) } else { look_in };
-                let commit_in = commit_in.map(|left| sleep_for(left.min(AGES)));
+                let must_poll_files =
+                    self.assigned.active().any(|assigned| assigned.topic.needs_regular_checks());
+                let check_in = self.member.as_ref().and_then(|member| member.next_expiry_check());
+                let check_in = if must_poll_files { Some(FOLLOW_INTERVAL) } else { check_in };
+                let commit_in = commit_in.map(|left| sleep_for(left.min(MAX_TIMEOUT)));
                 let waits =
-                    look_in.map(|left| left.max(Duration::from_millis(1))).into_iter().chain(commit_in);
+                    check_in.map(|left| left.max(Duration::from_millis(1))).into_iter().chain(commit_in);
                 self.notify.wait_until(
-                    waits.map(|left| Instant::now() + left).chain(look_at).fold(until, Instant::min),
+                    waits.map(|left| Instant::now() + left).chain(next_check).fold(until, Instant::min),
                 );
             }
             None => {
                 for log in self.pending_logs() {
                     log.ask_for_sync_once();
                 }
-                if look_at.is_some()
+                if next_check.is_some()
                     && let Some(watcher) = self.topics.env.watcher()
                 {
                     watcher.remind(&self.notify);
                 }
-                return Ok(Next::Park);
+                return Ok(PollAction::Park);
             }
         }
         self.disarm();
-        if self.topics.is_closed() { Err(ErrorKind::Closed.into()) } else { Ok(Next::Step) }
+        if self.topics.is_closed() { Err(ErrorKind::Closed.into()) } else { Ok(PollAction::Step) }
     }
 
     /// Returns a number that changes when a position moves forward.
@@ -603,12 +611,13 @@ impl Consumer {
                 || records.len() >= self.config.max_poll_records)
     }
 
-    /// Reads from each partition once, starting with the one whose turn it is. A partition keeps its turn
-    /// until everything that was fetched from it is returned or discarded, so at most one fetch is buffered.
-    fn gather(&mut self, records: &mut Records) -> Result<Found> {
+    /// Reads from each partition once, starting with the one whose turn it is. A partition keeps its turn until
+    /// everything that was fetched from it is returned or discarded, so at most one fetch is buffered. With
+    /// `ReadCommitted` and several partitions, all are read up to the ends that they had at one moment.
+    fn gather(&mut self, records: &mut Records) -> Result<Gathered> {
         self.assigned.sweep_if_due();
         if self.topics.is_closed() {
-            // A log that is closed sets no flags.
+            // Make all partitions active, because a closed log does not flag the idle ones.
             self.assigned.all_mut();
         }
         self.assigned.activate_changed();
@@ -617,9 +626,9 @@ impl Consumer {
         let is_at_one_moment =
             self.config.get_isolation_level() == IsolationLevel::ReadCommitted && partitions > 1;
         if is_at_one_moment && self.assigned.iter().all(|assigned| assigned.is_quiet) {
-            return Ok(Found::Nothing);
+            return Ok(Gathered::Nothing);
         } else if is_at_one_moment {
-            // The ends are noted later than the watcher was asked.
+            // The ends are read after the watcher was asked, so its answer may be outdated for them.
             for number in 0..self.assigned.active_len() {
                 self.assigned.active_mut(number).is_quiet = false;
             }
@@ -631,14 +640,14 @@ impl Consumer {
             // A seek has discarded the rest of the fetch.
             (self.turn, self.is_in_turn) = (self.turn + 1, false);
         }
-        let mut found = Found::Nothing;
+        let mut found = Gathered::Nothing;
         let mut may_repeat = !records.is_empty();
         let mut visits_left = partitions;
         while visits_left > 0 {
             let records_max = self.config.max_poll_records.saturating_sub(records.len());
             let bytes_max = self.config.fetch_max_bytes.saturating_sub(records.stored_bytes());
             if records_max == 0 || bytes_max == 0 {
-                return Ok(Found::Something);
+                return Ok(Gathered::Something);
             }
             self.turn %= partitions;
             let idle = self.assigned.idle_from(self.turn).min(visits_left);
@@ -652,7 +661,7 @@ impl Consumer {
             visits_left -= 1;
             let is_at_end = assigned.is_at_end() || assigned.is_quiet;
             if !is_at_end {
-                found = Found::Something;
+                found = Gathered::Something;
             }
             if is_at_end || assigned.paused {
                 assigned.discard_deleted();
@@ -662,10 +671,10 @@ impl Consumer {
             let has_earlier_fetch = !assigned.is_drained();
             let taken = assigned.take(records_max, bytes_max, &self.config, &mut self.gaps);
             self.is_in_turn = !assigned.is_drained();
-            // The records of other partitions must not be lost. This partition keeps its turn, so the next poll begins
+            // Return the records of the other partitions first. This partition keeps its turn, so the next poll begins
             // with its error.
             if taken.is_err() && !records.is_empty() {
-                return Ok(Found::Error);
+                return Ok(Gathered::Error);
             }
             self.turn += usize::from(!self.is_in_turn);
             match taken {
@@ -675,7 +684,8 @@ impl Consumer {
                 Err(error) if self.is_subscribed_to_deleted(&error) => break,
                 Err(error) => return Err(error),
             }
-            // An earlier fetch can end before the noted end. Then the partition has another turn, after all others.
+            // A fetch of an earlier poll can end before the recorded end. Then the partition gets another turn, after
+            // all others.
             if is_at_one_moment && has_earlier_fetch {
                 (visits_left, may_repeat) = (partitions, true);
             }
@@ -683,23 +693,25 @@ impl Consumer {
         Ok(found)
     }
 
-    /// Notes where each partition ends for readers of committed records, all at one moment. So this poll returns
-    /// records of a transaction from all partitions or from none.
+    /// Records the last stable offset of each partition, all as of one moment. So this poll returns the records of a
+    /// transaction from all partitions or from none.
     fn record_ends(&mut self) {
         let Some(first) = self.assigned.first() else { return };
         let env = Arc::clone(&first.topic.env);
-        let shown = env.producers.outcomes.shown();
-        // Where everything was returned, the position is noted without asking for the end. If no transaction is shown
-        // until the other ends are noted, the markers of every shown transaction are below all noted ends, and the
-        // records of every other one are behind them.
+        let published = env.producers.outcomes.shown();
+        // A partition that is read to its end keeps its position as its end, without asking the log. That is right if
+        // no commit is published until the other ends are read: the markers of every published transaction are then
+        // below all ends, and the records of all others are above them. If one is published meanwhile, ask every log.
         self.assigned.activate_changed();
         self.record_ends_of(&env, |assigned| !assigned.is_at_end());
-        if env.producers.outcomes.shown() != shown {
+        if env.producers.outcomes.shown() != published {
             self.assigned.all_mut();
             self.record_ends_of(&env, |_| true);
         }
     }
 
+    /// Sets the read limit of each active partition: its last stable offset if `has_news` accepts it, and otherwise its
+    /// position.
     fn record_ends_of(&mut self, env: &LogEnv, has_news: impl Fn(&Assigned) -> bool) {
         let mut with_news = Vec::new();
         let mut logs = Vec::new();
@@ -753,8 +765,8 @@ impl Consumer {
         Ok(false)
     }
 
-    /// Tells every active partition that this consumer sleeps. If a writer does not see that, it has already stored
-    /// its new high watermark, and the check that follows this call finds the new records.
+    /// Registers this consumer as a sleeping waiter of every active partition. A writer that misses the registration
+    /// has already stored its new high watermark, so the check that follows this call finds the new records.
     fn arm(&mut self) -> Result<()> {
         self.armed = true;
         if self.member.is_some() || !self.whole.is_empty() {
@@ -778,7 +790,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// In a read-only store, finds the partitions whose files need not be read.
+    /// In a read-only store, marks as *quiet* the partitions that are read to their end and whose files the watcher
+    /// reports as unchanged. A poll need not read their files.
     fn note_quiet(&mut self) {
         let Some(watcher) = self.topics.env.watcher() else { return };
         let quiet = watcher.quiet_logs();
@@ -799,6 +812,7 @@ impl Consumer {
         self.quiet = quiet;
     }
 
+    /// Undoes `arm`, so that writers no longer wake this consumer.
     fn disarm(&mut self) {
         if std::mem::take(&mut self.armed) {
             if self.member.is_some() || !self.whole.is_empty() {
@@ -861,22 +875,22 @@ impl Consumer {
         Ok(())
     }
 
-    /// Removes partitions. Returns `true` if there were any.
+    /// Unassigns the partitions that `which` accepts. Returns `true` if there were any.
     fn unassign(&mut self, which: impl Fn(&Assigned) -> bool) -> bool {
         self.disarm();
         let before = self.assigned.len();
         let turn = self.turn;
         let mut at = 0;
         self.assigned.all_mut().retain(|assigned| {
-            let goes = which(assigned);
-            if let (true, Ok(waiters)) = (goes, assigned.topic.waiters(assigned.partition)) {
+            let is_removed = which(assigned);
+            if let (true, Ok(waiters)) = (is_removed, assigned.topic.waiters(assigned.partition)) {
                 waiters.remove(&self.notify);
             }
             // The turn stays with its partition, or goes to the next one.
-            self.turn -= usize::from(goes && at < turn);
-            self.is_in_turn &= !(goes && at == turn);
+            self.turn -= usize::from(is_removed && at < turn);
+            self.is_in_turn &= !(is_removed && at == turn);
             at += 1;
-            !goes
+            !is_removed
         });
         self.assigned.len() != before
     }
@@ -906,9 +920,11 @@ impl fmt::Debug for Consumer {
     }
 }
 
-/// Who polls.
+/// The caller of a poll.
 enum Caller<'t> {
-    /// It waits until `deadline` for the first record, and until `full_by` for more. `partitions` is how many it had.
+    /// A thread, which waits until `deadline` for the first record, and until `full_by` for more. `partitions` is the
+    /// number of assigned partitions when the poll began. `has_committed` says that it has tried to commit pending
+    /// records.
     Thread {
         deadline: Instant,
         full_by: Instant,
@@ -920,16 +936,16 @@ enum Caller<'t> {
 
 /// What a poll does after a step.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Next {
+enum PollAction {
     Step,
     Return,
-    /// The task is woken when there is news.
+    /// The task returns `Pending`, and is woken when something changes.
     Park,
 }
 
 /// What a pass over the partitions has found.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Found {
+enum Gathered {
     /// Everything that was written had been returned before. So no records wait for a commit either.
     Nothing,
     Something,
@@ -938,7 +954,7 @@ enum Found {
 }
 
 /// Replaces a timeout that is too long for the clock's range.
-const AGES: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
+const MAX_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 24 * 3_600);
 
 #[cfg(test)]
 mod tests {

@@ -18,13 +18,13 @@ pub(super) struct Assigned {
     pub(super) topic: Arc<TopicInner>,
     pub(super) partition: i32,
     pub(super) paused: bool,
-    /// The partition counts the consumer as a sleeper.
+    /// The consumer is registered as a sleeping waiter of the partition.
     pub(super) is_armed: bool,
-    /// In a read-only store: there was nothing to read when the consumer last asked the watcher.
+    /// In a read-only store: the partition was read to its end, and the watcher last reported its files as unchanged.
     pub(super) is_quiet: bool,
-    /// The end of the log, if it was among the quiet ones then.
+    /// The end of the log, if the watcher last reported its files as unchanged.
     pub(super) quiet_end: Option<Offset>,
-    /// See `start.rs`.
+    /// The first position has been chosen. See `start.rs`.
     pub(super) is_started: bool,
     /// The partition was added to a topic that the consumer was reading as a whole.
     pub(super) was_added: bool,
@@ -38,12 +38,12 @@ pub(super) struct Assigned {
     fetched: Records,
     /// The state of the log before that fetch.
     mark: ReadMark,
-    /// The same for the first records that were returned since [`Assigned::take_origin`].
+    /// The `mark` of the first records that were returned since [`Assigned::take_origin`].
     returned_since: Option<ReadMark>,
     /// Where in the segment's file the last fetch ended.
-    place: Option<ReadCursor>,
-    /// Passes the position on to the group, for partitions in which the group has not committed an offset.
-    shown: Option<Arc<AtomicI64>>,
+    read_cursor: Option<ReadCursor>,
+    /// Publishes the position to the group, for the lag of a partition without a committed offset.
+    shared_position: Option<Arc<AtomicI64>>,
     /// The log to which the position refers. `None` in a read-only store, where every read may find new records.
     read_from: Option<Arc<Log>>,
     /// The start of the group, if it had no committed offset.
@@ -71,8 +71,8 @@ impl Assigned {
             fetched: Records::default(),
             mark: ReadMark::default(),
             returned_since: None,
-            place: None,
-            shown: None,
+            read_cursor: None,
+            shared_position: None,
             read_from: None,
             began_at: None,
             committed: None,
@@ -87,8 +87,8 @@ impl Assigned {
         self.is_started = true;
     }
 
-    /// Returns the position for a reader that wants the oldest record, and is owed all from `owed` on. It gets a gap if
-    /// some of those were deleted.
+    /// Returns the start position of a reader that wants the oldest record, and should get all records from `owed` on.
+    /// If some of those were deleted, the reader gets a gap.
     pub(super) fn first_from(
         &self,
         owed: Offset,
@@ -98,7 +98,7 @@ impl Assigned {
     ) -> Offset {
         let start = log.log_start();
         if config.auto_offset_reset.is_none() {
-            // The next read finds the gap, also that of a later run.
+            // Start at `owed` even if it is deleted. The next read then reports the gap, also in a later run.
             return owed;
         }
         if owed < start && read_up_to(log, owed, config.get_isolation_level()) < start {
@@ -107,17 +107,17 @@ impl Assigned {
         start
     }
 
-    /// Returns a value that has the position after each poll, for the lag of the group.
-    pub(super) fn show(&mut self) -> Arc<AtomicI64> {
-        let shown = Arc::new(AtomicI64::new(-1));
-        self.shown = Some(Arc::clone(&shown));
-        shown
+    /// Returns a shared cell to which each poll publishes the position, for the lag of the group.
+    pub(super) fn share_position(&mut self) -> Arc<AtomicI64> {
+        let shared_position = Arc::new(AtomicI64::new(-1));
+        self.shared_position = Some(Arc::clone(&shared_position));
+        shared_position
     }
 
-    /// Updates the value that `show` returned, if it was called.
+    /// Stores the position in the cell of `share_position`, if there is one.
     pub(super) fn publish_position(&self) {
-        if let (Some(shown), Some(position)) = (&self.shown, self.position) {
-            shown.store(position, Ordering::Relaxed);
+        if let (Some(shared_position), Some(position)) = (&self.shared_position, self.position) {
+            shared_position.store(position, Ordering::Relaxed);
         }
     }
 
@@ -134,7 +134,8 @@ impl Assigned {
         self.position
     }
 
-    /// Returns the position if it is known, also if the log was reopened since the last read.
+    /// Returns the position if it is known. If the log was reopened since the last read and has lost records, the
+    /// position is moved back to its end.
     pub(super) fn valid_position(&self) -> Option<Offset> {
         let newer = self.read_from.as_ref().filter(|log| !log.is_in_use()).and_then(|_| self.log().ok());
         newer.and_then(|log| self.moved_back_in(&log)).or(self.position)
@@ -198,15 +199,16 @@ impl Assigned {
         self.fetched.is_empty() && self.read_from.as_ref().is_some_and(is_at_end)
     }
 
-    /// Drops what keeps the files of the topic open, if it was deleted.
-    pub(super) fn let_go_if_deleted(&mut self) {
+    /// If the topic was deleted, drops the log and the fetched records, which keep its files open.
+    pub(super) fn release_if_deleted(&mut self) {
         if self.topic.check_not_deleted().is_err() {
             self.read_from = None;
             self.fetched = Records::default();
         }
     }
 
-    /// Returns `true` if the partition is at its end, and the flag with this index is set when that changes.
+    /// Returns `true` if the partition is at its end and can become idle. The log then sets the flag with this index at
+    /// its next change.
     pub(super) fn try_become_idle(&self, flags: &Arc<ChangeFlags>, index: usize) -> bool {
         let (Some(log), Some(position)) = (&self.read_from, self.position) else { return false };
         self.publish_position();
@@ -218,12 +220,12 @@ impl Assigned {
         self.up_to = self.position;
     }
 
-    /// Returns where a log ended when it was reopened, if the position is older and beyond that end. The records there
-    /// are new.
+    /// If `log` was reopened since the last read and then ended below the position, returns that end. The records after
+    /// it are new ones that reuse the offsets.
     fn moved_back_in(&self, log: &Arc<Log>) -> Option<Offset> {
         self.read_from.as_ref().filter(|before| !Arc::ptr_eq(before, log))?;
         let end = self.topic.env.opened.end_of(self.topic.name.as_str(), self.partition)?;
-        if self.position? > end { Some(end) } else { None }
+        (self.position? > end).then_some(end)
     }
 
     /// Makes the position refer to this log, which may have been reopened since the last read.
@@ -252,9 +254,9 @@ impl Assigned {
         self.valid_position()
     }
 
-    /// Has the records that were fetched and not returned read again.
+    /// Discards the records that were fetched and not returned, so that they are read again.
     pub(super) fn discard_fetched(&mut self) {
-        (self.fetched, self.place) = (Records::default(), None);
+        (self.fetched, self.read_cursor) = (Records::default(), None);
     }
 
     /// Returns where the records came from that were returned since the last call, if there were any.
@@ -309,6 +311,8 @@ impl Assigned {
         self.fetched.is_empty()
     }
 
+    /// Reads the next records into `fetched`. It moves the position past offsets without readable records, and resets a
+    /// position that is out of range.
     fn fetch(&mut self, bytes_max: usize, config: &ConsumerConfig, gaps: &mut Gaps) -> Result<()> {
         let log = self.log()?;
         let mut position = self.position(&log, config)?;
@@ -327,7 +331,7 @@ impl Assigned {
             ..ReadOptions::max_bytes(bytes_max.min(config.max_partition_fetch_bytes))
         };
         loop {
-            let next = match log.read_on(&mut self.place, position, options) {
+            let next = match log.read_on(&mut self.read_cursor, position, options) {
                 Ok(records) if !records.is_empty() => {
                     self.fetched = records;
                     return Ok(());
@@ -348,11 +352,13 @@ impl Assigned {
         }
     }
 
-    /// Returns where reading continues if the position does not exist.
+    /// Returns where reading continues if `position` is out of range, or `None` if that is an error. Without
+    /// `auto.offset.reset`, a deleted position continues at the log start. Deleted records are recorded as a gap.
     #[cold]
     fn reset(&self, log: &Log, position: Offset, config: &ConsumerConfig, gaps: &mut Gaps) -> Option<Offset> {
         let start = log.log_start();
         let is_deleted = position < start;
+        // The offsets between the position and the log start had no records, so nothing was missed.
         if is_deleted && read_up_to(log, position, config.get_isolation_level()) >= start {
             return Some(start);
         }

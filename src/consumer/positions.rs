@@ -129,7 +129,8 @@ impl Consumer {
                 if *id == id_of(&assigned.topic) { of_topic.get(&assigned.partition) } else { None };
             let log = assigned.log()?;
             if let Some((_, Some((last, sum)))) = position
-                // A reader must be able to continue after damage, and after a key was lost.
+                // A read error is not taken for a lost record: a reader must be able to continue after damage, and
+                // after a key was lost.
                 && still_has(&log, *last, &|record| record_sum(record) == *sum).is_ok_and(|has| !has)
             {
                 let at = assigned.name();
@@ -149,7 +150,8 @@ impl Consumer {
         Ok(true)
     }
 
-    /// Returns the absolute path of a file for positions, and the context with the disk that it is on.
+    /// Returns the store's environment and the absolute path of a positions file. Returns an error if no partition is
+    /// assigned, or if the file's directory is missing or inside the store.
     fn positions_file(&self, file: &Path) -> Result<(Arc<LogEnv>, PathBuf)> {
         let refuse = |name, value: String, why| Err(ErrorKind::InvalidConfig { name, value, why }.into());
         let Some(assigned) = self.assigned.first() else {
@@ -180,6 +182,7 @@ fn id_of(topic: &TopicInner) -> String {
 /// For each topic its id, and for each partition the position, and the offset and the checksum of the last record.
 type Saved<'t> = HashMap<&'t str, (&'t str, HashMap<i32, (Offset, Option<(Offset, u32)>)>)>;
 
+/// Parses the lines of a positions file. Returns `None` if one is malformed or the version is unknown.
 fn parse(text: &str) -> Option<Saved<'_>> {
     let mut saved = Saved::new();
     for line in FILE.after_version(text).ok()? {

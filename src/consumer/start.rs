@@ -25,6 +25,8 @@ impl Consumer {
         if self.has_unstarted { self.choose_starts() } else { Ok(()) }
     }
 
+    /// Chooses the first position of each partition that has none, by the rules at the top of this file. In a group, it
+    /// also stores the starts that are new.
     fn choose_starts(&mut self) -> Result<()> {
         use AutoOffsetReset::{Earliest, Latest};
         use GroupStart::{Added, Committed, New, Noted, Open, Stored};
@@ -32,10 +34,10 @@ impl Consumer {
         let member = self.member.as_deref();
         let reset = config.auto_offset_reset.unwrap_or_default();
         let wants_added = matches!(config.auto_offset_reset, None | Some(Earliest));
-        let by_hand = if self.whole.is_empty() { Route::Partitions } else { Route::WholeTopics };
-        let route = member.and_then(|member| member.route()).unwrap_or(by_hand);
-        let open = || self.assigned.iter().filter(|assigned| !assigned.is_started);
-        let partitions: Vec<_> = open().map(|assigned| (&*assigned.topic, assigned.partition)).collect();
+        let assigned_route = if self.whole.is_empty() { Route::Partitions } else { Route::WholeTopics };
+        let route = member.and_then(|member| member.route()).unwrap_or(assigned_route);
+        let unstarted = || self.assigned.iter().filter(|assigned| !assigned.is_started);
+        let partitions: Vec<_> = unstarted().map(|assigned| (&*assigned.topic, assigned.partition)).collect();
         let known = member.map(|member| member.groups.starts_of(&member.cell, route, &partitions));
         let awaited = match (member, &known) {
             (Some(member), Some(Ok(_))) if wants_added => member.awaited(&self.topics),
@@ -43,18 +45,21 @@ impl Consumer {
         };
         let known = known.unwrap_or_else(|| Ok(vec![Ok(Open); partitions.len()]));
         let known = known.unwrap_or_else(|error| vec![Err(error); partitions.len()]);
+        // Read the ends for `latest` first, all as of one moment, so that no transaction is split.
         let needs_end = |known: &Result<_>| reset == Latest && matches!(known, Ok(Open | Added));
-        let logs = open()
+        let logs = unstarted()
             .zip(&known)
             .map(|(assigned, known)| if needs_end(known) { assigned.log().ok() } else { None });
         let ends = self.ends_at_one_moment(&logs.collect::<Vec<_>>());
         let is_held_for_group = |log: &Log| member.is_some_and(|member| log.is_held_for(&member.cell.id));
         let mut outcome = Ok(());
         let mut to_store = Vec::new();
-        let open = self.assigned.all_mut().iter_mut().filter(|assigned| !assigned.is_started);
-        for ((assigned, known), end) in open.zip(known).zip(ends) {
+        let unstarted = self.assigned.all_mut().iter_mut().filter(|assigned| !assigned.is_started);
+        for ((assigned, known), end) in unstarted.zip(known).zip(ends) {
             let sought = assigned.known_position();
             assigned.committed = if let Ok(Committed(offset)) = known { Some(offset) } else { None };
+            // A committed offset decides, unless the program has sought. `New` marks a partition of which the reader
+            // should get every record.
             let (known, log) = match (known, assigned.log()) {
                 (Ok(Committed(_)) | Err(_), _) if sought.is_some() => {
                     assigned.is_started = true;
@@ -71,10 +76,12 @@ impl Consumer {
                 (_, Err(_)) => continue,
                 (Ok(Open | Added), Ok(log)) if assigned.was_added => (New, log),
                 (Ok(Added), Ok(log)) if wants_added => (New, log),
-                // The topic has kept its records for this group, so the group is told which of them it has lost.
+                // The topic holds its records for this group, so the group starts at the beginning and gets a gap for
+                // deleted ones.
                 (Ok(Open), Ok(log)) if wants_added && is_held_for_group(&log) => (New, log),
                 (Ok(known), Ok(log)) => (known, log),
             };
+            // Choose the group's start. After a seek, the consumer itself begins at the sought offset in any case.
             let start = match (assigned.began_at.map_or(known, Noted), reset) {
                 (Stored(at) | Noted(at), Earliest) if sought.is_none() => {
                     Some(assigned.first_from(at, &log, config, &mut self.gaps))
@@ -95,7 +102,7 @@ impl Consumer {
             let partition = assigned.partition;
             if let Some((member, handle)) = member.and_then(|member| Some((member, member.handle.as_ref()?)))
             {
-                member.signal.positions.lock().insert((topic.index, partition), assigned.show());
+                member.signal.positions.lock().insert((topic.index, partition), assigned.share_position());
                 member.groups.note_start(handle, &topic, partition, start);
             }
             if !matches!(known, Stored(_)) && start <= log.high_watermark() {

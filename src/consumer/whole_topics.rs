@@ -9,15 +9,15 @@ use crate::sync::Arc;
 use crate::topic::TopicInner;
 
 /// How often a poll in a read-only store reads the writer's list of topics, which takes longer than the poll itself.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const TOPIC_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The topics of [`Consumer::assign_all`].
 #[derive(Debug, Default)]
 pub(super) struct WholeTopics {
     /// Each with the number of its partitions that are assigned.
     topics: Vec<(Arc<TopicInner>, u32)>,
-    /// When a read-only store has to look for new partitions.
-    pub(super) look_at: Option<Instant>,
+    /// When a read-only store next checks for new partitions.
+    pub(super) next_check: Option<Instant>,
 }
 
 impl WholeTopics {
@@ -50,10 +50,9 @@ impl Consumer {
         // Partitions that were added since an earlier call still begin with their first record.
         self.assign_added()?;
         let all = whole.iter().flat_map(|(topic, count)| (0..*count as i32).map(|p| (Arc::clone(topic), p)));
-        self.assign_these(all.collect())?;
-        let look_at =
-            if self.topics.env.is_read_only() { Some(Instant::now() + LOOK_INTERVAL) } else { None };
-        self.whole = WholeTopics { topics: whole, look_at };
+        self.replace_assignment(all.collect())?;
+        let next_check = self.topics.env.is_read_only().then(|| Instant::now() + TOPIC_CHECK_INTERVAL);
+        self.whole = WholeTopics { topics: whole, next_check };
         self.topics.changes().add(&self.notify);
         Ok(())
     }
@@ -66,10 +65,11 @@ impl Consumer {
         }
     }
 
-    /// Assigns the partitions that were added, for a poll.
+    /// Assigns the partitions that were added. A read-only store reads the writer's topics only once in
+    /// `TOPIC_CHECK_INTERVAL`.
     #[inline]
     pub(super) fn follow_topics_if_due(&mut self) -> Result<()> {
-        match self.whole.look_at {
+        match self.whole.next_check {
             Some(at) if at <= Instant::now() => self.follow_topics(),
             _ => self.assign_added(),
         }
@@ -77,8 +77,8 @@ impl Consumer {
 
     /// Assigns all partitions that were added up to now, also by another process.
     pub(super) fn follow_topics(&mut self) -> Result<()> {
-        if let Some(look_at) = &mut self.whole.look_at {
-            *look_at = Instant::now() + LOOK_INTERVAL;
+        if let Some(next_check) = &mut self.whole.next_check {
+            *next_check = Instant::now() + TOPIC_CHECK_INTERVAL;
             for (topic, _) in &self.whole.topics {
                 match self.topics.get(topic.name.as_str()) {
                     // The partitions of a deleted topic return an error themselves.
@@ -92,6 +92,7 @@ impl Consumer {
         self.assign_added()
     }
 
+    /// Assigns the partitions that the whole topics have gained, as far as this store knows them.
     fn assign_added(&mut self) -> Result<()> {
         if !self.whole.have_grown() {
             return Ok(());

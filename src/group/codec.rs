@@ -70,25 +70,26 @@ pub(crate) struct OffsetValue {
     pub(crate) expire_ms: Option<i64>,
 }
 
-/// Begins the last word of the metadata, if a worker pool has done records after the offset. The greatest of their
-/// offsets and a comma follow.
+/// Begins the last word of the metadata if a worker pool has finished records beyond the committed offset. The greatest
+/// of their offsets and a comma follow.
 pub(crate) const DONE_AHEAD: &str = "logstead-done=";
 
 /// The metadata of an offset at which a group began.
 pub(super) const START: &str = "logstead:start";
 
-/// The same for offset 0 of a topic that did not exist yet. In the topic of offsets, it stands for all topics that are
-/// going to match a pattern.
+/// The metadata of a start at offset 0 in a topic that did not exist yet. In the topic of offsets, it stands for all
+/// topics that are going to match a pattern.
 pub(super) const AWAITED: &str = "logstead:start-of-new";
 
 impl OffsetValue {
-    /// Returns the offset after the last record that the group has done.
+    /// Returns the offset after the last record that the group has finished, including those that the metadata lists.
     pub(super) fn done_to(&self) -> i64 {
         let last = || self.metadata.split_once(DONE_AHEAD)?.1.split_once(',')?.0.parse::<i64>().ok();
         last().map_or(self.offset, |last| self.offset.max(last.saturating_add(1)))
     }
 
-    /// Returns the value for a partition that has lost records.
+    /// Returns this value moved back to `offset`, for a partition that has lost records. The list of finished records
+    /// is removed from the metadata.
     pub(super) fn moved_back_to(self, offset: i64) -> OffsetValue {
         let kept = self.metadata.split_once(DONE_AHEAD).map_or(&*self.metadata, |(kept, _)| kept.trim_end());
         OffsetValue { offset, metadata: kept.to_owned(), ..self }
@@ -201,7 +202,7 @@ impl GroupValue {
             let instance_id = if version >= 3 { reader.nullable_string()? } else { None };
             let client_id = reader.string()?;
             let client_host = reader.string()?;
-            let before = if version >= 1 { Some(reader.number::<i32>()?) } else { None };
+            let rebalance_timeout_ms = if version >= 1 { Some(reader.number::<i32>()?) } else { None };
             let session_timeout_ms = reader.number::<i32>()?;
             let subscription = reader.bytes()?;
             let assignment = reader.bytes()?;
@@ -211,7 +212,7 @@ impl GroupValue {
                 instance_id,
                 client_id,
                 client_host,
-                rebalance_timeout_ms: before.unwrap_or(session_timeout_ms),
+                rebalance_timeout_ms: rebalance_timeout_ms.unwrap_or(session_timeout_ms),
                 session_timeout_ms,
                 subscription,
                 assignment,

@@ -8,9 +8,9 @@
 //!   checks that this topic still exists.
 //! - No offset is committed that is above the high watermark of its partition. Kafka accepts such an offset,
 //!   and the group then skips records that are written below it later.
-//! - Only the group knows what it has committed. A consumer passes on all its positions, and those are left out here
-//!   that are durable already.
-//! - After a forced reset, the commits of a partition's owner are left out until it has given the partition back. They
+//! - Only the group knows what it has committed. A consumer passes all its positions, and this module skips those that
+//!   are already durable.
+//! - After a forced reset, the commits of a partition's owner are skipped until it has given the partition back. They
 //!   count as made before the reset.
 
 use std::fmt;
@@ -138,8 +138,8 @@ pub(super) struct Appended {
 }
 
 impl Groups {
-    /// Prepares offsets that the program names. They belong to the topics in `read`, or else to those that
-    /// have these names now.
+    /// Converts offsets that the program gives by topic name. Each belongs to the topic of that name in `read`, or else
+    /// to the topic that has the name now.
     pub(crate) fn named<'t, O: Into<OffsetAndMetadata>>(
         &self,
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
@@ -181,6 +181,7 @@ impl Groups {
         }
         self.env.check_process()?;
         cell.wait_for_queued();
+        // Commits are never refused for the size limit, so from time to time they try to free space themselves.
         if self.env.quota.take_excess() {
             self.env.prepare_room(1);
         }
@@ -203,8 +204,9 @@ impl Groups {
         self.commit(cell, by, offsets, true)
     }
 
-    /// Checks the committer and the offsets, and appends them. In a transaction, one invalid offset is an error for
-    /// all.
+    /// Checks the committer and the offsets, and appends the valid ones to `__consumer_offsets` without a sync. It
+    /// starts over if a topic or log was replaced, or a forced reset came in between. In a transaction, one invalid
+    /// offset is an error for all.
     pub(super) fn append_commit(
         &self,
         cell: &GroupCell,
@@ -213,13 +215,13 @@ impl Groups {
         txn: Option<&InTransaction<'_>>,
     ) -> Result<Appended> {
         self.check_writable()?;
-        // A position may be durable because another member has committed the same records. So a transaction needs
+        // A position may be durable because another member has committed the same records. So a transaction must own
         // all its partitions, also those for which nothing has to be written.
-        let needed = if txn.is_some() { offsets } else { &[] };
+        let must_own = if txn.is_some() { offsets } else { &[] };
         let all = offsets;
         let mut offsets = self.without_durable(cell, by, offsets)?;
         loop {
-            cell.without_reset(by, &mut offsets);
+            cell.remove_reset_offsets(by, &mut offsets);
             let commit_ms = self.env.clock.now_ms();
             let (accepted, refused) = self.check_offsets(cell, &offsets);
             if let Err(error) = &refused
@@ -228,15 +230,16 @@ impl Groups {
                     ErrorKind::OffsetOutOfRange { .. } | ErrorKind::UnknownPartition { .. }
                 )
             {
-                // The offset may be one of a deleted topic of this name, which the member has lost.
+                // The offset may belong to a deleted topic of this name. If the member has lost its partitions, return
+                // that error instead.
                 self.check_now(cell, by, all)?;
             }
             if txn.is_some() {
                 refused.clone()?;
             }
             if accepted.is_empty() {
-                // The caller must also learn here that it is no longer a member.
-                return self.check_now(cell, by, needed).map(|()| Appended { end: None, refused });
+                // There is nothing to write, but the caller must still learn if it is no longer a member.
+                return self.check_now(cell, by, must_own).map(|()| Appended { end: None, refused });
             }
             let log = self.log_to_write(cell)?;
             let sequence = txn.map(|InTransaction { identity, enlist }| -> Result<_> {
@@ -253,13 +256,15 @@ impl Groups {
             let (now, now_ms) = self.time();
             let mut wakeups = Wakeups::default();
             let end = writing(cell, &log, |written| {
-                // If the topics and logs are still the same, two other operations come after this append and see
-                // it: deleting the offsets of a removed topic, and comparing offsets with the end of a reopened
-                // partition. Otherwise the offsets are checked again.
-                if !accepted.iter().all(|one| self.is_there(one)) || cell.without_reset(by, &mut offsets) {
+                // Under the lock, check that the topics and logs are still the same. Then deleting the offsets of a
+                // removed topic, and comparing offsets with the end of a reopened partition, both come after this
+                // append and see it. If they have changed, start over.
+                if !accepted.iter().all(|one| self.is_still_current(one))
+                    || cell.remove_reset_offsets(by, &mut offsets)
+                {
                     return Ok(None);
                 }
-                let owned = accepted.iter().map(|one| one.new).chain(needed);
+                let owned = accepted.iter().map(|one| one.new).chain(must_own);
                 self.check_committer(cell, by, owned, (now, now_ms), &mut wakeups)?;
                 let end = written.append(&log, &changes, &mut batches)?;
                 if matches!(by, Committer::Forced) {
@@ -285,7 +290,7 @@ impl Groups {
         }
     }
 
-    /// Leaves out the positions of a member that are the group's durable offsets already. Those of other consumers are
+    /// Filters out the positions of a member that are already the group's durable offsets. Those of other consumers are
     /// written again, because they expire by the time of their last commit.
     fn without_durable<'o>(
         &self,
@@ -293,16 +298,16 @@ impl Groups {
         by: &Committer,
         offsets: &'o [NewOffset],
     ) -> Result<Vec<&'o NewOffset>> {
-        let mut left: Vec<&NewOffset> = offsets.iter().collect();
+        let mut remaining: Vec<&NewOffset> = offsets.iter().collect();
         if matches!(by, Committer::Member(_))
-            && left.iter().any(|new| new.is_position)
+            && remaining.iter().any(|new| new.is_position)
             && let Some(log) = self.log_of(&cell.id)?
         {
             let written = cell.commits.lock();
             let durable = |new: &NewOffset| written.durable(&log, &new.at, new.instance?);
-            left.retain(|new| !new.is_position || durable(new) != Some(new.offset.offset));
+            remaining.retain(|new| !new.is_position || durable(new) != Some(new.offset.offset));
         }
-        Ok(left)
+        Ok(remaining)
     }
 
     /// Returns the valid offsets, and the first error of the others.
@@ -348,7 +353,7 @@ impl Groups {
 
     /// Returns `true` if the topic still has its name and the partition still has the same log. Does not
     /// block.
-    fn is_there(&self, Accepted { new, topic, log }: &Accepted<'_>) -> bool {
+    fn is_still_current(&self, Accepted { new, topic, log }: &Accepted<'_>) -> bool {
         // A log is closed before it is replaced. `opened_log` returns nothing while the partition is locked.
         let is_same = || {
             log.is_in_use() || topic.opened_log(new.at.partition).is_some_and(|now| Arc::ptr_eq(&now, log))
@@ -365,7 +370,8 @@ impl Groups {
         checked
     }
 
-    /// Like [`Groups::check_now`], under the lock `commits`. The caller handles `wakeups` when no lock is held.
+    /// The body of [`Groups::check_now`], which can also run under the lock `commits`. The caller must notify `wakeups`
+    /// when no lock is held.
     fn check_committer<'o>(
         &self,
         cell: &GroupCell,
@@ -378,7 +384,7 @@ impl Groups {
         let mut state = cell.state.lock();
         state.expire(now, now_ms, wakeups);
         // If a topic was deleted and created again, members lose the partitions of the old one.
-        state.refresh(version, &|name| self.look(name));
+        state.refresh(version, &|name| self.lookup_topic(name));
         let name = |new: &'o NewOffset| (&*new.at.topic, new.at.partition);
         let mut partitions = offsets.clone().map(name);
         let not_owned = match by {
@@ -387,10 +393,12 @@ impl Groups {
             Committer::NotJoined => partitions.next(),
             Committer::Member(handle) => {
                 let checked = state.check_owner(handle.no, handle.instance.as_deref(), partitions);
-                let came_back = |new: &&NewOffset| {
+                // Owning a partition now is not enough if the member has lost it since the offset was added to a
+                // transaction.
+                let was_lost_since = |new: &&NewOffset| {
                     new.added.is_some_and(|added| handle.losses.is_lost_since(&new.at, added))
                 };
-                checked.map_err(|gone| handle.error(gone))?.or_else(|| offsets.find(came_back).map(name))
+                checked.map_err(|gone| handle.error(gone))?.or_else(|| offsets.find(was_lost_since).map(name))
             }
         };
         match not_owned {
@@ -403,7 +411,7 @@ impl Groups {
 impl GroupCell {
     /// Removes the offsets of partitions that a member has to give back after a forced reset. Returns true if there
     /// were some.
-    fn without_reset(&self, by: &Committer, offsets: &mut Vec<&NewOffset>) -> bool {
+    fn remove_reset_offsets(&self, by: &Committer, offsets: &mut Vec<&NewOffset>) -> bool {
         let Committer::Member(member) = by else { return false };
         let state = self.state.lock();
         let before = offsets.len();

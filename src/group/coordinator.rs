@@ -28,7 +28,7 @@ use super::slots::{MemberNo, PartitionRef, Slots, TopicLookup};
 use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::{Arc, AtomicBool, AtomicI64, Mutex, Notify, Ordering, callback};
 
-/// Wakes a sleeping member, and tells it that the group needs it to poll.
+/// Wakes a sleeping member, and signals that the group needs it to poll.
 #[derive(Debug, Default)]
 pub(crate) struct Signal {
     pub(crate) notify: Arc<Notify>,
@@ -107,7 +107,7 @@ pub(crate) struct JoinSettings {
 
 /// The next step of a member.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum MemberStep {
     Nothing,
     /// Compute a target: see [`Coordinator::plan`].
     Plan,
@@ -148,34 +148,34 @@ pub(super) struct Member {
     /// Those of `owned` whose offsets a forced reset has changed. It gives them back, and takes them again.
     reset: SortedSet<PartitionRef>,
     /// Partitions kept for the next consumer of a static member.
-    reserved: SortedSet<PartitionRef>,
+    kept_for_successor: SortedSet<PartitionRef>,
     pub(super) target: SortedSet<PartitionRef>,
     /// The epoch of its target, or -1 before the first.
     pub(super) targeted: i32,
-    life: MemberActivity,
+    activity: MemberActivity,
 }
 
 impl Member {
     /// When the member expires, unless it polls before.
     fn deadline(&self) -> Option<Duration> {
-        match self.life {
+        match self.activity {
             MemberActivity::InPoll | MemberActivity::Parked => None,
             MemberActivity::AtWork(since) => Some(since.saturating_add(self.joining.max_poll_interval)),
             MemberActivity::Absent(since) => Some(since.saturating_add(self.joining.session_timeout)),
         }
     }
 
-    pub(super) fn is_settled(&self) -> bool {
+    pub(super) fn is_reconciled(&self) -> bool {
         self.owned == self.target && self.reset.is_empty()
     }
 
     /// The partitions that no other member may read: those it owns, and those kept for its next consumer.
     pub(super) fn held(&self) -> impl Iterator<Item = &PartitionRef> {
-        self.owned.iter().chain(&self.reserved)
+        self.owned.iter().chain(&self.kept_for_successor)
     }
 
     pub(super) fn is_absent(&self) -> bool {
-        matches!(self.life, MemberActivity::Absent(_))
+        matches!(self.activity, MemberActivity::Absent(_))
     }
 }
 
@@ -190,8 +190,8 @@ pub(crate) struct Coordinator {
     /// The version of the topic registry that `slots` reflects.
     topics_seen: Option<u64>,
     pub(super) next_no: MemberNo,
-    /// No member expires before this time.
-    quiet_until: Duration,
+    /// No member expires before this time, so `expire` can return at once.
+    earliest_expiry: Duration,
     /// A thread is computing a target.
     planning: bool,
     /// Members or targets changed since they were last written to the log.
@@ -211,7 +211,7 @@ impl Coordinator {
             slots: Slots::default(),
             topics_seen: None,
             next_no: 0,
-            quiet_until: Duration::MAX,
+            earliest_expiry: Duration::MAX,
             planning: false,
             unwritten: false,
             state_ms: -1,
@@ -222,14 +222,14 @@ impl Coordinator {
         self.members.is_empty()
     }
 
-    /// Adds a member. The next call of [`Coordinator::heartbeat`] tells what it has to do. A consumer whose
-    /// `group.instance.id` is known replaces the earlier consumer, which is fenced. Returns `None` if the
-    /// members have no assignor in common.
+    /// Adds a member. The next call of [`Coordinator::heartbeat`] returns what it has to do. A consumer whose
+    /// `group.instance.id` is known replaces the earlier consumer, which is fenced. Returns `None` if the members have
+    /// no assignor in common.
     pub(crate) fn join(
         &mut self,
         joining: JoinSettings,
         now: Duration,
-        look: TopicLookup<'_>,
+        lookup_topic: TopicLookup<'_>,
         wakeups: &mut Wakeups,
     ) -> Option<MemberNo> {
         let before = joining.instance_id.as_ref().and_then(|instance| self.instances.get(instance)).copied();
@@ -244,7 +244,7 @@ impl Coordinator {
             self.instances.insert(Arc::clone(instance), no);
         }
         let member = match before.and_then(|before| self.members.remove(&before)) {
-            Some(old) => self.succeed(old, no, id, joining, wakeups),
+            Some(old) => self.replace_static_member(old, no, id, joining, wakeups),
             None => {
                 self.change();
                 Member {
@@ -253,10 +253,10 @@ impl Coordinator {
                     epoch: -1,
                     owned: SortedSet::new(),
                     reset: SortedSet::new(),
-                    reserved: SortedSet::new(),
+                    kept_for_successor: SortedSet::new(),
                     target: SortedSet::new(),
                     targeted: -1,
-                    life: MemberActivity::InPoll,
+                    activity: MemberActivity::InPoll,
                 }
             }
         };
@@ -264,12 +264,12 @@ impl Coordinator {
         self.unwritten = true;
         // Frees partitions that the previous consumer still had to give back.
         self.free_unwanted(no, now, wakeups);
-        self.look_at_topics(look);
+        self.update_slots(lookup_topic);
         Some(no)
     }
 
     /// Replaces the consumer of a static member. The partitions of the old consumer are kept for the new one.
-    fn succeed(
+    fn replace_static_member(
         &mut self,
         mut old: Member,
         no: MemberNo,
@@ -279,13 +279,13 @@ impl Coordinator {
     ) -> Member {
         // If the old consumer sleeps in a poll, it has to learn that it is fenced.
         wake(&old.joining.signal, wakeups);
-        old.reserved.extend(std::mem::take(&mut old.owned));
+        old.kept_for_successor.extend(std::mem::take(&mut old.owned));
         old.reset = SortedSet::new();
-        for place in &old.reserved {
-            *self.slots.owner(*place) = Some(no);
+        for partition_ref in &old.kept_for_successor {
+            *self.slots.owner(*partition_ref) = Some(no);
         }
-        for place in &old.target {
-            *self.slots.heir(*place) = Some(no);
+        for partition_ref in &old.target {
+            *self.slots.next_owner(*partition_ref) = Some(no);
         }
         let same_assignors = {
             let names = |joining: &JoinSettings| -> Vec<Arc<str>> {
@@ -297,10 +297,11 @@ impl Coordinator {
             self.change();
         }
         wakeups.dropped.push(Arc::clone(&old.joining.assignors));
-        Member { id, joining, life: MemberActivity::InPoll, epoch: -1, ..old }
+        Member { id, joining, activity: MemberActivity::InPoll, epoch: -1, ..old }
     }
 
-    /// Called when a member polls. Returns what it has to do next. `wanted` is its new subscription, if that
+    /// Handles the poll of a member, and returns its next step towards its target: compute a target if that is
+    /// outdated, else give back partitions, else take those that are free. `wanted` is its new subscription, if that
     /// changed.
     pub(crate) fn heartbeat(
         &mut self,
@@ -308,83 +309,96 @@ impl Coordinator {
         instance: Option<&str>,
         now: Duration,
         wanted: Option<Arc<[Arc<str>]>>,
-        look: TopicLookup<'_>,
-    ) -> Result<Step, RemovalReason> {
-        let gone = self.gone(no, instance);
-        let Some(member) = self.members.get_mut(&no) else { return Err(gone) };
-        member.life = MemberActivity::InPoll;
+        lookup_topic: TopicLookup<'_>,
+    ) -> Result<MemberStep, RemovalReason> {
+        let removal_reason = self.removal_reason(no, instance);
+        let Some(member) = self.members.get_mut(&no) else { return Err(removal_reason) };
+        member.activity = MemberActivity::InPoll;
         member.joining.signal.news.store(false, Ordering::SeqCst);
         if let Some(wanted) = wanted
             && member.joining.wanted != wanted
         {
             member.joining.wanted = wanted;
             self.change();
-            self.look_at_topics(look);
+            self.update_slots(lookup_topic);
         }
         if self.target_epoch != self.epoch {
             // The thread that computes the target wakes the affected members.
-            return Ok(if self.is_planned() { Step::Nothing } else { Step::Plan });
+            return Ok(if self.is_planned() { MemberStep::Nothing } else { MemberStep::Plan });
         }
-        // A target can name a partition that the member was giving back. Then it got the epoch, and lacks that one now.
+        // Compare the sizes too. A new target can name a partition that the member was just giving back. Then the
+        // member has reached the epoch, and still has to take that partition again.
         let is_behind =
             |member: &&mut Member| member.epoch != self.epoch || member.owned.len() != member.target.len();
         let Some(member) = self.members.get_mut(&no).filter(is_behind) else {
-            return Ok(Step::Nothing);
+            return Ok(MemberStep::Nothing);
         };
-        let goes = |place: &PartitionRef| !member.target.contains(place) || member.reset.contains(place);
-        let back: Vec<PartitionRef> = member.owned.iter().copied().filter(goes).collect();
-        if !back.is_empty() {
+        let is_revoked = |partition_ref: &PartitionRef| {
+            !member.target.contains(partition_ref) || member.reset.contains(partition_ref)
+        };
+        let revoked: Vec<PartitionRef> = member.owned.iter().copied().filter(is_revoked).collect();
+        if !revoked.is_empty() {
             // The member's rebalance listener runs next, and may take any time.
-            member.life = MemberActivity::AtWork(now);
-            self.quiet_until = self.quiet_until.min(now.saturating_add(member.joining.max_poll_interval));
-            return Ok(Step::GiveBack(back));
+            member.activity = MemberActivity::AtWork(now);
+            self.earliest_expiry =
+                self.earliest_expiry.min(now.saturating_add(member.joining.max_poll_interval));
+            return Ok(MemberStep::GiveBack(revoked));
         }
         let mut take = Vec::new();
-        for place in member.target.difference(&member.owned) {
-            let owner = self.slots.owner(*place);
+        for partition_ref in member.target.difference(&member.owned) {
+            let owner = self.slots.owner(*partition_ref);
             if owner.is_none_or(|owner| owner == no) {
                 *owner = Some(no);
-                take.push(*place);
+                take.push(*partition_ref);
             }
         }
-        for place in &take {
-            member.reserved.remove(place);
-            member.owned.insert(*place);
+        for partition_ref in &take {
+            member.kept_for_successor.remove(partition_ref);
+            member.owned.insert(*partition_ref);
         }
-        if member.is_settled() {
+        if member.is_reconciled() {
             member.epoch = self.epoch;
         }
         if take.is_empty() {
-            return Ok(Step::Nothing);
+            return Ok(MemberStep::Nothing);
         }
-        member.life = MemberActivity::AtWork(now);
-        self.quiet_until = self.quiet_until.min(now.saturating_add(member.joining.max_poll_interval));
-        Ok(Step::Take(take))
+        member.activity = MemberActivity::AtWork(now);
+        self.earliest_expiry = self.earliest_expiry.min(now.saturating_add(member.joining.max_poll_interval));
+        Ok(MemberStep::Take(take))
     }
 
     /// Called when a member has stopped reading these partitions.
     pub(crate) fn confirm_revoked(
         &mut self,
         no: MemberNo,
-        places: &[PartitionRef],
+        partition_refs: &[PartitionRef],
         now: Duration,
         wakeups: &mut Wakeups,
     ) {
         let Some(member) = self.members.get_mut(&no) else { return };
-        let places: Vec<PartitionRef> =
-            places.iter().copied().filter(|place| member.owned.remove(place)).collect();
-        member.reset = member.reset.iter().copied().filter(|place| member.owned.contains(place)).collect();
-        self.free(&places, now, wakeups);
+        let partition_refs: Vec<PartitionRef> = partition_refs
+            .iter()
+            .copied()
+            .filter(|partition_ref| member.owned.remove(partition_ref))
+            .collect();
+        member.reset = member
+            .reset
+            .iter()
+            .copied()
+            .filter(|partition_ref| member.owned.contains(partition_ref))
+            .collect();
+        self.free(&partition_refs, now, wakeups);
     }
 
     /// Makes the owner of a partition give it back, because its offset was changed from outside.
     pub(super) fn reset(&mut self, topic: &str, partition: i32, now: Duration, wakeups: &mut Wakeups) {
         let Some(topic) = self.slots.find(topic) else { return };
-        let place = PartitionRef { topic, partition };
-        let Some((&no, _)) = self.members.iter().find(|(_, member)| member.owned.contains(&place)) else {
+        let partition_ref = PartitionRef { topic, partition };
+        let Some((&no, _)) = self.members.iter().find(|(_, member)| member.owned.contains(&partition_ref))
+        else {
             return;
         };
-        self.members.get_mut(&no).map(|member| member.reset.insert(place));
+        self.members.get_mut(&no).map(|member| member.reset.insert(partition_ref));
         self.change();
         self.wake(no, now, wakeups);
     }
@@ -402,9 +416,9 @@ impl Coordinator {
     pub(crate) fn end_poll(&mut self, no: MemberNo, now: Duration, parked: bool) {
         let Some(member) = self.members.get_mut(&no) else { return };
         let news = member.joining.signal.news.load(Ordering::SeqCst);
-        member.life = if parked && !news { MemberActivity::Parked } else { MemberActivity::AtWork(now) };
+        member.activity = if parked && !news { MemberActivity::Parked } else { MemberActivity::AtWork(now) };
         if let Some(deadline) = member.deadline() {
-            self.quiet_until = self.quiet_until.min(deadline);
+            self.earliest_expiry = self.earliest_expiry.min(deadline);
         }
     }
 
@@ -414,9 +428,9 @@ impl Coordinator {
         if member.joining.instance_id.is_none() {
             return self.remove(no, now, now_ms, wakeups);
         }
-        member.life = MemberActivity::Absent(now);
-        self.quiet_until = self.quiet_until.min(now.saturating_add(member.joining.session_timeout));
-        member.reserved.extend(std::mem::take(&mut member.owned));
+        member.activity = MemberActivity::Absent(now);
+        self.earliest_expiry = self.earliest_expiry.min(now.saturating_add(member.joining.session_timeout));
+        member.kept_for_successor.extend(std::mem::take(&mut member.owned));
         member.reset = SortedSet::new();
         member.epoch = -1;
         self.free_unwanted(no, now, wakeups);
@@ -426,27 +440,28 @@ impl Coordinator {
     /// consumer is reading them.
     fn free_unwanted(&mut self, no: MemberNo, now: Duration, wakeups: &mut Wakeups) {
         let Some(member) = self.members.get_mut(&no) else { return };
-        let unwanted: Vec<PartitionRef> = member.reserved.difference(&member.target).copied().collect();
-        for place in &unwanted {
-            member.reserved.remove(place);
+        let unwanted: Vec<PartitionRef> =
+            member.kept_for_successor.difference(&member.target).copied().collect();
+        for partition_ref in &unwanted {
+            member.kept_for_successor.remove(partition_ref);
         }
         self.free(&unwanted, now, wakeups);
     }
 
     /// Removes members whose deadline has passed.
     pub(crate) fn expire(&mut self, now: Duration, now_ms: i64, wakeups: &mut Wakeups) {
-        if now < self.quiet_until {
+        if now < self.earliest_expiry {
             return;
         }
         let due = |member: &Member| member.deadline().is_some_and(|deadline| deadline <= now);
         let late: Vec<MemberNo> = self.members.iter().filter(|(_, m)| due(m)).map(|(no, _)| *no).collect();
         for no in late {
             let Some(member) = self.members.get_mut(&no) else { continue };
-            match (member.life, &member.joining.instance_id) {
-                // The session timeout starts when a dynamic member would have been removed. Until it ends,
-                // the consumer may still poll.
+            match (member.activity, &member.joining.instance_id) {
+                // A static member becomes absent when a dynamic one would be removed, and its session timeout starts
+                // then. Until that ends, the consumer may still poll.
                 (MemberActivity::AtWork(_), Some(_)) => {
-                    member.life = MemberActivity::Absent(member.deadline().unwrap_or(now));
+                    member.activity = MemberActivity::Absent(member.deadline().unwrap_or(now));
                     if due(member) {
                         self.remove(no, now, now_ms, wakeups);
                     }
@@ -454,9 +469,11 @@ impl Coordinator {
                 _ => self.remove(no, now, now_ms, wakeups),
             }
         }
-        self.quiet_until = self.members.values().filter_map(Member::deadline).min().unwrap_or(Duration::MAX);
+        self.earliest_expiry =
+            self.members.values().filter_map(Member::deadline).min().unwrap_or(Duration::MAX);
     }
 
+    /// Removes a member, frees its partitions, and starts a new epoch.
     pub(crate) fn remove(&mut self, no: MemberNo, now: Duration, now_ms: i64, wakeups: &mut Wakeups) {
         let Some(member) = self.members.remove(&no) else { return };
         wakeups.dropped.push(Arc::clone(&member.joining.assignors));
@@ -465,8 +482,8 @@ impl Coordinator {
         {
             self.instances.remove(instance);
         }
-        for place in &member.target {
-            *self.slots.heir(*place) = None;
+        for partition_ref in &member.target {
+            *self.slots.next_owner(*partition_ref) = None;
         }
         let held: Vec<PartitionRef> = member.held().copied().collect();
         self.free(&held, now, wakeups);
@@ -484,8 +501,8 @@ impl Coordinator {
         }
     }
 
-    /// Why the consumer with this number is not a member.
-    fn gone(&self, no: MemberNo, instance: Option<&str>) -> RemovalReason {
+    /// Returns why the consumer with this number is not a member.
+    fn removal_reason(&self, no: MemberNo, instance: Option<&str>) -> RemovalReason {
         match instance.and_then(|instance| self.instances.get(instance)) {
             Some(other) if *other != no => RemovalReason::Fenced,
             _ => RemovalReason::Removed,
@@ -500,7 +517,7 @@ impl Coordinator {
         instance: Option<&str>,
         partitions: impl Iterator<Item = (&'p str, i32)>,
     ) -> Result<Option<(&'p str, i32)>, RemovalReason> {
-        let Some(member) = self.members.get(&no) else { return Err(self.gone(no, instance)) };
+        let Some(member) = self.members.get(&no) else { return Err(self.removal_reason(no, instance)) };
         let owns = |(topic, partition): &(&str, i32)| {
             let topic = self.slots.find(topic);
             topic.is_some_and(|topic| member.owned.contains(&PartitionRef { topic, partition: *partition }))
@@ -509,25 +526,27 @@ impl Coordinator {
         Ok(partitions.find(|partition| !owns(partition)))
     }
 
-    /// Takes over changes of topics (created, extended or deleted) if the registry changed since the last
-    /// call.
-    pub(crate) fn refresh(&mut self, version: u64, look: TopicLookup<'_>) {
+    /// Applies the changes of topics (created, extended or deleted) if the registry's `version` has changed since the
+    /// last call.
+    pub(crate) fn refresh(&mut self, version: u64, lookup_topic: TopicLookup<'_>) {
         if self.topics_seen != Some(version) && !self.members.is_empty() {
             self.topics_seen = Some(version);
-            self.look_at_topics(look);
+            self.update_slots(lookup_topic);
         }
     }
 
-    fn look_at_topics(&mut self, look: TopicLookup<'_>) {
+    /// Updates `slots` to the subscribed topics as they are now, and starts a new epoch if they have changed.
+    fn update_slots(&mut self, lookup_topic: TopicLookup<'_>) {
         let wanted = self.wanted().into_iter().map(Arc::clone).collect::<Vec<_>>();
         let known = self.slots.len();
-        if self.slots.look_at(wanted.into_iter(), look) {
+        if self.slots.update(wanted.into_iter(), lookup_topic) {
             self.note_new_partitions(known);
             self.change();
         }
     }
 
-    /// Notes which partitions are new to the group, in the topics from this index of [`Coordinator::slots`] on.
+    /// Sets `first_new` in the topics from index `first` of [`Coordinator::slots`] on. A partition is new if it did not
+    /// exist when a member subscribed to its topic.
     fn note_new_partitions(&mut self, first: usize) {
         for slot in self.slots.topics_from(first) {
             for member in self.members.values() {
@@ -559,23 +578,25 @@ impl Coordinator {
     }
 
     /// Frees partitions and wakes the members whose targets name them.
-    fn free(&mut self, places: &[PartitionRef], now: Duration, wakeups: &mut Wakeups) {
-        let mut heirs = SortedSet::new();
-        for place in places {
-            *self.slots.owner(*place) = None;
-            heirs.extend(*self.slots.heir(*place));
+    fn free(&mut self, partition_refs: &[PartitionRef], now: Duration, wakeups: &mut Wakeups) {
+        let mut next_owners = SortedSet::new();
+        for partition_ref in partition_refs {
+            *self.slots.owner(*partition_ref) = None;
+            next_owners.extend(*self.slots.next_owner(*partition_ref));
         }
-        for no in heirs {
+        for no in next_owners {
             self.wake(no, now, wakeups);
         }
     }
 
+    /// Wakes a member. If it was parked, its `max.poll.interval.ms` starts now.
     pub(super) fn wake(&mut self, no: MemberNo, now: Duration, wakeups: &mut Wakeups) {
         let Some(member) = self.members.get_mut(&no) else { return };
         wake(&member.joining.signal, wakeups);
-        if member.life == MemberActivity::Parked {
-            member.life = MemberActivity::AtWork(now);
-            self.quiet_until = self.quiet_until.min(now.saturating_add(member.joining.max_poll_interval));
+        if member.activity == MemberActivity::Parked {
+            member.activity = MemberActivity::AtWork(now);
+            self.earliest_expiry =
+                self.earliest_expiry.min(now.saturating_add(member.joining.max_poll_interval));
         }
     }
 
@@ -600,7 +621,8 @@ impl Coordinator {
         }
     }
 
-    /// Sets a target that was computed for the current epoch.
+    /// Installs the targets that were computed for the current epoch. Wakes the members that have to give back or take
+    /// partitions, and frees those that static members no longer keep.
     pub(super) fn follow(
         &mut self,
         targets: Vec<(MemberNo, SortedSet<PartitionRef>)>,
@@ -608,40 +630,41 @@ impl Coordinator {
         wakeups: &mut Wakeups,
     ) {
         self.target_epoch = self.epoch;
-        self.slots.forget_heirs();
-        let mut keeping = Vec::new();
-        let mut concerned = Vec::new();
+        self.slots.clear_next_owners();
+        let mut with_kept_partitions = Vec::new();
+        let mut to_wake = Vec::new();
         for (no, target) in targets {
             let Some(member) = self.members.get_mut(&no) else { continue };
-            for place in &target {
-                *self.slots.heir(*place) = Some(no);
+            for partition_ref in &target {
+                *self.slots.next_owner(*partition_ref) = Some(no);
             }
             member.target = target;
             member.targeted = self.epoch;
-            if !member.reserved.is_empty() {
-                keeping.push(no);
+            if !member.kept_for_successor.is_empty() {
+                with_kept_partitions.push(no);
             }
             if member.is_absent() {
                 continue;
             }
-            if member.is_settled() {
+            if member.is_reconciled() {
                 member.epoch = self.epoch;
             } else {
-                concerned.push(no);
+                to_wake.push(no);
             }
         }
-        for no in concerned {
+        for no in to_wake {
             self.wake(no, now, wakeups);
         }
-        for no in keeping {
+        for no in with_kept_partitions {
             self.free_unwanted(no, now, wakeups);
         }
         self.unwritten = true;
     }
 
     /// The latest time at which the group must be checked for expired members.
-    pub(crate) fn next_look(&self, now: Duration) -> Option<Duration> {
-        // The end of a poll sets a deadline that the caller does not learn about.
+    pub(crate) fn next_expiry_check(&self, now: Duration) -> Option<Duration> {
+        // A member in a poll has no deadline yet. It gets one when the poll ends, unseen by the caller, so assume the
+        // earliest.
         let at = |member: &Member| {
             member.deadline().unwrap_or_else(|| now.saturating_add(member.joining.max_poll_interval))
         };

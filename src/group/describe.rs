@@ -123,8 +123,8 @@ impl Coordinator {
         }
     }
 
-    fn names<'p>(&self, places: impl IntoIterator<Item = &'p PartitionRef>) -> Vec<TopicPartition> {
-        let named = places.into_iter().filter_map(|place| self.slots.name_of(*place));
+    fn names<'p>(&self, partition_refs: impl IntoIterator<Item = &'p PartitionRef>) -> Vec<TopicPartition> {
+        let named = partition_refs.into_iter().filter_map(|partition_ref| self.slots.name_of(*partition_ref));
         let mut named: Vec<TopicPartition> =
             named.map(|(topic, _, partition)| TopicPartition { topic, partition }).collect();
         sort(&mut named);
@@ -157,7 +157,9 @@ impl Coordinator {
         let ms = |time: std::time::Duration| i32::try_from(time.as_millis()).unwrap_or(i32::MAX);
         let member = |member: &Member| {
             let mut by_topic: SortedMap<Arc<str>, Vec<i32>> = SortedMap::new();
-            for (topic, _, partition) in member.target.iter().filter_map(|place| self.slots.name_of(*place)) {
+            for (topic, _, partition) in
+                member.target.iter().filter_map(|partition_ref| self.slots.name_of(*partition_ref))
+            {
                 by_topic.entry(topic).or_default().push(partition);
             }
             MemberValue {
@@ -210,7 +212,7 @@ impl Groups {
     pub(super) fn describe(&self, cell: &GroupCell) -> Result<GroupDescription> {
         let version = self.topics.version();
         let mut described = self.with_state(cell, |state, _, _| {
-            state.refresh(version, &|name| self.look(name));
+            state.refresh(version, &|name| self.lookup_topic(name));
             state.describe(&cell.id)
         });
         if described.members.is_empty() {
@@ -223,8 +225,10 @@ impl Groups {
         Ok(described)
     }
 
-    /// Returns the lag of a group in these topics, or in all that it uses. A partition without a committed offset
-    /// and without a member counts as not read if `from_beginning` is set or the group has other offsets in its topic.
+    /// Returns the lag of a group in these topics, or in all that it uses. A partition without a committed offset and
+    /// without a member counts as unread if `from_beginning` is set, the topic holds records for the group, the group
+    /// has other offsets in the topic, or it subscribes by a pattern. In any other case its lag is 0, because a new
+    /// member would start at the end.
     pub(super) fn lag(
         &self,
         cell: &GroupCell,
@@ -232,10 +236,12 @@ impl Groups {
         from_beginning: bool,
     ) -> Result<GroupLag> {
         let owners: SortedMap<(Arc<str>, i32), Owner> = self.with_state(cell, |state, _, _| {
-            let held =
-                state.members.values().flat_map(|member| member.held().map(move |place| (member, *place)));
-            held.filter_map(|(member, place)| {
-                let (topic, index, partition) = state.slots.name_of(place)?;
+            let held = state
+                .members
+                .values()
+                .flat_map(|member| member.held().map(move |partition_ref| (member, *partition_ref)));
+            held.filter_map(|(member, partition_ref)| {
+                let (topic, index, partition) = state.slots.name_of(partition_ref)?;
                 let positions = member.joining.signal.positions.lock();
                 let position = positions.get(&(index, partition)).map(|at| at.load(Ordering::Relaxed));
                 let owner = Owner { id: Arc::clone(&member.id), position: position.filter(|at| *at >= 0) };
@@ -254,12 +260,13 @@ impl Groups {
         let has_pattern = self.with_replay(cell, |replay| {
             replay.groups.get(&cell.id).is_some_and(|group| group.awaits(OFFSETS_TOPIC))
         })?;
-        let read: SortedSet<Arc<str>> = with_offsets.map(|(at, _)| Arc::clone(&at.topic)).collect();
+        let topics_with_offsets: SortedSet<Arc<str>> =
+            with_offsets.map(|(at, _)| Arc::clone(&at.topic)).collect();
         let whole = match topics {
             Some(topics) => topics.to_vec(),
             // Members subscribe to whole topics, so they will also read the partitions that were added since.
             None if self.with_state(cell, |state, _, _| state.epoch > 0) => {
-                read.iter().filter_map(|name| self.topics.known(name).ok()).collect()
+                topics_with_offsets.iter().filter_map(|name| self.topics.known(name).ok()).collect()
             }
             None => Vec::new(),
         };
@@ -268,7 +275,7 @@ impl Groups {
         if self.env.is_read_only() {
             // The writer removes the offsets of a topic after it has deleted it. If the list of topics cannot be read,
             // the known ones count.
-            let _ = read.iter().try_for_each(|name| self.topics.find(name).map(drop));
+            let _ = topics_with_offsets.iter().try_for_each(|name| self.topics.find(name).map(drop));
         }
         for (at, stored) in all {
             if topics.is_some_and(|topics| !topics.iter().any(|topic| topic.name.as_str() == &*at.topic)) {
@@ -290,12 +297,14 @@ impl Groups {
             let owner = owners.get(&(Arc::clone(&at.topic), at.partition));
             let is_held = inner.config().get_hold_for().iter().any(|id| **id == *cell.id);
             let is_read_whole = is_held
-                || read.contains(&at.topic)
+                || topics_with_offsets.contains(&at.topic)
                 || owner.is_some()
                 || from_beginning
                 || has_pattern == Some(true);
             let stored = if from_beginning { None } else { stored };
             let first = stored.map_or(if is_read_whole { start } else { end }, |stored| stored.offset);
+            // The lag counts from the committed offset, or else the owner's position, or else where a new member would
+            // start.
             let next = committed.or(owner.and_then(|owner| owner.position)).unwrap_or(first).max(start);
             let is_read = |log: Arc<Log>| read_up_to(&log, next, IsolationLevel::ReadCommitted) >= end;
             let behind = if next >= end || log.is_ok_and(is_read) { 0 } else { end.abs_diff(next) };

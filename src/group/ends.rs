@@ -1,5 +1,5 @@
-//! Moves committed offsets back that are beyond the end of their partition. Otherwise the group would skip
-//! the records that are written there next.
+//! Moves committed offsets back that are beyond the end of their partition, because the group would skip the records
+//! that are written there next.
 //!
 //! This happens when a partition loses records that a group has read: in a crash, if its topic uses
 //! `PageCache`, or when its files were restored from a copy that is older than the committed offsets.
@@ -12,7 +12,7 @@
 //!   an offset that was committed for newer records.
 //! - An offset beyond that end is set to that end, durably. As long as this cannot be written, for example on
 //!   a full disk, reading the group's offsets fails.
-//! - If the metadata says that records beyond that end are done, this note is removed in the same way.
+//! - If the metadata lists finished records beyond that end, the list is removed in the same way.
 //! - If committed offsets cannot be read at that time, they are compared later with the same ends.
 
 use super::offsets::{Change, Written};
@@ -26,7 +26,7 @@ use crate::types::Offset;
 
 /// A committed offset that was beyond the end of its partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Moved {
+pub(super) struct MovedOffset {
     pub(super) group: Arc<str>,
     pub(super) topic: Arc<str>,
     pub(super) partition: i32,
@@ -34,7 +34,7 @@ pub(super) struct Moved {
     pub(super) to: Offset,
 }
 
-impl Moved {
+impl MovedOffset {
     fn report(&self) -> PartitionReport {
         let event =
             RecoveryEvent::OffsetMovedBack { group: self.group.to_string(), from: self.from, to: self.to };
@@ -89,7 +89,7 @@ impl Groups {
         }
         let Ok(Some(topic)) = self.offsets_topic() else { return reports };
         for partition in 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX) {
-            // Whoever uses the partition later gets the error.
+            // The error is returned to the next caller that uses the partition.
             let Ok((log, found)) = topic.open(partition) else { continue };
             reports.extend(found);
             let Ok(replay) = self.replay(&log) else { continue };
@@ -103,7 +103,7 @@ impl Groups {
 
     /// Compares committed offsets with the ends of the logs that were opened since the last call.
     pub(crate) fn check_opened_logs(&self) {
-        // A hook must not wait. The next call does the same work.
+        // A delivery hook must not block. The next call does the work instead.
         if self.env.is_read_only() || callback::is_inside() {
             return;
         }
@@ -121,12 +121,13 @@ impl Groups {
     /// Reports which offsets of a partition were moved back since the last report, also by other threads.
     pub(crate) fn moved_back(&self, topic: &str, partition: i32) -> Vec<PartitionReport> {
         self.check_opened_logs();
-        let is_it = |report: &mut PartitionReport| (&*report.topic, report.partition) == (topic, partition);
-        self.maintenance.lock().unreported.extract_if(.., is_it).collect()
+        let matches_partition =
+            |report: &mut PartitionReport| (&*report.topic, report.partition) == (topic, partition);
+        self.maintenance.lock().unreported.extract_if(.., matches_partition).collect()
     }
 
-    /// Notes the offsets that are beyond the ends of the first `up_to` logs that were opened. `opened` has the last
-    /// ones of these logs.
+    /// Finds the offsets that are beyond the ends of the first `up_to` logs that were opened, and queues them for being
+    /// moved back and reported. `opened` has the last ones of these logs.
     fn compare(&self, opened: &[OpenedLog], up_to: usize) {
         let topic = self.offsets_topic().ok().flatten();
         let partitions =
@@ -135,8 +136,8 @@ impl Groups {
         let Some(topic) = topic else { return };
         let again = opened.iter().any(|log| log.again);
         if again {
-            // A commit that was checked against the old log may still be running. It is written once the lock
-            // of its group is free.
+            // A log was reopened, and a commit that was checked against the old one may still be running. Wait for it
+            // by taking each group's lock once.
             for cell in &self.known_cells() {
                 drop(cell.commits.lock());
             }
@@ -159,7 +160,7 @@ impl Groups {
                             let to = value.offset.min(log.end);
                             let group = Arc::clone(group);
                             let topic = Arc::clone(&log.topic);
-                            let moved = Moved { group, topic, partition: log.partition, from, to };
+                            let moved = MovedOffset { group, topic, partition: log.partition, from, to };
                             maintenance.unreported.push(moved.report());
                             maintenance.moved.push(Arc::new(moved));
                         }
@@ -169,7 +170,7 @@ impl Groups {
                 Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => {
                     self.maintenance.lock().uncompared.take(partition, up_to);
                 }
-                // The next call tries again, and whoever reads these offsets gets the error.
+                // The next call retries, and a reader of these offsets gets the error.
                 Err(_) => {}
             }
         }
@@ -182,9 +183,9 @@ impl Groups {
         each(moved.chunk_by(|a, b| a.group == b.group).map(|of_group| self.write_moved_of(of_group)))
     }
 
-    /// Writes these changes of one group. If two threads do this at once, the second finds nothing left to
-    /// change, even if the group has committed the old offset again in the meantime.
-    fn write_moved_of(&self, moved: &[Arc<Moved>]) -> Result<()> {
+    /// Writes the moved offsets of one group. If two threads do this at once, the second finds nothing left to change,
+    /// even if the group has committed the old offset again in the meantime.
+    fn write_moved_of(&self, moved: &[Arc<MovedOffset>]) -> Result<()> {
         let Some(first) = moved.first() else { return Ok(()) };
         let decide = |group: &GroupOffsets, _: &Written| {
             let pending = self.maintenance.lock().moved.clone();
@@ -204,7 +205,7 @@ impl Groups {
             Ok(changes)
         };
         self.rewrite_as_written(&*self.cell(&first.group)?, decide)?;
-        let is_done = |entry: &Arc<Moved>| moved.iter().any(|done| Arc::ptr_eq(done, entry));
+        let is_done = |entry: &Arc<MovedOffset>| moved.iter().any(|done| Arc::ptr_eq(done, entry));
         self.maintenance.lock().moved.retain(|entry| !is_done(entry));
         Ok(())
     }
@@ -212,14 +213,14 @@ impl Groups {
     /// Returns the new value of an offset that was moved back, if it is not written yet.
     pub(super) fn moved_to(&self, group: &str, topic: &str, partition: i32) -> Option<Offset> {
         let maintenance = self.maintenance.lock();
-        let is_it = |moved: &&Arc<Moved>| {
+        let matches_partition = |moved: &&Arc<MovedOffset>| {
             (&*moved.group, &*moved.topic, moved.partition) == (group, topic, partition)
         };
-        maintenance.moved.iter().filter(is_it).map(|moved| moved.to).min()
+        maintenance.moved.iter().filter(matches_partition).map(|moved| moved.to).min()
     }
 
-    /// Opens partitions, which compares their ends with the committed offsets. An error is ignored here,
-    /// since whoever reads the partition gets it too.
+    /// Opens partitions, which compares their ends with the committed offsets. An error is ignored here, because the
+    /// partition's reader gets it too.
     pub(super) fn compare_with(&self, partitions: &[(&str, i32)]) {
         if self.env.is_read_only() {
             return;

@@ -36,7 +36,8 @@ impl Default for OffsetsRetention {
     }
 }
 
-/// `wants` tells whether members subscribe to a topic. It is `None` if the group has no members. `keeps` tells
+/// Returns the offsets of a group that have expired or have a wrong commit time, and whether the group itself has
+/// expired. `wants` says whether members subscribe to a topic, and is `None` if the group has no members. `keeps` says
 /// whether the offsets in a topic are kept forever.
 pub(super) fn expired(
     group: &GroupOffsets,
@@ -54,7 +55,7 @@ pub(super) fn expired(
             continue;
         }
         let age = now.age_ms(value.commit_ms);
-        let goes = match (value.expire_ms, wants) {
+        let is_expired = match (value.expire_ms, wants) {
             (_, Some(wants)) if wants(topic) => false,
             _ if age.is_none() => false,
             (Some(expire_ms), _) => now.now_ms >= expire_ms,
@@ -64,7 +65,7 @@ pub(super) fn expired(
             // by a reset, is younger.
             (None, None) => age.min(empty_for.or(age)) >= Some(retention_ms),
         };
-        if goes {
+        if is_expired {
             expired.offsets.push((Arc::clone(topic), partition));
             kept -= 1;
         } else if let Some(corrected) = now.corrected(value.commit_ms) {

@@ -114,8 +114,8 @@ impl Group {
         self
     }
 
-    /// Notes that the library drives the consumers of this handle. They stay members however long they do not poll, and
-    /// the offsets of the group never expire.
+    /// Marks the consumers of this handle as driven by the library. They stay members however long they do not poll,
+    /// and the offsets of the group never expire.
     #[cfg(any(feature = "events", feature = "stream"))]
     pub(crate) fn driven(mut self) -> Self {
         self.is_driven = true;
@@ -231,7 +231,7 @@ impl Group {
         let all = self.groups.all_stored(&*self.cell()?, [])?;
         Ok(all
             .into_iter()
-            .filter_map(|(at, told)| Some((at, told.filter(|told| !told.is_start())?)))
+            .filter_map(|(at, stored)| Some((at, stored.filter(|stored| !stored.is_start())?)))
             .collect())
     }
 
@@ -262,7 +262,7 @@ impl Group {
         let unknown = || ErrorKind::UnknownGroup { group: self.id.to_string() };
         let cell = self.cell()?;
         self.groups.with_state(&cell, |state, _, _| cell.check_empty(state))?;
-        // Otherwise their offsets would bring the group back.
+        // Wait for the transactions that are committing offsets, which would bring the group back after its deletion.
         cell.wait_for_transactions()?;
         // A group whose members have left exists, also if nothing was written about it yet.
         let existed = Cell::new(false);

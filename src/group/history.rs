@@ -1,4 +1,4 @@
-//! Tells whether offsets of a group have changed since an earlier moment, also if they have the same values again.
+//! Detects whether offsets of a group have changed since an earlier moment, even if they have the same values again.
 
 use super::Group;
 use super::codec::Key;
@@ -20,7 +20,7 @@ impl Group {
         if partitions.is_empty() {
             return Ok(true);
         }
-        // This also waits for what the group has written.
+        // This call also waits until the group's earlier writes are committed.
         let has_offsets = self.has_committed_before(i64::MAX, partitions)?;
         let Some(log) = self.groups.log_of(self.id())? else { return Ok(end == 0) };
         let is_change = |key: &[u8]| {
@@ -37,7 +37,8 @@ impl Group {
                 Found::Records(_) | Found::Damage(..) | Found::Reopened => return Ok(false),
             }
         }
-        // A compaction keeps the last commit of an offset, but not its deletion. A restored log can end earlier.
+        // No change was found. But a compaction can have removed a deletion, so without offsets the range must be
+        // uncompacted. And a restored log can end before `end`.
         Ok(end <= options.up_to && (has_offsets || log.compaction.cleaned().sparse_below <= end))
     }
 

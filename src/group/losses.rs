@@ -4,7 +4,7 @@
 //! the member owns the partition when a transaction is committed: it must have owned it since it read the records.
 //!
 //! Invariants:
-//! - A loss is noted before the partition is given back. A commit sees either the loss, or the member as its only
+//! - A loss is recorded before the partition is given back. A commit sees either the loss, or the member as its only
 //!   owner.
 //! - A loss belongs to the consumer, and outlives its membership.
 
@@ -30,7 +30,7 @@ pub(super) struct Unfinished {
 #[derive(Debug)]
 struct Loss {
     at: Moment,
-    /// Of this loss, or of an earlier one.
+    /// The unfinished records of this loss, or else of an earlier one.
     unfinished: Option<Unfinished>,
 }
 
@@ -72,27 +72,36 @@ impl Groups {
         Moment(self.moments.fetch_add(1, Ordering::SeqCst) + 1)
     }
 
-    /// Notes that a consumer has stopped reading partitions. `told` is the moment before its listener was called.
-    pub(crate) fn note_losses(&self, cell: &GroupCell, of: &Losses, lost: Vec<LostPartition>, told: Moment) {
+    /// Records in `losses` that a consumer has stopped reading these partitions, and whether it had returned records
+    /// there that the group has not committed. Also forgets the losses of deleted topics. `before_listener` is the
+    /// moment before the consumer's listener was called.
+    pub(crate) fn note_losses(
+        &self,
+        cell: &GroupCell,
+        losses: &Losses,
+        lost: Vec<LostPartition>,
+        before_listener: Moment,
+    ) {
         let read = lost.iter().filter(|one| one.returned_to.is_some());
         let read: Vec<_> = read.map(|one| (&*one.at.topic, one.at.partition)).collect();
         // If an offset cannot be read, the records count as not committed.
         let committed = if read.is_empty() { None } else { self.committed(cell, &read).ok() };
         let mut committed = committed.into_iter().flatten();
-        let mut deleted: Vec<TopicPartition> = of.0.lock().keys().cloned().collect();
+        let mut deleted: Vec<TopicPartition> = losses.0.lock().keys().cloned().collect();
         deleted.retain(|at| !self.topics.contains(&at.topic));
         let now = self.next_moment();
-        let mut all = of.0.lock();
+        let mut all = losses.0.lock();
         for at in &deleted {
             all.remove(at);
         }
+        // `committed` has one element for each partition with `returned_to`, in the same order.
         for LostPartition { at, returned_to, began_at } in lost {
             let unfinished = returned_to.filter(|end| match committed.next() {
                 Some(Ok(done)) => done.map(|done| done.offset).or(began_at).is_none_or(|done| done < *end),
                 Some(Err(_)) | None => true,
             });
             let earlier = all.get(&at).and_then(|loss| loss.unfinished);
-            let unfinished = unfinished.map(|end| Unfinished { at: told, end }).or(earlier);
+            let unfinished = unfinished.map(|end| Unfinished { at: before_listener, end }).or(earlier);
             all.insert(at, Loss { at: now, unfinished });
         }
     }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use super::codec::OffsetValue;
-use super::ends::{Moved, UncomparedLogs};
+use super::ends::{MovedOffset, UncomparedLogs};
 use super::expiry::{Expired, expired};
 use super::offsets::{Change, Written};
 use super::replay::{GroupOffsets, Replay};
@@ -17,7 +17,7 @@ use crate::log::PartitionReport;
 use crate::sorted::SortedSet;
 use crate::sync::Arc;
 
-/// How often expired offsets are looked for, as Kafka's `offsets.retention.check.interval.ms`.
+/// How often offsets are checked for expiration, as Kafka's `offsets.retention.check.interval.ms`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// How long to wait before a failed write is retried.
@@ -32,7 +32,7 @@ pub(super) struct MaintenanceState {
     /// id is used twice.
     pub(super) next_no: MemberNo,
     /// Offsets that were beyond the end of their partition. Each stays here until its new value is durable.
-    pub(super) moved: Vec<Arc<Moved>>,
+    pub(super) moved: Vec<Arc<MovedOffset>>,
     pub(super) uncompared: UncomparedLogs,
     /// Offsets that were moved back, for the report of `Store::open` or `Store::recover`.
     pub(super) unreported: Vec<PartitionReport>,
@@ -68,32 +68,33 @@ impl Groups {
         }
         let has_offsets = self.has_offsets();
         let mut at: Option<Duration> = None;
-        let mut sooner = |other: Duration| at = Some(at.map_or(other, |at| at.min(other)));
+        let mut due_by = |other: Duration| at = Some(at.map_or(other, |at| at.min(other)));
         let mut unwritten = false;
         let mut without_members = false;
         for cell in self.known_cells() {
             let state = cell.state.lock();
             unwritten |= state.unwritten;
             without_members |= state.is_empty();
-            if let Some(next) = state.next_look(now) {
-                sooner(next);
+            if let Some(next) = state.next_expiry_check(now) {
+                due_by(next);
             }
         }
         let maintenance = self.maintenance.lock();
         if has_offsets && without_members {
             // The next call of `tick` removes them from memory.
-            sooner(maintenance.ticked_at + CHECK_INTERVAL);
+            due_by(maintenance.ticked_at + CHECK_INTERVAL);
         }
         if has_offsets && (unwritten || !maintenance.moved.is_empty()) {
-            sooner(maintenance.ticked_at + RETRY);
+            due_by(maintenance.ticked_at + RETRY);
         }
         if has_offsets && self.retention.ms.is_some() {
-            sooner(maintenance.checked_at + CHECK_INTERVAL);
+            due_by(maintenance.checked_at + CHECK_INTERVAL);
         }
         (at.is_some_and(|at| at <= now), at.map(|at| at.saturating_sub(now)))
     }
 
-    /// Removes expired members and expired offsets, and writes what could not be written before.
+    /// Removes expired members and expired offsets, retries the writes that have failed, and evicts idle groups from
+    /// memory.
     pub(crate) fn tick(&self) -> Result<()> {
         if self.env.is_read_only() {
             return Ok(());
@@ -110,6 +111,7 @@ impl Groups {
         };
         let cells = self.known_cells();
         for cell in &cells {
+            // `with_state` removes the expired members.
             self.with_state(cell, |_, _, _| ());
         }
         if !self.has_offsets() {
@@ -117,20 +119,20 @@ impl Groups {
         }
         self.check_opened_logs();
         let written = self.write_moved(None).and(each(cells.iter().map(|cell| self.write_members(cell))));
-        let kept = if check { written.and(self.expire_offsets()) } else { written };
+        let outcome = if check { written.and(self.expire_offsets()) } else { written };
         drop(cells);
-        // The log contains everything about these groups, so they can be loaded again.
-        let mut forgotten = 0;
+        // Evict the idle groups that nothing refers to. The log has everything about them, so they can be loaded again.
+        let mut highest_evicted_no = 0;
         self.cells.lock().retain(|_, cell| {
-            let goes = Arc::strong_count(cell) == 1 && cell.is_idle();
-            if goes {
-                forgotten = forgotten.max(cell.state.lock().next_no);
+            let is_evicted = Arc::strong_count(cell) == 1 && cell.is_idle();
+            if is_evicted {
+                highest_evicted_no = highest_evicted_no.max(cell.state.lock().next_no);
             }
-            !goes
+            !is_evicted
         });
         let mut maintenance = self.maintenance.lock();
-        maintenance.next_no = maintenance.next_no.max(forgotten);
-        kept
+        maintenance.next_no = maintenance.next_no.max(highest_evicted_no);
+        outcome
     }
 
     /// Deletes offsets that are older than `offsets.retention.minutes`.
@@ -139,6 +141,8 @@ impl Groups {
         each(self.written_groups()?.iter().map(|(id, group)| self.expire_group(id, group, retention_ms)))
     }
 
+    /// Deletes the expired offsets of one group, corrects wrong commit times, and deletes the group if nothing is left.
+    /// `group` is a copy that serves only to skip groups without work; the decision is made again under the lock.
     fn expire_group(&self, id: &Arc<str>, group: &GroupOffsets, retention_ms: i64) -> Result<()> {
         let now = self.env.checked_now();
         let had_members = group.listed.as_ref().is_some_and(|listed| listed.members > 0);
@@ -148,8 +152,8 @@ impl Groups {
             let is_held = config.retention.hold.groups.iter().any(|group| **group == **id);
             is_held || !self.retention.is_set
         };
-        let may_go = expired(group, None, &keeps, now, retention_ms);
-        if !had_members && may_go == Expired::default() {
+        let candidates = expired(group, None, &keeps, now, retention_ms);
+        if !had_members && candidates == Expired::default() {
             return Ok(());
         }
         let cell = self.cell(id)?;
@@ -202,7 +206,7 @@ impl Groups {
         if self.with_replay(cell, is_due)? != Some(true) {
             return Ok(());
         }
-        // The record of a transaction that is being committed would be replaced by the older offset.
+        // Write nothing while a transaction commits offsets, because the older offset would replace its record.
         let decide = |group: &GroupOffsets, written: &Written| {
             Ok(if written.undecided == 0 { changes(group) } else { Vec::new() })
         };
@@ -217,10 +221,12 @@ impl Groups {
         if topic == OFFSETS_TOPIC || !self.has_offsets() {
             return Ok(());
         }
-        // Offsets that cannot be read now would come back after a recovery, so the topic cannot be created before.
+        // Return an error if offsets cannot be read: they would come back after a recovery, so the topic must not be
+        // created yet.
         let groups = self.written_groups()?;
         let with = groups.into_iter().filter(|(_, group)| group.partitions(topic).next().is_some());
-        // The log does not show commits that are not synced yet, or whose transaction has not ended.
+        // Add the groups with commits that the replay lacks, because they are not synced or their transaction has not
+        // ended.
         let mut cells = self.known_cells();
         cells.retain(|cell| cell.commits.lock().partitions(topic).next().is_some());
         let ids: SortedSet<_> =
@@ -229,6 +235,7 @@ impl Groups {
         let all = |group: &GroupOffsets, written: &Written| {
             let mut partitions: SortedSet<i32> =
                 group.partitions(topic).chain(written.partitions(topic)).collect();
+            // Keep the start of a group that waits for a topic of this name.
             if written.undecided == 0 && group.awaits(topic) {
                 partitions.remove(&0);
             }
@@ -265,7 +272,7 @@ mod tests {
         groups.iter().for_each(|group| group.commit_offsets([("t", 0, 9)]).unwrap());
         let moved = |id: &str| {
             let (group, topic) = (id.into(), "t".into());
-            Arc::new(Moved { group, topic, partition: 0, from: 9, to: 5 })
+            Arc::new(MovedOffset { group, topic, partition: 0, from: 9, to: 5 })
         };
         let [a, b] = groups;
         a.groups.maintenance.lock().moved.extend([moved("b"), moved("a")]);

@@ -7,7 +7,7 @@
 //!
 //! Invariants:
 //! - No code of the user's (clock, assignor, listener, waker) runs or is dropped while a lock is held.
-//! - Expired members are looked for in every call about a group, and in the store's maintenance.
+//! - Every call about a group removes its expired members, and so does the store's maintenance.
 //! - The state of a group is removed from memory when the group has no members, no handle refers to it, and
 //!   the log contains everything about it.
 //! - The log keeps committed offsets and the last list of members across restarts. The members themselves
@@ -44,7 +44,7 @@ use crate::record::fields::TEXT_BYTES_MAX;
 use crate::sorted::SortedMap;
 use crate::sync::{Arc, AtomicBool, AtomicU64, Condvar, Mutex, Ordering, Rank};
 use crate::topic::Topics;
-use coordinator::{Coordinator, RemovalReason, Step, Wakeups};
+use coordinator::{Coordinator, MemberStep, RemovalReason, Wakeups};
 use slots::{MemberNo, PartitionRef};
 use target::Installed;
 
@@ -110,7 +110,7 @@ pub(crate) struct AssignedPartition {
     /// Distinguishes the topic from earlier ones with the same name.
     pub(crate) instance: usize,
     pub(crate) partition: i32,
-    place: PartitionRef,
+    partition_ref: PartitionRef,
 }
 
 /// The partitions that a member has to give back or take.
@@ -140,7 +140,8 @@ impl Groups {
         }
     }
 
-    /// Returns the time between two automatic commits of a group, which is shorter while one of its queues lacks room.
+    /// Returns the time between two automatic commits of a group, which is shorter while one of its queues is nearly
+    /// full.
     pub(crate) fn commit_interval(&self, group: &str, interval_ms: u64) -> Duration {
         self.env.queues.commit_interval(Duration::from_millis(interval_ms), group)
     }
@@ -172,7 +173,8 @@ impl Groups {
         self.env.check_writable()
     }
 
-    /// Returns a group. Its epoch continues from the last one in the log.
+    /// Returns the state of a group, and creates it in memory if needed. Its epoch continues from the last one in the
+    /// log.
     ///
     /// # Errors
     /// Returns an error if the name is too long for a record, or if the records about the group cannot be
@@ -199,11 +201,11 @@ impl Groups {
             None => None,
         };
         if let Some((epoch, has_members)) = known {
-            // Another program may have written any number. The clamp leaves room for increments and excludes
-            // negative numbers, which have special meanings.
+            // Another program may have written any number. The clamp leaves space for increments, and excludes negative
+            // numbers, which have special meanings.
             let epoch = epoch.clamp(0, i32::MAX / 2);
             *cell.state.lock() = Coordinator::new(epoch);
-            // The members that the log lists ended with their process.
+            // The members that the log lists ended with their process, so the empty list still has to be written.
             cell.state.lock().unwritten = has_members && !self.env.is_read_only();
         }
         cell.state.lock().next_no = self.maintenance.lock().next_no;
@@ -229,12 +231,12 @@ impl Groups {
         done
     }
 
-    /// The topic that currently has this name, and its number of partitions.
-    fn look(&self, name: &str) -> Option<(usize, u32)> {
+    /// Returns the index and the number of partitions of the topic that has this name now.
+    fn lookup_topic(&self, name: &str) -> Option<(usize, u32)> {
         self.topics.known(name).ok().map(|topic| (topic.index, topic.partitions()))
     }
 
-    /// Adds a member.
+    /// Adds a member. Returns an error if it has no assignor in common with the other members.
     pub(crate) fn join(&self, cell: &Arc<GroupCell>, joining: JoinSettings) -> Result<MemberHandle> {
         self.check_writable()?;
         let instance = joining.instance_id.clone();
@@ -244,7 +246,7 @@ impl Groups {
             check_text("partition.assignment.strategy", name, GROUP_TEXT_BYTES_MAX)?;
         }
         let no = self.with_state(cell, |state, now, wakeups| {
-            let no = state.join(joining, now, &|name| self.look(name), wakeups)?;
+            let no = state.join(joining, now, &|name| self.lookup_topic(name), wakeups)?;
             state.member(no).map(|(id, _)| (no, Arc::clone(id)))
         });
         let Some((no, member_id)) = no else {
@@ -256,7 +258,8 @@ impl Groups {
         Ok(MemberHandle { cell: Arc::clone(cell), no, instance, member_id, losses })
     }
 
-    /// Called by each poll of a member. `wanted` is the sorted list of topics that it subscribes to, if that
+    /// Returns the partitions that a member has to give back or take, after computing a new target assignment if one is
+    /// needed. Each poll of a member calls this. `wanted` is the sorted list of topics that it subscribes to, if that
     /// list changed.
     ///
     /// # Errors
@@ -272,15 +275,24 @@ impl Groups {
             let version = self.topics.version();
             let step: std::result::Result<_, RemovalReason> =
                 self.with_state(&handle.cell, |state, now, _| {
-                    let look = |name: &str| self.look(name);
-                    state.refresh(version, &look);
-                    let step =
-                        state.heartbeat(handle.no, handle.instance.as_deref(), now, wanted.take(), &look)?;
+                    let lookup_topic = |name: &str| self.lookup_topic(name);
+                    state.refresh(version, &lookup_topic);
+                    let step = state.heartbeat(
+                        handle.no,
+                        handle.instance.as_deref(),
+                        now,
+                        wanted.take(),
+                        &lookup_topic,
+                    )?;
                     Ok(match step {
-                        Step::Nothing => Some(AssignmentChange::Nothing),
-                        Step::Plan => None,
-                        Step::GiveBack(places) => Some(AssignmentChange::GiveBack(assigned(state, places))),
-                        Step::Take(places) => Some(AssignmentChange::Take(assigned(state, places))),
+                        MemberStep::Nothing => Some(AssignmentChange::Nothing),
+                        MemberStep::Plan => None,
+                        MemberStep::GiveBack(partition_refs) => {
+                            Some(AssignmentChange::GiveBack(assigned(state, partition_refs)))
+                        }
+                        MemberStep::Take(partition_refs) => {
+                            Some(AssignmentChange::Take(assigned(state, partition_refs)))
+                        }
                     })
                 });
             match step {
@@ -291,7 +303,8 @@ impl Groups {
         }
     }
 
-    /// Lets an assignor compute a new assignment, with no lock held.
+    /// Runs the assignor with no lock held, and installs its result as the target unless the epoch has changed
+    /// meanwhile.
     fn plan(&self, cell: &GroupCell) -> Result<()> {
         let Some(plan) = self.with_state(cell, |state, now, wakeups| state.plan(now, wakeups)) else {
             return Ok(());
@@ -302,13 +315,13 @@ impl Groups {
             self.with_state(cell, |state, now, wakeups| state.install(&plan, &answer, now, wakeups));
         drop(planning);
         match installed {
-            Installed::Late => Ok(()),
-            Installed::Followed => {
+            Installed::Outdated => Ok(()),
+            Installed::Accepted => {
                 // A failed write is reported and retried later, and no records wait for it.
                 let _ = self.write_members(cell);
                 Ok(())
             }
-            Installed::Wrong(why) => {
+            Installed::Invalid(why) => {
                 let group = cell.id.to_string();
                 let assignor = plan.name.to_string();
                 Err(ErrorKind::InvalidAssignment { group, assignor, why }.into())
@@ -318,9 +331,10 @@ impl Groups {
 
     /// Called when a member has stopped reading the partitions that it had to give back.
     pub(crate) fn confirm_revoked(&self, handle: &MemberHandle, assigned: &[AssignedPartition]) {
-        let places: Vec<PartitionRef> = assigned.iter().map(|assigned| assigned.place).collect();
+        let partition_refs: Vec<PartitionRef> =
+            assigned.iter().map(|assigned| assigned.partition_ref).collect();
         self.with_state(&handle.cell, |state, now, wakeups| {
-            state.confirm_revoked(handle.no, &places, now, wakeups)
+            state.confirm_revoked(handle.no, &partition_refs, now, wakeups)
         });
     }
 
@@ -336,7 +350,8 @@ impl Groups {
         }
     }
 
-    /// Called when a consumer is closed or dropped.
+    /// Ends a membership when its consumer is closed or dropped. If the group is empty then, that is written to the
+    /// log.
     pub(crate) fn leave(&self, handle: &MemberHandle) {
         let now_ms = self.env.clock.now_ms();
         let empty = self.with_state(&handle.cell, |state, now, wakeups| {
@@ -357,10 +372,10 @@ impl Groups {
         state.member(handle.no).map(|(_, epoch)| epoch).filter(|epoch| *epoch >= 0)
     }
 
-    /// How long until a member may expire.
-    pub(crate) fn next_look(&self, handle: &MemberHandle) -> Option<Duration> {
+    /// Returns how long until a member of the group may expire.
+    pub(crate) fn next_expiry_check(&self, handle: &MemberHandle) -> Option<Duration> {
         let now = self.env.clock.monotonic();
-        handle.cell.state.lock().next_look(now).map(|at| at.saturating_sub(now))
+        handle.cell.state.lock().next_expiry_check(now).map(|at| at.saturating_sub(now))
     }
 }
 
@@ -374,12 +389,12 @@ fn check_text(name: &'static str, text: &str, bytes_max: usize) -> Result<()> {
     Err(ErrorKind::InvalidConfig { name, value, why }.into())
 }
 
-fn assigned(state: &Coordinator, places: Vec<PartitionRef>) -> Vec<AssignedPartition> {
-    let name = |place| {
-        let (topic, instance, partition) = state.slots.name_of(place)?;
-        Some(AssignedPartition { topic, instance, partition, place })
+fn assigned(state: &Coordinator, partition_refs: Vec<PartitionRef>) -> Vec<AssignedPartition> {
+    let name = |partition_ref| {
+        let (topic, instance, partition) = state.slots.name_of(partition_ref)?;
+        Some(AssignedPartition { topic, instance, partition, partition_ref })
     };
-    places.into_iter().filter_map(name).collect()
+    partition_refs.into_iter().filter_map(name).collect()
 }
 
 /// Exists while a thread computes a target. Dropping it, even in a panic, allows other threads to compute

@@ -81,7 +81,7 @@ struct LastOffset {
     end: Offset,
 }
 
-/// An offset that counts when `log` is committed up to `end`.
+/// A group's offset that becomes durable when `log` is committed up to `end`.
 pub(crate) struct UnsyncedOffset {
     /// Only offsets without metadata and outside of transactions are remembered.
     pub(crate) offset: Option<Offset>,
@@ -105,14 +105,15 @@ pub(super) struct Written {
     /// The partitions whose offsets were written to `log`, or read from it by their owners. `None` if a commit of the
     /// same offset would change something, or if that is not known.
     offsets: HashMap<TopicPartition, Option<LastOffset>>,
-    /// The transactions with offsets of the group whose commit was asked for and has not ended, by their numbers.
+    /// The transactions with offsets of the group whose commit was requested and has not ended, in the order of their
+    /// numbers.
     pub(super) pending: Vec<PendingCommit>,
     /// The number of the next one.
     pub(super) next_pending: u64,
     /// How many of them have written their offsets.
     pub(super) undecided: usize,
-    /// The error of each such transaction that could not be ended, by its producer id.
-    pub(super) doubts: Vec<(i64, Error)>,
+    /// The transactions that are in doubt: the producer id of each, and the error that kept it from ending.
+    pub(super) in_doubt_transactions: Vec<(i64, Error)>,
 }
 
 impl Written {
@@ -121,7 +122,7 @@ impl Written {
         self.undecided == 0 && self.log.upgrade().is_none_or(|log| log.high_watermark() >= self.end)
     }
 
-    /// Notes the end of an append.
+    /// Records the end of an append. If it went to another log than the last one, the remembered offsets are dropped.
     pub(super) fn note(&mut self, log: &Arc<Log>, end: Offset) {
         if !self.is_of(log) {
             self.log = Arc::downgrade(log);
@@ -134,7 +135,8 @@ impl Written {
         std::ptr::eq(self.log.as_ptr(), Arc::as_ptr(log))
     }
 
-    /// Appends the batches into which `changes` were encoded. Returns the end of the last one.
+    /// Appends the batches into which `changes` were encoded, and invalidates the remembered offsets of their
+    /// partitions. Returns the end of the last batch.
     pub(super) fn append(
         &mut self,
         log: &Arc<Log>,
@@ -158,7 +160,8 @@ impl Written {
         appended.map(|()| end)
     }
 
-    /// Notes an offset that was just appended outside of a transaction, up to `end`.
+    /// Remembers an offset that was just appended outside of a transaction, up to `end`. One with metadata is
+    /// remembered as unknown.
     pub(super) fn remember(
         &mut self,
         at: &TopicPartition,
@@ -166,15 +169,11 @@ impl Written {
         new: &OffsetAndMetadata,
         end: Offset,
     ) {
-        let last = if new.metadata.is_empty() {
-            Some(LastOffset { instance, offset: new.offset, end })
-        } else {
-            None
-        };
+        let last = new.metadata.is_empty().then_some(LastOffset { instance, offset: new.offset, end });
         self.offsets.insert(at.clone(), last);
     }
 
-    /// Notes a durable offset that was read from `log`, unless one was written before or meanwhile.
+    /// Remembers a durable offset that was read from `log`, unless one was written before or meanwhile.
     pub(super) fn remember_read(
         &mut self,
         log: &Arc<Log>,
@@ -194,16 +193,16 @@ impl Written {
     pub(super) fn durable(&self, log: &Arc<Log>, at: &TopicPartition, instance: usize) -> Option<Offset> {
         let last = self.offsets.get(at)?.as_ref().filter(|last| last.instance == instance)?;
         let is_durable = self.is_of(log) && last.end <= log.high_watermark();
-        if is_durable { Some(last.offset) } else { None }
+        is_durable.then_some(last.offset)
     }
 
-    /// Returns the partitions of a topic for which offsets were written. The log may not show them yet.
+    /// Returns the partitions of a topic for which offsets were written. The replay may not have them yet.
     pub(super) fn partitions(&self, topic: &str) -> impl Iterator<Item = i32> {
         self.offsets.keys().filter(move |at| *at.topic == *topic).map(|at| at.partition)
     }
 
-    /// The end in `log`, or 0 if the append went to another log. A log that was reopened may have lost
-    /// records, so nobody may wait for their offsets.
+    /// Returns the end of the last append in `log`, or 0 if it went to another log. A reopened log may have lost those
+    /// records, so a wait for their offsets might never end.
     pub(super) fn end_in(&self, log: &Arc<Log>) -> Offset {
         if self.is_of(log) { self.end } else { 0 }
     }
@@ -257,8 +256,8 @@ impl Groups {
         self.rewrite_as_written(cell, |group, _| decide(group))
     }
 
-    /// Like [`Groups::rewrite`], but without writing pending moves first. [`Groups::write_moved`] uses this
-    /// itself.
+    /// Like [`Groups::rewrite`], but without first writing the offsets that were moved back, because
+    /// [`Groups::write_moved`] uses this itself. The changes are durable when this returns.
     pub(super) fn rewrite_as_written(
         &self,
         cell: &GroupCell,
@@ -269,9 +268,10 @@ impl Groups {
         let log = self.log_to_write(cell)?;
         loop {
             let now_ms = self.env.clock.now_ms();
-            let replay = self.as_written(cell, &log)?;
+            let replay = self.replay_after_own_writes(cell, &log)?;
             let outcome = writing(cell, &log, |written| {
                 let replay = replay.lock();
+                // Another commit was appended after the replay was read, so start over.
                 if replay.next() < written.end_in(&log) {
                     return Ok(None);
                 }
@@ -312,55 +312,62 @@ impl Groups {
         written
     }
 
-    /// Returns the replay of a log, after it has read all committed records.
+    /// Returns the replay of a log, after it has read all committed records and applied the transactions that are
+    /// decided as committed.
     pub(super) fn replay(&self, log: &Arc<Log>) -> Result<Arc<Mutex<Replay>>> {
         let new = || Arc::new(Mutex::ranked(Rank::Replay, Replay::new(log.partition())));
         let replay = Arc::clone(self.replays.lock().entry(log.partition()).or_insert_with(new));
-        let still = self.env.freeze_clock();
-        // In a read-only store, markers may be missing behind the last records.
-        let looked = self.env.decisions_around(|| {
+        let frozen = self.env.freeze_clock();
+        // A committed transaction may not have its marker yet. A read-only store takes the outcomes from the writer's
+        // decisions, and a writable one from memory.
+        let decisions = self.env.decisions_around(|| {
             log.refresh()?;
             replay.lock().catch_up(log)
         })?;
         let is_damaged = {
             let mut replay = replay.lock();
-            match looked {
-                Some(looked) => replay.end_transactions(|id, epoch| looked.is_committed(log, id, epoch)),
+            match decisions {
+                Some(decisions) => {
+                    replay.end_transactions(|id, epoch| decisions.is_committed(log, id, epoch))
+                }
                 None => {
                     replay.catch_up(log)?;
                     replay.end_transactions(|id, epoch| self.env.producers.outcomes.is_committed(id, epoch));
-                    // A commit is forgotten when its marker is synced, which may have happened in between.
+                    // Read again: an outcome is dropped from memory once its marker is synced, which may have happened
+                    // in between.
                     replay.catch_up(log)?;
                 }
             }
             replay.is_damaged()
         };
-        drop(still);
+        drop(frozen);
         if is_damaged && let Some(retention_ms) = self.retention.ms {
             let now = self.env.checked_now();
             let is_over = |before_ms| now.age_ms(before_ms).is_some_and(|age| age >= retention_ms);
-            replay.lock().let_damage_pass(is_over);
+            replay.lock().expire_damage(is_over);
         }
         Ok(replay)
     }
 
     /// Like [`Groups::replay`], but first waits until everything is committed that the group wrote before
     /// this call, including offsets that were moved back. Returns `None` if no offset was ever committed in the store.
-    fn settled(&self, cell: &GroupCell) -> Result<Option<Arc<Mutex<Replay>>>> {
-        // One of these transactions may be about to create the log.
+    fn up_to_date_replay(&self, cell: &GroupCell) -> Result<Option<Arc<Mutex<Replay>>>> {
+        // Wait before the log is looked up, because one of these transactions may be about to create it.
         cell.wait_for_transactions()?;
         let Some(log) = self.log_of(&cell.id)? else { return Ok(None) };
         self.write_moved(Some(&cell.id))?;
         let readable = self.env.producers.outcomes.check_readable();
-        let replay = self.as_written(cell, &log)?;
+        let replay = self.replay_after_own_writes(cell, &log)?;
         if readable.is_err() && replay.lock().has_open_transactions() {
-            // These transactions may be committed. With its older offsets, the group would process records twice.
+            // The outcomes cannot be read, and the open transactions may be committed. With its older offsets, the
+            // group would process records twice.
             readable?;
         }
         Ok(Some(replay))
     }
 
-    fn as_written(&self, cell: &GroupCell, log: &Arc<Log>) -> Result<Arc<Mutex<Replay>>> {
+    /// Returns the replay of `log`, after waiting until the group's last append is committed.
+    fn replay_after_own_writes(&self, cell: &GroupCell, log: &Arc<Log>) -> Result<Arc<Mutex<Replay>>> {
         let end = cell.commits.lock().end_in(log);
         if end > log.high_watermark() {
             log.wait_committed(end, None)?;
@@ -371,7 +378,7 @@ impl Groups {
     /// Calls `f` with the replay that contains this group. Returns `None` if no offset was ever committed in
     /// the store.
     pub(super) fn with_replay<T>(&self, cell: &GroupCell, f: impl FnOnce(&Replay) -> T) -> Result<Option<T>> {
-        Ok(self.settled(cell)?.map(|replay| f(&replay.lock())))
+        Ok(self.up_to_date_replay(cell)?.map(|replay| f(&replay.lock())))
     }
 
     /// Returns the group's committed offset of each partition.
@@ -391,26 +398,28 @@ impl Groups {
         partitions: &[(&str, i32)],
     ) -> Result<Vec<Result<Option<OffsetAndMetadata>>>> {
         self.compare_with(partitions);
-        let Some(replay) = self.settled(cell)? else {
+        let Some(replay) = self.up_to_date_replay(cell)? else {
             return Ok(partitions.iter().map(|_| Ok(None)).collect());
         };
-        let told: Vec<Result<Option<OffsetAndMetadata>>> = {
+        let stored: Vec<Result<Option<OffsetAndMetadata>>> = {
             let replay = replay.lock();
             let of = |(topic, partition): &(&str, i32)| {
                 Ok(replay.committed(&cell.id, topic, *partition)?.map(OffsetAndMetadata::of))
             };
             partitions.iter().map(of).collect()
         };
-        let at_most_end = |((topic, partition), told): (&(&str, i32), Result<Option<OffsetAndMetadata>>)| {
-            Ok(told?.map(|told| {
-                let offset = self.at_most_end(topic, *partition, told.offset);
-                OffsetAndMetadata { offset, ..told }
-            }))
-        };
-        Ok(partitions.iter().zip(told).map(at_most_end).collect())
+        let at_most_end =
+            |((topic, partition), stored): (&(&str, i32), Result<Option<OffsetAndMetadata>>)| {
+                Ok(stored?.map(|stored| {
+                    let offset = self.at_most_end(topic, *partition, stored.offset);
+                    OffsetAndMetadata { offset, ..stored }
+                }))
+            };
+        Ok(partitions.iter().zip(stored).map(at_most_end).collect())
     }
 
-    /// Returns all stored offsets of a group, and those of `others`, by topic and partition.
+    /// Returns all stored offsets of a group, including its starts, by topic and partition. The partitions in `others`
+    /// are in the result even without an offset.
     pub(super) fn all_stored(
         &self,
         cell: &GroupCell,
@@ -419,10 +428,12 @@ impl Groups {
         let known: Option<Result<SortedSet<_>>> = self.with_replay(cell, |replay| {
             replay.check_offsets_of(&cell.id)?;
             let group = replay.groups.get(&cell.id);
-            let is_note =
+            let is_pattern_marker =
                 |topic: &str| topic == OFFSETS_TOPIC && group.is_some_and(|group| group.awaits(topic));
-            let topics =
-                group.into_iter().flat_map(|group| &group.topics).filter(|(topic, _)| !is_note(topic));
+            let topics = group
+                .into_iter()
+                .flat_map(|group| &group.topics)
+                .filter(|(topic, _)| !is_pattern_marker(topic));
             let known = topics.flat_map(|(topic, partitions)| {
                 partitions.keys().map(|partition| (Arc::clone(topic), *partition))
             });
@@ -431,10 +442,10 @@ impl Groups {
         let mut all = known.transpose()?.unwrap_or_default();
         all.extend(others);
         let names: Vec<(&str, i32)> = all.iter().map(|(topic, partition)| (&**topic, *partition)).collect();
-        let told = self.stored(cell, &names)?;
+        let stored = self.stored(cell, &names)?;
         let with_name =
-            |((topic, partition), told): (_, Result<_>)| Ok((TopicPartition { topic, partition }, told?));
-        all.into_iter().zip(told).map(with_name).collect()
+            |((topic, partition), stored): (_, Result<_>)| Ok((TopicPartition { topic, partition }, stored?));
+        all.into_iter().zip(stored).map(with_name).collect()
     }
 
     /// Returns every group that has records in the offsets topic.
@@ -460,10 +471,10 @@ impl GroupPositions for Positions {
         let Some(log) = groups.log_of(group)? else { return Ok(None) };
         let replay = groups.replay(&log)?;
         let replay = replay.lock();
-        let told = replay.committed(group, topic, partition)?.map(|value| value.offset);
+        let stored = replay.committed(group, topic, partition)?.map(|value| value.offset);
         // An offset that is to be moved back counts even before the change is written: the records above it
         // may not be those that the group read.
-        Ok(told.map(|told| groups.moved_to(group, topic, partition).map_or(told, |to| to.min(told))))
+        Ok(stored.map(|stored| groups.moved_to(group, topic, partition).map_or(stored, |to| to.min(stored))))
     }
 }
 
@@ -515,14 +526,14 @@ pub(super) fn writing<T>(
     // user's code. So the clock is read before the lock is taken, and the notifications wait until it is
     // released.
     let hold = callback::DelayedNotifications::begin();
-    let still = log.freeze_clock();
+    let frozen = log.freeze_clock();
     let (result, appended) = {
         let mut written = cell.commits.lock();
         let before = written.end_in(log);
         let result = work(&mut written);
         (result, written.end_in(log) != before)
     };
-    drop(still);
+    drop(frozen);
     drop(hold);
     log.notify_appended(appended);
     result

@@ -28,7 +28,7 @@ use crate::types::Offset;
 
 /// A committed offset and the offset of its record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct OffsetEntry {
     at: Offset,
     value: std::result::Result<OffsetValue, Malformed>,
 }
@@ -48,7 +48,7 @@ pub(super) struct Listed {
 /// Everything that the log contains about one group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GroupOffsets {
-    pub(super) topics: SortedMap<Arc<str>, SortedMap<i32, Entry>>,
+    pub(super) topics: SortedMap<Arc<str>, SortedMap<i32, OffsetEntry>>,
     pub(super) listed: Option<Listed>,
 }
 
@@ -91,12 +91,12 @@ struct Damage {
     /// The timestamp of the first record after the range. The lost records are older.
     before_ms: Option<i64>,
     /// `true` if all lost records are older than the retention time of offsets.
-    over: bool,
+    is_expired: bool,
 }
 
 /// A record whose transaction has not ended yet.
 #[derive(Debug)]
-struct Pending {
+struct UncommittedRecord {
     at: Offset,
     key: Option<Vec<u8>>,
     value: Option<Vec<u8>>,
@@ -113,9 +113,9 @@ pub(super) struct Replay {
     damage: Vec<Damage>,
     /// Offsets that were deleted after a damaged range, with the offset of the deletion. Damage before it
     /// does not matter for them.
-    taken_back: HashMap<(String, String, i32), Offset>,
+    deleted_after_damage: HashMap<(String, String, i32), Offset>,
     /// By the id and the epoch of the producer.
-    pending: HashMap<(i64, i16), Vec<Pending>>,
+    pending: HashMap<(i64, i16), Vec<UncommittedRecord>>,
 }
 
 impl Replay {
@@ -129,10 +129,13 @@ impl Replay {
             let from = self.cursor.next;
             match self.cursor.replay(log, ReadOptions::for_replay())? {
                 Some(Found::Records(records)) => {
-                    self.lacks(log, from..records.batches().next().map_or(from, |first| first.base_offset()));
-                    self.take(&records);
+                    self.note_missing(
+                        log,
+                        from..records.batches().next().map_or(from, |first| first.base_offset()),
+                    );
+                    self.apply_batches(&records);
                 }
-                Some(Found::Gap(offsets)) => self.lacks(log, offsets),
+                Some(Found::Gap(offsets)) => self.note_missing(log, offsets),
                 Some(Found::Damage(offsets, error)) => self.damage.push(match error.kind() {
                     ErrorKind::Corrupt { file, position, .. } => {
                         Damage::new(file.clone(), *position, offsets)
@@ -145,8 +148,8 @@ impl Replay {
         }
     }
 
-    /// Notes that the log has no records at these offsets. Either compaction removed them, or they are lost.
-    fn lacks(&mut self, log: &Log, offsets: Range<Offset>) {
+    /// Handles offsets at which the log has no records: they count as damage unless a compaction can have removed them.
+    fn note_missing(&mut self, log: &Log, offsets: Range<Offset>) {
         if !offsets.is_empty() && log.is_lost(offsets.start) {
             self.damage.push(Damage::in_directory(log, offsets));
         }
@@ -159,13 +162,13 @@ impl Replay {
 
     /// Returns `true` if offsets that have not expired may be lost.
     pub(super) fn is_damaged(&self) -> bool {
-        self.damage.iter().any(|damage| !damage.over)
+        self.damage.iter().any(|damage| !damage.is_expired)
     }
 
-    /// Finds the damage that is older than the retention time of offsets.
-    pub(super) fn let_damage_pass(&mut self, is_over: impl Fn(i64) -> bool) {
+    /// Marks the damage as expired whose lost records are all older than the retention time of offsets.
+    pub(super) fn expire_damage(&mut self, is_over: impl Fn(i64) -> bool) {
         for damage in &mut self.damage {
-            damage.over |= damage.before_ms.is_some_and(&is_over);
+            damage.is_expired |= damage.before_ms.is_some_and(&is_over);
         }
     }
 
@@ -181,7 +184,7 @@ impl Replay {
         })
     }
 
-    /// Returns the groups that have done records from `end` on in this partition, with their offsets.
+    /// Returns the groups that have finished records at or beyond `end` in this partition, with their offsets.
     pub(super) fn behind(
         &self,
         topic: &str,
@@ -190,14 +193,16 @@ impl Replay {
     ) -> impl Iterator<Item = (&Arc<str>, &OffsetValue)> {
         let highest = self.highest.get(topic).and_then(|partitions| partitions.get(&partition));
         let is_any_behind = highest.is_some_and(|highest| *highest > end);
-        let groups = if is_any_behind { Some(&self.groups) } else { None };
+        let groups = is_any_behind.then_some(&self.groups);
         groups.into_iter().flatten().filter_map(move |(id, group)| {
             Some((id, group.offset(topic, partition).filter(|value| value.done_to() > end)?))
         })
     }
 
-    fn take(&mut self, records: &Records) {
+    /// Applies the batches of `records`. Those of a transaction are buffered until its marker commits or aborts them.
+    fn apply_batches(&mut self, records: &Records) {
         for batch in records.batches() {
+            // The first record after a damaged range gives the latest time that its lost records can have.
             for damage in self.damage.iter_mut().rev().take_while(|damage| damage.before_ms.is_none()) {
                 damage.before_ms = batch.records().next().map(|record| record.timestamp_ms());
             }
@@ -210,7 +215,7 @@ impl Replay {
                     let owned = |bytes: Option<&[u8]>| bytes.map(<[u8]>::to_vec);
                     let pending = self.pending.entry((producer_id, batch.producer_epoch())).or_default();
                     for record in batch.records() {
-                        pending.push(Pending {
+                        pending.push(UncommittedRecord {
                             at: record.offset(),
                             key: owned(record.key()),
                             value: owned(record.value()),
@@ -233,16 +238,16 @@ impl Replay {
         !self.pending.is_empty()
     }
 
-    /// Takes over what the transactions of these producers (ids and epochs) have written, because they are committed.
+    /// Applies the buffered records of the transactions that `is_committed` accepts, by producer id and epoch.
     pub(super) fn end_transactions(&mut self, is_committed: impl Fn(i64, i16) -> bool) {
         let committed = self.pending.extract_if(|(id, epoch), _| is_committed(*id, *epoch));
-        let committed: Vec<Pending> = committed.flat_map(|(_, records)| records).collect();
-        for Pending { at, key, value } in committed {
+        let committed: Vec<UncommittedRecord> = committed.flat_map(|(_, records)| records).collect();
+        for UncommittedRecord { at, key, value } in committed {
             self.apply(at, key.as_deref(), value.as_deref());
         }
     }
 
-    /// Removes what open transactions have written before for a key that is deleted now, as in Kafka.
+    /// Drops the buffered records of open transactions for a key that is deleted now, as in Kafka.
     fn forget_pending(&mut self, key: Option<&[u8]>) {
         for records in self.pending.values_mut() {
             records.retain(|record| record.key.as_deref() != key);
@@ -260,7 +265,7 @@ impl Replay {
                         Some(value) => {
                             let value = OffsetValue::decode(value);
                             let committed = value.as_ref().map_or(0, OffsetValue::done_to);
-                            partitions.insert(partition, Entry { at, value });
+                            partitions.insert(partition, OffsetEntry { at, value });
                             let highest = self.highest.entry(topic.as_str().into()).or_default();
                             let highest = highest.entry(partition).or_default();
                             *highest = committed.max(*highest);
@@ -268,8 +273,8 @@ impl Replay {
                         None => {
                             partitions.remove(&partition);
                             if !self.damage.is_empty() {
-                                let taken_back = (group.clone(), topic.clone(), partition);
-                                self.taken_back.insert(taken_back, at);
+                                let deleted_after_damage = (group.clone(), topic.clone(), partition);
+                                self.deleted_after_damage.insert(deleted_after_damage, at);
                             }
                         }
                     }
@@ -310,20 +315,23 @@ impl Replay {
         }
     }
 
+    /// Returns the stored offset of a partition. Returns `OffsetsDamaged` if its record is invalid, or if a damaged
+    /// range may hide a newer one.
     pub(super) fn committed(&self, group: &str, topic: &str, partition: i32) -> Result<Option<&OffsetValue>> {
         let entry = self.groups.get(group).and_then(|group| group.topics.get(topic)?.get(&partition));
-        let taken_back = || self.taken_back.get(&(group.to_owned(), topic.to_owned(), partition)).copied();
+        let deleted_after_damage =
+            || self.deleted_after_damage.get(&(group.to_owned(), topic.to_owned(), partition)).copied();
         let hides = |damage: &&Damage| match entry {
             Some(entry) => entry.at < damage.offsets.start,
-            None => !damage.over && taken_back().is_none_or(|at| at < damage.offsets.start),
+            None => !damage.is_expired && deleted_after_damage().is_none_or(|at| at < damage.offsets.start),
         };
         if let Some(damage) = self.damage.iter().rfind(hides) {
             return Err(damage.error(group, topic, partition));
         }
         match entry {
             None => Ok(None),
-            Some(Entry { value: Ok(value), .. }) => Ok(Some(value)),
-            Some(Entry { at, value: Err(why) }) => {
+            Some(OffsetEntry { value: Ok(value), .. }) => Ok(Some(value)),
+            Some(OffsetEntry { at, value: Err(why) }) => {
                 let group = group.to_owned();
                 let topic = topic.to_owned();
                 let file = super::OFFSETS_TOPIC.into();
@@ -342,17 +350,19 @@ impl Replay {
     pub(super) fn check_offsets_of(&self, group: &str) -> Result<()> {
         let entries = self.groups.get(group).into_iter().flat_map(|group| group.topics.values());
         let last = entries.flat_map(|partitions| partitions.values().map(|entry| entry.at)).max();
-        self.check_behind(last, group)
+        self.check_no_damage_after(last, group)
     }
 
     /// Returns an error if all records about a group may be lost.
     pub(super) fn check_anything_of(&self, group: &str) -> Result<()> {
         let listed = self.groups.get(group).and_then(|group| group.listed.as_ref()).map(|listed| listed.at);
-        self.check_behind(listed, group).or_else(|_| self.check_offsets_of(group))
+        self.check_no_damage_after(listed, group).or_else(|_| self.check_offsets_of(group))
     }
 
-    fn check_behind(&self, last: Option<Offset>, group: &str) -> Result<()> {
-        let hides = |damage: &&Damage| !damage.over && last.is_none_or(|last| last < damage.offsets.start);
+    /// Returns an error if there is unexpired damage after `last`, the offset of the group's last record.
+    fn check_no_damage_after(&self, last: Option<Offset>, group: &str) -> Result<()> {
+        let hides =
+            |damage: &&Damage| !damage.is_expired && last.is_none_or(|last| last < damage.offsets.start);
         match self.damage.iter().rfind(hides) {
             Some(damage) => Err(damage.error(group, super::OFFSETS_TOPIC, self.partition)),
             None => Ok(()),
@@ -361,13 +371,13 @@ impl Replay {
 }
 
 impl Damage {
-    /// Records that are lost at no known place of a file.
+    /// Describes records that are lost at no known position of a file.
     fn in_directory(log: &Log, offsets: Range<Offset>) -> Self {
         Damage::new(PathBuf::from(format!("{}-{}", log.topic(), log.partition())), 0, offsets)
     }
 
     fn new(file: PathBuf, position: u64, offsets: Range<Offset>) -> Self {
-        Damage { file, position, offsets, before_ms: None, over: false }
+        Damage { file, position, offsets, before_ms: None, is_expired: false }
     }
 
     fn error(&self, group: &str, topic: &str, partition: i32) -> Error {

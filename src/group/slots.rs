@@ -33,19 +33,20 @@ pub(super) struct TopicSlot {
     pub(super) partitions: u32,
     /// The partitions from this number on were created after a member had subscribed.
     pub(super) first_new: u32,
-    /// Whether the group had offsets in the topic before its present members began to read. `None` until one asks.
+    /// Whether the group had offsets in the topic before its present members began to read. `None` until the first of
+    /// them needs it.
     pub(super) was_read: Option<bool>,
     /// Where the first owner of each partition began, if the group had no committed offset.
     pub(super) starts: HashMap<i32, Offset>,
     owners: Vec<Option<MemberNo>>,
-    heirs: Vec<Option<MemberNo>>,
+    next_owners: Vec<Option<MemberNo>>,
 }
 
 impl TopicSlot {
     fn grow(&mut self, partitions: u32) {
         self.partitions = partitions;
         self.owners.resize(self.owners.len().max(partitions as usize), None);
-        self.heirs.resize(self.heirs.len().max(partitions as usize), None);
+        self.next_owners.resize(self.next_owners.len().max(partitions as usize), None);
     }
 }
 
@@ -53,16 +54,22 @@ impl TopicSlot {
 pub(super) struct Slots {
     topics: Vec<TopicSlot>,
     by_name: HashMap<Arc<str>, usize>,
-    /// Whether the group had subscribed by a pattern before its present members. `None` until one asks.
+    /// Whether the group had subscribed by a pattern before its present members. `None` until the first of them needs
+    /// it.
     pub(super) had_pattern: Option<bool>,
 }
 
 impl Slots {
-    /// Looks up these topics. Returns `true` if any of them changed.
-    pub(super) fn look_at(&mut self, names: impl Iterator<Item = Arc<str>>, look: TopicLookup<'_>) -> bool {
+    /// Brings the slots of these topics up to date. A topic that has grown keeps its slot, a deleted one loses its
+    /// partitions, and one that is new or was created again gets a new slot. Returns `true` if anything changed.
+    pub(super) fn update(
+        &mut self,
+        names: impl Iterator<Item = Arc<str>>,
+        lookup_topic: TopicLookup<'_>,
+    ) -> bool {
         let mut changed = false;
         for name in names {
-            let now = look(&name);
+            let now = lookup_topic(&name);
             let known = self.by_name.get(&name).copied();
             let same = known.zip(now).and_then(|(at, (instance, partitions))| {
                 let slot = self.topics.get_mut(at).filter(|slot| slot.instance == instance)?;
@@ -74,8 +81,8 @@ impl Slots {
                 continue;
             }
             changed |= known.is_some() || now.is_some();
-            if let Some(gone) = known.and_then(|at| self.topics.get_mut(at)) {
-                gone.partitions = 0;
+            if let Some(deleted) = known.and_then(|at| self.topics.get_mut(at)) {
+                deleted.partitions = 0;
             }
             self.by_name.remove(&name);
             if let Some((instance, partitions)) = now {
@@ -87,7 +94,7 @@ impl Slots {
                     was_read: None,
                     starts: HashMap::new(),
                     owners: Vec::new(),
-                    heirs: Vec::new(),
+                    next_owners: Vec::new(),
                 };
                 slot.grow(partitions);
                 self.by_name.insert(name, self.topics.len());
@@ -121,14 +128,14 @@ impl Slots {
     }
 
     /// Returns the topic's name, its identity among topics of that name, and the partition.
-    pub(super) fn name_of(&self, place: PartitionRef) -> Option<(Arc<str>, usize, i32)> {
-        let slot = self.topics.get(place.topic)?;
-        Some((Arc::clone(&slot.name), slot.instance, place.partition))
+    pub(super) fn name_of(&self, partition_ref: PartitionRef) -> Option<(Arc<str>, usize, i32)> {
+        let slot = self.topics.get(partition_ref.topic)?;
+        Some((Arc::clone(&slot.name), slot.instance, partition_ref.partition))
     }
 
-    /// The member that may read the partition. The place must come from this value.
-    pub(super) fn owner(&mut self, place: PartitionRef) -> &mut Option<MemberNo> {
-        &mut self.topics[place.topic].owners[place.partition as usize]
+    /// The member that may read the partition. `partition_ref` must come from these slots.
+    pub(super) fn owner(&mut self, partition_ref: PartitionRef) -> &mut Option<MemberNo> {
+        &mut self.topics[partition_ref.topic].owners[partition_ref.partition as usize]
     }
 
     /// The topics from this index on.
@@ -137,14 +144,14 @@ impl Slots {
     }
 
     /// The member whose target contains the partition.
-    pub(super) fn heir(&mut self, place: PartitionRef) -> &mut Option<MemberNo> {
-        &mut self.topics[place.topic].heirs[place.partition as usize]
+    pub(super) fn next_owner(&mut self, partition_ref: PartitionRef) -> &mut Option<MemberNo> {
+        &mut self.topics[partition_ref.topic].next_owners[partition_ref.partition as usize]
     }
 
-    pub(super) fn forget_heirs(&mut self) {
+    pub(super) fn clear_next_owners(&mut self) {
         for slot in &mut self.topics {
-            for heir in &mut slot.heirs {
-                *heir = None;
+            for next_owner in &mut slot.next_owners {
+                *next_owner = None;
             }
         }
     }

@@ -32,14 +32,15 @@ pub(crate) enum GroupStart {
     Stored(Offset),
     /// An earlier member began at this offset.
     Noted(Offset),
-    /// Nobody has begun, and the partition is new to the group.
+    /// No consumer has begun, and the partition is new to the group.
     New,
-    /// Nobody has begun, but the group has read the topic before, or has waited for it.
+    /// No consumer has begun, but the group has read the topic before, or has waited for it.
     Added,
+    /// No consumer has begun, and the group has no history in the topic.
     Open,
 }
 
-/// How a consumer gets its partitions.
+/// How a consumer gets its partitions. From `Names` on, it subscribes and is a member of the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
 pub(crate) enum Route {
     Partitions,
@@ -49,7 +50,8 @@ pub(crate) enum Route {
 }
 
 impl Groups {
-    /// Returns where a consumer of the group begins to read each of these partitions.
+    /// Returns what the group knows about the start of each of these partitions: a committed offset, a start that was
+    /// stored or that an earlier member chose, or else whether the group has a history in the topic.
     pub(crate) fn starts_of(
         &self,
         cell: &GroupCell,
@@ -57,13 +59,14 @@ impl Groups {
         partitions: &[(&TopicInner, i32)],
     ) -> Result<Vec<Result<GroupStart>>> {
         let names: Vec<_> = partitions.iter().map(|(topic, number)| (topic.name.as_str(), *number)).collect();
-        // If the log is opened again meanwhile, what is noted for this one is never used.
+        // Take the log before the offsets are read. If it is reopened meanwhile, what is remembered for the old one is
+        // never used.
         let log = self.log_of(&cell.id)?;
         let stored = self.stored(cell, &names)?;
-        let mut read = SortedSet::new();
+        let mut topics_with_history = SortedSet::new();
         for ((topic, partition), stored) in partitions.iter().zip(&stored) {
             let (Some(log), Ok(Some(stored))) = (&log, stored) else { continue };
-            read.insert(topic.index);
+            topics_with_history.insert(topic.index);
             if route >= Route::Names {
                 let at = TopicPartition { topic: topic.name.shared(), partition: *partition };
                 cell.commits.lock().remember_read(log, &at, topic.index, stored);
@@ -72,18 +75,20 @@ impl Groups {
         let had_pattern = self.with_replay(cell, |replay| {
             let group = replay.groups.get(&cell.id)?;
             for (topic, _) in partitions.chunk_by(|a, b| a.0.index == b.0.index).filter_map(<[_]>::first) {
-                // Programs that share a topic by hand begin each of its partitions when they like.
+                // With `assign`, a mere start in another partition does not count: programs that share a topic in this
+                // way begin its partitions independently.
                 let counts = |partition| {
                     let value = group.offset(topic.name.as_str(), partition);
                     route != Route::Partitions || value.is_none_or(|value| value.metadata != START)
                 };
                 if group.partitions(topic.name.as_str()).any(counts) {
-                    read.insert(topic.index);
+                    topics_with_history.insert(topic.index);
                 }
             }
             Some(group.awaits(OFFSETS_TOPIC))
         })?;
-        // All members get the answers of the first one that asks, because what they write themselves does not count.
+        // Cache the first member's result for all members, because the starts that they write themselves must not count
+        // as history.
         let slots = &mut cell.state.lock().slots;
         let by_pattern =
             route == Route::Pattern && *slots.had_pattern.get_or_insert(had_pattern == Some(Some(true)));
@@ -94,7 +99,7 @@ impl Groups {
                 } else {
                     None
                 };
-                let was_read = by_pattern || read.contains(&topic.index);
+                let was_read = by_pattern || topics_with_history.contains(&topic.index);
                 let was_read = slot.as_mut().map_or(was_read, |slot| *slot.was_read.get_or_insert(was_read));
                 Ok(match (stored?, slot.as_ref().and_then(|slot| slot.starts.get(partition).copied())) {
                     (Some(stored), _) if stored.is_start() => GroupStart::Stored(stored.offset),
@@ -115,7 +120,8 @@ impl Groups {
         }
     }
 
-    /// Writes the starts of partitions, and of `awaited` topics, durably.
+    /// Durably writes the starts of partitions, and of the `awaited` topics that do not exist yet. A partition that
+    /// already has an offset is skipped. A consumer that is no member may write starts only while the group is empty.
     pub(crate) fn store_starts(
         &self,
         cell: &GroupCell,
@@ -128,18 +134,18 @@ impl Groups {
             if route < Route::Names {
                 cell.check_empty(&cell.state.lock())?;
             }
-            let starts = starts
-                .iter()
-                .filter(|(topic, ..)| self.look(topic.name.as_str()).is_some_and(|now| now.0 == topic.index));
+            let starts = starts.iter().filter(|(topic, ..)| {
+                self.lookup_topic(topic.name.as_str()).is_some_and(|now| now.0 == topic.index)
+            });
             let starts =
                 starts.map(|(topic, partition, offset)| (topic.name.shared(), *partition, *offset, START));
             let all = starts.chain(awaited.iter().map(|topic| (Arc::clone(topic), 0, 0, AWAITED)));
             let changes = all.filter_map(|(topic, partition, offset, metadata)| {
-                // The log does not show the offsets of a transaction that is being committed.
+                // The replay lacks the offsets of a transaction that is being committed.
                 let is_pending = written.undecided > 0 && written.partitions(&topic).any(|p| p == partition);
-                let is_there =
+                let has_offset =
                     group.topics.get(&topic).is_some_and(|of_topic| of_topic.contains_key(&partition));
-                if is_pending || is_there {
+                if is_pending || has_offset {
                     return None;
                 }
                 let value = cell.value(&OffsetAndMetadata::from(offset).metadata(metadata), commit_ms);
@@ -151,12 +157,12 @@ impl Groups {
     }
 
     /// Returns `true` if the member has exactly the partitions that the group and its topics give it now.
-    pub(crate) fn is_settled(&self, handle: &MemberHandle) -> bool {
+    pub(crate) fn is_reconciled(&self, handle: &MemberHandle) -> bool {
         let version = self.topics.version();
         self.with_state(&handle.cell, |state, _, _| {
-            state.refresh(version, &|name| self.look(name));
+            state.refresh(version, &|name| self.lookup_topic(name));
             let member = state.members.get(&handle.no);
-            state.target_epoch == state.epoch && member.is_some_and(|member| member.is_settled())
+            state.target_epoch == state.epoch && member.is_some_and(|member| member.is_reconciled())
         })
     }
 }

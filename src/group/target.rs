@@ -23,11 +23,11 @@ pub(crate) struct Plan {
 /// Whether the result of an assignor was used.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Installed {
-    Followed,
+    Accepted,
     /// It was discarded, because the group changed in the meantime.
-    Late,
+    Outdated,
     /// It is invalid, for this reason.
-    Wrong(String),
+    Invalid(String),
 }
 
 /// Chooses the assignor by vote, as Kafka does. Each member votes for its most preferred assignor that all
@@ -82,9 +82,9 @@ impl Coordinator {
                     slots.filter_map(|slot| index_of[slot]).collect()
                 }
             };
-            let owned = member.target.iter().filter_map(|place| {
-                let topic = index_of[place.topic]?;
-                Some(PartitionIndex { topic, partition: place.partition })
+            let owned = member.target.iter().filter_map(|partition_ref| {
+                let topic = index_of[partition_ref.topic]?;
+                Some(PartitionIndex { topic, partition: partition_ref.partition })
             });
             let mut owned: Vec<PartitionIndex> = owned.collect();
             owned.sort_unstable();
@@ -115,19 +115,19 @@ impl Coordinator {
         wakeups: &mut Wakeups,
     ) -> Installed {
         if plan.epoch != self.epoch {
-            return Installed::Late;
+            return Installed::Outdated;
         }
         if let Err(why) = check(&plan.spec, answer) {
-            return Installed::Wrong(why);
+            return Installed::Invalid(why);
         }
-        let place = |index: &PartitionIndex| {
+        let to_ref = |index: &PartitionIndex| {
             Some(PartitionRef { topic: *plan.topics.get(index.topic)?, partition: index.partition })
         };
         let targets = plan.members.iter().zip(answer);
-        let targets = targets.map(|(no, share)| (*no, share.iter().filter_map(place).collect())).collect();
+        let targets = targets.map(|(no, share)| (*no, share.iter().filter_map(to_ref).collect())).collect();
         self.assignor = Some(Arc::clone(&plan.name));
         self.follow(targets, now, wakeups);
-        Installed::Followed
+        Installed::Accepted
     }
 }
 
@@ -142,17 +142,17 @@ fn check(spec: &GroupSpec, answer: &[Vec<PartitionIndex>]) -> Result<(), String>
     for (member, share) in spec.members.iter().zip(answer) {
         for index in share {
             let name = || spec.topics.get(index.topic).map_or("?", |topic| &*topic.name);
-            let place = given.get_mut(index.topic).and_then(|topic| {
+            let is_assigned = given.get_mut(index.topic).and_then(|topic| {
                 let partition = usize::try_from(index.partition).ok()?;
                 topic.get_mut(partition)
             });
-            let Some(place) = place else {
+            let Some(is_assigned) = is_assigned else {
                 return Err(format!("it contains {}-{}, which does not exist", name(), index.partition));
             };
-            if *place {
+            if *is_assigned {
                 return Err(format!("it contains {}-{} twice", name(), index.partition));
             }
-            *place = true;
+            *is_assigned = true;
             if member.topics.binary_search(&index.topic).is_err() {
                 let member = &member.member_id;
                 let partition = index.partition;

@@ -108,11 +108,11 @@ impl Bench {
         self.join_as(self.joining(&["t"], Some(instance))).unwrap()
     }
 
-    fn heartbeat(&mut self, no: MemberNo) -> Result<Step, RemovalReason> {
+    fn heartbeat(&mut self, no: MemberNo) -> Result<MemberStep, RemovalReason> {
         self.beat_as(no, None)
     }
 
-    fn beat_as(&mut self, no: MemberNo, instance: Option<&str>) -> Result<Step, RemovalReason> {
+    fn beat_as(&mut self, no: MemberNo, instance: Option<&str>) -> Result<MemberStep, RemovalReason> {
         let mut wakeups = Wakeups::default();
         self.group.expire(self.now, 0, &mut wakeups);
         let topics = self.topics.clone();
@@ -148,17 +148,17 @@ impl Bench {
         let mut told = Told::default();
         loop {
             match self.beat_as(no, instance)? {
-                Step::Nothing => break,
-                Step::Plan => {
+                MemberStep::Nothing => break,
+                MemberStep::Plan => {
                     let plan = self.plan().unwrap();
                     let answer = plan.assignor.assign(&plan.spec);
-                    assert_eq!(self.install(&plan, &answer), Installed::Followed);
+                    assert_eq!(self.install(&plan, &answer), Installed::Accepted);
                 }
-                Step::GiveBack(places) => {
+                MemberStep::GiveBack(places) => {
                     told.back.extend(self.names(&places));
                     self.group.confirm_revoked(no, &places, self.now, &mut Wakeups::default());
                 }
-                Step::Take(places) => told.taken.extend(self.names(&places)),
+                MemberStep::Take(places) => told.taken.extend(self.names(&places)),
             }
         }
         self.group.end_poll(no, self.now, false);
@@ -248,8 +248,8 @@ fn a_member_in_a_poll_cannot_expire_until_its_listener_runs() {
     let a = bench.join(&["t"]);
     let b = bench.join(&["t"]);
     bench.poll(b).unwrap();
-    assert!(matches!(bench.heartbeat(a), Ok(Step::Take(_))));
-    assert_eq!(bench.heartbeat(a), Ok(Step::Nothing));
+    assert!(matches!(bench.heartbeat(a), Ok(MemberStep::Take(_))));
+    assert_eq!(bench.heartbeat(a), Ok(MemberStep::Nothing));
     bench.now += 10 * POLL;
     bench.leave(b);
     bench.poll(a).unwrap();
@@ -257,7 +257,7 @@ fn a_member_in_a_poll_cannot_expire_until_its_listener_runs() {
 
     let c = bench.join(&["t"]);
     bench.poll(c).unwrap();
-    assert!(matches!(bench.heartbeat(a), Ok(Step::GiveBack(_))));
+    assert!(matches!(bench.heartbeat(a), Ok(MemberStep::GiveBack(_))));
     for _ in 0..2 {
         bench.now += POLL / 2;
         bench.poll(c).unwrap();
@@ -270,7 +270,7 @@ fn a_member_in_a_poll_cannot_expire_until_its_listener_runs() {
 fn a_sleeping_task_cannot_expire_until_the_group_needs_it() {
     let mut bench = Bench::new();
     let a = bench.join(&["t"]);
-    while bench.heartbeat(a) != Ok(Step::Nothing) {
+    while bench.heartbeat(a) != Ok(MemberStep::Nothing) {
         if let Some(plan) = bench.plan() {
             let answer = plan.assignor.assign(&plan.spec);
             bench.install(&plan, &answer);
@@ -433,7 +433,7 @@ fn an_invalid_assignment_is_rejected_with_the_reason() {
     for (answer, why) in wrong {
         let plan = bench.plan().unwrap();
         match bench.install(&plan, &answer) {
-            Installed::Wrong(text) => assert!(text.contains(why), "{text}"),
+            Installed::Invalid(text) => assert!(text.contains(why), "{text}"),
             other => panic!("{other:?}"),
         }
         assert_eq!(bench.owned(a), ALL, "all members keep their partitions");
@@ -447,9 +447,9 @@ fn an_assignment_for_an_old_epoch_is_computed_again() {
     let plan = bench.plan().unwrap();
     let answer = plan.assignor.assign(&plan.spec);
     let b = bench.join(&["t"]);
-    assert_eq!(bench.heartbeat(b), Ok(Step::Nothing), "somebody is at it");
+    assert_eq!(bench.heartbeat(b), Ok(MemberStep::Nothing), "somebody is at it");
     assert!(bench.plan().is_none());
-    assert_eq!(bench.install(&plan, &answer), Installed::Late);
+    assert_eq!(bench.install(&plan, &answer), Installed::Outdated);
     assert!(bench.has_news(b), "one of them has to plan anew");
     bench.poll(b).unwrap();
     bench.poll(a).unwrap();

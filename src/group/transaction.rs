@@ -65,16 +65,20 @@ impl TxnOffsets {
         Err(ErrorKind::InvalidConfig { name: "group.id", value: self.member.cell.id.to_string(), why }.into())
     }
 
-    /// Returns an error if the consumer may not commit these offsets now, in a transaction that began at this moment.
+    /// Returns an error if the consumer may not commit these offsets in a transaction that began at `began`. It must
+    /// own the partitions now. And it must not have lost one with uncommitted records that the transaction may have
+    /// processed, because another member processes them too.
     pub(crate) fn check(&self, began: Moment) -> Result<()> {
         let GroupMetadata { groups, cell, by, taken, losses, .. } = &self.member;
         groups.check_now(cell, by, &self.offsets)?;
         for (at, lost) in losses.unfinished_since(began.min(*taken)) {
             let offset = self.offsets.iter().rfind(|new| new.at == at).map(|new| new.offset.offset);
             let is_repeated = match offset {
-                // The transaction may have results of records that the next owner reads again.
+                // The partition was lost during the transaction, which may have results of records that the next owner
+                // reads again.
                 _ if lost.at > began => self.are_positions || offset.is_some(),
-                // A program may keep the metadata for all its transactions, so its age alone is no reason.
+                // The partition was lost before the transaction began. A program may keep one `GroupMetadata` for all
+                // transactions, so refuse only if these records have been committed since.
                 Some(offset) if offset <= lost.end => {
                     let committed =
                         groups.committed(cell, &[(&at.topic, at.partition)])?.pop().transpose()?;
@@ -89,7 +93,8 @@ impl TxnOffsets {
         Ok(())
     }
 
-    /// Tells the group that the commit was asked for. With `is_queued`, another thread is going to write it.
+    /// Registers the commit with the group, so that readers of its offsets wait for the outcome. With `is_queued`,
+    /// another thread is going to write it.
     pub(crate) fn request(self, is_queued: bool) -> PendingOffsets {
         let number = {
             let written = &mut *self.member.cell.commits.lock();
@@ -102,7 +107,8 @@ impl TxnOffsets {
     }
 }
 
-/// Offsets for which the readers of their group wait. Dropping them before they are written ends that.
+/// The offsets of a requested commit, for which the readers of their group wait. Dropping them before they are written
+/// ends that wait.
 pub(crate) struct PendingOffsets {
     offsets: TxnOffsets,
     number: u64,
@@ -111,7 +117,8 @@ pub(crate) struct PendingOffsets {
 }
 
 impl PendingOffsets {
-    /// Waits until it is the turn of these offsets to be written. The queue keeps the order of those that are in it.
+    /// Waits until the group's earlier queued commits are written. A commit that is queued itself need not wait,
+    /// because the queue keeps the order.
     pub(crate) fn wait_for_turn(&self) {
         if !self.is_queued {
             self.offsets.member.cell.wait_for_queued();
@@ -134,17 +141,18 @@ impl PendingOffsets {
         Ok(self.is_written)
     }
 
-    /// Called when the transaction has ended, with its markers, or when its outcome is not known.
+    /// Records the outcome of the transaction, and wakes the readers of the group's offsets. `outcome` has the log and
+    /// the end of each marker, or the error if the transaction is in doubt.
     pub(crate) fn end(&self, producer_id: i64, outcome: Result<&[(Arc<Log>, Offset)]>) {
         let cell = &self.offsets.member.cell;
         {
             let mut written = cell.commits.lock();
-            written.doubts.retain(|(other, _)| *other != producer_id);
+            written.in_doubt_transactions.retain(|(other, _)| *other != producer_id);
             match outcome {
                 Ok(markers) => {
                     written.undecided = written.undecided.saturating_sub(1);
                     written.pending.retain(|commit| commit.number != self.number);
-                    // The offsets count from the marker on, so whoever reads them must see it.
+                    // The offsets count from the marker on, so later reads must wait until it is committed.
                     let marker = markers
                         .iter()
                         .find(|(log, end)| written.end_in(log) > 0 && written.end_in(log) < *end);
@@ -152,7 +160,7 @@ impl PendingOffsets {
                         written.note(log, *end);
                     }
                 }
-                Err(error) => written.doubts.push((producer_id, error)),
+                Err(error) => written.in_doubt_transactions.push((producer_id, error)),
             }
         }
         cell.decided.notify_all();
@@ -170,7 +178,8 @@ impl Drop for PendingOffsets {
 }
 
 impl GroupCell {
-    /// Waits until the offsets are written that are queued now. A hook does not, because its thread may be needed.
+    /// Waits until the commits that are queued now have written their offsets. A delivery hook does not wait, because
+    /// its thread may be needed for that.
     pub(super) fn wait_for_queued(&self) {
         let mut written = self.commits.lock();
         let next = written.next_pending;
@@ -181,12 +190,13 @@ impl GroupCell {
         }
     }
 
-    /// Waits until the transactions with offsets of the group have ended whose commit was asked for before this call.
+    /// Waits until the transactions with offsets of the group have ended whose commit was requested before this call.
+    /// Returns an error if one is in doubt.
     pub(super) fn wait_for_transactions(&self) -> Result<()> {
         let mut written = self.commits.lock();
         let next = written.next_pending;
         while written.pending.first().is_some_and(|commit| commit.number < next) {
-            if let Some((_, doubt)) = written.doubts.first() {
+            if let Some((_, doubt)) = written.in_doubt_transactions.first() {
                 return Err(doubt.clone());
             }
             callback::check_outside("reading offsets that a transaction commits")?;

@@ -3,22 +3,24 @@
 
 use super::{GroupSpec, PartitionIndex, static_first};
 
+/// Splits each topic into equal ranges for its subscribers. The first ones get one partition more if some are left
+/// over.
 pub(super) fn assign(group: &GroupSpec) -> Vec<Vec<PartitionIndex>> {
-    let mut wanting = vec![Vec::new(); group.topics.len()];
+    let mut subscribers = vec![Vec::new(); group.topics.len()];
     for member in static_first(group) {
         for &topic in &group.members[member].topics {
-            if let Some(wanting) = wanting.get_mut(topic) {
-                wanting.push(member);
+            if let Some(subscribers) = subscribers.get_mut(topic) {
+                subscribers.push(member);
             }
         }
     }
     let mut shares = vec![Vec::new(); group.members.len()];
-    for (topic, members) in wanting.iter().enumerate().filter(|(_, members)| !members.is_empty()) {
+    for (topic, members) in subscribers.iter().enumerate().filter(|(_, members)| !members.is_empty()) {
         let mut partitions = group.partitions(topic);
-        let each = partitions.len() / members.len();
-        let more = partitions.len() % members.len();
+        let per_member = partitions.len() / members.len();
+        let remainder = partitions.len() % members.len();
         for (at, &member) in members.iter().enumerate() {
-            shares[member].extend(partitions.by_ref().take(each + usize::from(at < more)));
+            shares[member].extend(partitions.by_ref().take(per_member + usize::from(at < remainder)));
         }
     }
     shares

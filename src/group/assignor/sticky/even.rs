@@ -6,9 +6,10 @@ use std::collections::VecDeque;
 use super::{Owned, PartitionNumbers};
 use crate::group::assignor::{GroupSpec, PartitionIndex};
 
+/// Lets each member keep its partitions up to its share, and deals the rest to the members that have too few.
 pub(super) fn assign(
     group: &GroupSpec,
-    places: &PartitionNumbers,
+    numbers: &PartitionNumbers,
     owned: &Owned,
 ) -> Vec<Vec<PartitionIndex>> {
     let mut shares: Vec<Vec<PartitionIndex>> = vec![Vec::new(); group.members.len()];
@@ -16,7 +17,7 @@ pub(super) fn assign(
     let all: Vec<PartitionIndex> = first.topics.iter().flat_map(|&topic| group.partitions(topic)).collect();
 
     for partition in &all {
-        if let Some(owner) = owned.by[places.of(partition)] {
+        if let Some(owner) = owned.by[numbers.of(partition)] {
             shares[owner].push(*partition);
         }
     }
@@ -43,14 +44,14 @@ pub(super) fn assign(
         }
     }
 
-    let mut kept = vec![false; places.count];
+    let mut kept = vec![false; numbers.count];
     for partition in shares.iter().flatten() {
-        kept[places.of(partition)] = true;
+        kept[numbers.of(partition)] = true;
     }
     // First the members below `least` get one partition each in turn. Then members with exactly `least` get
     // one more.
     let mut turn = 0;
-    for partition in all.iter().filter(|partition| !kept[places.of(partition)]) {
+    for partition in all.iter().filter(|partition| !kept[numbers.of(partition)]) {
         let member = if under.is_empty() {
             exact.pop_front()
         } else {

@@ -12,15 +12,16 @@ use super::{Owned, PartitionNumbers};
 use crate::group::assignor::{GroupSpec, PartitionIndex};
 use crate::sorted::{SortedSet, sort_by_key};
 
+/// Keeps the valid owners, deals the free partitions, and then balances those that have at least two possible owners.
 pub(super) fn assign(
     group: &GroupSpec,
-    places: &PartitionNumbers,
+    numbers: &PartitionNumbers,
     owned: &Owned,
 ) -> Vec<Vec<PartitionIndex>> {
-    let mut balance = Balance::new(group, places, owned);
+    let mut balance = Balance::new(group, numbers, owned);
     let free = balance.keep_what_is_wanted();
     balance.deal(&free);
-    let contested = |partition: &PartitionIndex| balance.wanting[partition.topic].len() >= 2;
+    let contested = |partition: &PartitionIndex| balance.subscribers[partition.topic].len() >= 2;
     let all: Vec<PartitionIndex> = balance.order.iter().copied().filter(contested).collect();
     let free: Vec<PartitionIndex> = free.into_iter().filter(contested).collect();
     if !balance.something_is_revoked {
@@ -33,14 +34,14 @@ pub(super) fn assign(
 
 struct Balance<'g> {
     group: &'g GroupSpec,
-    places: &'g PartitionNumbers,
+    numbers: &'g PartitionNumbers,
     owned: &'g Owned,
     /// By topic: the subscribed members, in the order of the members.
-    wanting: Vec<Vec<usize>>,
+    subscribers: Vec<Vec<usize>>,
     /// All partitions with subscribed members. Those with the fewest subscribed members come first, because
     /// they have the fewest possible owners.
     order: Vec<PartitionIndex>,
-    /// The current owner, by place.
+    /// The current owner, by partition number.
     owner: Vec<Option<usize>>,
     /// The number of partitions, by member.
     sizes: Vec<usize>,
@@ -51,25 +52,26 @@ struct Balance<'g> {
 }
 
 impl<'g> Balance<'g> {
-    fn new(group: &'g GroupSpec, places: &'g PartitionNumbers, owned: &'g Owned) -> Self {
-        let mut wanting = vec![Vec::new(); group.topics.len()];
+    fn new(group: &'g GroupSpec, numbers: &'g PartitionNumbers, owned: &'g Owned) -> Self {
+        let mut subscribers = vec![Vec::new(); group.topics.len()];
         for (member, spec) in group.members.iter().enumerate() {
             for &topic in &spec.topics {
-                if let Some(wanting) = wanting.get_mut(topic) {
-                    wanting.push(member);
+                if let Some(subscribers) = subscribers.get_mut(topic) {
+                    subscribers.push(member);
                 }
             }
         }
-        let mut topics: Vec<usize> = (0..wanting.len()).filter(|topic| !wanting[*topic].is_empty()).collect();
-        sort_by_key(&mut topics, |topic| wanting[*topic].len());
+        let mut topics: Vec<usize> =
+            (0..subscribers.len()).filter(|topic| !subscribers[*topic].is_empty()).collect();
+        sort_by_key(&mut topics, |topic| subscribers[*topic].len());
         let order = topics.into_iter().flat_map(|topic| group.partitions(topic)).collect();
         Balance {
             group,
-            places,
+            numbers,
             owned,
-            wanting,
+            subscribers,
             order,
-            owner: vec![None; places.count],
+            owner: vec![None; numbers.count],
             sizes: vec![0; group.members.len()],
             moves: Moves::default(),
             something_is_revoked: false,
@@ -80,10 +82,10 @@ impl<'g> Balance<'g> {
     fn keep_what_is_wanted(&mut self) -> Vec<PartitionIndex> {
         let mut free = Vec::new();
         for partition in &self.order {
-            let place = self.places.of(partition);
-            match self.owned.by[place] {
+            let number = self.numbers.of(partition);
+            match self.owned.by[number] {
                 Some(owner) if self.group.members[owner].wants(partition.topic) => {
-                    self.owner[place] = Some(owner);
+                    self.owner[number] = Some(owner);
                     self.sizes[owner] += 1;
                 }
                 Some(_) => {
@@ -101,14 +103,14 @@ impl<'g> Balance<'g> {
     fn deal(&mut self, free: &[PartitionIndex]) {
         for partitions in free.chunk_by(|a, b| a.topic == b.topic) {
             let Some(first) = partitions.first() else { continue };
-            let wanting = &self.wanting[first.topic];
+            let subscribers = &self.subscribers[first.topic];
             let mut loads: BinaryHeap<_> =
-                wanting.iter().map(|&member| Reverse((self.sizes[member], member))).collect();
+                subscribers.iter().map(|&member| Reverse((self.sizes[member], member))).collect();
             for partition in partitions {
                 let Some(mut least) = loads.peek_mut() else { break };
                 let Reverse((size, member)) = &mut *least;
                 *size += 1;
-                self.owner[self.places.of(partition)] = Some(*member);
+                self.owner[self.numbers.of(partition)] = Some(*member);
                 self.sizes[*member] = *size;
             }
         }
@@ -123,16 +125,18 @@ impl<'g> Balance<'g> {
             // found. It is valid until the next move.
             let mut least: HashMap<usize, (usize, usize)> = HashMap::new();
             for partition in partitions {
-                let place = self.places.of(partition);
-                let Some(owner) = self.owner[place] else { continue };
-                let heavy = |to: usize| self.sizes[owner] > self.sizes[to] + 1;
-                let back = self.owned.before[place]
-                    .filter(|&member| self.group.members[member].wants(partition.topic) && heavy(member));
+                let number = self.numbers.of(partition);
+                let Some(owner) = self.owner[number] else { continue };
+                let is_worth_moving = |to: usize| self.sizes[owner] > self.sizes[to] + 1;
+                // Prefer the partition's previous owner, and otherwise the subscriber with the fewest partitions.
+                let back = self.owned.before[number].filter(|&member| {
+                    self.group.members[member].wants(partition.topic) && is_worth_moving(member)
+                });
                 let to = back.or_else(|| {
                     let (at, member) = least.get(&partition.topic).copied().unwrap_or((usize::MAX, 0));
                     let member = if at == self.moves.count { member } else { self.least(partition.topic)? };
                     least.insert(partition.topic, (self.moves.count, member));
-                    Some(member).filter(|&member| heavy(member))
+                    Some(member).filter(|&member| is_worth_moving(member))
                 });
                 if let Some(to) = to {
                     self.give(partition, owner, to);
@@ -146,21 +150,21 @@ impl<'g> Balance<'g> {
 
     /// Returns the subscribed member with the fewest partitions. Among equals, the lowest member id wins.
     fn least(&self, topic: usize) -> Option<usize> {
-        self.wanting[topic].iter().copied().min_by_key(|&member| self.sizes[member])
+        self.subscribers[topic].iter().copied().min_by_key(|&member| self.sizes[member])
     }
 
     /// Gives a partition to a member. If another partition of the same topic moved in the opposite direction
     /// before, that one moves back instead.
     fn give(&mut self, partition: &PartitionIndex, from: usize, to: usize) {
-        let place = self.places.of(partition);
-        let back = self.moves.to_take_back(partition.topic, place, from, to);
-        let back = back.and_then(|place| Some((place, self.owner[place]?)));
-        let (place, from) = match back {
+        let number = self.numbers.of(partition);
+        let back = self.moves.to_take_back(partition.topic, number, from, to);
+        let back = back.and_then(|number| Some((number, self.owner[number]?)));
+        let (number, from) = match back {
             Some((other, owner)) if self.sizes[owner] > self.sizes[to] + 1 => (other, owner),
-            _ => (place, from),
+            _ => (number, from),
         };
-        self.moves.note(partition.topic, place, from, to);
-        self.owner[place] = Some(to);
+        self.moves.note(partition.topic, number, from, to);
+        self.owner[number] = Some(to);
         self.sizes[from] -= 1;
         self.sizes[to] += 1;
     }
@@ -171,14 +175,14 @@ impl<'g> Balance<'g> {
         let mut went: HashMap<(usize, usize, usize), Vec<usize>> = HashMap::new();
         for partition in &self.order {
             let topic = partition.topic;
-            let place = self.places.of(partition);
-            let (Some(from), Some(to)) = (self.owned.by[place], self.owner[place]) else { continue };
+            let number = self.numbers.of(partition);
+            let (Some(from), Some(to)) = (self.owned.by[number], self.owner[number]) else { continue };
             if from == to {
                 continue;
             }
             match went.get_mut(&(topic, to, from)).and_then(Vec::pop) {
-                Some(other) => (self.owner[place], self.owner[other]) = (Some(from), Some(to)),
-                None => went.entry((topic, from, to)).or_default().push(place),
+                Some(other) => (self.owner[number], self.owner[other]) = (Some(from), Some(to)),
+                None => went.entry((topic, from, to)).or_default().push(number),
             }
         }
     }
@@ -187,7 +191,7 @@ impl<'g> Balance<'g> {
         let mut shares: Vec<Vec<PartitionIndex>> =
             self.sizes.iter().map(|size| Vec::with_capacity(*size)).collect();
         for partition in &self.order {
-            if let Some(owner) = self.owner[self.places.of(partition)] {
+            if let Some(owner) = self.owner[self.numbers.of(partition)] {
                 shares[owner].push(*partition);
             }
         }
@@ -199,28 +203,29 @@ impl<'g> Balance<'g> {
 #[derive(Default)]
 struct Moves {
     count: usize,
-    by_place: HashMap<usize, (usize, usize)>,
+    by_number: HashMap<usize, (usize, usize)>,
     by_pair: HashMap<(usize, (usize, usize)), SortedSet<usize>>,
 }
 
 impl Moves {
-    fn to_take_back(&self, topic: usize, place: usize, from: usize, to: usize) -> Option<usize> {
-        let from = self.by_place.get(&place).map_or(from, |(first, _)| *first);
+    fn to_take_back(&self, topic: usize, number: usize, from: usize, to: usize) -> Option<usize> {
+        let from = self.by_number.get(&number).map_or(from, |(first, _)| *first);
         self.by_pair.get(&(topic, (to, from)))?.first().copied()
     }
 
-    fn note(&mut self, topic: usize, place: usize, from: usize, to: usize) {
+    /// Records a move. A partition that returns to its first owner no longer counts as moved.
+    fn note(&mut self, topic: usize, number: usize, from: usize, to: usize) {
         self.count += 1;
-        let before = self.by_place.remove(&place);
+        let before = self.by_number.remove(&number);
         if let Some(pair) = before
-            && let Some(places) = self.by_pair.get_mut(&(topic, pair))
+            && let Some(numbers) = self.by_pair.get_mut(&(topic, pair))
         {
-            places.remove(&place);
+            numbers.remove(&number);
         }
         let first = before.map_or(from, |(first, _)| first);
         if first != to {
-            self.by_place.insert(place, (first, to));
-            self.by_pair.entry((topic, (first, to))).or_default().insert(place);
+            self.by_number.insert(number, (first, to));
+            self.by_pair.entry((topic, (first, to))).or_default().insert(number);
         }
     }
 }

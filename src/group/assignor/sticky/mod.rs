@@ -1,8 +1,8 @@
 //! Kafka's `sticky` and `cooperative-sticky` strategies (`AbstractStickyAssignor`). Members get equal shares,
 //! and as many partitions as possible stay where they are.
 //!
-//! - If several members claim a partition, the one with the highest generation owns it. If two members of
-//!   that generation claim it, nobody owns it.
+//! - If several members claim a partition, the one with the highest generation owns it. If two members of that
+//!   generation claim it, it has no owner.
 //! - Every partition of a topic with subscribed members is assigned to exactly one of them.
 //! - A partition in `transferring` is claimed by a member that does not keep it. No member may take it until
 //!   all such members have given it back.
@@ -27,18 +27,20 @@ pub(super) struct Outcome {
     pub(super) transferring: Vec<PartitionIndex>,
 }
 
+/// Computes the assignment with the algorithm for equal or for different subscriptions, and lists the partitions that
+/// move.
 pub(super) fn assign(group: &GroupSpec) -> Outcome {
-    let places = PartitionNumbers::new(group);
-    let owned = Owned::new(group, &places);
+    let numbers = PartitionNumbers::new(group);
+    let owned = Owned::new(group, &numbers);
     let even = group.members.windows(2).all(|pair| pair[0].topics == pair[1].topics);
     let mut assignment =
-        if even { even::assign(group, &places, &owned) } else { mixed::assign(group, &places, &owned) };
+        if even { even::assign(group, &numbers, &owned) } else { mixed::assign(group, &numbers, &owned) };
     let mut transferring = Vec::new();
     for (member, share) in assignment.iter_mut().enumerate() {
         share.sort_unstable();
         let moves = |partition: &&PartitionIndex| {
-            let place = places.of(partition);
-            owned.claimed[place] && owned.by[place] != Some(member)
+            let number = numbers.of(partition);
+            owned.claimed[number] && owned.by[number] != Some(member)
         };
         transferring.extend(share.iter().filter(moves).copied());
     }
@@ -46,7 +48,8 @@ pub(super) fn assign(group: &GroupSpec) -> Outcome {
     Outcome { assignment, transferring }
 }
 
-/// Numbers all partitions consecutively, topic by topic.
+/// Numbers all partitions consecutively, topic by topic. The number of a partition is its index in the tables of the
+/// assignor.
 struct PartitionNumbers {
     firsts: Vec<usize>,
     count: usize,
@@ -71,40 +74,43 @@ impl PartitionNumbers {
 
 /// The owners of partitions, according to the members.
 struct Owned {
-    /// The owner, by place.
+    /// The owner, by partition number.
     by: Vec<Option<usize>>,
-    /// Whether any member claims the partition, by place.
+    /// Whether any member claims the partition, by partition number.
     claimed: Vec<bool>,
-    /// By place: the owner according to the newest claim that is older than the newest generation of the
+    /// By partition number: the owner according to the newest claim that is older than the newest generation of the
     /// group.
     before: Vec<Option<usize>>,
 }
 
 impl Owned {
-    fn new(group: &GroupSpec, places: &PartitionNumbers) -> Self {
+    /// Resolves the members' claims: the highest generation wins, and a tie leaves the partition without an owner.
+    fn new(group: &GroupSpec, numbers: &PartitionNumbers) -> Self {
         let newest = group.members.iter().map(|member| member.generation).max().unwrap_or(NEVER);
         let mut owned = Owned {
-            by: vec![None; places.count],
-            claimed: vec![false; places.count],
-            before: vec![None; places.count],
+            by: vec![None; numbers.count],
+            claimed: vec![false; numbers.count],
+            before: vec![None; numbers.count],
         };
-        let mut generations = vec![(i32::MIN, i32::MIN); places.count];
-        let mut last_claim = vec![usize::MAX; places.count];
+        let mut generations = vec![(i32::MIN, i32::MIN); numbers.count];
+        let mut last_claim = vec![usize::MAX; numbers.count];
         for (member, spec) in group.members.iter().enumerate() {
             for partition in spec.owned.iter().filter(|partition| group.has(partition)) {
-                let place = places.of(partition);
-                if std::mem::replace(&mut last_claim[place], member) == member {
+                let number = numbers.of(partition);
+                if std::mem::replace(&mut last_claim[number], member) == member {
                     continue; // the same member lists it twice
                 }
-                owned.claimed[place] = true;
-                let (best, best_before) = &mut generations[place];
+                owned.claimed[number] = true;
+                let (best, best_before) = &mut generations[number];
                 match spec.generation.cmp(best) {
-                    std::cmp::Ordering::Greater => (owned.by[place], *best) = (Some(member), spec.generation),
-                    std::cmp::Ordering::Equal => owned.by[place] = None,
+                    std::cmp::Ordering::Greater => {
+                        (owned.by[number], *best) = (Some(member), spec.generation)
+                    }
+                    std::cmp::Ordering::Equal => owned.by[number] = None,
                     std::cmp::Ordering::Less => {}
                 }
                 if spec.generation < newest && spec.generation > *best_before {
-                    (owned.before[place], *best_before) = (Some(member), spec.generation);
+                    (owned.before[number], *best_before) = (Some(member), spec.generation);
                 }
             }
         }
