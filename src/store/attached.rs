@@ -23,7 +23,7 @@ impl Attachment for crate::sync::Turn {}
 
 pub(super) struct Attachments {
     values: Mutex<SortedMap<(TypeId, usize), Weak<dyn Attachment>>>,
-    /// The group of each worker pool, and the place of the error that ends it.
+    /// The group of each worker pool, and the cell in which the pool stores the error that ends it.
     pools: Mutex<Vec<(String, std::sync::Arc<OnceLock<Error>>)>>,
     has_threads: bool,
     has_system_clock: bool,
@@ -42,7 +42,8 @@ impl Attachments {
         failed.map(|(group, failure)| FailedPool { group, failure }).collect()
     }
 
-    /// Maintains all values, and then calls `of_store`. Returns the first error.
+    /// Maintains all attachments, and then the store itself with `of_store`. Returns the earliest next deadline, or the
+    /// first error.
     pub(super) fn maintain(
         &self,
         of_store: impl FnOnce() -> Result<MaintenanceReport>,
@@ -73,6 +74,7 @@ impl Store {
         }
         let new = Arc::new(make()?);
         let mut values = values.lock();
+        // Another thread may have attached a value while `make` ran.
         if let Some(known) = values.get(&key).and_then(upgrade) {
             return Ok(known);
         }
@@ -81,7 +83,8 @@ impl Store {
         Ok(new)
     }
 
-    /// Notes a new worker pool for [`Store::stats`]. It takes the place of the failed pools of its group.
+    /// Registers a new worker pool for [`Store::stats`]. Forgets the failed pools of the same group, and pools that
+    /// were dropped without an error.
     pub(crate) fn add_pool(&self, group: &str, error: std::sync::Arc<OnceLock<Error>>) {
         let mut pools = self.shared().attached.pools.lock();
         pools.retain(|(other, error)| match error.get() {

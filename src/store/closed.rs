@@ -27,7 +27,7 @@ pub(crate) struct ClosedStore {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) root: PathBuf,
     options: StoreOptions,
-    /// A restore and a repair have threads too.
+    /// Counts as an open store, because a restore and a repair start threads too.
     _counted: OpenStore,
 }
 
@@ -68,7 +68,7 @@ impl ClosedStore {
         let (lock, recovering) = super::open::lock_within(storage, &self.root, self.options.lock_timeout)?;
         if self.has(journal::DIR_NAME)? {
             let failed = journal::replay_all(storage, &self.root, self.options.flush_threads)?.failed;
-            // The entries of a partition without a directory stay for the one that a repair makes.
+            // A missing partition directory is no error: its journal entries are kept until a repair has created it.
             if let Some((_, error)) = failed.into_iter().find(|(_, error)| !error.is_not_found()) {
                 return Err(error);
             }
@@ -100,7 +100,7 @@ impl ClosedStore {
         verify_store(&self.storage, &self.root, LockHolder::Repair, progress)
     }
 
-    /// Returns true if the store was closed in order.
+    /// Returns true if the store has the marker of a clean shutdown.
     pub(crate) fn is_clean(&self) -> Result<bool> {
         is_marked_clean(self.storage.as_ref(), &self.root)
     }
@@ -124,8 +124,8 @@ impl ClosedStore {
         partition_dirs(storage, &self.root, &list_root(storage, &self.root)?, catalog)
     }
 
-    /// Locks and marks a directory that is new or empty. What an interrupted restore has left is removed, except for
-    /// the files in `wanted`. Those of them that do not exist are removed from the set.
+    /// Locks a directory that is new or empty, and marks it as being restored. Removes the leftovers of an interrupted
+    /// restore, except for the files in `wanted`. Afterwards `wanted` has only the files that exist.
     pub(crate) fn begin_restore(&self, wanted: &mut SortedSet<PathBuf>) -> Result<Box<dyn LockGuard>> {
         let storage = self.storage.as_ref();
         let root = &self.root;
@@ -155,15 +155,15 @@ impl ClosedStore {
                 EntryKind::File => storage.remove_file(&path)?,
                 _ if parse_dir(entry).is_some() => {
                     let files = storage.list(&path)?.into_iter().map(|file| path.join(file.name));
-                    let (stay, others): (Vec<_>, Vec<_>) = files.partition(|file| wanted.contains(file));
-                    if stay.is_empty() {
+                    let (reused, others): (Vec<_>, Vec<_>) = files.partition(|file| wanted.contains(file));
+                    if reused.is_empty() {
                         remove_partition_dir(storage, &path).1?;
                     } else {
                         for file in &others {
                             storage.remove_file(file)?;
                         }
                     }
-                    kept.extend(stay);
+                    kept.extend(reused);
                 }
                 _ => {}
             }
@@ -174,8 +174,8 @@ impl ClosedStore {
         Ok(lock)
     }
 
-    /// Makes the directory a checkpoint. `tails` has the base and the length of the last segment of each partition, by
-    /// the name of its directory.
+    /// Completes a restore by marking the directory as a complete checkpoint. `tails` has the base offset and the
+    /// length of each partition's last segment, by the name of its directory.
     pub(crate) fn finish_restore(&self, tails: SortedMap<String, (Offset, u64)>) -> Result<()> {
         let storage = self.storage.as_ref();
         write_new(storage, &self.root.join(CLEAN_SHUTDOWN), stop_mark::PLAIN)?;

@@ -10,7 +10,7 @@ use crate::error::{Error, ErrorKind, Result, each, unless_lost};
 use crate::key_index::range_of;
 use crate::log::compact;
 use crate::log::flush::committed_file;
-use crate::log::offset_files::{LEADER_EPOCHS, RECOVERY_POINTS, read_offsets};
+use crate::log::offset_files::{LEADER_EPOCHS, Offsets, RECOVERY_POINTS, read_offsets};
 use crate::segment::name::{DELETED_SUFFIX, LOG_SUFFIX, SegmentFile};
 use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{Entry, EntryKind, Storage, read_small};
@@ -25,8 +25,8 @@ pub(crate) const METADATA: &str = "partition.metadata";
 /// The partitions of topics whose directories were found.
 pub(super) type PartitionDirs = SortedMap<TopicName, SortedSet<u32>>;
 
-/// Returns `true` for a directory of the user that is no reason to refuse a new store in `root`. A directory that is a
-/// store is one, because then the path is most likely a mistake.
+/// Returns `true` for a user's subdirectory that does not prevent creating a store in `root`. A subdirectory that is
+/// itself a store does prevent it, because the path is then most likely a mistake.
 pub(super) fn may_be_beside_new_store(storage: &dyn Storage, root: &Path, entry: &Entry) -> bool {
     let is_store = |files: &[Entry]| files.iter().any(|file| file.name == meta::FILE_NAME);
     entry.kind == EntryKind::Directory
@@ -72,47 +72,95 @@ pub(super) fn partition_dirs(
     entries: &[Entry],
     catalog: &Catalog,
 ) -> Result<PartitionDirs> {
-    let is_ours = OnceLock::new();
-    let is_ours = || is_ours.get_or_init(|| meta::is_of_ours(storage, root)).clone();
-    let used = OnceLock::new();
-    let was_used = |topic: &TopicName, partition: u32| -> Result<bool> {
-        let used = used.get_or_init(|| unless_lost(read_offsets(storage, &root.join(RECOVERY_POINTS))));
-        let used = used.as_ref().map_err(Error::clone)?;
-        Ok(used.as_ref().is_some_and(|used| used.contains_key(&(topic.to_string(), partition.cast_signed()))))
+    let classifier = DirClassifier {
+        storage,
+        root,
+        catalog,
+        is_created_here: OnceLock::new(),
+        recovery_points: OnceLock::new(),
     };
     let mut found = PartitionDirs::new();
+    // The candidates are sorted, so each partition is classified after the one before it.
     for (topic, partition) in entries.iter().filter_map(parse_dir).collect::<SortedSet<_>>() {
-        let entry = catalog.topics.get(&topic);
-        let is_counted = entry.is_some_and(|entry| partition < entry.config.partitions);
-        let is_next =
+        let is_consecutive =
             partition == 0 || found.get(&topic).is_some_and(|found| found.contains(&(partition - 1)));
-        let dir = root.join(format!("{topic}-{partition}"));
-        let is_copy = || -> Result<bool> {
-            let text = unless_lost(read_small(storage, &dir.join(METADATA)))?.flatten();
-            let id = text.and_then(|text| TopicId::of_metadata(&text));
-            Ok(catalog.topics.iter().any(|(name, entry)| *name != topic && Some(entry.id) == id))
-        };
-        let is_listed = is_counted && entry.is_some_and(|entry| entry.state != TopicState::Foreign);
-        let is_partition = is_listed
-            || match storage.list(&dir) {
-                Err(error) if error.is_not_found() => false,
-                Err(error) if error.is_passing() => return Err(error),
-                // Reading such a partition returns the error.
-                Err(_) => is_counted || is_next || was_used(&topic, partition)?,
-                // A broker was stopped while it created the partition.
-                Ok(files) if files.is_empty() => is_next && !is_ours()?,
-                Ok(files) if !files.iter().any(is_of_partition) => false,
-                // The directory of a broker can have any partitions of a topic.
-                Ok(_) if is_counted || !is_ours()? => true,
-                // A call that added partitions was interrupted.
-                Ok(files) if entry.is_some() && !holds_records(&files) => true,
-                Ok(_) => is_next && !is_copy()? || was_used(&topic, partition)?,
-            };
-        if is_partition {
+        if classifier.is_partition(&topic, partition, is_consecutive)? {
             found.entry(topic).or_default().insert(partition);
         }
     }
     Ok(found)
+}
+
+/// Decides whether a directory named `<topic>-<partition>` is a partition. The files in the store's root are read on
+/// first use, and at most once.
+struct DirClassifier<'a> {
+    storage: &'a dyn Storage,
+    root: &'a Path,
+    catalog: &'a Catalog,
+    is_created_here: OnceLock<Result<bool>>,
+    recovery_points: OnceLock<Result<Option<Offsets>>>,
+}
+
+impl DirClassifier<'_> {
+    /// Trusts the catalog for the partitions that this crate has created, and goes by the files for all other
+    /// directories. `is_consecutive` says that this is partition 0, or that the partition before it was found.
+    fn is_partition(&self, topic: &TopicName, partition: u32, is_consecutive: bool) -> Result<bool> {
+        let entry = self.catalog.topics.get(topic);
+        let is_in_catalog = entry.is_some_and(|entry| partition < entry.config.partitions);
+        if is_in_catalog && entry.is_some_and(|entry| entry.state != TopicState::Foreign) {
+            return Ok(true);
+        }
+        let dir = self.root.join(format!("{topic}-{partition}"));
+        let files = match self.storage.list(&dir) {
+            Ok(files) => files,
+            Err(error) if error.is_not_found() => return Ok(false),
+            Err(error) if error.is_passing() => return Err(error),
+            // An unreadable directory counts if it is likely to be a partition. Reading it then returns the error.
+            Err(_) => {
+                return Ok(is_in_catalog || is_consecutive || self.has_recovery_point(topic, partition)?);
+            }
+        };
+        if files.is_empty() {
+            // A broker that is stopped while it creates a partition leaves an empty directory.
+            return Ok(is_consecutive && !self.is_created_here()?);
+        }
+        if !files.iter().any(is_of_partition) {
+            return Ok(false);
+        }
+        // A broker's log directory can have any subset of a topic's partitions.
+        if is_in_catalog || !self.is_created_here()? {
+            return Ok(true);
+        }
+        // An interrupted call that added partitions leaves directories without records beyond the catalog's count.
+        if entry.is_some() && !holds_records(&files) {
+            return Ok(true);
+        }
+        // The catalog lacks this directory, although it has the files of a partition. It may be a user's copy of one.
+        if is_consecutive && !self.is_copy_of_other_topic(topic, &dir)? {
+            return Ok(true);
+        }
+        self.has_recovery_point(topic, partition)
+    }
+
+    /// Returns `true` if this crate has created the store, and not a broker.
+    fn is_created_here(&self) -> Result<bool> {
+        self.is_created_here.get_or_init(|| meta::is_of_ours(self.storage, self.root)).clone()
+    }
+
+    /// Returns `true` if the file of recovery points lists the partition, which proves that it has been in use.
+    fn has_recovery_point(&self, topic: &TopicName, partition: u32) -> Result<bool> {
+        let read = || unless_lost(read_offsets(self.storage, &self.root.join(RECOVERY_POINTS)));
+        let offsets = self.recovery_points.get_or_init(read).as_ref().map_err(Error::clone)?;
+        let Some(offsets) = offsets else { return Ok(false) };
+        Ok(offsets.contains_key(&(topic.to_string(), partition.cast_signed())))
+    }
+
+    /// Returns `true` if `partition.metadata` in `dir` has the id of a topic of the catalog other than `topic`.
+    fn is_copy_of_other_topic(&self, topic: &TopicName, dir: &Path) -> Result<bool> {
+        let text = unless_lost(read_small(self.storage, &dir.join(METADATA)))?.flatten();
+        let id = text.and_then(|text| TopicId::of_metadata(&text));
+        Ok(self.catalog.topics.iter().any(|(name, entry)| name != topic && Some(entry.id) == id))
+    }
 }
 
 pub(super) fn list_root(storage: &dyn Storage, root: &Path) -> Result<Vec<Entry>> {
@@ -136,18 +184,18 @@ pub(super) fn remove_partition_dir(storage: &dyn Storage, dir: &Path) -> (u64, R
         Ok(entries) => entries,
         Err(error) => return (0, Err(error)),
     };
-    let mut given_back = 0;
+    let mut freed_bytes = 0;
     let mut has_folders = false;
     let removed = each(entries.iter().map(|entry| {
         match storage.remove_file(&dir.join(&entry.name)) {
             Err(_) if entry.kind == EntryKind::Directory => has_folders = true,
             removed => removed?,
         }
-        given_back += if holds_log(&entry.name) { entry.len } else { 0 };
+        freed_bytes += if holds_log(&entry.name) { entry.len } else { 0 };
         Ok(())
     }));
     (
-        given_back,
+        freed_bytes,
         removed.and_then(|()| if has_folders { storage.sync_dir(dir) } else { storage.remove_dir(dir) }),
     )
 }

@@ -50,7 +50,7 @@ impl Store {
             return Ok(());
         }
         self.reencrypt_where(|name| {
-            // The topics of an application do not tell which topics it reads.
+            // The internal topics of a stream application do not record its inputs, so all of them are included.
             name == topic
                 || TopicRole::OF_EVENT_STORES.iter().any(|role| role.fits_for(name, topic))
                 || TopicRole::OF_APPLICATIONS.iter().any(|role| role.fits(name))
@@ -110,10 +110,12 @@ impl Store {
         self.shared().topics.sorted().into_iter().filter(|topic| topic.config().encrypted)
     }
 
+    /// Re-encrypts the encrypted topics whose names `is_wanted` accepts. Continues after an error, and returns the
+    /// first.
     fn reencrypt_where(&self, is_wanted: impl Fn(&str) -> bool) -> Result<()> {
         let reencrypt = |topic: &TopicInner| {
             each(partitions(topic).map(|partition| topic.log(partition)?.compactor().reencrypt()))?;
-            // A topic without records has not noticed a wrong key so far.
+            // In a topic without records, re-encrypting has not used the keyring, so check it here.
             topic.log(0)?.check_keyring()?;
             match topic_keys::record_newest(&topic.env, &topic.name) {
                 // This keyring has no key for records without a record key.
@@ -130,7 +132,7 @@ fn partitions(topic: &TopicInner) -> std::ops::Range<i32> {
     0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX)
 }
 
-/// A topic that was deleted meanwhile has no records.
+/// Turns `TopicDeleted` into an empty result: a topic that was deleted concurrently has no records.
 fn unless_deleted<T: Default>(result: Result<T>) -> Result<T> {
     match result {
         Err(error) if matches!(error.kind(), ErrorKind::TopicDeleted { .. }) => Ok(T::default()),

@@ -16,8 +16,8 @@ use crate::topic::catalog::{Catalog, TopicState};
 use crate::types::TopicName;
 
 impl StoreInner {
-    /// Takes over changes that the writer has made to its topics. For a known topic, the catalog is enough to
-    /// see whether anything changed.
+    /// In a read-only store, picks up the topics that the writer has created, changed or deleted. With the `name` of a
+    /// known topic, only the catalog is compared. With `None`, the directories are compared too.
     pub(super) fn follow_topics(&self, name: Option<&str>) -> Result<()> {
         if !self.env.is_read_only() || self.closed.load(Ordering::Acquire) {
             return Ok(());
@@ -25,43 +25,47 @@ impl StoreInner {
         self.follow_topics_while_closing(name)
     }
 
-    /// Does the same for the last round of an archiver, which ends before the topics are closed.
+    /// Like `follow_topics`, but also works once the store is marked as closed. An archiver's last round needs that; it
+    /// ends before the topics are closed.
     pub(super) fn follow_topics_while_closing(&self, name: Option<&str>) -> Result<()> {
         let mut catalog = self.catalog.lock();
-        let now = open::read_catalog(&self.env, &mut RecoveryReport::default())?;
-        let is_same = now.topics == catalog.topics;
-        if is_same && name.map_or_else(|| self.has_same_dirs(&now), |name| self.is_up_to_date(&now, name)) {
+        let current = open::read_catalog(&self.env, &mut RecoveryReport::default())?;
+        let is_same = current.topics == catalog.topics;
+        if is_same
+            && name.map_or_else(|| self.has_same_dirs(&current), |name| self.is_up_to_date(&current, name))
+        {
             return Ok(());
         }
         let found = match open::reread(&self.env) {
+            // A checkpoint that is being refreshed cannot be read as a store. Keep the known topics.
             Err(_) if is_unfinished(&self.env) => return Ok(()),
             found => found?,
         };
         *catalog = found.catalog;
         *self.dirs.lock() = found.dirs;
-        let mut gone = Vec::new();
+        let mut deleted = Vec::new();
         for topic in found.topics.sorted() {
             match self.topics.known(topic.name.as_str()) {
                 Ok(known) if known.is_same(&topic) => known.follow(&topic),
                 known => {
                     self.topics.insert(&topic);
-                    gone.extend(known);
+                    deleted.extend(known);
                 }
             }
         }
         for known in self.topics.sorted().iter().filter(|known| !found.topics.contains(known.name.as_str())) {
             self.topics.remove(known.name.as_str());
-            gone.push(Arc::clone(known));
+            deleted.push(Arc::clone(known));
         }
-        // The next step wakes async tasks of the user's, so no lock may be held.
+        // `delete` wakes the user's async tasks, so no lock may be held.
         drop(catalog);
-        for topic in gone.iter() {
+        for topic in deleted.iter() {
             topic.delete();
         }
         Ok(())
     }
 
-    /// Closes the files that the writer has deleted, so that their space is freed although nobody reads here.
+    /// Closes the files that the writer has deleted, so that their disk space is freed even if this store is not read.
     pub(super) fn release_deleted_files(&self) {
         let logs = self.topics.sorted().into_iter().flat_map(|topic| topic.opened_logs());
         let quiet = self.env.watcher().and_then(|watcher| watcher.known_quiet()).unwrap_or_default();
@@ -69,13 +73,13 @@ impl StoreInner {
         let released =
             each(logs.map(|(_, log)| log.follower().map_or(Ok(()), |follower| follower.release_deleted())));
         if released.is_err() {
-            // A topic may be deleted. The next reader gets other errors itself.
+            // The error may mean that a topic was deleted. Any other error reaches the next reader by itself.
             let _ = self.follow_topics(None);
         }
     }
 
-    /// Returns true if there are the same directories as before, so that a store with many partitions does not
-    /// have to be opened again when its topics are listed.
+    /// Returns true if the partition directories are unchanged. Listing the topics of a store with many partitions then
+    /// need not read the store again.
     fn has_same_dirs(&self, catalog: &Catalog) -> bool {
         let storage = self.env.storage.as_ref();
         let root = &self.env.root;

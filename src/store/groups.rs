@@ -6,7 +6,7 @@ use crate::group::Group;
 use crate::sync::Arc;
 
 impl Store {
-    /// Returns the time between two commits of a group, which is shorter while one of its queues lacks room.
+    /// Returns the time between two commits of a group, which is shorter while one of its queues is nearly full.
     #[cfg(feature = "stream")]
     pub(crate) fn commit_interval(&self, group: &str, interval: std::time::Duration) -> std::time::Duration {
         self.shared().groups.commit_interval(group, crate::config::to_ms(interval))

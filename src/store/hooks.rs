@@ -20,6 +20,7 @@ impl StoreHooks for StoreInner {
         if self.env.is_read_only() {
             return false;
         }
+        // Segments that an archiver holds open keep their disk space after a deletion.
         let released = self.archivers.release_segments(&self.env);
         let deleted = self.scheduler.cleaner.free_space(need, &self.scheduler.compactor);
         // An archiver may have taken a new cut meanwhile.

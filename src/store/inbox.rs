@@ -1,5 +1,5 @@
-//! What a store needs for its inbox: the folder, and the wait for a process that has the store for one call. The module
-//! `inbox` has the requests.
+//! The store's side of the inbox: its folder, and waiting for a *visitor*, a process that has opened the store for one
+//! call. The requests are in the module `inbox`.
 //!
 //! Invariants:
 //! - Nothing in the folder is synced, so a power cut can bring back a request that was withdrawn. Therefore a writer
@@ -27,7 +27,7 @@ const MARKER: &str = "open";
 /// An empty file with which a process asks a command to close the store.
 const WANTED: &str = "wanted";
 
-/// What versions up to 0.1.5 kept in the folder for a full disk.
+/// The file in which versions up to 0.1.5 reserved space for a full disk.
 const EARLIER_SPARE: &str = "spare";
 
 /// A larger request does not get the reserve, because it would leave too little for a deletion.
@@ -44,14 +44,14 @@ const STAND_IN_NOTE: &str = " until its program starts";
 /// How long a program with an inbox waits for an unknown holder of the lock, which may not have written its note yet.
 const NOTE_TIME: Duration = Duration::from_secs(1);
 
-/// How long a program waits at least for a command or a call that has the store. It may be suspended.
+/// The minimum time for which a program waits for a visitor to close the store. The visitor may be suspended.
 const VISIT_TIME: Duration = Duration::from_secs(30);
 
 /// Most visits end within this time, so a visitor is not asked to leave before.
 const ASK_TIME: Duration = Duration::from_millis(50);
 
-/// How often a process that waits for another program looks who has the store now.
-const LOOK_TIME: Duration = Duration::from_millis(200);
+/// How often a process that waits for another program's lock checks who holds it.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Says which kind of caller opens a store for writing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,16 +62,16 @@ pub(crate) enum Opener {
     Tool { may_create: bool },
 }
 
-/// What a process that opens a store has to do with the inbox.
+/// The role of a process that opens a store, with regard to the inbox.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) enum InboxRole {
     #[default]
     None,
-    /// It takes requests. With a function, only programs that have an inbox contain its code.
+    /// The process serves requests. The function pointer keeps the server's code out of programs without an inbox.
     Server(fn(&Store) -> Result<Arc<dyn InboxServer>>),
-    /// It has the store for one call.
+    /// The process opens the store for one call.
     Visitor,
-    /// It has the store until a program with an inbox, a command or a call asks for it.
+    /// The process holds the store until a program with an inbox, a command or a call asks for it.
     #[cfg_attr(not(feature = "cli"), allow(dead_code))]
     StandIn,
 }
@@ -93,7 +93,7 @@ impl InboxRole {
         }
     }
 
-    /// Returns true if this holder of the lock takes requests, or is going to.
+    /// Returns true if `holder`, the text of the lock file, names a process that serves requests or is about to.
     pub(crate) fn is_server(holder: &str) -> bool {
         holder.contains(SERVER_NOTE)
     }
@@ -106,8 +106,9 @@ impl InboxRole {
         holder.contains(STAND_IN_NOTE)
     }
 
-    /// Repeats `open` for the lock timeout, and longer while the holder of the lock is going to leave. `open` gets the
-    /// time for which it may wait itself.
+    /// Retries `open` while the store is locked: for `lock_timeout`, or for at least `VISIT_TIME` if the holder is a
+    /// visitor or a stand-in that will release the lock. The argument of `open` is how long it may itself wait for the
+    /// lock.
     pub(super) fn open_in_turn<T>(
         self,
         env: &LogEnv,
@@ -119,7 +120,7 @@ impl InboxRole {
         let dir = InboxDir::new(&env.storage, &env.root);
         let is_server = matches!(self, InboxRole::Server(_));
         let began = Instant::now();
-        let mut visited = Duration::ZERO;
+        let mut waited_for_visitors = Duration::ZERO;
         let mut asking = dir.asking();
         let mut has_warned = false;
         let mut timeout = Duration::ZERO;
@@ -136,12 +137,14 @@ impl InboxRole {
             let is_leaving = match self {
                 InboxRole::None => InboxRole::is_visitor(holder),
                 InboxRole::Server(_) => InboxRole::is_visitor(holder) || InboxRole::is_stand_in(holder),
-                // These wait by their own rules.
+                // These roles have retry loops of their own.
                 InboxRole::Visitor | InboxRole::StandIn => false,
             };
             if !is_leaving {
-                let limit = if is_server { visited + NOTE_TIME } else { Duration::ZERO };
-                timeout = limit.max(lock_timeout).saturating_sub(waited).min(LOOK_TIME);
+                // A server waits a little longer, because the holder may be a visitor that has not written its note
+                // yet.
+                let limit = if is_server { waited_for_visitors + NOTE_TIME } else { Duration::ZERO };
+                timeout = limit.max(lock_timeout).saturating_sub(waited).min(LOCK_POLL_INTERVAL);
                 if timeout.is_zero() {
                     return opened;
                 }
@@ -162,21 +165,21 @@ impl InboxRole {
                     .warn(format_args!("waiting for the store, which is in use by {holder}{failure}"));
                 env.failures.log_waiting();
             }
-            visited = waited;
+            waited_for_visitors = waited;
             timeout = Duration::ZERO;
             std::thread::sleep((waited / 100).clamp(Duration::from_millis(1), Duration::from_millis(20)));
         }
     }
 }
 
-/// Asks the command that has a store to close it. Dropping this withdraws the question.
+/// A request that the command which holds the store close it. Dropping the value withdraws the request.
 pub(crate) struct Asking<'d> {
     dir: &'d InboxDir,
     has_asked: bool,
 }
 
 impl Asking<'_> {
-    /// Each new holder of the lock removes the file, so this has to be repeated.
+    /// Creates the file `wanted`. Call this repeatedly, because each new holder of the lock removes the file.
     pub(crate) fn ask(&mut self) -> Result<()> {
         if !self.has_asked {
             // The owner of the store must be able to remove the file, whoever has started this process.
@@ -199,7 +202,7 @@ impl Drop for Asking<'_> {
     }
 }
 
-/// How far a request is, which is the extension of its file. It only moves forward.
+/// The stage of a request, which is the extension of its file. It only moves forward.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
     /// The caller writes the file.
@@ -254,6 +257,8 @@ impl InboxDir {
         Ok(if_there(self.storage.remove_file(&self.file(id, stage)))?.is_some())
     }
 
+    /// Lists the markers and the requests in the folder. Ignores files with other names, and requests with several hard
+    /// links.
     pub(crate) fn list(&self) -> Result<Listing> {
         let mut entries = if_there(self.storage.list(&self.path))?.unwrap_or_default();
         entries.retain(|entry| entry.kind == EntryKind::File);
@@ -273,7 +278,7 @@ impl InboxDir {
         })
     }
 
-    /// Makes the folder, without the requests of earlier writers, and tells callers that it is served.
+    /// Creates the folder, removes the requests to earlier writers, and creates the marker that says that it is served.
     pub(crate) fn open(&self) -> Result<()> {
         self.clear()?;
         self.with_reserve(&|| self.create(MARKER))
@@ -308,18 +313,19 @@ impl InboxDir {
 
     fn create(&self, name: &str) -> Result<()> {
         self.storage.create_dir(&self.path)?;
-        // Whoever has the lock may be removing the folder. The caller then tries again.
+        // The holder of the lock may be removing the folder. The caller then retries.
         if_there(self.storage.open(&self.path.join(name), Open::Truncate)).map(drop)
     }
 
-    /// Tells callers to withdraw their requests.
+    /// Removes the marker, which makes callers withdraw their requests.
     pub(crate) fn shut(&self) -> Result<()> {
         if_there(self.storage.remove_file(&self.path.join(MARKER))).map(drop)
     }
 
+    /// Removes the markers and all requests. The spare file of an earlier version becomes a reserve file if possible.
     fn clear(&self) -> Result<()> {
         let listing = self.list()?;
-        // A link or a pipe with the name of the marker would keep it from being made.
+        // Remove the marker even if it is not listed: a link or a pipe with its name would prevent creating it.
         self.shut()?;
         let spare = self.path.join(EARLIER_SPARE);
         if listing.has_earlier_spare && !self.reserve().adopt(&spare) {
@@ -334,7 +340,7 @@ impl InboxDir {
     /// Removes the folder if it exists, because a broker would not start beside it. It stays if it has files of other
     /// programs, and after an error.
     pub(crate) fn delete(&self) {
-        // A caller can add a file before it sees that the folder is shut.
+        // Retry, because a caller can add a request before it sees that the marker is gone.
         for _ in 0..3 {
             if self.storage.list(&self.path).is_err() {
                 return;
@@ -358,7 +364,7 @@ impl Store {
     /// Returns a handle that neither keeps the store open nor closes it. So the program's last handle closes the store
     /// before its drop returns, also during a request.
     pub(crate) fn without_ownership(&self) -> Store {
-        let open = Mutex::new(OpenState { parts: None, outcome: Ok(()) });
+        let open = Mutex::new(OpenState { resources: None, outcome: Ok(()) });
         Store(Arc::new(StoreHandle { shared: Arc::clone(self.shared()), open }))
     }
 
@@ -379,8 +385,8 @@ impl Store {
             return Ok(());
         };
         let server = start(self)?;
-        if let Some(parts) = &mut self.0.open.lock().parts {
-            parts.inbox = Some(server);
+        if let Some(resources) = &mut self.0.open.lock().resources {
+            resources.inbox = Some(server);
         }
         Ok(())
     }

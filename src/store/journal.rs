@@ -28,8 +28,8 @@ impl Default for JournalLock {
     }
 }
 
-/// Replays the journal if the store, which is locked and has these files, has one. Returns its files that are missing
-/// or damaged. A partition that cannot be written returns the error when it is opened.
+/// Replays the journal of a locked store, if it has one. `entries` lists the store's root. Returns the journal files
+/// that are missing or damaged. If the replay cannot write a partition, opening that partition returns the error.
 pub(super) fn replay(env: &LogEnv, entries: &[Entry]) -> Result<Vec<PathBuf>> {
     let storage = env.storage.as_ref();
     let root = &env.root;
@@ -53,8 +53,8 @@ pub(super) fn is_reported(env: &LogEnv, report: &RecoveryReport) -> bool {
     report.unreadable_files.iter().any(|file| file.starts_with(env.root.join(DIR_NAME)))
 }
 
-/// Returns an error if a read-only store would make a backup that may lack committed records, without a sign of that.
-/// A writer has the damage in its own report.
+/// Returns an error if the journal is damaged and no writer has the store open. A backup from a read-only store could
+/// then silently lack committed records. A writer has the damage in its own report.
 pub(super) fn check_for_backup(env: &LogEnv, report: &RecoveryReport) -> Result<()> {
     let storage = env.storage.as_ref();
     if !is_reported(env, report) || is_in_use(storage, &env.root) {
@@ -73,13 +73,14 @@ impl StoreInner {
         }
     }
 
-    /// Returns when [`StoreInner::maintain_journal`] is due, or `None` if there is no work or a thread does it.
+    /// Returns when [`StoreInner::maintain_journal`] is due, or `None` if there is no work or another thread is doing
+    /// it.
     pub(super) fn journal_due(&self) -> Option<Duration> {
         let _idle = self.journal_lock.0.try_lock()?;
         self.env.journal.next_work().map(|(_, due)| due)
     }
 
-    /// Does the work for the journal that is due.
+    /// Creates, turns over or removes the journal, whichever is due. After an error the work is postponed.
     pub(super) fn maintain_journal(&self) -> Result<()> {
         let env = &*self.env;
         let now = env.clock.monotonic();
@@ -118,13 +119,14 @@ impl StoreInner {
         removed
     }
 
+    /// Runs `work` under the journal lock, and then wakes the maintenance timer.
     fn with_journal<T>(&self, work: impl FnOnce() -> T) -> T {
         let done = {
             let _frozen = self.env.freeze_clock();
             let _lock = self.journal_lock.0.lock();
             work()
         };
-        // What is due next could not be seen meanwhile.
+        // `journal_due` returned `None` while the lock was held, so the timer must compute its deadline again.
         self.env.flush.timer.wake();
         self.env.journal.report_poisoned();
         done
@@ -141,6 +143,7 @@ impl StoreInner {
         self.env.journal.remove(&self.env, || self.announce_journal(false))
     }
 
+    /// Records in the catalog whether the store has a journal.
     fn announce_journal(&self, exists: bool) -> Result<()> {
         self.catalog.lock().set_has_journal(self.env.storage.as_ref(), exists)
     }

@@ -9,7 +9,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{RecoveryReport, warn_of};
+use super::{RecoveryReport, log_recovery_events};
 use crate::error::Result;
 use crate::failures::Work;
 use crate::log::{LogEnv, PartitionReport, RecoveryEvent};
@@ -43,7 +43,8 @@ pub(super) fn keep(env: &LogEnv, report: &RecoveryReport) -> bool {
     written.is_ok()
 }
 
-/// Adds the file to the report of a program. Returns true if there is one. After an error it stays for the next start.
+/// Merges the saved report into the program's `report`, and logs its losses. Returns true if a saved report was read.
+/// After an error the file stays for the next start.
 pub(super) fn add_to(env: &LogEnv, report: &mut RecoveryReport) -> bool {
     let kept = read(env).inspect_err(|error| env.failures.warn(format_args!("{error}")));
     let Ok(Some(mut kept)) = kept else { return false };
@@ -51,11 +52,11 @@ pub(super) fn add_to(env: &LogEnv, report: &mut RecoveryReport) -> bool {
     for partition in &mut kept.partitions {
         partition.events.retain(RecoveryEvent::is_loss);
     }
-    warn_of(env, &kept.partitions);
+    log_recovery_events(env, &kept.partitions);
     true
 }
 
-/// If this fails, or a power cut undoes it, the next start reports the same again.
+/// Removes the saved report. If that fails, or a power cut undoes it, the next start reports its events again.
 pub(super) fn remove(env: &LogEnv) {
     env.failures.report(
         Work::Files,
@@ -64,6 +65,7 @@ pub(super) fn remove(env: &LogEnv) {
     );
 }
 
+/// Combines two reports, without duplicates.
 fn merged(mut earlier: RecoveryReport, later: &RecoveryReport) -> RecoveryReport {
     fn remove_repeats<T: PartialEq>(items: &mut Vec<T>) {
         for item in std::mem::take(items) {
@@ -82,7 +84,7 @@ fn merged(mut earlier: RecoveryReport, later: &RecoveryReport) -> RecoveryReport
     earlier
 }
 
-/// A damaged file still tells that there was a recovery.
+/// Reads the saved report, if there is one. A damaged file yields an unclean report that names the file as unreadable.
 fn read(env: &LogEnv) -> Result<Option<RecoveryReport>> {
     let path = env.root.join(FILE_NAME);
     let bytes = match read_small(env.storage.as_ref(), &path) {
@@ -95,7 +97,7 @@ fn read(env: &LogEnv) -> Result<Option<RecoveryReport>> {
 
 /// The form in which each event is stored.
 #[derive(Default)]
-struct Row {
+struct StoredEvent {
     kind: i8,
     file: PathBuf,
     quarantine: Option<PathBuf>,
@@ -103,34 +105,40 @@ struct Row {
     numbers: [i64; 2],
 }
 
-impl Row {
-    fn of(event: &RecoveryEvent) -> Option<Row> {
-        let empty = Row::default();
+impl StoredEvent {
+    fn of(event: &RecoveryEvent) -> Option<StoredEvent> {
+        let empty = StoredEvent::default();
         Some(match event.clone() {
-            RecoveryEvent::TailCut { file, position, bytes, why, quarantine } => {
-                Row { kind: 1, file, quarantine, text: why, numbers: [position, bytes].map(u64::cast_signed) }
+            RecoveryEvent::TailCut { file, position, bytes, why, quarantine } => StoredEvent {
+                kind: 1,
+                file,
+                quarantine,
+                text: why,
+                numbers: [position, bytes].map(u64::cast_signed),
+            },
+            RecoveryEvent::SegmentSetAside { file, quarantine } => {
+                StoredEvent { kind: 2, file, quarantine, ..empty }
             }
-            RecoveryEvent::SegmentSetAside { file, quarantine } => Row { kind: 2, file, quarantine, ..empty },
             RecoveryEvent::Rot { file, position, why } => {
-                Row { kind: 3, file, text: why, numbers: [position.cast_signed(), 0], ..empty }
+                StoredEvent { kind: 3, file, text: why, numbers: [position.cast_signed(), 0], ..empty }
             }
-            RecoveryEvent::LeftoverRemoved { file } => Row { kind: 4, file, ..empty },
-            RecoveryEvent::SwapFinished { file } => Row { kind: 5, file, ..empty },
-            RecoveryEvent::SwapUndone { file, why } => Row { kind: 6, file, text: why, ..empty },
+            RecoveryEvent::LeftoverRemoved { file } => StoredEvent { kind: 4, file, ..empty },
+            RecoveryEvent::SwapFinished { file } => StoredEvent { kind: 5, file, ..empty },
+            RecoveryEvent::SwapUndone { file, why } => StoredEvent { kind: 6, file, text: why, ..empty },
             RecoveryEvent::OffsetMovedBack { group, from, to } => {
-                Row { kind: 7, text: group, numbers: [from, to], ..empty }
+                StoredEvent { kind: 7, text: group, numbers: [from, to], ..empty }
             }
             RecoveryEvent::OpenTransaction { producer_id, first_offset } => {
-                Row { kind: 8, numbers: [producer_id, first_offset], ..empty }
+                StoredEvent { kind: 8, numbers: [producer_id, first_offset], ..empty }
             }
-            RecoveryEvent::RefreshUnfinished => Row { kind: 9, ..empty },
-            // Each start finds this again, until it is repaired.
+            RecoveryEvent::RefreshUnfinished => StoredEvent { kind: 9, ..empty },
+            // Not saved: each start finds the damage again, until it is repaired.
             RecoveryEvent::Damaged { .. } => return None,
         })
     }
 
     fn into_event(self) -> Result<RecoveryEvent, Malformed> {
-        let Row { kind, file, quarantine, text, numbers } = self;
+        let StoredEvent { kind, file, quarantine, text, numbers } = self;
         let [position, bytes] = numbers.map(i64::cast_unsigned);
         Ok(match kind {
             1 => RecoveryEvent::TailCut { file, position, bytes, why: text, quarantine },
@@ -159,7 +167,7 @@ fn encode(report: &RecoveryReport, root: &Path) -> Vec<u8> {
     }
     out.count(report.partitions.len());
     for PartitionReport { topic, partition, events } in &report.partitions {
-        let rows = Vec::from_iter(events.iter().filter_map(Row::of));
+        let rows = Vec::from_iter(events.iter().filter_map(StoredEvent::of));
         out.bytes(topic.as_bytes());
         out.i32(*partition);
         out.count(rows.len());
@@ -196,8 +204,13 @@ fn decode(bytes: &[u8], root: &Path) -> Result<RecoveryReport, Malformed> {
             let file = path(from)?;
             let has_quarantine = from.number::<i8>()? != 0;
             let quarantine = if has_quarantine { Some(path(from)?) } else { None };
-            let row =
-                Row { kind, file, quarantine, text: text(from)?, numbers: [from.number()?, from.number()?] };
+            let row = StoredEvent {
+                kind,
+                file,
+                quarantine,
+                text: text(from)?,
+                numbers: [from.number()?, from.number()?],
+            };
             events.push(row.into_event()?);
         }
         if !events.is_empty() {

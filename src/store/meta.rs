@@ -19,8 +19,8 @@ pub(super) fn ensure(storage: &dyn Storage, root: &Path, for_others: bool) -> Re
     if read_small(storage, &path)?.is_some_and(|text| has_version(&text)) {
         return Ok(());
     }
-    // The name of the store's directory may not be durable yet, whoever created it. So it is synced before
-    // the file exists.
+    // The store's directory entry may not be durable yet, whichever process created it. Sync it before this file
+    // exists.
     sync_above(storage, root)?;
     let cluster = TopicId::random()?;
     let directory = TopicId::random()?;

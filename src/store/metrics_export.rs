@@ -16,7 +16,7 @@ use crate::sync::{Mutex, Rank};
 const INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy)]
-enum Kind {
+enum MetricKind {
     Counter,
     Gauge,
     Histogram,
@@ -48,33 +48,48 @@ const ARCHIVE_FAILING: &str = "logstead_archive_failing";
 const POOL_FAILED: &str = "logstead_pool_failed";
 
 /// All metrics. `docs/metrics.md` describes them in more detail.
-const DESCRIPTIONS: [(&str, Kind, Unit, &str); 24] = [
-    (RECORDS_WRITTEN, Kind::Counter, Unit::Count, "records appended"),
-    (BYTES_WRITTEN, Kind::Counter, Unit::Bytes, "bytes of appended batches, as stored"),
-    (RECORDS_READ, Kind::Counter, Unit::Count, "records read"),
-    (BYTES_READ, Kind::Counter, Unit::Bytes, "bytes of read batches, as stored"),
-    (RECORDS_DELETED, Kind::Counter, Unit::Count, "offsets deleted at the start of the log"),
-    (BYTES_DELETED, Kind::Counter, Unit::Bytes, "bytes of deleted segments"),
-    (RECORDS_MISSED, Kind::Counter, Unit::Count, "offsets that consumers skipped because they were deleted"),
-    (SYNC_SECONDS, Kind::Histogram, Unit::Seconds, "duration of each sync"),
-    (RECORDS, Kind::Gauge, Unit::Count, "offsets between the start and the end of the log"),
-    (BYTES, Kind::Gauge, Unit::Bytes, "bytes of the segments"),
-    (SEGMENTS, Kind::Gauge, Unit::Count, "segments"),
-    (INDEX_ENTRIES, Kind::Gauge, Unit::Count, "entries of the index by keys and headers"),
-    (INDEX_BYTES, Kind::Gauge, Unit::Bytes, "bytes of the files of this index"),
-    (LOG_START, Kind::Gauge, Unit::Count, "first offset that can be read"),
-    (HIGH_WATERMARK, Kind::Gauge, Unit::Count, "one past the last committed offset"),
-    (LOG_END, Kind::Gauge, Unit::Count, "one past the last written offset"),
-    (PINNED_BYTES, Kind::Gauge, Unit::Bytes, "bytes that cannot be freed because the program holds records"),
-    (OPEN_FILES, Kind::Gauge, Unit::Count, "open file descriptors of logs"),
-    (FAILED_PARTITIONS, Kind::Gauge, Unit::Count, "partitions that are poisoned or damaged"),
-    (FAILURES, Kind::Gauge, Unit::Count, "failures that have no caller, and have not ended"),
-    (CLOCK_AHEAD, Kind::Gauge, Unit::Seconds, "how far the system clock jumped ahead"),
-    (ARCHIVE_AGE, Kind::Gauge, Unit::Seconds, "time since the archive was last known to have everything"),
-    (ARCHIVE_FAILING, Kind::Gauge, Unit::Count, "1 while the archiver fails, otherwise 0"),
+const DESCRIPTIONS: [(&str, MetricKind, Unit, &str); 24] = [
+    (RECORDS_WRITTEN, MetricKind::Counter, Unit::Count, "records appended"),
+    (BYTES_WRITTEN, MetricKind::Counter, Unit::Bytes, "bytes of appended batches, as stored"),
+    (RECORDS_READ, MetricKind::Counter, Unit::Count, "records read"),
+    (BYTES_READ, MetricKind::Counter, Unit::Bytes, "bytes of read batches, as stored"),
+    (RECORDS_DELETED, MetricKind::Counter, Unit::Count, "offsets deleted at the start of the log"),
+    (BYTES_DELETED, MetricKind::Counter, Unit::Bytes, "bytes of deleted segments"),
+    (
+        RECORDS_MISSED,
+        MetricKind::Counter,
+        Unit::Count,
+        "offsets that consumers skipped because they were deleted",
+    ),
+    (SYNC_SECONDS, MetricKind::Histogram, Unit::Seconds, "duration of each sync"),
+    (RECORDS, MetricKind::Gauge, Unit::Count, "offsets between the start and the end of the log"),
+    (BYTES, MetricKind::Gauge, Unit::Bytes, "bytes of the segments"),
+    (SEGMENTS, MetricKind::Gauge, Unit::Count, "segments"),
+    (INDEX_ENTRIES, MetricKind::Gauge, Unit::Count, "entries of the index by keys and headers"),
+    (INDEX_BYTES, MetricKind::Gauge, Unit::Bytes, "bytes of the files of this index"),
+    (LOG_START, MetricKind::Gauge, Unit::Count, "first offset that can be read"),
+    (HIGH_WATERMARK, MetricKind::Gauge, Unit::Count, "one past the last committed offset"),
+    (LOG_END, MetricKind::Gauge, Unit::Count, "one past the last written offset"),
+    (
+        PINNED_BYTES,
+        MetricKind::Gauge,
+        Unit::Bytes,
+        "bytes that cannot be freed because the program holds records",
+    ),
+    (OPEN_FILES, MetricKind::Gauge, Unit::Count, "open file descriptors of logs"),
+    (FAILED_PARTITIONS, MetricKind::Gauge, Unit::Count, "partitions that are poisoned or damaged"),
+    (FAILURES, MetricKind::Gauge, Unit::Count, "failures that have no caller, and have not ended"),
+    (CLOCK_AHEAD, MetricKind::Gauge, Unit::Seconds, "how far the system clock jumped ahead"),
+    (
+        ARCHIVE_AGE,
+        MetricKind::Gauge,
+        Unit::Seconds,
+        "time since the archive was last known to have everything",
+    ),
+    (ARCHIVE_FAILING, MetricKind::Gauge, Unit::Count, "1 while the archiver fails, otherwise 0"),
     (
         POOL_FAILED,
-        Kind::Gauge,
+        MetricKind::Gauge,
         Unit::Count,
         "1 after an error has ended a worker pool, until the next one starts",
     ),
@@ -140,6 +155,7 @@ impl MetricsExporter {
             }
             set(ARCHIVE_FAILING, &labels, archive.failure.is_some().into());
         }
+        // Reset the gauges of the pools that had failed at the last export, and then set those that are failed now.
         let earlier = before.iter().flat_map(|before| &before.failed_pools).map(|pool| (pool, 0.0));
         for (pool, value) in earlier.chain(now.failed_pools.iter().map(|pool| (pool, 1.0))) {
             let is_handler = matches!(pool.failure.kind(), ErrorKind::HandlerFailed { .. });
@@ -159,9 +175,9 @@ impl MetricsExporter {
 fn describe() {
     for (name, kind, unit, what) in DESCRIPTIONS {
         match kind {
-            Kind::Counter => ::metrics::describe_counter!(name, unit, what),
-            Kind::Gauge => ::metrics::describe_gauge!(name, unit, what),
-            Kind::Histogram => ::metrics::describe_histogram!(name, unit, what),
+            MetricKind::Counter => ::metrics::describe_counter!(name, unit, what),
+            MetricKind::Gauge => ::metrics::describe_gauge!(name, unit, what),
+            MetricKind::Histogram => ::metrics::describe_histogram!(name, unit, what),
         }
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - The lock is taken before anything is written, and released after everything else is closed.
-//! - A close refuses new work, then ends what runs, then closes the logs. Only then does it look at what is left.
+//! - A close refuses new work, then finishes or aborts the running work, then closes the logs. Only then does it check
+//!   whether a transaction is still open.
 //! - The marker of a clean shutdown is written last, and only if every partition was closed without an error and every
 //!   transaction has ended. It is not synced: if a power cut takes it or its content, the next open only checks more.
 
@@ -114,7 +115,7 @@ impl RecoveryReport {
 }
 
 impl RecoveryReport {
-    /// Removes open transactions that were ended since.
+    /// Removes the `OpenTransaction` events of the transactions that recovery has committed or aborted.
     fn forget_transactions(&mut self, ended: &[Ended]) {
         for report in &mut self.partitions {
             report.events.retain(|event| match event {
@@ -162,9 +163,10 @@ struct StoreInner {
     attached: attached::Attachments,
     archivers: archivers::Archivers,
     report: RecoveryReport,
-    /// The report is meant for the program, and could not be written for it.
-    owes_report: bool,
-    /// On the monotonic clock.
+    /// A command or an inbox call opened the store, and saving its recovery report for the program failed. The close
+    /// tries again.
+    has_unsaved_report: bool,
+    /// When the store was opened, on the monotonic clock.
     opened_at: Duration,
     #[cfg(feature = "metrics")]
     exporter: metrics_export::MetricsExporter,
@@ -178,17 +180,19 @@ struct StoreHandle {
     open: Mutex<OpenState>,
 }
 
-/// The parts of an open store. After closing it, only the outcome is left.
+/// The resources of an open store. A close takes them, and leaves its result in `outcome`.
 struct OpenState {
-    parts: Option<OwnedResources>,
+    resources: Option<OwnedResources>,
     outcome: Result<()>,
 }
 
+/// What a close has to stop or release.
 struct OwnedResources {
     threads: Option<Threads>,
     lock: Option<Box<dyn LockGuard>>,
-    counted: OpenStore,
+    registration: OpenStore,
     inbox: Option<Arc<dyn inbox::InboxServer>>,
+    /// A command or an inbox call has opened the store for writing, and not the program that owns it.
     is_visit: bool,
 }
 
@@ -260,7 +264,7 @@ fn new_env(options: &StoreOptions, dir: &Path, read_only: bool) -> Result<Arc<Lo
     })))
 }
 
-/// Starts the maintenance in the background, unless the program does it.
+/// Starts the background maintenance. Returns `None` with [`Maintenance::Manual`].
 fn start_threads(store: &Arc<StoreInner>, options: &StoreOptions) -> Result<Option<Threads>> {
     if options.maintenance != Maintenance::Threads {
         return Ok(None);
@@ -339,9 +343,11 @@ impl Store {
         StoreOptions::default()
     }
 
+    /// Opens a store: locks and recovers its directory, ends the transactions that the last process left open, applies
+    /// the size limits, and starts the maintenance and the inbox.
     fn open_with(options: StoreOptions, dir: &Path, read_only: bool) -> Result<Store> {
-        // This comes first, because a forked child must take no lock.
-        let counted = OpenStore::count(dir)?;
+        // Count the store first: this fails in a forked child, which must not take any lock.
+        let registration = OpenStore::count(dir)?;
         let env = new_env(&options, dir, read_only)?;
         span!("open", dir = %env.root.display(), read_only);
         let opened_at = env.clock.monotonic();
@@ -356,14 +362,15 @@ impl Store {
             LeftTransactions::Listed => coordinator.recover_listed(),
             LeftTransactions::Anywhere => coordinator.recover(&opened.unchanged),
         };
-        // What fails is tried again, so a full disk does not prevent opening the store.
+        // The coordinator retries what it could not end, so a full disk does not prevent opening the store.
         opened.report.forget_transactions(&ended.unwrap_or_default());
         let groups = Arc::new(Groups::new(&env, &topics, options.offsets_retention));
         let moved_back = groups.begin();
-        warn_of(&env, &moved_back);
+        log_recovery_events(&env, &moved_back);
         opened.report.add(moved_back);
+        // A command or an inbox call saves its recovery report in a file. The program adds that file to its own report.
         let is_visit = !read_only && options.opener != inbox::Opener::Program;
-        let owes_report = is_visit && !kept_report::keep(&env, &opened.report);
+        let has_unsaved_report = is_visit && !kept_report::keep(&env, &opened.report);
         let has_kept_report = !read_only && !is_visit && kept_report::add_to(&env, &mut opened.report);
         for file in &opened.report.unreadable_files {
             env.failures.warn(format_args!("{} is missing or unreadable, so it was ignored", file.display()));
@@ -385,7 +392,7 @@ impl Store {
             attached: attached::Attachments::new(&options),
             archivers: Default::default(),
             report: opened.report,
-            owes_report,
+            has_unsaved_report,
             opened_at,
 
             #[cfg(feature = "metrics")]
@@ -409,7 +416,13 @@ impl Store {
         shared.begin_with_journal();
         let threads = start_threads(&shared, &options)?;
         let open = OpenState {
-            parts: Some(OwnedResources { threads, lock: opened.lock, counted, inbox: None, is_visit }),
+            resources: Some(OwnedResources {
+                threads,
+                lock: opened.lock,
+                registration,
+                inbox: None,
+                is_visit,
+            }),
             outcome: Ok(()),
         };
         let store = Store(Arc::new(StoreHandle { shared, open: Mutex::new(open) }));
@@ -568,12 +581,14 @@ impl Store {
         Arc::clone(&self.shared().env.clock)
     }
 
+    /// Returns a type-erased reference that keeps the store open, for the handles of lower layers.
     fn keep(&self) -> Arc<dyn Any + Send + Sync> {
         Arc::clone(&self.0) as Arc<dyn Any + Send + Sync>
     }
 }
 
-fn warn_of(env: &LogEnv, reports: &[PartitionReport]) {
+/// Logs each recovery event as a warning.
+fn log_recovery_events(env: &LogEnv, reports: &[PartitionReport]) {
     for PartitionReport { topic, partition, events } in reports {
         for event in events {
             env.failures.warn(format_args!("recovery of {topic}-{partition}: {event}"));
@@ -604,8 +619,8 @@ impl StoreHandle {
         self.shared.env.failures.flush();
         // Closing calls delivery hooks, which may use other stores. They cannot close this one.
         let mut open = self.open.lock_apart();
-        if let Some(parts) = open.parts.take() {
-            open.outcome = parts.close(&self.shared);
+        if let Some(resources) = open.resources.take() {
+            open.outcome = resources.close(&self.shared);
         }
         let outcome = open.outcome.clone();
         drop(open);
@@ -616,14 +631,14 @@ impl StoreHandle {
 
 impl Drop for StoreHandle {
     fn drop(&mut self) {
-        let Some(parts) = self.open.lock().parts.take() else { return };
+        let Some(resources) = self.open.lock().resources.take() else { return };
         let shared = Arc::clone(&self.shared);
         // An error is only logged here; callers who need it use `Store::close`. The last handle may be
         // dropped by a delivery hook, or by a thread of the store itself. Closing would wait for that thread,
         // so it is postponed until the thread is idle. If the process ends before that, the next open
         // recovers the store as after a crash.
         let begun = callback::when_idle(move || {
-            shared.env.failures.report(Work::Close, "the store", &parts.close(&shared));
+            shared.env.failures.report(Work::Close, "the store", &resources.close(&shared));
             shared.env.failures.flush();
         });
         self.shared.env.failures.report(Work::Close, "the last handle", &begun);
@@ -631,22 +646,25 @@ impl Drop for StoreHandle {
 }
 
 impl OwnedResources {
+    /// Stops the inbox and the maintenance, closes the store, and releases the directory lock last. In a forked child
+    /// it leaks the store's state instead, and returns an error.
     fn close(self, shared: &Arc<StoreInner>) -> Result<()> {
-        let is_own = self.counted.check_process();
-        if let (Some(inbox), Ok(())) = (&self.inbox, &is_own) {
+        let same_process = self.registration.check_process();
+        if let (Some(inbox), Ok(())) = (&self.inbox, &same_process) {
             inbox.stop();
         }
         shared.closed.store(true, Ordering::Release);
-        if let Err(error) = is_own {
+        if let Err(error) = same_process {
             // After a fork, the store's threads exist only in the parent process. Dropping its logs would take locks.
             std::mem::forget((self.threads, self.inbox, Arc::clone(shared)));
             return Err(error);
         }
         if self.is_visit {
-            // A process that has asked for the store may have died since.
+            // A process that asked this visitor to close the store may have died and left its file in the inbox.
             inbox::InboxDir::new(&shared.env.storage, &shared.env.root).delete();
         }
-        // A program without threads decides itself when records are deleted.
+        // Only a store with maintenance threads runs retention and compaction at its close. Without threads, the
+        // program decides when records are deleted.
         let clean_until = self.threads.map(|threads| {
             let end = Instant::now() + CLOSING_TIME;
             threads.stop(shared, end);
@@ -678,7 +696,8 @@ impl StoreInner {
         self.reopen_with(topic, partition, |handle| handle.recover(partition))
     }
 
-    /// Calls `reopen`, which replaces the log of a partition, and tells transactions, groups and the size limit.
+    /// Calls `reopen`, which replaces the log of a partition. Then updates the transaction coordinator, the size of the
+    /// store, and the committed offsets that are beyond the new log end.
     fn reopen_with(
         &self,
         topic: &str,
@@ -692,7 +711,7 @@ impl StoreInner {
         let before = bytes();
         let recovered = reopen(&handle);
         if let Ok(log) = handle.log_as_it_is(partition) {
-            // What fails is tried again.
+            // The coordinator retries after an error.
             let _ = self.coordinator.reopened(&log);
         }
         quota.subtract(before);
@@ -701,7 +720,7 @@ impl StoreInner {
         // Groups may have read records that are lost now.
         report.add(recovered?);
         let moved_back = self.groups.moved_back(topic, partition);
-        warn_of(&self.env, &moved_back);
+        log_recovery_events(&self.env, &moved_back);
         report.add(moved_back);
         Ok(report.partitions.pop())
     }
@@ -710,6 +729,8 @@ impl StoreInner {
         self.producers.lock().all()
     }
 
+    /// Drains the store and closes its logs. Retention and compaction that are due may run until `clean_until`. A
+    /// read-only store, which has a watcher, only stops its threads and closes its logs.
     fn close(&self, clean_until: Option<Instant>) -> Result<()> {
         if let Some(watcher) = self.env.watcher() {
             watcher.stop();
@@ -721,15 +742,17 @@ impl StoreInner {
         if let Some(end) = clean_until {
             self.scheduler.clean_until(&self.env, end);
         }
-        // The last round has the segments as they stay, so that it can repair them.
+        // Stop the archivers after the cleanup, so that their last round has the final segments and can repair them.
         let archived = self.archivers.stop();
-        // A writer that is dropped meanwhile records its error before it stops counting.
+        // Check the writers before taking `unreported`: a `Writer` that is dropped concurrently records its error there
+        // before it stops counting as unflushed.
         let closed = self.close_partitions().and(self.topics.check_writers());
         let unreported = self.env.producers.unreported.lock().take();
         closed.and(unreported.map_or(Ok(()), Err)).and(archived)
     }
 
-    /// Makes the handles refuse new work. The store itself does so already, and makes no more handles.
+    /// Makes the coordinator and the producers refuse new work. The store's `closed` flag is already set, so no new
+    /// handle can appear.
     fn refuse_work(&self) {
         self.coordinator.refuse_transactions();
         for producer in self.live_producers() {
@@ -737,7 +760,8 @@ impl StoreInner {
         }
     }
 
-    /// Waits for the changes and commits that run, aborts the other transactions, and appends what was sent.
+    /// Waits for running changes and commits, aborts the remaining transactions, and appends the producers' queued
+    /// records.
     fn end_work(&self) {
         self.running.wait();
         self.coordinator.end_transactions();
@@ -746,11 +770,16 @@ impl StoreInner {
         }
     }
 
+    /// Closes all logs, removes the journal, and writes the offset files and the clean-shutdown marker.
     fn close_partitions(&self) -> Result<()> {
         // With the catalog locked, no topic can be created any more, and one that is being created is
         // finished first. An error is only logged: this version can also read the files as they are.
         let LogEnv { storage, root, failures, producers, .. } = &*self.env;
-        failures.report(Work::Close, "the list of topics", &self.catalog.lock().settle(storage.as_ref()));
+        failures.report(
+            Work::Close,
+            "the list of topics",
+            &self.catalog.lock().rewrite_for_close(storage.as_ref()),
+        );
         failures.report(
             Work::Close,
             "the names of producers",
@@ -772,22 +801,25 @@ impl StoreInner {
         }
     }
 
-    /// Writes the offset files, and if everything was closed, the file that tells the next open so.
-    fn mark_as_clean(&self, closed: bool) -> Result<()> {
+    /// Writes the offset files. Then writes the clean-shutdown marker if the next open may skip recovery, and removes
+    /// it if not. `is_complete` says that all logs were closed without an error and all transactions have ended.
+    fn mark_as_clean(&self, is_complete: bool) -> Result<()> {
         self.offset_files.write_last()?;
-        let served = self.topics.sorted().iter().all(|topic| topic.is_sound());
+        let are_topics_sound = self.topics.sorted().iter().all(|topic| topic.is_sound());
         // The next open must check a damaged partition again.
-        if !closed || !served || self.env.journal.exists() || !self.may_count_as_clean() {
+        if !is_complete || !are_topics_sound || self.env.journal.exists() || !self.may_count_as_clean() {
             return self.env.clean_mark.remove();
         }
-        // Without the mark, the program learns at least that there was a recovery.
-        if self.owes_report && !kept_report::keep(&self.env, &self.report) {
+        // If the report still cannot be saved, force a recovery, so that the program at least learns of an unclean
+        // shutdown.
+        if self.has_unsaved_report && !kept_report::keep(&self.env, &self.report) {
             return self.env.clean_mark.remove();
         }
         if self.env.clean_mark.is_kept() {
             return Ok(());
         }
-        let content = if self.topics.contains(STATE_TOPIC) { stop_mark::SETTLED } else { stop_mark::PLAIN };
+        let content =
+            if self.topics.contains(STATE_TOPIC) { stop_mark::TRANSACTIONS_ENDED } else { stop_mark::PLAIN };
         let mark = self.env.storage.open(&self.env.root.join(open::CLEAN_SHUTDOWN), Open::Truncate)?;
         mark.write_hint(content, 0)
     }

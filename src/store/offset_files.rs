@@ -28,7 +28,7 @@ pub(super) struct SavedOffsets {
     pub(super) cleaned: Offsets,
     /// Whether the file of high watermarks exists.
     pub(super) has_high_watermarks: bool,
-    /// After an error, the files can have later offsets and more partitions than these.
+    /// A write has failed, so the files may have later offsets and more partitions than this copy.
     pub(super) is_uncertain: bool,
 }
 
@@ -68,6 +68,7 @@ impl OffsetFiles {
         self.write_with(true)
     }
 
+    /// Writes the changed files, and stays due if that fails. `is_last` is set when the store closes.
     fn write_with(&self, is_last: bool) -> Result<()> {
         let _frozen = self.env.freeze_clock();
         let is_due = &self.env.flush.offset_files_due;
@@ -81,6 +82,8 @@ impl OffsetFiles {
         written.inspect_err(|_| is_due.store(true, Ordering::SeqCst))
     }
 
+    /// Collects the offsets of the open logs, replaces the files that differ from `saved`, syncs the directory once,
+    /// and updates `saved`. The high watermarks are brought up to date only if `is_last`, at the close.
     fn write_changed(&self, saved: &mut SavedOffsets, is_last: bool) -> Result<()> {
         let storage = self.env.storage.as_ref();
         let root = &self.env.root;
@@ -112,30 +115,30 @@ impl OffsetFiles {
         }
         // Only a broker that takes over the directory reads the high watermarks.
         let mut high_watermarks = new.recovery_points.clone();
-        let mut last = Ok(());
+        let mut watermarks_written = Ok(());
         if is_last {
             high_watermarks.extend(logs.iter().map(|(_, log)| (log.key(), log.high_watermark())));
-            let is_there = || match read_offsets(storage, &root.join(HIGH_WATERMARKS)) {
+            let is_current = || match read_offsets(storage, &root.join(HIGH_WATERMARKS)) {
                 Ok(found) => found == high_watermarks,
-                // The last close has written it, and nothing has changed since.
+                // If the file cannot be read now but the store is unchanged, the last close has left it current.
                 Err(error) => error.is_passing() && self.env.clean_mark.is_kept(),
             };
-            if !(saved.has_high_watermarks && is_there()) {
-                last = write(HIGH_WATERMARKS, &high_watermarks);
+            if !(saved.has_high_watermarks && is_current()) {
+                watermarks_written = write(HIGH_WATERMARKS, &high_watermarks);
             }
         } else if !saved.has_high_watermarks && !high_watermarks.is_empty() {
-            // A store without a reserve gives this file up in `write_for_deletion`.
+            // The file is missing, for example because `write_for_deletion` has removed it to free space.
             new.has_high_watermarks = write(HIGH_WATERMARKS, &high_watermarks).is_ok();
         }
         if has_written {
             storage.sync_dir(root).inspect_err(|_| saved.is_uncertain = true)?;
         }
         *saved = SavedOffsets { is_uncertain: false, ..new };
-        epochs.and(last)
+        epochs.and(watermarks_written)
     }
 
-    /// Saves new starts of logs, and then calls `publish`. No other write comes in between, because it would use the
-    /// starts that the logs report.
+    /// Durably raises the log start offsets, and then calls `publish`, which applies them to the logs. The lock is held
+    /// throughout, because a write in between would save the old starts that the logs still report.
     pub(super) fn raise_log_starts(
         &self,
         starts: impl IntoIterator<Item = ((String, i32), Offset)>,
@@ -152,9 +155,9 @@ impl OffsetFiles {
         Ok(())
     }
 
-    /// Calls `write`, which is about to free space, with the reserve of the store. A small store has none, and neither
-    /// has one that an earlier version has filled. So the last resort is the file of high watermarks, which only a
-    /// broker reads.
+    /// Calls `write`, which is about to free space, and lets it use the store's reserve. A small store has no reserve,
+    /// nor has one that an earlier version has filled. So if the disk is still full, this removes the file of high
+    /// watermarks, which only a broker reads, and retries.
     pub(super) fn write_for_deletion<T>(&self, mut write: impl FnMut() -> Result<T>) -> Result<T> {
         let written = self.env.reserve.write(Purpose::Deletion, &mut write);
         if is_disk_full(&written) && self.remove_high_watermarks() { write() } else { written }

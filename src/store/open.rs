@@ -111,7 +111,7 @@ fn open_for_writing(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedS
     let marker = read_marker(env, &mut report, |marker| renames::complete(storage, root, marker))?;
     let is_clean = has(&entries, CLEAN_SHUTDOWN);
     let stop_mark = if is_clean { StopMark::read(storage, root)? } else { None };
-    // The producers of a broker may have left open transactions, which nobody can end any more.
+    // A broker's producers may have left open transactions, which only a recovery can end.
     let needs_recovery = !is_clean || stop_mark == Some(StopMark::Foreign);
     if is_clean {
         env.clean_mark.keep();
@@ -141,7 +141,8 @@ fn open_for_writing(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedS
     add_topics(env, &mut opened, found);
     if stop_mark == Some(StopMark::Plain) && opened.topics.contains(STATE_TOPIC) {
         opened.left_transactions = LeftTransactions::Listed;
-        // The close then writes a mark that saves later opens this check.
+        // Remove the marker, so that the close writes one that vouches for the transactions and saves later opens this
+        // check.
         env.clean_mark.remove()?;
     }
     // A copy has the transactions that were open when it was made.
@@ -188,8 +189,8 @@ fn create_or_check_root(storage: &dyn Storage, root: &Path) -> Result<()> {
     check_ours(&entries, storage, root)
 }
 
-/// Makes durable what the last writer has left in the root. Most files there are synced before they get their names,
-/// so the directory is enough for them. Only the long ones grow in place.
+/// Syncs what the last writer may have left unsynced in the root. Most files there are synced before they are renamed
+/// into place, so syncing the directory is enough. Only the catalog and the producer names are appended to in place.
 fn sync_root(env: &LogEnv, entries: &[Entry]) -> Result<()> {
     const GROWING: [&str; 4] = [catalog::FILE_NAME, catalog::COPY_NAME, names::FILE_NAME, names::SPARE_NAME];
     let storage = env.storage.as_ref();
@@ -205,7 +206,8 @@ fn sync_root(env: &LogEnv, entries: &[Entry]) -> Result<()> {
     Ok(())
 }
 
-/// Takes the lock of the directory. The system's locks cannot wait with a timeout, so this tries again and again.
+/// Takes the directory lock. File locks cannot wait with a timeout, so this polls. Before each attempt it sets the mark
+/// that warns readers of a recovery, if the store has crashed.
 pub(super) fn lock_within<'s>(
     storage: &'s dyn Storage,
     root: &Path,
@@ -273,7 +275,8 @@ pub(super) fn check_not_empty(entries: &[Entry], root: &Path) -> Result<()> {
     Err(ErrorKind::NotAStore { path: root.to_owned(), why }.into())
 }
 
-/// Lists the directories together with the matching catalog. A writer may be changing both.
+/// Lists the root and updates `catalog`, until the catalog is the same before and after the listing. A writer in
+/// another process may be changing both.
 fn list_with_catalog(env: &LogEnv, catalog: &mut Catalog) -> Result<Vec<Entry>> {
     loop {
         let entries = list_root(env.storage.as_ref(), &env.root)?;
@@ -290,6 +293,7 @@ pub(super) fn read_catalog(env: &LogEnv, report: &mut RecoveryReport) -> Result<
     Ok(catalog.unwrap_or_else(|| Catalog::empty(&env.root)))
 }
 
+/// Reads the catalog, and adds its damaged copies to `report`. Returns `None` if no copy is intact.
 fn read_catalog_unless_lost(env: &LogEnv, report: &mut RecoveryReport) -> Result<Option<Catalog>> {
     let catalog = match Catalog::read(env.storage.as_ref(), &env.root) {
         Err(error) if error.is_corrupt() => {
@@ -302,6 +306,8 @@ fn read_catalog_unless_lost(env: &LogEnv, report: &mut RecoveryReport) -> Result
     Ok(Some(catalog))
 }
 
+/// Reads the catalog and rewrites a damaged copy. If no copy is intact, sets the file aside and returns an empty
+/// catalog.
 fn read_and_repair_catalog(env: &LogEnv, report: &mut RecoveryReport) -> Result<Catalog> {
     let Some(mut catalog) = read_catalog_unless_lost(env, report)? else {
         set_aside(env, catalog::FILE_NAME)?;
@@ -380,7 +386,8 @@ fn read_marker(
     }
 }
 
-/// Returns the partitions that an interrupted checkpoint has left, and removes them from `found`.
+/// Returns the partition directories that an interrupted refresh of a checkpoint has left, and removes them from
+/// `found`.
 fn take_leftovers(
     env: &LogEnv,
     marker: &Marker,
@@ -404,7 +411,7 @@ fn take_leftovers(
     leftovers
 }
 
-/// Makes a checkpoint a store of its own.
+/// Turns a checkpoint into an independent store, when it is first opened for writing.
 fn leave_checkpoint(
     env: &LogEnv,
     marker: &Marker,
@@ -468,12 +475,14 @@ impl OpenedStore {
         })
     }
 
+    /// After a crash, fills `unchanged` with the partitions whose directories are as at their last close, so that
+    /// recovery skips them. A store with few partitions recovers all of them.
     fn find_unchanged(&mut self, env: &LogEnv) {
         let ready = self.catalog.topics.iter().filter(|(_, entry)| entry.state == TopicState::Ready);
         let all = Vec::from_iter(
             ready.flat_map(|(name, entry)| (0..entry.config.partitions).map(move |p| (name, p))),
         );
-        // A journal that is still there, or was damaged, has records that the files lack.
+        // A journal that still exists, or was damaged, has records that the partitions' files lack.
         if all.len() <= CHECKED_PARTITIONS_MAX
             || env.journal.exists()
             || !self.report.unreadable_files.is_empty()
@@ -488,6 +497,7 @@ impl OpenedStore {
         self.unchanged = unchanged.map(|(name, p)| (name.to_string(), p.cast_signed())).collect();
     }
 
+    /// Returns what the offset files and the clean-shutdown marker say about a partition.
     fn hints(&self, topic: &TopicName, partition: u32, is_created_here: bool) -> OpenHints {
         let key = (topic.to_string(), i32::try_from(partition).unwrap_or(i32::MAX));
         OpenHints {
@@ -549,6 +559,8 @@ fn finish_topic_changes(env: &LogEnv, opened: &mut OpenedStore, found: &mut Part
     Ok(())
 }
 
+/// Registers the topics of the catalog, and then the directories in `found` that it does not list, as a broker's
+/// topics.
 fn add_topics(env: &Arc<LogEnv>, opened: &mut OpenedStore, mut found: PartitionDirs) {
     for (name, entry) in opened.catalog.topics.clone() {
         let dirs = found.remove(&name).unwrap_or_default();
@@ -563,6 +575,7 @@ fn add_topics(env: &Arc<LogEnv>, opened: &mut OpenedStore, mut found: PartitionD
     }
 }
 
+/// Registers a topic of the catalog. A partition without a directory is reported as damaged.
 fn add_ready(
     env: &Arc<LogEnv>,
     opened: &mut OpenedStore,
@@ -634,8 +647,8 @@ fn finish_creation(env: &LogEnv, opened: &mut OpenedStore, name: &TopicName, ent
 
 /// Completes the deletion of a topic that was interrupted. The caller writes the catalog afterwards.
 fn finish_deletion(env: &LogEnv, opened: &mut OpenedStore, name: &TopicName, entry: &CatalogEntry) {
-    let Ok(left) = put_partitions_away(env, name, entry) else { return };
-    for dir in left {
+    let Ok(renamed) = rename_for_deletion(env, name, entry) else { return };
+    for dir in renamed {
         // The next open removes what could not be removed now.
         let _ = remove_partition_dir(env.storage.as_ref(), &dir);
     }
@@ -644,7 +657,8 @@ fn finish_deletion(env: &LogEnv, opened: &mut OpenedStore, name: &TopicName, ent
     }
 }
 
-/// Checks the changed partitions after an unclean shutdown, before any of them is used.
+/// Recovers the changed partitions in parallel after an unclean shutdown, and adds the findings to the report. A
+/// damaged partition does not fail the open.
 fn recover_all(env: &LogEnv, opened: &mut OpenedStore) -> Result<()> {
     let partitions: Vec<_> = opened
         .topics
@@ -675,18 +689,19 @@ fn recover_all(env: &LogEnv, opened: &mut OpenedStore) -> Result<()> {
         }
         Ok(())
     })?;
-    let known = |key: &(String, i32)| {
+    let is_reported = |key: &(String, i32)| {
         opened.report.partitions.iter().any(|r| (r.topic.as_str(), r.partition) == (&key.0, key.1))
     };
     let reports = std::mem::take(&mut *reports.lock());
-    let more: Vec<_> = reports.into_iter().filter(|(key, _)| !known(key)).map(|(_, report)| report).collect();
+    let more: Vec<_> =
+        reports.into_iter().filter(|(key, _)| !is_reported(key)).map(|(_, report)| report).collect();
     opened.report.partitions.extend(more);
     Ok(())
 }
 
 /// Durably renames the directories of a deleted topic to Kafka's `<topic>-<p>.<32 hex>-delete`. The topic's
 /// name is cut if the result would be too long for a file name. Returns the new paths.
-pub(super) fn put_partitions_away(
+pub(super) fn rename_for_deletion(
     env: &LogEnv,
     name: &TopicName,
     entry: &CatalogEntry,
@@ -695,7 +710,7 @@ pub(super) fn put_partitions_away(
     env.journal.release_topic(env, name.as_str())?;
     let storage = env.storage.as_ref();
     let entries = list_root(storage, &env.root)?;
-    let mut away = Vec::new();
+    let mut renamed = Vec::new();
     let is_counted =
         |(topic, partition): &(TopicName, u32)| topic == name && *partition < entry.config.partitions;
     for (topic, partition) in entries.iter().filter_map(parse_dir).filter(is_counted) {
@@ -706,13 +721,13 @@ pub(super) fn put_partitions_away(
         }
         let suffix = format!("-{partition}.{}{DELETED}", TopicId::random()?.hex());
         let topic = topic.as_str();
-        let cut = topic.get(..FILE_NAME_MAX - suffix.len()).unwrap_or(topic);
-        let to = env.root.join(format!("{cut}{suffix}"));
+        let prefix = topic.get(..FILE_NAME_MAX - suffix.len()).unwrap_or(topic);
+        let to = env.root.join(format!("{prefix}{suffix}"));
         storage.rename(&partition_dir(env, name, partition), &to)?;
-        away.push(to);
+        renamed.push(to);
     }
     storage.sync_dir(&env.root)?;
-    Ok(away)
+    Ok(renamed)
 }
 
 /// The ending of directory names of deleted topics.

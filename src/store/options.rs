@@ -61,7 +61,7 @@ pub struct StoreOptions {
     pub(super) keyring: SharedKeyring,
     clock: Arc<dyn Clock>,
     pub(super) has_system_clock: bool,
-    /// Returns the simulated disk. With a function, only programs that use that disk contain its code.
+    /// Creates the simulated disk. The function pointer keeps that disk's code out of programs that do not use it.
     disk: Option<MakeDisk>,
     pub(super) in_memory: bool,
     pub(crate) inbox: super::inbox::InboxRole,
@@ -101,7 +101,7 @@ impl Default for StoreOptions {
     }
 }
 
-/// Its argument is the note for the locks of the disk.
+/// Creates a storage. The argument is the note that it writes into lock files.
 type MakeDisk = Arc<dyn Fn(Option<&'static str>) -> Arc<dyn Storage> + Send + Sync>;
 
 fn simulated(disk: SimDisk) -> MakeDisk {
@@ -236,10 +236,10 @@ impl StoreOptions {
 
     /// The maximum size of the store, in bytes. Default: no limit.
     ///
-    /// When little space is left, everything that may be deleted is deleted at once, without waiting for the
-    /// next retention check, and topics with compaction are compacted, including their active segments. If that is
-    /// not enough, appends and sends return [`ErrorKind::StoreFull`], which names the largest partitions and why
-    /// their data is kept. A send to a [queue](crate::TopicConfig::queue_for) first waits for room. `send` reserves the
+    /// When little space is left, everything that may be deleted is deleted at once, without waiting for the next
+    /// retention check, and topics with compaction are compacted, including their active segments. If that is not
+    /// enough, appends and sends return [`ErrorKind::StoreFull`], which names the largest partitions and why their data
+    /// is kept. A send to a [queue](crate::TopicConfig::queue_for) first waits for free space. `send` claims the
     /// uncompressed size of its record, so the limit refuses no record later. A store that is above its limit opens,
     /// and can be read.
     ///
@@ -323,8 +323,8 @@ impl StoreOptions {
         self
     }
 
-    /// Does not make a store read-only, but chooses which records a store returns that is opened with
-    /// [`StoreOptions::open_read_only`]. Default [`ReadVisibility::Committed`].
+    /// Chooses which records a store returns that is opened with [`StoreOptions::open_read_only`]. This setting does
+    /// not itself make a store read-only. Default [`ReadVisibility::Committed`].
     ///
     /// [`ReadVisibility::Written`] includes records that are lost if the writer crashes, so a reader may act on
     /// records that disappear.
@@ -401,8 +401,8 @@ impl StoreOptions {
         self
     }
 
-    /// Sets how many bytes of a segment lie between two restart points, and between two writes of its index. So a
-    /// small test has some.
+    /// Sets how many bytes of a segment lie between two restart points, and between two writes of its index, so that a
+    /// small test has restart points.
     #[cfg(any(test, feature = "testing"))]
     #[doc(hidden)]
     #[must_use]
@@ -411,8 +411,8 @@ impl StoreOptions {
         self
     }
 
-    /// Makes the store begin with a journal whose files take frames up to this position, so that a small test uses it
-    /// and fills it. Without `replays` the journal is ignored after a crash, which a test of crashes must notice.
+    /// Makes the store begin with a journal whose files take `file_bytes` of frames, so that a small test uses and
+    /// fills it. Without `replays` the journal is ignored after a crash, which a crash test must detect.
     #[cfg(any(test, feature = "testing"))]
     #[doc(hidden)]
     #[must_use]
@@ -510,11 +510,13 @@ impl StoreOptions {
         Store::open_with(self, dir.as_ref(), true)
     }
 
-    /// Returns the disk. The caller is about to read, so this also sets the limit for uncompressed batches.
+    /// Creates the storage. The caller is about to read, so this also raises the process's limit for uncompressed
+    /// batches.
     pub(super) fn storage(&self) -> Arc<dyn Storage> {
         self.storage_with_note(None)
     }
 
+    /// Like `storage`, with a `note` that the storage writes into the lock file.
     pub(super) fn storage_with_note(&self, note: Option<&'static str>) -> Arc<dyn Storage> {
         crate::record::unpacked::raise_limit(self.max_unpacked_bytes);
         match &self.disk {
@@ -531,7 +533,7 @@ impl StoreOptions {
 
     pub(super) fn journal_options(&self) -> Option<JournalOptions> {
         let is_on = self.uses_journal.unwrap_or(self.maintenance == Maintenance::Threads);
-        if is_on && !self.in_memory { Some(self.journal) } else { None }
+        (is_on && !self.in_memory).then_some(self.journal)
     }
 
     pub(super) fn replays_journal(&self) -> bool {

@@ -38,9 +38,13 @@ pub(super) fn make_partitions(
     }
     env.journal.release_names(env, name.as_str(), &partitions)?;
     let partitions: Vec<u32> = partitions.collect();
-    let dirs = Dirs::new(env, name, id);
+    let dirs = TopicDirs::new(env, name, id);
     in_parallel(env.pool.threads_max(), &partitions, |partition| {
-        if dirs.belongs_to_other_topic(*partition)? { Err(taken(name)) } else { dirs.make(*partition) }
+        if dirs.belongs_to_other_topic(*partition)? {
+            Err(name_taken_error(name))
+        } else {
+            dirs.make(*partition)
+        }
     })?;
     env.storage.sync_dir(&env.root)
 }
@@ -70,21 +74,21 @@ pub(super) fn check_free(env: &LogEnv, name: &TopicName, partitions: Range<u32>)
 pub(super) fn check_empty(env: &LogEnv, name: &TopicName, partitions: Range<u32>) -> Result<()> {
     for path in partitions.map(|partition| partition_dir(env, name, partition)) {
         if env.storage.list(&path).is_ok_and(|files| files.iter().any(|file| !is_neutral(&file.name))) {
-            return Err(taken(name));
+            return Err(name_taken_error(name));
         }
     }
     Ok(())
 }
 
 #[cold]
-fn taken(name: &TopicName) -> Error {
+fn name_taken_error(name: &TopicName) -> Error {
     let why = "the directory of one of its partitions belongs to another topic or program, maybe because the \
                file system ignores upper and lower case; choose another name, or move that directory away";
     ErrorKind::InvalidTopic { topic: name.to_string(), why }.into()
 }
 
-/// Removes what [`make_partitions`] has created, before anyone used it. Other files and their directories are
-/// kept.
+/// Rolls back [`make_partitions`] for partitions that were never used. Skips directories that have records or belong to
+/// another topic, and removes only the files that `make_partitions` creates.
 pub(super) fn unmake_partitions(
     env: &LogEnv,
     name: &TopicName,
@@ -92,11 +96,11 @@ pub(super) fn unmake_partitions(
     partitions: Range<u32>,
 ) -> Result<()> {
     let storage = env.storage.as_ref();
-    let absent = |result: Result<()>| match result {
+    let ignore_missing = |result: Result<()>| match result {
         Err(error) if error.is_not_found() => Ok(()),
         other => other,
     };
-    let dirs = Dirs::new(env, name, id);
+    let dirs = TopicDirs::new(env, name, id);
     for partition in partitions.rev() {
         let dir = partition_dir(env, name, partition);
         match storage.list(&dir) {
@@ -110,15 +114,15 @@ pub(super) fn unmake_partitions(
         let made = crate::log::first_segment_files();
         let small = [METADATA.to_owned(), LEADER_EPOCHS.to_owned()];
         for file in small.into_iter().chain(made) {
-            absent(storage.remove_file(&dir.join(file)))?;
+            ignore_missing(storage.remove_file(&dir.join(file)))?;
         }
-        absent(storage.remove_dir(&dir))?;
+        ignore_missing(storage.remove_dir(&dir))?;
     }
     storage.sync_dir(&env.root)
 }
 
 /// The directories of the partitions of one topic.
-struct Dirs<'c> {
+struct TopicDirs<'c> {
     env: &'c LogEnv,
     name: &'c TopicName,
     id: &'c TopicId,
@@ -126,11 +130,12 @@ struct Dirs<'c> {
     names: OnceLock<HashSet<String>>,
 }
 
-impl<'c> Dirs<'c> {
+impl<'c> TopicDirs<'c> {
     fn new(env: &'c LogEnv, name: &'c TopicName, id: &'c TopicId) -> Self {
-        Dirs { env, name, id, names: OnceLock::new() }
+        TopicDirs { env, name, id, names: OnceLock::new() }
     }
 
+    /// Creates the directory of a partition with its metadata and an empty first segment, and syncs it.
     fn make(&self, partition: u32) -> Result<()> {
         let storage = self.env.storage.as_ref();
         let dir = partition_dir(self.env, self.name, partition);
@@ -157,9 +162,9 @@ impl<'c> Dirs<'c> {
         if let Some(id) = metadata.as_deref().and_then(TopicId::of_metadata) {
             return Ok(id != *self.id);
         }
-        // A directory without an id may come from an interrupted call, if a crash lost the id. Such a
-        // directory has no records. It may also belong to an old broker, which writes no ids. Then the
-        // listing contains the directory only under its own name.
+        // The directory has no topic id. Either a crash lost the id of an interrupted call, and then there are no
+        // records. Or an old broker, which writes no ids, created it. If that broker's topic differs from this one only
+        // in case, the root does not list the directory under the expected name.
         let files = match storage.list(&dir) {
             Err(error) if error.is_not_found() => return Ok(false),
             files => files?,
@@ -167,6 +172,7 @@ impl<'c> Dirs<'c> {
         Ok(holds_records(&files) || is_of_user(&files) || !self.is_listed(partition)?)
     }
 
+    /// Returns `true` if the root lists the partition's directory under exactly this name, including its case.
     fn is_listed(&self, partition: u32) -> Result<bool> {
         let names = match self.names.get() {
             Some(names) => names,

@@ -42,6 +42,7 @@ impl OpenProducers {
     pub(super) fn push(&mut self, name: Option<&str>, producer: &Arc<ProducerShared>) {
         self.all.push(Arc::downgrade(producer));
         let Some(name) = name else { return };
+        // Before the map would grow, remove the names whose producers were all dropped.
         if self.by_name.len() == self.by_name.capacity() {
             self.by_name.retain(|_, producers| !producers.is_empty());
             self.by_name.reserve(self.by_name.len().max(4));
@@ -59,9 +60,11 @@ impl OpenProducers {
 }
 
 impl Store {
+    /// Creates a producer with its identity: that of its name, a new one if it is idempotent, or none.
     pub(super) fn make_producer(&self, config: ProducerConfig) -> Result<Producer> {
         let shared = self.shared();
-        // A close finds the producer in the list, and no name is claimed after it.
+        // Delay a concurrent close until the producer is registered, so that the close finds it and no name is claimed
+        // afterwards.
         let _running = shared.begin_change()?;
         let identity = match &config.name {
             Some(name) => {
@@ -73,36 +76,31 @@ impl Store {
             None if config.is_idempotent() => Some(shared.env.producers.names.unnamed()?),
             None => None,
         };
-        Ok(self.enter(config, identity))
+        Ok(self.register_producer(config, identity))
     }
 
-    /// Adds a producer to the list of open ones, and closes earlier producers with the same name. If two
-    /// producers claim a name at the same time, at most one of them can still append when either call
-    /// returns.
-    fn enter(&self, config: ProducerConfig, identity: Option<Identity>) -> Producer {
+    /// Creates a producer, adds it to the list of open ones, and fences earlier producers with the same name and their
+    /// transactions. If two producers claim a name at the same time, at most one of them can still append when either
+    /// call returns.
+    fn register_producer(&self, config: ProducerConfig, identity: Option<Identity>) -> Producer {
         let shared = self.shared();
         let name = config.name.clone();
         let known = identity.clone();
         let env = &shared.env;
         let topics = &shared.topics;
         let lingering = &shared.lingering;
-        let (producer, watched) = Producer::new(config, env, topics, self.keep(), identity, None, lingering);
-        shared.producers.lock().push(name.as_deref(), &watched);
+        let (producer, state) = Producer::new(config, env, topics, self.keep(), identity, None, lingering);
+        shared.producers.lock().push(name.as_deref(), &state);
         if let (Some(name), Some(identity)) = (name, known) {
             let same_name = shared.producers.lock().of_name(&name);
-            for before in same_name.iter().filter(|other| other.is_before(&name, &identity)) {
-                before.fence();
+            for older in same_name.iter().filter(|other| other.is_before(&name, &identity)) {
+                older.fence();
             }
             shared.coordinator.fence(&name, &identity);
-            // A later producer may have searched the list before this one was added to it.
-            if shared
-                .env
-                .producers
-                .names
-                .newest(&name)
-                .is_some_and(|newest| watched.is_before(&name, &newest))
+            // A newer producer may have searched the list before this one was in it. Then this one fences itself.
+            if shared.env.producers.names.newest(&name).is_some_and(|newest| state.is_before(&name, &newest))
             {
-                watched.fence();
+                state.fence();
             }
         }
         producer
@@ -154,11 +152,7 @@ impl Store {
                 last_sequence: entry.last().map_or(-1, |last| last.last_sequence),
                 last_offset: entry.last().map_or(-1, |last| last.last_offset),
                 last_timestamp_ms: entry.last_timestamp,
-                coordinator_epoch: if entry.coordinator_epoch >= 0 {
-                    Some(entry.coordinator_epoch)
-                } else {
-                    None
-                },
+                coordinator_epoch: (entry.coordinator_epoch >= 0).then_some(entry.coordinator_epoch),
                 current_transaction_start_offset: entry.txn_first,
             })
             .collect())
@@ -181,14 +175,16 @@ mod tests {
     fn of_two_producers_with_one_name_the_older_is_fenced_even_if_listed_last() {
         let store = Store::in_memory().unwrap();
         store.create_topic("t", TopicConfig::default()).unwrap();
-        let enter = |identity| store.enter(ProducerConfig::default().producer_name("import"), Some(identity));
+        let register_producer = |identity| {
+            store.register_producer(ProducerConfig::default().producer_name("import"), Some(identity))
+        };
         let claim = || {
             let env = &store.shared().env;
             env.producers.names.claim(env.storage.as_ref(), &env.root, "import").unwrap()
         };
         let (first, second) = (claim(), claim());
-        let newer = enter(second);
-        let older = enter(first);
+        let newer = register_producer(second);
+        let older = register_producer(first);
         let refused = older.send(Record::to("t").value("v")).unwrap_err();
         assert!(matches!(refused.kind(), ErrorKind::ProducerFenced { .. }), "{refused}");
         newer.send(Record::to("t").value("v")).unwrap().wait().unwrap();

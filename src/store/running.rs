@@ -34,11 +34,12 @@ impl Drop for RunningChange<'_> {
 }
 
 impl StoreInner {
-    /// Returns an error unless the store is writable, and then stays so until the returned value is dropped.
+    /// Registers a change, so that a close waits until the returned guard is dropped. Returns an error if the store is
+    /// closed or read-only.
     pub(super) fn begin_change(&self) -> Result<RunningChange<'_>> {
         self.env.check_process()?;
         let mut count = self.running.count.lock();
-        // Checked with the count locked: a close sets its flag before it looks at the count.
+        // Check while holding the count's lock: a close sets `closed` before it reads the count.
         self.check_writable()?;
         *count += 1;
         Ok(RunningChange(&self.running))

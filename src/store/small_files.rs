@@ -18,12 +18,12 @@ use crate::topic::growth::file::{self as growth, GrowthFile};
 pub(crate) struct SmallFile {
     pub(crate) name: &'static str,
     pub(crate) scope: Scope,
-    /// Gets the directory. Returns an error that [is corrupt](crate::Error::is_corrupt) if the file is damaged, and
-    /// none if it is missing.
+    /// Checks the file in the given partition directory. Returns an error that [is corrupt](crate::Error::is_corrupt)
+    /// if the file is damaged. A missing file is no error.
     pub(super) check: fn(&dyn Storage, &Path) -> Result<()>,
 }
 
-/// What a file is about. This decides how a copy gets it.
+/// What a small file describes, which decides how it is copied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
     /// The log. A copy gets a file that is written for the state of the log at the time of the copy.
@@ -58,7 +58,7 @@ pub(crate) const SMALL_FILES: [SmallFile; 8] = [
         scope: Scope::Log,
         check: |storage, dir| Cleaned::read(storage, dir).map(drop),
     },
-    // A crash can leave any bytes in it. Valid ones are compared with the log.
+    // Not checked here: a crash can leave any bytes in this file. A valid content is compared with the log.
     SmallFile { name: committed_file::FILE_NAME, scope: Scope::Tail, check: |_, _| Ok(()) },
     SmallFile {
         name: growth::FILE_NAME,

@@ -12,16 +12,17 @@ use crate::topic::{TopicInner, Topics};
 /// File systems allocate blocks of this size.
 const BLOCK_BYTES: u64 = 4096;
 
-/// The small files that every partition has do not count.
+/// The allowance for the small files that every partition has. Only the excess counts.
 const PARTITION_BYTES: u64 = 32 * 1024;
 
-/// Neither do those of the few dozen segments into which a limit is divided.
+/// The store's allowance for the small files of the few dozen segments into which a size limit is divided.
 const SEGMENTS_BYTES: u64 = 512 * 1024;
 
-/// The database of a view or a table, and what it needs however few rows it has.
+/// The file name of the database of a view or a table, and its size without rows, which does not count.
 const DATABASE: (&str, u64) = ("logstead-state", 4 << 20);
 
-/// Measures all partitions, if the store has a limit.
+/// If the store has a size limit, measures the files other than records in all partitions, and passes their size and
+/// that of the reserve to the quota.
 pub(super) fn measure(env: &LogEnv, topics: &Topics) {
     if env.quota.limit().is_none() {
         return;
@@ -30,7 +31,7 @@ pub(super) fn measure(env: &LogEnv, topics: &Topics) {
     let mut derived = 0;
     for topic in topics.sorted() {
         for partition in 0..topic.partitions().cast_signed() {
-            let (own_small, own_derived) = beside_records(&topic, partition);
+            let (own_small, own_derived) = overhead_bytes(&topic, partition);
             small += own_small;
             derived += own_derived;
         }
@@ -39,11 +40,11 @@ pub(super) fn measure(env: &LogEnv, topics: &Topics) {
 }
 
 /// Returns the space that a partition needs for its small files, and for its index by keys and its database.
-fn beside_records(topic: &TopicInner, partition: i32) -> (u64, u64) {
-    // An index is written long after its records, so its files do not tell what it needs.
+fn overhead_bytes(topic: &TopicInner, partition: i32) -> (u64, u64) {
+    // An index is written long after its records, so prefer its expected size to the size of its files.
     let index = topic.opened_log(partition).map(|log| log.key_index().expected_bytes());
     let dir = topic.env.root.join(format!("{}-{partition}", topic.name));
-    // The users of a partition that cannot be listed get the error.
+    // A partition that cannot be listed counts as empty. Its readers and writers get the error.
     let entries = topic.env.storage.list(&dir).unwrap_or_default();
     let records: u64 = entries.iter().filter(|entry| holds_log(&entry.name)).map(|entry| entry.len).sum();
     let mut files = 0;
@@ -59,8 +60,8 @@ fn beside_records(topic: &TopicInner, partition: i32) -> (u64, u64) {
             _ => files += blocks,
         }
     }
-    // After a compaction, and in a partition that is not open, entries of removed records cannot be told apart. So the
-    // index counts only up to a size that the remaining records can explain.
+    // After a compaction, and in a partition that is not open, the index may have entries of removed records. So it
+    // then counts at most twice the size of the remaining records.
     let config = topic.config();
     let is_exact = config.append_only || index.is_some() && !config.cleanup.compact;
     let index = index.unwrap_or(index_files).min(if is_exact { u64::MAX } else { 2 * records });

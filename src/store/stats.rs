@@ -150,6 +150,7 @@ pub struct PartitionStats {
     pub log_end: Offset,
     /// The amount of data, and the counters.
     pub figures: PartitionMetrics,
+    /// Identifies one opening of the partition's log. The counters of two instances cannot be subtracted.
     instance: u64,
 }
 
@@ -272,7 +273,8 @@ impl PartitionStats {
         self.opened == other.opened && of(self) == of(other) && self.figures == other.figures
     }
 
-    fn new(partition: i32, found: PartitionStatus) -> Self {
+    /// Converts the status of a partition. Offsets that are not known are -1.
+    fn new(partition: i32, status: PartitionStatus) -> Self {
         let mut stats = PartitionStats {
             partition,
             opened: false,
@@ -284,16 +286,16 @@ impl PartitionStats {
             figures: PartitionMetrics::default(),
             instance: 0,
         };
-        match found {
+        match status {
             PartitionStatus::NotOpened(None) => {}
-            PartitionStatus::NotOpened(Some(rest)) => {
-                stats.log_start = rest.log_start;
-                stats.high_watermark = rest.log_end;
-                stats.log_end = rest.log_end;
-                stats.last_stable_offset = rest.log_end;
+            PartitionStatus::NotOpened(Some(on_disk)) => {
+                stats.log_start = on_disk.log_start;
+                stats.high_watermark = on_disk.log_end;
+                stats.log_end = on_disk.log_end;
+                stats.last_stable_offset = on_disk.log_end;
                 stats.figures = PartitionMetrics {
-                    bytes: rest.bytes,
-                    segments: rest.segments,
+                    bytes: on_disk.bytes,
+                    segments: on_disk.segments,
                     ..PartitionMetrics::default()
                 };
             }
@@ -334,7 +336,7 @@ impl StoreInner {
             let partitions = topic.figures().into_iter();
             TopicStats {
                 name: topic.name.to_string(),
-                partitions: partitions.map(|(number, found)| PartitionStats::new(number, found)).collect(),
+                partitions: partitions.map(|(number, status)| PartitionStats::new(number, status)).collect(),
             }
         });
         let transactions = self.coordinator.list();
@@ -375,10 +377,10 @@ impl fmt::Display for Stats {
         let all: Vec<_> =
             self.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |p| (topic, p))).collect();
         let count = all.iter().filter(|(_, partition)| partition.opened).count();
-        let shown = all.iter().filter(|(_, partition)| partition.opened || partition.figures.bytes > 0);
+        let listed = all.iter().filter(|(_, partition)| partition.opened || partition.figures.bytes > 0);
         let mut rows = vec![COLUMNS.map(str::to_owned)];
         rows.extend(
-            shown.map(|(topic, p)| self.row(format!("{}-{}", topic.name, p.partition), &p.figures, Some(p))),
+            listed.map(|(topic, p)| self.row(format!("{}-{}", topic.name, p.partition), &p.figures, Some(p))),
         );
         rows.push(self.row("total".to_owned(), &self.total(), None));
         write!(
@@ -395,6 +397,7 @@ impl fmt::Display for Stats {
         }
         writeln!(f)?;
         table(f, &rows, &[0])?;
+        // Failures that have a line of their own are not repeated in the general list below.
         let mut printed = Vec::new();
         for (topic, partition) in all {
             if let Some(failure) = &partition.failure {
@@ -425,6 +428,7 @@ impl fmt::Display for Stats {
 }
 
 impl Stats {
+    /// Formats a row of the table. `partition` is `None` for the row of totals, which has no offsets.
     fn row(
         &self,
         name: String,
@@ -457,11 +461,12 @@ impl Stats {
     }
 }
 
-/// Prints a table. The columns in `words` are aligned to the left, and the others to the right.
+/// Prints a table. The columns whose indexes are in `text_columns` are aligned to the left, and the others to the
+/// right.
 pub(super) fn table<const N: usize>(
     f: &mut fmt::Formatter<'_>,
     rows: &[[String; N]],
-    words: &[usize],
+    text_columns: &[usize],
 ) -> fmt::Result {
     let width =
         |column: usize| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();
@@ -474,7 +479,7 @@ pub(super) fn table<const N: usize>(
             if column > 0 {
                 f.write_str("  ")?;
             }
-            if !words.contains(&column) {
+            if !text_columns.contains(&column) {
                 write!(f, "{cell:>width$}")?;
             } else if column + 1 < N {
                 write!(f, "{cell:<width$}")?;
@@ -487,6 +492,7 @@ pub(super) fn table<const N: usize>(
     Ok(())
 }
 
+/// Formats a number of bytes with a binary unit, such as `1.5 MiB`.
 pub(super) fn size(bytes: f64) -> String {
     let mut amount = bytes;
     let mut units = ["B", "KiB", "MiB", "GiB", "TiB"].iter();

@@ -1,8 +1,8 @@
 //! The content of the mark of a clean stop, which tells what the next open can rely on.
 //!
-//! Up to version 0.1.6, a close could write the mark beside a transaction that had begun meanwhile. So a store with
-//! transactions now gets a mark that ends with a line feed. A broker reads both alike. Earlier versions take the longer
-//! one for that of a broker, and check all partitions.
+//! Up to version 0.1.6, a close could write the mark although a transaction had begun concurrently. So a store with
+//! transactions now gets a mark that ends with a line feed, which vouches that all have ended. A broker reads both
+//! alike. Earlier versions take the longer mark for a broker's, and check all partitions.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ use crate::segment::name;
 use crate::storage::{Storage, read_small};
 
 pub(super) const PLAIN: &[u8] = b"{\"version\":0,\"brokerEpoch\":-1}";
-pub(super) const SETTLED: &[u8] = b"{\"version\":0,\"brokerEpoch\":-1}\n";
+pub(super) const TRANSACTIONS_ENDED: &[u8] = b"{\"version\":0,\"brokerEpoch\":-1}\n";
 
 /// What `verify` says about a partition in which a transaction was left open.
 pub(crate) const LEFT_OPEN: &str =
@@ -23,11 +23,11 @@ pub(crate) const LEFT_OPEN: &str =
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StopMark {
-    /// The logs were closed in order. Transactions that `__transaction_state` lists as open may be so.
+    /// The logs were closed cleanly, but transactions that `__transaction_state` lists as open may still be open.
     Plain,
-    /// The logs were closed in order, and every transaction has ended whose outcome is known.
-    Settled,
-    /// A broker has written the mark, or a power cut has taken its content.
+    /// The logs were closed cleanly, and every transaction whose outcome is known has ended.
+    TransactionsEnded,
+    /// A broker has written the mark, or a power cut has lost its content.
     Foreign,
 }
 
@@ -37,14 +37,14 @@ impl StopMark {
         let content = read_small(storage, &root.join(CLEAN_MARK))?;
         Ok(content.map(|content| match content.as_slice() {
             PLAIN => StopMark::Plain,
-            SETTLED => StopMark::Settled,
+            TRANSACTIONS_ENDED => StopMark::TransactionsEnded,
             _ => StopMark::Foreign,
         }))
     }
 }
 
-/// Reports the transactions that a close with [`StopMark::Plain`] has left open in the partition in `dir`. A log that
-/// is closed with an open transaction syncs the snapshot at its end.
+/// Reports the transactions that a close with [`StopMark::Plain`] has left open in the partition in `dir`. They are
+/// read from the producer snapshot at the log end, which a log syncs if it is closed with an open transaction.
 pub(super) fn report_open_transactions(
     storage: &dyn Storage,
     dir: &Path,

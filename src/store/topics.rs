@@ -1,7 +1,7 @@
 //! Creating, changing and deleting topics while the store is open.
 //!
-//! Stricter settings first go to the logs, which sync what was written before, and then to the file. Looser settings go
-//! to the file first.
+//! Settings that allow less unsynced data are first applied to the logs, which sync what was written before, and then
+//! written to the catalog file. Settings that allow more go to the file first.
 //!
 //! Invariants:
 //! - Changes are made one at a time, with the catalog locked. Each of them changes the catalog file once. So
@@ -33,7 +33,7 @@ use crate::txn::STATE_TOPIC;
 use crate::types::{Durability, TopicName};
 
 impl Store {
-    /// Like [`Store::open_topic`], for a topic without which a commit is not complete. This works on a full disk.
+    /// Like [`Store::open_topic`], for a topic that a commit needs. It may use the reserve, so it works on a full disk.
     pub(crate) fn open_topic_for_commits(&self, name: &str, config: &TopicConfig) -> Result<Topic> {
         self.shared().env.reserve.write(Purpose::Commit, || self.open_topic(name, config.clone()))
     }
@@ -109,8 +109,9 @@ impl Store {
         }
     }
 
-    /// Sets `flush.ms` in a `PageCache` topic that has the wanted value only as its default, which does not apply.
-    /// The topic must open even on a full disk, so an error goes to the failures of the store.
+    /// Sets `flush.ms` explicitly if `wanted` names it and the topic has no timed sync. In a `PageCache` topic the
+    /// default value has no effect, although it compares as equal. The topic must open even on a full disk, so an error
+    /// only goes to the store's list of failures.
     fn apply_flush_ms(&self, topic: &Topic, wanted: &TopicConfig) {
         if topic.config().sync_after_ms().is_none()
             && wanted.is_set("flush.ms")
@@ -172,7 +173,9 @@ impl Store {
         self.change_topic("Store::alter_topic", name, &|_| Ok(config.clone()))
     }
 
-    fn change_topic(&self, call: &'static str, name: &str, change: Change<'_>) -> Result<()> {
+    /// Applies `change` to the settings of a topic. If it adds partitions, senders are paused meanwhile, and their
+    /// queued records are appended first. `call` names the public method for errors.
+    fn change_topic(&self, call: &'static str, name: &str, change: ConfigChange<'_>) -> Result<()> {
         let topic = self.shared().topics.get(name)?;
         let was_encrypted = topic.config().encrypted;
         callback::check_outside(call)?;
@@ -180,7 +183,7 @@ impl Store {
         let grows = change(&topic.config()).is_ok_and(|new| new.partitions > topic.partitions());
         let pause = if grows { Some(topic.pause_senders()) } else { None };
         if grows {
-            // An append can need the catalog, so this comes before it is locked.
+            // Append the queued records before the catalog is locked, because an append can need the catalog.
             for producer in &self.shared().live_producers() {
                 producer.append_queued(&topic);
             }
@@ -190,13 +193,13 @@ impl Store {
             change_topic()?;
             self.shared().size_reserve();
         } else {
-            // Lower limits are a way to free space.
+            // Lowering a retention limit is a way to free space, so the change may use the reserve.
             self.shared().offset_files.write_for_deletion(change_topic)?;
         }
         drop(pause);
         self.shared().topics.notify_change();
         if topic.config().encrypted && !was_encrypted {
-            // A log gets its cipher when it is opened.
+            // Reopen the open logs, because a log gets its cipher when it is opened.
             for (partition, _) in topic.opened_logs() {
                 self.recover(name, partition)?;
             }
@@ -211,7 +214,7 @@ impl Store {
         if bytes <= config.largest_batch() {
             return Ok(());
         }
-        // With room to grow, the settings change only a few times.
+        // Raise the limit by more than is needed, so that the settings change only a few times.
         let factor = if config.encrypted { 16 } else { 2 };
         let wanted = bytes.saturating_mul(factor).min(TopicConfig::SEGMENT_BYTES as usize);
         let wanted = wanted.max(config.max_message_bytes);
@@ -294,9 +297,9 @@ fn effective_config(name: &TopicName, config: TopicConfig) -> TopicConfig {
     }
 }
 
-/// Returns the new settings of a topic from those that it has. It is called while the catalog is locked, so that
-/// no other change is undone.
-type Change<'c> = &'c dyn Fn(&TopicConfig) -> Result<TopicConfig>;
+/// Computes the new settings of a topic from its current ones. It is called while the catalog is locked, so that no
+/// concurrent change is lost.
+type ConfigChange<'c> = &'c dyn Fn(&TopicConfig) -> Result<TopicConfig>;
 
 /// The locked catalog, for a change.
 pub(super) struct CatalogGuard<'s> {
@@ -345,6 +348,8 @@ impl StoreInner {
         Ok(())
     }
 
+    /// Creates a topic in three durable steps: a catalog entry in the state `Creating`, the partition directories, and
+    /// the entry in the state `Ready`. After an error it rolls them back.
     pub(super) fn create_topic(&self, name: TopicName, config: TopicConfig) -> Result<Arc<TopicInner>> {
         let config = effective_config(&name, config);
         let mut catalog = self.change_catalog("Store::create_topic")?;
@@ -360,28 +365,31 @@ impl StoreInner {
         let entry = CatalogEntry { id, state: TopicState::Creating, config };
         let partitions = 0..entry.config.partitions;
         catalog.topics.insert(name.clone(), entry.clone());
-        let mut listed = false;
+        let mut has_tried_final_write = false;
         let made = catalog.write_topic(storage, &name).and_then(|()| {
             self.offset_files.forget(&name)?;
             dirs::make_partitions(&self.env, &name, &entry.id, partitions.clone())?;
             catalog.topics.insert(name.clone(), CatalogEntry { state: TopicState::Ready, ..entry.clone() });
-            listed = true;
+            has_tried_final_write = true;
             catalog.write_topic(storage, &name)
         });
         if let Err(error) = made {
             catalog.topics.insert(name.clone(), entry.clone());
-            // The file may list the topic as ready. In that case it must be corrected before the directories
-            // are removed. The directories are removed before the entry: without an entry they would count as
-            // a topic that a broker created. If this fails, the entry stays, and the next open or the next
-            // call completes the creation.
-            let unlisted = !listed || was_not_replaced(&error) || catalog.write_topic(storage, &name).is_ok();
-            if unlisted && dirs::unmake_partitions(&self.env, &name, &entry.id, partitions).is_ok() {
+            // Roll back. If the file may list the topic as ready, correct it before the directories are removed. Remove
+            // the directories before the entry: without an entry they would count as a broker's topic. If the rollback
+            // fails, the entry stays, and the next open or the next call completes the creation.
+            let is_not_ready_on_disk = !has_tried_final_write
+                || was_not_replaced(&error)
+                || catalog.write_topic(storage, &name).is_ok();
+            if is_not_ready_on_disk
+                && dirs::unmake_partitions(&self.env, &name, &entry.id, partitions).is_ok()
+            {
                 catalog.topics.remove(&name);
                 let _ = catalog.write_topic(storage, &name);
             }
             return Err(error);
         }
-        let hints = vec![Some(NEW.clone()); entry.config.partitions as usize];
+        let hints = vec![Some(NEW_PARTITION_HINTS.clone()); entry.config.partitions as usize];
         let index = self.topics.next_index();
         let env = Arc::clone(&self.env);
         let topic = Arc::new(TopicInner::new(index, name, Some(entry.id), entry.config, env, hints));
@@ -397,12 +405,12 @@ impl StoreInner {
         })
     }
 
-    /// Returns the settings of a topic after a change, or why it cannot have them.
+    /// Returns the settings that a topic has after `change`, or an error if the change is not allowed.
     fn changed_config(
         &self,
         catalog: &Catalog,
         topic: &TopicInner,
-        change: Change<'_>,
+        change: ConfigChange<'_>,
     ) -> Result<TopicConfig> {
         // A broker may have added partitions since the settings were written.
         let mut before = TopicConfig::clone(&topic.config());
@@ -414,7 +422,8 @@ impl StoreInner {
         let partitions = before.partitions..config.partitions;
         config.check_stays_append_only(&before)?;
         config.check_keeps_keys(name)?;
-        // A topic that was found without its settings may have been encrypted.
+        // The exception is a topic of this store whose catalog entry was lost: it may have been encrypted, so
+        // encryption may be switched on again.
         if catalog.topics.contains_key(&topic.name)
             || !meta::is_of_ours(self.env.storage.as_ref(), &self.env.root)?
         {
@@ -438,7 +447,9 @@ impl StoreInner {
         Ok(config)
     }
 
-    fn change_topic(&self, call: &'static str, name: &str, change: Change<'_>) -> Result<()> {
+    /// Changes the settings of a topic under the catalog lock, and creates the partitions that are added. After an
+    /// error it restores the old settings.
+    fn change_topic(&self, call: &'static str, name: &str, change: ConfigChange<'_>) -> Result<()> {
         let mut catalog = self.change_catalog(call)?;
         let topic = self.topics.get(name)?;
         let config = self.changed_config(&catalog, &topic, change)?;
@@ -449,6 +460,8 @@ impl StoreInner {
         let old = self.entry_of(&catalog, &topic)?;
         let id = old.id;
         let new = CatalogEntry { config: config.clone(), ..old.clone() };
+        // Recovery takes the limit of unsynced bytes from the file, so the file's limit must never be below that of the
+        // logs. A lower limit is therefore applied to the logs first.
         let file_first = covers(config.unsynced_window(), before.unsynced_window());
         if !file_first {
             // Syncing all logs together first leaves little to sync for each log when its settings change.
@@ -456,33 +469,35 @@ impl StoreInner {
             topic.set_config(config.clone());
         }
         let synced = if file_first { Ok(()) } else { topic.sync_all() };
-        let mut listed = false;
+        let mut has_tried_final_write = false;
         let made = synced.and_then(|()| {
             dirs::make_partitions(&self.env, &topic.name, &id, partitions.clone())?;
             if !partitions.is_empty() {
                 topic.record_growth(partitions.end, &named_producers_of(&topic, &self.live_producers())?)?;
             }
             catalog.topics.insert(topic.name.clone(), new);
-            listed = true;
+            has_tried_final_write = true;
             catalog.write_topic(self.env.storage.as_ref(), &topic.name)
         });
         if let Err(error) = made {
             catalog.topics.insert(topic.name.clone(), old);
-            // The logs may return to the old settings only when the file contains these again.
-            let untouched = !listed || was_not_replaced(&error);
-            if untouched || catalog.write_topic(self.env.storage.as_ref(), &topic.name).is_ok() {
+            // Roll back. The logs may return to the old settings only when the file has these again.
+            let is_file_unchanged = !has_tried_final_write || was_not_replaced(&error);
+            if is_file_unchanged || catalog.write_topic(self.env.storage.as_ref(), &topic.name).is_ok() {
                 topic.set_config(TopicConfig::clone(&before));
                 let _ = dirs::unmake_partitions(&self.env, &topic.name, &id, partitions);
             }
             return Err(error);
         }
         topic.set_config(config);
-        let hint = OpenHints { is_created_here: old.state != TopicState::Foreign, ..NEW };
+        let hint = OpenHints { is_created_here: old.state != TopicState::Foreign, ..NEW_PARTITION_HINTS };
         topic.add(partitions.map(|_| Some(hint.clone())).collect());
         topic.request_check();
         Ok(())
     }
 
+    /// Deletes a topic. The catalog entry in the state `Deleting` is the commit point. After it the handles are
+    /// invalidated, and the directories are renamed and then removed.
     fn delete_topic(&self, name: &str) -> Result<()> {
         if name == OFFSETS_TOPIC {
             let why = "it has the offsets of all groups; delete single groups with Group::delete";
@@ -513,19 +528,20 @@ impl StoreInner {
         for producer in self.live_producers().iter() {
             producer.leave_deleted(&topic);
         }
-        let left = self.finish_deletion(&mut catalog, &topic.name)?;
+        let renamed_dirs = self.finish_deletion(&mut catalog, &topic.name)?;
         // Delete the offsets before a new topic with this name can exist, because groups will commit offsets
         // for it. If this fails, it is repeated when such a topic is created.
         let _ = self.groups.forget_topic(name);
-        // Everything that users wait for is done. The lock is not needed for freeing the space.
+        // The deletion is visible and durable. Removing the files does not need the lock.
         drop(catalog);
-        for dir in left {
+        for dir in renamed_dirs {
             // The next open removes what could not be removed now.
-            let (given_back, _) = remove_partition_dir(self.env.storage.as_ref(), &dir);
-            self.env.quota.subtract(given_back);
+            let (freed_bytes, _) = remove_partition_dir(self.env.storage.as_ref(), &dir);
+            self.env.quota.subtract(freed_bytes);
         }
         self.env.senders.wake();
-        // A full disk has space for the note now.
+        // If recording the deletion for checkpoints failed above, for example on a full disk, retry now that space is
+        // free.
         if !is_noted && let Ok(catalog) = self.change_catalog("Store::delete_topic") {
             self.note_deletion(&catalog, id);
         }
@@ -549,14 +565,14 @@ impl StoreInner {
         name: &TopicName,
     ) -> Result<Vec<std::path::PathBuf>> {
         let Some(entry) = catalog.topics.get(name).cloned() else { return Ok(Vec::new()) };
-        let left = open::put_partitions_away(&self.env, name, &entry)?;
+        let renamed_dirs = open::rename_for_deletion(&self.env, name, &entry)?;
         self.offset_files.write_for_deletion(|| self.offset_files.forget(name))?;
         catalog.topics.remove(name);
         let written = self.write_for_deletion(catalog, name);
         if written.is_err() {
             catalog.topics.insert(name.clone(), entry);
         }
-        written.map(|()| left)
+        written.map(|()| renamed_dirs)
     }
 
     /// Writes the entry of a topic that is being deleted, also on a full disk.
@@ -572,7 +588,7 @@ impl StoreInner {
 }
 
 /// The hints for opening a partition that was just created.
-const NEW: OpenHints = OpenHints {
+const NEW_PARTITION_HINTS: OpenHints = OpenHints {
     is_created_here: true,
     clean: true,
     recovery_point: Some(0),
@@ -586,7 +602,7 @@ fn was_not_replaced(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Full { .. })
 }
 
-/// Returns `true` if a window is at least as large as another. `None` means no limit.
+/// Returns `true` if the limit of unsynced bytes `one` is at least `other`. `None` means no limit.
 fn covers(one: Option<u64>, other: Option<u64>) -> bool {
     one.is_none_or(|one| other.is_some_and(|other| one >= other))
 }

@@ -16,7 +16,8 @@ use crate::topic::Record;
 use crate::txn::{AwaitedCommit, Committer, Coordinator, Listed, STATE_TOPIC, Status, TxnSlot};
 use crate::types::{Acks, TopicPartition};
 
-/// The space that is made free for the states and offsets of a transaction, which are written under locks.
+/// The space that is freed in advance for the state records and offsets of a transaction, which are written under
+/// locks.
 const STATES_BYTES: u64 = 4 * 1024;
 
 /// Records in any number of partitions, and offsets of consumer groups, that are committed together or not at all.
@@ -69,8 +70,9 @@ pub struct Transaction {
     store: Arc<StoreInner>,
     began: Moment,
     /// The offsets to commit, one element per membership.
-    done: Mutex<Vec<TxnOffsets>>,
-    /// Each with the key by which its owner finds it. They are dropped after the transaction has ended.
+    offsets: Mutex<Vec<TxnOffsets>>,
+    /// The deferred records, each with the key by which its owner finds them. They are dropped after the transaction
+    /// has ended.
     deferred: Mutex<Vec<(usize, Arc<dyn Deferred>)>>,
 }
 
@@ -108,7 +110,8 @@ impl Producer {
             None => store.make_session(self)?,
         };
         session.slot.begin()?;
-        // A newer producer with the same name aborts the transactions that it finds after it has closed this one.
+        // Check again: a newer producer with the same name fences this one and then aborts its transactions, so it may
+        // have missed the one that has just begun.
         if let Err(closed) = self.check_open() {
             let _ = session.slot.abort(&closed, false);
             return Err(closed);
@@ -120,7 +123,7 @@ impl Producer {
             producer,
             began: store.groups.moment(),
             store,
-            done: Mutex::default(),
+            offsets: Mutex::default(),
             deferred: Mutex::default(),
         })
     }
@@ -143,7 +146,7 @@ impl Transaction {
         self.session()?.producer().send(record)
     }
 
-    /// Like [`Transaction::send`], but awaits room in a full queue, as [`Producer::send_async`] does.
+    /// Like [`Transaction::send`], but awaits free space in a full queue, as [`Producer::send_async`] does.
     ///
     /// # Errors
     /// Returns the errors of [`Transaction::send`].
@@ -157,7 +160,8 @@ impl Transaction {
         self.session()?.write()
     }
 
-    /// Returns the deferred records with this key, which `make` creates at the first call. They belong to `store`.
+    /// Returns this transaction's deferred records of type `T` with this key. `make` creates them at the first call.
+    /// Returns an error if the transaction does not belong to `store`.
     pub(crate) fn deferred<T: Deferred>(
         &self,
         store: &Store,
@@ -213,7 +217,7 @@ impl Transaction {
     /// [`ErrorKind::NoGroup`], and [`ErrorKind::InvalidConfig`] if the consumer commits automatically.
     pub fn commit_offsets(&self, consumer: &Consumer) -> Result<()> {
         self.session()?;
-        self.add(consumer.done()?)
+        self.add_offsets(consumer.done()?)
     }
 
     /// Commits these offsets of a group with this transaction, like [`Transaction::commit_offsets`], but on behalf of a
@@ -249,19 +253,22 @@ impl Transaction {
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
     ) -> Result<()> {
         self.session()?;
-        self.add(TxnOffsets::named(member.clone(), member.named(offsets)))
+        self.add_offsets(TxnOffsets::named(member.clone(), member.named(offsets)))
     }
 
-    fn add(&self, done: TxnOffsets) -> Result<()> {
-        done.check_store(&self.store.groups)?;
-        if let Err(refused) = done.check(self.began) {
-            // Without the offsets, the results would be written again. A missing marker is written later.
+    /// Adds offsets to commit, and merges them with earlier ones of the same membership. Aborts the transaction if the
+    /// member may no longer commit them.
+    fn add_offsets(&self, offsets: TxnOffsets) -> Result<()> {
+        offsets.check_store(&self.store.groups)?;
+        if let Err(refused) = offsets.check(self.began) {
+            // Committing the records without their offsets would process the input twice. If the abort cannot write a
+            // marker, the store retries.
             let _ = self.session()?.slot.abort(&refused, false);
             return Err(refused);
         }
-        let mut all = self.done.lock();
-        let rest = all.iter_mut().try_fold(done, |done, known| known.merge(done));
-        all.extend(rest);
+        let mut all = self.offsets.lock();
+        let unmerged = all.iter_mut().try_fold(offsets, |offsets, known| known.merge(offsets));
+        all.extend(unmerged);
         Ok(())
     }
 
@@ -281,8 +288,8 @@ impl Transaction {
         committed
     }
 
-    /// Commits the transaction like [`Transaction::commit`], from a task of any async runtime. One thread of the store
-    /// commits the transactions of all tasks together.
+    /// Returns a future that commits the transaction like [`Transaction::commit`], in a task of any async runtime. One
+    /// thread of the store commits the transactions of all tasks together.
     ///
     /// If the future is dropped before it was polled, the transaction is aborted. After that the commit continues
     /// without the future, and can still fail. Call [`Consumer::seek_to_committed`] as after an error: like every read
@@ -324,21 +331,24 @@ impl Transaction {
     }
 
     fn request_offsets(&self, is_queued: bool) -> Vec<PendingOffsets> {
-        let all = std::mem::take(&mut *self.done.lock());
-        all.into_iter().map(|done| done.request(is_queued)).collect()
+        let all = std::mem::take(&mut *self.offsets.lock());
+        all.into_iter().map(|offsets| offsets.request(is_queued)).collect()
     }
 
+    /// After a commit, returns the session to the producer for reuse. After a failed commit, aborts the transaction.
     fn end_commit(self, session: Session, committed: &Result<()>) {
         match committed {
             Ok(()) => self.producer.keep_session(session),
-            // This does nothing if the transaction is in doubt. A marker that is missing is written later.
+            // The abort does nothing if the transaction is in doubt. If it cannot write a marker, the store retries.
             Err(error) => drop(session.slot.abort(error, true)),
         }
     }
 
-    /// Writes everything that belongs to the transaction. It is not synced yet.
+    /// Appends the deferred records, the records that were sent, and the offsets of the transaction, without syncing
+    /// them.
     fn write(&self, session: &Session, offsets: Vec<PendingOffsets>) -> Result<()> {
-        // This comes first, because deferred records can take turns that the queued transactions need.
+        // Wait for the member's queued commits first, because sending deferred records can take turns that those
+        // transactions need.
         for pending in &offsets {
             pending.wait_for_turn();
         }
@@ -348,11 +358,11 @@ impl Transaction {
         }
         session.write()?;
         let slot = &session.slot;
-        for mut done in offsets {
+        for mut pending in offsets {
             let enlist = |log: &_| slot.enlist(std::slice::from_ref(log));
-            if done.write(&InTransaction { identity: &slot.identity, enlist: &enlist })? {
+            if pending.write(&InTransaction { identity: &slot.identity, enlist: &enlist })? {
                 let id = slot.identity.id;
-                slot.when_ended(Arc::new(move |outcome| done.end(id, outcome)));
+                slot.when_ended(Arc::new(move |outcome| pending.end(id, outcome)));
             }
         }
         Ok(())
@@ -379,7 +389,7 @@ impl Transaction {
 
 impl Drop for Transaction {
     fn drop(&mut self) {
-        // The store writes later what cannot be written now.
+        // If the abort cannot be written now, the store retries.
         let _ = self.abort_session();
     }
 }
@@ -392,7 +402,8 @@ impl fmt::Debug for Transaction {
 }
 
 impl StoreInner {
-    /// Called before the state of a transaction is written, with no lock held.
+    /// Frees space for the state records of a transaction, and reopens `__transaction_state` if it has failed. No lock
+    /// may be held.
     fn prepare_for_states(&self) {
         self.env.prepare_room(STATES_BYTES);
         self.recover_decisions();
@@ -422,7 +433,8 @@ impl AwaitedCommit for QueuedCommit {
 
     fn end(self: Box<Self>, outcome: Result<()>) {
         let QueuedCommit { session, transaction, mut reply, .. } = *self;
-        // If its future was dropped, no caller learns that the commit has failed.
+        // If the future was dropped, no caller gets the error, so it goes to the store's failures. A success clears
+        // that entry.
         if outcome.is_ok() || Arc::strong_count(&reply.to) == 1 {
             transaction.store.env.failures.report(
                 Work::Transactions,
@@ -457,9 +469,9 @@ impl Drop for Reply {
 pub enum TransactionState {
     /// It can still be committed or aborted.
     Ongoing,
-    /// It is committed, or this is not known yet, and some partitions do not tell their readers yet.
+    /// It is committed or in doubt, and some partitions do not have its marker yet.
     PrepareCommit,
-    /// It is aborted, and some partitions do not tell their readers yet.
+    /// It is aborted, and some partitions do not have its marker yet.
     PrepareAbort,
 }
 
@@ -479,14 +491,15 @@ pub struct TransactionDescription {
     pub producer_epoch: i16,
     /// How long it has been open.
     pub age: Option<Duration>,
-    /// After which time it is aborted. `None` if nobody does that, because an earlier program or a broker has left
-    /// it.
+    /// The time after which it is aborted. `None` if it never times out, because an earlier process or a broker has
+    /// left it.
     pub timeout: Option<Duration>,
     /// The partitions to which it has written.
     pub partitions: Vec<TopicPartition>,
 }
 
 impl TransactionDescription {
+    /// `is_live` is false for a transaction that an earlier process or a broker has left.
     fn new(listed: Listed, is_live: bool) -> Self {
         let state = listed.state;
         let partition = |(topic, numbers): (String, Vec<i32>)| {
@@ -565,11 +578,12 @@ impl Store {
         Ok(shared.coordinator.abort(id)? || shared.coordinator.abort_left(id)?)
     }
 
-    /// Creates what a transaction writes with. The next transactions of the producer use it, too.
-    fn make_session(&self, of: &Producer) -> Result<Session> {
+    /// Creates a session: a transactional id, and an internal producer with the settings of `parent` that writes under
+    /// it. Later transactions of `parent` reuse the session.
+    fn make_session(&self, parent: &Producer) -> Result<Session> {
         let shared = self.shared();
         shared.check_writable()?;
-        let (config, identity) = of.origin();
+        let (config, identity) = parent.origin();
         let mut config = config.clone();
         // As outside of a transaction, a record that can never be stored must not block a name.
         config.checks_sizes |= config.name.is_some();
@@ -582,9 +596,8 @@ impl Store {
         let env = &shared.env;
         let topics = &shared.topics;
         let lingering = &shared.lingering;
-        let (producer, watched) =
-            Producer::new(config, env, topics, self.keep(), identity, in_slot, lingering);
-        shared.producers.lock().push(None, &watched);
+        let (producer, state) = Producer::new(config, env, topics, self.keep(), identity, in_slot, lingering);
+        shared.producers.lock().push(None, &state);
         Ok(Session::new(slot, producer))
     }
 }

@@ -64,7 +64,7 @@ impl StoreOptions {
     }
 }
 
-/// Calls `progress` after each partition, with the number of bytes that were verified so far.
+/// Verifies the store in `root`. Calls `progress` after each partition, with the number of bytes verified so far.
 pub(super) fn verify_store(
     disk: &Arc<dyn Storage>,
     root: &Path,
@@ -72,11 +72,12 @@ pub(super) fn verify_store(
     progress: &dyn Fn(u64),
 ) -> Result<VerifyReport> {
     let mut report = VerifyReport::default();
-    Root { disk, storage: disk.as_ref(), root, lock_holder, report: &mut report, progress }.verify()?;
+    StoreVerifier { disk, storage: disk.as_ref(), root, lock_holder, report: &mut report, progress }
+        .verify()?;
     Ok(report)
 }
 
-struct Root<'v> {
+struct StoreVerifier<'v> {
     disk: &'v Arc<dyn Storage>,
     storage: &'v dyn Storage,
     root: &'v Path,
@@ -99,15 +100,17 @@ struct RootFiles {
 }
 
 impl RootFiles {
-    /// Returns true if nothing has changed since an orderly stop. A writer removes the mark before its first change,
-    /// and makes another file when it stops. That has another id, because this one is still open.
+    /// Returns true if the store has not changed since a clean shutdown. A writer removes the mark before its first
+    /// change, and creates a new file when it closes. The new file has another id, because `clean_mark` keeps the old
+    /// one open.
     fn is_clean(&self, storage: &dyn Storage, root: &Path) -> bool {
         let now = || storage.open(&root.join(CLEAN_SHUTDOWN), Open::Read);
         self.clean_mark.as_ref().is_some_and(|mark| now().is_ok_and(|now| now.id() == mark.id()))
     }
 }
 
-impl Root<'_> {
+impl StoreVerifier<'_> {
+    /// Verifies the files in the root, then the partitions of the catalog, and then all other partitions.
     fn verify(mut self) -> Result<()> {
         let storage = self.storage;
         let root = self.root;
@@ -126,42 +129,43 @@ impl Root<'_> {
             let why = "it is missing; the topics are found by their directories, but their settings are lost";
             self.report.damage(&root.join(catalog::FILE_NAME), 0, why);
         }
-        let said = self.root_files(marker)?;
-        let none = Catalog::empty(root);
+        let root_files = self.read_root_files(marker)?;
+        let empty_catalog = Catalog::empty(root);
         let mut found = partition_dirs(
             storage,
             root,
             &list_root(storage, root)?,
-            said.catalog.as_ref().unwrap_or(&none),
+            root_files.catalog.as_ref().unwrap_or(&empty_catalog),
         )?;
         let topics: Vec<(TopicName, CatalogEntry)> =
-            said.catalog.iter().flat_map(|catalog| catalog.topics.clone()).collect();
+            root_files.catalog.iter().flat_map(|catalog| catalog.topics.clone()).collect();
         for (name, entry) in topics.iter().filter(|(_, entry)| entry.state != TopicState::Foreign) {
             // Topics that are being created or deleted contain no records that anyone has read or will read.
             found.remove(name);
             if entry.state == TopicState::Ready {
                 for partition in 0..entry.config.partitions {
-                    self.partition(name, partition, Some(entry), &said)?;
+                    self.partition(name, partition, Some(entry), &root_files)?;
                 }
             }
         }
-        self.others(found, &said)
+        self.verify_unlisted(found, &root_files)
     }
 
     /// Verifies topics that a broker created, or that are missing in a damaged catalog.
-    fn others(&mut self, found: PartitionDirs, said: &RootFiles) -> Result<()> {
+    fn verify_unlisted(&mut self, found: PartitionDirs, root_files: &RootFiles) -> Result<()> {
         for (name, partitions) in found {
             for partition in partitions {
-                let leftover = said.marker.as_ref().zip(said.catalog.as_ref());
+                let leftover = root_files.marker.as_ref().zip(root_files.catalog.as_ref());
                 if !leftover.is_some_and(|(marker, catalog)| marker.is_leftover(catalog, &name, partition)) {
-                    self.partition(&name, partition, None, said)?;
+                    self.partition(&name, partition, None, root_files)?;
                 }
             }
         }
         Ok(())
     }
 
-    fn root_files(&mut self, marker: Option<Marker>) -> Result<RootFiles> {
+    /// Reads the files in the store's root, and reports those that are damaged.
+    fn read_root_files(&mut self, marker: Option<Marker>) -> Result<RootFiles> {
         let storage = self.storage;
         let root = self.root;
         let clean_mark = match storage
@@ -211,52 +215,58 @@ impl Root<'_> {
         })
     }
 
-    /// `entry` is set if this crate created the topic.
+    /// Verifies one partition, and starts over if a writer opens a cleanly closed store meanwhile. `entry` is set if
+    /// this crate created the topic.
     fn partition(
         &mut self,
         name: &TopicName,
         partition: u32,
         entry: Option<&CatalogEntry>,
-        said: &RootFiles,
+        root_files: &RootFiles,
     ) -> Result<()> {
         let dir = self.root.join(format!("{name}-{partition}"));
         let key = (name.to_string(), i32::try_from(partition).unwrap_or(i32::MAX));
-        let clean = said.is_clean(self.storage, self.root);
+        let clean = root_files.is_clean(self.storage, self.root);
         let report_before = if clean { Some(self.report.clone()) } else { None };
         let hints = OpenHints {
-            recovery_point: said.recovery_points.get(&key).copied(),
-            log_start: said.log_starts.get(&key).copied(),
+            recovery_point: root_files.recovery_points.get(&key).copied(),
+            log_start: root_files.log_starts.get(&key).copied(),
             clean,
             is_created_here: entry.is_some(),
             cleaned_to: None,
         };
-        if clean && said.may_have_transactions {
+        if clean && root_files.may_have_transactions {
             report_open_transactions(self.storage, &dir, &hints, self.report)?;
         }
         let claims = Claims {
             hints,
             unsynced_window: entry.and_then(|entry| entry.config.unsynced_window()),
-            tail: said.marker.as_ref().and_then(|m| m.tails.get(&format!("{name}-{partition}"))).copied(),
+            tail: root_files
+                .marker
+                .as_ref()
+                .and_then(|m| m.tails.get(&format!("{name}-{partition}")))
+                .copied(),
             lock_holder: self.lock_holder,
         };
         let findings = self.report.findings();
-        let looked = verify(self.disk, &dir, claims, self.report)
-            .and_then(|()| self.small_files(&dir))
-            .and_then(|()| self.metadata(&dir, entry));
+        let verified = verify(self.disk, &dir, claims, self.report)
+            .and_then(|()| self.verify_small_files(&dir))
+            .and_then(|()| self.verify_metadata(&dir, entry));
         if let Some(report) = report_before
-            && !said.is_clean(self.storage, self.root)
+            && !root_files.is_clean(self.storage, self.root)
         {
-            // A writer has begun meanwhile, so the rules for a closed store did not apply.
+            // A writer has opened the store meanwhile, so the stricter rules for a closed store did not apply. Discard
+            // the findings and verify again.
             *self.report = report;
-            return self.partition(name, partition, entry, said);
+            return self.partition(name, partition, entry, root_files);
         }
-        match looked {
+        match verified {
             Err(error) if error.is_not_found() => self.report.damage(&dir, 0, "the directory is missing"),
             other => other?,
         }
         // If the topic was deleted in the meantime, the findings may concern its removal, or a new topic with
         // the same name.
-        if self.report.findings() != findings && !self.is_still_there(name, partition, entry)? {
+        if self.report.findings() != findings && !self.still_exists(name, partition, entry)? {
             self.report.withdraw_since(findings);
         }
         (self.progress)(self.report.bytes);
@@ -264,14 +274,16 @@ impl Root<'_> {
     }
 
     /// Reports the small files that are damaged. The other checks go on without them.
-    fn small_files(&mut self, dir: &Path) -> Result<()> {
+    fn verify_small_files(&mut self, dir: &Path) -> Result<()> {
         for file in &SMALL_FILES {
             readable((file.check)(self.storage, dir), &dir.join(file.name), self.report)?;
         }
         Ok(())
     }
 
-    fn metadata(&mut self, dir: &Path, entry: Option<&CatalogEntry>) -> Result<()> {
+    /// Reports a `partition.metadata` that is missing or lacks the topic id of the catalog's `entry`.
+    /// `verify_small_files` has already reported a corrupt one.
+    fn verify_metadata(&mut self, dir: &Path, entry: Option<&CatalogEntry>) -> Result<()> {
         let path = dir.join(METADATA);
         let metadata = match read_small(self.storage, &path) {
             Err(error) if error.is_corrupt() => return Ok(()),
@@ -287,8 +299,9 @@ impl Root<'_> {
         Ok(())
     }
 
-    /// Returns `true` if the partition still belongs to the store.
-    fn is_still_there(&self, name: &TopicName, partition: u32, was: Option<&CatalogEntry>) -> Result<bool> {
+    /// Returns `true` if the partition still belongs to the topic that was verified. `was` is the catalog entry that
+    /// the topic had then, or `None` for a broker's topic.
+    fn still_exists(&self, name: &TopicName, partition: u32, was: Option<&CatalogEntry>) -> Result<bool> {
         let Some(was) = was else {
             let is_listed = || -> Result<bool> {
                 let entries = list_root(self.storage, self.root)?;

@@ -20,7 +20,7 @@ pub(crate) type Codec = (Compression, Option<i32>);
 pub(crate) struct Appender<O> {
     batches: Vec<Sealed>,
     owners: Vec<O>,
-    /// The instance of the log to which `next` applies. `None` if the log has to be asked.
+    /// The instance of the log to which `next` applies. `None` if `next` has to be read from the log.
     log: Option<u64>,
     /// The sequence number for the next record that is appended.
     next: i32,
@@ -64,7 +64,7 @@ impl<O> Appender<O> {
         }
     }
 
-    /// Stores in the newest batch which size limit applied when its records were accepted.
+    /// Records in the newest batch the size limit that applied when its records were accepted.
     pub(crate) fn accept_last(&mut self, limit: usize) {
         if let Some(batch) = self.batches.last_mut() {
             batch.accepted_bytes = limit;
@@ -79,8 +79,9 @@ impl<O> Appender<O> {
         self.batches.last().map_or(self.next, |last| increment_sequence(last.header().last_sequence(), 1))
     }
 
-    /// Takes over the next sequence number from this log. If some of the waiting batches are already in the
-    /// log, all keep their numbers, so that the log detects the duplicates.
+    /// Reads the producer's next sequence number from `log`, if that is a new instance. If some of the waiting batches
+    /// are already in the log, all keep their numbers, so that the log detects the duplicates. In any other case they
+    /// are renumbered from the log's number.
     pub(crate) fn follow(&mut self, log: &Arc<Log>, identity: Option<&Identity>) -> Result<()> {
         let Some(identity) = identity else { return Ok(()) };
         if self.log == Some(log.instance()) {
@@ -91,6 +92,8 @@ impl<O> Appender<O> {
         if let Some(first) = self.batches.first().map(|first| first.header().base_sequence) {
             let waiting =
                 self.batches.iter().fold(0, |sum: i32, batch| sum.saturating_add(batch.header().count));
+            // How far the log is ahead of the first waiting batch, modulo 2^31. If it is behind, this wraps to a large
+            // number.
             let in_log = self.next.wrapping_sub(first) & i32::MAX;
             if in_log > waiting {
                 self.renumber();

@@ -18,7 +18,7 @@
 //!
 //! Whether a topic is encrypted or append-only must not depend on one file. So a store with such a topic has the same
 //! lines in `logstead-settings`. This copy is written second. It is used if the first file is missing or damaged, or
-//! lacks a change that is never taken back.
+//! lacks an irreversible change.
 
 use std::fmt::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -81,6 +81,7 @@ impl TopicId {
         TopicId(bytes)
     }
 
+    /// Parses the 22 characters of URL-safe Base64 in which Kafka writes an id.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let mut bits = 0_u128;
         if text.len() != 22 {
@@ -209,11 +210,13 @@ impl Catalog {
         }
     }
 
-    /// Reads the catalog of a store. Without its files it is empty. The file of a later version is not
-    /// treated as damaged: it is left unchanged, and this returns [`ErrorKind::NotAStore`].
+    /// Reads the catalog of a store, from the copy if the first file is missing, damaged or older. Without either file
+    /// it is empty. The file of a later version is not treated as damaged: it is left unchanged, and this returns
+    /// [`ErrorKind::NotAStore`].
     pub(crate) fn read(storage: &dyn Storage, root: &Path) -> Result<Self> {
         let mut catalog = Catalog::empty(root);
-        // The copy is read first. Otherwise a writer in another process could make the first file look older.
+        // Read the copy first, because the writer writes it second. In the other order, a concurrent change could make
+        // the first file seem older.
         let copy = match read_entries(&mut catalog.copy.file, storage, root, COPY_NAME, &mut false) {
             Err(error) if error.is_corrupt() || error.is_unreadable() => {
                 catalog.damage = Some((COPY_NAME, error.to_string()));
@@ -260,12 +263,14 @@ impl Catalog {
     pub(crate) fn write(&mut self, storage: &dyn Storage) -> Result<()> {
         let is_gone = |(name, id)| self.topics.get(name).map(|entry| &entry.id) != Some(id);
         if self.copy.ids.iter().flatten().any(is_gone) {
-            // After a crash, a topic that only the copy has would make the first file look older.
+            // A topic was removed, so write the copy first. After a crash, a topic that only the copy has would make
+            // the first file seem older.
             let _ = self.write_copy(storage);
             return self.write_first(storage).inspect_err(|_| self.copy.is_behind = true);
         }
         self.write_first(storage)?;
-        // The change has happened. The next change, closing the store and opening it try again.
+        // The first file has committed the change. If the copy fails, the next change, the close and the next open
+        // retry.
         let _ = self.write_copy(storage);
         Ok(())
     }
@@ -278,7 +283,8 @@ impl Catalog {
             self.write_first(storage)?;
         }
         let copied = self.add_to_copy(storage, name, line);
-        // A topic that needs the copy is not created without it. Other changes have happened, as in `write`.
+        // A topic that needs the copy is not created without it. Any other change is committed by the first file, as in
+        // `write`.
         let begins = |entry: &CatalogEntry| entry.state == TopicState::Creating && entry.needs_copy();
         if self.topics.get(name).is_some_and(begins) { copied } else { Ok(()) }
     }
@@ -292,12 +298,13 @@ impl Catalog {
         }
     }
 
-    /// Like [`Catalog::repair`], but also replaces the first file if it has lines that older versions cannot read.
-    pub(crate) fn settle(&mut self, storage: &dyn Storage) -> Result<()> {
+    /// Prepares the files for a close: like [`Catalog::repair`], but also rewrites the first file if it has appended
+    /// lines, which older versions cannot read.
+    pub(crate) fn rewrite_for_close(&mut self, storage: &dyn Storage) -> Result<()> {
         if self.file.has_changes() { self.write(storage) } else { self.repair(storage) }
     }
 
-    /// Writes down whether the store has a journal.
+    /// Records in the first file whether the store has a journal. After an error it counts as having one.
     pub(crate) fn set_has_journal(&mut self, storage: &dyn Storage, has_journal: bool) -> Result<()> {
         if std::mem::replace(&mut self.has_journal, has_journal) == has_journal {
             return Ok(());
@@ -326,6 +333,8 @@ impl Catalog {
         Ok(())
     }
 
+    /// Appends the line of a changed topic to the copy. Rewrites the copy instead if it is behind or cannot be appended
+    /// to.
     fn add_to_copy(&mut self, storage: &dyn Storage, name: &TopicName, line: String) -> Result<()> {
         let can_grow = !std::mem::replace(&mut self.copy.is_behind, true) && self.needs_copy();
         if can_grow
@@ -385,7 +394,8 @@ fn read_entries(
     Ok(Some(entries))
 }
 
-/// Returns `true` if the copy has a change that the first file lacks, and that is never taken back.
+/// Returns `true` if the first file is older than the copy: the copy has an irreversible change that it lacks, namely a
+/// completed creation, more partitions, or `append_only`.
 fn is_older(storage: &dyn Storage, root: &Path, first: &Entries, copy: &Entries) -> Result<bool> {
     let exists = |entry: &CatalogEntry| matches!(entry.state, TopicState::Ready | TopicState::Foreign);
     for (name, copied) in copy.iter().filter(|(_, copied)| exists(copied)) {
@@ -440,6 +450,7 @@ pub(crate) fn parse<'t>(text: &'t str, topics: &mut Entries) -> Result<(), &'t s
     Ok(())
 }
 
+/// Parses the line of a topic: its name, id and state, and then its settings as `name=value`.
 fn parse_line(line: &str) -> Option<(TopicName, CatalogEntry)> {
     let mut words = line.split(' ');
     let name = TopicName::new(words.next()?).ok()?;
@@ -452,6 +463,7 @@ fn parse_line(line: &str) -> Option<(TopicName, CatalogEntry)> {
     for word in words {
         let (property, value) = word.split_once('=')?;
         config.set(property, value).ok()?;
+        // A setting that appears twice was set explicitly to its default value.
         if seen.contains(&property) {
             config.name_property(property);
         }
@@ -528,7 +540,7 @@ mod tests {
             let written = disk.counts().bytes_written - before;
             assert!(written < 60 * 1_000, "{written} bytes for 60 changes of {count} topics");
             assert_eq!(Catalog::read(&disk, root).unwrap().topics, catalog.topics);
-            catalog.settle(&disk).unwrap();
+            catalog.rewrite_for_close(&disk).unwrap();
             assert_eq!(Catalog::read(&disk, root).unwrap().topics, catalog.topics);
         }
     }

@@ -72,14 +72,16 @@ impl TopicInner {
         Ok(())
     }
 
-    /// Returns the purpose of a record in this topic. Each tombstone of a compacted topic leads to free space.
+    /// Returns the purpose of a record, which decides which size limits it may exceed. A tombstone in a compacted topic
+    /// may use the margin, because it leads to free space.
     #[inline]
     pub(crate) fn purpose_of<'r>(&self, record: &Record<'r>) -> Purpose<'r> {
         if record.value.is_some() || !self.hot_config.needs_keys.load(Ordering::Relaxed) {
             return record.purpose;
         }
         match record.purpose {
-            // The job of a queue has the margin already, and can wait for the commit of its pool.
+            // The result of a queue's job may use the margin already, and keeps its purpose so that it can wait for its
+            // pool's commit.
             Purpose::ResultOf(job) if self.env.queues.is_read_by(job.pool.group()) => record.purpose,
             Purpose::Records | Purpose::ResultOf(_) => Purpose::Tombstones,
             Purpose::Tombstones | Purpose::Commit | Purpose::Deletion => record.purpose,

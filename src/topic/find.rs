@@ -131,13 +131,14 @@ impl Topic {
 
     /// Returns the last record with this key, from the partition of the key: see [`Partition::last_of`].
     ///
-    /// If the topic has got more partitions, this also looks where the key belonged before. For records that a producer
-    /// put into another partition, use [`Partition::last_of`]. Records of aborted transactions are left out, and
-    /// [`Topic::isolation_level`] decides about those of open ones.
+    /// If the topic has got more partitions, this also searches those to which the key belonged before. For records
+    /// that a producer put into another partition, use [`Partition::last_of`]. Records of aborted transactions are left
+    /// out, and [`Topic::isolation_level`] decides about those of open ones.
     ///
     /// # Errors
     /// Returns the errors of [`Partition::last_of`].
     pub fn last_of<K: AsRef<[u8]> + ?Sized>(&self, key: &K) -> Result<Option<SharedRecord>> {
+        // The groups are in the order of writing, so the last record is in the last group that has any.
         for group in self.ranges_of(key.as_ref())?.iter().rev() {
             let last = match group[..] {
                 [(partition, Range { start: 0, end: Offset::MAX })] => {

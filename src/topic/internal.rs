@@ -39,7 +39,7 @@ impl Topic {
         self.inner.config()
     }
 
-    /// Returns when the topic has got more partitions.
+    /// Returns the history of the topic's growths.
     pub(crate) fn history(&self) -> Result<Arc<super::growth::History>> {
         self.inner.history()
     }
@@ -73,7 +73,7 @@ impl Topic {
     }
 
     /// Returns an error unless the store can take these bytes and keep `1 / share` of its limit free. Retention may
-    /// make room first.
+    /// free space first.
     pub(crate) fn check_room(&self, bytes: u64, share: u64) -> Result<()> {
         let env = &self.inner.env;
         env.measure_if_due();
@@ -95,7 +95,7 @@ impl Topic {
         self.inner.check_user_topic()
     }
 
-    /// Keeps this thread from calling the user's clock until the guard is dropped.
+    /// Keeps this thread from calling the user's clock, which must not run under a lock, until the guard is dropped.
     pub(crate) fn freeze_clock(&self) -> ClockFreeze {
         self.inner.env.freeze_clock()
     }
@@ -127,13 +127,14 @@ impl Partition {
         Ok(log.compaction.cleaned().sparse_below.max(log.compaction.cleaned_to().unwrap_or(0)))
     }
 
-    /// Makes the records below a position durable, so that no power cut gives their offsets to others.
+    /// Makes the records below a position durable, so that their offsets cannot be reused after a power cut.
     #[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
     pub(crate) fn sync_below(&self, position: Offset) -> Result<()> {
         crate::log::sync_below(&self.log()?, position)
     }
 
-    /// To be called before records are read that are kept for later.
+    /// Returns the partition's present state, for checking later whether a record was removed since. Call it before
+    /// reading records that are kept for later.
     pub(crate) fn origin(&self) -> Result<ReadOrigin> {
         Ok(ReadOrigin::new(&self.topic().inner, ReadMark::of(&*self.log()?)))
     }
@@ -207,7 +208,7 @@ impl Partition {
         partition
     }
 
-    /// Finds records in the index, whatever has become of their transactions.
+    /// Finds records in the index, including those of open and aborted transactions.
     pub(crate) fn search(&self, term: SearchTerm, offsets: Range<Offset>) -> Result<KeyRecords> {
         self.log()?.key_index().find(term, offsets, IsolationLevel::ReadUncommitted)
     }
@@ -295,8 +296,8 @@ impl PartitionOrigin {
     }
 }
 
-/// The log of a partition from one opening to the next. Unlike those of a [`Partition`], its answers belong together
-/// even if the partition is recovered between two calls.
+/// One instance of a partition's log. Unlike a [`Partition`], it does not switch to the new log when the partition is
+/// recovered, so the results of several calls are consistent.
 pub(crate) struct OpenedPartition(Arc<Log>);
 
 impl OpenedPartition {
@@ -348,7 +349,7 @@ pub(crate) struct PartitionDirectory {
 
 #[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
 impl PartitionDirectory {
-    /// Nothing may be changed after the log was closed, because the directory can have another owner by then.
+    /// Returns an error once the log is closed, because another process may own the directory by then.
     pub(crate) fn check_writable(&self) -> Result<()> {
         self.log.upgrade().ok_or(ErrorKind::Closed)?.check_writable()
     }

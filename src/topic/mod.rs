@@ -94,6 +94,7 @@ impl HotConfig {
 pub(crate) struct TopicInner {
     /// A number that no other topic has had since the store was opened.
     pub(crate) index: usize,
+    /// A small index for tables. See [`TopicInner::place`].
     place: AtomicU32,
     pub(crate) name: TopicName,
     pub(crate) env: Arc<LogEnv>,
@@ -150,8 +151,9 @@ impl TopicInner {
         self.place.load(Ordering::Relaxed) as usize
     }
 
+    /// Adds partitions, one for each element of `hints`. `None` stands for a partition that this directory lacks.
     pub(crate) fn add(&self, hints: Vec<Option<OpenHints>>) {
-        // All become visible at once, so that no key is placed by a number in between.
+        // Publish the new count once, at the end, so that no key is hashed with a count in between.
         let mut number = self.partitions();
         for hint in hints {
             let slot = || PartitionSlot {
@@ -191,7 +193,7 @@ impl TopicInner {
         self.env.flush.timer.wake();
     }
 
-    /// Has the store find out what is due in the partitions, because they are new or have new settings.
+    /// Requests a maintenance check of all partitions, because they are new or have new settings.
     pub(crate) fn request_check(&self) {
         if !self.env.is_read_only() {
             self.env.cleaner.request_topic_check(self.name.as_str(), self.env.clock.monotonic());
@@ -204,6 +206,7 @@ impl TopicInner {
         self.env.sync_each(logs)
     }
 
+    /// Returns the topic id. For a broker's topic it is read from the first partition that has one.
     pub(crate) fn id(&self) -> Option<TopicId> {
         let file = || {
             let dirs = (0..self.partitions()).map(|p| self.env.root.join(format!("{}-{p}", self.name)));
@@ -224,7 +227,8 @@ impl TopicInner {
         self.opened_logs().iter().any(|(_, log)| log.follower().is_some_and(|follower| follower.is_gone()))
     }
 
-    /// Takes over settings and partitions that another process has changed.
+    /// In a read-only store, applies the settings and partitions of `found`, which is this topic as just read from the
+    /// writer's files.
     pub(crate) fn follow(&self, found: &TopicInner) {
         if self.config() != found.config() {
             self.set_config(TopicConfig::clone(&found.config()));
@@ -269,15 +273,17 @@ impl TopicInner {
             .into()
     }
 
-    /// Returns the list of waiting readers of a partition. It outlives its log.
+    /// Returns the waiters of a partition. They belong to the partition, so they outlive a log that is reopened.
     pub(crate) fn waiters(&self, partition: i32) -> Result<&Arc<Waiters>> {
         Ok(&self.slot(partition)?.waiters)
     }
 
-    /// Returns the log of a partition, and opens it if necessary.
+    /// Returns the log of a partition, and opens it if necessary. A read-only store refreshes the log from the writer's
+    /// files. A writable store first moves back the group offsets that are beyond the ends of newly opened logs.
     pub(crate) fn log(&self, partition: i32) -> Result<Arc<Log>> {
         let slot = self.slot(partition)?;
-        // In a read-only store a log does not know that it was closed.
+        // Try the first log without the lock. A read-only store cannot, because there a log does not know that it was
+        // closed.
         let first = if self.env.is_read_only() { None } else { slot.first_log.get().and_then(Weak::upgrade) };
         let open = first.filter(|log| log.is_in_use()).or_else(|| match &*slot.state.read() {
             PartitionState::Open(log) => Some(Arc::clone(log)),
@@ -305,7 +311,7 @@ impl TopicInner {
         }
     }
 
-    /// Calls `call` with the log of a partition, and again with the next log if a skip has closed that one.
+    /// Calls `call` with the log of a partition, and again with the new log if `skip_to` has replaced it meanwhile.
     pub(crate) fn with_log<T>(
         &self,
         partition: i32,
@@ -333,8 +339,8 @@ impl TopicInner {
 
     /// Returns `true` if another process has deleted the topic. For a broker's topic this is not known.
     pub(crate) fn is_deleted_elsewhere(&self) -> bool {
-        let is_there = |entry: Option<CatalogEntry>| entry.is_some_and(|e| e.state != TopicState::Deleting);
-        self.id.is_some() && self.reread_entry().is_ok_and(|entry| !is_there(entry))
+        let exists = |entry: Option<CatalogEntry>| entry.is_some_and(|e| e.state != TopicState::Deleting);
+        self.id.is_some() && self.reread_entry().is_ok_and(|entry| !exists(entry))
     }
 
     /// Returns the log of a partition. If this call opened it, it also returns what recovery found.
@@ -344,6 +350,8 @@ impl TopicInner {
         self.open_in(slot, &mut slot.state.write(), partition)
     }
 
+    /// Opens and recovers the log of a partition whose `state` is locked, unless it is open already. In a writable
+    /// store, an error that is not transient marks the partition as damaged.
     fn open_in(
         &self,
         slot: &PartitionSlot,
@@ -386,9 +394,9 @@ impl TopicInner {
         }
     }
 
-    /// Opens a partition of a read-only store as it is now, to copy it while another process writes to it. See
-    /// [`open_snapshot`].
-    pub(crate) fn snapshot_log(&self, partition: i32, room: &mut usize) -> Result<Arc<Log>> {
+    /// Opens a partition of a read-only store as it is now, to copy it while another process writes to it.
+    /// `file_budget` is how many more files may be kept open. See [`open_snapshot`].
+    pub(crate) fn snapshot_log(&self, partition: i32, file_budget: &mut usize) -> Result<Arc<Log>> {
         let hints = match &*self.slot(partition)?.state.read() {
             PartitionState::NotOpened(hints) => (**hints).clone(),
             PartitionState::Absent => return Err(self.unknown(partition)),
@@ -396,7 +404,7 @@ impl TopicInner {
         };
         let env = &self.env;
         let config = self.config();
-        match open_snapshot(env, &self.name, partition, config, &hints, room) {
+        match open_snapshot(env, &self.name, partition, config, &hints, file_budget) {
             Ok(log) => self.check_directory(partition).map(|()| log),
             Err(error) if error.is_transient() => Err(error),
             Err(_) if self.is_deleted_elsewhere() => Err(self.deleted()),
@@ -443,8 +451,9 @@ impl TopicInner {
         Some(PartitionReport { topic: self.name.to_string(), partition, events })
     }
 
-    /// Returns the log of a partition for the search for data to delete. If the log is not open yet, it is
-    /// opened only if `is_worth_it` accepts its directory. Does not wait for other threads.
+    /// Returns the log of a partition for retention or compaction. A log that is not open yet is opened only if
+    /// `is_worth_it` accepts its directory. Returns `None` instead of waiting for a partition that another thread has
+    /// locked.
     pub(crate) fn log_to_clean(
         &self,
         partition: i32,
@@ -467,8 +476,8 @@ impl TopicInner {
         Some(log)
     }
 
-    /// Returns the log of a partition like [`TopicInner::log`], but does not compare committed offsets with the ends
-    /// of opened logs. For the topics from which these offsets and their transactions are read.
+    /// Like [`TopicInner::log`], but skips the check of group offsets against the ends of newly opened logs. That check
+    /// itself reads the internal topics through this method.
     pub(crate) fn log_as_it_is(&self, partition: i32) -> Result<Arc<Log>> {
         match self.opened_log(partition) {
             _ if self.env.is_read_only() => self.log(partition),
@@ -567,11 +576,10 @@ impl TopicInner {
                 let mut state = slot.state.write();
                 let log = match &*state {
                     PartitionState::Open(log) => Some(Arc::clone(log)),
-                    // This state is kept, because a damaged partition prevents the shutdown from counting as
-                    // clean.
+                    // Keep the state: a damaged partition must prevent the shutdown from counting as clean.
                     PartitionState::Damaged(..) | PartitionState::Deleted => continue,
-                    // The same applies to a partition that was not recovered after a crash, for lack of space
-                    // or of file descriptors.
+                    // A partition that was not recovered after a crash, for lack of space or of file descriptors, must
+                    // prevent a clean shutdown too.
                     PartitionState::NotOpened(hints) if !hints.clean => {
                         let hints = hints.clone();
                         *state = PartitionState::Damaged(ErrorKind::Closed.into(), hints);

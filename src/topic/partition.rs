@@ -142,7 +142,7 @@ impl Partition {
     /// - [`ErrorKind::InvalidTimestamp`] or [`ErrorKind::RecordTooLarge`]
     /// - [`ErrorKind::Full`] or [`ErrorKind::StoreFull`] if there is no space even after everything was
     ///   deleted that may be
-    /// - [`ErrorKind::QueueFull`], without waiting for room
+    /// - [`ErrorKind::QueueFull`], without waiting for free space
     /// - [`ErrorKind::TopicDeleted`], [`ErrorKind::Closed`] or [`ErrorKind::ReadOnly`]
     /// - [`ErrorKind::WouldWaitForItself`] if a delivery hook calls this with [`Acks::All`]
     ///
@@ -162,14 +162,15 @@ impl Partition {
         topic.env.check_process()?;
         let now = topic.env.clock.now_ms();
         let records = records.into_iter();
-        // With room for more than one record, a single one seldom makes the buffer grow.
+        // Allocate for at least three typical records, so that a single large one seldom makes the buffer grow.
         let mut builder = BatchBuilder::new(
             BATCH_HEADER_BYTES + records.size_hint().0.clamp(3, 1_000) * TYPICAL_RECORD_BYTES,
         );
         let mut wrong_times = Vec::new();
         let mut purpose = Purpose::Records;
         for record in records {
-            // One new record decides for the whole batch.
+            // The batch may exceed the size limits only if all its records lead to free space. One ordinary record
+            // decides for the whole batch.
             if builder.is_empty() || purpose.leads_to_free_space() {
                 purpose = topic.purpose_of(&record);
             }
@@ -191,14 +192,14 @@ impl Partition {
         let codec = topic.codec(Compression::None, None);
         let mut batch = seal(&mut builder, codec, &mut Vec::new())?;
         let log = self.log()?;
-        let room = log.space().take_room_for(std::slice::from_ref(&batch), purpose)?;
+        let claim = log.space().take_room_for(std::slice::from_ref(&batch), purpose)?;
         let appended = log.append_making_room(std::slice::from_mut(&mut batch), expected_end, purpose);
-        drop(room);
+        drop(claim);
         appended.or_else(|error| {
             if let ErrorKind::OffsetMismatch { actual, .. } = error.kind()
                 && !callback::is_inside()
             {
-                // The caller is going to read what is new, and readers see only what is committed.
+                // The caller will read the conflicting records, and readers see only committed ones.
                 log.wait_committed(*actual, None)?;
             }
             Err(error)
@@ -219,7 +220,7 @@ impl Partition {
     }
 
     /// Waits until all records below `end` are committed, and syncs if no other thread does. Returns `false` if the
-    /// time was up first. Without a `timeout` it waits as long as necessary; with a timeout of zero it only looks.
+    /// time was up first. Without a `timeout` it waits as long as necessary; with a timeout of zero it only checks.
     ///
     /// With this, a batch can be appended with [`Acks::Leader`] under a lock, and waited for without it. Such an
     /// append does not sync, unless 16 MiB are unsynced, or half of the files that the store may have open.
@@ -235,9 +236,9 @@ impl Partition {
     /// ```
     ///
     /// # Errors
-    /// Returns [`ErrorKind::OffsetOutOfRange`] if the log ends before `end`, because nobody may ever write these
-    /// records. Returns [`ErrorKind::Poisoned`] if the records may be lost, and [`ErrorKind::WouldWaitForItself`] if
-    /// a delivery hook calls this.
+    /// Returns [`ErrorKind::OffsetOutOfRange`] if the log ends before `end`, because these records may never be
+    /// written. Returns [`ErrorKind::Poisoned`] if the records may be lost, and [`ErrorKind::WouldWaitForItself`] if a
+    /// delivery hook calls this.
     pub fn wait_committed(&self, end: Offset, timeout: Option<Duration>) -> Result<bool> {
         let log = self.log()?;
         if end > log.high_watermark() && end > log.log_end() {
@@ -249,7 +250,8 @@ impl Partition {
         // A time that is too far away is no limit.
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let is_committed = log.wait_committed(end, deadline)?;
-        // The append has left this to whoever waits. An error concerns later records.
+        // An append that does not wait leaves it to this call to limit the unsynced data. An error concerns only later
+        // records.
         let _ = log.bound_unsynced();
         Ok(is_committed)
     }
@@ -322,13 +324,13 @@ impl Partition {
     /// ```
     pub fn scan(&self, from: Offset) -> Scan {
         let (end, failure) = self.read_end().map_or_else(|error| (from, Some(error)), |end| (end, None));
-        Scan { partition: self.clone(), cursor: Cursor::at(from), end, failure, passes_deleted: false }
+        Scan { partition: self.clone(), cursor: Cursor::at(from), end, failure, skips_deleted: false }
     }
 
-    /// Returns an iterator over all records that are left. It passes those that are deleted meanwhile.
+    /// Returns an iterator over all remaining records. It skips those that are deleted meanwhile, instead of failing.
     #[cfg(feature = "events")]
     pub(crate) fn scan_remaining(&self) -> Scan {
-        Scan { passes_deleted: true, ..self.scan(0) }
+        Scan { skips_deleted: true, ..self.scan(0) }
     }
 
     /// Returns the last `count` records, or all if there are fewer.
@@ -457,10 +459,12 @@ pub struct Scan {
     end: Offset,
     /// The error with which the scan ends.
     failure: Option<Error>,
-    passes_deleted: bool,
+    skips_deleted: bool,
 }
 
 impl Scan {
+    /// Reads the next records, gap or damage. Returns an error if the scan's position is outside of the log, unless
+    /// `skips_deleted` is set.
     fn step(&mut self) -> Result<Option<Found>> {
         let log = self.partition.log()?;
         let from = self.cursor.next;
@@ -470,7 +474,7 @@ impl Scan {
         let found = self.cursor.advance(&log, options)?;
         let valid = log.log_start()..log.high_watermark();
         let has_no_records = matches!(found, None | Some(Found::Gap(_)));
-        if has_no_records && !valid.contains(&from) && !self.passes_deleted {
+        if has_no_records && !valid.contains(&from) && !self.skips_deleted {
             return Err(log.out_of_range(from, valid));
         }
         Ok(found)

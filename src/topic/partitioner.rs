@@ -66,7 +66,8 @@ impl Sticky {
         self.current.load(Ordering::Relaxed)
     }
 
-    /// Counts a record for the current partition. Of two threads that do this at once, one may not be counted.
+    /// Adds a record's size to the current partition's count. The update is not atomic, so a concurrent one may be
+    /// lost.
     #[inline]
     pub(crate) fn count(&self, bytes: usize) {
         self.bytes.store(self.bytes().saturating_add(bytes), Ordering::Relaxed);
@@ -87,7 +88,7 @@ impl Sticky {
         }
     }
 
-    /// Continues in a partition that has room.
+    /// Switches to `partition`, whose queue has just accepted a record.
     pub(crate) fn move_to(&self, partition: u32) {
         self.bytes.store(0, Ordering::Relaxed);
         self.current.store(partition, Ordering::Relaxed);

@@ -160,7 +160,7 @@ impl<'a> Record<'a> {
         Record { timestamp_ms: Some(timestamp_ms), ..self }
     }
 
-    /// Says why the record is written, which decides about its room.
+    /// Sets why the record is written, which decides which size limits it may exceed.
     pub(crate) fn for_purpose(self, purpose: Purpose<'a>) -> Self {
         Record { purpose, ..self }
     }

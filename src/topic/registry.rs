@@ -17,7 +17,7 @@ pub(crate) struct Topics {
     closed: AtomicBool,
     /// Increases with every change of topics or partitions.
     version: AtomicU64,
-    /// Wakes those who wait for such a change.
+    /// The waiters for a change of topics or partitions.
     changes: Waiters,
 }
 
@@ -127,7 +127,7 @@ impl Topics {
         self.version.load(Ordering::SeqCst)
     }
 
-    /// Returns the list of those who wait for such a change.
+    /// Returns the waiters for a change of topics or partitions.
     pub(crate) fn changes(&self) -> &Waiters {
         &self.changes
     }
@@ -156,7 +156,7 @@ impl Topics {
             let Some(error) = request.failure_of(log) else { continue };
             let needs_no_sync = match error.kind() {
                 ErrorKind::TopicDeleted { .. } => true,
-                // Another thread is opening the partition again.
+                // Another thread is reopening the partition. That is no error if all its records are durable.
                 ErrorKind::Closed => log.is_durable(log.log_end()),
                 _ => false,
             };
@@ -185,7 +185,7 @@ impl Topics {
     pub(crate) fn close(&self) -> Result<()> {
         self.closed.store(true, Ordering::SeqCst);
         let closed = each(self.sorted().iter().map(|topic| topic.close()));
-        // A consumer without partitions waits only here.
+        // Wake the consumers that have no partitions, because they wait only for `changes`.
         self.changes.notify();
         closed
     }

@@ -18,8 +18,7 @@ impl TopicInner {
         if let Some(log) = &open {
             stop_using(log);
         }
-        // The lock is held until the log is open. Otherwise another thread could open it, and this call would
-        // not get the report.
+        // Hold the lock until the log is open, so that no other thread opens it and takes the report.
         let _frozen = self.env.freeze_clock();
         let mut state = slot.state.write();
         match &*state {
@@ -40,7 +39,8 @@ impl TopicInner {
         self.open_in(slot, &mut state, partition).map(|(_, report)| report)
     }
 
-    /// Moves a partition without records forward. It is open again afterwards, also if the move has failed.
+    /// Moves the start and end of an empty partition forward to `to`, by closing its log, writing the new start, and
+    /// opening it again. The partition is reopened also if the write fails.
     pub(crate) fn skip_to(&self, partition: i32, to: Offset) -> Result<Option<PartitionReport>> {
         let slot = self.slot(partition)?;
         let _running = self.env.skips.begin();
@@ -65,7 +65,8 @@ impl TopicInner {
     }
 }
 
-/// Commits what can be committed, and leaves the files to the next log. No lock may be held.
+/// Retires a log before it is reopened: commits what can be committed, and releases its files to the next instance. No
+/// lock may be held.
 fn stop_using(log: &Arc<Log>) {
     log.commit_last();
     log.abandon(ErrorKind::Closed);
@@ -73,6 +74,7 @@ fn stop_using(log: &Arc<Log>) {
     log.run_completions();
 }
 
+/// Returns the state in which the next open of a retired log runs a recovery.
 fn to_be_recovered(log: &Log) -> PartitionState {
     let hints = OpenHints {
         recovery_point: Some(log.recovery_point_to_remember()),

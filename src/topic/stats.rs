@@ -18,11 +18,12 @@ impl TopicInner {
     pub(crate) fn figures(&self) -> Vec<(i32, PartitionStatus)> {
         (0..)
             .zip(self.slots())
-            .filter_map(|(number, slot)| Some((number, self.found(number, slot)?)))
+            .filter_map(|(number, slot)| Some((number, self.status_of(number, slot)?)))
             .collect()
     }
 
-    fn found(&self, number: i32, slot: &PartitionSlot) -> Option<PartitionStatus> {
+    /// Returns the status of a partition, or `None` if it is absent or deleted.
+    fn status_of(&self, number: i32, slot: &PartitionSlot) -> Option<PartitionStatus> {
         let Some(state) = slot.state.try_read() else { return Some(PartitionStatus::NotOpened(None)) };
         let hints = match &*state {
             PartitionState::Open(log) | PartitionState::Closed(Some(log)) => {
@@ -33,7 +34,7 @@ impl TopicInner {
             PartitionState::Absent | PartitionState::Deleted => return None,
             PartitionState::NotOpened(hints) => OpenHints::clone(hints),
         };
-        // Opening the partition does not have to wait while its directory is listed.
+        // Release the lock, so that listing the directory does not delay a thread that opens the partition.
         drop(state);
         Some(PartitionStatus::NotOpened(self.unopened(number, slot, &hints)))
     }

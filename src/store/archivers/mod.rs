@@ -20,11 +20,12 @@ use crate::sync::{Arc, Mutex};
 pub(crate) trait StoreArchiver: Send + Sync {
     /// `now` is the time of the store's monotonic clock.
     fn stats(&self, now: Duration) -> ArchiveStats;
-    /// Closes the deleted segments that it has not sent yet. Returns true if that has freed space.
+    /// Closes the deleted segments that the archiver holds open because it has not sent them yet. Returns true if that
+    /// has freed space.
     fn release_segments(&self, env: &LogEnv) -> bool;
     /// Asks for a last round.
     fn begin_stop(&self);
-    /// Waits until that round has ended, or its time is up. Returns its error.
+    /// Waits until the last round has ended or timed out, and returns its result.
     fn join(&self) -> Result<()>;
 }
 
@@ -74,7 +75,7 @@ impl ArchivedStore {
             return false;
         }
         let Ok(root) = storage.canonical(root) else { return false };
-        let existing = path.ancestors().find_map(|there| storage.canonical(there).ok());
+        let existing = path.ancestors().find_map(|ancestor| storage.canonical(ancestor).ok());
         existing.is_some_and(|existing| existing.starts_with(root))
     }
 
@@ -89,7 +90,7 @@ impl ArchivedStore {
         self.0.cut(busy)
     }
 
-    /// Returns an error if the store is closed. Otherwise closing it stops the archiver.
+    /// Registers an archiver, so that closing the store stops it. Returns an error if the store is already closed.
     pub(crate) fn add(&self, archiver: Arc<dyn StoreArchiver>) -> Result<()> {
         let mut all = self.0.archivers.0.lock();
         self.0.check_open()?;
@@ -97,7 +98,7 @@ impl ArchivedStore {
         Ok(())
     }
 
-    /// The caller must have another reference to the archiver, so that it is not dropped under the lock.
+    /// Unregisters an archiver. The caller must hold another reference to it, so that it is not dropped under the lock.
     pub(crate) fn remove(&self, archiver: &dyn StoreArchiver) {
         self.0.archivers.0.lock().retain(|other| !std::ptr::addr_eq(Arc::as_ptr(other), archiver));
     }

@@ -1,4 +1,4 @@
-//! Tells an archiver that its store has not changed, without reading the files of its partitions.
+//! Lets an archiver detect that its store has not changed, without reading the files of the partitions.
 
 use crate::config::TopicConfig;
 use crate::log::Log;
@@ -16,7 +16,7 @@ pub(super) struct Revision {
     logs: Vec<LogRevision>,
     names: Option<String>,
     /// Only in a read-only store.
-    writer: Option<Writer>,
+    writer: Option<WriterStamp>,
 }
 
 #[derive(PartialEq)]
@@ -49,8 +49,8 @@ impl PartialEq for SameConfig {
 }
 
 #[derive(PartialEq)]
-struct Writer {
-    /// When it ends, its journal can add records.
+struct WriterStamp {
+    /// Whether a writer may hold the lock. When it ends, its journal can add records.
     may_run: bool,
     /// The file of the catalog.
     catalog: Option<FileStamp>,
@@ -66,7 +66,8 @@ struct FileStamp {
 }
 
 impl StoreInner {
-    /// Returns `None` if a change could go unnoticed, or if a cut is as cheap.
+    /// Returns a summary of the store's state to compare with `before`, the previous one. Returns `None` if a change
+    /// could go unnoticed, or if taking a cut is as cheap as computing the summary.
     pub(super) fn revision(&self, before: Option<&Revision>) -> Option<Revision> {
         let writer = if self.env.is_read_only() { Some(self.writer()) } else { None };
         if let Some(watcher) = self.env.watcher() {
@@ -83,7 +84,7 @@ impl StoreInner {
         for topic in &topics {
             for partition in 0..topic.partitions().cast_signed() {
                 let log = topic.opened_log(partition).or_else(|| topic.log(partition).ok())?;
-                // A broker adds topics without a catalog.
+                // A broker can add topics without changing the catalog, so its logs have no revision.
                 if !log.is_in_use() || !log.is_created_here() {
                     return None;
                 }
@@ -101,7 +102,9 @@ impl StoreInner {
         })
     }
 
-    fn writer(&self) -> Writer {
+    /// Returns what a read-only store can see of its writer: the lock, and the stamps of the catalog and the producer
+    /// names.
+    fn writer(&self) -> WriterStamp {
         let storage = self.env.storage.as_ref();
         let root = &self.env.root;
         let stamp = |name| {
@@ -112,7 +115,7 @@ impl StoreInner {
                 modified_ms: file.modified_ms().ok()?,
             })
         };
-        Writer {
+        WriterStamp {
             may_run: storage.may_be_locked(&root.join(LOCK_FILE)),
             catalog: stamp(catalog::FILE_NAME),
             names: stamp(names::FILE_NAME),

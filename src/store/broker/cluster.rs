@@ -33,7 +33,7 @@ pub(super) enum InCluster {
     },
 }
 
-/// Reads the newest snapshot of the metadata, and the log from there on.
+/// Replays the newest snapshot of the cluster's metadata and the log after it, and returns the state of `topic`.
 pub(super) fn find(storage: &dyn Storage, root: &Path, topic: &TopicName) -> Result<InCluster> {
     let dir = root.join(DIRECTORY);
     let files = match storage.list(&dir) {
@@ -50,7 +50,7 @@ pub(super) fn find(storage: &dyn Storage, root: &Path, topic: &TopicName) -> Res
     }
     sort_by_key(&mut logs, |(base, _)| *base);
 
-    let name = as_stored(topic);
+    let name = compact_string(topic);
     let mut found = InCluster::Missing;
     let mut next = snapshot.map_or(0, |(end, _)| end);
     let logs = logs.into_iter().map(|(_, file)| (file, true));
@@ -63,6 +63,7 @@ pub(super) fn find(storage: &dyn Storage, root: &Path, topic: &TopicName) -> Res
                 Step::End => break,
                 Step::Bad { .. } => return Ok(InCluster::Unknown),
             };
+            // Skip the batches that the snapshot covers. After a gap in the log, the state is unknown.
             if is_log && header.next_offset() <= next {
                 continue;
             } else if is_log && header.base_offset > next {
@@ -77,7 +78,7 @@ pub(super) fn find(storage: &dyn Storage, root: &Path, topic: &TopicName) -> Res
                 continue;
             }
             for record in RecordIter::new(&records) {
-                found = record.value.and_then(|value| changed(found, &name, value)).unwrap_or(found);
+                found = record.value.and_then(|value| apply_record(found, &name, value)).unwrap_or(found);
             }
         }
     }
@@ -89,15 +90,17 @@ fn end_of_snapshot(name: &str) -> Option<Offset> {
     name.strip_suffix(".checkpoint")?.split_once('-')?.0.parse().ok()
 }
 
-/// Returns the name after its length plus one, which is a variable-length integer. A name has at most 249 bytes.
-fn as_stored(topic: &TopicName) -> Vec<u8> {
+/// Encodes a topic name as Kafka's compact string: its length plus one as a varint, and then its bytes. A name has at
+/// most 249 bytes.
+fn compact_string(topic: &TopicName) -> Vec<u8> {
     let name = topic.as_str().as_bytes();
     let len = [name.len() as u8 + 1, 1];
     [&len[..if len[0] < 0x80 { 1 } else { 2 }], name].concat()
 }
 
-/// Returns the state of the topic after a record, or `None` if the record is about something else.
-fn changed(before: InCluster, name: &[u8], value: &[u8]) -> Option<InCluster> {
+/// Applies the metadata record `value` to the state of the topic with the encoded `name`. Returns `None` if the record
+/// is about something else.
+fn apply_record(before: InCluster, name: &[u8], value: &[u8]) -> Option<InCluster> {
     let ([1, kind, _], fields) = value.split_first_chunk()? else { return None };
     let id_in = |bytes: &[u8]| bytes.first_chunk().copied().map(TopicId::of_bytes);
     match (*kind, before) {
@@ -105,7 +108,7 @@ fn changed(before: InCluster, name: &[u8], value: &[u8]) -> Option<InCluster> {
         (PARTITION, InCluster::Exists { id, partitions }) => {
             let (number, rest) = fields.split_first_chunk()?;
             let partitions = partitions.max(u32::from_be_bytes(*number).saturating_add(1));
-            if id_in(rest)? == id { Some(InCluster::Exists { id, partitions }) } else { None }
+            (id_in(rest)? == id).then_some(InCluster::Exists { id, partitions })
         }
         (DELETION, InCluster::Exists { id, .. }) if id_in(fields)? == id => Some(InCluster::Missing),
         _ => None,

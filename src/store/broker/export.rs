@@ -23,7 +23,7 @@ use crate::segment::name::{self, SegmentFile};
 use crate::storage::{EntryKind, Open, remove_if_there, write_new};
 use crate::store::METADATA;
 use crate::store::Store;
-use crate::store::broker::{Broker, Found, SegmentCopier, SegmentSource, TransferReport};
+use crate::store::broker::{Broker, BrokerTopic, SegmentCopier, SegmentSource, TransferReport};
 use crate::store::dirs::{list_root, parse_dir};
 use crate::store::open::CLEAN_SHUTDOWN;
 use crate::sync::{Arc, callback};
@@ -116,15 +116,16 @@ struct Prepared {
     partition: u32,
     /// The base offsets of its segments, in ascending order.
     bases: Vec<Offset>,
-    /// The first offset, and whether it is inside a segment.
+    /// The log start offset.
     start: Offset,
-    inside: bool,
+    /// Whether the log starts after the base offset of its first segment.
+    starts_inside_segment: bool,
 }
 
 impl Broker<'_> {
     /// Returns an error unless the broker's topic is an empty counterpart of this one.
-    fn check_target(&self, topic: &TopicInner) -> Result<Found> {
-        self.expects_no_collision()?;
+    fn check_target(&self, topic: &TopicInner) -> Result<BrokerTopic> {
+        self.check_no_name_collision()?;
         for name in OFFSET_FILES {
             read_offsets(self.storage, &self.root.join(name))?;
         }
@@ -148,7 +149,7 @@ impl Broker<'_> {
                 .refuse("the directory belongs to another store, not to a broker; use Store::checkpoint");
         }
         for partition in 0..there {
-            self.expects_empty(partition)?;
+            self.check_partition_empty(partition)?;
         }
         if let Some((user, group)) = self.storage.foreign_owner(&self.root)? {
             return self.refuse(format!(
@@ -159,9 +160,9 @@ impl Broker<'_> {
         Ok(found)
     }
 
-    /// Kafka's metrics replace dots in topic names with `_`. So Kafka rejects a topic whose name differs from
-    /// another one only in this respect.
-    fn expects_no_collision(&self) -> Result<()> {
+    /// Returns an error if the broker has a topic whose name differs from this one only in `.` and `_`. Kafka rejects
+    /// such names, because its metrics replace dots with `_`.
+    fn check_no_name_collision(&self) -> Result<()> {
         let in_metrics = |name: &TopicName| name.as_str().replace('.', "_");
         let mut topics = list_root(self.storage, &self.root)?
             .into_iter()
@@ -176,7 +177,8 @@ impl Broker<'_> {
         }
     }
 
-    fn expects_empty(&self, partition: u32) -> Result<()> {
+    /// Returns an error unless the broker's partition has its metadata file, and has never had records.
+    fn check_partition_empty(&self, partition: u32) -> Result<()> {
         let files = self.files(partition)?;
         let name = format!("{}-{partition}", self.topic);
         if !files.iter().any(|file| file.name == METADATA) {
@@ -185,12 +187,12 @@ impl Broker<'_> {
             ));
         }
         for file in &files {
-            let held = match SegmentFile::parse(&file.name) {
+            let has_had_records = match SegmentFile::parse(&file.name) {
                 Some(SegmentFile::Log(base)) => base != 0 || file.len > 0,
                 Some(SegmentFile::Swap) => true,
                 _ => false,
             };
-            if held {
+            if has_had_records {
                 return self.refuse(format!(
                     "{name} has or had records on the broker ({}); delete the topic there and create it again",
                     file.name
@@ -210,6 +212,8 @@ impl Broker<'_> {
             .collect()
     }
 
+    /// Copies the segments of one partition into the broker's directory as `.cleaned` files. Refuses a partition with
+    /// an open transaction.
     fn prepare_one(&self, log: &Arc<Log>, partition: u32, done: &mut TransferReport) -> Result<Prepared> {
         let snapshot = LogSnapshot::take(log)?;
         let stable = log.read_end(IsolationLevel::ReadCommitted)?;
@@ -226,15 +230,15 @@ impl Broker<'_> {
         let contiguous = log.is_created_here() && sealed.iter().all(|segment| segment.is_contiguous());
         let mut copier = SegmentCopier { broker: self, contiguous, expected: None, done };
         let mut bases = Vec::new();
-        let each = sealed.iter().map(|segment| (segment, segment.written())).chain([(last, *position)]);
-        for (segment, len) in each {
-            copier.segment(&piece(segment, len)?, &dir.join(name::log(segment.base()) + CLEANED))?;
+        let segments = sealed.iter().map(|segment| (segment, segment.written())).chain([(last, *position)]);
+        for (segment, len) in segments {
+            copier.segment(&segment_source(segment, len)?, &dir.join(name::log(segment.base()) + CLEANED))?;
             bases.push(segment.base());
         }
         self.storage.sync_dir(&dir)?;
         let first = bases.first().copied().unwrap_or_default();
         let start = first.max(*log_start);
-        Ok(Prepared { partition, bases, start, inside: start > first })
+        Ok(Prepared { partition, bases, start, starts_inside_segment: start > first })
     }
 
     /// Removes the files that [`Broker::prepare`] has created. Errors are ignored, because the broker removes
@@ -249,15 +253,20 @@ impl Broker<'_> {
         }
     }
 
+    /// Replaces the broker's empty partitions by the prepared copies.
     fn exchange(&self, prepared: &[Prepared]) -> Result<()> {
         // Without the marker of a clean shutdown, the broker checks all files when it starts.
         remove_if_there(self.storage, &self.root.join(CLEAN_SHUTDOWN))?;
         self.storage.sync_dir(&self.root)?;
-        let starts = prepared.iter().filter(|one| one.inside);
-        let starts = starts.map(|one| ((self.topic.to_string(), one.partition as i32), one.start)).collect();
+        let starts = prepared.iter().filter(|partition_copy| partition_copy.starts_inside_segment);
+        let starts = starts
+            .map(|partition_copy| {
+                ((self.topic.to_string(), partition_copy.partition as i32), partition_copy.start)
+            })
+            .collect();
         self.forget_offsets(&starts)?;
-        for one in prepared {
-            self.exchange_one(one)?;
+        for partition_copy in prepared {
+            self.exchange_one(partition_copy)?;
         }
         Ok(())
     }
@@ -280,15 +289,17 @@ impl Broker<'_> {
         Ok(())
     }
 
-    fn exchange_one(&self, one: &Prepared) -> Result<()> {
+    /// Removes the files of the broker's empty partition, and puts the copied segments in place by Kafka's swap
+    /// protocol: from `.cleaned` to `.swap` to their final names.
+    fn exchange_one(&self, copy: &Prepared) -> Result<()> {
         let storage = self.storage;
-        let dir = self.dir(one.partition);
-        for file in self.files(one.partition)?.iter().filter(|file| file.kind == EntryKind::File) {
+        let dir = self.dir(copy.partition);
+        for file in self.files(copy.partition)?.iter().filter(|file| file.kind == EntryKind::File) {
             if file.name != METADATA && !file.name.ends_with(CLEANED) {
                 storage.remove_file(&dir.join(&file.name))?;
             }
         }
-        write_new(storage, &dir.join(LEADER_EPOCHS), epochs_text(&[(0, one.start)]).as_bytes())?;
+        write_new(storage, &dir.join(LEADER_EPOCHS), epochs_text(&[(0, copy.start)]).as_bytes())?;
         storage.sync_dir(&dir)?;
         // The first segment is renamed last. If the broker starts before that, it deletes all segments;
         // afterwards it keeps them all.
@@ -296,7 +307,7 @@ impl Broker<'_> {
             let log = name::log(base);
             storage.rename(&dir.join(log.clone() + from), &dir.join(log + to))
         };
-        let Some((first, others)) = one.bases.split_first() else { return Ok(()) };
+        let Some((first, others)) = copy.bases.split_first() else { return Ok(()) };
         for base in others.iter().rev() {
             rename(*base, CLEANED, SWAP)?;
         }
@@ -305,7 +316,7 @@ impl Broker<'_> {
         storage.sync_dir(&dir)?;
         // The files are renamed in order. When it starts, the broker removes files with final names that
         // follow a segment whose swap is not complete.
-        for base in &one.bases {
+        for base in &copy.bases {
             rename(*base, SWAP, "")?;
             storage.sync_dir(&dir)?;
         }
@@ -313,7 +324,7 @@ impl Broker<'_> {
     }
 }
 
-fn piece(segment: &Segment, len: u64) -> Result<SegmentSource<'_>> {
+fn segment_source(segment: &Segment, len: u64) -> Result<SegmentSource<'_>> {
     let path = segment.path();
     let contiguous = segment.is_contiguous();
     Ok(SegmentSource {

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - The catalog lists the topic as deleted until all of it is copied and durable. So if a crash interrupts
 //!   the copy, the next open removes it.
-//! - The catalog stays locked, so that nobody can create a topic with the same name.
+//! - The catalog stays locked, so that no topic with the same name can be created.
 //! - For groups, for consumers that wait for the topic, and for the store's size limit, it is a new topic.
 
 use std::path::Path;
@@ -17,7 +17,9 @@ use crate::log::offset_files::{
 use crate::segment::name::{self, SegmentFile};
 use crate::sorted::sort_by_key;
 use crate::storage::{Entry, Open, read_small, write_new};
-use crate::store::broker::{Broker, Found, OpenTransaction, SegmentCopier, SegmentSource, TransferReport};
+use crate::store::broker::{
+    Broker, BrokerTopic, OpenTransaction, SegmentCopier, SegmentSource, TransferReport,
+};
 use crate::store::dirs::remove_partition_dir;
 use crate::store::open::CLEAN_SHUTDOWN;
 use crate::store::partitions::{check_empty, partition_dir};
@@ -92,6 +94,7 @@ impl Store {
 }
 
 impl StoreInner {
+    /// Locks the catalog and the broker's directory, checks the broker's topic, and imports its partitions.
     fn take_from_broker(&self, dir: &Path, name: &TopicName, config: TopicConfig) -> Result<TransferReport> {
         let mut catalog = self.change_catalog("Store::take_from_broker")?;
         self.check_new(&mut catalog, name)?;
@@ -99,7 +102,7 @@ impl StoreInner {
         let found = broker.check_source()?;
         let partitions = found.partitions;
         let mut done = found.report();
-        let config = broker.protected(config.partitions(partitions))?;
+        let config = broker.with_source_protections(config.partitions(partitions))?;
         config.validate()?;
         let id = found.id.map_or_else(TopicId::random, Ok)?;
         let entry = CatalogEntry { id, state: TopicState::Foreign, config };
@@ -109,7 +112,7 @@ impl StoreInner {
             let take = |partition: u32| {
                 let key = (name.to_string(), partition.cast_signed());
                 let log_start = starts.get(&key).copied();
-                broker.take_one(
+                broker.import_partition(
                     partition,
                     log_start,
                     ends.get(&key).copied(),
@@ -125,7 +128,8 @@ impl StoreInner {
         Ok(TransferReport { open_transaction, ..done })
     }
 
-    /// Adds a topic whose directories `copy` fills. Returns the first transaction that is open in it.
+    /// Adds a topic whose directories `copy` fills. Until the copy is complete the catalog lists the topic as deleted,
+    /// so that the next open removes it after a crash. Returns the first transaction that is open in the topic.
     pub(in crate::store) fn import(
         &self,
         catalog: &mut Catalog,
@@ -150,6 +154,8 @@ impl StoreInner {
         Ok(open)
     }
 
+    /// Saves the log start offsets of a copied topic and opens all its partitions. Returns the topic and its first open
+    /// transaction.
     fn open_imported(
         &self,
         name: &TopicName,
@@ -164,7 +170,7 @@ impl StoreInner {
         self.offset_files.raise_log_starts(starts, || ())?;
         let index = self.topics.next_index();
         let env = Arc::clone(&self.env);
-        let id = if entry.state == TopicState::Ready { Some(entry.id) } else { None };
+        let id = (entry.state == TopicState::Ready).then_some(entry.id);
         let hints = hints.into_iter().map(Some);
         let topic = TopicInner::new(index, name.clone(), id, entry.config.clone(), env, hints.collect());
         let partitions: Vec<u32> = (0..entry.config.partitions).collect();
@@ -199,7 +205,7 @@ impl StoreInner {
 
 impl Broker<'_> {
     /// If the directory is that of a store in which the topic is encrypted or append-only, adds these settings.
-    fn protected(&self, mut config: TopicConfig) -> Result<TopicConfig> {
+    fn with_source_protections(&self, mut config: TopicConfig) -> Result<TopicConfig> {
         if let Some(entry) = Catalog::read(self.storage, &self.root)?.topics.get(&self.topic) {
             config.encrypted |= entry.config.encrypted;
             config = if entry.config.append_only { config.append_only() } else { config };
@@ -207,8 +213,9 @@ impl Broker<'_> {
         Ok(config)
     }
 
-    /// Checks that the topic can be copied.
-    fn check_source(&self) -> Result<Found> {
+    /// Returns the broker's topic if it can be copied: the broker was shut down cleanly, and each partition has a
+    /// segment and no unfinished swap.
+    fn check_source(&self) -> Result<BrokerTopic> {
         let Some(found) = self.find_topic()? else {
             return self.refuse("the broker does not have the topic");
         };
@@ -238,7 +245,9 @@ impl Broker<'_> {
         Ok(found)
     }
 
-    fn take_one(
+    /// Copies one partition of the broker into the directory `to`. `synced_to` is the broker's recovery point: a log
+    /// that ends before it has lost segments, and is refused.
+    fn import_partition(
         &self,
         partition: u32,
         log_start: Option<Offset>,
@@ -263,8 +272,8 @@ impl Broker<'_> {
         for (base, entry) in logs {
             let path = from.join(&entry.name);
             let file = storage.open(&path, Open::Read)?;
-            let piece = SegmentSource { file: file.as_ref(), path, base, len: entry.len, contiguous: false };
-            copier.segment(&piece, &to.join(name::log(base)))?;
+            let source = SegmentSource { file: file.as_ref(), path, base, len: entry.len, contiguous: false };
+            copier.segment(&source, &to.join(name::log(base)))?;
         }
         if let Some((end, synced_to)) =
             copier.expected.zip(synced_to).filter(|(end, synced_to)| end < synced_to)

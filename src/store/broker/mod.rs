@@ -5,7 +5,8 @@
 //! - The directory is locked in the same way as a broker locks it, before anything is read and until the end.
 //! - Every batch is checked before it is copied. Anything that a broker's recovery would cut off is an error.
 //! - The source of the copy is not changed.
-//! - The partitions in the directory are one whole topic, as far as any file there tells. The report says if none does.
+//! - The partitions in the directory must be one whole topic, as far as its files show. If no file gives the number of
+//!   partitions, the report says so.
 
 mod cluster;
 mod export;
@@ -28,7 +29,7 @@ use crate::topic::catalog::{Catalog, TopicId, TopicState};
 use crate::types::{Offset, TopicName};
 
 /// How many bytes are written at once.
-const PIECE_BYTES: usize = 256 * 1024;
+const WRITE_CHUNK_BYTES: usize = 256 * 1024;
 
 /// What [`Store::hand_to_broker`](crate::Store::hand_to_broker) or
 /// [`Store::take_from_broker`](crate::Store::take_from_broker) has copied.
@@ -79,14 +80,14 @@ impl fmt::Display for TransferReport {
 }
 
 /// The topic in a broker's directory.
-pub(super) struct Found {
+pub(super) struct BrokerTopic {
     pub(super) partitions: u32,
     pub(super) id: Option<TopicId>,
     /// Whether it is known that the topic has no other partitions.
     is_certain: bool,
 }
 
-impl Found {
+impl BrokerTopic {
     /// Returns the report of a copy that is about to begin.
     pub(super) fn report(&self) -> TransferReport {
         let partitions = self.partitions;
@@ -147,13 +148,15 @@ impl<'s> Broker<'s> {
         Ok(Broker { storage, root, topic: topic.clone(), _lock: lock })
     }
 
-    /// Returns what the directory has of the topic. Refuses a part of a topic, and partitions of an earlier one.
-    pub(super) fn find_topic(&self) -> Result<Option<Found>> {
+    /// Finds the topic in the broker's directory. Returns an error if some of its partitions are missing there, or are
+    /// left from a deleted topic of the same name. The number of partitions is checked against the cluster's metadata
+    /// and a store's catalog, or else against the offset files.
+    pub(super) fn find_topic(&self) -> Result<Option<BrokerTopic>> {
         let entries = list_root(self.storage, &self.root)?;
         let mut found = partition_dirs(self.storage, &self.root, &entries, &Catalog::empty(&self.root))?;
         let Some(found) = found.remove(&self.topic) else { return Ok(None) };
         if let Some((missing, _)) = (0..).zip(&found).find(|(expected, found)| expected != *found) {
-            return self.lacks(missing, "");
+            return self.refuse_missing_partition(missing, "");
         }
         let partitions = found.len() as u32;
         let mut id = self.common_id(partitions)?;
@@ -179,10 +182,13 @@ impl<'s> Broker<'s> {
         let is_certain = is_of_store || in_cluster.is_some();
         let known = in_cluster.max(entry.map(|entry| entry.config.partitions));
         if let Some(known) = known.filter(|known| *known > partitions) {
-            return self.lacks(partitions, &format!(", because the topic has {known} partitions"));
+            return self.refuse_missing_partition(
+                partitions,
+                &format!(", because the topic has {known} partitions"),
+            );
         }
         if is_certain {
-            return Ok(Some(Found { partitions, id, is_certain }));
+            return Ok(Some(BrokerTopic { partitions, id, is_certain }));
         }
         for name in [RECOVERY_POINTS, HIGH_WATERMARKS] {
             // These files are only hints, so a damaged one is no reason to refuse the copy.
@@ -190,13 +196,16 @@ impl<'s> Broker<'s> {
             let is_beyond =
                 |(topic, n): &(String, i32)| topic == self.topic.as_str() && *n >= partitions as i32;
             if let Some((_, last)) = offsets.keys().rfind(|key| is_beyond(key)) {
-                return self.lacks(partitions, &format!(", because {name} names partition {last}"));
+                return self.refuse_missing_partition(
+                    partitions,
+                    &format!(", because {name} names partition {last}"),
+                );
             }
         }
-        Ok(Some(Found { partitions, id, is_certain }))
+        Ok(Some(BrokerTopic { partitions, id, is_certain }))
     }
 
-    /// Returns the id that the partitions have, unless none has one.
+    /// Returns the topic id in the partitions' metadata, or `None` if none has one. Returns an error if they differ.
     fn common_id(&self, partitions: u32) -> Result<Option<TopicId>> {
         let mut first = None;
         for partition in 0..partitions {
@@ -214,7 +223,7 @@ impl<'s> Broker<'s> {
     }
 
     #[cold]
-    fn lacks<T>(&self, partition: u32, because: &str) -> Result<T> {
+    fn refuse_missing_partition<T>(&self, partition: u32, because: &str) -> Result<T> {
         self.refuse(format!(
             "partition {partition} is missing{because}; all partitions must be in this one directory, not on other \
              brokers or disks"
@@ -261,12 +270,13 @@ pub(super) struct SegmentCopier<'s> {
 }
 
 impl SegmentCopier<'_> {
-    /// Copies all batches of a segment into a new file and syncs it. The directory is not synced.
+    /// Checks and copies all batches of a segment into a new file, and syncs it. Adapts their leader epochs and
+    /// producer ids for another cluster. The directory is not synced.
     pub(super) fn segment(&mut self, from: &SegmentSource<'_>, to: &Path) -> Result<()> {
         if self.contiguous && self.expected.is_some_and(|expected| expected != from.base) {
             return self.damaged(from, 0, "the records before it are missing");
         }
-        let mut floor = self.expected.unwrap_or(from.base).max(from.base);
+        let mut next_offset = self.expected.unwrap_or(from.base).max(from.base);
         let file = self.broker.storage.open(to, Open::Truncate)?;
         let mut scan = Scan::new(from.file, 0, from.len).of_broker(from.base);
         let mut out = Vec::new();
@@ -278,15 +288,15 @@ impl SegmentCopier<'_> {
                 Step::Bad { position, why } => return self.damaged(from, position, why),
             };
             let first = if header.is_legacy() { header.last_offset() } else { header.base_offset };
-            if first < floor || (from.contiguous && first != floor) {
+            if first < next_offset || (from.contiguous && first != next_offset) {
                 return self.damaged(from, position, "its offset does not follow the previous batch");
             }
-            floor = header.next_offset();
+            next_offset = header.next_offset();
             let at = out.len();
             out.extend_from_slice(scan.batch(position, &header)?);
             move_to_another_cluster(out.get_mut(at..).unwrap_or_default(), &header);
             self.done.batches += 1;
-            if out.len() >= PIECE_BYTES {
+            if out.len() >= WRITE_CHUNK_BYTES {
                 file.write_at(&out, written)?;
                 written += out.len() as u64;
                 out.clear();
@@ -296,7 +306,7 @@ impl SegmentCopier<'_> {
         file.sync_data()?;
         self.done.segments += 1;
         self.done.bytes += from.len;
-        self.expected = Some(floor);
+        self.expected = Some(next_offset);
         self.contiguous = from.contiguous;
         Ok(())
     }

@@ -1,11 +1,11 @@
 //! The cut: the topics and logs of a store as they were at one instant.
 //!
-//! A writable store notes all logs while it holds their ends, so its cut is what a kill of the process would leave.
-//! Everything that survives a kill therefore survives a restore, without rules of its own. A read-only store cannot
-//! stop its writer: see [`read_only`].
+//! A writable store records the state of all logs while it holds their append locks, so its cut is what a kill of the
+//! process would leave. Everything that survives a kill therefore survives a restore, without rules of its own. A
+//! read-only store cannot stop its writer: see [`read_only`].
 //!
 //! Invariants:
-//! - Appends wait only while the logs are noted. No file is read or synced then.
+//! - Appends wait only while the state of the logs is recorded. No file is read or synced then.
 //! - No transaction is being decided at that instant. So each one is undecided, or has all its markers.
 
 mod read_only;
@@ -21,8 +21,8 @@ use crate::topic::TopicInner;
 use crate::topic::catalog::{Catalog, CatalogEntry, TopicState};
 use crate::types::TopicName;
 
-/// How many logs one thread syncs for a cut. An archiver takes cuts all the time, so the pool would keep a thread for
-/// each log otherwise.
+/// How many logs one thread syncs for a cut. An archiver takes cuts continually, so without this limit the pool would
+/// keep a thread for each log.
 const LOGS_PER_THREAD: usize = 8;
 pub(crate) use read_only::ChangingPartitions;
 
@@ -30,16 +30,18 @@ pub(crate) struct Cut {
     /// Each topic with its partitions, or the reasons why they cannot be read.
     pub(crate) topics: Vec<(Arc<TopicInner>, Vec<Result<LogSnapshot>>)>,
     pub(crate) catalog: SortedMap<TopicName, CatalogEntry>,
-    /// Whether a copy may count as closed in order.
+    /// Whether a copy may get the marker of a clean shutdown.
     pub(super) clean: bool,
 }
 
 impl Checkpointer<'_> {
     /// Takes a cut. It is durable in this store when this returns.
-    pub(super) fn cut(&self, busy: &mut ChangingPartitions) -> Result<Cut> {
+    pub(super) fn cut(&self, changing: &mut ChangingPartitions) -> Result<Cut> {
         if self.env.is_read_only() {
-            return self.cut_read_only(busy);
+            return self.cut_read_only(changing);
         }
+        // Open the logs and begin their snapshots before the locks are taken. Only logs that appear meanwhile are begun
+        // under the locks.
         let mut logs = opened(&self.topics.sorted());
         let mut begun: HashMap<u64, _> =
             logs.iter().map(|log| (log.instance(), PendingSnapshot::begin(log))).collect();
@@ -48,12 +50,14 @@ impl Checkpointer<'_> {
             let _undecided = self.store.coordinator.hold_decisions();
             let catalog = self.store.catalog.lock();
             let topics = self.topics.sorted();
-            let mut note = |topic: &TopicInner, partition| {
+            let mut begin_snapshot = |topic: &TopicInner, partition| {
                 let log = topic.log_as_it_is(partition)?;
                 begun.remove(&log.instance()).unwrap_or_else(|| PendingSnapshot::begin(&log))
             };
-            let mut pending: Vec<Vec<Result<PendingSnapshot>>> =
-                topics.iter().map(|topic| partitions(topic).map(|p| note(topic, p)).collect()).collect();
+            let mut pending: Vec<Vec<Result<PendingSnapshot>>> = topics
+                .iter()
+                .map(|topic| partitions(topic).map(|p| begin_snapshot(topic, p)).collect())
+                .collect();
             PendingSnapshot::at_one_instant(pending.iter_mut().flatten().flatten().collect());
             (topics, usable(&catalog), pending)
         };

@@ -1,5 +1,5 @@
-//! `logstead-removed`: the ids of the topics that were deleted last. By them a refresh tells a deleted topic from one
-//! that the store lacks because it was set back to an older state.
+//! `logstead-removed`: the ids of the most recently deleted topics. A refresh of a checkpoint uses them to distinguish
+//! a deleted topic from one that is missing because the store was set back to an older state.
 //!
 //! It is a text file in the root directory, which the first deletion creates. The number counts all deletions:
 //! ```text
@@ -33,7 +33,7 @@ pub(super) struct DeletedTopics {
 }
 
 impl DeletedTopics {
-    /// A file that is missing or damaged shows no deletion.
+    /// Reads the file. A missing or damaged one counts as empty.
     pub(super) fn read(env: &LogEnv) -> Result<DeletedTopics> {
         let parse = |mut lines: Lines<'_>| {
             let count = lines.next()?.parse().ok()?;
@@ -45,15 +45,16 @@ impl DeletedTopics {
         }
     }
 
-    /// Returns `true` if the topic is not among those that were deleted since the count was `earlier`. After more
-    /// deletions than the file can list, that is not known.
+    /// Returns `true` if the topic was certainly not deleted since the count was `earlier`. After more deletions than
+    /// the file can list, this returns `false`.
     pub(super) fn excludes(&self, id: TopicId, earlier: i64) -> bool {
         self.count.saturating_sub(earlier) < IDS_MAX as i64 && !self.ids.contains(&id)
     }
 }
 
 impl StoreInner {
-    /// Notes that a topic is deleted, and returns `false` if that fails. The lock of the catalog protects the file.
+    /// Adds a topic id to the file of deleted topics. Returns `false` if the write fails. The catalog's lock protects
+    /// the file.
     pub(in crate::store) fn note_deletion(&self, _locked: &Catalog, id: TopicId) -> bool {
         let written = DeletedTopics::read(&self.env).and_then(|DeletedTopics { count, ids }| {
             let kept = ids.iter().skip(ids.len().saturating_sub(IDS_MAX - 1));

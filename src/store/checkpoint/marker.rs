@@ -57,7 +57,7 @@ pub(in crate::store) struct Marker {
     pub(in crate::store) renames: SortedMap<String, Offset>,
     /// When the catalog of the store was written, in milliseconds since 1970.
     pub(in crate::store) catalog_ms: Option<i64>,
-    /// How many topics the store had deleted. Earlier versions have not noted their deletions.
+    /// How many topics the store had deleted. `None` if an earlier version, which did not count them, wrote the marker.
     pub(in crate::store) deletions: Option<i64>,
     /// Some partitions may have a transaction that others lack.
     pub(in crate::store) is_mixed: bool,
@@ -70,6 +70,7 @@ impl Marker {
         FILE.read(storage, root, parse)
     }
 
+    /// Replaces the marker file. The fields other than `tails` are encoded as lines of the same form as a tail.
     pub(in crate::store) fn write(&self, storage: &dyn Storage, root: &Path) -> Result<()> {
         let mut lines = self.tails.clone();
         lines.extend(self.damaged.iter().map(|dir| (format!("{dir}{DAMAGED}"), (0, 0))));
@@ -92,7 +93,7 @@ impl Marker {
     pub(in crate::store) fn renamed_partition(&self) -> Option<&str> {
         let (dir, _) = self.renames.keys().next()?.split_once('/')?;
         let (topic, number) = dir.rsplit_once('-')?;
-        if TopicName::new(topic).is_ok() && number.parse::<u32>().is_ok() { Some(dir) } else { None }
+        (TopicName::new(topic).is_ok() && number.parse::<u32>().is_ok()).then_some(dir)
     }
 
     /// Returns the error for using the checkpoint in `root` while it is incomplete.
@@ -109,7 +110,7 @@ impl Marker {
 
     /// Returns `true` if an interrupted checkpoint has left the directory of this partition.
     pub(in crate::store) fn is_leftover(&self, catalog: &Catalog, topic: &TopicName, partition: u32) -> bool {
-        // The catalog does not tell which partitions of a broker's topic exist. Only the directories do.
+        // The catalog does not say which partitions of a broker's topic exist, so for those only the tails count.
         let in_catalog = catalog
             .topics
             .get(topic)
@@ -118,6 +119,7 @@ impl Marker {
     }
 }
 
+/// Parses the lines that [`Marker::write`] has written. Returns `None` if one is malformed.
 fn parse(mut lines: Lines<'_>) -> Option<Marker> {
     let state = lines.next().filter(|state| ["complete", INCOMPLETE].contains(state))?;
     let mut marker = Marker { complete: state != INCOMPLETE, ..Marker::default() };
@@ -139,7 +141,8 @@ fn parse(mut lines: Lines<'_>) -> Option<Marker> {
     Some(marker)
 }
 
-/// Durably turns a checkpoint into an independent store, before anything is written to it.
+/// Durably turns a checkpoint into an independent store, before anything is written to it: removes the `leftovers` of
+/// an interrupted refresh, assigns a new `directory.id`, and removes the marker.
 pub(in crate::store) fn adopt(storage: &dyn Storage, root: &Path, leftovers: &[PathBuf]) -> Result<()> {
     for dir in leftovers {
         remove_partition_dir(storage, dir).1?;

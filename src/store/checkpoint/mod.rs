@@ -148,13 +148,15 @@ impl Store {
 }
 
 impl StoreInner {
-    /// Takes a cut for an archiver. Closing the store waits for that.
-    pub(super) fn cut(&self, busy: &mut ChangingPartitions) -> Result<Cut> {
-        Checkpointer { outlasts_close: true, ..Checkpointer::new(self) }.cut(busy)
+    /// Takes a cut for an archiver. This also works while the store is closing, because the close waits for the
+    /// archiver.
+    pub(super) fn cut(&self, changing: &mut ChangingPartitions) -> Result<Cut> {
+        Checkpointer { outlasts_close: true, ..Checkpointer::new(self) }.cut(changing)
     }
 }
 
-/// Returns `true` if the store has transactions, and records that the copy lacks.
+/// Returns `true` if the store uses transactions, and any partition ends at another offset than in the copy. A refresh
+/// can then leave a transaction in only some of its partitions until it is finished.
 fn has_new_transactions(target: &Target<'_>, topics: &[(Arc<TopicInner>, Vec<Result<LogSnapshot>>)]) -> bool {
     let has_grown = |(topic, snapshots): &(Arc<TopicInner>, Vec<Result<LogSnapshot>>)| {
         let known = |now: &LogSnapshot| target.ends.ends.get(&(topic.name.to_string(), now.partition()));
@@ -163,7 +165,8 @@ fn has_new_transactions(target: &Target<'_>, topics: &[(Arc<TopicInner>, Vec<Res
     topics.iter().any(|(topic, _)| topic.name.as_str() == STATE_TOPIC) && topics.iter().any(has_grown)
 }
 
-/// How often the copy begins again because files of the cut cannot be read any more. What was copied before is kept.
+/// How often a checkpoint starts over with a new cut, because files of the cut can no longer be read. What was copied
+/// before is kept.
 const ATTEMPTS: u32 = 10;
 
 /// A checkpoint in progress.
@@ -176,14 +179,15 @@ struct CheckpointWriter<'s> {
     /// Files to remove at the end.
     stale: Vec<PathBuf>,
     /// The directories of the partitions that keep their state from the previous copy.
-    left: Vec<String>,
+    not_updated: Vec<String>,
     /// The error of the first damaged partition.
     damage: Option<Error>,
 }
 
 impl CheckpointWriter<'_> {
-    /// Keeps the state of a partition from the previous copy.
-    fn leave(&mut self, topic: &TopicInner, partition: i32) {
+    /// Leaves a partition as the previous checkpoint has it, and carries its entries over to the new marker and offset
+    /// files.
+    fn keep_previous(&mut self, topic: &TopicInner, partition: i32) {
         let dir = format!("{}-{partition}", topic.name);
         let before = &self.target.marker;
         self.marker.tails.extend(before.tails.get(&dir).map(|tail| (dir.clone(), *tail)));
@@ -193,7 +197,7 @@ impl CheckpointWriter<'_> {
         // The other partitions can have transactions that this one lacks.
         self.marker.is_mixed |= before.is_mixed;
         self.ends.keep(&self.target.ends, &(topic.name.to_string(), partition));
-        self.left.push(dir);
+        self.not_updated.push(dir);
     }
 
     /// Leaves out a topic that was deleted after the cut.
@@ -202,11 +206,12 @@ impl CheckpointWriter<'_> {
             |dir: &String| dir.rsplit_once('-').is_none_or(|(name, _)| name != topic.name.as_str());
         self.marker.tails.retain(|dir, _| is_other(dir));
         self.marker.damaged.retain(is_other);
-        self.left.retain(is_other);
+        self.not_updated.retain(is_other);
         self.ends.forget(&topic.name);
     }
 
-    /// Copies a partition from the store in `source`. `id` is that of its topic, unless a broker has made it.
+    /// Copies a partition from the store in `source`, and records its end for the marker and the offset files. `id` is
+    /// the topic id, unless a broker has created the topic.
     fn copy_partition(
         &mut self,
         source: &Path,
@@ -215,7 +220,7 @@ impl CheckpointWriter<'_> {
         snapshot: &LogSnapshot,
     ) -> Result<()> {
         let dir = format!("{}-{partition}", topic.name);
-        let known = self.target.marker.tails.get(&dir).copied();
+        let previous_tail = self.target.marker.tails.get(&dir).copied();
         let _frozen = topic.env.freeze_clock();
         let _names = snapshot.keep_file_names()?;
         let copied = self.copier.copy_partition(
@@ -223,7 +228,7 @@ impl CheckpointWriter<'_> {
             &self.target.root.join(&dir),
             id,
             snapshot,
-            known,
+            previous_tail,
             self.target.marker.damaged.contains(&dir),
         )?;
         let key = (topic.name.to_string(), partition);
@@ -246,7 +251,7 @@ struct Checkpointer<'s> {
     store: &'s StoreInner,
     env: &'s Arc<LogEnv>,
     topics: &'s Topics,
-    /// Whether it goes on when the store has begun to close.
+    /// Whether it continues while the store is closing, as an archiver's last round must.
     outlasts_close: bool,
 }
 
@@ -255,6 +260,7 @@ impl<'s> Checkpointer<'s> {
         Checkpointer { store, env: &store.env, topics: &store.topics, outlasts_close: false }
     }
 
+    /// Checks and locks the target directory, and copies a cut into it. Starts over up to `ATTEMPTS` times.
     fn checkpoint(&self, dir: &Path) -> Result<Checkpoint> {
         callback::check_outside("Store::checkpoint")?;
         self.store.check_open()?;
@@ -272,18 +278,20 @@ impl<'s> Checkpointer<'s> {
             Err(error) => return Err(error),
         }
         let lock = storage.lock(&root.join(LOCK))?;
-        let mut busy = ChangingPartitions::new();
-        let mut attempt = |left| {
-            let fill = || self.fill(Target::open(storage, &root, &meta)?, &meta, &mut busy, left > 0);
-            match self.env.retried_after_skip(fill) {
+        let mut changing = ChangingPartitions::new();
+        let mut attempt = |attempts_left| {
+            let copy_cut = || {
+                self.copy_cut(Target::open(storage, &root, &meta)?, &meta, &mut changing, attempts_left > 0)
+            };
+            match self.env.retried_after_skip(copy_cut) {
                 // A partition was recovered after the cut.
-                Err(error) if matches!(error.kind(), ErrorKind::Closed) && left > 0 => {
+                Err(error) if matches!(error.kind(), ErrorKind::Closed) && attempts_left > 0 => {
                     self.store.check_open().map(|()| None)
                 }
                 filled => filled,
             }
         };
-        let done = (0..ATTEMPTS).rev().find_map(|left| attempt(left).transpose());
+        let done = (0..ATTEMPTS).rev().find_map(|attempts_left| attempt(attempts_left).transpose());
         let done = done.unwrap_or_else(|| Err(self.changes_too_often()));
         // A copy contains no lock file. The file is removed before the lock is released. A process that waits
         // for the lock then notices that the file has no name any more.
@@ -292,18 +300,19 @@ impl<'s> Checkpointer<'s> {
         done.and_then(|done| unlocked.map(|()| done))
     }
 
-    /// Takes a cut and copies it. Returns `None` if `may_repeat` is set and another cut is needed.
-    fn fill(
+    /// Takes a cut and copies it into `target`. Returns `None` if a new cut is needed, which happens only with
+    /// `may_repeat`. A damaged partition does not stop the copy; its error is returned at the end.
+    fn copy_cut(
         &self,
         mut target: Target<'_>,
         meta: &[u8],
-        busy: &mut ChangingPartitions,
+        changing: &mut ChangingPartitions,
         may_repeat: bool,
     ) -> Result<Option<Checkpoint>> {
         renames::complete(target.storage, &target.root, &mut target.marker)?;
         let catalog_ms = self.catalog_ms()?;
         let deletions = Some(DeletedTopics::read(self.env)?.count);
-        let Cut { mut topics, mut catalog, clean } = self.cut(busy)?;
+        let Cut { mut topics, mut catalog, clean } = self.cut(changing)?;
         for (topic, _) in &topics {
             // If the source has lost the settings of a topic, the copy keeps them.
             if !catalog.contains_key(&topic.name)
@@ -319,8 +328,8 @@ impl<'s> Checkpointer<'s> {
         if has_new_transactions(&target, &topics) {
             target.mark_mixed()?;
         }
-        // The directory can be opened as a store at any time. A named producer that has written new records must not
-        // get an epoch there that it already had.
+        // Copy the producer names before the records. The directory can be opened as a store at any time, and a named
+        // producer must not get an epoch there under which it has already written.
         self.env.producers.names.copy(target.storage, &target.root)?;
         let root = target.root.clone();
         let copier = PartitionCopier::new(target.storage, &root);
@@ -331,22 +340,24 @@ impl<'s> Checkpointer<'s> {
             ends: Default::default(),
             marker,
             stale: Vec::new(),
-            left: Vec::new(),
+            not_updated: Vec::new(),
             damage: None,
         };
         let is_offsets = |topic: &TopicInner| topic.name.as_str() == OFFSETS_TOPIC;
+        // The offsets of groups are copied last, so that none is beyond the end of a partition in the copy.
         sort_by_key(&mut topics, |(topic, _)| is_offsets(topic));
         for (topic, snapshots) in topics {
-            // Groups may have read beyond the end of a partition that keeps its previous state.
-            let stays = is_offsets(&topic) && !writer.left.is_empty() && writer.target.holds(&topic);
+            // If a partition keeps its previous state, so must the offsets: groups may have read beyond its end.
+            let keeps_previous =
+                is_offsets(&topic) && !writer.not_updated.is_empty() && writer.target.holds(&topic);
             let id = catalog
                 .get(&topic.name)
                 .filter(|entry| entry.state == TopicState::Ready)
                 .map(|entry| entry.id);
             for (partition, snapshot) in (0..).zip(snapshots) {
                 self.store.check_open()?;
-                if stays {
-                    writer.leave(&topic, partition);
+                if keeps_previous {
+                    writer.keep_previous(&topic, partition);
                     continue;
                 }
                 let copy_partition =
@@ -355,42 +366,46 @@ impl<'s> Checkpointer<'s> {
                 self.store.check_open()?;
 
                 match error.kind() {
-                    _ if self.is_gone(&topic) || matches!(error.kind(), ErrorKind::TopicDeleted { .. }) => {
+                    _ if self.is_deleted(&topic)
+                        || matches!(error.kind(), ErrorKind::TopicDeleted { .. }) =>
+                    {
                         writer.forget(&topic);
                         catalog.remove(&topic.name);
                         break;
                     }
                     // This is a broker's topic, and the directory contains only some of its partitions.
                     ErrorKind::UnknownPartition { .. } => {}
-                    // There are too many files to keep all of them open, and the writer has replaced one.
+                    // The cut could not keep all files open, and the writer has replaced one. The next cut opens this
+                    // partition first.
                     _ if error.is_moved() && may_repeat && self.env.is_read_only() => {
-                        busy.insert((topic.name.to_string(), partition));
+                        changing.insert((topic.name.to_string(), partition));
                         return Ok(None);
                     }
                     ErrorKind::Damaged { .. } | ErrorKind::Poisoned { .. } => {
-                        writer.leave(&topic, partition);
+                        writer.keep_previous(&topic, partition);
                         writer.damage.get_or_insert(error);
                     }
                     _ => return Err(error),
                 }
             }
         }
-        let CheckpointWriter { mut target, copier, ends, marker, stale, left, damage } = writer;
+        let CheckpointWriter { mut target, copier, ends, marker, stale, not_updated, damage } = writer;
         target.finish(&catalog, &ends, marker, clean)?;
-        target.remove(&stale, &left)?;
+        target.remove(&stale, &not_updated)?;
         damage.map_or(Ok(Some(copier.done)), Err)
     }
 
-    /// Returns an error if the store has lost its catalog, and lacks a topic of the copy. That topic may be lost too.
+    /// Returns an error if the store has lost its catalog and lacks a topic of the copy. That topic may be lost too, so
+    /// the refresh must not remove it.
     fn check_no_topic_is_lost(
         &self,
         target: &Target<'_>,
-        kept: &SortedMap<TopicName, CatalogEntry>,
+        source_catalog: &SortedMap<TopicName, CatalogEntry>,
     ) -> Result<()> {
         let storage = self.env.storage.as_ref();
         let root = &self.env.root;
         let is_missing =
-            |name: &&TopicName| !kept.contains_key(*name) && !self.topics.contains(name.as_str());
+            |name: &&TopicName| !source_catalog.contains_key(*name) && !self.topics.contains(name.as_str());
         match target.catalog.topics.keys().find(is_missing) {
             Some(name) if lacks_catalog(storage, root, &list_root(storage, root)?)? => {
                 let why = "the store has lost logstead-topics and lacks this topic, so the checkpoint was not changed";
@@ -400,25 +415,28 @@ impl<'s> Checkpointer<'s> {
         }
     }
 
-    /// Returns when the topics of the store were changed last, if it has a catalog.
+    /// Returns the modification time of the store's catalog, if it has one.
     fn catalog_ms(&self) -> Result<Option<i64>> {
         let files = self.env.storage.list(&self.env.root)?;
         Ok(files.iter().find(|file| file.name == catalog::FILE_NAME).map(|file| file.modified_ms))
     }
 
-    /// Returns an error if the store lacks a topic of the copy, and has not deleted it, has an older catalog than then,
-    /// or also lacks records of another topic. Then it may be an older state of the store, which never had the topic.
+    /// Returns an error if the store seems to have been set back to an older state, so that a refresh would remove data
+    /// that only the copy has. That is the case if a topic has fewer partitions than in the copy. It is also the case
+    /// if the store lacks a topic of the copy, and its catalog is older than at the last checkpoint, or it lacks
+    /// records of another topic, or it has no record of the deletion.
     fn check_not_rolled_back(
         &self,
         target: &Target<'_>,
         topics: &[(Arc<TopicInner>, Vec<Result<LogSnapshot>>)],
-        kept: &SortedMap<TopicName, CatalogEntry>,
+        source_catalog: &SortedMap<TopicName, CatalogEntry>,
     ) -> Result<()> {
-        let stays = |name: &TopicName| {
-            target.catalog.topics.get(name).map(|entry| entry.id) == kept.get(name).map(|entry| entry.id)
+        let is_same_topic = |name: &TopicName| {
+            target.catalog.topics.get(name).map(|entry| entry.id)
+                == source_catalog.get(name).map(|entry| entry.id)
         };
         let has_fewer = |name: &TopicName, entry: &CatalogEntry| {
-            kept.get(name).is_some_and(|now| now.config.partitions < entry.config.partitions)
+            source_catalog.get(name).is_some_and(|now| now.config.partitions < entry.config.partitions)
         };
         let refuse = |topic: &TopicName, why: String| {
             let why = format!(
@@ -428,22 +446,24 @@ impl<'s> Checkpointer<'s> {
             Err(ErrorKind::Damaged { topic: topic.to_string(), partition: 0, why }.into())
         };
         let mut copied = target.catalog.topics.iter();
-        if let Some((name, _)) = copied.find(|(name, entry)| stays(name) && has_fewer(name, entry)) {
+        if let Some((name, _)) = copied.find(|(name, entry)| is_same_topic(name) && has_fewer(name, entry)) {
             return refuse(name, "the topic has fewer partitions than in the checkpoint".to_owned());
         }
-        let Some(gone) = target.catalog.topics.keys().find(|name| !stays(name)) else { return Ok(()) };
+        let Some(gone) = target.catalog.topics.keys().find(|name| !is_same_topic(name)) else {
+            return Ok(());
+        };
         if self.catalog_ms()?.zip(target.marker.catalog_ms).is_some_and(|(now, then)| now < then) {
             let why =
                 "the store lacks this topic, and its logstead-topics is older than at the last checkpoint";
             return refuse(gone, why.to_owned());
         }
         let copier = PartitionCopier::new(target.storage, &target.root);
-        for (topic, snapshots) in topics.iter().filter(|(topic, _)| stays(&topic.name)) {
+        for (topic, snapshots) in topics.iter().filter(|(topic, _)| is_same_topic(&topic.name)) {
             for snapshot in snapshots.iter().flatten() {
                 let dir = format!("{}-{}", topic.name, snapshot.partition());
-                let Some(known) = target.marker.tails.get(&dir) else { continue };
-                // Other errors come again when the partition is copied.
-                if let Err(error) = copier.check_continues(&target.root.join(&dir), snapshot, *known)
+                let Some(previous_tail) = target.marker.tails.get(&dir) else { continue };
+                // Other errors recur when the partition is copied.
+                if let Err(error) = copier.check_continues(&target.root.join(&dir), snapshot, *previous_tail)
                     && matches!(error.kind(), ErrorKind::Damaged { .. })
                 {
                     return refuse(gone, format!("the store lacks this topic and also records of {dir}"));
@@ -456,7 +476,7 @@ impl<'s> Checkpointer<'s> {
             .catalog
             .topics
             .iter()
-            .find(|(name, entry)| !stays(name) && deleted.excludes(entry.id, earlier))
+            .find(|(name, entry)| !is_same_topic(name) && deleted.excludes(entry.id, earlier))
         {
             Some((name, _)) => {
                 refuse(name, "the store lacks this topic and has no note of its deletion".to_owned())
@@ -466,7 +486,7 @@ impl<'s> Checkpointer<'s> {
     }
 
     /// Returns true if a topic was deleted after the cut.
-    fn is_gone(&self, topic: &Arc<TopicInner>) -> bool {
+    fn is_deleted(&self, topic: &Arc<TopicInner>) -> bool {
         if self.env.is_read_only() {
             return topic.is_deleted_elsewhere();
         }

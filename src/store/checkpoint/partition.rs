@@ -42,7 +42,7 @@ use crate::store::dirs::{self, remove_partition_dir};
 use crate::store::{METADATA, SmallFile};
 use crate::topic::catalog::TopicId;
 use crate::types::Offset;
-use plan::{DirectoryPair, Plan, SegmentPart, Step, has_content};
+use plan::{DirectoryPair, Plan, SegmentAction, SegmentPart, has_content};
 
 /// The files of a directory, by name.
 type Names = HashMap<String, Entry>;
@@ -63,12 +63,14 @@ pub(super) struct CopiedPartition {
     pub(super) damage: Option<Error>,
 }
 
+/// The copy of one partition that is in progress, from the directory `from` to the directory `to`.
 struct PartitionCopy<'p, 's> {
     copier: &'p mut PartitionCopier<'s>,
     snapshot: &'p LogSnapshot,
     from: &'p Path,
     to: &'p Path,
-    there: Names,
+    /// The files in `to`, as last listed.
+    in_copy: Names,
     /// Files were created or renamed since the directory was last synced.
     dirty: bool,
     /// While this is set, new files keep their temporary names and are added here.
@@ -84,48 +86,56 @@ impl<'s> PartitionCopier<'s> {
         PartitionCopier { links: false, ..self }
     }
 
-    /// Returns an error if the store lacks records that the directory `to` has of the same topic. Nothing is changed.
-    pub(super) fn check_continues(&self, to: &Path, snapshot: &LogSnapshot, known: Tail) -> Result<()> {
-        let here = Names::new();
-        let there = names(self.storage, to)?;
+    /// Returns an error if the source lacks records that the copy in `to` has. `previous_tail` is the partition's entry
+    /// in the copy's marker. Nothing is changed.
+    pub(super) fn check_continues(
+        &self,
+        to: &Path,
+        snapshot: &LogSnapshot,
+        previous_tail: Tail,
+    ) -> Result<()> {
+        let in_source = Names::new();
+        let in_copy = names(self.storage, to)?;
         DirectoryPair {
-            here: &here,
+            in_source: &in_source,
             storage: self.storage,
             to,
-            there: &there,
-            known: Some(known),
+            in_copy: &in_copy,
+            previous_tail: Some(previous_tail),
             rechecks: false,
         }
         .check_continues(snapshot)
     }
 
     /// Updates the directory `to` to the state `snapshot` of the log in `from`, whose file names must be locked. `id`
-    /// is that of the topic, if the catalog has it. `known` is the partition's entry in the marker of the previous
-    /// checkpoint, and `was_damaged` says that this marker notes damage. After [`ErrorKind::Damaged`] the directory has
-    /// the same records as before.
+    /// is the topic id, if the catalog has it. `previous_tail` is the partition's entry in the marker of the previous
+    /// checkpoint, and `was_damaged` says that this marker lists it as damaged. After [`ErrorKind::Damaged`] the
+    /// directory has the same records as before.
     pub(super) fn copy_partition(
         &mut self,
         from: &Path,
         to: &Path,
         id: Option<TopicId>,
         snapshot: &LogSnapshot,
-        known: Option<Tail>,
+        previous_tail: Option<Tail>,
         was_damaged: bool,
     ) -> Result<CopiedPartition> {
         let storage = self.storage;
         let root = self.root;
         let source = snapshot.storage();
-        let here = names(source, from)?;
+        let in_source = names(source, from)?;
         let metadata = match id {
             Some(id) => Some(id.metadata().into_bytes()),
             None => read_small(source, &from.join(METADATA))?,
         };
-        let (cleaned, there) = self.settle(to, known.is_none(), metadata.as_deref())?;
-        // An interrupted checkpoint may have copied damage without noting it.
-        let rechecks = was_damaged || known.is_none();
-        let plan = DirectoryPair { here: &here, storage, to, there: &there, known, rechecks }.plan(snapshot);
-        let Plan { mut pieces, damage } = plan.map_err(|error| {
-            // In a read-only store the writer may have removed a file. Otherwise it is lost.
+        let (cleaned, in_copy) = self.clean_up_target(to, previous_tail.is_none(), metadata.as_deref())?;
+        // An interrupted checkpoint may have copied damage without recording that in the marker.
+        let rechecks = was_damaged || previous_tail.is_none();
+        let plan =
+            DirectoryPair { in_source: &in_source, storage, to, in_copy: &in_copy, previous_tail, rechecks }
+                .plan(snapshot);
+        let Plan { mut parts, damage } = plan.map_err(|error| {
+            // A missing file is damage in a writable store. In a read-only store the writer may have removed it.
             let is_lost = !snapshot.is_read_only() && (error.is_not_found() || error.is_corrupt());
             match error.kind() {
                 ErrorKind::Damaged { .. } => error,
@@ -135,51 +145,58 @@ impl<'s> PartitionCopier<'s> {
         })?;
         storage.create_dir(to)?;
         if cleaned.sparse_below < snapshot.cleaned.sparse_below {
-            // Says which segments may have gaps, before such a segment is copied.
+            // Record which segments may have gaps, before such a segment is copied.
             let exchanges = cleaned.exchanges.max(snapshot.cleaned.exchanges);
             Cleaned { needed_to: cleaned.needed_to, exchanges, swap: None, ..snapshot.cleaned }
                 .write(storage, to)?;
         }
         let mut copy =
-            PartitionCopy { copier: self, snapshot, from, to, there, dirty: false, deferred: None };
-        copy.small_file(METADATA, metadata)?;
+            PartitionCopy { copier: self, snapshot, from, to, in_copy, dirty: false, deferred: None };
+        copy.update_small_file(METADATA, metadata)?;
         // Write these files before the copy's catalog lists more partitions.
         for file in SmallFile::of_topic() {
-            copy.topic_file(&here, file)?;
+            copy.copy_topic_file(&in_source, file)?;
         }
-        // Without `known`, the directory is not a part of a complete checkpoint.
-        let marker = if known.is_some() && copy.needs_all_together(&pieces) {
+        // Defer the renames if the new files must appear together. Without `previous_tail` that is not needed, because
+        // the directory is not yet part of a complete checkpoint.
+        let marker = if previous_tail.is_some() && copy.needs_atomic_renames(&parts) {
             Marker::read(storage, root)?
         } else {
             None
         };
         copy.deferred = marker.as_ref().map(|_| Renames::default());
-        for piece in &mut pieces {
-            copy.piece(piece)?;
+        for part in &mut parts {
+            copy.copy_segment(part)?;
         }
-        copy.other_files(&pieces, &here)?;
+        copy.copy_metadata_files(&parts, &in_source)?;
         if let Some((renames, marker)) = copy.deferred.take().zip(marker) {
             renames.apply(storage, (root, to), marker, (snapshot.last.base(), snapshot.position))?;
-            copy.there = names(storage, to)?;
+            copy.in_copy = names(storage, to)?;
         }
-        for piece in &pieces {
-            copy.note_without_gaps(piece.segment)?;
+        for part in &parts {
+            copy.note_without_gaps(part.segment)?;
         }
-        copy.key_index(&here);
-        copy.settle()?;
-        let mut kept: SortedSet<Offset> = pieces.iter().map(|piece| piece.segment.base()).collect();
-        kept.extend(pieces.iter().filter_map(|piece| piece.segment.lost_from()));
+        copy.key_index(&in_source);
+        copy.sync_dir_if_dirty()?;
+        let mut kept: SortedSet<Offset> = parts.iter().map(|part| part.segment.base()).collect();
+        kept.extend(parts.iter().filter_map(|part| part.segment.lost_from()));
         let damage = damage.map(|why| snapshot.damaged(format!("{why}, in the checkpoint too")));
-        Ok(CopiedPartition { stale: copy.stale(&kept, &here, snapshot.end), damage })
+        Ok(CopiedPartition { stale: copy.stale(&kept, &in_source, snapshot.end), damage })
     }
 
-    /// Returns what the directory says about compactions, and its files. First completes what an interrupted checkpoint
-    /// has left: an exchange of segments or, if the marker does not know it, the directory of a topic with another id.
-    fn settle(&self, to: &Path, is_unknown: bool, metadata: Option<&[u8]>) -> Result<(Cleaned, Names)> {
+    /// Cleans up after an interrupted checkpoint in `to`, and returns the directory's compaction state and its files.
+    /// It completes an exchange of segments. If the marker does not list the partition (`is_unknown`), it removes a
+    /// directory whose metadata differs from `metadata`, which belongs to another topic.
+    fn clean_up_target(
+        &self,
+        to: &Path,
+        is_unknown: bool,
+        metadata: Option<&[u8]>,
+    ) -> Result<(Cleaned, Names)> {
         let storage = self.storage;
         match storage.list(to) {
             Err(error) if error.is_not_found() => return Ok(Default::default()),
-            // A deleted topic with this name leaves the folders that other programs have put into its directories.
+            // Only subdirectories remain: the deletion of a topic with this name keeps those of other programs.
             Ok(files) if files.iter().all(|file| file.kind == EntryKind::Directory) => {}
             Ok(files) if dirs::is_of_user(&files) => {
                 let why = "it has the name of a partition, but other files".to_owned();
@@ -190,7 +207,7 @@ impl<'s> PartitionCopier<'s> {
         if is_unknown && read_small(storage, &to.join(METADATA))?.as_deref() != metadata {
             return remove_partition_dir(storage, to).1.map(|()| Default::default());
         }
-        Ok((renames::settle(storage, to)?, names(storage, to)?))
+        Ok((renames::finish_exchange(storage, to)?, names(storage, to)?))
     }
 }
 
@@ -199,116 +216,123 @@ impl PartitionCopy<'_, '_> {
         self.copier.storage
     }
 
-    /// Returns `true` if the old segments and only some of the new ones would lack records.
-    fn needs_all_together(&self, pieces: &[SegmentPart<'_>]) -> bool {
+    /// Returns `true` if the new files must get their names atomically, because a mix of old segments and some of the
+    /// new ones would lack records.
+    fn needs_atomic_renames(&self, parts: &[SegmentPart<'_>]) -> bool {
         let is_compacted = self.snapshot.cleaned.sparse_below > 0;
-        let is_newly_compacted = |SegmentPart { step, segment, .. }: &SegmentPart<'_>| {
-            *step == Step::Exchange || *step == Step::Put && is_compacted && !segment.is_contiguous()
+        let is_newly_compacted = |SegmentPart { action, segment, .. }: &SegmentPart<'_>| {
+            *action == SegmentAction::Exchange
+                || *action == SegmentAction::Put && is_compacted && !segment.is_contiguous()
         };
-        self.lacks_first_segment(pieces) || pieces.iter().any(is_newly_compacted)
+        self.lacks_first_segment(parts) || parts.iter().any(is_newly_compacted)
     }
 
     /// Returns `true` if the copy lacks the first segment of the source. Then the source has deleted the segments of
     /// the copy, and there can be a gap between these and the new ones.
-    fn lacks_first_segment(&self, pieces: &[SegmentPart<'_>]) -> bool {
-        pieces.first().is_some_and(|first| !self.there.contains_key(&name::log(first.segment.base())))
+    fn lacks_first_segment(&self, parts: &[SegmentPart<'_>]) -> bool {
+        parts.first().is_some_and(|first| !self.in_copy.contains_key(&name::log(first.segment.base())))
     }
 
-    fn piece(&mut self, piece: &mut SegmentPart<'_>) -> Result<()> {
-        let base = piece.segment.base();
-        match piece.step {
-            Step::Keep => self.copier.done.segments_kept += 1,
-            Step::Index => {
-                self.put_indexes(piece)?;
+    /// Brings one segment and its indexes up to date in the copy, as its plan says.
+    fn copy_segment(&mut self, part: &mut SegmentPart<'_>) -> Result<()> {
+        let base = part.segment.base();
+        match part.action {
+            SegmentAction::Keep => self.copier.done.segments_kept += 1,
+            SegmentAction::Index => {
+                self.put_indexes(part)?;
                 self.copier.done.segments_kept += 1;
             }
-            Step::Put => {
-                let tmp = self.write_log(piece)?;
+            SegmentAction::Put => {
+                let tmp = self.write_log(part)?;
                 let log = name::log(base);
                 // If the copy has the segment, the log comes first, so that the indexes never refer to missing data.
                 // For a new segment the indexes come first, so that the log never lacks them.
-                let is_new = !self.there.contains_key(&log);
+                let is_new = !self.in_copy.contains_key(&log);
                 if is_new {
-                    self.put_indexes(piece)?;
+                    self.put_indexes(part)?;
                 }
                 if let Some(tmp) = tmp {
                     self.rename(&tmp, &log)?;
-                    self.settle()?;
+                    self.sync_dir_if_dirty()?;
                 }
                 if !is_new {
-                    self.put_indexes(piece)?;
+                    self.put_indexes(part)?;
                 }
             }
-            Step::Exchange => self.exchange(piece)?,
+            SegmentAction::Exchange => self.exchange(part)?,
         }
         Ok(())
     }
 
     /// Writes the files that describe the segments, which must be written already.
-    fn other_files(&mut self, pieces: &[SegmentPart<'_>], here: &Names) -> Result<()> {
+    fn copy_metadata_files(&mut self, parts: &[SegmentPart<'_>], in_source: &Names) -> Result<()> {
         let snapshot = self.snapshot;
-        // Write the start of the log before any data before it is removed. It also hides old segments that the new ones
-        // do not follow, until the checkpoint is finished and they are removed.
-        let is_inside_segment = pieces.iter().all(|piece| piece.segment.base() != snapshot.log_start);
-        let hides_old_segments = self.deferred.is_some() && self.lacks_first_segment(pieces);
+        // Write the log start before any data below it is removed. It also hides old segments that the new ones do not
+        // follow, until the checkpoint is finished and they are removed.
+        let is_inside_segment = parts.iter().all(|part| part.segment.base() != snapshot.log_start);
+        let hides_old_segments = self.deferred.is_some() && self.lacks_first_segment(parts);
         let without_records = snapshot.records_end..snapshot.log_start;
         if is_inside_segment || hides_old_segments || !without_records.is_empty() {
-            self.small_file(start::FILE_NAME, Some(start::start_file(without_records)))?;
+            self.update_small_file(start::FILE_NAME, Some(start::start_file(without_records)))?;
         }
         if !snapshot.epochs.is_empty() {
-            self.small_file(LEADER_EPOCHS, Some(epochs_text(&snapshot.epochs).into_bytes()))?;
+            self.update_small_file(LEADER_EPOCHS, Some(epochs_text(&snapshot.epochs).into_bytes()))?;
         }
-        for entry in here.values().filter(|entry| entry.kind == EntryKind::File) {
+        for entry in in_source.values().filter(|entry| entry.kind == EntryKind::File) {
             if let Some(SegmentFile::Snapshot(offset)) = SegmentFile::parse(&entry.name)
                 && offset < snapshot.end
             {
-                self.if_valid(here, &entry.name, |bytes| snapshot::decode(bytes, offset).is_ok())?;
+                let is_valid = |bytes: &[u8]| snapshot::decode(bytes, offset).is_ok();
+                if let Some(bytes) = self.read_if_valid(in_source, &entry.name, is_valid)? {
+                    self.update_small_file(&entry.name, Some(bytes))?;
+                }
             }
         }
-        for piece in pieces.iter().filter(|piece| piece.step != Step::Exchange) {
-            self.small_file(&name::txn_index(piece.segment.base()), self.aborted(piece)?)?;
-            self.digest(piece.segment)?;
+        for part in parts.iter().filter(|part| part.action != SegmentAction::Exchange) {
+            self.update_small_file(&name::txn_index(part.segment.base()), self.aborted(part)?)?;
+            self.digest(part.segment)?;
         }
         if snapshot.end > 0 {
-            self.small_file(&name::snapshot(snapshot.end), Some(snapshot.producer_snapshot.clone()))?;
+            self.update_small_file(&name::snapshot(snapshot.end), Some(snapshot.producer_snapshot.clone()))?;
         }
         // The file with the committed end is written after the data to which it refers.
-        self.settle()?;
-        self.small_file(committed_file::FILE_NAME, snapshot.committed())
+        self.sync_dir_if_dirty()?;
+        self.update_small_file(committed_file::FILE_NAME, snapshot.committed())
     }
 
-    /// Links or copies the `.log` to a temporary name, and returns that. Returns `None` if the file that the copy has
-    /// was extended instead.
-    fn write_log(&mut self, piece: &SegmentPart<'_>) -> Result<Option<PathBuf>> {
-        let log = name::log(piece.segment.base());
+    /// Links or copies a segment's `.log` to a temporary name, and returns that path. Returns `None` if the copy's
+    /// existing file was extended in place instead.
+    fn write_log(&mut self, part: &SegmentPart<'_>) -> Result<Option<PathBuf>> {
+        let log = name::log(part.segment.base());
         let tmp = self.tmp(&log)?;
-        if piece.can_link && self.link(&log, &tmp)? {
+        if part.can_link && self.link(&log, &tmp)? {
             return Ok(Some(tmp));
         }
-        let (file, from) = match piece.copied {
+        let (file, from) = match part.copied {
             Some(copied) => (self.storage().open(&self.to.join(&log), Open::Write)?, copied),
             None => (self.storage().open(&tmp, Open::New)?, 0),
         };
         let write = || {
-            if piece.len > 0 {
-                let source = piece.segment.file(Open::Read)?;
-                copy_range(source.as_ref(), file.as_ref(), from..piece.len, &self.from.join(&log))?;
+            if part.len > 0 {
+                let source = part.segment.file(Open::Read)?;
+                copy_range(source.as_ref(), file.as_ref(), from..part.len, &self.from.join(&log))?;
             }
-            if piece.copied.is_some() && file.len()? > piece.len {
+            if part.copied.is_some() && file.len()? > part.len {
                 // This data was written by an interrupted checkpoint.
-                file.set_len(piece.len)?;
+                file.set_len(part.len)?;
             }
             file.sync_data()
         };
-        // Otherwise whoever opens the copy could read bytes from the cache that the device does not have.
+        // After an error, truncate what was written. A reader of the copy could otherwise get bytes from the page cache
+        // that are not on the device.
         write().inspect_err(|_| drop(file.set_len(from)))?;
-        file.release(from..piece.len);
+        file.release(from..part.len);
         self.copier.done.segments_copied += 1;
-        self.copier.done.bytes_copied += piece.len - from;
-        Ok(if piece.copied.is_none() { Some(tmp) } else { None })
+        self.copier.done.bytes_copied += part.len - from;
+        Ok(part.copied.is_none().then_some(tmp))
     }
 
-    /// Gives a closed segment a second name in the copy. Returns `false` if it has to be copied instead.
+    /// Hard-links a closed segment into the copy as `tmp`. Returns `false` if it has to be copied instead.
     fn link(&mut self, log: &str, tmp: &Path) -> Result<bool> {
         if !self.copier.links {
             return Ok(false);
@@ -324,14 +348,14 @@ impl PartitionCopy<'_, '_> {
         }
     }
 
-    /// Replaces segments with the compacted one that was made of them. This works like the exchange in the
-    /// log itself, so after a crash either the old ones or the new one are there.
-    fn exchange(&mut self, piece: &mut SegmentPart<'_>) -> Result<()> {
-        let segment = piece.segment;
+    /// Replaces segments of the copy with the compacted segment that was made of them. This uses the same swap protocol
+    /// as the log, so a crash leaves either the old segments or the new one.
+    fn exchange(&mut self, part: &mut SegmentPart<'_>) -> Result<()> {
+        let segment = part.segment;
         let storage = self.copier.storage;
         let base = segment.base();
-        let index = index_of(piece)?;
-        let aborted = self.aborted(piece)?;
+        let index = take_or_build_index(part)?;
+        let aborted = self.aborted(part)?;
         let others = [
             (name::offset_index(base), Some(index.offsets.as_slice())),
             (name::time_index(base), Some(index.times.as_slice())),
@@ -344,36 +368,37 @@ impl PartitionCopy<'_, '_> {
                 write_new(storage, &tmp, bytes)?;
             }
         }
-        if let Some((log, renames)) = self.write_log(piece)?.zip(self.deferred.as_mut()) {
-            renames.add(&log, Some(piece.end));
+        if let Some((log, renames)) = self.write_log(part)?.zip(self.deferred.as_mut()) {
+            renames.add(&log, Some(part.end));
             return Ok(());
         }
-        compact::exchange_for(storage, self.to, base..piece.end)?;
-        self.there = names(storage, self.to)?;
+        compact::exchange_for(storage, self.to, base..part.end)?;
+        self.in_copy = names(storage, self.to)?;
         Ok(())
     }
 
-    /// Returns the content of a segment's index of aborted transactions, or `None` if there are none.
-    /// That file has no checksum, so before the copy's changes, the source's is compared with its batches.
-    fn aborted(&self, piece: &SegmentPart<'_>) -> Result<Option<Vec<u8>>> {
+    /// Returns the content of a segment's index of aborted transactions, or `None` if there are none. That file has no
+    /// checksum. So if it differs from the copy's, or the new bytes have markers, it is first checked against the
+    /// segment's batches and corrected.
+    fn aborted(&self, part: &SegmentPart<'_>) -> Result<Option<Vec<u8>>> {
         let encoded = || -> Result<_> {
-            let aborted = self.snapshot.aborted(piece.segment)?;
+            let aborted = self.snapshot.aborted(part.segment)?;
             Ok(if aborted.is_empty() { None } else { Some(txn_index::encoded(&aborted)) })
         };
         let listed = encoded()?;
-        let name = name::txn_index(piece.segment.base());
-        let is_there = match &listed {
+        let name = name::txn_index(part.segment.base());
+        let is_up_to_date = match &listed {
             Some(listed) => has_content(self.storage(), &self.to.join(name), listed)?,
-            None => !self.there.contains_key(&name),
+            None => !self.in_copy.contains_key(&name),
         };
-        if is_there && !piece.has_markers {
+        if is_up_to_date && !part.has_markers {
             return Ok(listed);
         }
-        self.snapshot.correct_aborted(piece.segment)?;
+        self.snapshot.correct_aborted(part.segment)?;
         encoded()
     }
 
-    /// Notes where the compacted part has no gaps, and where it lacks a segment.
+    /// In the compacted range of the log, records that a segment has no gaps, or that the segment after it is lost.
     fn note_without_gaps(&mut self, segment: &Segment) -> Result<()> {
         if let Some(base) = segment.base_to_note().filter(|base| *base < self.snapshot.cleaned.sparse_below) {
             Digested::write_without_gaps(self.storage(), self.to, base)?;
@@ -393,38 +418,38 @@ impl PartitionCopy<'_, '_> {
         }
     }
 
-    /// Copies a small file, unless it is missing or damaged in the source.
-    fn if_valid(&mut self, here: &Names, name: &str, is_valid: impl Fn(&[u8]) -> bool) -> Result<()> {
-        if !here.contains_key(name) {
-            return Ok(());
+    /// Reads a small file of the source. Returns `None` if it is missing, or if `is_valid` rejects its content.
+    fn read_if_valid(
+        &self,
+        in_source: &Names,
+        name: &str,
+        is_valid: impl Fn(&[u8]) -> bool,
+    ) -> Result<Option<Vec<u8>>> {
+        if !in_source.contains_key(name) {
+            return Ok(None);
         }
-        match read_small(self.snapshot.storage(), &self.from.join(name))? {
-            Some(bytes) if is_valid(&bytes) => self.small_file(name, Some(bytes)),
-            _ => Ok(()),
-        }
+        let bytes = read_small(self.snapshot.storage(), &self.from.join(name))?;
+        Ok(bytes.filter(|bytes| is_valid(bytes)))
     }
 
-    /// Copies a file about the whole topic. If it is lost or damaged, the checkpoint keeps the copy that it has.
-    fn topic_file(&mut self, here: &Names, file: &SmallFile) -> Result<()> {
-        let mut bytes = None;
-        if here.contains_key(file.name) {
-            bytes = read_small(self.snapshot.storage(), &self.from.join(file.name))?;
-            bytes.take_if(|bytes| check_sum(bytes).is_err());
-        }
-        if bytes.is_none() && self.there.contains_key(file.name) {
+    /// Copies a small file that describes the whole topic. If the source's is lost or damaged, the checkpoint keeps its
+    /// own, adjusted for being older than the records.
+    fn copy_topic_file(&mut self, in_source: &Names, file: &SmallFile) -> Result<()> {
+        let mut bytes = self.read_if_valid(in_source, file.name, |bytes| check_sum(bytes).is_ok())?;
+        if bytes.is_none() && self.in_copy.contains_key(file.name) {
             let kept = read_small(self.storage(), &self.to.join(file.name))?;
             bytes = kept.map(|kept| file.of_stale_copy(&kept));
         }
-        if bytes.is_some() { self.small_file(file.name, bytes) } else { Ok(()) }
+        if bytes.is_some() { self.update_small_file(file.name, bytes) } else { Ok(()) }
     }
 
     /// Writes both indexes of a segment, durably.
-    fn put_indexes(&mut self, piece: &mut SegmentPart<'_>) -> Result<()> {
-        let base = piece.segment.base();
-        let index = index_of(piece)?;
+    fn put_indexes(&mut self, part: &mut SegmentPart<'_>) -> Result<()> {
+        let base = part.segment.base();
+        let index = take_or_build_index(part)?;
         self.put(&name::offset_index(base), &index.offsets)?;
         self.put(&name::time_index(base), &index.times)?;
-        self.settle()
+        self.sync_dir_if_dirty()
     }
 
     /// Writes a complete, synced file under its final name. The directory is not synced yet.
@@ -437,17 +462,17 @@ impl PartitionCopy<'_, '_> {
         self.rename(&tmp, name)
     }
 
-    /// Replaces a small file if it differs. `None` removes it.
-    fn small_file(&mut self, name: &str, bytes: Option<Vec<u8>>) -> Result<()> {
+    /// Durably replaces a small file of the copy if its content differs. `None` removes it.
+    fn update_small_file(&mut self, name: &str, bytes: Option<Vec<u8>>) -> Result<()> {
         let path = self.to.join(name);
         match bytes {
             Some(bytes) if read_small(self.storage(), &path)?.as_ref() != Some(&bytes) => {
                 let tmp = self.to.join(format!("{name}.tmp"));
                 write_new(self.storage(), &tmp, &bytes)?;
                 self.rename(&tmp, name)?;
-                self.settle()
+                self.sync_dir_if_dirty()
             }
-            None if self.there.contains_key(name) => {
+            None if self.in_copy.contains_key(name) => {
                 self.storage().remove_file(&path)?;
                 self.storage().sync_dir(self.to)
             }
@@ -459,12 +484,13 @@ impl PartitionCopy<'_, '_> {
     fn tmp(&self, name: &str) -> Result<PathBuf> {
         let tmp = format!("{name}.cleaned");
         let path = self.to.join(&tmp);
-        if self.there.contains_key(&tmp) {
+        if self.in_copy.contains_key(&tmp) {
             remove_if_there(self.storage(), &path)?;
         }
         Ok(path)
     }
 
+    /// Gives a temporary file its final name, or adds it to the deferred renames. The directory is not synced yet.
     fn rename(&mut self, from: &Path, name: &str) -> Result<()> {
         if let Some(renames) = &mut self.deferred {
             renames.add(from, None);
@@ -474,15 +500,16 @@ impl PartitionCopy<'_, '_> {
         self.storage().rename(from, &self.to.join(name))
     }
 
-    fn settle(&mut self) -> Result<()> {
+    fn sync_dir_if_dirty(&mut self) -> Result<()> {
         if std::mem::take(&mut self.dirty) {
             self.storage().sync_dir(self.to)?;
         }
         Ok(())
     }
 
-    /// Returns the files of segments that no longer exist, and those that interrupted checkpoints have left.
-    fn stale(&self, kept: &SortedSet<Offset>, here: &Names, end: Offset) -> Vec<PathBuf> {
+    /// Returns the files of the copy that are to be removed: those of segments that are not in `kept`, outdated
+    /// producer snapshots, and the leftovers of interrupted checkpoints.
+    fn stale(&self, kept: &SortedSet<Offset>, in_source: &Names, end: Offset) -> Vec<PathBuf> {
         let is_stale = |name: &&String| match SegmentFile::parse(name) {
             Some(
                 SegmentFile::Log(base)
@@ -491,18 +518,18 @@ impl PartitionCopy<'_, '_> {
                 | SegmentFile::TransactionIndex(base)
                 | SegmentFile::Digest(base),
             ) => !kept.contains(&base),
-            Some(SegmentFile::Snapshot(offset)) => offset != end && !here.contains_key(*name),
+            Some(SegmentFile::Snapshot(offset)) => offset != end && !in_source.contains_key(*name),
             Some(SegmentFile::Deleted | SegmentFile::Cleaned | SegmentFile::Swap) => true,
-            // A small file that was being replaced, or what a repair has set aside. That can have erased records.
+            // A small file that was being replaced, or a quarantine file of a repair, which can contain erased records.
             None => name.ends_with(".tmp") || name.starts_with(name::QUARANTINE_PREFIX),
         };
-        let files = self.there.iter().filter(|(_, entry)| entry.kind != EntryKind::Directory);
+        let files = self.in_copy.iter().filter(|(_, entry)| entry.kind != EntryKind::Directory);
         files.map(|(name, _)| name).filter(is_stale).map(|name| self.to.join(name)).collect()
     }
 }
 
-fn index_of(piece: &mut SegmentPart<'_>) -> Result<IndexBytes> {
-    piece.index.take().map_or_else(|| piece.segment.index_below(piece.len, piece.end), Ok)
+fn take_or_build_index(part: &mut SegmentPart<'_>) -> Result<IndexBytes> {
+    part.index.take().map_or_else(|| part.segment.index_below(part.len, part.end), Ok)
 }
 
 fn names(storage: &dyn Storage, dir: &Path) -> Result<Names> {

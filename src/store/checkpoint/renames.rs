@@ -26,8 +26,8 @@ impl Renames {
         self.0.push((file_name(file), replaces_up_to.unwrap_or(0)));
     }
 
-    /// Renames the files in `dir`, after which the partition has this tail. `marker` is that of the checkpoint in
-    /// `root`.
+    /// Lists the renames in `marker`, which is that of the checkpoint in `root`, and then carries them out in `dir`.
+    /// `tail` is the partition's tail afterwards.
     pub(super) fn apply(
         self,
         storage: &dyn Storage,
@@ -49,12 +49,12 @@ fn file_name(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Makes the renames that the marker lists, if there are any, and marks the checkpoint as complete. The directory must
-/// be locked.
+/// Carries out the renames that the marker lists, if there are any, and marks the checkpoint as complete. The directory
+/// must be locked.
 pub(in crate::store) fn complete(storage: &dyn Storage, root: &Path, marker: &mut Marker) -> Result<()> {
     let Some(partition) = marker.renamed_partition() else { return Ok(()) };
     let dir = root.join(partition);
-    settle(storage, &dir)?;
+    finish_exchange(storage, &dir)?;
     // Exchanges come first, because they remove all files of the old segments.
     for wants_exchanges in [true, false] {
         for file in storage.list(&dir)? {
@@ -73,8 +73,8 @@ pub(in crate::store) fn complete(storage: &dyn Storage, root: &Path, marker: &mu
     marker.write(storage, root)
 }
 
-/// Completes an exchange of segments that was interrupted. Returns what the directory says about compactions.
-pub(super) fn settle(storage: &dyn Storage, dir: &Path) -> Result<Cleaned> {
+/// Completes an interrupted exchange of segments in `dir`, and returns the directory's compaction state.
+pub(super) fn finish_exchange(storage: &dyn Storage, dir: &Path) -> Result<Cleaned> {
     compact::settle(storage, dir, false, &mut Vec::new()).map_err(|unsettled| match unsettled {
         Unsettled::Disk(error) => error,
         Unsettled::Neither(why) => ErrorKind::BadFile { file: dir.join(compact::FILE_NAME), why }.into(),

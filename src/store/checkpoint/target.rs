@@ -66,11 +66,11 @@ impl<'s> Target<'s> {
         let root = root.to_owned();
         let Some(marker) = Marker::read(storage, &root).map_err(readable)? else {
             let others = storage.list(&root)?;
-            let strange = others.iter().find(|entry| !is_neutral(&entry.name));
-            if let Some(strange) = strange {
+            let unexpected = others.iter().find(|entry| !is_neutral(&entry.name));
+            if let Some(unexpected) = unexpected {
                 let why = format!(
                     "it contains {:?} and is not a checkpoint, or was opened for writing since",
-                    strange.name
+                    unexpected.name
                 );
                 return refuse(why);
             }
@@ -94,7 +94,9 @@ impl<'s> Target<'s> {
         self.marker.tails.contains_key(&format!("{}-0", topic.name))
     }
 
-    /// Prepares the directory, so that what must not be visible during the copy is hidden from now on.
+    /// Prepares the directory for a copy. A first checkpoint gets an `incomplete` marker and the source's
+    /// `meta.properties`. A refresh removes the clean-shutdown marker unless the cut is `clean`, and hides the topics
+    /// that the source no longer has.
     pub(super) fn prepare(&mut self, source: &Entries, meta: &[u8], clean: bool) -> Result<()> {
         let storage = self.storage;
         let root = self.root.as_path();
@@ -108,10 +110,10 @@ impl<'s> Target<'s> {
             storage.remove_file(&root.join(CLEAN_SHUTDOWN))?;
             storage.sync_dir(root)?;
         }
-        self.forget_gone(source)
+        self.forget_deleted_topics(source)
     }
 
-    /// Notes in a complete checkpoint that its partitions are of different times until [`Target::finish`].
+    /// Records in a complete checkpoint that its partitions are from different times until [`Target::finish`].
     pub(super) fn mark_mixed(&mut self) -> Result<()> {
         if !self.marker.complete || self.marker.is_mixed {
             return Ok(());
@@ -120,10 +122,10 @@ impl<'s> Target<'s> {
         self.marker.write(self.storage, &self.root)
     }
 
-    /// Removes topics that were deleted, or replaced by new ones with the same name. The marker comes first,
-    /// because directories that only the marker lists count as a broker's topics. In between, the topics
-    /// still exist; after the change of the catalog they are hidden.
-    fn forget_gone(&mut self, source: &Entries) -> Result<()> {
+    /// Removes from the marker and the catalog the topics that the source has deleted, or replaced by new ones with the
+    /// same name. The marker is written first, because directories that only the marker lists count as a broker's
+    /// topics. Between the two writes the topics still exist; after the second they are hidden.
+    fn forget_deleted_topics(&mut self, source: &Entries) -> Result<()> {
         let mut gone: SortedSet<String> = SortedSet::new();
         let mut dirs = |name: &TopicName, partitions: u32| {
             gone.extend((0..partitions).map(|partition| format!("{name}-{partition}")));
@@ -162,7 +164,7 @@ impl<'s> Target<'s> {
         clean: bool,
     ) -> Result<()> {
         // Removes topics that were deleted in the meantime.
-        self.forget_gone(source)?;
+        self.forget_deleted_topics(source)?;
         let storage = self.storage;
         let root = self.root.as_path();
         let files =
@@ -187,8 +189,9 @@ impl<'s> Target<'s> {
         Ok(())
     }
 
-    /// Removes files that the source no longer has. Nothing refers to them now. The directories in `left` stay.
-    pub(super) fn remove(&self, stale: &[PathBuf], left: &[String]) -> Result<()> {
+    /// Removes the `stale` files, the partition directories that the marker does not list, and temporary files in the
+    /// root. Nothing refers to them any more. The directories in `not_updated` stay.
+    pub(super) fn remove(&self, stale: &[PathBuf], not_updated: &[String]) -> Result<()> {
         let mut dirs = SortedSet::new();
         for path in stale {
             remove_if_there(self.storage, path)?;
@@ -199,15 +202,16 @@ impl<'s> Target<'s> {
         }
         let entries = self.storage.list(&self.root)?;
         for (topic, partitions) in partition_dirs(self.storage, &self.root, &entries, &self.catalog)? {
-            // The last one first, so that what a crash leaves still counts as partitions.
+            // Remove the highest partition first, so that the directories that a crash leaves are still consecutive and
+            // count as partitions.
             for dir in partitions.iter().rev().map(|partition| format!("{topic}-{partition}")) {
-                if !self.marker.tails.contains_key(&dir) && !left.contains(&dir) {
+                if !self.marker.tails.contains_key(&dir) && !not_updated.contains(&dir) {
                     remove_partition_dir(self.storage, &self.root.join(dir)).1?;
                 }
             }
         }
-        let kafkas = [meta::FILE_NAME, CLEAN_SHUTDOWN, LOG_STARTS, RECOVERY_POINTS, HIGH_WATERMARKS];
-        let is_ours = |name: &str| name.starts_with("logstead-") || kafkas.contains(&name);
+        let kafka_files = [meta::FILE_NAME, CLEAN_SHUTDOWN, LOG_STARTS, RECOVERY_POINTS, HIGH_WATERMARKS];
+        let is_ours = |name: &str| name.starts_with("logstead-") || kafka_files.contains(&name);
         for entry in entries.iter().filter(|entry| entry.name.strip_suffix(".tmp").is_some_and(is_ours)) {
             self.storage.remove_file(&self.root.join(&entry.name))?;
         }
@@ -220,21 +224,22 @@ fn not_a_checkpoint(path: &Path, why: String) -> Error {
     ErrorKind::NotACheckpoint { path: path.to_owned(), why }.into()
 }
 
-/// Returns the path without links and dots. Returns an error if it is inside the store.
+/// Resolves the links and dots in the path of a checkpoint, whose last components need not exist yet. Returns an error
+/// if it is inside the store.
 pub(super) fn resolved(storage: &dyn Storage, store: &Path, dir: PathBuf) -> Result<PathBuf> {
     let store = storage.canonical(store)?;
-    let mut there = dir.as_path();
+    let mut existing = dir.as_path();
     let found = loop {
-        match storage.canonical(there) {
+        match storage.canonical(existing) {
             Ok(found) => break found,
-            Err(error) if error.is_not_found() => match there.parent() {
-                Some(parent) => there = parent,
+            Err(error) if error.is_not_found() => match existing.parent() {
+                Some(parent) => existing = parent,
                 None => return Err(error),
             },
             Err(error) => return Err(error),
         }
     };
-    let missing = dir.strip_prefix(there).unwrap_or(Path::new(""));
+    let missing = dir.strip_prefix(existing).unwrap_or(Path::new(""));
     if missing.components().any(|part| part == Component::ParentDir) {
         return Err(not_a_checkpoint(
             &dir,

@@ -57,6 +57,8 @@ impl Store {
 }
 
 impl StoreInner {
+    /// Takes a cut of `source`, and imports the partitions of one topic from it under a new topic id, without hard
+    /// links.
     fn restore_topic(&self, name: &TopicName, source: &StoreInner) -> Result<()> {
         let refused = |why: &str| -> Error {
             let topic = name.to_string();
@@ -101,7 +103,7 @@ impl StoreInner {
                 }
                 Ok(OpenHints {
                     recovery_point: Some(snapshot.end),
-                    log_start: if snapshot.log_start > 0 { Some(snapshot.log_start) } else { None },
+                    log_start: (snapshot.log_start > 0).then_some(snapshot.log_start),
                     is_created_here: entry.state == TopicState::Ready,
                     ..OpenHints::default()
                 })

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::compaction::CompactionScheduler;
 use super::deadlines::{Check, Deadlines};
-use super::retention::{Cleaner, Looked, SLICE};
+use super::retention::{Cleaner, PartitionToClean, SLICE};
 use crate::error::{Result, each};
 use crate::failures::Work;
 use crate::log::env::cleaner::{CHECK_PAUSE, CleanerWork};
@@ -55,7 +55,7 @@ impl Checker {
         }
     }
 
-    /// Calls `change` with the deadlines, after the requests of logs and topics were added to them.
+    /// Adds the checks that logs and topics have requested to the deadlines, and then calls `change` with them.
     fn with_deadlines<T>(&self, change: impl FnOnce(&mut Deadlines) -> T) -> T {
         let mut deadlines = self.deadlines.lock();
         let requests = self.env.cleaner.take_checks();
@@ -87,7 +87,8 @@ impl Checker {
         self.with_deadlines(|deadlines| deadlines.check_now(false));
     }
 
-    /// Does one slice of the checks that are due.
+    /// Removes the files whose delay has passed, and checks up to `SLICE` partitions that are due. If space was
+    /// requested, all waiting files are removed and all partitions become due.
     pub(super) fn run_slice(&self, cleaner: &Cleaner, compactor: &CompactionScheduler) -> Result<()> {
         if callback::is_inside() || self.due() > self.env.clock.monotonic() {
             return Ok(());
@@ -102,6 +103,7 @@ impl Checker {
             if needs_space {
                 deadlines.check_now(true);
             }
+            // A pseudo-random start, so that short runs do not always check the same partitions first.
             let start = crc32c::crc32c(&time.now_ms.to_le_bytes());
             deadlines.take(now, SLICE, start.into())
         });
@@ -110,6 +112,8 @@ impl Checker {
         unlinked.and(checked)
     }
 
+    /// Checks a slice of partitions in three phases: rolls their segments and plans retention, applies all plans
+    /// together, and then queues compactions and sets each partition's next deadline.
     fn check(
         &self,
         checks: &[Check],
@@ -118,7 +122,7 @@ impl Checker {
         compactor: &CompactionScheduler,
     ) -> Result<()> {
         let mut plans = Vec::new();
-        let mut found = Vec::new();
+        let mut checked = Vec::new();
         let mut results = Vec::new();
         for check in checks {
             let Ok(topic) = self.topics.known(&check.topic) else {
@@ -129,16 +133,16 @@ impl Checker {
                 }
                 continue;
             };
-            let log = match cleaner.look(&topic, check.partition, time) {
-                Looked::Open(log) if log.is_in_use() => log,
-                Looked::KeptUntil(until_ms) => {
+            let log = match cleaner.open_if_due(&topic, check.partition, time) {
+                PartitionToClean::Open(log) if log.is_in_use() => log,
+                PartitionToClean::KeptUntil(until_ms) => {
                     self.check_at(check, until_ms, time);
                     continue;
                 }
-                // The users of a partition that has failed get its error.
-                Looked::Open(_) | Looked::Nothing => continue,
+                // A failed partition is skipped. Its readers and writers get the error.
+                PartitionToClean::Open(_) | PartitionToClean::Nothing => continue,
             };
-            let closed = log.roll_if_due().map(|left| self.check_after(check, left));
+            let rolled = log.roll_if_due().map(|left| self.check_after(check, left));
             let held = if check.may_delete {
                 Some(cleaner.held(&topic, check.partition, &topic.config()))
             } else {
@@ -148,7 +152,7 @@ impl Checker {
             let plan = input.map_or(Ok(None), |input| log.plan_retention(&input));
             let plan = plan.and_then(|plan| Cleaner::in_order_of_keys(&topic, &log, plan));
             let planned = plan.map(|plan| plans.extend(plan.map(|plan| (Arc::clone(&log), plan))));
-            let prepared = closed.and(planned);
+            let prepared = rolled.and(planned);
             if let Err(error) = prepared.clone() {
                 self.check_after(check, Some(CHECK_PAUSE));
                 // Deleting does not depend on a new segment, for which a full disk has no space.
@@ -156,29 +160,30 @@ impl Checker {
                     results.push(Err(error));
                 }
             }
-            found.push((check, log, held, prepared));
+            checked.push((check, log, held, prepared));
         }
         let (_, mut deleted) = cleaner.apply(&plans, false);
-        if is_disk_full(&deleted) || found.iter().any(|(.., prepared)| is_disk_full(prepared)) {
+        // On a full disk, retry log by log with the reserve.
+        if is_disk_full(&deleted) || checked.iter().any(|(.., prepared)| is_disk_full(prepared)) {
             deleted = Ok(());
-            for (_, log, held, prepared) in &mut found {
+            for (_, log, held, prepared) in &mut checked {
                 let Some(held) = held else { continue };
                 let retained = cleaner.retain_on_full_disk(log, held.as_ref(), time, true);
                 deleted = deleted.and(retained.clone().map(drop));
-                // A deletion has made room for the new segment whose time has come, or has made that segment.
+                // The deletion has freed space for the segment roll that was due, or has rolled the segment itself.
                 if is_disk_full(prepared) && retained.is_ok_and(|run| run.partitions > 0) {
                     *prepared = Ok(());
                 }
             }
         }
-        for (check, log, held, prepared) in found {
+        for (check, log, held, prepared) in checked {
             if let Some(held) = &held {
                 self.check_after(check, log.space().note_holder(held.as_ref()));
             }
-            let is_left = |(of, plan): &(Arc<Log>, LogStartMove)| {
+            let is_not_applied = |(of, plan): &(Arc<Log>, LogStartMove)| {
                 Arc::ptr_eq(of, &log) && (log.log_start() < plan.to || plans.len() == 1)
             };
-            let applied = if plans.iter().any(is_left) { deleted.clone() } else { Ok(()) };
+            let applied = if plans.iter().any(is_not_applied) { deleted.clone() } else { Ok(()) };
             log.report(Work::Retention, &prepared.and(applied));
             self.check_after(check, compactor.consider(&log, time));
             let Some(input) = held.map(|held| log.retention().input(time, held).keeping_new()) else {
@@ -187,7 +192,7 @@ impl Checker {
             if let Some((_, again_ms)) = log.expired_inside(&input) {
                 self.check_at(check, again_ms, time);
             }
-            // An error was returned by the plan.
+            // An error here was already reported when retention was planned.
             let Some(oldest) =
                 log.retention().decide(&input, false).ok().and_then(|all| all.into_iter().next())
             else {
@@ -195,7 +200,7 @@ impl Checker {
             };
             let is_held_inside = || input.rules.held.is_some() && log.excess_inside(&input).is_some();
             if matches!(oldest.fate, RetentionDecision::Held { .. }) || is_held_inside() {
-                // Positions can come from the program, which does not say when they move.
+                // Poll, because positions can come from the program, which does not announce their changes.
                 self.check_after(check, Some(CHECK_PAUSE));
             }
             match oldest.until_ms {

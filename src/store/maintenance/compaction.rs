@@ -26,11 +26,12 @@ const DEDUPE_BUFFER_BYTES: usize = 128 * 1024 * 1024;
 /// The longest pause after a compaction has failed. The first is [`CHECK_PAUSE`].
 const BACKOFF_MAX: Duration = Duration::from_secs(600);
 
-/// While a store is nearly full, a log is compacted when its new records are more than this part of the older ones.
+/// While a store is nearly full, a log is compacted when its dirty bytes exceed its clean bytes divided by this.
 const TIGHT_PARTS: u64 = 8;
 
-/// In a larger topic, a background pass comes before the search of the other partitions for its keys, so that a program
-/// with short runs gets to the pass. Tombstones stay until the next one then.
+/// Up to this size of a grown topic, replaced records are removed from the other partitions before a background pass.
+/// In a larger topic the pass comes first, so that a program with short runs gets to it. Tombstones then stay until the
+/// next pass.
 const SEARCHED_FIRST_BYTES_MAX: u64 = 256 << 20;
 
 /// Compacts the logs of a store, one at a time.
@@ -45,7 +46,7 @@ pub(in crate::store) struct CompactionScheduler {
     failed: Mutex<SortedMap<(String, i32), (Duration, Duration)>>,
 }
 
-/// The result of compacting logs to make room. The later variants take precedence.
+/// The result of compacting logs to free space. The later variants take precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Compacted {
     Unchanged,
@@ -65,7 +66,7 @@ pub(in crate::store) struct CompactorOptions {
     pub(in crate::store) bytes_per_second: Option<u64>,
 }
 
-/// Segments are merged by the sizes that they had before a pass. So the first one frees blocks, and the second inodes.
+/// A pass merges segments by the sizes that they had before it. So the first pass frees blocks, and the second inodes.
 const PASSES_ON_FULL_DISK: usize = 2;
 
 /// The first compaction of a partition adds five small files, each with a block of its own. So on a full disk, a
@@ -156,7 +157,7 @@ impl Store {
         let mut outcome = Ok(());
         for partition in 0..topic.partitions() {
             let compacted = topic.with_log(i32::try_from(partition).unwrap_or(i32::MAX), |log| {
-                let _reserved = log.compaction.reserve();
+                let _compacting = log.compaction.reserve();
                 log.roll_active()?;
                 loop {
                     let before = log.size_bytes();
@@ -205,49 +206,49 @@ impl CompactionScheduler {
         }
     }
 
-    /// Queues a log if its compaction is due. Returns how long the next call for it can wait, unless it closes a
-    /// segment.
+    /// Queues a log if its compaction is due, and rolls its active segment if that is due. Returns the time after which
+    /// to consider the log again, or `None` if that can wait until it rolls a segment.
     pub(super) fn consider(&self, log: &Arc<Log>, time: CheckedTime) -> Option<Duration> {
-        let what = log.compactor().cleanable();
+        let cleanable = log.compactor().cleanable();
         let is_replacing_due = self.is_replacing_due(log);
-        // A failure also ends when there is nothing left to compact.
-        let is_left = match &what {
+        // If no work is left, record the result, which also clears an earlier failure.
+        let has_work = match &cleanable {
             Ok(_) if is_replacing_due => true,
-            Ok(Some(what)) => what.is_due(&log.config()),
+            Ok(Some(cleanable)) => cleanable.is_due(&log.config()),
             Ok(None) => log.config().cleanup.compact,
             Err(_) => false,
         };
-        if !is_left {
-            log.report(Work::Compaction, &what);
+        if !has_work {
+            log.report(Work::Compaction, &cleanable);
         }
-        let Ok(what) = what else { return Some(CHECK_PAUSE) };
+        let Ok(cleanable) = cleanable else { return Some(CHECK_PAUSE) };
         let now = self.env.clock.monotonic();
-        if what.is_none() && !is_replacing_due {
+        if cleanable.is_none() && !is_replacing_due {
             return None;
         }
         if let Some((until, _)) = self.failed.lock().get(&log.key()).filter(|(until, _)| *until > now) {
             return Some(*until - now);
         }
-        let what = what.unwrap_or_default();
-        let closed = log.compactor().close_active_if_due(&what);
-        if closed.is_err() {
-            log.report(Work::Compaction, &closed);
+        let cleanable = cleanable.unwrap_or_default();
+        let rolled = log.compactor().close_active_if_due(&cleanable);
+        if rolled.is_err() {
+            log.report(Work::Compaction, &rolled);
         }
-        if is_replacing_due || what.is_due(&log.config()) {
-            // A deadline comes before every ratio.
-            let urgency = what.ratio() + f64::from(what.overdue || is_replacing_due);
+        if is_replacing_due || cleanable.is_due(&log.config()) {
+            // The dirty ratio is at most 1, so an overdue log comes before all others.
+            let urgency = cleanable.ratio() + f64::from(cleanable.overdue || is_replacing_due);
             self.queue.lock().insert(log.key(), Queued { urgency, log: Arc::downgrade(log) });
             self.env.cleaner.wake_compaction.wake_always();
         }
-        let next = what.next_ms.map(|at_ms| time.until(at_ms));
-        if what.is_blocked {
+        let next = cleanable.next_ms.map(|at_ms| time.until(at_ms));
+        if cleanable.is_blocked {
             return Some(next.map_or(CHECK_PAUSE, |next| next.min(CHECK_PAUSE)));
         }
         next
     }
 
-    /// Returns true if older records of a log's keys have to be removed from other partitions. If that is not known,
-    /// the attempt reports why.
+    /// Returns true if older records of a log's keys have to be removed from other partitions. An error counts as true,
+    /// so that the attempt reports it.
     fn is_replacing_due(&self, log: &Log) -> bool {
         self.topics.known(log.topic()).is_ok_and(|topic| topic.is_replacing_due(log).unwrap_or(true))
     }
@@ -266,17 +267,20 @@ impl CompactionScheduler {
         log.unless_retired(self.compact_queued(&log, stop))
     }
 
+    /// Compacts a log from the queue, or only removes the records that it replaces, if that is still due. After an
+    /// error the log backs off, with a pause that doubles.
     fn compact_queued(&self, log: &Arc<Log>, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
-        // This comes first, so that the log is queued again whatever happens.
+        // Request the next check first, so that the log is considered again after an error or a panic too.
         self.env.cleaner.request_check(log.key(), CHECK_PAUSE);
-        // It may have been queued while it was being compacted.
-        let compacted = if log.compactor().cleanable()?.is_some_and(|what| what.is_due(&log.config())) {
-            self.compact(log, false, stop)
-        } else if self.is_replacing_due(log) {
-            self.remove_replaced(log, stop).map(|()| None)
-        } else {
-            return Ok(());
-        };
+        // Check again, because the log may have been queued during its last compaction.
+        let compacted =
+            if log.compactor().cleanable()?.is_some_and(|cleanable| cleanable.is_due(&log.config())) {
+                self.compact(log, false, stop)
+            } else if self.is_replacing_due(log) {
+                self.remove_replaced(log, stop).map(|()| None)
+            } else {
+                return Ok(());
+            };
         let now = self.env.clock.monotonic();
         let mut failed = self.failed.lock();
         let before = failed.remove(&log.key());
@@ -300,7 +304,7 @@ impl CompactionScheduler {
 
     /// Compacts the chosen logs including their active segments, because the store is near a limit or its disk is full.
     /// If a log cannot be compacted, the others still are.
-    pub(super) fn compact_for_room(&self, need: Need, is_chosen: &dyn Fn(&Log) -> bool) -> Compacted {
+    pub(super) fn compact_for_space(&self, need: Need, is_chosen: &dyn Fn(&Log) -> bool) -> Compacted {
         let topics = self.topics.sorted().into_iter().filter(|topic| topic.config().cleanup.compact);
         let logs = topics.flat_map(|topic| {
             let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX);
@@ -317,20 +321,22 @@ impl CompactionScheduler {
         best
     }
 
-    /// Returns `true` if the log has fewer bytes afterwards, or on a full disk fewer files.
+    /// Rolls and compacts a log to free space, with the help of the reserve, if it has enough new bytes. Returns `true`
+    /// if it has fewer bytes afterwards, or on a full disk fewer files.
     fn shrink(&self, log: &Arc<Log>, need: Need) -> Result<bool> {
-        let Some(what) = log.compactor().cleanable()? else { return Ok(false) };
-        let new_bytes = log.size_bytes().saturating_sub(what.clean_bytes);
-        // Otherwise each commit would make the next refusal compact again.
-        let few = if log.has_commits() { self.env.quota.few_commits_bytes() } else { 0 };
-        let least = if need == Need::Soon { what.clean_bytes / TIGHT_PARTS } else { 0 };
+        let Some(cleanable) = log.compactor().cleanable()? else { return Ok(false) };
+        let new_bytes = log.size_bytes().saturating_sub(cleanable.clean_bytes);
+        // A log of commits needs a minimum of new bytes. Without it, each commit would make the next refused append
+        // compact again.
+        let min_commit_bytes = if log.has_commits() { self.env.quota.few_commits_bytes() } else { 0 };
+        let min_dirty_bytes = if need == Need::Soon { cleanable.clean_bytes / TIGHT_PARTS } else { 0 };
         let is_disk_full = need == Need::Disk && !log.has_commits();
-        if new_bytes <= few.max(least) && !is_disk_full {
+        if new_bytes <= min_commit_bytes.max(min_dirty_bytes) && !is_disk_full {
             return Ok(false);
         }
         log.wait_committed(log.log_end(), None)?;
-        let _reserved = log.compaction.reserve();
-        // The compaction of a topic of the program can fail or free nothing, so it must leave space for commits.
+        let _compacting = log.compaction.reserve();
+        // Compacting a user's topic can fail or free nothing, so it must leave a part of the reserve for commits.
         let purpose = if log.has_commits() { Purpose::Commit } else { Purpose::Tombstones };
         if self.is_worth_rolling(log, need)? {
             match self.env.reserve.write(purpose, || log.roll_active()) {
@@ -359,6 +365,7 @@ impl CompactionScheduler {
         Ok(log.size_bytes() >= WORTH_COMPACTING_BYTES && log.compactor().is_active_old_enough()?)
     }
 
+    /// Removes the older records of the keys of `log` from the other partitions of its topic, and reports the result.
     fn remove_replaced(&self, log: &Arc<Log>, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
         let removed =
             self.topics.known(log.topic())?.remove_replaced(log, &self.options.for_pass(false, stop));
@@ -370,7 +377,8 @@ impl CompactionScheduler {
         removed.map(drop)
     }
 
-    /// Compacts a log, and removes what its records replace in other partitions.
+    /// Compacts a log. In a topic that has grown, it keeps the tombstones that still hide a value in another partition,
+    /// and removes the records there that this log replaces.
     fn compact_in_topic(
         &self,
         log: &Arc<Log>,
@@ -378,7 +386,7 @@ impl CompactionScheduler {
     ) -> Result<Option<CompactionReport>> {
         log.check_writable()?;
         let topic = self.topics.known(log.topic())?;
-        // The log is compacted also if this fails.
+        // An error of this removal is returned only after the log was compacted.
         let mut removed = Ok(true);
         if topic.is_replacing_due(log)? && (options.wait || is_searched_first(&topic)) {
             removed = topic.remove_replaced(log, options);
@@ -402,6 +410,8 @@ impl CompactionScheduler {
         self.compact_with(log, &self.options.for_pass(wait, stop))
     }
 
+    /// Compacts a log, reports the result, and requests the work that follows: updating the key index and the next
+    /// check.
     fn compact_with(&self, log: &Arc<Log>, options: &CompactOptions<'_>) -> Result<Option<CompactionReport>> {
         let compacted = self.compact_in_topic(log, options);
         if !matches!(compacted, Ok(None)) {
@@ -418,6 +428,7 @@ impl CompactionScheduler {
     }
 }
 
+/// Returns true if the topic is small enough to remove replaced records before a pass. See `SEARCHED_FIRST_BYTES_MAX`.
 fn is_searched_first(topic: &TopicInner) -> bool {
     let logs = (0..topic.partitions() as i32).flat_map(|partition| topic.log_as_it_is(partition));
     logs.map(|log| log.size_bytes()).sum::<u64>() <= SEARCHED_FIRST_BYTES_MAX

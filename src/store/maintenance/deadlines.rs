@@ -39,7 +39,7 @@ pub(super) struct Deadlines {
     first_deletion: Duration,
     /// By topic and partition.
     topics: SortedMap<String, Vec<Deadline>>,
-    /// No deadline is earlier.
+    /// A lower bound of all deadlines.
     first: Duration,
     /// The partitions whose deadline has passed.
     waiting: VecDeque<(String, usize)>,
@@ -61,7 +61,7 @@ impl Deadlines {
         if self.waiting.is_empty() { self.first } else { Duration::ZERO }
     }
 
-    /// Has all partitions of a topic checked by this time.
+    /// Moves the next check of each partition of a topic forward to `due`, and adds the partitions that are new.
     pub(super) fn check_topic_by(&mut self, topic: String, partitions: u32, due: Duration) {
         let deadlines = self.topics.entry(topic).or_default();
         deadlines
@@ -76,8 +76,8 @@ impl Deadlines {
         self.topics.remove(topic);
     }
 
-    /// Has a partition checked when `pause` has passed since its last check. With a pause, its first check stays as it
-    /// is.
+    /// Moves the next check of a partition forward to `pause` after its last check. A pause of zero makes it due now.
+    /// Any other pause has no effect on a partition that was never checked.
     pub(super) fn check_after(&mut self, topic: &str, partition: i32, pause: Duration) {
         let deadline = usize::try_from(partition).ok().and_then(|at| self.topics.get_mut(topic)?.get_mut(at));
         let Some(deadline) = deadline else { return };
@@ -90,7 +90,8 @@ impl Deadlines {
         self.first = self.first.min(due);
     }
 
-    /// Makes checks due that may delete: those of all partitions, or only the first ones.
+    /// Makes checks due now and lets them delete: with `all` those of all partitions, otherwise only of partitions that
+    /// still wait for their first check or first deletion.
     pub(super) fn check_now(&mut self, all: bool) {
         let is_first = |deadline: &Deadline| {
             deadline.last.is_none() || self.interval.is_some() && deadline.deletes_from == self.first_deletion
@@ -102,8 +103,8 @@ impl Deadlines {
         }
     }
 
-    /// Returns up to `count` checks that are due. `start` decides which partition comes first, so that programs which
-    /// end early do not always leave out the same ones.
+    /// Takes up to `count` checks that are due, and schedules the next regular check of their partitions. `start`
+    /// decides which partition comes first, so that programs with short runs do not always leave out the same ones.
     pub(super) fn take(&mut self, now: Duration, count: usize, start: u64) -> Vec<Check> {
         if self.waiting.is_empty() && self.first <= now {
             self.first = Duration::MAX;

@@ -99,6 +99,7 @@ impl Store {
     }
 }
 
+/// Runs the decisions of retention for all segments of a topic, without applying them.
 fn explain(cleaner: &Cleaner, topic: &TopicInner) -> Result<RetentionReport> {
     let config = topic.config();
     let trusted = topic.env.checked_now();
@@ -213,7 +214,7 @@ fn span(ms: u64) -> String {
 fn date(ms: i64) -> String {
     let days = ms.div_euclid(86_400_000);
     let ms = ms.rem_euclid(86_400_000);
-    let (year, month, day) = civil(days);
+    let (year, month, day) = civil_date(days);
     let hour = ms / 3_600_000;
     let minute = ms / 60_000 % 60;
     let second = ms / 1_000 % 60;
@@ -222,7 +223,7 @@ fn date(ms: i64) -> String {
 
 /// Converts days since 1970 into a date of the proleptic Gregorian calendar. The calculation uses years that
 /// begin in March, so that the leap day is the last day of a year.
-fn civil(days: i64) -> (i64, i64, i64) {
+fn civil_date(days: i64) -> (i64, i64, i64) {
     const ERA_DAYS: i64 = 146_097; // 400 years
     // Days since 0000-03-01.
     let days = days + 719_468;
@@ -254,10 +255,10 @@ mod tests {
         assert_eq!(date(4_107_542_400_000), "2100-03-01 00:00:00");
         // Checks every day from 1600 to 2400.
         let (mut days, mut before) = (-135_140, (1600, 1, 1));
-        assert_eq!(civil(days), before);
+        assert_eq!(civil_date(days), before);
         while before.0 < 2400 {
             days += 1;
-            let (year, month, day) = civil(days);
+            let (year, month, day) = civil_date(days);
             let leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
             let next = match before {
                 (y, m, d) if (y, m, d + 1) == (year, month, day) => true,

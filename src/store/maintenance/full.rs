@@ -25,14 +25,16 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How many partitions the error of a full store names.
 const NAMED_MAX: usize = 5;
 
-/// Returns `true` if an attempt would fail like an earlier one.
-fn repeats(attempt: Attempt, failed: Attempt) -> bool {
+/// Returns `true` if `attempt` would fail like the recent attempt `failed`: less than `RETRY_PAUSE` has passed, and
+/// either the space is not needed yet or nothing has changed.
+fn would_fail_again(attempt: Attempt, failed: Attempt) -> bool {
     let is_unchanged =
         attempt.need == failed.need && attempt.used == failed.used && attempt.commits == failed.commits;
     (attempt.need == Need::Soon || is_unchanged) && attempt.at < failed.at + RETRY_PAUSE
 }
 
 impl Cleaner {
+    /// Applies retention to a full queue. If that is not enough, syncs the offsets of its groups and applies it again.
     /// See [`StoreHooks::trim_queue`](crate::log::env::hooks::StoreHooks::trim_queue).
     pub(in crate::store) fn trim_queue(&self, topic: &str, partition: i32, is_enough: &dyn Fn() -> bool) {
         self.clean_one(topic, partition);
@@ -46,13 +48,17 @@ impl Cleaner {
         }
     }
 
-    /// Frees space for a thread that waits for it. Returns `true` if any was freed.
+    /// Frees space for a waiting thread, cheapest step first: retention, then syncing records and offsets that hold
+    /// back retention, then rolling segments with only deleted records, then compaction. Returns `true` if any space
+    /// was freed.
     pub(in crate::store) fn free_space(&self, need: Need, compactor: &CompactionScheduler) -> bool {
         let quota = &self.env.quota;
         let at = self.env.clock.monotonic();
         let attempt = Attempt { at, need, used: quota.used(), commits: quota.commits() };
         let failed = self.attempts.lock().failed;
-        if failed.is_some_and(|failed| repeats(attempt, failed)) && self.env.cleaner.next_delete().is_none() {
+        if failed.is_some_and(|failed| would_fail_again(attempt, failed))
+            && self.env.cleaner.next_delete().is_none()
+        {
             return false;
         }
 
@@ -64,7 +70,7 @@ impl Cleaner {
         }
         // The next steps write new segments, for which a full disk without a reserve has no space.
         let can_write = need != Need::Disk || self.env.reserve.is_wanted();
-        if !freed && can_write && self.close_deleted() {
+        if !freed && can_write && self.roll_fully_deleted() {
             freed = delete();
         }
         if !freed && can_write {
@@ -72,7 +78,7 @@ impl Cleaner {
             self.restore_reserve();
         }
 
-        // The indexes of deleted records are gone too.
+        // Measure again, because the index entries of deleted records no longer count.
         if quota.take_measurement() {
             space::measure(&self.env, &self.topics);
             freed |= has_shrunk();
@@ -84,15 +90,16 @@ impl Cleaner {
         freed
     }
 
-    /// Returns `true` if a log became smaller.
+    /// Compacts the internal logs of commits, and then the user's topics unless those are backing off. Returns `true`
+    /// if a log became smaller.
     fn compact(&self, attempt: Attempt, compactor: &CompactionScheduler) -> bool {
-        // Commits must go on, and their logs are small.
-        let of_commits = compactor.compact_for_room(attempt.need, &|log| log.has_commits());
+        // The logs of commits never back off: commits must go on, and these logs are small.
+        let of_commits = compactor.compact_for_space(attempt.need, &|log| log.has_commits());
         if attempt.at < self.attempts.lock().compacts_from {
             return of_commits == Compacted::Smaller;
         }
-        let of_program = compactor.compact_for_room(attempt.need, &|log| !log.has_commits());
-        // A compaction can read much before it finds that its output does not fit.
+        let of_program = compactor.compact_for_space(attempt.need, &|log| !log.has_commits());
+        // Back off, because a compaction can read much before it finds that its output does not fit.
         if of_program == Compacted::LackedSpace {
             self.attempts.lock().compacts_from = attempt.at + CHECK_PAUSE;
         }
@@ -100,12 +107,12 @@ impl Cleaner {
     }
 
     /// Closes the active segments that contain only deleted records. Returns `true` if there were any.
-    fn close_deleted(&self) -> bool {
+    fn roll_fully_deleted(&self) -> bool {
         let mut has_closed = false;
         for topic in self.topics.sorted() {
             for (_, log) in topic.opened_logs() {
                 if log.log_start() == log.log_end() && log.size_bytes() > 0 {
-                    // If this fails, the users of the partition get the error.
+                    // If the roll fails, the partition's writers get the error.
                     has_closed |= self.env.reserve.write(Purpose::Commit, || log.roll_active()).is_ok();
                 }
             }
@@ -113,8 +120,8 @@ impl Cleaner {
         has_closed
     }
 
-    /// Commits the records and the offsets after which retention can delete something. Returns `true` if there were
-    /// any. If the sync of a partition fails, its users get the error.
+    /// Syncs the records and group offsets whose commit would let retention delete a segment. Returns `true` if there
+    /// were any. If the sync of a partition fails, its writers get the error.
     fn commit_deletable(&self) -> bool {
         let mut has_committed = false;
         for topic in self.topics.sorted() {
@@ -148,7 +155,7 @@ impl Cleaner {
             return false;
         }
         let held = Held::by(hold, |group| match unsynced.iter().find(|(name, _)| *name == group) {
-            // An offset that was not remembered can be as high as the end.
+            // If the unsynced offset is not known, assume the log end, which is the highest that it can be.
             Some((_, newest)) => Some(newest.offset.unwrap_or_else(|| log.log_end())),
             None => self.position(group, topic, log.partition()),
         });
@@ -180,6 +187,8 @@ impl Cleaner {
         sizes.iter().map(|(bytes, topic, partition)| self.explain_held(topic, *partition, *bytes)).collect()
     }
 
+    /// Explains why a partition keeps its `bytes`, and whether its records could be deleted, for the error of a full
+    /// store.
     fn explain_held(&self, topic: &TopicInner, partition: i32, bytes: u64) -> HeldSpace {
         let name = topic.name.as_str();
         let config = topic.config();

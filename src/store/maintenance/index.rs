@@ -1,6 +1,6 @@
 //! Keeps the indexes by keys and headers close to the ends of their logs, in a task of its own.
 //!
-//! While records are committed, this looks at the logs ten times a second. When nothing is committed any more, it
+//! While records are committed, the indexer polls the logs ten times a second. When nothing is committed any more, it
 //! waits like a reader until it is notified. So appends do nothing for the indexes, and an idle store does not wake up.
 
 use std::task::Wake;
@@ -13,7 +13,7 @@ use crate::log::{Log, LogEnv};
 use crate::sync::{Arc, Mutex, Notify, Rank, Waiters, Weak, callback};
 use crate::topic::Topics;
 
-/// How long to wait before looking again while records are committed.
+/// The polling interval while records are committed.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// How long to wait after an error, such as that of a full disk.
@@ -22,15 +22,15 @@ const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(10);
 pub(super) struct Indexer {
     env: Arc<LogEnv>,
     topics: Arc<Topics>,
-    /// Whether a thread of the store does this work. Otherwise nobody can be woken.
+    /// Whether a thread of the store does the indexing. Without one there is no task to wake, so the indexer polls.
     has_thread: bool,
     /// Locked by the thread that does this work.
     turn: Mutex<IndexWaiter>,
-    /// When the next look is due, on the monotonic clock. An indexed log that is opened asks for the first one.
+    /// When the next slice is due, on the monotonic clock. Opening an indexed log requests the first one.
     due: Mutex<Duration>,
 }
 
-/// The partitions that wake this work.
+/// The indexer's registration as a waiter of the indexed logs.
 #[derive(Default)]
 struct IndexWaiter {
     notify: Arc<Notify>,
@@ -53,7 +53,8 @@ impl Indexer {
         if self.env.cleaner.is_requested(CleanerWork::Index) { Duration::ZERO } else { *self.due.lock() }
     }
 
-    /// Does a part of the work on each index that needs it.
+    /// Does a slice of work on each index, and then decides when to run again: at once, after a pause, or when a log
+    /// wakes the indexer.
     pub(super) fn run_slice(&self) -> Result<()> {
         let _frozen = self.env.freeze_clock();
         let now = self.env.clock.monotonic();
@@ -80,14 +81,14 @@ impl Indexer {
         let pause = match (&done, has_more) {
             (Err(_), _) => PAUSE_AFTER_ERROR,
             (_, true) => Duration::ZERO,
-            // After an append that is not committed yet, the next one would wake this thread again.
+            // Keep polling. As a waiter, the indexer would be woken again by the next append.
             _ if has_grown || was_requested => PAUSE,
             _ if logs.is_empty() => Duration::MAX,
             _ if !self.has_thread => PAUSE,
             _ => {
                 watch.notify.wake_task(&Arc::new(RequestIndexing(Arc::downgrade(&self.env))).into());
                 watch.add(&logs);
-                // Records that were committed before this registration have woken nobody.
+                // Records that were committed before the registration caused no wake-up, so check once more.
                 if logs.iter().any(|log| log.key_index().has_grown()) { PAUSE } else { Duration::MAX }
             }
         };

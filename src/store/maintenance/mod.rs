@@ -32,10 +32,10 @@ use retention::Cleaner;
 /// How often partitions forget expired producers (Kafka's `producer.id.expiration.check.interval.ms`).
 const EXPIRATION_INTERVAL: Duration = Duration::from_secs(600);
 
-/// How long closing a store may go on with the retention and compaction that are due.
+/// How long a close may spend on the retention and compaction that are due.
 pub(super) const CLOSING_TIME: Duration = Duration::from_secs(1);
 
-/// How often a read-only store looks for files that it keeps open although the writer has deleted them.
+/// How often a read-only store checks for open files that the writer has deleted.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The result of [`Store::maintain`](crate::Store::maintain).
@@ -52,8 +52,8 @@ enum Job {
     SyncTogether(Vec<Arc<Log>>),
     Journal,
     Reopen,
-    /// Makes room in queues for async tasks.
-    Room,
+    /// Frees space in full queues for async senders.
+    ServeAsyncSenders,
     OffsetFiles,
     ExpireProducers,
     Groups,
@@ -75,13 +75,13 @@ impl Job {
             Job::SyncTogether(_) => 5,
             Job::Journal => 6,
             Job::Reopen => 7,
-            Job::Room => 8,
+            Job::ServeAsyncSenders => 8,
             #[cfg(feature = "metrics")]
             Job::Export => 3,
         }
     }
 
-    /// Each job reports its own failure.
+    /// Runs the job. Each job also reports its own failure to the store's list.
     fn run(&self, store: &StoreInner) -> Result<()> {
         match self {
             Job::Drain(producer) => producer.drain_due(store.env.clock.monotonic()),
@@ -101,7 +101,7 @@ impl Job {
                 done?;
             }
             Job::Reopen => store.reopen_partitions()?,
-            Job::Room => store.env.senders.serve_tasks(),
+            Job::ServeAsyncSenders => store.env.senders.serve_tasks(),
             Job::Transactions => store.coordinator.tick()?,
             #[cfg(feature = "metrics")]
             Job::Export => store.exporter.export(store),
@@ -114,7 +114,8 @@ fn expire_ids(store: &StoreInner) {
     store.env.failures.report(Work::Transactions, "forgetting old ids", &store.coordinator.expire_ids());
 }
 
-/// The work that can take long. Each kind is done in slices, and with threads none waits for another.
+/// The work that can take long. Each kind is done in slices. With threads, each has its own task and waits for no
+/// other.
 #[derive(Clone, Copy)]
 enum SlowWork {
     Checks,
@@ -207,6 +208,7 @@ impl Scheduler {
         }
     }
 
+    /// Applies retention to one partition now, unless the program controls when segments are deleted.
     pub(super) fn apply_retention(&self, topic: &str, partition: i32) {
         if self.deletes_when_due {
             self.cleaner.clean_one(topic, partition);
@@ -230,10 +232,11 @@ impl Scheduler {
             add(Job::Drain(producer), Some(due));
         }
         add(Job::Reopen, store.env.reopening.due());
-        add(Job::Room, store.env.senders.due_in().map(|left| now + left));
+        add(Job::ServeAsyncSenders, store.env.senders.due_in().map(|left| now + left));
         add(Job::OffsetFiles, store.offset_files.due());
         add(Job::Groups, at(store.groups.due(now)));
         add(Job::Transactions, at(store.coordinator.due(now)));
+        // Two or more logs that the journal can take share one sync. The others are synced one by one.
         let (together, alone): (Vec<_>, Vec<_>) =
             logs.iter().cloned().partition(|log| store.env.journal.can_take(log));
         let alone = if together.len() < 2 { logs } else { alone };
@@ -244,7 +247,7 @@ impl Scheduler {
             add(Job::SyncTogether(together), Some(now));
         }
         add(Job::Journal, store.journal_due());
-        // The timer is not woken for this, because it does no harm if it happens late.
+        // Expiration does not count for the next deadline, because it does no harm if it is late.
         let expiration = *self.expired_at.lock() + EXPIRATION_INTERVAL;
         if expiration <= now {
             add(Job::ExpireProducers, Some(now));
@@ -272,16 +275,17 @@ impl Scheduler {
         let now = env.clock.monotonic();
         self.checker.end_first_delay();
         let mut work = Some(SlowWork::Checks);
-        while let Some(due) = work {
+        while let Some(next_work) = work {
             // The work reports its own failure, and the next run tries again.
-            let _ = due.run_slice(self, &is_over);
+            let _ = next_work.run_slice(self, &is_over);
             work = [SlowWork::Checks, SlowWork::Compaction]
                 .into_iter()
                 .find(|work| !is_over() && work.due(self) <= now);
         }
     }
 
-    /// Does all work that is due, on the caller's thread.
+    /// Does all work that is due on the caller's thread, with one slice of each kind of slow work. A read-only store
+    /// only checks for its writer's changes and closes deleted files.
     pub(super) fn maintain(&self, store: &StoreInner) -> Result<MaintenanceReport> {
         if let Some(watcher) = store.env.watcher() {
             watcher.check_unwatched();
@@ -293,7 +297,7 @@ impl Scheduler {
             }
             return Ok(MaintenanceReport { next_due: watcher.next_due() });
         }
-        // These are due by real time, on which the result of this call should not depend.
+        // Waiting async senders are due by real time. Serve them in any case, so that the result does not depend on it.
         store.env.senders.serve_tasks();
         let (jobs, _) = self.due(store);
         let done = each(jobs.iter().map(|job| job.run(store)));

@@ -11,15 +11,16 @@ impl StoreInner {
         each(due.iter().map(|(topic, partition)| self.reopen(topic, *partition)))
     }
 
-    /// Lets the next transaction begin without waiting for maintenance.
+    /// Reopens `__transaction_state` now if it has failed, so that the next transaction need not wait for maintenance.
     pub(in crate::store) fn recover_decisions(&self) {
         if self.env.failures.has(Work::Partition, Place::Partition { topic: STATE_TOPIC, partition: 0 }) {
-            // The transaction gets the error of the partition.
+            // If this fails, the transaction gets the partition's error.
             let _ = self.reopen(STATE_TOPIC, 0);
         }
     }
 
-    /// A log that cannot be opened reports that, and asks for another attempt.
+    /// Reopens a partition that waits for it, or lets the coordinator resume in one that is usable again. A log that
+    /// cannot be opened reports that itself, and schedules another attempt.
     fn reopen(&self, topic: &str, partition: i32) -> Result<()> {
         let Ok(known) = self.topics.known(topic) else { return Ok(()) };
         match known.log(partition)? {

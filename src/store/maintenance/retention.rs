@@ -43,7 +43,7 @@ use crate::types::Offset;
 /// The number of partitions in a slice. Their new starts are saved with a single write of the store's file.
 pub(super) const SLICE: usize = 64;
 
-/// How long a thread that needs space spends on the older records of the keys that it deletes.
+/// How long a thread that needs space may spend on removing replaced records from other partitions before a deletion.
 const REPLACING_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// The result of [`Store::run_retention_now`].
@@ -110,11 +110,12 @@ pub(super) struct Attempts {
     pub(super) compacts_from: Duration,
 }
 
-/// What [`Cleaner::look`] has found.
-pub(super) enum Looked {
+/// The result of [`Cleaner::open_if_due`].
+pub(super) enum PartitionToClean {
     Open(Arc<Log>),
     /// The partition is not open, and has nothing to delete before this time.
     KeptUntil(i64),
+    /// The partition has no known work, or cannot be opened.
     Nothing,
 }
 
@@ -156,20 +157,22 @@ impl Cleaner {
         Some(failure.error)
     }
 
-    /// Checks all partitions now. If space is needed, also removes files that are still waiting for
-    /// `file.delete.delay.ms`.
+    /// Applies retention to all partitions now. In a grown topic, a deletion can have to wait until the older records
+    /// of its keys are removed from other partitions; this removes them and makes a second pass. With `in_need`, it
+    /// also removes the files that still wait for `file.delete.delay.ms`.
     pub(super) fn clean_all(&self, in_need: bool) -> Result<RetentionRun> {
         let mut waiting = Vec::new();
         let first = self.clean_once(in_need, Some(&mut waiting));
         if waiting.is_empty() {
             return first;
         }
-        // The thread that has the turn of a topic may be the one that needs the space.
+        // Limit the wait if space is needed: the thread that has the topic's turn may itself be waiting for that space.
         let deadline = Instant::now() + REPLACING_WAIT_MAX;
         let is_late = || in_need && Instant::now() >= deadline;
         let replaced = each(waiting.iter().map(|log| self.remove_replaced(log, &is_late)));
         let second = if in_need {
-            // Freeing space must not depend on free space, so the records go even if older ones have to stay.
+            // Freeing space must not depend on free space, so the records are deleted even if older ones of their keys
+            // remain.
             self.clean_once(true, None)
         } else {
             replaced.and(self.clean_once(false, Some(&mut waiting)))
@@ -203,7 +206,8 @@ impl Cleaner {
         }
     }
 
-    /// `waiting` gets the logs in which records wait for older ones of their keys. Without it, none waits.
+    /// Makes one retention pass over all partitions. `waiting` collects the logs whose deletion is held back by older
+    /// records of their keys in other partitions. With `None`, no deletion is held back.
     fn clean_once(&self, in_need: bool, mut waiting: Option<&mut Vec<Arc<Log>>>) -> Result<RetentionRun> {
         let _frozen = self.env.freeze_clock();
         let _turn = self.turn.take();
@@ -235,7 +239,8 @@ impl Cleaner {
             self.topics.known(topic).map(|topic| self.retain(&[(topic, partition)], Some(&mut Vec::new())));
     }
 
-    /// Takes back the space that a deletion has freed, before another program does, and notes how much is left.
+    /// Recreates the reserve from the space that a deletion has freed, before another program takes it. On a tight
+    /// disk, also measures the free space again.
     pub(super) fn restore_reserve(&self) {
         if self.env.reserve.is_short() {
             self.env.reserve.restore();
@@ -264,6 +269,8 @@ impl Cleaner {
         (bytes, removed)
     }
 
+    /// Plans and applies retention for a slice of partitions. On a full disk it retries log by log. For `waiting`, see
+    /// `clean_once`.
     fn retain(
         &self,
         partitions: &[(Arc<TopicInner>, i32)],
@@ -272,7 +279,7 @@ impl Cleaner {
         let trusted = self.env.checked_now();
         let mut logs = Vec::new();
         for (topic, partition) in partitions {
-            if let Looked::Open(log) = self.look(topic, *partition, trusted) {
+            if let PartitionToClean::Open(log) = self.open_if_due(topic, *partition, trusted) {
                 logs.push((topic, log, self.held(topic, *partition, &topic.config())));
             }
         }
@@ -289,7 +296,7 @@ impl Cleaner {
             }
             match plan {
                 Ok(plan) => plans.extend(plan.map(|plan| (Arc::clone(log), plan))),
-                // Users of the partition get this error.
+                // The readers and writers of a failed or closed partition get its error.
                 Err(_) if log.failure().is_some() || log.is_closed() => {}
                 Err(error) => planned = planned.and(Err(error)),
             }
@@ -310,8 +317,8 @@ impl Cleaner {
         (run, done)
     }
 
-    /// Applies retention to one log. So the reserve only has to be enough for one, which then frees space for the next.
-    /// `keeps_order`: see [`Cleaner::in_order_of_keys`].
+    /// Applies retention to one log with the help of the reserve. One log at a time, the reserve only has to be enough
+    /// for one, which then frees space for the next. For `keeps_order`, see [`Cleaner::in_order_of_keys`].
     pub(super) fn retain_on_full_disk(
         &self,
         log: &Arc<Log>,
@@ -345,7 +352,8 @@ impl Cleaner {
         if !is_disk_full(&deleted) {
             return deleted;
         }
-        // The store has no reserve. Nothing depends on the indexes of the records that are being deleted.
+        // The reserve is missing or was not enough. Free the index files of the records that are being deleted, on
+        // which nothing depends, and retry.
         log.remove_index_files(new_start.get())?;
         self.offset_files.write_for_deletion(delete)
     }
@@ -370,8 +378,14 @@ impl Cleaner {
         found.ok().flatten()
     }
 
-    /// Returns the log of a partition. If it is not open, it is only opened if there may be work in it.
-    pub(super) fn look(&self, topic: &TopicInner, partition: i32, time: CheckedTime) -> Looked {
+    /// Returns the log of a partition. A log that is not open is opened only if it is compacted, or if its files show
+    /// that a deletion is due.
+    pub(super) fn open_if_due(
+        &self,
+        topic: &TopicInner,
+        partition: i32,
+        time: CheckedTime,
+    ) -> PartitionToClean {
         let config = topic.config();
         let mut due_ms = None;
         let log = topic.log_to_clean(partition, |dir| {
@@ -379,11 +393,14 @@ impl Cleaner {
             config.cleanup.compact || due_ms.is_some_and(|due_ms| due_ms <= time.now_ms)
         });
         let later = due_ms.filter(|due_ms| *due_ms > time.now_ms);
-        log.map(Looked::Open).or(later.map(Looked::KeptUntil)).unwrap_or(Looked::Nothing)
+        log.map(PartitionToClean::Open)
+            .or(later.map(PartitionToClean::KeptUntil))
+            .unwrap_or(PartitionToClean::Nothing)
     }
 
-    /// Returns when a partition that is not open has something to delete, by looking at its oldest segment.
-    /// After a clean shutdown, the last entry of the segment's time index contains its newest timestamp.
+    /// Returns when retention first has something to delete in a partition that is not open, or `None` if it never has
+    /// or the files cannot be read. This reads only the listing and the oldest segment. After a clean shutdown, the
+    /// last entry of the segment's time index contains its newest timestamp.
     fn first_deletion_ms(&self, dir: &Path, config: &TopicConfig, time: CheckedTime) -> Option<i64> {
         let limits = &config.retention;
         if !config.cleanup.delete || (limits.ms, limits.bytes, limits.file_delete_delay_ms) == (None, None, 0)
@@ -392,7 +409,7 @@ impl Cleaner {
         }
         // If this fails, the next check tries again.
         let entries = self.env.storage.list(dir).ok()?;
-        // Opening removes the files for which an earlier run could not wait.
+        // An earlier run has left files that waited for `file.delete.delay.ms`. Opening the log removes them.
         if entries.iter().any(|entry| entry.name.ends_with(name::DELETED_SUFFIX)) {
             return Some(time.now_ms);
         }
@@ -442,13 +459,13 @@ impl Cleaner {
     pub(super) fn apply(&self, plans: &[(Arc<Log>, LogStartMove)], wait: bool) -> (RetentionRun, Result<()>) {
         let mut done = Ok(());
         let mut run = RetentionRun::default();
-        let still = self.env.freeze_clock();
+        let frozen = self.env.freeze_clock();
         let mut locked: Vec<(&Arc<Log>, LogStartMove, MutexGuard<'_, ()>)> = Vec::new();
         for (log, plan) in plans {
             match log.lock_file_names(wait) {
                 Ok(Some(names)) => locked.push((log, *plan, names)),
                 Ok(None) => {}
-                // The topic is deleted, or the next log of the partition has its own check.
+                // The topic was deleted, or the partition was reopened and its new log gets its own check.
                 Err(_) if log.is_retired() && !wait => {}
                 Err(error) => done = done.and(Err(error)),
             }
@@ -466,23 +483,24 @@ impl Cleaner {
         if let Err(error) = self.move_log_starts(&locked) {
             return (run, done.and(Err(error)));
         }
-        let mut told = Vec::new();
+        let mut deletions = Vec::new();
         for (log, plan, _names) in &locked {
             let (gone, removed) = log.retention().remove_segments(*plan);
             run.add(gone);
-            told.push((Arc::clone(log), plan.to, gone));
+            deletions.push((Arc::clone(log), plan.to, gone));
             done = done.and(removed);
         }
         // A `tracing` subscriber is the user's code, so the locks are released first.
         drop(locked);
-        drop(still);
-        for (log, start, gone) in told.iter() {
+        drop(frozen);
+        for (log, start, gone) in deletions.iter() {
             log.retention().trace_deletion(*start, *gone);
         }
         (run, done)
     }
 
-    /// Saves the new starts in the store's file, and then makes them visible to readers.
+    /// Saves the new starts in the store's offset file, and then publishes them to readers. Starts that are all inside
+    /// segments do not need that file.
     fn move_log_starts(&self, moves: &[(&Arc<Log>, LogStartMove, MutexGuard<'_, ()>)]) -> Result<()> {
         let publish = || {
             for (log, plan, _) in moves {
@@ -497,7 +515,7 @@ impl Cleaner {
     }
 }
 
-/// Plans what retention removes now. The users of a partition that has failed or is closed get its error.
+/// Plans what retention removes now. A failed or closed partition has no plan; its readers and writers get its error.
 fn plan(log: &Arc<Log>, held: Option<&Held>, time: CheckedTime) -> Result<Option<LogStartMove>> {
     match log.plan_retention(&log.retention().input(time, held.cloned())) {
         Err(_) if log.failure().is_some() || log.is_closed() => Ok(None),
@@ -593,6 +611,8 @@ impl Store {
         self.shared().env.retried_after_skip(|| self.delete_records_once(topic, partition, before))
     }
 
+    /// One attempt of [`Store::delete_records`]. In a grown, compacted topic it first removes the older records of the
+    /// deleted keys from the other partitions.
     fn delete_records_once(&self, topic: &str, partition: i32, before: Offset) -> Result<Offset> {
         self.shared().check_writable()?;
         let inner = self.shared().topics.get(topic)?;
@@ -610,7 +630,7 @@ impl Store {
             let cleaner = &self.shared().scheduler.cleaner;
             cleaner.delete_with_reserve(&log, &|| log.retention().plan_to(before).map(Some), true)?;
             cleaner.restore_reserve();
-            // A deleted segment may have kept expired ones after it.
+            // Check the partition again: a segment that is now deleted may have held back expired ones after it.
             self.shared().env.cleaner.request_check(log.key(), Duration::ZERO);
         }
         Ok(log.log_start())
@@ -618,10 +638,10 @@ impl Store {
 
     /// Trusts the wall clock again after it was corrected.
     ///
-    /// Retention compares the wall clock with a steady clock that nobody can set. If the wall clock jumps
-    /// forward by more than five minutes, it is not trusted, because all records would suddenly be old. The
-    /// age of records is then measured by the steady clock. This ends when you call this method, when the
-    /// wall clock is set back, or when the store is reopened.
+    /// Retention compares the wall clock with a steady clock that cannot be set. If the wall clock jumps forward by
+    /// more than five minutes, it is not trusted, because all records would suddenly be old. The age of records is then
+    /// measured by the steady clock. This ends when you call this method, when the wall clock is set back, or when the
+    /// store is reopened.
     ///
     /// The steady clock also counts while the machine sleeps. `RetentionReport` and the gauge
     /// `logstead_clock_ahead_seconds` show when the wall clock is ignored.

@@ -29,7 +29,7 @@ const IDLE: Duration = Duration::from_secs(3_600);
 
 pub(in crate::store) struct Threads {
     tasks: Arc<Tasks>,
-    /// Is disconnected when no task has the store any more.
+    /// Disconnects when the last task has dropped its reference to the store.
     ended: Receiver<()>,
     background: Arc<Background>,
     _watch: ClockWatch,
@@ -43,7 +43,7 @@ struct Tasks {
     jobs: Mutex<Jobs>,
     /// Set when the tasks must end. A running compaction may go on until this time.
     stop: OnceLock<Instant>,
-    /// This is the last field, so it is dropped after the store.
+    /// The sender of `Threads::ended`. It is the last field, so that it is dropped after the store.
     _running: Sender<()>,
 }
 
@@ -59,6 +59,8 @@ struct Jobs {
 }
 
 impl Threads {
+    /// Starts the maintenance tasks of a store on the shared threads: the timer that dispatches jobs, and one task for
+    /// each kind of slow work. A read-only store gets only the task that closes deleted files.
     pub(in crate::store) fn start(store: &Arc<StoreInner>, flush_threads: usize) -> Result<Threads> {
         let background = Background::shared()?;
         let (_running, ended) = bounded(0);
@@ -110,7 +112,8 @@ impl Tasks {
         self.stop.get().is_some()
     }
 
-    /// Returns when to call this again.
+    /// Queues the jobs that are due, except those that have just failed. Returns how long to sleep before the next
+    /// call, or `None` if the store is stopping.
     fn start_due_jobs(self: &Arc<Self>) -> Option<Duration> {
         if self.is_stopping() {
             return None;
@@ -133,6 +136,8 @@ impl Tasks {
         Some(timer.sleep_time(now, pause))
     }
 
+    /// Queues a job unless one with its key waits or runs, and starts another runner if fewer than `flush_threads` are
+    /// active.
     fn add(self: &Arc<Self>, job: Job) {
         let mut jobs = self.jobs.lock();
         if !jobs.keys.insert(job.key()) {
@@ -146,7 +151,7 @@ impl Tasks {
         }
     }
 
-    /// Returns `None` if the calling task has to end.
+    /// Takes the next job. Returns `None` if there is none; the calling runner is then no longer counted, and must end.
     fn next_job(&self) -> Option<Job> {
         let mut jobs = self.jobs.lock();
         let job = jobs.waiting.pop_front();
@@ -154,7 +159,8 @@ impl Tasks {
         job
     }
 
-    /// Returns when to call this again.
+    /// Runs one slice of `work` if it is due. Returns how long to sleep before the next call, or `None` if the store is
+    /// stopping.
     fn do_slow_work(&self, work: SlowWork) -> Option<Duration> {
         if self.is_stopping() {
             return None;
@@ -172,7 +178,8 @@ impl Tasks {
         Some(Duration::ZERO)
     }
 
-    /// Returns when to call this again.
+    /// Closes the files that the writer has deleted. Returns the time until the next call, or `None` if the store is
+    /// stopping.
     fn release_deleted_files(&self) -> Option<Duration> {
         if self.is_stopping() {
             return None;

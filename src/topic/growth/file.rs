@@ -67,7 +67,8 @@ impl GrowthFile {
         Ok(OLD_FILE.read(storage, dir, parse_old)?.unwrap_or_default())
     }
 
-    /// Returns where the partitions ended at the last growth, or no ends unless the hash has placed all keys since.
+    /// Returns the partitions' end offsets at the last growth. Returns none if the file lacks the promise that the hash
+    /// has placed all keys.
     pub(super) fn into_promised_ends(mut self) -> Vec<Offset> {
         if self.placement != Some(Placement::Hash) {
             return Vec::new();
@@ -90,7 +91,7 @@ impl GrowthFile {
     }
 }
 
-/// Returns the bytes of a growth file for a topic that may have got records since they were read.
+/// Withdraws the promise in the bytes of a growth file, for a copy that may be older than the topic's records.
 pub(crate) fn without_promise(bytes: &[u8]) -> Vec<u8> {
     match FILE.parse(bytes, parse) {
         Ok(file) if file.placement == Some(Placement::Hash) => {
@@ -100,11 +101,12 @@ pub(crate) fn without_promise(bytes: &[u8]) -> Vec<u8> {
     }
 }
 
+/// Parses the lines of a growth file. Returns `None` if one is malformed, or if the growths are not ascending.
 fn parse(lines: Lines<'_>) -> Option<GrowthFile> {
     let mut file = GrowthFile::default();
     for line in lines {
         if let Some(rest) = line.strip_prefix("producer ") {
-            file.producers.extend([producer(rest)?]);
+            file.producers.extend([parse_producer(rest)?]);
             continue;
         }
         if let Some(placement) =
@@ -129,10 +131,10 @@ fn parse(lines: Lines<'_>) -> Option<GrowthFile> {
 }
 
 fn parse_old(lines: Lines<'_>) -> Option<SortedMap<i64, u32>> {
-    lines.map(producer).collect()
+    lines.map(parse_producer).collect()
 }
 
-fn producer(line: &str) -> Option<(i64, u32)> {
+fn parse_producer(line: &str) -> Option<(i64, u32)> {
     let (id, partitions) = line.split_once(' ')?;
     Some((id.parse().ok()?, partitions.parse().ok()?))
 }

@@ -1,14 +1,15 @@
-//! Records when a topic has got more partitions. This tells where the records of a key can be, and in which order.
+//! The history of a topic's *growths*, the changes that add partitions. It determines in which partitions the records
+//! of a key can be, and in which order they were written.
 //!
-//! The id of a topic says how many partitions it had first, and `file` has each growth since. Where these numbers do
+//! The id of a topic encodes its first number of partitions, and `file` lists each growth since. Where these numbers do
 //! not follow each other, a broker or an earlier version has added partitions, or the file was lost. Then the topic may
 //! have had any number in between, at any offset.
 //!
 //! Invariants:
-//! - A growth is durable in the file before the catalog has the new partitions. So one to more partitions than the
-//!   topic has did not happen.
+//! - A growth is durable in the file before the catalog has the new partitions. So a recorded growth to more partitions
+//!   than the topic has was interrupted, and is ignored.
 //! - The records below the recorded ends are durable, so no later record gets their offsets.
-//! - The records that producers have placed by the old number are below these ends (`pause`).
+//! - The records that producers have partitioned with the old number are below these ends (`pause`).
 
 pub(crate) mod file;
 mod newer;
@@ -49,11 +50,12 @@ impl GrowthState {
     }
 }
 
-/// Whether that is certain without a look at the growth file.
+/// Returns `true` if it is certain, without reading the growth file, that the topic has never grown.
 fn has_never_grown(id: Option<TopicId>, partitions: u32) -> bool {
     partitions == 1 || id.is_some_and(|id| id.first_partitions() == partitions)
 }
 
+/// The numbers of partitions that a topic has had, and the offsets at which they changed.
 #[derive(Debug)]
 pub(crate) struct History {
     /// The oldest first. There is at least one.
@@ -66,10 +68,10 @@ pub(crate) struct History {
     is_hashed: bool,
 }
 
-/// The place of a record among those of its key.
+/// Where a record stands among the records of its key in all partitions.
 #[derive(Clone, Copy, Debug)]
-struct KeyPlace {
-    order: Order,
+struct KeyPosition {
+    order: RecordOrder,
     /// The key belongs to another partition now.
     has_moved: bool,
     /// Another partition can have an older record of the key.
@@ -78,12 +80,13 @@ struct KeyPlace {
 
 /// Of two records of a key in different partitions, the one with the greater value is newer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Order {
+struct RecordOrder {
     period: usize,
-    /// The rank, in a period in which it decides before the timestamp.
+    /// Equal to `rank` in a period whose records are ordered by rank before timestamps, and otherwise 0.
     group: u32,
     timestamp_ms: i64,
-    /// The last number of partitions that has certainly put the key into the record's partition, or 0.
+    /// The latest number of partitions that the topic has certainly had and that maps the key to the record's
+    /// partition. It is 0 if only uncertain numbers do.
     rank: u32,
     partition: i32,
 }
@@ -135,13 +138,15 @@ impl History {
         self.periods.last().map_or(1, Period::partitions)
     }
 
-    /// Whether the numbers of partitions tell the order of a key's records within a period, and not their timestamps.
+    /// Returns `true` if, within this period, a key's records are ordered by the numbers of partitions that have placed
+    /// them. In other periods their timestamps decide.
     fn is_ordered(&self, period: &Period) -> bool {
         period.may_have_grown() && self.producers.is_empty()
     }
 
-    /// Returns where a record is in the order of [`History::ranges_of`], or `None` if it is in none of these ranges.
-    fn place_of(&self, key: &[u8], record: RecordRef<'_>) -> Option<KeyPlace> {
+    /// Returns the position of a record among those of its key, in the order of [`History::ranges_of`]. Returns `None`
+    /// if no number of partitions up to the record's period maps the key to the record's partition.
+    fn position_of(&self, key: &[u8], record: RecordRef<'_>) -> Option<KeyPosition> {
         let hash = murmur2(key);
         let partition = record.partition();
         let period = self.periods.iter().position(|period| record.offset() < period.end(partition))?;
@@ -158,16 +163,16 @@ impl History {
         }
         let rank = rank?;
         let group = if self.is_ordered(&self.periods[period]) { rank } else { 0 };
-        let order = Order { period, group, timestamp_ms: record.timestamp_ms(), rank, partition };
-        Some(KeyPlace {
+        let order = RecordOrder { period, group, timestamp_ms: record.timestamp_ms(), rank, partition };
+        Some(KeyPosition {
             order,
             has_moved: partition_of_hash(hash, self.partitions()) != partition,
             has_others,
         })
     }
 
-    /// Returns the other partitions that had the key of a record before it was written, each with the end that it had
-    /// then. There are none if the key has not chosen the record's partition.
+    /// Returns the other partitions to which a record's key was mapped in earlier periods, each with its end offset in
+    /// that period. There are none if the hash of the key did not choose the record's partition.
     pub(crate) fn earlier_ends(&self, record: RecordRef<'_>) -> impl Iterator<Item = (i32, Offset)> {
         let hash = record.key().map_or(0, murmur2);
         let partition = record.partition();
@@ -180,20 +185,22 @@ impl History {
         })
     }
 
-    /// Returns where the records of a key can be, in groups. Those of a group were written before those of the next
-    /// one. Within a group only timestamps tell the order, and the partition that has got the key last comes last.
+    /// Returns the offset ranges that can have records of a key, in groups. The records of a group were written before
+    /// those of the next one. Within a group only timestamps give the order, and the ranges are sorted by rank, so the
+    /// partition to which the key moved last comes last.
     pub(super) fn ranges_of(&self, key: &[u8]) -> Vec<Vec<KeyRange>> {
         let hash = murmur2(key);
         let mut groups = Vec::new();
         let mut before = None::<&Period>;
-        // For each partition, the last number that has certainly put the key there, or 0.
+        // The rank of each partition: the latest certain number of partitions that maps the key to it, or 0.
         let mut ranks = SortedMap::<i32, u32>::new();
         for period in &self.periods {
             for (count, is_certain) in &period.counts {
                 let rank = ranks.entry(partition_of_hash(hash, *count)).or_insert(0);
                 *rank = if *is_certain { *count } else { *rank };
             }
-            // A sender that names its partitions can keep using earlier ones.
+            // The partitions of earlier periods stay in the list, because a sender that names its partitions can keep
+            // using them.
             let mut ranked = Vec::from_iter(ranks.iter().map(|(partition, rank)| (*rank, *partition)));
             sort(&mut ranked);
             let is_ordered = self.is_ordered(period);
@@ -209,14 +216,15 @@ impl History {
 }
 
 impl TopicInner {
-    /// Makes a log that was just opened report its appends, as far as they matter for a growth.
+    /// Makes a newly opened log of a user's topic report its appends to the promise, which some of them break.
     pub(super) fn watch_placement(&self, log: &Log) {
         if self.check_user_topic().is_ok() {
             log.placement.set_watch(Arc::clone(&self.growth.promise) as _);
         }
     }
 
-    /// In a read-only store, takes over the partitions that the writer has added.
+    /// In a read-only store, picks up the partitions that the writer has added. It refreshes the topic only if the next
+    /// partition's metadata file exists.
     pub(super) fn follow_growth(&self) -> Result<()> {
         let next =
             || self.env.root.join(format!("{}-{}", self.name, self.partitions())).join("partition.metadata");
@@ -229,14 +237,16 @@ impl TopicInner {
         Ok(())
     }
 
-    /// Returns the growth file without the growths that did not happen. The lock of the promise must be held.
+    /// Reads the growth file, without the interrupted growths to more than `partitions`. The lock of the promise must
+    /// be held.
     fn read_growths(&self, partitions: u32) -> Result<GrowthFile> {
         let storage = self.env.storage.as_ref();
         let dir = &self.growth.promise.dir;
         let mut file = GrowthFile::read(storage, dir)?;
         file.growths.retain(|growth| growth.to <= partitions);
         file.producers.extend(GrowthFile::read_old(storage, dir)?);
-        // A broker appends records and adds partitions without changing the file.
+        // The promise does not hold if a broker may have written to the topic, because a broker appends records and
+        // adds partitions without changing the file.
         let is_complete = file.growths.last().is_some_and(|last| last.to == partitions);
         if file.placement == Some(Placement::Hash) && !(is_complete && is_of_ours(storage, &self.env.root)?) {
             file.placement = Some(Placement::Sender);
@@ -244,6 +254,8 @@ impl TopicInner {
         Ok(file)
     }
 
+    /// Returns the history of the topic's growths. It is built from the topic id, the growth file and the settings, and
+    /// cached until the file or the number of partitions changes.
     pub(crate) fn history(&self) -> Result<Arc<History>> {
         let partitions = self.partitions();
         let config = self.config();
@@ -254,18 +266,20 @@ impl TopicInner {
         let GrowthFile { growths, producers, placement } = self.read_growths(partitions)?;
         let first = growths.first().map_or(partitions, |first| first.from);
         let created = self.id.map(|id| id.first_partitions()).filter(|created| (1..=first).contains(created));
-        let mut least = created.unwrap_or(1);
+        let mut min_count = created.unwrap_or(1);
         let has_grown = !growths.is_empty()
             || created.is_some_and(|created| created < partitions)
             || !config.index.earlier_partitions.is_empty();
         let mut periods = Vec::new();
         let mut period = Period::default();
+        // Each growth with known ends closes a period. A last, artificial growth adds the present number. Between one
+        // growth's `to` and the next one's `from`, the topic may have had any number.
         for Growth { from, to, ends } in
             growths.into_iter().chain([Growth { from: partitions, to: 0, ends: None }])
         {
             let is_certain = |count| count == from || config.index.earlier_partitions.contains(&count);
-            period.counts.extend((least..=from).map(|count| (count, is_certain(count))));
-            least = to;
+            period.counts.extend((min_count..=from).map(|count| (count, is_certain(count))));
+            min_count = to;
             if ends.is_some() {
                 periods.push(Period { ends, ..std::mem::take(&mut period) });
             }
@@ -277,7 +291,8 @@ impl TopicInner {
         Ok(history)
     }
 
-    /// Must be called before the topic gets `to` partitions. These named producers keep the number that it has now.
+    /// Durably records a growth to `to` partitions, with the present end of each partition. Call it before the
+    /// partitions are added. The named `producers` keep using the present number of partitions.
     pub(crate) fn record_growth(&self, to: u32, producers: &[i64]) -> Result<()> {
         let from = self.partitions();
         let has_grown_before = self.history()?.has_grown;
@@ -285,13 +300,15 @@ impl TopicInner {
         // records could outlive its replacement in another partition.
         if self.config().cleanup.delete && self.config().retention.ms.is_some() {
             for number in 0..from as i32 {
-                // A topic can grow on a full disk too. The users of a partition that has failed get its error.
+                // Errors are ignored, because a topic must be able to grow on a full disk. The writers of a failed
+                // partition get its error.
                 let _ = self.log(number).and_then(|log| log.roll_active());
             }
         }
         let promise = &self.growth.promise;
         promise.arm();
-        // A topic can grow although a partition is damaged. The users of that partition get its error.
+        // Read the ends and make them durable. If that fails, as with a damaged partition, the growth is recorded
+        // without ends.
         let ends: Result<Vec<Offset>> =
             (0..from as i32).map(|number| Ok(self.log(number)?.end_between_appends())).collect();
         let ends = ends.and_then(|ends| self.sync_all().map(|()| ends)).ok();
@@ -301,6 +318,8 @@ impl TopicInner {
         for id in producers {
             file.producers.entry(*id).or_insert(from);
         }
+        // Only the first growth can give the promise that the hash places all keys. Unknown ends, or a record that a
+        // sender has placed meanwhile, withdraw it.
         if !has_grown_before {
             file.placement = Some(Placement::Hash);
         }
@@ -309,7 +328,8 @@ impl TopicInner {
         }
         file.growths.push(Growth { from, to, ends });
         match promise.write(&mut known, &file) {
-            // Without a first partition the growth counts as unknown.
+            // Partition 0, which would hold the file, has no directory. The growth then stays unrecorded, like a
+            // broker's.
             Err(error) if error.is_not_found() && producers.is_empty() => Ok(()),
             written => written,
         }

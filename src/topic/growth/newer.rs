@@ -1,22 +1,22 @@
-//! Finds the records that a part of one partition replaces in the other partitions, and its tombstones that hide a
-//! value there. It changes nothing.
+//! Finds the records in other partitions that an offset range of one partition replaces, and the range's tombstones
+//! that hide a value there. It changes nothing.
 //!
 //! Invariants:
-//! - A record replaces one of its key that a smaller number of partitions has placed, if the hash has placed all keys
-//!   since the first growth. In a topic that had not grown, both would be in one partition, in this order.
-//! - A tombstone hides a value that a search finds before it: see [`History::place_of`].
+//! - A record replaces a record of its key that was placed with a smaller number of partitions, if the hash has placed
+//!   all keys since the first growth. In a topic that had not grown, both would be in one partition, in this order.
+//! - A tombstone hides a value that a search finds before it: see [`History::position_of`].
 
 use std::ops::Range;
 use std::path::Path;
 
-use super::{History, KeyPlace};
+use super::{History, KeyPosition};
 use crate::config::IsolationLevel;
 use crate::error::{Error, Result};
 use crate::log::compact::{CompactOptions, OffsetMap};
 use crate::log::{Cursor, Found, Log, ReadOptions, RecordRef};
 use crate::types::Offset;
 
-/// The map of keys, what is known about them, and the offsets that are found each get this part of the memory.
+/// The key map, the entries of the keys, and the collected offsets each get the memory limit divided by this.
 const MEMORY_PARTS: usize = 4;
 
 /// Why a search has ended early.
@@ -31,26 +31,28 @@ impl From<Error> for Interrupted {
     }
 }
 
-/// The last record of a key.
-struct Newer {
-    place: KeyPlace,
+/// The last record of a key in the range that was read.
+struct NewerRecord {
+    position: KeyPosition,
     offset: Offset,
     is_tombstone: bool,
     /// Another partition has an older value, which this record does not replace.
     has_value_that_stays: bool,
 }
 
-/// What is known about the keys of a partition, so that most of it is read only once.
+/// Where a partition has records whose keys have moved to another partition. With it, later searches skip most of the
+/// partition.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Survey {
-    /// The number of partitions for which this holds.
+pub(super) struct MovedKeysSurvey {
+    /// The number of partitions for which the survey is valid.
     partitions: u32,
+    /// The survey covers the offsets below this one.
     read_to: Offset,
     /// All records below `read_to` whose keys belong to another partition now are in this range.
     moved: Range<Offset>,
 }
 
-impl Survey {
+impl MovedKeysSurvey {
     fn include(&mut self, offsets: Range<Offset>) {
         if self.moved.is_empty() {
             self.moved.start = offsets.start;
@@ -61,32 +63,32 @@ impl Survey {
 
 /// The replaced records of one partition.
 #[derive(Default)]
-pub(super) struct Older {
+pub(super) struct ReplacedRecords {
     /// Ascending.
     pub(super) offsets: Vec<Offset>,
-    /// There are more than fit into memory.
+    /// More were found than fit into memory.
     pub(super) has_more: bool,
     pub(super) has_damage: bool,
 }
 
-/// The keys of a part of a partition that can have older records in other partitions.
+/// The keys in an offset range of one partition that can have older records in other partitions.
 pub(super) struct NewerKeys<'k> {
     history: &'k History,
     options: &'k CompactOptions<'k>,
     partition: i32,
     /// The index in `records` for each key.
     indexes: OffsetMap,
-    records: Vec<Newer>,
+    records: Vec<NewerRecord>,
     /// Some of the keys belong to another partition now, so any record there can be older.
     has_moved_keys: bool,
-    /// How many more offsets may be collected.
-    room: usize,
-    /// The offset after the part.
+    /// How many more offsets of replaced records fit into memory.
+    offset_budget: usize,
+    /// The end of the range that was read. It is before the requested end if the memory was full.
     pub(super) end: Offset,
 }
 
 impl<'k> NewerKeys<'k> {
-    /// Reads the committed records at these offsets, or as many of the first ones as fit into memory.
+    /// Collects the keys of the committed records at `offsets`, or of as many of the first ones as fit into memory.
     pub(super) fn read(
         log: &Log,
         offsets: Range<Offset>,
@@ -94,7 +96,7 @@ impl<'k> NewerKeys<'k> {
         options: &'k CompactOptions<'k>,
     ) -> Result<Self, Interrupted> {
         let bytes = options.map_bytes.min(crate::sys::memory_share(8)) / MEMORY_PARTS;
-        let records_max = (bytes / size_of::<Newer>()).max(1);
+        let records_max = (bytes / size_of::<NewerRecord>()).max(1);
         let mut keys = NewerKeys {
             history,
             options,
@@ -102,11 +104,11 @@ impl<'k> NewerKeys<'k> {
             indexes: OffsetMap::new(bytes, offsets.end.abs_diff(offsets.start)),
             records: Vec::new(),
             has_moved_keys: false,
-            room: (bytes / size_of::<Offset>()).max(1),
+            offset_budget: (bytes / size_of::<Offset>()).max(1),
             end: offsets.end,
         };
         walk(log, offsets.clone(), IsolationLevel::ReadCommitted, options, &mut |step| {
-            // Nothing is known of damaged records, so they replace nothing.
+            // The keys of damaged records are unknown, so they replace nothing.
             let WalkStep::Record(record) = step else { return true };
             let fits = keys.records.len() < records_max && keys.add(record);
             if !fits {
@@ -125,18 +127,20 @@ impl<'k> NewerKeys<'k> {
         Ok(keys)
     }
 
-    /// Returns `false` if the map is full.
+    /// Remembers a record as the latest of its key, if the key can have an older record in another partition. Returns
+    /// `false` if the map is full.
     fn add(&mut self, record: RecordRef<'_>) -> bool {
         let Some(key) = record.key() else { return true };
-        let Some(place) = self.history.place_of(key, record) else { return true };
+        let Some(position) = self.history.position_of(key, record) else { return true };
         // Encrypted values are not read, so each of them can be a tombstone.
         let is_tombstone = record.value().is_none();
-        // Where no record replaces one in another partition, only tombstones matter.
-        if !place.has_others || !is_tombstone && !self.history.is_hashed {
+        // Without the promise, no record replaces one in another partition, so only tombstones matter.
+        if !position.has_others || !is_tombstone && !self.history.is_hashed {
             return true;
         }
-        self.has_moved_keys |= place.has_moved;
-        let newer = Newer { place, offset: record.offset(), is_tombstone, has_value_that_stays: false };
+        self.has_moved_keys |= position.has_moved;
+        let newer =
+            NewerRecord { position, offset: record.offset(), is_tombstone, has_value_that_stays: false };
         if let Some(known) = self.get(key) {
             *known = newer;
             return true;
@@ -148,7 +152,7 @@ impl<'k> NewerKeys<'k> {
         fits
     }
 
-    fn get(&mut self, key: &[u8]) -> Option<&mut Newer> {
+    fn get(&mut self, key: &[u8]) -> Option<&mut NewerRecord> {
         let index = self.indexes.get(key)?;
         self.records.get_mut(index as usize)
     }
@@ -157,40 +161,61 @@ impl<'k> NewerKeys<'k> {
         self.records.is_empty()
     }
 
-    /// Returns the older records in a partition of the topic, and brings its survey up to date. Those of open
-    /// transactions are included, because they are replaced whatever the outcome.
-    pub(super) fn older_in(&mut self, log: &Log, survey: &mut Survey) -> Result<Older, Interrupted> {
+    /// Returns the records in `log` that these keys replace, and brings its `survey` up to date. It reads only the
+    /// survey's range of moved keys and the records after the survey. Records of open transactions are included,
+    /// because they are replaced whatever the outcome.
+    pub(super) fn older_in(
+        &mut self,
+        log: &Log,
+        survey: &mut MovedKeysSurvey,
+    ) -> Result<ReplacedRecords, Interrupted> {
         let partitions = self.history.partitions();
         let is_own = log.partition() == self.partition;
-        let mut known = survey.clone();
-        if known.partitions != partitions || self.has_moved_keys && !is_own {
-            known = Survey { partitions, ..Survey::default() };
+        let mut updated = survey.clone();
+        // Read the whole partition if the topic has grown again, or if some of these keys have moved: their older
+        // records can be anywhere in it.
+        if updated.partitions != partitions || self.has_moved_keys && !is_own {
+            updated = MovedKeysSurvey { partitions, ..MovedKeysSurvey::default() };
         }
-        let unread = known.read_to..log.high_watermark();
-        let moved = if is_own { 0..0 } else { std::mem::take(&mut known.moved) };
+        let unread = updated.read_to..log.high_watermark();
+        let moved = if is_own { 0..0 } else { std::mem::take(&mut updated.moved) };
         let is_encrypted = log.config().encrypted;
-        let mut older = Older::default();
-        known.read_to = unread.end;
+        let mut older = ReplacedRecords::default();
+        updated.read_to = unread.end;
         for offsets in [moved, unread] {
             walk(log, offsets, IsolationLevel::ReadUncommitted, self.options, &mut |step| {
                 match step {
-                    WalkStep::Record(record) => self.compare(record, is_encrypted, &mut known, &mut older),
+                    WalkStep::Record(record) => {
+                        self.classify_record(record, is_encrypted, &mut updated, &mut older)
+                    }
                     WalkStep::Damage(offsets) => {
                         older.has_damage |= !is_own;
-                        known.include(offsets);
+                        updated.include(offsets);
                     }
                 }
                 true
             })?;
         }
-        *survey = known;
+        *survey = updated;
         Ok(older)
     }
 
-    fn compare(&mut self, record: RecordRef<'_>, is_encrypted: bool, survey: &mut Survey, older: &mut Older) {
+    /// Compares one record of a searched partition with the newer record of its key, and records the result in three
+    /// places:
+    ///
+    /// - `survey` includes the record if its key belongs to another partition now.
+    /// - `older` gets its offset if it is replaced, or `has_more` if the memory for offsets is used up.
+    /// - The newer record gets `has_value_that_stays` if this is an older value that it does not replace.
+    fn classify_record(
+        &mut self,
+        record: RecordRef<'_>,
+        is_encrypted: bool,
+        survey: &mut MovedKeysSurvey,
+        older: &mut ReplacedRecords,
+    ) {
         let Some(key) = record.key() else { return };
-        let Some(place) = self.history.place_of(key, record) else { return };
-        if place.has_moved {
+        let Some(position) = self.history.position_of(key, record) else { return };
+        if position.has_moved {
             survey.include(record.offset()..record.offset() + 1);
         }
         if record.partition() == self.partition {
@@ -198,22 +223,23 @@ impl<'k> NewerKeys<'k> {
         }
         let is_hashed = self.history.is_hashed;
         let Some(newer) = self.get(key) else { return };
-        // The rank 0 stands for a number of partitions that the topic may never have had.
-        let is_replaced = is_hashed && (1..newer.place.order.rank).contains(&place.order.rank);
+        // A record is replaced if a smaller number of partitions has placed it. Rank 0 is excluded, because it stands
+        // for a number that the topic may never have had.
+        let is_replaced = is_hashed && (1..newer.position.order.rank).contains(&position.order.rank);
         if !is_replaced {
             let is_value = is_encrypted || record.value().is_some();
-            newer.has_value_that_stays |= is_value && place.order < newer.place.order;
-        } else if self.room == 0 {
+            newer.has_value_that_stays |= is_value && position.order < newer.position.order;
+        } else if self.offset_budget == 0 {
             older.has_more = true;
         } else {
-            self.room -= 1;
+            self.offset_budget -= 1;
             older.offsets.push(record.offset());
         }
     }
 
     /// Returns the tombstones that still hide a value when the replaced records are removed.
     pub(super) fn needed_tombstones(&self) -> impl Iterator<Item = Offset> {
-        let hides_value = |newer: &&Newer| newer.is_tombstone && newer.has_value_that_stays;
+        let hides_value = |newer: &&NewerRecord| newer.is_tombstone && newer.has_value_that_stays;
         self.records.iter().filter(hides_value).map(|newer| newer.offset)
     }
 }
@@ -223,13 +249,14 @@ enum WalkStep<'r> {
     Damage(Range<Offset>),
 }
 
-/// Passes what is at these offsets to `take`, until that returns `false`. It needs no encryption keys.
+/// Passes each record and each damaged range at `offsets` to `visit`, until that returns `false` for a record. It needs
+/// no encryption keys.
 fn walk(
     log: &Log,
     offsets: Range<Offset>,
     isolation_level: IsolationLevel,
     options: &CompactOptions<'_>,
-    take: &mut dyn FnMut(WalkStep<'_>) -> bool,
+    visit: &mut dyn FnMut(WalkStep<'_>) -> bool,
 ) -> Result<(), Interrupted> {
     let read =
         ReadOptions { isolation_level, up_to: offsets.end, ..ReadOptions::for_replay().without_values() };
@@ -241,13 +268,13 @@ fn walk(
         match found {
             Found::Records(records) => {
                 for record in &records {
-                    if record.offset() >= offsets.end || !take(WalkStep::Record(record)) {
+                    if record.offset() >= offsets.end || !visit(WalkStep::Record(record)) {
                         return Ok(());
                     }
                 }
             }
             Found::Damage(offsets, _) => {
-                take(WalkStep::Damage(offsets));
+                visit(WalkStep::Damage(offsets));
             }
             Found::Gap(_) | Found::Reopened => {}
         }

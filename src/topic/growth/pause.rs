@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use crate::sync::{AtomicU32, Condvar, Mutex, Ordering, callback};
 use crate::topic::TopicInner;
 
-/// How long senders wait for a growth. It calls delivery hooks, which may need a lock that a sender holds.
+/// How long senders wait at most for a growth. The limit prevents a deadlock: a growth calls delivery hooks, which may
+/// need a lock that a sender holds.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -20,6 +21,7 @@ pub(super) struct Pauses {
     ended: Condvar,
 }
 
+/// The value of `turn` when a sender chose a partition. It is outdated once a pause begins or ends.
 #[derive(Clone, Copy)]
 pub(crate) struct Ticket(u32);
 
@@ -35,7 +37,8 @@ impl TopicInner {
         Pause(pauses)
     }
 
-    /// Waits while the topic grows. If the sender cannot wait, only the timestamp orders its record among later ones.
+    /// Returns a ticket for choosing a partition, after waiting for a running growth. If the sender cannot wait, only
+    /// its timestamp orders the record among later ones of its key.
     #[inline]
     pub(crate) fn ticket(&self) -> Ticket {
         let turn = self.growth.pauses.turn.load(Ordering::Acquire);

@@ -18,7 +18,7 @@ pub(super) struct Promise {
     env: Arc<LogEnv>,
     /// The directory of the first partition, which has the growth file.
     pub(super) dir: PathBuf,
-    /// The file may have the promise, or a growth that is running may give it.
+    /// Appends must be checked, because the file may have the promise, or a running growth may give it.
     is_armed: AtomicBool,
     pub(super) known: Mutex<KnownGrowth>,
 }
@@ -26,7 +26,7 @@ pub(super) struct Promise {
 /// What is kept in memory of the growth file.
 #[derive(Default)]
 pub(super) struct KnownGrowth {
-    /// With the number of partitions for which it was read.
+    /// The cached history, with the number of partitions for which it was built.
     pub(super) history: Option<(u32, Arc<History>)>,
     /// Where the partitions ended at the last growth. It is empty if there is no promise, and `None` until it is read.
     promised_ends: Option<Vec<Offset>>,
@@ -40,13 +40,14 @@ impl Promise {
         Promise { env: Arc::clone(env), dir, is_armed: AtomicBool::new(may_have_grown), known }
     }
 
-    /// Must be called before a growth reads the ends of the partitions.
+    /// Makes appends report to the promise. Call it before a growth reads the ends of the partitions.
     pub(super) fn arm(&self) {
         let mut known = self.known.lock();
         known.is_broken = false;
         self.is_armed.store(true, Ordering::SeqCst);
     }
 
+    /// Replaces the growth file, and invalidates what is cached of it.
     pub(super) fn write(&self, known: &mut KnownGrowth, file: &GrowthFile) -> Result<()> {
         known.history = None;
         known.promised_ends = None;
@@ -77,6 +78,8 @@ impl PlacementWatch for Promise {
         self.is_armed.load(Ordering::SeqCst)
     }
 
+    /// Durably withdraws the promise if this append breaks it: if a sender has chosen the partition of a key, or if the
+    /// append reuses offsets from before the last growth.
     fn before_append(&self, partition: i32, log_end: Offset, has_chosen_keys: bool) -> Result<()> {
         let mut known = self.known.lock();
         let breaks_promise = has_chosen_keys || self.reuses_offsets(&mut known, partition, log_end)?;
@@ -85,7 +88,7 @@ impl PlacementWatch for Promise {
         }
         known.is_broken = true;
         let mut file = self.read_unless_damaged()?;
-        // A withdrawal that is in the file already is written again: a kill or an error may have come before its sync.
+        // Write the withdrawal even if the file has it already: a kill or an error may have come before its sync.
         if file.placement.is_some() {
             file.placement = Some(Placement::Sender);
             self.write(&mut known, &file)?;

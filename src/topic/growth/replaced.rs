@@ -14,7 +14,7 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use super::newer::{Interrupted, NewerKeys, Older, Survey};
+use super::newer::{Interrupted, MovedKeysSurvey, NewerKeys, ReplacedRecords};
 use super::{History, has_never_grown};
 use crate::config::IsolationLevel;
 use crate::error::{ErrorKind, Result};
@@ -25,30 +25,31 @@ use crate::sync::{Arc, Mutex, Turn};
 use crate::topic::TopicInner;
 use crate::types::Offset;
 
-/// If more tombstones of a partition are needed, all later ones stay too.
+/// The limit of needed tombstones that are listed for a partition. Beyond it, all later tombstones are kept.
 const NEEDED_MAX: usize = 1 << 20;
 
-/// How often a thread that waits for its turn looks whether it has to stop.
+/// How often a thread that waits for the topic's turn checks whether it has to stop.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(super) struct Replacing {
     turn: Turn,
-    partitions: Mutex<SortedMap<i32, PartitionState>>,
+    partitions: Mutex<SortedMap<i32, SearchProgress>>,
 }
 
+/// The progress of the search for the records that one partition replaces.
 #[derive(Default)]
-struct PartitionState {
-    /// The log to which this refers.
+struct SearchProgress {
+    /// The instance of the log to which the progress applies.
     instance: Option<u64>,
-    /// No record below this offset has to be looked at again.
+    /// The records below this offset need no further search: none of them is a tombstone that is still needed.
     done_to: Offset,
     /// The other partitions were searched for the keys below this offset.
     searched_to: Offset,
-    /// Retention waits for the search to get here.
+    /// Retention waits until the search reaches this offset.
     wanted_to: Offset,
     tombstones: NeededTombstones,
-    survey: Survey,
+    survey: MovedKeysSurvey,
 }
 
 /// The tombstones of a partition that a compaction must keep, because they can hide a value in another partition.
@@ -56,6 +57,7 @@ struct PartitionState {
 pub(crate) struct NeededTombstones {
     /// Ascending.
     offsets: Arc<Vec<Offset>>,
+    /// All tombstones from this offset on are kept, because they were not searched for or are too many to list.
     all_from: Offset,
 }
 
@@ -64,7 +66,7 @@ impl NeededTombstones {
         offset >= self.all_from || self.offsets.binary_search(&offset).is_ok()
     }
 
-    /// Takes the result for the offsets from `all_from` to `end`.
+    /// Adds the `needed` tombstones that a search has found from `all_from` to `end`.
     fn extend(&mut self, mut needed: Vec<Offset>, end: Offset) {
         sort(&mut needed);
         self.all_from = end;
@@ -80,8 +82,8 @@ impl NeededTombstones {
     }
 }
 
-/// The result for one part of a partition.
-struct Searched {
+/// The result of searching for the keys of one offset range.
+struct SearchResult {
     end: Offset,
     /// The tombstones that are still needed, or `None` if a damaged partition can have a value of any key.
     needed: Option<Vec<Offset>>,
@@ -104,17 +106,18 @@ impl TopicInner {
         Ok(self.compacted_history()?.is_some_and(|history| history.is_hashed))
     }
 
-    fn with_state<T>(&self, log: &Log, work: impl FnOnce(&mut PartitionState) -> T) -> T {
+    /// Calls `work` with the search progress of a log. For a new instance of the log, it starts from the stored offset.
+    fn with_progress<T>(&self, log: &Log, work: impl FnOnce(&mut SearchProgress) -> T) -> T {
         let stored = log.compaction.replaced_to();
         let mut partitions = self.growth.replacing.partitions.lock();
         let state = partitions.entry(log.partition()).or_default();
         if state.instance != Some(log.instance()) {
-            *state = PartitionState {
+            *state = SearchProgress {
                 instance: Some(log.instance()),
                 done_to: stored,
                 searched_to: stored,
                 tombstones: NeededTombstones { all_from: stored, ..NeededTombstones::default() },
-                ..PartitionState::default()
+                ..SearchProgress::default()
             };
         }
         work(state)
@@ -124,24 +127,26 @@ impl TopicInner {
         if self.compacted_history()?.is_none() {
             return Ok(NeededTombstones { all_from: Offset::MAX, ..NeededTombstones::default() });
         }
-        Ok(self.with_state(log, |state| state.tombstones.clone()))
+        Ok(self.with_progress(log, |state| state.tombstones.clone()))
     }
 
-    /// Has the tombstones that had to stay looked at again, because their values may be gone.
+    /// After a compaction, makes the next search cover the kept tombstones again, because the values that they hid may
+    /// be gone.
     pub(crate) fn note_compaction(&self, log: &Log) {
         if let Some(state) = self.growth.replacing.partitions.lock().get_mut(&log.partition()) {
             state.searched_to = state.done_to;
         }
     }
 
-    /// Returns how far the start of a log may move towards `to`. For the rest, [`TopicInner::remove_replaced`] is due.
+    /// Returns how far the start of a log may move towards `to` without deleting a record whose key was not searched
+    /// for in the other partitions. For the rest, it makes [`TopicInner::remove_replaced`] due.
     pub(crate) fn deletable_to(&self, log: &Log, to: Offset) -> Result<Offset> {
         if self.env.is_read_only() || !self.compacts_across_partitions()? {
             return Ok(to);
         }
         let wanted_to = to.min(log.read_end(IsolationLevel::ReadCommitted)?);
         let start = log.log_start();
-        Ok(self.with_state(log, |state| {
+        Ok(self.with_progress(log, |state| {
             state.wanted_to = state.wanted_to.max(wanted_to);
             let searched_to = state.searched_to.max(start);
             if searched_to >= wanted_to { to } else { searched_to }
@@ -152,9 +157,9 @@ impl TopicInner {
     fn replacing_due_to(&self, log: &Log) -> Option<Offset> {
         let cleaned_to = log.compaction.cleaned_to().unwrap_or(0).min(log.high_watermark());
         let start = log.log_start();
-        self.with_state(log, |state| {
+        self.with_progress(log, |state| {
             let to = state.wanted_to.max(cleaned_to);
-            if state.searched_to.max(start) < to { Some(to) } else { None }
+            (state.searched_to.max(start) < to).then_some(to)
         })
     }
 
@@ -165,8 +170,9 @@ impl TopicInner {
         Ok(self.compacted_history()?.is_some() && self.replacing_due_to(log).is_some())
     }
 
-    /// Removes from the other partitions what the records of a log replace, as far as these were compacted or are about
-    /// to be deleted. Returns `false` if it was told to stop. The next call then continues.
+    /// Removes from the other partitions the older records of the keys in `log`, as far as `log` was compacted or is
+    /// about to be deleted, and finds the tombstones that must stay. Returns `false` if `options.stop` has interrupted
+    /// it. The next call then continues.
     pub(crate) fn remove_replaced(&self, log: &Arc<Log>, options: &CompactOptions<'_>) -> Result<bool> {
         if !self.is_replacing_due(log)? {
             return Ok(true);
@@ -180,7 +186,7 @@ impl TopicInner {
             }
         };
         let Some(to) = self.replacing_due_to(log) else { return Ok(true) };
-        let mut from = self.with_state(log, |state| state.done_to).max(log.log_start());
+        let mut from = self.with_progress(log, |state| state.done_to).max(log.log_start());
         let mut tombstones = NeededTombstones { all_from: from, ..NeededTombstones::default() };
         while from < to {
             let searched = match self.remove_replaced_by(log, from..to, options) {
@@ -188,13 +194,14 @@ impl TopicInner {
                 Err(Interrupted::Stopped) => return Ok(false),
                 Err(Interrupted::Failed(error)) => return Err(error),
             };
+            // The list of needed tombstones must have no holes. After an incomplete result, all later tombstones stay.
             if let Some(needed) = searched.needed
                 && tombstones.all_from == from
             {
                 tombstones.extend(needed, searched.end);
             }
             from = searched.end;
-            self.with_state(log, |state| {
+            self.with_progress(log, |state| {
                 state.done_to = tombstones.first();
                 state.searched_to = from;
                 state.tombstones = tombstones.clone();
@@ -204,18 +211,19 @@ impl TopicInner {
         Ok(true)
     }
 
-    /// Removes what the first records at these offsets replace, for as many of them as fit into memory.
+    /// Removes from the other partitions the records that `log` replaces at `offsets`, for as many of its first keys as
+    /// fit into memory. Repeats the search while it finds more replaced records than fit.
     fn remove_replaced_by(
         &self,
         log: &Arc<Log>,
         offsets: Range<Offset>,
         options: &CompactOptions<'_>,
-    ) -> Result<Searched, Interrupted> {
+    ) -> Result<SearchResult, Interrupted> {
         loop {
             let history = self.history()?;
             let mut keys = NewerKeys::read(log, offsets.clone(), &history, options)?;
             if keys.is_empty() {
-                return Ok(Searched { end: keys.end, needed: Some(Vec::new()) });
+                return Ok(SearchResult { end: keys.end, needed: Some(Vec::new()) });
             }
             let found = self.find_older(&mut keys, &history)?;
             // If the promise was withdrawn or the topic has grown meanwhile, the search may have misjudged new records.
@@ -233,31 +241,37 @@ impl TopicInner {
             if !has_more {
                 let is_complete = !found.has_damage && !found.has_more;
                 let needed = is_complete.then(|| keys.needed_tombstones().collect());
-                return Ok(Searched { end: keys.end, needed });
+                return Ok(SearchResult { end: keys.end, needed });
             }
         }
     }
 
-    fn find_older(&self, keys: &mut NewerKeys<'_>, history: &History) -> Result<InTopic, Interrupted> {
-        let mut found = InTopic::default();
+    /// Searches all partitions of the topic for the records that `keys` replace. A damaged partition sets `has_damage`,
+    /// and nothing is removed from it.
+    fn find_older(
+        &self,
+        keys: &mut NewerKeys<'_>,
+        history: &History,
+    ) -> Result<ReplacedInTopic, Interrupted> {
+        let mut found = ReplacedInTopic::default();
         for partition in 0..history.partitions() as i32 {
             let log = match self.log_as_it_is(partition) {
                 Ok(log) => log,
                 // The directory of a broker need not have all partitions.
                 Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => continue,
-                // The users of that partition get its error.
+                // The readers and writers of a damaged partition get its error.
                 Err(error) if matches!(error.kind(), ErrorKind::Damaged { .. }) => {
                     found.has_damage = true;
                     continue;
                 }
                 Err(error) => return Err(error.into()),
             };
-            let mut survey = self.with_state(&log, |state| state.survey.clone());
+            let mut survey = self.with_progress(&log, |state| state.survey.clone());
             let older = keys.older_in(&log, &mut survey)?;
             found.has_damage |= older.has_damage;
             found.has_more |= older.has_more;
-            self.with_state(&log, |state| state.survey = survey);
-            // A damaged segment cannot be written again.
+            self.with_progress(&log, |state| state.survey = survey);
+            // Nothing is removed from a damaged log, because a damaged segment cannot be rewritten.
             if !older.has_damage {
                 found.older.push((log, older));
             }
@@ -268,8 +282,8 @@ impl TopicInner {
 
 /// What a search has found in all partitions.
 #[derive(Default)]
-struct InTopic {
-    older: Vec<(Arc<Log>, Older)>,
+struct ReplacedInTopic {
+    older: Vec<(Arc<Log>, ReplacedRecords)>,
     has_more: bool,
     has_damage: bool,
 }

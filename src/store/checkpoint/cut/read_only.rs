@@ -24,7 +24,7 @@ use crate::txn::STATE_TOPIC;
 /// How often the partitions are opened again because the writer has changed them meanwhile.
 const ATTEMPTS: u32 = 100;
 
-/// How often the ends of the partitions are noted again because the writer has decided transactions meanwhile.
+/// How often the ends of the partitions are read again because the writer has decided transactions meanwhile.
 const END_ATTEMPTS: u32 = 2_000;
 
 /// The partitions that the writer has changed during earlier attempts. They are opened first, and their files are the
@@ -38,22 +38,24 @@ struct EndsBetweenDecisions {
 }
 
 impl EndsBetweenDecisions {
-    /// Returns true if the writer has decided nothing since the ends were noted.
-    fn lasts(&self) -> Result<bool> {
+    /// Returns true if the writer has decided no transaction since the ends were read.
+    fn is_current(&self) -> Result<bool> {
         Ok(ends_of(&self.states)?.iter().all(|(key, end)| self.ends.get(key) == Some(end)))
     }
 }
 
 impl Checkpointer<'_> {
-    pub(super) fn cut_read_only(&self, busy: &mut ChangingPartitions) -> Result<Cut> {
+    /// Takes a cut beside a writer in another process. Retries while the writer's changes make the cut inconsistent.
+    pub(super) fn cut_read_only(&self, changing: &mut ChangingPartitions) -> Result<Cut> {
         journal::check_for_backup(self.env, &self.store.report)?;
         let mut starts = Offsets::new();
         for _ in 0..ATTEMPTS {
-            if let Some(cut) = self.try_cut(busy, &mut starts)? {
-                // The names are read after the records. If one were missing, a new producer could get its identity.
+            if let Some(cut) = self.try_cut(changing, &mut starts)? {
+                // Read the producer names after the records. If a name were missing, a new producer could get its
+                // identity.
                 return match self.env.producers.names.read(self.env.storage.as_ref(), &self.env.root) {
                     Err(error) if !error.is_corrupt() => Err(error),
-                    // If the file is damaged, the names of the second one are used.
+                    // If the file is damaged, the names come from its second copy.
                     _ => Ok(cut),
                 };
             }
@@ -61,20 +63,21 @@ impl Checkpointer<'_> {
         Err(self.changes_too_often())
     }
 
-    /// Returns `None` if the writer has changed too much. `starts` has those that earlier attempts have seen.
-    fn try_cut(&self, busy: &mut ChangingPartitions, starts: &mut Offsets) -> Result<Option<Cut>> {
+    /// Makes one attempt at a cut. Returns `None` if a concurrent change of the writer has made it inconsistent, and
+    /// adds the partitions concerned to `changing`. `starts` has the log starts that earlier attempts have seen.
+    fn try_cut(&self, changing: &mut ChangingPartitions, starts: &mut Offsets) -> Result<Option<Cut>> {
         let storage = self.env.storage.as_ref();
         // If the file is damaged, this attempt finds the starts for the next one.
-        for (key, told) in read_offsets(storage, &self.env.root.join(LOG_STARTS)).unwrap_or_default() {
+        for (key, saved_start) in read_offsets(storage, &self.env.root.join(LOG_STARTS)).unwrap_or_default() {
             let start = starts.entry(key).or_default();
-            *start = told.max(*start);
+            *start = saved_start.max(*start);
         }
         let between = self.ends_between_decisions()?;
         let is_offsets = |topic: &Arc<TopicInner>| topic.name.as_str() == OFFSETS_TOPIC;
         let offsets = open::reread(self.env)?.topics.sorted().into_iter().find(is_offsets);
         let mut taken = Vec::new();
         if let Some(topic) = &offsets {
-            // These are copied last, so all their files stay open.
+            // The offsets are copied last, so all their files are kept open, without a limit.
             let snapshot = |partition| snapshot(topic, partition, between.as_ref(), &mut { usize::MAX });
             taken.extend(partitions(topic).map(|partition| (key(topic, partition), snapshot(partition))));
         }
@@ -89,12 +92,14 @@ impl Checkpointer<'_> {
             .iter()
             .flat_map(|topic| partitions(topic).map(move |partition| (topic, partition)))
             .collect();
-        sort_by_key(&mut others, |(topic, partition)| !busy.contains(&key(topic, *partition)));
-        let mut room = storage.max_open_files() / 2;
+        sort_by_key(&mut others, |(topic, partition)| !changing.contains(&key(topic, *partition)));
+        let mut file_budget = storage.max_open_files() / 2;
         for (topic, partition) in others {
             self.check_open()?;
             let key = key(topic, partition);
-            let mut snapshot = snapshot(topic, partition, between.as_ref(), &mut room);
+            let mut snapshot = snapshot(topic, partition, between.as_ref(), &mut file_budget);
+            // The log start has moved since the offsets were read, so the cut may lack records that a group in it has
+            // not consumed.
             if let Ok(Some(LogSnapshot { log_start, .. })) = snapshot
                 && starts.insert(key.clone(), log_start).unwrap_or(0) < log_start
                 && offsets.is_some()
@@ -107,7 +112,7 @@ impl Checkpointer<'_> {
         let changed: ChangingPartitions = changed.map(|(key, _)| key.clone()).collect();
         // If the store's first transaction has begun meanwhile, the cut may have only a part of it.
         if !changed.is_empty() || between.is_none() && self.has_transactions_now()? {
-            busy.extend(changed);
+            changing.extend(changed);
             return Ok(None);
         }
         let mut taken: SortedMap<_, _> = taken.into_iter().collect();
@@ -118,8 +123,8 @@ impl Checkpointer<'_> {
             (topic, snapshots)
         };
         let topics = topics.into_iter().chain(offsets).map(with_snapshots).collect();
-        // The records that name the partitions of open transactions may be missing, so whoever opens a copy has to look
-        // for them.
+        // The records of `__transaction_state` that name the partitions of open transactions may be missing. So a copy
+        // with transactions is not clean, and its recovery searches all partitions.
         Ok(Some(Cut { topics, catalog: usable(&found.catalog), clean: between.is_none() }))
     }
 
@@ -136,10 +141,11 @@ impl Checkpointer<'_> {
         Ok(self.topics.contains(STATE_TOPIC))
     }
 
-    /// Notes the ends of all partitions while the writer decides nothing. Returns `None` if there are no transactions.
+    /// Reads the ends of all partitions during a time in which the writer decides no transaction. Returns `None` if the
+    /// store has no transactions.
     ///
-    /// The records of a transaction are known to readers before it is decided, and its markers are written after the
-    /// decision is known to them. So it is enough that the decisions are the same before and after.
+    /// A transaction's records are visible to readers before its decision, and its markers only after it. So it is
+    /// enough that `__transaction_state` ends at the same offsets before and after.
     fn ends_between_decisions(&self) -> Result<Option<EndsBetweenDecisions>> {
         for attempt in 0..END_ATTEMPTS {
             self.check_open()?;
@@ -156,7 +162,7 @@ impl Checkpointer<'_> {
             let mut between = EndsBetweenDecisions { ends: ends_of(&states)?, states };
             between.ends.extend(ends_of(&groups)?);
             between.ends.extend(ends_of(&others)?);
-            if between.lasts()? {
+            if between.is_current()? {
                 return Ok(Some(between));
             }
         }
@@ -176,17 +182,19 @@ fn ends_of(logs: &[Arc<Log>]) -> Result<Offsets> {
     logs.iter().map(|log| log.refresh().map(|()| (log.key(), log.log_end()))).collect()
 }
 
-/// Opens a partition as it is now, or as it was before the next decision. Returns `None` if that is not known any more.
+/// Takes a snapshot of a partition: at its present end, or at its end in `between` if the writer has decided a
+/// transaction since. Returns `None` if that earlier state is no longer available. `file_budget` is how many more files
+/// may be kept open.
 fn snapshot(
     topic: &TopicInner,
     partition: i32,
     between: Option<&EndsBetweenDecisions>,
-    room: &mut usize,
+    file_budget: &mut usize,
 ) -> Result<Option<LogSnapshot>> {
-    let log = topic.snapshot_log(partition, room)?;
+    let log = topic.snapshot_log(partition, file_budget)?;
     match between {
-        // The offsets of groups must not be newer than the ends that were noted for other partitions.
-        Some(between) if log.topic() == OFFSETS_TOPIC || !between.lasts()? => {
+        // The offsets of groups must not be newer than the ends that were read for the other partitions.
+        Some(between) if log.topic() == OFFSETS_TOPIC || !between.is_current()? => {
             between.ends.get(&log.key()).map_or(Ok(None), |end| LogSnapshot::at(&log, *end))
         }
         _ => LogSnapshot::take(&log).map(Some),

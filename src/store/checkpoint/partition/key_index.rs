@@ -8,26 +8,27 @@ use crate::key_index::{Run, range_of};
 use crate::storage::{Entry, Open, copy_range};
 
 impl PartitionCopy<'_, '_> {
-    /// Copies the files for the records of the copy, and removes those that the source no longer has. An error is no
-    /// reason to fail: whoever opens the copy indexes the records again.
-    pub(super) fn key_index(&mut self, here: &Names) {
+    /// Copies the key index files that cover records of the copy, and removes those that the source no longer has.
+    /// Errors are ignored, because opening the copy indexes the missing records again.
+    pub(super) fn key_index(&mut self, in_source: &Names) {
         // An index that was made after the cut lacks the records that were removed since.
         let is_valid = self.snapshot.is_still_in_log();
         let end = self.snapshot.end;
         let is_index = |name: &str| is_valid && range_of(name).is_some_and(|range| range.end <= end);
-        let there = self.there.values().filter(|there| range_of(&there.name).is_some());
-        let (kept, stale): (Vec<&Entry>, Vec<&Entry>) = there.partition(|there| {
+        let in_copy = self.in_copy.values().filter(|in_copy| range_of(&in_copy.name).is_some());
+        let (kept, stale): (Vec<&Entry>, Vec<&Entry>) = in_copy.partition(|in_copy| {
             let is_same = |entry: &Entry| {
                 // A copy is newer than its source.
-                entry.file == there.file || entry.len == there.len && entry.modified_ms <= there.modified_ms
+                entry.file == in_copy.file
+                    || entry.len == in_copy.len && entry.modified_ms <= in_copy.modified_ms
             };
-            here.get(&there.name).is_some_and(is_same)
+            in_source.get(&in_copy.name).is_some_and(is_same)
         });
         for entry in stale {
             let _ = self.storage().remove_file(&self.to.join(&entry.name));
         }
         let kept: Vec<String> = kept.into_iter().map(|entry| entry.name.clone()).collect();
-        for entry in here.values().filter(|entry| is_index(&entry.name) && !kept.contains(&entry.name)) {
+        for entry in in_source.values().filter(|entry| is_index(&entry.name) && !kept.contains(&entry.name)) {
             let tmp = self.to.join(format!("{}.tmp", entry.name));
             if self.put_key_index(&entry.name, &tmp).is_err() {
                 let _ = self.storage().remove_file(&tmp);
@@ -35,7 +36,8 @@ impl PartitionCopy<'_, '_> {
         }
     }
 
-    /// The file gets its name when it is durable, because a later refresh does not read it.
+    /// Links or copies one key index file, unless it is invalid. It gets its final name only when it is durable,
+    /// because a later refresh trusts it without reading it.
     fn put_key_index(&mut self, name: &str, tmp: &Path) -> Result<()> {
         let storage = self.copier.storage;
         let from = self.from.join(name);

@@ -16,22 +16,24 @@ use crate::types::Offset;
 /// How many bytes at the end of a copied segment are compared with the source before it is extended.
 const COMPARED_BYTES: u64 = 4_096;
 
-/// How much memory the indexes may have that the check makes on its way. Others are made again when they are written.
+/// The memory limit for the indexes that are built while segments are checked. Further ones are built again when they
+/// are written.
 const INDEX_BYTES_MAX: usize = 64 << 20;
 
-/// The way in which a segment gets into the copy.
+/// What a checkpoint has to do for a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum SegmentAction {
+    /// The copy is up to date.
     Keep,
     /// The copy has the `.log`, but its indexes may be missing or incomplete.
     Index,
     /// The segment is added, or replaces a shorter one.
     Put,
-    /// It is a compacted one, and replaces those that it was made of.
+    /// The segment is compacted, and replaces those that it was made of.
     Exchange,
 }
 
-/// A segment, as far as it belongs to the copy.
+/// The part of a segment that belongs to the cut, with the plan for copying it.
 pub(super) struct SegmentPart<'m> {
     pub(super) segment: &'m Segment,
     pub(super) len: u64,
@@ -41,32 +43,33 @@ pub(super) struct SegmentPart<'m> {
     pub(super) can_link: bool,
     /// How many of its bytes the copy has in a file that can be extended.
     pub(super) copied: Option<u64>,
-    pub(super) step: Step,
+    pub(super) action: SegmentAction,
     pub(super) index: Option<IndexBytes>,
     /// Whether the bytes that the copy lacks contain markers of transactions.
     pub(super) has_markers: bool,
 }
 
 pub(super) struct Plan<'m> {
-    pub(super) pieces: Vec<SegmentPart<'m>>,
-    /// Damage that is copied, because no sound copy is lost by that.
+    pub(super) parts: Vec<SegmentPart<'m>>,
+    /// Damage in the source that is copied, because it overwrites no intact copy.
     pub(super) damage: Option<String>,
 }
 
-/// The two directories of a partition.
+/// The directories of a partition in the source and in the copy.
 pub(super) struct DirectoryPair<'s> {
-    pub(super) here: &'s Names,
+    pub(super) in_source: &'s Names,
     pub(super) storage: &'s dyn Storage,
     pub(super) to: &'s Path,
-    pub(super) there: &'s Names,
+    pub(super) in_copy: &'s Names,
     /// The partition's entry in the marker of the previous checkpoint.
-    pub(super) known: Option<Tail>,
-    /// The copy may have got damage from the source, so the segments that it has are checked too.
+    pub(super) previous_tail: Option<Tail>,
+    /// The copy may have got damage from the source, so the segments that it already has are checked too.
     pub(super) rechecks: bool,
 }
 
 impl DirectoryPair<'_> {
-    /// Returns [`ErrorKind::Damaged`](crate::ErrorKind::Damaged) if a sound copy would get damage, or lose records.
+    /// Decides for each segment how it is copied, and checks the bytes that the copy lacks. Returns
+    /// [`ErrorKind::Damaged`](crate::ErrorKind::Damaged) if an intact copy would get damage or lose records.
     pub(super) fn plan<'m>(&self, snapshot: &'m LogSnapshot) -> Result<Plan<'m>> {
         let logs = self.logs();
         let refuse =
@@ -74,40 +77,46 @@ impl DirectoryPair<'_> {
         if let Some(why) = self.why_behind(snapshot, &logs)? {
             return Err(refuse(why));
         }
-        let mut plan = Plan { pieces: Vec::new(), damage: None };
-        let mut room = INDEX_BYTES_MAX;
+        let mut plan = Plan { parts: Vec::new(), damage: None };
+        let mut index_budget = INDEX_BYTES_MAX;
         let first = snapshot.sealed.first().unwrap_or(&snapshot.last).base();
         if (logs.is_empty() || self.rechecks) && snapshot.log_start < first {
             plan.damage = Some(format!("the offsets {}..{first} are missing", snapshot.log_start));
         }
         let ends = snapshot.sealed.iter().chain([&snapshot.last]).skip(1).map(|next| next.base());
         for (segment, end) in snapshot.sealed.iter().zip(ends).chain([(&snapshot.last, snapshot.end)]) {
-            let mut piece = self.piece(snapshot, segment, end, &logs)?;
-            if self.rechecks && self.there.contains_key(&name::log(segment.base())) {
-                let damage = segment.check(0..piece.len, end)?.damage;
-                if damage.is_none() && piece.step != Step::Exchange && self.is_damaged(segment)? {
+            let mut part = self.plan_segment(snapshot, segment, end, &logs)?;
+            if self.rechecks && self.in_copy.contains_key(&name::log(segment.base())) {
+                let damage = segment.check(0..part.len, end)?.damage;
+                // The source is intact and the copy is damaged, so copy the whole segment again.
+                if damage.is_none()
+                    && part.action != SegmentAction::Exchange
+                    && self.is_damaged_in_copy(segment)?
+                {
                     let is_put = segment.is_contiguous() || Arc::ptr_eq(segment, &snapshot.last);
-                    piece.step = if is_put { Step::Put } else { Step::Exchange };
-                    piece.copied = None;
+                    part.action = if is_put { SegmentAction::Put } else { SegmentAction::Exchange };
+                    part.copied = None;
                 }
                 plan.damage = plan.damage.or(damage);
             }
-            if matches!(piece.step, Step::Put | Step::Exchange) {
-                // A link replaces all bytes of the copy.
-                let from = if piece.can_link { 0 } else { piece.copied.unwrap_or(0) };
-                let checked = segment.check(from..piece.len, end)?;
-                piece.has_markers = checked.has_markers;
+            if matches!(part.action, SegmentAction::Put | SegmentAction::Exchange) {
+                // A hard link replaces the whole file of the copy, so all bytes must be checked.
+                let from = if part.can_link { 0 } else { part.copied.unwrap_or(0) };
+                let checked = segment.check(from..part.len, end)?;
+                part.has_markers = checked.has_markers;
                 match checked.damage {
-                    Some(why) if !logs.is_empty() && !self.is_damaged(segment)? => return Err(refuse(why)),
+                    Some(why) if !logs.is_empty() && !self.is_damaged_in_copy(segment)? => {
+                        return Err(refuse(why));
+                    }
                     damage => plan.damage = plan.damage.or(damage),
                 }
-                let left = room.checked_sub(checked.index.offsets.len() + checked.index.times.len());
+                let left = index_budget.checked_sub(checked.index.offsets.len() + checked.index.times.len());
                 if let (0, Some(left)) = (from, left) {
-                    piece.index = Some(checked.index);
-                    room = left;
+                    part.index = Some(checked.index);
+                    index_budget = left;
                 }
             }
-            plan.pieces.push(piece);
+            plan.parts.push(part);
         }
         Ok(plan)
     }
@@ -120,9 +129,10 @@ impl DirectoryPair<'_> {
         }
     }
 
+    /// Returns the `.log` files of the copy, sorted by base offset.
     fn logs(&self) -> Vec<(Offset, &Entry)> {
         let mut logs: Vec<(Offset, &Entry)> = Vec::new();
-        for entry in self.there.values() {
+        for entry in self.in_copy.values() {
             if let Some(SegmentFile::Log(base)) = SegmentFile::parse(&entry.name) {
                 logs.push((base, entry));
             }
@@ -131,24 +141,25 @@ impl DirectoryPair<'_> {
         logs
     }
 
-    /// Says so if the source lacks records of the copy, or has others in their place, as after a rollback.
+    /// Returns a description if the source lacks records of the copy, or has others in their place, as after the store
+    /// was set back to an older state.
     fn why_behind(&self, snapshot: &LogSnapshot, logs: &[(Offset, &Entry)]) -> Result<Option<String>> {
         if let Some(base) = self.first_lost(snapshot, logs) {
             return Ok(Some(format!("it lacks records that the checkpoint has in {}", name::log(base))));
         }
-        let Some((base, known)) = self.known else { return Ok(None) };
+        let Some((base, known)) = self.previous_tail else { return Ok(None) };
         let all = || snapshot.sealed.iter().chain([&snapshot.last]);
         let ends = all().skip(1).map(|next| next.base()).chain([snapshot.end]);
         let same = all().zip(ends).find(|(segment, _)| segment.base() == base && segment.is_contiguous());
-        let is_there = self.there.get(&name::log(base)).is_some_and(|there| there.len >= known);
-        if !is_there {
+        let is_in_copy = self.in_copy.get(&name::log(base)).is_some_and(|in_copy| in_copy.len >= known);
+        if !is_in_copy {
             return Ok(None);
         }
         let Some((segment, end)) = same else { return Ok(None) };
         let len = if Arc::ptr_eq(segment, &snapshot.last) { snapshot.position } else { segment.written() };
-        // If one of the two is damaged, that explains the difference.
+        // Differing bytes prove other records only if neither file is damaged.
         let is_other = !self.ends_alike(segment, known)?
-            && !self.is_damaged(segment)?
+            && !self.is_damaged_in_copy(segment)?
             && segment.check(0..len, end)?.damage.is_none();
         if !is_other {
             return Ok(None);
@@ -173,7 +184,9 @@ impl DirectoryPair<'_> {
             let after = snapshot.sealed.partition_point(|segment| segment.base() <= base);
             match after.checked_sub(1).and_then(|at| snapshot.sealed.get(at)) {
                 _ if base > last => true,
-                _ if base == last => self.known.is_some_and(|known| known > (last, snapshot.position)),
+                _ if base == last => {
+                    self.previous_tail.is_some_and(|known| known > (last, snapshot.position))
+                }
                 Some(covering) => covering.base() < base && covering.is_contiguous(),
                 None => snapshot.log_start < snapshot.sealed.first().unwrap_or(&snapshot.last).base(),
             }
@@ -181,7 +194,8 @@ impl DirectoryPair<'_> {
         logs.iter().find(|(base, entry)| entry.len > 0 && is_lost(*base)).map(|(base, _)| *base)
     }
 
-    fn piece<'m>(
+    /// Chooses the action for the segment that ends at `end`, by comparing its file with the copy's `logs`.
+    fn plan_segment<'m>(
         &self,
         snapshot: &LogSnapshot,
         segment: &'m Arc<Segment>,
@@ -190,40 +204,47 @@ impl DirectoryPair<'_> {
     ) -> Result<SegmentPart<'m>> {
         let base = segment.base();
         let is_last = Arc::ptr_eq(segment, &snapshot.last);
-        let here = match self.here.get(&name::log(base)) {
-            Some(here) if snapshot.has_name(segment) => Some(here),
+        let in_source = match self.in_source.get(&name::log(base)) {
+            Some(in_source) if snapshot.has_name(segment) => Some(in_source),
             _ => None,
         };
         let len = if is_last { snapshot.position } else { segment.written() };
-        let there = self.there.get(&name::log(base)).filter(|there| there.len == len);
+        let in_copy = self.in_copy.get(&name::log(base)).filter(|in_copy| in_copy.len == len);
         let has_indexes = [name::offset_index(base), name::time_index(base)]
             .iter()
-            .all(|name| self.there.contains_key(name));
+            .all(|name| self.in_copy.contains_key(name));
         // The last segment of a copy is written in place, so it never counts as complete.
-        let was_last =
-            self.known.is_some_and(|known| known.0 == base) || logs.last().is_some_and(|last| last.0 == base);
+        let was_last = self.previous_tail.is_some_and(|known| known.0 == base)
+            || logs.last().is_some_and(|last| last.0 == base);
         let is_finished = has_indexes && !was_last;
-        let is_shared = there.zip(here).is_some_and(|(there, here)| there.file == here.file);
+        let is_shared =
+            in_copy.zip(in_source).is_some_and(|(in_copy, in_source)| in_copy.file == in_source.file);
         let below = |offset| logs.partition_point(|(other, _)| *other < offset);
         let covered = below(end) - below(base);
-        // A copy is written after its source. Another file of the same time was shared before the store replaced it.
-        let is_newer = |there: &Entry| here.is_none_or(|here| there.modified_ms > here.modified_ms);
-        let step = if is_last {
-            let is_own = there.is_some_and(|there| there.links == 1);
-            if self.known == Some((base, len)) && is_own && has_indexes { Step::Keep } else { Step::Put }
+        // A copy is newer than its source. A different file with the same time is a former hard link, whose source the
+        // store has replaced.
+        let is_newer =
+            |in_copy: &Entry| in_source.is_none_or(|in_source| in_copy.modified_ms > in_source.modified_ms);
+        let action = if is_last {
+            let is_own = in_copy.is_some_and(|in_copy| in_copy.links == 1);
+            if self.previous_tail == Some((base, len)) && is_own && has_indexes {
+                SegmentAction::Keep
+            } else {
+                SegmentAction::Put
+            }
         } else if is_shared && covered == 1 {
-            if is_finished { Step::Keep } else { Step::Index }
+            if is_finished { SegmentAction::Keep } else { SegmentAction::Index }
         } else if !segment.is_contiguous() && covered > 0 {
-            let is_same = covered == 1 && there.is_some_and(is_newer) && self.has_digest_of(segment)?;
-            if is_same { Step::Keep } else { Step::Exchange }
-        } else if is_finished && there.is_some_and(is_newer) {
-            Step::Keep
+            let is_same = covered == 1 && in_copy.is_some_and(is_newer) && self.has_digest_of(segment)?;
+            if is_same { SegmentAction::Keep } else { SegmentAction::Exchange }
+        } else if is_finished && in_copy.is_some_and(is_newer) {
+            SegmentAction::Keep
         } else {
-            Step::Put
+            SegmentAction::Put
         };
-        let copied = if step == Step::Put { self.copied(segment, len)? } else { None };
-        let can_link = !is_last && here.is_some_and(|here| here.len == len);
-        Ok(SegmentPart { segment, len, end, can_link, copied, step, index: None, has_markers: false })
+        let copied = if action == SegmentAction::Put { self.copied(segment, len)? } else { None };
+        let can_link = !is_last && in_source.is_some_and(|in_source| in_source.len == len);
+        Ok(SegmentPart { segment, len, end, can_link, copied, action, index: None, has_markers: false })
     }
 
     fn has_digest_of(&self, segment: &Segment) -> Result<bool> {
@@ -231,25 +252,29 @@ impl DirectoryPair<'_> {
         has_content(self.storage, &self.to.join(name::digest(segment.base())), digest)
     }
 
-    /// Returns how many of the `len` bytes of a segment the previous checkpoint has copied, if its file is as expected.
+    /// Returns how many of a segment's `len` bytes the previous checkpoint has copied, if that file can be extended in
+    /// place: it is no hard link, and its last bytes match the source.
     fn copied(&self, segment: &Segment, len: u64) -> Result<Option<u64>> {
         let log = name::log(segment.base());
-        let Some((_, known)) = self.known.filter(|(base, known)| *base == segment.base() && *known < len)
+        let Some((_, known)) =
+            self.previous_tail.filter(|(base, known)| *base == segment.base() && *known < len)
         else {
             return Ok(None);
         };
-        if !self.there.get(&log).is_some_and(|there| there.len >= known && there.links == 1) {
+        if !self.in_copy.get(&log).is_some_and(|in_copy| in_copy.len >= known && in_copy.links == 1) {
             return Ok(None);
         }
-        Ok(if self.ends_alike(segment, known)? { Some(known) } else { None })
+        Ok(self.ends_alike(segment, known)?.then_some(known))
     }
 
     /// Returns true if the copy has this segment, and it is damaged there.
-    fn is_damaged(&self, segment: &Segment) -> Result<bool> {
-        let Some(there) = self.there.get(&name::log(segment.base())) else { return Ok(false) };
-        let len =
-            self.known.filter(|(base, _)| *base == segment.base()).map_or(there.len, |(_, known)| known);
-        segment.is_damaged_in(self.storage.open(&self.to.join(&there.name), Open::Read)?.as_ref(), len)
+    fn is_damaged_in_copy(&self, segment: &Segment) -> Result<bool> {
+        let Some(in_copy) = self.in_copy.get(&name::log(segment.base())) else { return Ok(false) };
+        let len = self
+            .previous_tail
+            .filter(|(base, _)| *base == segment.base())
+            .map_or(in_copy.len, |(_, known)| known);
+        segment.is_damaged_in(self.storage.open(&self.to.join(&in_copy.name), Open::Read)?.as_ref(), len)
     }
 }
 
