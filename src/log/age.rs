@@ -1,4 +1,4 @@
-//! Judges the times of records. Closing, deleting and compacting segments all get their times here.
+//! Determines the age of segments. Rolling, retention and compaction all get their timestamps here.
 //!
 //! Invariants:
 //! - A timestamp that is missing, or more than [`FUTURE_MS`] ahead, is replaced by the time of writing.
@@ -46,8 +46,8 @@ pub(crate) struct Stamp {
     pub(crate) by: AgeBasis,
 }
 
-/// Returns the time that determines a segment's age. As in Kafka, this is the largest timestamp, or else the
-/// file's time, except if these are in the future.
+/// Returns the time that determines a segment's age. As in Kafka, this is the largest timestamp, or else the file's
+/// modification time. A time in the future is not used.
 ///
 /// `youngest` is the largest timestamp of all records, or -1 if no record has one. It is `None` if it is not
 /// known.
@@ -57,7 +57,7 @@ fn stamp(
     opened_ms: i64,
     now_ms: i64,
 ) -> Result<Stamp> {
-    if let Some(ms) = youngest.filter(|youngest| is_believed(*youngest, now_ms)) {
+    if let Some(ms) = youngest.filter(|youngest| is_plausible(*youngest, now_ms)) {
         return Ok(Stamp { ms, by: AgeBasis::Records });
     }
     let modified_ms = modified_ms()?;
@@ -69,8 +69,8 @@ fn stamp(
     })
 }
 
-/// Returns true if a record's timestamp may decide anything.
-pub(super) fn is_believed(timestamp: i64, now_ms: i64) -> bool {
+/// Returns true if a record's timestamp can be trusted: it is set, and not in the future.
+pub(super) fn is_plausible(timestamp: i64, now_ms: i64) -> bool {
     timestamp >= 0 && !is_future(timestamp, now_ms)
 }
 
@@ -93,7 +93,9 @@ impl<'a> Ages<'a> {
         Ages { env, dir, now, files: OnceCell::new() }
     }
 
-    /// Returns the time of the segment with this base, whose records claim the time `claimed`: see [`stamp`].
+    /// Returns the time that determines the age of the segment at `base`, whose largest record timestamp is `claimed`
+    /// (see [`stamp`]). If the records and the file are both dated in the future, uses the modification time of the
+    /// next segment file that is not.
     pub(crate) fn judge(
         &self,
         base: Offset,
@@ -130,8 +132,9 @@ impl<'a> Ages<'a> {
         }
     }
 
-    /// Returns when the first record of a segment was written. For a segment of an earlier run this is estimated, from
-    /// the rule that a segment is written for at most `span_ms`.
+    /// Returns when the first record of a segment was written. For a segment of an earlier run the time is estimated: a
+    /// segment is active for at most `span_ms`, so the first timestamp is used if it is at most that much older than
+    /// the file. The fallback is the file's time, rounded down to a multiple of `span_ms`.
     pub(super) fn began(&self, segment: &Segment, span_ms: u64) -> Result<i64> {
         if let Some(began_ms) = segment.began_ms() {
             return Ok(self.corrected(began_ms));
@@ -152,11 +155,11 @@ impl<'a> Ages<'a> {
 
     fn first_timestamp(&self, segment: &Segment) -> Result<Option<i64>> {
         let first = readable(segment.first_timestamp())?.flatten().map(|ms| self.corrected(ms));
-        Ok(first.filter(|ms| is_believed(*ms, self.now.now_ms)))
+        Ok(first.filter(|ms| is_plausible(*ms, self.now.now_ms)))
     }
 
-    /// While a jump of the wall clock is ignored, new records and files have times that are ahead by this jump.
-    /// Those of a time in which it was set back are behind.
+    /// Corrects a record's or file's timestamp for changes of the wall clock. While the store ignores a forward jump,
+    /// new timestamps are ahead by that jump. Timestamps from a period in which the clock was set back are behind.
     fn corrected(&self, ms: i64) -> i64 {
         let before_jump = ms.saturating_sub_unsigned(self.now.ahead_ms);
         let is_since_jump = is_future(ms, self.now.now_ms)
@@ -165,6 +168,7 @@ impl<'a> Ages<'a> {
         if is_since_jump { before_jump } else { self.env.restored_time(ms) }
     }
 
+    /// Lists the directory on first use, and returns the cached field `files`.
     fn files(&self) -> Result<&[(Offset, i64)]> {
         if let Some(files) = self.files.get() {
             return Ok(files);
@@ -182,7 +186,7 @@ impl<'a> Ages<'a> {
     }
 }
 
-/// The timestamps of damaged bytes are not known.
+/// Turns an error for corrupt bytes into `None`, since their timestamps are unknown. I/O errors are returned.
 fn readable<T>(found: Result<T, Fault>) -> Result<Option<T>> {
     match found {
         Ok(found) => Ok(Some(found)),

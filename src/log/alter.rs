@@ -16,7 +16,7 @@ use crate::sync::{Arc, Ordering};
 use crate::types::Durability;
 
 impl Log {
-    /// Uses `config` from the next append on.
+    /// Applies `config` from the next append on. A change to `PageCache` commits all written records at once.
     pub(crate) fn set_config(self: &Arc<Self>, config: &Arc<TopicConfig>) {
         self.source.configure(config);
         if self.env.is_read_only() {
@@ -24,14 +24,14 @@ impl Log {
             return;
         }
         let was_indexed = self.config().index.is_on();
-        let becomes = Some(config.durability).filter(|new| *new != self.config().durability);
-        if becomes == Some(Durability::Disk) {
+        let new_durability = Some(config.durability).filter(|new| *new != self.config().durability);
+        if new_durability == Some(Durability::Disk) {
             self.flush.committed_file.open(self);
             self.start_committed_file();
         }
         self.writer.set_config(config, |next_offset| {
             self.settings.replace(config);
-            // After a failed sync it is not known what the system still has.
+            // Publish the written records, unless a sync has failed: the page cache may have lost them then.
             if config.durability == Durability::PageCache && self.failure().is_none() {
                 for segment in self.segments.all() {
                     segment.show(segment.written());
@@ -39,14 +39,14 @@ impl Log {
                 self.ends.high_watermark.fetch_max(next_offset, Ordering::SeqCst);
             }
         });
-        if becomes == Some(Durability::PageCache) {
+        if new_durability == Some(Durability::PageCache) {
             self.clear_committed_file();
         }
-        // Earlier writes may have no time at which their sync is due.
+        // Records written under the old settings may have no flush deadline yet.
         if self.settings.syncs_page_cache() && !self.is_durable(self.log_end()) {
             self.ask_for_sync();
         }
-        // Waits for a compaction that exchanges segments. Its next exchange sees the new settings.
+        // Waits for a compaction that is swapping segments. Its next swap sees the new settings.
         drop(self.file_names.lock());
         self.key_index().settings_changed(was_indexed);
         self.flush.wake_all();

@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
 use super::journal::Copies;
-use super::producers::state::goes_on;
+use super::producers::state::continues_sequence;
 use super::producers::{FirstBatch, refusal};
 use super::purpose::Purpose;
 use super::roll::{RollCheck, should_roll, time_left};
@@ -20,7 +20,7 @@ use crate::storage::Open;
 use crate::sync::{Arc, AtomicI64, ChangeFlag, Condvar, Mutex, MutexGuard, Ordering, Rank, callback};
 use crate::types::Offset;
 
-/// How long appends go on before they check again that the active segment still has its name.
+/// The interval at which appends check that the active segment's file was not moved or deleted.
 const NAME_AGE_MS: u64 = 1_000;
 
 /// The end of a log, and the lock under which records are appended.
@@ -28,7 +28,7 @@ const NAME_AGE_MS: u64 = 1_000;
 pub(super) struct LogWriter {
     tail: Mutex<Tail>,
     rolled: Condvar,
-    /// When the active segment was last found under its name, on the wall clock.
+    /// The wall-clock time of the last successful [`Log::check_not_moved`].
     found_at_ms: AtomicI64,
 }
 
@@ -42,9 +42,11 @@ pub(super) struct Tail {
     segment_ms: u64,
     /// How full the active segment's indexes are.
     fill: Fill,
+    /// Set while a thread creates the next segment with the tail unlocked.
     rolling: bool,
     /// Whether a writer has applied retention since the active segment began.
     is_trimmed: bool,
+    /// In-memory copies of the latest batches, for the next frame of the journal.
     copies: Copies,
 }
 
@@ -99,13 +101,13 @@ impl LogWriter {
         tail
     }
 
-    /// For a read-only store, whose files were opened again.
+    /// Replaces the active segment after a read-only store has reopened the files.
     pub(super) fn set_active(&self, active: &Arc<Segment>) {
         self.tail.lock().active = Arc::clone(active);
     }
 
-    /// Uses `config` from the next append on. Before that append, `also` is called with the next offset.
-    pub(super) fn set_config(&self, config: &Arc<TopicConfig>, also: impl FnOnce(Offset)) {
+    /// Uses `config` from the next append on. Calls `while_locked` with the next offset before the tail is unlocked.
+    pub(super) fn set_config(&self, config: &Arc<TopicConfig>, while_locked: impl FnOnce(Offset)) {
         let mut tail = self.tail.lock();
         let before = std::mem::replace(&mut tail.config, Arc::clone(config));
         if (before.roll_ms(), before.segment_jitter_ms) != (config.roll_ms(), config.segment_jitter_ms) {
@@ -113,7 +115,7 @@ impl LogWriter {
         }
         tail.active.set_index_settings(config.index_interval_bytes, config.segment_index_bytes);
         tail.fill = tail.active.fill();
-        also(tail.next_offset);
+        while_locked(tail.next_offset);
     }
 
     #[cfg(test)]
@@ -139,13 +141,13 @@ impl Log {
         expected_end: Option<Offset>,
         purpose: Purpose<'_>,
     ) -> Result<usize> {
-        let count = self.store(batches, expected_end, purpose);
+        let count = self.append_with_reserve(batches, expected_end, purpose);
         self.notify_appended(count.as_ref().is_ok_and(|count| *count > 0));
         count
     }
 
-    /// Like [`Log::append`], but appends at least one batch. If necessary it waits for a sync, or makes room
-    /// on a full disk.
+    /// Like [`Log::append`], but appends at least one batch. If necessary it waits for a sync, or frees space on a full
+    /// disk.
     pub(crate) fn append_making_room(
         self: &Arc<Self>,
         batches: &mut [Sealed],
@@ -171,7 +173,8 @@ impl Log {
         }
     }
 
-    /// Does what the first change of a run needs, so that this does not happen while the tail is locked.
+    /// Before the first change of a run, removes the clean-shutdown marker and records in `logstead-committed` that the
+    /// log changes. Called early, so that this I/O does not happen with the tail locked.
     #[inline]
     fn prepare_change(&self) -> Result<()> {
         if self.env.clean_mark.is_kept() || self.flush.committed_file.is_untouched() {
@@ -182,7 +185,8 @@ impl Log {
         Ok(())
     }
 
-    /// Returns an error if another program has moved the active segment, so that the next start would lack new records.
+    /// Returns an error if another program has moved, deleted or replaced the active segment's file. Records appended
+    /// to it would be missing at the next open.
     #[cold]
     fn check_not_moved(&self) -> Result<()> {
         let Some(moved) = self.segments.last().filter(|active| active.check_name().is_err()) else {
@@ -198,8 +202,9 @@ impl Log {
         Err(ErrorKind::LockLost { path: self.dir.to_path_buf(), why: why.to_owned() }.into())
     }
 
-    /// Appends batches, by the rules for a full disk.
-    fn store(
+    /// Appends batches without waking waiters. On a full disk, `purpose` decides whether the write may use the reserve;
+    /// if it fails for lack of space, maintenance is asked to free some.
+    fn append_with_reserve(
         &self,
         batches: &mut [Sealed],
         expected_end: Option<Offset>,
@@ -209,7 +214,7 @@ impl Log {
         let env = &self.env;
         let stored = env.reserve.write(purpose, || self.stamp_and_append(batches, expected_end));
         if stored.as_ref().is_err_and(Error::is_full) {
-            env.quota.ask_disk_soon();
+            env.quota.measure_disk_soon();
             env.cleaner.request(CleanerWork::FreeSpace);
         }
         if matches!(purpose, Purpose::Commit) && self.has_commits() {
@@ -220,12 +225,12 @@ impl Log {
 
     /// Counts commits that exceed the limit of the store or use the reserve, so that their log is compacted in time.
     fn note_commit(&self, batches: &[Sealed]) {
-        if !self.env.quota.has_room(1) || self.env.reserve.is_short() {
+        if !self.env.quota.has_capacity(1) || self.env.reserve.is_short() {
             self.env.quota.add_excess(batches.iter().map(|batch| batch.bytes().len() as u64).sum());
         }
     }
 
-    /// Stamps and encrypts batches if the topic asks for that, and appends them.
+    /// Sets the append time and encrypts the batches if the topic is configured so, and appends them.
     fn stamp_and_append(&self, batches: &mut [Sealed], expected_end: Option<Offset>) -> Result<usize> {
         self.producers.prepare_to_write()?;
         self.placement.record(self, batches)?;
@@ -249,7 +254,7 @@ impl Log {
         }
     }
 
-    /// Appends batches as they are.
+    /// Appends batches without encrypting them. After a transient error, syncs the truncation of the failed write.
     pub(super) fn append_plain(
         &self,
         batches: &mut [Sealed],
@@ -263,9 +268,9 @@ impl Log {
         appended
     }
 
-    /// Appends all batches of a commit, and waits for a sync where one has to come first. It wakes no threads and
-    /// calls no completions, so the caller may hold a lock, and calls [`Log::notify_appended`] when it has given that
-    /// back. `end` becomes the end of the last appended batch, also if a later one fails.
+    /// Appends all batches of a commit, and waits for a sync whenever the limit on unsynced data requires one. It wakes
+    /// no threads and runs no completions, so the caller may hold a lock; it must call [`Log::notify_appended`] after
+    /// unlocking. `end` is set to the end offset of the last appended batch, even if a later one fails.
     pub(crate) fn append_without_notifying(
         self: &Arc<Self>,
         batches: &mut [Sealed],
@@ -273,7 +278,7 @@ impl Log {
     ) -> Result<()> {
         let mut rest = batches;
         while !rest.is_empty() {
-            let count = self.after_syncs(|| self.store(rest, None, Purpose::Commit))?;
+            let count = self.after_syncs(|| self.append_with_reserve(rest, None, Purpose::Commit))?;
             let (done, left) = rest.split_at_mut(count);
             *end = done.last().map_or(*end, |last| last.header().next_offset());
             rest = left;
@@ -298,8 +303,8 @@ impl Log {
         }
     }
 
-    /// Has a flag set before the log grows beyond `end`, and after it has failed. Returns false if the caller cannot
-    /// rely on that, because it may have happened already.
+    /// Registers `flag` to be set before the log grows beyond `end`, or when it fails. Returns false if the caller
+    /// cannot rely on the flag: the tail is locked, the log does not end at `end`, or it is no longer in use.
     pub(crate) fn flag_next_change(&self, end: Offset, flag: ChangeFlag) -> bool {
         // An append holds the lock from setting the flags until it has stored the new end.
         let Some(tail) = self.writer.tail.try_lock() else { return false };
@@ -312,6 +317,8 @@ impl Log {
         check_size(&self.config(), self.stored_len(batch)?)
     }
 
+    /// Locks the tail, validates the batches, rolls the segment if needed, and writes and publishes as many batches as
+    /// fit. Returns their number, or 0 if the caller must wait and retry: see [`Log::append`].
     fn append_to_tail(
         &self,
         batches: &mut [Sealed],
@@ -322,8 +329,8 @@ impl Log {
         loop {
             tail = self.writer.after_roll(tail);
             self.check_writable()?;
-            let fitting = fitting(&tail.config, batches)?;
-            let batches = batches.get_mut(..fitting).unwrap_or_default();
+            let valid_count = count_within_size_limit(&tail.config, batches)?;
+            let batches = batches.get_mut(..valid_count).unwrap_or_default();
             self.check_offsets_left(tail.next_offset, batches)?;
             if self.placement.is_unrecorded(batches) {
                 return Ok(0);
@@ -345,7 +352,7 @@ impl Log {
                     return Ok(1);
                 }
                 FirstBatch::Append if !tail.is_full_for(&[], batch, limits, now_ms) => {
-                    let count = self.place(&tail, batches, limits, now_ms);
+                    let count = self.assign_offsets(&tail, batches, limits, now_ms);
                     let group = batches.get(..count).unwrap_or_default();
                     if group.is_empty() {
                         return Ok(0);
@@ -361,6 +368,7 @@ impl Log {
                     };
                     return self.publish(&mut tail, written, group, |active| producers.apply(active, group));
                 }
+                // The batch does not fit into the active segment: roll, and try again.
                 FirstBatch::Append => drop(producers),
             }
             if self.must_sync_before_roll() || self.must_trim(&tail) {
@@ -370,13 +378,15 @@ impl Log {
         }
     }
 
-    /// Returns true if this is a buffer whose next segment has to wait, because deleting has not kept up with writing.
+    /// Returns true if the topic is a size-limited buffer whose retention has fallen behind the writers, so that
+    /// retention must run before the next roll.
     fn must_trim(&self, tail: &Tail) -> bool {
         let bytes = self.segments.closed_bytes() + tail.active.written();
         !tail.is_trimmed && is_overfull_buffer(&tail.config, bytes) && !callback::is_inside()
     }
 
-    /// Applies retention if an append waits for that. It is tried once for each segment, so a failure stops no writer.
+    /// Applies retention if [`Log::must_trim`] blocks appends. It is tried once for each segment, so a failure of
+    /// retention blocks no writer.
     pub(super) fn trim_if_overfull(&self) {
         let must_trim = self.must_trim(&self.writer.tail.lock());
         if must_trim {
@@ -388,7 +398,7 @@ impl Log {
         }
     }
 
-    /// The log of a broker can end at any offset, so there may not be enough offsets left.
+    /// Returns an error if the batches would overflow the offset range. A log from a broker can end at any offset.
     fn check_offsets_left(&self, next: Offset, batches: &[Sealed]) -> Result<()> {
         let wanted: Offset =
             batches.iter().map(|batch| Offset::from(batch.header().last_offset_delta) + 1).sum();
@@ -401,8 +411,8 @@ impl Log {
 
     /// Gives offsets to the batches that can be written together: they fit into the active segment, and not
     /// too many bytes become unsynced. Returns their number, which is 0 if a sync must come first.
-    fn place(&self, tail: &Tail, batches: &mut [Sealed], limits: RollLimits, now_ms: i64) -> usize {
-        let room = self.flush.unsynced.room(&tail.config);
+    fn assign_offsets(&self, tail: &Tail, batches: &mut [Sealed], limits: RollLimits, now_ms: i64) -> usize {
+        let window_left = self.flush.unsynced.window_left(&tail.config);
         let mut next = tail.next_offset;
         let mut bytes = 0;
         let mut count = 0;
@@ -411,8 +421,8 @@ impl Log {
             let follows =
                 count == 0 || may_follow(pending, batch) && !tail.is_full_for(pending, batch, limits, now_ms);
             // A batch that was accepted under a higher limit can be larger than the window. It is written alone.
-            let is_alone = count == 0 && tail.config.unsynced_window() == Some(room);
-            if bytes > room && !is_alone || !follows {
+            let is_alone = count == 0 && tail.config.unsynced_window() == Some(window_left);
+            if bytes > window_left && !is_alone || !follows {
                 break;
             }
             batch.place(next, self.leader_epoch);
@@ -422,9 +432,10 @@ impl Log {
         count
     }
 
-    /// Appends batches without a producer, but writes zeros in their place. The caller leads the sync, and writes them
-    /// before it commits them. Returns `None`, and has appended nothing, unless all fit into the active segment.
-    pub(super) fn reserve(&self, tail: &mut Tail, batches: &mut [Sealed]) -> Option<()> {
+    /// Appends batches without a producer id, but writes zeros as placeholders for their bytes. The caller leads the
+    /// group commit, and must write the real bytes before it commits them. Returns `None`, and has appended nothing,
+    /// unless all batches fit into the active segment.
+    pub(super) fn append_placeholders(&self, tail: &mut Tail, batches: &mut [Sealed]) -> Option<()> {
         let Some(first) = batches.first() else { return Some(()) };
         let limits = self.roll_limits(&tail.config);
         let now_ms = self.env.clock.now_ms();
@@ -435,9 +446,9 @@ impl Log {
             && !tail.rolling
             && tail.active.written() > 0
             && !tail.is_full_for(&[], first, limits, now_ms)
-            && fitting(&tail.config, batches).is_ok_and(|count| count == batches.len())
-            && self.env.quota.has_room(len as u64)
-            && self.place(tail, batches, limits, now_ms) == batches.len();
+            && count_within_size_limit(&tail.config, batches).is_ok_and(|count| count == batches.len())
+            && self.env.quota.has_capacity(len as u64)
+            && self.assign_offsets(tail, batches, limits, now_ms) == batches.len();
         if !fits {
             return None;
         }
@@ -446,7 +457,9 @@ impl Log {
         self.publish(tail, written, batches, |active| producers.apply(active, batches)).ok().map(drop)
     }
 
-    /// Calls `apply` and publishes batches that have their offsets, if they were written.
+    /// Finishes an append. `written` is the file position of `group`, or the write error, which poisons the log unless
+    /// the partial write was truncated. Calls `apply` to update the producer state, indexes the batches and advances
+    /// the log end. In a `PageCache` topic it also advances the high watermark.
     fn publish(
         &self,
         tail: &mut Tail,
@@ -485,7 +498,8 @@ impl Log {
         let old = Arc::clone(&tail.active);
         let config = Arc::clone(&tail.config);
         drop(tail);
-        // A subscriber of `tracing` can panic. Other threads must not go on waiting for the new segment.
+        // A `tracing` subscriber can panic. Clear `rolling` then, or other threads would wait forever for the new
+        // segment.
         let rolled =
             catch_unwind(AssertUnwindSafe(|| self.roll(&config, &old, base))).unwrap_or_else(|panic| {
                 self.fail(&ErrorKind::Panicked { work: "created a segment" }.into());
@@ -514,8 +528,8 @@ impl Log {
         self.roll_active_if(|_| true).map(drop)
     }
 
-    /// Closes the active segment if its time is over. Returns how long the next call can wait, or `None` if the age of
-    /// a segment does not matter.
+    /// Rolls the active segment if it has reached its maximum age. Returns the time until the next check is due, or
+    /// `None` if the topic has no such age.
     pub(crate) fn roll_if_due(self: &Arc<Self>) -> Result<Option<Duration>> {
         let Some(span_ms) = span_ms(&self.config()) else { return Ok(None) };
         let active = self.writer.wait_for_roll();
@@ -549,7 +563,7 @@ impl Log {
     /// Removes the index files of all segments up to the one that contains this offset, to free space on a full disk.
     /// They are written again when there is space.
     pub(crate) fn remove_index_files(self: &Arc<Self>, offset: Offset) -> Result<()> {
-        // Syncs write these files.
+        // Lead the group commit, because a concurrent sync would write the index files.
         let _lead = self.lead_until(None).ok_or(ErrorKind::Closed)?;
         self.close_late_index();
         let _frozen = self.env.freeze_clock();
@@ -568,8 +582,8 @@ impl Log {
         old.cut_zeros()?;
         let fail = |error: Error| if error.is_transient() { error } else { self.fail(&error) };
         old.check_name().map_err(fail)?;
-        // These files belong to the existing segments, so they are written before readers see the new one. A
-        // crash may lose them.
+        // The producer snapshot and the transaction index describe the existing segments, so they are written before
+        // readers see the new one. A crash may lose them.
         if base > old.base() {
             if self.log_start() >= base {
                 // All records of the old segment are deleted, so a recovery removes it as soon as the new one exists.
@@ -577,10 +591,11 @@ impl Log {
             }
             let _ = self.producers.take_snapshot(false);
             old.flush_aborted(false)?;
-            let is_remembered =
+            let is_checkpointed =
                 self.flush.unsynced.add_unfinished(old.base()..base, &self.env.flush.unsynced);
-            // The offset file may already say that this segment needs no repair after a crash.
-            if is_remembered || old.is_as_found() {
+            // The recovery point checkpoint may already cover the old segment. Recovery would then not repair it, so it
+            // must be synced now.
+            if is_checkpointed || old.is_as_found() {
                 old.flush_aborted(true).and_then(|()| old.sync()).map_err(fail)?;
                 old.settle_index();
             }
@@ -619,12 +634,12 @@ impl Tail {
         &self.copies
     }
 
-    /// Frees the copies, because the file is going to be synced.
+    /// Frees the batches that were copied for the journal, because the segment file itself is going to be synced.
     pub(super) fn forget_copies(&mut self) {
         self.copies = Copies::default();
     }
 
-    /// Frees the copies, unless a frame still needs them.
+    /// Frees the batches that were copied for the journal, unless a frame still needs them.
     pub(super) fn release_copies(&mut self) {
         self.copies.release(&self.active);
     }
@@ -667,15 +682,15 @@ fn jittered_segment_ms(config: &TopicConfig) -> u64 {
     roll_ms - u64::from_ne_bytes(bytes) % jitter
 }
 
-/// Returns true if `batch` can be written together with the `pending` ones. If it has a producer, the last of
-/// them must be its previous batch: nothing is known here about other producers. The exception are markers,
-/// because their writer knows which transactions are open.
+/// Returns true if `batch` can be written together with the `pending` ones. If it has a producer id, the last pending
+/// batch must be the previous one of that producer, because only the first batch of a write is checked against the
+/// producer state. Transaction markers may follow each other, because their writer knows which transactions are open.
 fn may_follow(pending: &[Sealed], batch: &Sealed) -> bool {
     let header = batch.header();
     let last = pending.last().map(Sealed::header);
     header.producer_id < 0
         || header.is_control() && last.is_some_and(BatchHeader::is_control)
-        || last.is_some_and(|last| last.producer_id == header.producer_id && goes_on(last, header))
+        || last.is_some_and(|last| last.producer_id == header.producer_id && continues_sequence(last, header))
 }
 
 /// Returns true if these batches end transactions.
@@ -684,9 +699,10 @@ fn is_marker(batches: &[Sealed]) -> bool {
 }
 
 /// Returns how many batches come before one that is too large, or an error if the first one is.
-fn fitting(config: &TopicConfig, batches: &[Sealed]) -> Result<usize> {
+fn count_within_size_limit(config: &TopicConfig, batches: &[Sealed]) -> Result<usize> {
     for (i, batch) in batches.iter().enumerate() {
         match check_size(config, batch.bytes().len()) {
+            // The batch was accepted before the limit was lowered.
             Err(_) if batch.bytes().len() <= batch.accepted_bytes => {}
             Err(error) if i == 0 => return Err(error),
             Err(_) => return Ok(i),

@@ -89,17 +89,18 @@ pub(crate) struct PendingSnapshot {
     position: u64,
     end: Offset,
     log_start: Offset,
-    /// The offsets without records before the start that the log had when this was begun.
+    /// The range of offsets without records just below the log start, as read by [`PendingSnapshot::begin`].
     without_records: Range<Offset>,
     cleaned: Cleaned,
-    /// Read before the rest, when the log may have had an earlier start.
+    /// The leader epochs. They are read first, so they may begin before `log_start`.
     epochs: Vec<(i32, Offset)>,
     /// The producers at `end`, or at an earlier offset from which the segments have all batches.
     producers: Result<ProducerState>,
 }
 
 impl PendingSnapshot {
-    /// Notes what takes time, so that [`PendingSnapshot::at_one_instant`] has only the changes to add.
+    /// Captures the state that is slow to read, so that [`PendingSnapshot::at_one_instant`] only has to update it while
+    /// appends are blocked.
     pub(crate) fn begin(log: &Arc<Log>) -> Result<PendingSnapshot> {
         let epochs = match read_epochs(log.env.storage.as_ref(), &log.dir.join(LEADER_EPOCHS)) {
             Err(error) if error.is_corrupt() => Vec::new(),
@@ -121,26 +122,29 @@ impl PendingSnapshot {
         })
     }
 
-    /// Notes the state that a kill of the process would leave of these logs, which belong to a writable store.
-    /// Appends wait meanwhile. Only one thread of a store may call this with several logs at a time.
+    /// Updates the snapshots to one consistent cut: the state that a kill of the process would leave of their logs,
+    /// which belong to a writable store. Appends are blocked meanwhile. Only one thread of a store may call this with
+    /// several logs at a time.
     pub(crate) fn at_one_instant(mut all: Vec<&mut PendingSnapshot>) {
         let logs: Vec<Arc<Log>> = all.iter().map(|pending| Arc::clone(&pending.log)).collect();
-        // No other thread waits for the end of one log while it holds that of another.
+        // No deadlock: no other thread waits for the tail lock of one log while it holds that of another.
         let paused: Vec<_> = logs.iter().map(|log| log.writer.pause()).collect();
-        // Freeing a segment can close a file, so that happens after the ends are unlocked.
+        // Dropping a segment can close a file, so replaced lists are dropped after the tails are unlocked.
         let mut outdated = Vec::new();
         for (pending, log) in all.iter_mut().zip(&logs) {
             let is_last =
                 |last: Arc<Segment>| pending.segments.last().is_some_and(|own| Arc::ptr_eq(own, &last));
-            if !(log.segments.last().is_some_and(is_last) && log.segments.hold(&pending.segments)) {
+            if !(log.segments.last().is_some_and(is_last) && log.segments.contains_run(&pending.segments)) {
                 outdated.push(std::mem::replace(&mut pending.segments, log.segments.all()));
             }
             // A roll changes the list before it changes the active segment of the tail.
             pending.position = pending.segments.last().map_or(0, |last| last.written());
             pending.end = log.log_end();
-            // Retention and compaction change these before they change the list.
+            // Retention and compaction update the log start and `cleaned` before they change the segment list.
             pending.log_start = log.log_start();
             pending.cleaned = log.compaction.cleaned();
+            // Batches below this offset may be gone, so an older producer state cannot be brought up to date by a
+            // replay.
             let whole_from = pending.log_start.max(pending.cleaned.sparse_below);
             if pending.producers.as_ref().is_ok_and(|producers| producers.end() < whole_from) {
                 pending.producers = log.producers.state();
@@ -149,8 +153,8 @@ impl PendingSnapshot {
         drop(paused);
     }
 
-    /// Commits and syncs what was noted, whatever the durability. Otherwise a power cut could remove records that a
-    /// copy has, and other records would get their offsets.
+    /// Commits and syncs the captured records, whatever the topic's durability, and completes the snapshot. Without the
+    /// sync, a power cut could remove records that a copy has, and other records would get their offsets.
     pub(crate) fn finish(self) -> Result<LogSnapshot> {
         let PendingSnapshot {
             log,
@@ -178,7 +182,7 @@ impl PendingSnapshot {
             log.producers.snapshot_after(producers?, &segments, end)?
         };
         if log.is_created_here {
-            // Retention was about to remove these.
+            // Leave out the segments below the log start, which retention was about to remove.
             segments.drain(..below(log_start, segments.iter().map(|segment| segment.base())));
         }
         let mut epochs = epochs_from(&epochs, log_start);
@@ -228,12 +232,12 @@ impl LogSnapshot {
         self.log.keep_file_names()
     }
 
-    /// Returns true if the files with the names of this segment are still its own.
+    /// Returns true if the segment is still in the log, so that its file names still refer to its files.
     pub(crate) fn has_name(&self, segment: &Arc<Segment>) -> bool {
-        self.log.segments.hold(std::slice::from_ref(segment))
+        self.log.segments.contains_run(std::slice::from_ref(segment))
     }
 
-    /// Returns true if the log still has all records that it had at this moment.
+    /// Returns true if neither retention nor compaction has removed records since the snapshot was taken.
     pub(crate) fn is_still_in_log(&self) -> bool {
         self.log.log_start() <= self.log_start && self.log.compaction.cleaned() == self.cleaned
     }
@@ -256,8 +260,9 @@ impl LogSnapshot {
         }
     }
 
-    /// Returns the content of `logstead-committed` for a log that ends here, unless a broker has made the log. A copy
-    /// has it whatever the durability: if its directory is restored into a store, it shows where the log ends.
+    /// Returns the content of `logstead-committed` for the snapshot, or `None` for a log that a broker has created. A
+    /// copy gets the file whatever the durability, so that the log end is known if its directory is restored into a
+    /// store.
     pub(crate) fn committed(&self) -> Option<Vec<u8>> {
         if !self.log.is_created_here {
             return None;
@@ -273,7 +278,7 @@ impl LogSnapshot {
         self.log.damaged(why)
     }
 
-    /// Commits and syncs everything that was written before the call, and returns it.
+    /// Commits and syncs everything that was written before the call, and returns a snapshot of it.
     pub(crate) fn take(log: &Arc<Log>) -> Result<LogSnapshot> {
         callback::check_outside("copying a partition")?;
         let mut pending = PendingSnapshot::begin(log)?;
@@ -284,8 +289,8 @@ impl LogSnapshot {
         pending.finish()
     }
 
-    /// Returns what a log of a read-only store had when it ended at `end`. Returns `None` if records from there on
-    /// were deleted or compacted since, because then the earlier ones are not what they were.
+    /// Returns a snapshot of a read-only log as it was when it ended at `end`. Returns `None` if retention or
+    /// compaction has since passed `end`, because the earlier state cannot be reconstructed then.
     pub(crate) fn at(log: &Arc<Log>, end: Offset) -> Result<Option<LogSnapshot>> {
         let mut pending = PendingSnapshot::begin(log)?;
         if end >= pending.end {
@@ -293,10 +298,10 @@ impl LogSnapshot {
         }
         pending.segments.retain(|segment| segment.base() <= end);
         let Cleaned { sparse_below, needed_to, .. } = pending.cleaned;
-        let is_as_then = |last: &&Arc<Segment>| {
+        let is_unchanged_since = |last: &&Arc<Segment>| {
             pending.log_start <= end && needed_to <= end && sparse_below <= last.base()
         };
-        let Some(last) = pending.segments.last().filter(is_as_then) else { return Ok(None) };
+        let Some(last) = pending.segments.last().filter(is_unchanged_since) else { return Ok(None) };
         pending.position = match last.find(end) {
             Ok(landing) => landing.map_or(last.written(), |landing| landing.position),
             Err(Fault::Disk(error)) => return Err(error),

@@ -36,11 +36,11 @@ pub(crate) struct LogCore {
     pub(super) source: Arc<Source>,
     pub(super) counters: Counters,
     pub(super) health: Health,
-    /// Whether the leader epochs still have an earlier start than `logstead-start`.
+    /// Whether `leader-epoch-checkpoint` still has an earlier log start than `logstead-start`, and must be rewritten.
     pub(super) epochs_are_due: AtomicBool,
 }
 
-/// Counts from the moment at which the log was opened.
+/// Counters since the log was opened.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     /// Changed only with the tail locked.
@@ -137,7 +137,7 @@ impl LogCore {
         self.config().get_hold_for().iter().any(|held| held == group)
     }
 
-    /// Returns true for the logs of offsets and of the states of transactions.
+    /// Returns true for the logs of `__consumer_offsets` and `__transaction_state`.
     pub(crate) fn has_commits(&self) -> bool {
         TopicRole::Offsets.fits(self.topic()) || TopicRole::Transactions.fits(self.topic())
     }
@@ -167,11 +167,11 @@ impl LogCore {
         self.is_created_here
     }
 
-    /// The log start for the offset file, if anything was deleted. Kafka stores it only if it is inside a
-    /// segment. Here it also tells which files of an interrupted deletion must be removed.
+    /// Returns the log start for `log-start-offset-checkpoint`, or `None` if it is 0. Kafka stores it only if it is
+    /// inside a segment. Here recovery also uses it to complete an interrupted deletion.
     pub(crate) fn log_start_to_remember(&self) -> Option<Offset> {
         let start = self.log_start();
-        if start > 0 { Some(start) } else { None }
+        (start > 0).then_some(start)
     }
 
     /// Returns the total length of the `.log` files.
@@ -184,7 +184,7 @@ impl LogCore {
         self.health.failure.get()
     }
 
-    /// Reports the result of work on this partition that has no caller.
+    /// Reports the result of background work on this partition to the store's list of failures.
     #[inline]
     pub(crate) fn report<T>(&self, work: Work, result: &Result<T>) {
         self.env.failures.report_at(
@@ -194,7 +194,7 @@ impl LogCore {
         );
     }
 
-    /// Stops the log for good, and keeps the first error. The caller wakes the waiting threads when it holds no lock.
+    /// Poisons the log, keeping the first error. The caller must wake the waiters once it holds no lock.
     #[cold]
     pub(super) fn fail(&self, error: &Error) -> Error {
         let poisoned = self.health.failure.get_or_init(|| {
@@ -210,7 +210,8 @@ impl LogCore {
         poisoned.clone()
     }
 
-    /// Has maintenance open a failed log again if no sync has failed, so that its files can be trusted.
+    /// Asks maintenance to reopen the log if a transient error has poisoned it. No sync has failed then, so its files
+    /// can be trusted.
     pub(super) fn request_reopening(&self) {
         if self.waits_for_reopening() {
             self.env.reopening.add(self.key());
@@ -218,7 +219,7 @@ impl LogCore {
         }
     }
 
-    /// Returns true if a transient error has stopped the log.
+    /// Returns true if a transient error has poisoned the log.
     pub(crate) fn waits_for_reopening(&self) -> bool {
         let cause = self.failure().and_then(std::error::Error::source);
         cause.and_then(|cause| cause.downcast_ref()).is_some_and(Error::is_transient)
@@ -250,10 +251,10 @@ impl LogCore {
         if self.health.closed.load(Ordering::Acquire) { Err(ErrorKind::Closed.into()) } else { Ok(()) }
     }
 
-    /// The settings of a segment that was never compacted. `ours` is true if this crate has created the log.
-    pub(super) fn segment_config(config: &TopicConfig, ours: bool) -> SegmentConfig {
+    /// Returns the settings of a segment that was never compacted. `is_created_here` is false for a broker's log.
+    pub(super) fn segment_config(config: &TopicConfig, is_created_here: bool) -> SegmentConfig {
         SegmentConfig {
-            origin: if ours { Origin::Appends } else { Origin::Broker },
+            origin: if is_created_here { Origin::Appends } else { Origin::Broker },
             followed: false,
             index_interval_bytes: config.index_interval_bytes,
             segment_index_bytes: config.segment_index_bytes,
@@ -261,7 +262,8 @@ impl LogCore {
         }
     }
 
-    /// Returns true if the next open may rely on all files of the log.
+    /// Returns true if the next open may trust all files of the log: it has not failed, its indexes are complete, and
+    /// no move of the log start is unfinished.
     pub(crate) fn is_whole(&self) -> bool {
         let has_all_indexes = !self.health.lacks_index.load(Ordering::Acquire);
         let has_one_start = self.ends.written_start.load(Ordering::Acquire) <= self.log_start();
@@ -285,7 +287,8 @@ impl LogCore {
         names.map(|names| self.check_writable().map(|()| names)).transpose()
     }
 
-    /// Returns an error if the log has failed or was closed: another log may use its files then.
+    /// Locks `file_names`, so that no segment file is renamed or removed. In a writable store, returns an error if the
+    /// log has failed or was closed, because another log may use its files then.
     pub(super) fn keep_file_names(&self) -> Result<MutexGuard<'_, ()>> {
         let names = self.file_names.lock();
         if !self.env.is_read_only() {
@@ -333,8 +336,8 @@ impl LogCore {
         self.recovery_point() >= end
     }
 
-    /// Returns true if an offset that does not exist was lost, in a log without retention. Compaction leaves
-    /// gaps, but never moves the start. A broker's log may start anywhere.
+    /// For an offset without a record in a log without retention: returns true if the record was lost, and not
+    /// compacted away. Compaction leaves gaps, but never moves the log start. A broker's log may start anywhere.
     pub(crate) fn is_lost(&self, offset: Offset) -> bool {
         let chosen = self.segments.of(offset).filter(|chosen| chosen.segment.base() <= offset);
         self.is_created_here && chosen.is_none_or(|chosen| chosen.segment.is_contiguous())

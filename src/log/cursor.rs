@@ -1,4 +1,4 @@
-//! Reads a log from front to back, and says what it finds in place of records. Callers decide what that means.
+//! Reads a log sequentially, and reports gaps and damage as items, which the caller interprets.
 
 use std::ops::Range;
 
@@ -6,13 +6,13 @@ use super::{Log, ReadOptions, Records};
 use crate::error::{Error, Result};
 use crate::types::Offset;
 
-/// A place in the log of a partition. By default it is offset 0.
+/// A read position in the log of a partition. The default is offset 0.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Cursor {
     pub(crate) next: Offset,
-    /// The log that was read last.
+    /// The `instance` of the log that was read last, to detect a reopen.
     instance: Option<u64>,
-    /// How often its segments had been replaced at the last call of [`Cursor::replay`].
+    /// The log's count of segment swaps at the last call of [`Cursor::replay`].
     exchanges: u64,
 }
 
@@ -39,14 +39,15 @@ impl Cursor {
     pub(crate) fn replay(&mut self, log: &Log, options: ReadOptions) -> Result<Option<Found>> {
         let from = self.next;
         let found = self.advance(log, options)?;
-        // Asked after the read, which may have got the new segments.
+        // Loaded after the read, because the read may already have seen the compacted segments.
         let cleaned = log.compaction.cleaned();
         let was_compacted = std::mem::replace(&mut self.exchanges, cleaned.exchanges) != cleaned.exchanges;
         let is_overtaken = was_compacted && 0 < from && from < cleaned.sparse_below;
         Ok(if is_overtaken { Some(Found::Reopened) } else { found })
     }
 
-    /// Moves past what comes next, and returns it. Returns `None` at the end. After an error the cursor has not moved.
+    /// Returns the next batches, gap or damaged range, and advances past it. Returns `None` at the end of the log.
+    /// After an error the cursor has not moved.
     pub(crate) fn advance(&mut self, log: &Log, options: ReadOptions) -> Result<Option<Found>> {
         if self.instance.replace(log.instance()).is_some_and(|before| before != log.instance()) {
             return Ok(Some(Found::Reopened));

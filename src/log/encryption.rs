@@ -1,16 +1,16 @@
 //! Encrypted logs: records are encrypted before the log's end is locked, for the offsets that they are going to get.
 //!
-//! If a marker of a transaction takes this offset first, the records are encrypted again. Compression, checksums and
-//! sequence numbers are added before that, so the paths of all writers are the same as without encryption. A read
-//! decrypts a batch into a buffer with the layout of a plain one, and only as many records as the reader wants. The
-//! index by keys and headers, compaction and retention need no values, so they work without keys; only indexed headers
-//! have to be decrypted.
+//! If a transaction marker takes those offsets first, the records are encrypted again. Compression, checksums and
+//! sequence numbers are added before encryption, so all writers take the same path as without it. A read decrypts a
+//! batch into a buffer with the layout of a plain one, and only as many records as the reader wants. The key index,
+//! compaction and retention need no values, so they work without encryption keys; only indexed headers have to be
+//! decrypted.
 
 #[cfg(feature = "encryption")]
 pub(crate) mod topic_keys;
 
 use super::Log;
-use super::records::Part;
+use super::records::BatchSlice;
 #[cfg(feature = "events")]
 use crate::cipher::Prepared;
 use crate::cipher::{LogCipher, Opened, SharedKeyring};
@@ -27,7 +27,7 @@ pub(crate) const TOPIC_KEYS: &str = "logstead-keys";
 #[derive(Debug)]
 pub(super) struct Encryption {
     cipher: LogCipher,
-    /// Only one thread encrypts at a time, so that no other one takes its offsets.
+    /// Held from encrypting to appending, so that no other writer takes the offsets that the records are encrypted for.
     turn: Mutex<()>,
     #[cfg(feature = "encryption")]
     checked: topic_keys::KeyringCheck,
@@ -49,17 +49,16 @@ impl Encryption {
         &self.cipher
     }
 
-    /// Decrypts the records of a batch from `from` to `to`. Returns those before the first one that cannot be
-    /// decrypted, and its error if it is the first that is wanted. The records after `to` have neither value nor
-    /// headers.
+    /// Decrypts the records of a batch from `from` to `to`; later records get neither value nor headers. If a record
+    /// cannot be decrypted, returns the records before it and its offset, or its error if it is the first one wanted.
     pub(super) fn open(
         &self,
         header: &BatchHeader,
         section: &[u8],
         (from, to): (Offset, Offset),
-        make: impl FnOnce(Region) -> Part,
+        make: impl FnOnce(Region) -> BatchSlice,
         region: impl FnOnce(Vec<u8>) -> Region,
-    ) -> Result<(Part, Option<Offset>)> {
+    ) -> Result<(BatchSlice, Option<Offset>)> {
         let Opened { buffer, records, keys, failed } = self.cipher.open(header, section, from..to)?;
         let part = make(region(buffer).slice(records)).decrypted(keys);
         match failed {
@@ -137,7 +136,7 @@ impl Log {
             }
             let appended = self.append_plain(&mut encrypted, Some(end), now_ms);
             let is_overtaken = |error: &Error| matches!(error.kind(), ErrorKind::OffsetMismatch { .. });
-            // Markers of transactions are appended without a turn.
+            // Transaction markers are appended without the `turn` lock, so one may have taken the offsets.
             if expected_end.is_none() && appended.as_ref().is_err_and(is_overtaken) {
                 continue;
             }

@@ -9,7 +9,8 @@ use crate::types::Offset;
 #[derive(Debug)]
 pub(super) struct Ends {
     pub(super) log_start: AtomicI64,
-    /// The start that one of the files may have. It is after `log_start` while a move is under way, or has failed.
+    /// The log start that may already be on disk. It is above `log_start` while a move of the start is in progress, or
+    /// after one has failed.
     pub(super) written_start: AtomicI64,
     pub(super) log_end: AtomicI64,
     pub(super) high_watermark: AtomicI64,

@@ -7,7 +7,7 @@
 use crate::segment::Segment;
 use crate::sync::{Arc, Mutex};
 
-/// In a log with fewer segments, each of them is checked.
+/// With fewer segments than this, a search checks each segment and keeps no list.
 const MANY: usize = 64;
 
 /// For each of the first segments of a log, the largest timestamp up to its end. It contains closed segments
@@ -24,13 +24,12 @@ pub(super) struct Maxima {
 struct List(Vec<i64>);
 
 impl Maxima {
-    /// Returns the index of the first segment, from `first` on, that may have a record with at least this
-    /// timestamp, or the number of segments if there is none. Uses only remembered values and never reads
-    /// from the disk.
+    /// Returns the index of the first segment, from `first` on, that may have a record with at least this timestamp, or
+    /// the number of segments if there is none. Uses only cached timestamps and does no I/O.
     pub(super) fn first_as_young(&self, segments: &[Arc<Segment>], first: usize, timestamp: i64) -> usize {
         let begin = if segments.len() < MANY { first } else { self.search(segments, first, timestamp) };
-        let mut behind = segments.iter().skip(begin);
-        let found = behind.position(|segment| !self.is_older(segment, timestamp));
+        let mut remaining = segments.iter().skip(begin);
+        let found = remaining.position(|segment| !self.is_older(segment, timestamp));
         found.map_or(segments.len(), |older| begin + older)
     }
 
@@ -52,7 +51,7 @@ impl Maxima {
         segment.known_youngest().is_some_and(|youngest| youngest < timestamp)
     }
 
-    /// Must be called with the list of segments locked for writing.
+    /// Clears the cached maxima. The list of segments must be locked for writing.
     pub(super) fn forget(&self) {
         *self.list.lock() = None;
     }

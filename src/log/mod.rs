@@ -9,7 +9,7 @@
 //!   directory, compresses or computes a checksum. A roll creates its files with `tail` unlocked, while
 //!   `rolling` is set.
 //! - In a `Disk` topic the name of a new segment is synced before the high watermark enters it.
-//! - Nothing is cut that readers of a live segment may see, and nothing below the committed end.
+//! - Truncation never removes bytes that readers of a live segment may see, nor anything below the committed end.
 //! - A failed sync poisons the log; it is not retried.
 //! - All segments before the one with the saved recovery point have complete indexes on disk.
 //! - Files of segments are renamed, replaced or removed only with `file_names` locked and the log open, so they
@@ -128,9 +128,9 @@ pub(crate) struct Log {
     pub(crate) waiters: Arc<Waiters>,
     pub(crate) compaction: compact::CompactionState,
     key_index: LazyKeyIndex,
-    /// Only in a read-only store. Others may have ten thousand logs, so it is boxed.
+    /// `Some` only in a read-only store. Boxed, because a writable store may have ten thousand logs.
     follow: Option<Box<FollowerState>>,
-    /// Only in encrypted topics, and boxed for the same reason.
+    /// `Some` only in encrypted topics. Boxed to keep the other logs small.
     encryption: Option<Box<encryption::Encryption>>,
     pub(crate) placement: placement::PlacementGate,
 }
@@ -174,19 +174,20 @@ impl Log {
         self.follow.as_deref().map(|follow| Follower::of(self, follow))
     }
 
-    /// In a read-only store, takes over what the writer has done since the last call.
+    /// In a read-only store, catches up with the changes that the writer process has made since the last call.
     pub(crate) fn refresh(&self) -> Result<()> {
         let Some(follower) = self.follower() else { return Ok(()) };
         follower.refresh()
     }
 
-    /// Returns the recovery point for the offset file. A broker repairs only the segment that contains it and
-    /// later ones, so it stays inside a sealed segment until the length and the indexes of that one are durable.
+    /// Returns the recovery point to write to `recovery-point-offset-checkpoint`. A broker recovers only the segment
+    /// that contains that offset and later ones. So it stays inside a sealed segment until that segment's length and
+    /// indexes are durable.
     pub(crate) fn recovery_point_to_remember(&self) -> Offset {
         self.flush.unsynced.remember(self.recovery_point())
     }
 
-    /// Stops the log for good after a failed sync, and wakes waiting threads. The first error is kept.
+    /// Poisons the log after a failed sync, and wakes the waiters. The first error is kept.
     #[cold]
     pub(crate) fn poison(&self, error: &Error) -> Error {
         let poisoned = self.fail(error);
@@ -194,7 +195,8 @@ impl Log {
         poisoned
     }
 
-    /// Wakes everyone who is affected by a failure. This can run user code, so no lock may be held.
+    /// Wakes all waiters of a failed log, and requests a reopen if the error is transient. Waking can run user code, so
+    /// no lock may be held.
     #[cold]
     fn notify_failure(&self) {
         self.env.journal.note_failure(self);
@@ -204,7 +206,7 @@ impl Log {
         self.env.senders.wake();
     }
 
-    /// Commits as much as possible, and accepts no more appends.
+    /// Refuses further appends, and syncs what was appended, ignoring errors.
     pub(crate) fn commit_last(self: &Arc<Self>) {
         self.health.close();
         // A sync reports its own failure.
@@ -226,11 +228,13 @@ impl Log {
             segment.unmap_log();
         }
         let synced = active.cut_zeros().and_then(|()| self.sync_everything());
+        // Leads the group commit until the end of the function, so that no other thread syncs.
         let _lead = synced?;
         active.check_name()?;
         let stop = self.flush.committed_file.write_stop(self, &active);
         if self.settings.on_disk() {
-            // After a clean stop this file is preferred to the offset file, which has no checksum.
+            // After a clean shutdown, recovery prefers `logstead-committed` to the recovery point checkpoint, which has
+            // no checksum.
             self.flush.committed_file.sync()?;
         }
         active.end_index();
@@ -251,7 +255,8 @@ impl Log {
         Ok(())
     }
 
-    /// Writes the files without which the next open reads more.
+    /// Writes the optional files that speed up the next open: the producer snapshot, the restart point and the checksum
+    /// of the directory listing.
     fn write_last_hints(&self, active: &Segment) -> Result<()> {
         if self.env.clean_mark.is_kept() && self.flush.committed_file.is_untouched() {
             return Ok(());
@@ -281,7 +286,7 @@ impl Log {
         for segment in self.segments.all().iter() {
             segment.unmap();
         }
-        // This list would keep the files open.
+        // The store's list of unsynced logs would keep the files open.
         self.env.flush.unsynced.forget(self);
         self.env.failures.end_in_partition(self.topic(), self.partition);
         self.notify_failure();

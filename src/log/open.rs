@@ -64,6 +64,8 @@ impl Log {
         opened
     }
 
+    /// Makes one attempt to recover the directory and build the log. In a read-only store it fails if the writer is
+    /// just renaming or removing files; [`Log::open`] then retries.
     pub(super) fn open_once(
         env: &Arc<LogEnv>,
         topic: &TopicName,
@@ -76,7 +78,7 @@ impl Log {
         let mut opening = Opening::new(env, topic, partition, config, hints, &pins)?;
         let (segments, next_offset) = opening.segments()?;
         if let Some(name) = &opening.in_flux {
-            return Err(opening.in_motion(name));
+            return Err(opening.in_flux_error(name));
         }
         let log_start = opening.log_start(&segments);
         let leader_epoch = opening.leader_epoch();
@@ -127,6 +129,8 @@ impl Log {
                 None
             },
         });
+        // If the log is exactly as its last clean close left it, `logstead-committed` needs no write until the first
+        // change.
         let ends_as_closed = stop
             .is_some_and(|stop| (stop.end.segment_base, stop.end.end_offset) == (active.base(), next_offset));
         if hints.clean && ends_as_closed && events.is_empty() {
@@ -139,8 +143,8 @@ impl Log {
         Ok((log, events))
     }
 
-    /// Prepares a recovered log for appends, and returns what else the report of its recovery has to say.
-    /// `may_lack_aborts` is true if a crash may have left the indexes of aborted transactions incomplete.
+    /// Prepares a recovered log for appends, and returns additional events for the recovery report. `may_lack_aborts`
+    /// is true if a crash may have left the indexes of aborted transactions incomplete.
     fn begin_writing(
         self: &Arc<Self>,
         active: &Arc<Segment>,
@@ -173,7 +177,7 @@ impl Log {
             env.cleaner.request(CleanerWork::Index);
         }
         if let Some(span_ms) = span_ms(&config) {
-            // The deadline of a partition that is not open does not allow for new records.
+            // The retention deadline was computed while the partition was closed, so it does not cover new records.
             env.cleaner.request_check(self.key(), CHECK_PAUSE.min(Duration::from_millis(span_ms)));
         }
         // The transactions in a broker's log belong to its producers, which cannot continue here.

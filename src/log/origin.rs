@@ -1,4 +1,4 @@
-//! Tells from `meta.properties` whether a broker has ever used the directory of a store.
+//! Determines from `meta.properties` whether a broker has ever used the directory of a store.
 
 use std::path::Path;
 

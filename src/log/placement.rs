@@ -1,7 +1,7 @@
 //! Lets a topic that has grown record, before an append, that a sender has chosen the partition of a key.
 //!
 //! The check is in the log so that it covers every way to append: a record with a key counts as the sender's choice
-//! unless the default partitioner has said otherwise (`BatchBuilder::mark_last_as_hashed`).
+//! unless the default partitioner has marked it as hashed (`BatchBuilder::mark_last_as_hashed`).
 
 use super::LogCore;
 use crate::error::Result;
@@ -9,7 +9,7 @@ use crate::record::Sealed;
 use crate::sync::{Arc, OnceLock};
 use crate::types::Offset;
 
-/// The part of a topic that has to hear of appends: see `topic::growth::promise`.
+/// A callback by which a topic is notified before appends: see `topic::growth::promise`.
 pub(crate) trait PlacementWatch: Send + Sync {
     /// Whether [`PlacementWatch::before_append`] has to be called. It takes no lock.
     fn is_armed(&self) -> bool;
@@ -18,7 +18,7 @@ pub(crate) trait PlacementWatch: Send + Sync {
     fn before_append(&self, partition: i32, log_end: Offset, has_chosen_keys: bool) -> Result<()>;
 }
 
-/// The watch of a log. Only the topics of the program have one, because only these can grow.
+/// Holds the [`PlacementWatch`] of a log. Only user topics have one, because only they can get more partitions.
 #[derive(Default)]
 pub(crate) struct PlacementGate(OnceLock<Arc<dyn PlacementWatch>>);
 
@@ -33,7 +33,8 @@ impl PlacementGate {
         self.0.get().filter(|watch| watch.is_armed())
     }
 
-    /// Tells the topic of these batches. It can sync a file, so the tail must not be locked.
+    /// Notifies the watch, if it is armed, before these batches are appended. That can sync a file, so the tail must
+    /// not be locked.
     #[inline]
     pub(super) fn record(&self, log: &LogCore, batches: &[Sealed]) -> Result<()> {
         let Some(watch) = self.armed_watch() else { return Ok(()) };
@@ -41,8 +42,8 @@ impl PlacementGate {
         watch.before_append(log.partition, log.log_end(), has_chosen_keys(batches))
     }
 
-    /// Whether a growth has begun since [`PlacementGate::record`], so that it has to be called again. The tail must be
-    /// locked: a growth arms the watch first, and then reads the end of the log under that lock.
+    /// Returns true if the topic has begun to grow since [`PlacementGate::record`], which must then be called again.
+    /// The tail must be locked: adding partitions arms the watch first, and then reads the log end under that lock.
     #[inline]
     pub(super) fn is_unrecorded(&self, batches: &[Sealed]) -> bool {
         self.armed_watch().is_some() && has_chosen_keys(batches)

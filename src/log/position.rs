@@ -19,8 +19,9 @@ pub(crate) fn record_sum(record: &RecordRef<'_>) -> u32 {
     fields.into_iter().fold(crc32c::crc32c(&record.timestamp_ms().to_le_bytes()), crc32c::crc32c_append)
 }
 
-/// Returns the offset up to which a reader at `position` has read everything: that of its next record, or its end.
-/// What cannot be read counts as a record, and so does what was deleted, unless it is known to be none.
+/// Returns the offset up to which a reader at `position` has read everything: the offset of its next record, or the end
+/// of the log for its isolation level. Unreadable offsets count as records, and so do deleted ones, unless they are
+/// known to have had no records.
 pub(crate) fn read_up_to(log: &Log, position: Offset, level: IsolationLevel) -> Offset {
     let start = log.log_start();
     if position < start && position < deleted_records_end(log, start) {
@@ -35,14 +36,14 @@ pub(crate) fn read_up_to(log: &Log, position: Offset, level: IsolationLevel) -> 
         return from;
     }
     let Ok(next) = log.position_from(from, i64::MIN, level) else { return from };
-    // A search steps over records that are deleted meanwhile.
+    // If retention has passed `from` meanwhile, the search may have skipped records that were unread.
     if log.log_start() > from {
         return from;
     }
     next.max(from)
 }
 
-/// Returns the offset after the last one before `start` that may have had a record. The log starts there.
+/// Returns one past the last offset below the log start `start` that may have had a record.
 pub(crate) fn deleted_records_end(log: &Log, start: Offset) -> Offset {
     read_records_end(log.env.storage.as_ref(), &log.dir, start).unwrap_or(start)
 }
@@ -67,7 +68,7 @@ pub(crate) fn records_end(log: &Log, end: Offset, level: IsolationLevel) -> Offs
     let mut high = end;
     let mut step = 1;
     while low < high {
-        // It is usually near the end.
+        // Gallop backwards from `end`, because the result is usually near it; never go below the midpoint.
         let position = (high - step).max(low.midpoint(high));
         if read_up_to(log, position, level) >= end {
             high = position;
@@ -79,8 +80,8 @@ pub(crate) fn records_end(log: &Log, end: Offset, level: IsolationLevel) -> Offs
     high
 }
 
-/// Returns `false` if the log has lost a record that was read at `offset`, for example because it was restored from
-/// an older copy. `is_same` gets the record that is there now. One that was deleted or erased is not lost.
+/// Returns `false` if the log has lost a record that was read at `offset`, for example because it was restored from an
+/// older copy. `is_same` checks the record that has this offset now. A deleted or erased record is not lost.
 pub(crate) fn still_has(log: &Log, offset: Offset, is_same: &dyn Fn(&RecordRef<'_>) -> bool) -> Result<bool> {
     if offset >= log.high_watermark() {
         return Ok(false);
@@ -93,7 +94,7 @@ pub(crate) fn still_has(log: &Log, offset: Offset, is_same: &dyn Fn(&RecordRef<'
     }
 }
 
-/// Makes the records below a position durable, so that no power cut gives their offsets to others.
+/// Makes the records below `position` durable, so that their offsets cannot be reused after a power cut.
 pub(crate) fn sync_below(log: &Arc<Log>, position: Offset) -> Result<()> {
     match log.follower() {
         Some(follower) => retried(log, || follower.sync()),
@@ -104,5 +105,5 @@ pub(crate) fn sync_below(log: &Arc<Log>, position: Offset) -> Result<()> {
 
 fn batch_with(log: &Log, offset: Offset) -> Option<BatchHeader> {
     let found = log.segment_of(offset)?.segment.find(offset).ok()??;
-    if found.header.base_offset <= offset { Some(found.header) } else { None }
+    (found.header.base_offset <= offset).then_some(found.header)
 }

@@ -1,4 +1,4 @@
-//! Why a write is made. Its purpose decides whether it goes on in a full queue, a full store or a full disk.
+//! The purpose of a write, which decides whether it may proceed in a full queue, a full store or on a full disk.
 //!
 //! A size limit is `max_store_bytes`, or the free space of the disk without its headroom.
 //!
@@ -21,18 +21,18 @@ use crate::sync::{Arc, thread_local};
 pub(crate) enum Purpose<'h> {
     /// New records.
     Records,
-    /// New records that follow from a job. The job cannot end without them, and its commit makes room.
+    /// Records that the handler of a job writes. The job cannot finish without them, and its commit frees space.
     ResultOf(&'h Handling),
     /// Tombstones of a compacted topic, which let a compaction free space.
     Tombstones,
     /// Offsets of groups, states and markers of transactions, and what opening and closing write.
     Commit,
-    /// What has to be written so that records can be removed.
+    /// Metadata that must be written before records can be deleted.
     Deletion,
 }
 
 impl Purpose<'_> {
-    /// Returns the purpose of a batch that has got its room, for which the job no longer matters.
+    /// Drops the reference to the job, which no longer matters once a batch has passed the size checks.
     pub(crate) fn without_job(self) -> Purpose<'static> {
         match self {
             Purpose::Records | Purpose::ResultOf(_) => Purpose::Records,
@@ -47,11 +47,11 @@ impl Purpose<'_> {
     }
 }
 
-/// What the rules for room ask a worker pool. The calls are made with no lock held.
+/// The state of a worker pool that the size checks need. The methods are called with no lock held.
 pub(crate) trait JobSource: Send + Sync {
     fn group(&self) -> &str;
 
-    /// Returns true if no earlier record of its partition is unfinished, for a record that this worker has.
+    /// Returns true if this worker is handling the oldest unfinished record of a partition.
     fn has_oldest(&self, worker: usize) -> bool;
 
     /// Returns true if the pool has finished records whose commit is still to come.
@@ -60,16 +60,17 @@ pub(crate) trait JobSource: Send + Sync {
     fn is_stop_asked(&self) -> bool;
 }
 
-/// The job that one worker of a pool has.
+/// Identifies the job that one worker of a pool is handling.
 #[derive(Clone)]
 pub(crate) struct Handling {
     pub(crate) pool: Arc<dyn JobSource>,
     pub(crate) worker: usize,
-    /// Whether a wait for room ends when the pool is told to stop.
+    /// Whether a wait for free space ends when the pool is asked to stop.
     pub(crate) ends_at_stop: bool,
 }
 
-// A `Record` refers to this, and programs pass records to `catch_unwind`. The pool is only asked questions.
+// A `Record` refers to a `Handling`, and programs pass records to `catch_unwind`. The pool is only queried, never
+// changed.
 impl RefUnwindSafe for Handling {}
 
 impl fmt::Debug for Handling {
@@ -79,7 +80,8 @@ impl fmt::Debug for Handling {
 }
 
 thread_local! {
-    /// A handler sends with a producer of its own, so its call has no argument that says which job it has.
+    /// The job of the handler that runs on this thread. A handler sends with its own producer, so no argument of the
+    /// call can identify the job.
     static OF_HANDLER: RefCell<Option<Handling>> = const { RefCell::new(None) };
 }
 
@@ -97,7 +99,7 @@ impl Handling {
         handle();
     }
 
-    /// Returns the job from which a write follows, if there is one.
+    /// Returns the job that causes a write: the one in `purpose`, or that of the handler on this thread.
     pub(super) fn of(purpose: Purpose<'_>) -> Option<Handling> {
         match purpose {
             Purpose::ResultOf(handling) => Some(handling.clone()),

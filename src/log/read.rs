@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use super::encryption::{Encryption, is_marker};
 use super::producers::TxnEnds;
-use super::records::Part;
-use super::segments::Chosen;
+use super::records::BatchSlice;
+use super::segments::LocatedSegment;
 use super::stored::SharedFile;
 use super::{Log, Records, SharedRecord};
 use crate::config::IsolationLevel;
@@ -101,8 +101,8 @@ impl Log {
         self.read_on(&mut None, from, options)
     }
 
-    /// Like [`Log::read`], for a reader that continues: with `cursor` the batch is found without a search.
-    /// Moves `cursor` to the end of what was read.
+    /// Like [`Log::read`], for a sequential reader: `cursor` caches the file position, which saves the index search.
+    /// Moves `cursor` to the end of the result.
     pub(crate) fn read_on(
         &self,
         cursor: &mut Option<ReadCursor>,
@@ -112,6 +112,8 @@ impl Log {
         retried(self, || self.read_once(cursor, from, options))
     }
 
+    /// One attempt of [`Log::read_on`]. Reads segment after segment until it has records and `max_bytes` is reached or
+    /// a segment is read only in part.
     fn read_once(
         &self,
         cursor: &mut Option<ReadCursor>,
@@ -148,7 +150,7 @@ impl Log {
                 Ok(()) => {}
                 // Returns what comes before the damage. The next read starts at the damage.
                 Err(_) if records.next_offset().is_some() => break,
-                Err(fault) => self.read_behind_damage(&chosen, at..end, options, &mut records, fault)?,
+                Err(fault) => self.read_after_damage(&chosen, at..end, options, &mut records, fault)?,
             }
             match records.next_offset() {
                 // Compaction has left no records here.
@@ -165,7 +167,8 @@ impl Log {
         Ok(records)
     }
 
-    /// Returns how far these offsets can be read, or an error if the first one waits to be written again.
+    /// Returns the end of the readable prefix of `offsets`, or an error if it is empty. In a poisoned log, offsets that
+    /// must first be rewritten from the journal are not readable.
     #[inline]
     fn readable_end(&self, offsets: Range<Offset>) -> Result<Offset> {
         let waiting = self.awaits_rewrite();
@@ -193,7 +196,7 @@ impl Log {
             && self.encryption.is_none()
             && self.failure().is_none()
             && (self.log_start()..end).contains(&offset)
-            && let Some(record) = self.get_again(offset)
+            && let Some(record) = self.get_from_verified_batch(offset)
         {
             return Ok(Some(record));
         }
@@ -209,22 +212,22 @@ impl Log {
         Ok(records.into_first().filter(|first| first.record().offset() == offset))
     }
 
-    /// Returns the record at `offset` if its batch was read before, which saves most of the work. Otherwise, and after
-    /// any error, the caller must read the batch.
-    fn get_again(&self, offset: Offset) -> Option<SharedRecord> {
+    /// The fast path of [`Log::get`]: returns the record at `offset` if its batch was already verified by an earlier
+    /// read. On `None`, which includes all errors, the caller must read the batch.
+    fn get_from_verified_batch(&self, offset: Offset) -> Option<SharedRecord> {
         let chosen = self.segment_of(offset)?;
         let CheckedBatch { position, header, section } = chosen.segment.find_checked(offset)?;
         if header.last_offset() >= chosen.next_base {
             return None;
         }
         let known = record_start(&chosen.segment, position, &header, &section, offset);
-        let part = Part::new(&self.source, (position, header), section, offset, known);
+        let part = BatchSlice::new(&self.source, (position, header), section, offset, known);
         self.source.read.add((header.next_offset() - offset) as u64, header.size() as u64);
         Some(SharedRecord::first_of(part))
     }
 
-    /// Reads the batch that contains the offset `from`, from there on. `position` says where the batch probably
-    /// lies in its segment, which saves the search for it.
+    /// Reads the batch that contains `from`, beginning at that offset. `position` is a hint for the batch's byte
+    /// position in its segment, which saves the index search if it is right.
     pub(crate) fn read_near(
         &self,
         from: Offset,
@@ -235,7 +238,7 @@ impl Log {
         let end = self.read_end(isolation_level)?;
         if (self.log_start()..end).contains(&from)
             && self.failure().is_none()
-            && let Some(records) = self.try_near(from, position, options)
+            && let Some(records) = self.try_read_at_position(from, position, options)
         {
             self.source.read.add(records.len() as u64, records.stored_bytes() as u64);
             return Ok(records);
@@ -243,18 +246,19 @@ impl Log {
         self.read(from, options)
     }
 
-    fn try_near(&self, from: Offset, position: u32, options: ReadOptions) -> Option<Records> {
-        // The segment may have been rewritten. Then this can be the middle of a record, whose content must not be
-        // taken for a batch.
+    /// Reads the batch at the byte `position`. Returns `None` if it does not contain `from`, or on any error.
+    fn try_read_at_position(&self, from: Offset, position: u32, options: ReadOptions) -> Option<Records> {
+        // If the segment was rewritten, the hint can point into a record, whose content must not be mistaken for a
+        // batch.
         let chosen = self.segment_of(from).filter(|chosen| chosen.segment.can_check_positions())?;
         chosen.segment.will_read_position(position.into());
-        let landing = chosen.segment.batch_at(position.into()).ok()??;
-        let header = &landing.header;
+        let first_batch = chosen.segment.batch_at(position.into()).ok()??;
+        let header = &first_batch.header;
         if !(header.base_offset..header.next_offset()).contains(&from) {
             return None;
         }
         let mut records = Records::default();
-        self.read_from(&chosen, landing, from, from + 1, options, &mut records).ok()?;
+        self.read_from(&chosen, first_batch, from, from + 1, options, &mut records).ok()?;
         records.next_offset().map(|_| records)
     }
 
@@ -264,7 +268,8 @@ impl Log {
         retried(self, || self.find_time_once(0, timestamp, level))
     }
 
-    /// Returns where a reader begins that wants the records from this time on: at the first one, or at the end.
+    /// Returns the offset of the first record that is not older than `timestamp`, or the end of the log if there is
+    /// none.
     pub(crate) fn position_for_time(&self, timestamp: i64, level: IsolationLevel) -> Result<Offset> {
         self.position_from(0, timestamp, level)
     }
@@ -281,6 +286,8 @@ impl Log {
         Ok(retried(self, || self.find_time_once(from, timestamp, level))?.map_or(end, |(offset, _)| offset))
     }
 
+    /// One attempt of a search by time from the offset `from` on. Skips segments whose cached largest timestamp is too
+    /// old, and searches the others in order.
     fn find_time_once(
         &self,
         from: Offset,
@@ -308,15 +315,17 @@ impl Log {
                 Ok(None) => at = chosen.next_base,
                 // Records were deleted during the search.
                 Err(_) if at < self.log_start() => at = self.log_start(),
-                Err(fault) => return Err(self.explain(&chosen, at, end, fault)),
+                Err(fault) => return Err(self.error_for_fault(&chosen, at, end, fault)),
             }
         }
         if end < wanted_end { Err(self.not_rewritten()) } else { Ok(None) }
     }
 
+    /// Searches one segment for the first record in `start..end` that is not older than `timestamp`, and returns its
+    /// offset and timestamp.
     fn search_time(
         &self,
-        chosen: &Chosen,
+        chosen: &LocatedSegment,
         start: Offset,
         end: Offset,
         timestamp: i64,
@@ -326,8 +335,9 @@ impl Log {
         let had_index = segment.has_index_in_memory();
         if segment.youngest()? < timestamp {
             if segment.is_contiguous() || segment.lost_from().is_some() {
-                // The largest timestamp is only reliable if no records are missing at the end.
-                self.land(chosen, chosen.next_base.min(end) - 1)?;
+                // The largest timestamp is only reliable if no records are missing at the end. Seeking the last offset
+                // fails if some are.
+                self.seek_batch(chosen, chosen.next_base.min(end) - 1)?;
             }
             if segment.is_sealed() && chosen.next_base <= end {
                 // The next search skips this segment, so its index need not stay in memory.
@@ -340,13 +350,14 @@ impl Log {
         }
         let mut at = chosen.segment.offset_before(timestamp)?.max(start);
         while at < chosen.next_base.min(end) {
-            let Some(landing) = self.land(chosen, at)?.filter(|landing| landing.header.base_offset < end)
+            let Some(first_batch) =
+                self.seek_batch(chosen, at)?.filter(|first_batch| first_batch.header.base_offset < end)
             else {
                 break;
             };
             let options =
                 ReadOptions { isolation_level, ..ReadOptions::max_bytes(SEARCH_BYTES).without_values() };
-            let mut walk = self.walk(chosen, landing, start, end, options)?;
+            let mut walk = self.walk(chosen, first_batch, start, end, options)?;
             walk.not_older_than = timestamp;
             while let Some(part) = walk.next(&mut Records::default())? {
                 let mut records = Records::default();
@@ -361,14 +372,15 @@ impl Log {
         Ok(None)
     }
 
-    /// Returns how the transactions in these offsets have ended.
+    /// Returns the outcomes (committed or aborted) of the transactions in these offsets.
     pub(super) fn transaction_ends(&self, offsets: Range<Offset>) -> Result<TxnEnds> {
         let ends = self.producers.ends_in(offsets)?;
-        // The lists of aborted transactions go with their topic, and a missing list looks like an empty one.
+        // Deleting a topic removes its transaction indexes, and a missing index looks like an empty one.
         self.check_not_deleted().map(|()| ends)
     }
 
-    pub(super) fn segment_of(&self, offset: Offset) -> Option<Chosen> {
+    /// Returns the segment for `offset`. In a read-only store, also records it as recently read.
+    pub(super) fn segment_of(&self, offset: Offset) -> Option<LocatedSegment> {
         let chosen = self.segments.of(offset)?;
         if let Some(follower) = self.follower() {
             follower.record_read(&chosen.segment);
@@ -376,10 +388,12 @@ impl Log {
         Some(chosen)
     }
 
+    /// Reads batches of one segment into `records`. Begins at `cursor` if that points to `from` in this segment, and
+    /// searches the index otherwise. Moves `cursor` past the batches read.
     fn read_segment(
         &self,
         cursor: &mut Option<ReadCursor>,
-        chosen: &Chosen,
+        chosen: &LocatedSegment,
         from: Offset,
         end: Offset,
         options: ReadOptions,
@@ -390,14 +404,14 @@ impl Log {
             Some(cursor) => chosen.segment.find_at(cursor.position, from)?,
             None => None,
         };
-        let landing = match known {
-            Some(landing) => landing,
-            None => match self.land(chosen, from)? {
-                Some(landing) => landing,
+        let first_batch = match known {
+            Some(first_batch) => first_batch,
+            None => match self.seek_batch(chosen, from)? {
+                Some(first_batch) => first_batch,
                 None => return Ok(()),
             },
         };
-        let next = self.read_from(chosen, landing, from, end, options, records)?;
+        let next = self.read_from(chosen, first_batch, from, end, options, records)?;
         match (cursor, next) {
             (Some(cursor), Some((position, offset))) if cursor.is_of(&chosen.segment) => {
                 cursor.position = position;
@@ -411,37 +425,39 @@ impl Log {
         Ok(())
     }
 
-    /// Returns the batch where a read of `from` begins. If offsets have no gaps, it must contain `from`.
-    fn land(&self, chosen: &Chosen, from: Offset) -> Result<Option<FoundBatch>, Fault> {
-        let landing = chosen.segment.find(from)?;
+    /// Finds the batch where a read of `from` begins. Fails if records are missing: in a segment without compaction
+    /// gaps the batch must contain `from`.
+    fn seek_batch(&self, chosen: &LocatedSegment, from: Offset) -> Result<Option<FoundBatch>, Fault> {
+        let first_batch = chosen.segment.find(from)?;
         let is_contiguous = chosen.segment.is_contiguous();
         let why = Invalid::Field { name: "base offset", why: "the records before it are missing" };
-        match &landing {
-            Some(landing) if is_contiguous && from < landing.header.base_offset => {
-                Err(Fault::Bytes { position: landing.position, why })
+        match &first_batch {
+            Some(first_batch) if is_contiguous && from < first_batch.header.base_offset => {
+                Err(Fault::Bytes { position: first_batch.position, why })
             }
             None if is_contiguous => Err(Fault::Bytes { position: chosen.segment.visible(), why }),
             None if chosen.segment.lost_from().is_some() => {
                 Err(Fault::Bytes { position: chosen.segment.visible(), why: END_IS_MISSING })
             }
-            _ => Ok(landing),
+            _ => Ok(first_batch),
         }
     }
 
-    /// Returns the position and the offset of the batch after those that were read, if they are known.
+    /// Reads consecutive batches from `first_batch` on into `records`, up to the limits in `options`. Returns the byte
+    /// position and the offset of the next batch, if they are known.
     fn read_from(
         &self,
-        chosen: &Chosen,
-        landing: FoundBatch,
+        chosen: &LocatedSegment,
+        first_batch: FoundBatch,
         from: Offset,
         end: Offset,
         options: ReadOptions,
         records: &mut Records,
     ) -> Result<Option<(u64, Offset)>, Fault> {
-        if landing.header.base_offset >= end {
+        if first_batch.header.base_offset >= end {
             return Ok(None);
         }
-        let mut walk = self.walk(chosen, landing, from, end, options)?;
+        let mut walk = self.walk(chosen, first_batch, from, end, options)?;
         let enough = records.stored_bytes().saturating_add(options.max_bytes.max(1));
         let is_mapped = walk.region.is_mapped();
         let ends_early = |records: &Records| {
@@ -466,15 +482,15 @@ impl Log {
                 Err(fault) => return Err(fault),
             }
         }
-        Ok(walk.expected.map(|offset| (landing.position + walk.at as u64, offset)))
+        Ok(walk.expected.map(|offset| (first_batch.position + walk.at as u64, offset)))
     }
 
-    /// Reads `offsets` although there is damage before them: the batch with the first offset is found by its
-    /// checksum. If that batch is lost too, the error says where reading can continue.
+    /// Handles a `fault` of a read of `offsets`. If the damage lies before them, finds the batch with the first offset
+    /// by its checksum, and reads from there. If that batch is damaged too, the error says where reading can resume.
     #[cold]
-    fn read_behind_damage(
+    fn read_after_damage(
         &self,
-        chosen: &Chosen,
+        chosen: &LocatedSegment,
         offsets: Range<Offset>,
         options: ReadOptions,
         records: &mut Records,
@@ -482,39 +498,40 @@ impl Log {
     ) -> Result<()> {
         let from = offsets.start;
         let end = offsets.end;
-        if let Some(error) = self.not_damage(chosen, &fault) {
+        if let Some(error) = self.non_corruption_error(chosen, &fault) {
             return Err(error);
         }
         let found = match chosen.segment.find_behind_damage(from) {
             Ok(found) => found,
-            Err(fault) => return Err(self.explain(chosen, from, end, fault)),
+            Err(fault) => return Err(self.error_for_fault(chosen, from, end, fault)),
         };
         let resume_at = match found {
-            Some(landing) if landing.header.base_offset <= from => {
-                match self.read_from(chosen, landing, from, end, options, records) {
+            Some(first_batch) if first_batch.header.base_offset <= from => {
+                match self.read_from(chosen, first_batch, from, end, options, records) {
                     Ok(_) => return Ok(()),
                     Err(Fault::Disk(error)) => return Err(error),
-                    Err(Fault::Bytes { .. }) => landing.header.next_offset(),
+                    Err(Fault::Bytes { .. }) => first_batch.header.next_offset(),
                 }
             }
-            Some(landing) => landing.header.base_offset,
+            Some(first_batch) => first_batch.header.base_offset,
             None => chosen.next_base,
         };
         Err(self.corrupt(chosen, from..resume_at.min(chosen.next_base).min(end), fault))
     }
 
-    /// Reads bytes, beginning with a batch and at least the whole of it.
+    /// Reads or maps the bytes from the batch `first_batch` on, at least that whole batch, and returns an iterator over
+    /// their batches.
     fn walk<'l>(
         &'l self,
-        chosen: &'l Chosen,
-        landing: FoundBatch,
+        chosen: &'l LocatedSegment,
+        first_batch: FoundBatch,
         from: Offset,
         end: Offset,
         options: ReadOptions,
     ) -> Result<BatchWalk<'l>, Fault> {
-        let want = options.max_bytes.max(landing.header.size()) as u64;
-        let region = chosen.segment.read(landing.position, want)?;
-        let expected = landing.expected_base;
+        let want = options.max_bytes.max(first_batch.header.size()) as u64;
+        let region = chosen.segment.read(first_batch.position, want)?;
+        let expected = first_batch.expected_base;
         Ok(BatchWalk {
             log: self,
             chosen,
@@ -528,7 +545,7 @@ impl Log {
             region,
             at: 0,
             last_at: 0,
-            landing,
+            first_batch,
             expected,
             not_older_than: i64::MIN,
         })
@@ -536,8 +553,8 @@ impl Log {
 
     /// Turns invalid bytes into an error that says which offsets are lost and where reading can continue.
     #[cold]
-    fn explain(&self, chosen: &Chosen, from: Offset, end: Offset, fault: Fault) -> Error {
-        if let Some(error) = self.not_damage(chosen, &fault) {
+    fn error_for_fault(&self, chosen: &LocatedSegment, from: Offset, end: Offset, fault: Fault) -> Error {
+        if let Some(error) = self.non_corruption_error(chosen, &fault) {
             return error;
         }
         let next_good = match fault {
@@ -552,8 +569,9 @@ impl Log {
         self.corrupt(chosen, from..next_good.min(end), fault)
     }
 
-    /// Returns the error if there is no damage, but an error of the disk, an unknown format or a limit.
-    fn not_damage(&self, chosen: &Chosen, fault: &Fault) -> Option<Error> {
+    /// Returns the error for a fault that is not corruption: an I/O error, an unsupported format or codec, or a batch
+    /// that decompresses to too much. Returns `None` for corruption.
+    fn non_corruption_error(&self, chosen: &LocatedSegment, fault: &Fault) -> Option<Error> {
         match fault {
             Fault::Disk(error) => Some(error.clone()),
             // This crate writes no old formats, so in its own logs they are damage.
@@ -577,10 +595,12 @@ impl Log {
         }
     }
 
-    fn corrupt(&self, chosen: &Chosen, offsets: Range<Offset>, fault: Fault) -> Error {
+    /// Builds the error for `offsets` that cannot be read because of `fault`.
+    fn corrupt(&self, chosen: &LocatedSegment, offsets: Range<Offset>, fault: Fault) -> Error {
         let (position, why) = match fault {
             Fault::Disk(error) => return error,
-            // The system can drop a page whose write-back has failed before the next sync reports that.
+            // The OS can drop a page whose write-back has failed before the next sync reports the failure. The journal
+            // still has the records.
             _ if self.env.journal.takes_frames() && self.only_in_journal().contains(&offsets.start) => {
                 return self.not_rewritten();
             }
@@ -588,32 +608,34 @@ impl Log {
         };
         let file = chosen.segment.path();
         let resume_at = offsets.end;
-        self.located(ErrorKind::Corrupt { file, position, offsets, resume_at, why }.into())
+        self.with_partition(ErrorKind::Corrupt { file, position, offsets, resume_at, why }.into())
     }
 
-    /// Adds this partition to an error about damaged records, so that the caller knows where to continue.
+    /// Adds the topic and the partition to an error, so that the caller knows where to resume, and reports corruption
+    /// to the store's list of failures.
     #[cold]
-    fn located(&self, error: Error) -> Error {
+    fn with_partition(&self, error: Error) -> Error {
         let error = error.in_partition(TopicPartition {
             topic: Arc::clone(&self.source.topic),
             partition: self.partition,
         });
-        // A read-only store may only have met a change of its writer.
+        // In a read-only store, apparent corruption may only be a concurrent change by the writer.
         if error.is_corrupt() && !self.env.is_read_only() {
             self.report::<()>(Work::Reading, &Err(error.clone()));
         }
         error
     }
 
-    fn missing(&self, chosen: &Chosen, position: u64, offsets: Range<Offset>) -> Error {
+    fn missing(&self, chosen: &LocatedSegment, position: u64, offsets: Range<Offset>) -> Error {
         let file = chosen.segment.path();
         let resume_at = offsets.end;
         let why = "records are missing".to_owned();
-        self.located(ErrorKind::Corrupt { file, position, offsets, resume_at, why }.into())
+        self.with_partition(ErrorKind::Corrupt { file, position, offsets, resume_at, why }.into())
     }
 }
 
-/// Returns a record close before the one at `from`, in a batch of a map.
+/// Returns the position of a record at or shortly before the offset `from`, in a memory-mapped batch, so that the
+/// records before it need not be decoded.
 fn record_start(
     segment: &Segment,
     position: u64,
@@ -631,7 +653,7 @@ fn record_start(
     if header.is_full() {
         return before(skipped);
     }
-    // A compaction has removed records, so the number of the wanted one is not known.
+    // Compaction has removed records, so the offset does not give the record's index. Use a binary search.
     let mut found = RecordStart::default();
     let mut low = 0;
     let mut high = count;
@@ -664,17 +686,18 @@ const TXN_OFFSETS_GROWTH: Offset = 8;
 /// How many bytes a search by time reads at once.
 const SEARCH_BYTES: usize = 256 * 1024;
 
-enum Step {
-    Part(Part),
+/// The result of one step of a [`BatchWalk`].
+enum WalkStep {
+    Batch(BatchSlice),
     /// The batch was checked but is not returned. Reading continues at this offset.
-    LeftOut(Offset),
+    Skipped(Offset),
     End,
 }
 
 /// Goes through the batches that were read, and checks each before it is returned.
 struct BatchWalk<'l> {
     log: &'l Log,
-    chosen: &'l Chosen,
+    chosen: &'l LocatedSegment,
     from: Offset,
     end: Offset,
     check_crcs: bool,
@@ -687,7 +710,7 @@ struct BatchWalk<'l> {
     /// Where in the region the next batch begins, and where the one before it does.
     at: usize,
     last_at: usize,
-    landing: FoundBatch,
+    first_batch: FoundBatch,
     /// The offset after the previous batch.
     expected: Option<Offset>,
     /// Batches whose largest timestamp is smaller are checked but not returned.
@@ -695,19 +718,21 @@ struct BatchWalk<'l> {
 }
 
 impl BatchWalk<'_> {
-    /// Returns the next batch, and notes in `records` which ones are left out.
-    fn next(&mut self, records: &mut Records) -> Result<Option<Part>, Fault> {
+    /// Returns the next batch. For skipped batches (aborted or too old) it advances the next offset of `records`.
+    fn next(&mut self, records: &mut Records) -> Result<Option<BatchSlice>, Fault> {
         loop {
             match self.step()? {
-                Step::Part(part) => return Ok(Some(part)),
-                Step::LeftOut(next) => records.pass(next),
-                Step::End => return Ok(None),
+                WalkStep::Batch(part) => return Ok(Some(part)),
+                WalkStep::Skipped(next) => records.pass(next),
+                WalkStep::End => return Ok(None),
             }
         }
     }
 
-    fn step(&mut self) -> Result<Step, Fault> {
-        let position = self.landing.position + self.at as u64;
+    /// Parses, verifies, decompresses and decrypts the next batch. Checks that an earlier read of the same mapped bytes
+    /// has made are not repeated.
+    fn step(&mut self) -> Result<WalkStep, Fault> {
+        let position = self.first_batch.position + self.at as u64;
         let fault = |why| Fault::Bytes { position, why };
         let rest = self.region.bytes().get(self.at..).unwrap_or_default();
         let header = match BatchHeader::parse(rest) {
@@ -718,20 +743,20 @@ impl BatchWalk<'_> {
             return Err(fault(Invalid::Magic(header.magic)));
         }
         if header.base_offset >= self.end && self.at > 0 {
-            return Ok(Step::End);
+            return Ok(WalkStep::End);
         }
         let expected = self.expected;
-        self.check_place(&header, expected).map_err(fault)?;
+        self.check_offsets(&header, expected).map_err(fault)?;
         let size = header.size();
-        let Some((batch, behind)) = rest.split_at_checked(size) else {
+        let Some((batch, following)) = rest.split_at_checked(size) else {
             return self.ends_short(rest.len(), size);
         };
-        if let Some(next_header) = behind.first() {
+        if let Some(next_header) = following.first() {
             prefetch(next_header);
         }
         let segment = &self.chosen.segment;
-        let is_known = self.region.is_mapped() && segment.was_checked(position, size);
-        if !is_known {
+        let is_verified = self.region.is_mapped() && segment.was_checked(position, size);
+        if !is_verified {
             if self.check_crcs {
                 verify_crc(batch, &header).map_err(fault)?;
             }
@@ -742,16 +767,16 @@ impl BatchWalk<'_> {
         self.at = start + size;
         self.expected = Some(header.next_offset());
         if header.max_timestamp < self.not_older_than
-            || self.is_aborted(&header).map_err(|error| self.log.located(error))?
+            || self.is_aborted(&header).map_err(|error| self.log.with_partition(error))?
         {
-            return Ok(Step::LeftOut(header.next_offset()));
+            return Ok(WalkStep::Skipped(header.next_offset()));
         }
         let segment = &self.chosen.segment;
         let batch = &self.region.bytes()[start..start + size];
         let (header, section) = if header.is_legacy() {
             let (header, section) = unpack(&header, batch).map_err(fault)?;
             // The first offset of a wrapper (old message formats) is known only now.
-            self.check_place(&header, expected).map_err(fault)?;
+            self.check_offsets(&header, expected).map_err(fault)?;
             (header, Region::pinned(section, &self.log.source.pins))
         } else if header.compression() == Compression::None {
             (header, self.region.slice(start + BATCH_HEADER_BYTES..start + size))
@@ -759,7 +784,7 @@ impl BatchWalk<'_> {
             let section = decompress(&header, batch).map_err(fault)?;
             (header, Region::pinned(section, &self.log.source.pins))
         };
-        if !is_known {
+        if !is_verified {
             if !(self.check_crcs && segment.is_written_here(position)) {
                 check_records(&header, section.bytes()).map_err(fault)?;
             }
@@ -767,7 +792,7 @@ impl BatchWalk<'_> {
                 segment.set_checked(position, size);
             }
         }
-        // Markers are not encrypted, so this bit would hide records without an error.
+        // Control batches are not encrypted, so a forged control bit would hide a batch's records without an error.
         if self.log.encryption.is_some() && header.is_control() && !is_marker(&header, batch) {
             let topic = self.log.topic.to_string();
             let partition = self.log.partition;
@@ -786,25 +811,27 @@ impl BatchWalk<'_> {
         } else {
             RecordStart::default()
         };
-        Ok(Step::Part(Part::new(&self.log.source, (position, header), section, self.from, known)))
+        Ok(WalkStep::Batch(BatchSlice::new(&self.log.source, (position, header), section, self.from, known)))
     }
 
+    /// Decrypts the wanted records of a batch.
     fn decrypt(
         &mut self,
         encryption: &Encryption,
         (position, header): (u64, BatchHeader),
         section: &[u8],
-    ) -> Result<Step, Fault> {
+    ) -> Result<WalkStep, Fault> {
         let source = &self.log.source;
         let make =
-            |section| Part::new(source, (position, header), section, self.from, RecordStart::default());
+            |section| BatchSlice::new(source, (position, header), section, self.from, RecordStart::default());
         let region = |buffer| Region::pinned(buffer, &source.pins);
         let wanted = (self.from, self.decrypt_to);
         let (part, failed_at) =
             encryption.open(&header, section, wanted, make, region).map_err(Fault::Disk)?;
-        // What comes before a record that cannot be decrypted is returned. The next read starts there.
+        // The records before one that cannot be decrypted are returned. The walk ends there, and the next read gets the
+        // error.
         self.end = failed_at.unwrap_or(self.end);
-        Ok(Step::Part(part))
+        Ok(WalkStep::Batch(part))
     }
 
     /// Returns true if a data batch is left out because its transaction was aborted.
@@ -832,16 +859,17 @@ impl BatchWalk<'_> {
         self.txn_ends.is_aborted(header.producer_id, header.base_offset..header.next_offset())
     }
 
-    /// The bytes may end inside any batch but the first, which was requested as a whole.
-    fn ends_short(&self, have: usize, need: usize) -> Result<Step, Fault> {
+    /// Handles bytes that end inside a batch. That ends the walk, except in the first batch, which was requested whole
+    /// and so is truncated.
+    fn ends_short(&self, have: usize, need: usize) -> Result<WalkStep, Fault> {
         if self.at > 0 {
-            return Ok(Step::End);
+            return Ok(WalkStep::End);
         }
-        Err(Fault::Bytes { position: self.landing.position, why: Invalid::Short { have, need } })
+        Err(Fault::Bytes { position: self.first_batch.position, why: Invalid::Short { have, need } })
     }
 
     /// Checks the header fields that Kafka's checksum does not cover against the previous batch.
-    fn check_place(&self, header: &BatchHeader, expected: Option<Offset>) -> Result<(), Invalid> {
+    fn check_offsets(&self, header: &BatchHeader, expected: Option<Offset>) -> Result<(), Invalid> {
         let wrong = |why| Err(Invalid::Field { name: "base offset", why });
         if header.base_offset < self.chosen.segment.base() || header.last_offset() >= self.chosen.next_base {
             return wrong("it does not belong to its segment");

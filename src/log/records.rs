@@ -37,9 +37,9 @@ impl Source {
     }
 }
 
-/// One checked batch, or consecutive records of it.
+/// One verified batch, or a run of consecutive records of it.
 #[derive(Clone, Debug)]
-pub(crate) struct Part {
+pub(crate) struct BatchSlice {
     source: Arc<Source>,
     header: BatchHeader,
     /// The decompressed records.
@@ -55,7 +55,7 @@ pub(crate) struct Part {
     keys: Option<Arc<UsedKeys>>,
 }
 
-impl Part {
+impl BatchSlice {
     /// Returns the records of the batch at `position` from offset `from` on. If that is not the first one, the
     /// search for it starts at `known`.
     pub(crate) fn new(
@@ -68,26 +68,35 @@ impl Part {
         let next = header.next_offset();
         let len = u32::try_from(header.count).unwrap_or(0);
         let position = u32::try_from(position).unwrap_or(u32::MAX);
-        let part =
-            Part { source: Arc::clone(source), header, section, start: 0, len, next, position, keys: None };
+        let part = BatchSlice {
+            source: Arc::clone(source),
+            header,
+            section,
+            start: 0,
+            len,
+            next,
+            position,
+            keys: None,
+        };
         let before = u32::try_from(from.saturating_sub(part.header.base_offset)).unwrap_or(0);
         if before == 0 {
             return part;
         }
         let start = u32::try_from(known.position).unwrap_or(u32::MAX);
-        let part = Part { start, len: len - known.number.min(len), ..part };
+        let part = BatchSlice { start, len: len - known.number.min(len), ..part };
         if part.header.is_full() {
-            part.behind(before - known.number.min(before))
+            part.without_first(before - known.number.min(before))
         } else {
             part.split(|record| record.offset() < from).1
         }
     }
 
-    pub(crate) fn decrypted(self, keys: UsedKeys) -> Part {
-        Part { keys: Some(Arc::new(keys)), ..self }
+    pub(crate) fn decrypted(self, keys: UsedKeys) -> BatchSlice {
+        BatchSlice { keys: Some(Arc::new(keys)), ..self }
     }
 
-    /// Returns `true` if some key was deleted since these records were decrypted.
+    /// Returns `true` if any encryption key was deleted since these records were decrypted, so that they may be erased
+    /// by now.
     #[inline]
     fn may_be_forgotten(&self, keyring: &SharedKeyring) -> Result<bool> {
         let then = self.keys.as_ref().and_then(|keys| keys.deletions);
@@ -95,22 +104,22 @@ impl Part {
     }
 
     /// Returns the records before this offset.
-    pub(crate) fn before(self, offset: Offset) -> Part {
+    pub(crate) fn before(self, offset: Offset) -> BatchSlice {
         self.split(|record| record.offset() < offset).0
     }
 
     /// Skips the first `count` records without decoding them. The batch must have no gaps between its
     /// offsets; since offsets increase, this is known from the number of its records.
-    fn behind(self, count: u32) -> Part {
+    fn without_first(self, count: u32) -> BatchSlice {
         let count = count.min(self.len);
         let mut records = RecordIter::new(self.bytes());
         records.step_over(count);
         let start = u32::try_from(self.section.len() - records.rest().len()).unwrap_or(u32::MAX);
-        Part { start, len: self.len - count, ..self }
+        BatchSlice { start, len: self.len - count, ..self }
     }
 
     /// Splits the records in two, before the first one that does not satisfy `in_front`.
-    fn split(self, mut in_front: impl FnMut(&RecordRef<'_>) -> bool) -> (Part, Part) {
+    fn split(self, mut in_front: impl FnMut(&RecordRef<'_>) -> bool) -> (BatchSlice, BatchSlice) {
         let mut records = RecordIter::new(self.bytes());
         let mut count = 0;
         let mut rest = records.rest().len();
@@ -127,14 +136,14 @@ impl Part {
             rest = records.rest().len();
         }
         // Positions in a section fit in 32 bits.
-        let behind = self.section.len() - rest;
-        let start = u32::try_from(behind).unwrap_or(u32::MAX);
-        let back = Part { start, len: self.len - count, ..self.clone() };
-        (Part { len: count, next, ..self }, back)
+        let back_start = self.section.len() - rest;
+        let start = u32::try_from(back_start).unwrap_or(u32::MAX);
+        let back = BatchSlice { start, len: self.len - count, ..self.clone() };
+        (BatchSlice { len: count, next, ..self }, back)
     }
 
     /// Splits the records in two, after the first `count`.
-    fn split_at(self, count: u32) -> (Part, Part) {
+    fn split_at(self, count: u32) -> (BatchSlice, BatchSlice) {
         if !self.header.is_full() {
             let mut taken = 0;
             return self.split(|_| {
@@ -142,8 +151,8 @@ impl Part {
                 taken <= count
             });
         }
-        let back = self.clone().behind(count);
-        (Part { len: self.len - back.len, next: self.next - Offset::from(back.len), ..self }, back)
+        let back = self.clone().without_first(count);
+        (BatchSlice { len: self.len - back.len, next: self.next - Offset::from(back.len), ..self }, back)
     }
 
     fn bytes(&self) -> &[u8] {
@@ -152,16 +161,16 @@ impl Part {
 
     /// Returns a part of the section that shares its memory.
     #[cfg(feature = "bytes")]
-    fn shared_bytes(&self, piece: &[u8]) -> bytes::Bytes {
-        bytes::Bytes::from_owner(self.section.clone()).slice_ref(piece)
+    fn shared_bytes(&self, slice: &[u8]) -> bytes::Bytes {
+        bytes::Bytes::from_owner(self.section.clone()).slice_ref(slice)
     }
 
     fn visible_len(&self) -> usize {
         if self.header.is_control() { 0 } else { self.len as usize }
     }
 
-    fn iter(&self) -> PartIter<'_> {
-        PartIter { part: self, left: self.len, records: RecordIter::new(self.bytes()) }
+    fn iter(&self) -> BatchSliceIter<'_> {
+        BatchSliceIter { part: self, left: self.len, records: RecordIter::new(self.bytes()) }
     }
 
     /// Returns the records, each with its position in the section.
@@ -175,15 +184,15 @@ impl Part {
 
     /// Returns the record at this position in the section.
     fn record_at(&self, start: u32) -> SharedRecord {
-        SharedRecord { part: Part { start, len: 1, ..self.clone() } }
+        SharedRecord { part: BatchSlice { start, len: 1, ..self.clone() } }
     }
 }
 
-/// The records of one batch that were chosen, in order. They are not decoded again until they are returned, and
-/// need 8 bytes each.
+/// A selection of the records of one batch, in order. Each takes 8 bytes, and is decoded again only when it is
+/// returned.
 #[derive(Debug)]
 pub(crate) struct Picked {
-    part: Part,
+    part: BatchSlice,
     /// For each record, its offset minus that of the batch, and its position in the section.
     records: Vec<(u32, u32)>,
 }
@@ -196,17 +205,17 @@ impl Picked {
     }
 }
 
-/// How many records before it is needed a record is requested from memory.
+/// The prefetch distance of an iteration, in records.
 const RECORDS_AHEAD: usize = 16;
 
 #[derive(Clone)]
-struct PartIter<'a> {
-    part: &'a Part,
+struct BatchSliceIter<'a> {
+    part: &'a BatchSlice,
     left: u32,
     records: RecordIter<'a>,
 }
 
-impl<'a> Iterator for PartIter<'a> {
+impl<'a> Iterator for BatchSliceIter<'a> {
     type Item = RecordRef<'a>;
 
     #[inline(always)]
@@ -215,7 +224,8 @@ impl<'a> Iterator for PartIter<'a> {
         let before = self.records.rest().len();
         let raw = self.records.next()?;
         let rest = self.records.rest();
-        // Most records have similar sizes, so one that is needed soon begins here or near.
+        // Most records have similar sizes, so the size of this one predicts where the record `RECORDS_AHEAD` later
+        // begins.
         if let Some(soon) = rest.get((before - rest.len()).wrapping_mul(RECORDS_AHEAD)) {
             prefetch(soon);
         }
@@ -242,7 +252,7 @@ impl<'a> Iterator for PartIter<'a> {
 /// ```
 #[derive(Clone, Default)]
 pub struct Records {
-    parts: Vec<Part>,
+    parts: Vec<BatchSlice>,
     len: usize,
     bytes: usize,
     next: Option<Offset>,
@@ -252,7 +262,7 @@ pub struct Records {
 
 impl Records {
     /// Keeps the stored bytes of a part.
-    pub(super) fn keep_stored(&mut self, part: &Part, bytes: Region, file: Option<SharedFile>) {
+    pub(super) fn keep_stored(&mut self, part: &BatchSlice, bytes: Region, file: Option<SharedFile>) {
         self.stored.push(StoredBatch { header: part.header, bytes, file, position: part.position.into() });
     }
 
@@ -260,7 +270,7 @@ impl Records {
         StoredBatches { batches: self.stored, next: self.next }
     }
 
-    pub(crate) fn push(&mut self, part: Part) {
+    pub(crate) fn push(&mut self, part: BatchSlice) {
         self.len += part.visible_len();
         self.bytes += part.header.size().max(part.section.len() / UNPACKED_PER_STORED_BYTE);
         self.next = Some(part.next);
@@ -268,7 +278,7 @@ impl Records {
     }
 
     /// Like [`Records::push`], and counts at least the size after decompression.
-    pub(super) fn push_unpacked(&mut self, part: Part) {
+    pub(super) fn push_unpacked(&mut self, part: BatchSlice) {
         let least = self.bytes + part.section.len();
         self.push(part);
         self.bytes = self.bytes.max(least);
@@ -283,7 +293,7 @@ impl Records {
         !self.parts.is_empty() && self.parts.iter().all(|part| part.len == 0)
     }
 
-    /// Notes that reading continues at `next`, after batches that are not returned.
+    /// Sets the next offset to `next`, to skip batches that are not returned.
     pub(crate) fn pass(&mut self, next: Offset) {
         self.next = Some(next);
     }
@@ -312,22 +322,24 @@ impl Records {
         if count >= self.len {
             return std::mem::take(self);
         }
-        let mut whole = 0;
-        let mut room = count;
-        while let Some(left) = self.parts.get(whole).and_then(|part| room.checked_sub(part.visible_len())) {
-            whole += 1;
-            room = left;
+        let mut whole_parts = 0;
+        let mut remaining = count;
+        while let Some(left) =
+            self.parts.get(whole_parts).and_then(|part| remaining.checked_sub(part.visible_len()))
+        {
+            whole_parts += 1;
+            remaining = left;
         }
         let mut front = Records::default();
-        for part in self.parts.drain(..whole) {
+        for part in self.parts.drain(..whole_parts) {
             front.push(part);
         }
         self.bytes -= front.bytes;
-        if room > 0
+        if remaining > 0
             && let Some(first) = self.parts.first_mut()
         {
-            // It has more than `room` records, whose number fits in 32 bits.
-            let (here, back) = first.clone().split_at(room as u32);
+            // It has more than `remaining` records, whose number fits in 32 bits.
+            let (here, back) = first.clone().split_at(remaining as u32);
             front.push(here);
             *first = back;
         }
@@ -340,7 +352,7 @@ impl Records {
         self.parts.into_iter().find(|part| part.visible_len() > 0).map(SharedRecord::first_of)
     }
 
-    /// See [`Part::may_be_forgotten`]. The records must be those of one read.
+    /// See [`BatchSlice::may_be_forgotten`]. The records must be those of one read.
     #[inline]
     pub(crate) fn may_be_forgotten(&self, keyring: &SharedKeyring) -> Result<bool> {
         self.parts
@@ -354,11 +366,12 @@ impl Records {
         self.bytes
     }
 
-    /// Returns the records of the first batch for which `is` returns `true`.
-    pub(crate) fn pick(&self, is: impl Fn(&RecordRef<'_>) -> bool) -> Option<Picked> {
+    /// Returns the records of the first batch that satisfy `is_wanted`, or `None` if that is a control batch or there
+    /// is none.
+    pub(crate) fn pick(&self, is_wanted: impl Fn(&RecordRef<'_>) -> bool) -> Option<Picked> {
         let part = self.parts.first().filter(|part| !part.header.is_control())?;
         let delta = |record: &RecordRef<'_>| u32::try_from(record.raw.offset_delta).unwrap_or(u32::MAX);
-        let picked = part.with_starts().filter(|(_, record)| is(record));
+        let picked = part.with_starts().filter(|(_, record)| is_wanted(record));
         let records = picked.map(|(start, record)| (delta(&record), start)).collect();
         Some(Picked { part: part.clone(), records })
     }
@@ -449,8 +462,8 @@ impl<'a> IntoIterator for &'a Records {
 
 /// An iterator over the records of a [`Records`].
 pub struct RecordsIter<'a> {
-    parts: std::slice::Iter<'a, Part>,
-    current: Option<PartIter<'a>>,
+    parts: std::slice::Iter<'a, BatchSlice>,
+    current: Option<BatchSliceIter<'a>>,
 }
 
 impl<'a> RecordsIter<'a> {
@@ -471,7 +484,8 @@ impl fmt::Debug for RecordsIter<'_> {
 impl<'a> Iterator for RecordsIter<'a> {
     type Item = RecordRef<'a>;
 
-    // Otherwise a program that iterates in several places gets a function call, which doubles the time of a scan.
+    // Without inlining, a program that iterates in several places pays a call for each record, which doubles the time
+    // of a scan.
     #[inline(always)]
     fn next(&mut self) -> Option<RecordRef<'a>> {
         loop {
@@ -487,7 +501,7 @@ impl<'a> Iterator for RecordsIter<'a> {
 
     fn size_hint(&self) -> (usize, Option<usize>) {
         let current = self.current.as_ref().map_or(0, |current| current.left as usize);
-        let len = current + self.parts.clone().map(Part::visible_len).sum::<usize>();
+        let len = current + self.parts.clone().map(BatchSlice::visible_len).sum::<usize>();
         (len, Some(len))
     }
 }
@@ -497,7 +511,7 @@ impl ExactSizeIterator for RecordsIter<'_> {}
 /// One record of a [`Records`]. It is cheap to copy, and what its methods return can outlive it.
 #[derive(Clone, Copy)]
 pub struct RecordRef<'a> {
-    part: &'a Part,
+    part: &'a BatchSlice,
     raw: RawRecord<'a>,
 }
 
@@ -599,12 +613,12 @@ impl fmt::Debug for RecordRef<'_> {
 /// An owned record: see [`RecordRef::share`].
 #[derive(Clone)]
 pub struct SharedRecord {
-    part: Part,
+    part: BatchSlice,
 }
 
 impl SharedRecord {
     /// Returns the first record of a part, which must have one.
-    pub(super) fn first_of(part: Part) -> SharedRecord {
+    pub(super) fn first_of(part: BatchSlice) -> SharedRecord {
         SharedRecord { part }
     }
 
@@ -615,7 +629,7 @@ impl SharedRecord {
         records.step_over(1);
         let own = bytes.get(..bytes.len() - records.rest().len()).unwrap_or_default();
         SharedRecord {
-            part: Part { section: Region::heap(own.to_vec()), start: 0, len: 1, ..self.part.clone() },
+            part: BatchSlice { section: Region::heap(own.to_vec()), start: 0, len: 1, ..self.part.clone() },
         }
     }
 
@@ -626,15 +640,16 @@ impl SharedRecord {
     /// Returns the id of its producer, if it was written in a transaction.
     pub(super) fn transaction(&self) -> Option<i64> {
         let header = &self.part.header;
-        if header.is_transactional() { Some(header.producer_id) } else { None }
+        header.is_transactional().then_some(header.producer_id)
     }
 
-    /// See [`Part::may_be_forgotten`].
+    /// See [`BatchSlice::may_be_forgotten`].
     pub(crate) fn may_be_forgotten(&self, keyring: &SharedKeyring) -> Result<bool> {
         self.part.may_be_forgotten(keyring)
     }
 
-    /// If the key of the record was deleted since it was decrypted, returns the record as a read would now.
+    /// If the record's encryption key was deleted since it was decrypted, returns the record as erased, as a new read
+    /// would. Returns `None` if the record is still valid.
     pub(crate) fn forgotten(&self, keyring: &SharedKeyring) -> Result<Option<SharedRecord>> {
         if !self.may_be_forgotten(keyring)? {
             return Ok(None);
@@ -655,7 +670,7 @@ impl SharedRecord {
     pub fn record(&self) -> RecordRef<'_> {
         let raw = RecordIter::new(self.part.bytes()).next().unwrap_or_default();
         let mut record = RecordRef { part: &self.part, raw };
-        // After `forgotten` the bytes still have both.
+        // A record that `forgotten` has marked as erased still has its value and headers in the buffer.
         if record.is_erased() {
             record.raw.value = None;
             record.raw.headers = Headers::default();
@@ -707,7 +722,7 @@ impl SharedRecord {
         let records = &batch.bytes()[crate::limits::BATCH_HEADER_BYTES..];
         let section = Region::heap(records.to_vec());
         let start = RecordStart::default();
-        SharedRecord::first_of(Part::new(&log.source, (0, header), section, header.base_offset, start))
+        SharedRecord::first_of(BatchSlice::new(&log.source, (0, header), section, header.base_offset, start))
     }
 }
 
@@ -719,7 +734,7 @@ impl fmt::Debug for SharedRecord {
 
 /// One batch of a [`Records`], as it is stored.
 #[derive(Clone, Copy)]
-pub struct BatchRef<'a>(&'a Part);
+pub struct BatchRef<'a>(&'a BatchSlice);
 
 impl<'a> BatchRef<'a> {
     /// Returns the first offset that the batch had when it was written.

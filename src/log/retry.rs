@@ -1,4 +1,4 @@
-//! The rule for trying again: what a call does when another thread or process has changed its log meanwhile.
+//! The retry rules: what a call does when another thread or process has changed its log concurrently.
 //!
 //! | the call has failed because | it |
 //! |---|---|
@@ -6,8 +6,8 @@
 //! | the topic was deleted | returns `TopicDeleted`, and not the error of a file |
 //! | a skip has replaced the log | is repeated once with the new log, while further skips wait |
 //!
-//! Maintenance has no such caller: it drops its work on a log that was replaced or deleted.
-//! An error that remains is not the effect of such a change.
+//! Maintenance does not retry: it drops its work on a log that was replaced or deleted. An error that persists after
+//! the retries was not caused by such a change.
 
 use super::{Log, LogCore, LogEnv};
 use crate::error::{Error, ErrorKind, Result};
@@ -33,6 +33,7 @@ pub(crate) fn retried<T>(log: &Log, mut read: impl FnMut() -> Result<T>) -> Resu
     }
 }
 
+/// Returns true if a read that failed with `error` should be retried. A read-only store reloads its segments first.
 #[cold]
 fn may_succeed_after(log: &Log, error: &Error, is_last_attempt: bool) -> Result<bool> {
     if !error.is_moved() && !error.is_corrupt() {
@@ -54,22 +55,22 @@ impl LogCore {
         }
     }
 
-    /// Returns true if the log was given up without a fault: for the next log of its partition, or with its topic.
+    /// Returns true if the log was abandoned without a fault: another log has replaced it, or its topic was deleted.
     pub(crate) fn is_retired(&self) -> bool {
         let is_no_fault =
             |kind: &ErrorKind| matches!(kind, ErrorKind::Closed | ErrorKind::TopicDeleted { .. });
         self.failure().is_some_and(|failure| is_no_fault(failure.kind()))
     }
 
-    /// Returns the result of maintenance work on this log, unless that work is no longer needed.
+    /// Returns the result of maintenance work on this log, but ignores an error if the log is retired.
     pub(crate) fn unless_retired(&self, done: Result<()>) -> Result<()> {
         if self.is_retired() { Ok(()) } else { done }
     }
 }
 
 impl LogEnv {
-    /// Runs a call that asks for its logs itself, and repeats it if a skip has closed one of them. The caller holds no
-    /// lock. A delivery hook gets the error, because the skip may be waiting for it.
+    /// Runs a call that looks up its logs itself, and repeats it once if a skip has closed one of them. The caller
+    /// holds no lock. Inside a delivery hook the error is returned, because the skip may be waiting for the hook.
     pub(crate) fn retried_after_skip<T>(&self, mut call: impl FnMut() -> Result<T>) -> Result<T> {
         match call() {
             Err(error) if matches!(error.kind(), ErrorKind::Closed) && !callback::is_inside() => {

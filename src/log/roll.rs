@@ -1,6 +1,6 @@
 //! Decides when a new segment starts, as Kafka's `LogSegment.shouldRoll` does.
 
-use super::age::{is_believed, is_future};
+use super::age::{is_future, is_plausible};
 use crate::limits::SEGMENT_BYTES_MAX;
 use crate::types::Offset;
 
@@ -27,33 +27,37 @@ pub(crate) struct RollCheck {
     pub(crate) now_ms: i64,
 }
 
+/// Returns true if the incoming batch needs a new segment: because of the size or the age of the active one, full
+/// indexes, or a relative offset beyond 32 bits.
 pub(crate) fn should_roll(check: &RollCheck) -> bool {
     let too_large =
         check.segment_bytes + check.incoming_bytes > check.segment_bytes_max.min(SEGMENT_BYTES_MAX);
     let offset_overflow = !(0..=Offset::from(i32::MAX))
         .contains(&(check.incoming_last_offset.saturating_sub(check.segment_base)));
-    let believed = |timestamp: &i64| is_believed(*timestamp, check.now_ms);
-    let waited = match check.first_timestamp.filter(believed) {
-        // If records have timestamps, these count. So a replay of old data is split as the original was.
-        Some(first) if believed(&check.incoming_max_timestamp) => {
+    let is_usable = |timestamp: &i64| is_plausible(*timestamp, check.now_ms);
+    let age_ms = match check.first_timestamp.filter(is_usable) {
+        // Record timestamps take precedence over the clock, so a replay of old data is split as the original was.
+        Some(first) if is_usable(&check.incoming_max_timestamp) => {
             check.incoming_max_timestamp.saturating_sub(first)
         }
         Some(first) => check.now_ms.saturating_sub(first),
         None => check.now_ms.saturating_sub(check.began_ms),
     };
-    let is_longer = |ms: u64| i128::from(waited) > i128::from(ms);
-    // The batch would make a segment younger that should have been closed. A segment without a usable timestamp
-    // becomes younger with every write.
+    let is_longer = |ms: u64| i128::from(age_ms) > i128::from(ms);
+    // Roll a segment that has been active for longer than `span_ms` if the batch would extend its retention: the batch
+    // is more than `span_ms` newer than the first one, or the segment has no usable timestamp and is aged by its last
+    // write.
     let is_late = |span_ms: u64| {
         time_left(check.began_ms, span_ms, check.now_ms) < 0
-            && (is_longer(span_ms) || !believed(&check.max_timestamp))
+            && (is_longer(span_ms) || !is_usable(&check.max_timestamp))
     };
     let too_old = is_longer(check.segment_ms) || check.span_ms.is_some_and(is_late);
-    // An empty segment takes a batch of any size. Only indexes or offsets can be in the way.
+    // An empty segment takes a batch of any size. It rolls only for full indexes or an offset overflow.
     (check.segment_bytes > 0 && (too_large || too_old)) || check.indexes_full || offset_overflow
 }
 
-/// Returns for how many milliseconds a segment may still be written. If the clock was set back, its time is over.
+/// Returns for how many more milliseconds a segment may stay active. It is negative if the segment is overdue, or if
+/// the clock was set back.
 pub(super) fn time_left(began_ms: i64, span_ms: u64, now_ms: i64) -> i64 {
     if is_future(began_ms, now_ms) {
         -1

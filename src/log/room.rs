@@ -1,9 +1,11 @@
-//! Decides whether a queue and its store have room for records, before these are accepted.
+//! Admission control: checks records against the size limits of their queue and of the store before they are accepted.
 //!
 //! Invariants:
-//! - A [`Room`] counts for both limits until its batch is appended. Neither limit refuses that batch later.
-//! - Senders that wait for a queue keep their order: room is left for all earlier ones.
-//! - The oldest unfinished job of a partition gets room in its group's queues, because all other room depends on it.
+//! - A [`Room`] is a claim on capacity, which counts against both limits until its batch is appended. Neither limit
+//!   refuses that batch later.
+//! - Senders that wait for a queue are served in order: a sender must leave capacity for all earlier waiters.
+//! - The oldest unfinished job of a partition may exceed the limit of its group's queues, because no space is freed
+//!   until it finishes.
 //! - A sender that does not wait causes a sync only if records are deleted or compacted after it.
 
 mod stall;
@@ -20,24 +22,26 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::record::Sealed;
 use crate::sync::{Arc, AtomicU64, Mutex, Ordering, callback};
 use stall::Stall;
-use wait::{Claims, RoomWait};
+use wait::{PendingRequests, RoomWait};
 
 /// Encryption adds at most this much to a record.
 const ENCRYPTION_BYTES: u64 = 64;
 
-/// How much more than the results of jobs tombstones may exceed the limit of a store.
+/// Tombstones may exceed the limit of a store by this many bytes more than the results of jobs may.
 const TOMBSTONES_BYTES: u64 = 64 * 1024;
 
 /// The oldest job may fill a queue up to this many times its limit. Other jobs can reach twice the limit with one large
 /// batch, and its own batch can be as large.
 const OLDEST_JOB_TIMES: u64 = 3;
 
-/// The bytes that senders have reserved in a log, wait for, or did not get.
+/// The bytes that senders have claimed in a log, are waiting for, or were refused.
 #[derive(Debug, Default)]
 pub(super) struct Demand {
-    reserved: AtomicU64,
-    claims: Claims,
-    /// What the last refused sender wanted, until there is room for it.
+    /// The sum of all live [`Room`]s.
+    claimed: AtomicU64,
+    /// The senders that wait for capacity, in order.
+    requests: PendingRequests,
+    /// The size of the last refused request, until the queue has capacity for it.
     refused: AtomicU64,
     stall: Mutex<Stall>,
 }
@@ -45,24 +49,28 @@ pub(super) struct Demand {
 /// How far a sender may go beyond the limits.
 #[derive(Clone, Copy, Debug, Default)]
 struct Allowance {
-    in_queue: InQueue,
-    in_store: InStore,
+    in_queue: QueueAllowance,
+    in_store: StoreAllowance,
 }
 
+/// How far a sender may exceed the limit of a queue.
 #[derive(Clone, Copy, Debug, Default)]
-enum InQueue {
+enum QueueAllowance {
     #[default]
     Limit,
-    /// Readers have to finish a whole segment before there is room, so their jobs may add a little more than one.
+    /// Space is freed only when readers have finished a whole segment, so their jobs may exceed the limit by a little
+    /// more than one segment.
     OneSegmentMore,
+    /// Up to [`OLDEST_JOB_TIMES`] the limit.
     OldestJob,
 }
 
+/// How far a sender may exceed the size limits of the store.
 #[derive(Clone, Copy, Debug, Default)]
-enum InStore {
+enum StoreAllowance {
     #[default]
     Limit,
-    /// The margin of the store's limit, and so many bytes more.
+    /// The margin beyond the store's limit, plus this many bytes.
     Margin(u64),
     Unlimited,
 }
@@ -70,28 +78,29 @@ enum InStore {
 impl Allowance {
     fn of(purpose: Purpose<'_>) -> Allowance {
         let in_store = match purpose {
-            Purpose::Records | Purpose::ResultOf(_) => InStore::Limit,
-            Purpose::Tombstones => InStore::Margin(TOMBSTONES_BYTES),
-            Purpose::Commit | Purpose::Deletion => InStore::Unlimited,
+            Purpose::Records | Purpose::ResultOf(_) => StoreAllowance::Limit,
+            Purpose::Tombstones => StoreAllowance::Margin(TOMBSTONES_BYTES),
+            Purpose::Commit | Purpose::Deletion => StoreAllowance::Unlimited,
         };
-        Allowance { in_queue: InQueue::Limit, in_store }
+        Allowance { in_queue: QueueAllowance::Limit, in_store }
     }
 
-    /// `in_own_queue` applies if the log is a queue of the job's group.
-    fn of_job(job: &Handling, log: &Log, in_own_queue: InQueue) -> Allowance {
+    /// Returns the allowance for the results of `job`. `in_own_queue` applies if the log is a queue of the job's group.
+    /// The store's margin is allowed if that group reads any queue.
+    fn of_job(job: &Handling, log: &Log, in_own_queue: QueueAllowance) -> Allowance {
         let group = job.pool.group();
         let mut allowance = Allowance::default();
         if log.is_held_for(group) {
             allowance.in_queue = in_own_queue;
         }
         if log.env.queues.is_read_by(group) {
-            allowance.in_store = InStore::Margin(0);
+            allowance.in_store = StoreAllowance::Margin(0);
         }
         allowance
     }
 }
 
-/// Space that is reserved for a batch, until this is dropped.
+/// A claim on the capacity of a queue and its store for one batch. Dropping it releases the claim.
 #[derive(Debug)]
 pub(crate) struct Room {
     log: Arc<Log>,
@@ -99,21 +108,23 @@ pub(crate) struct Room {
 }
 
 impl Room {
-    /// Returns true if this is enough for a batch of this size before compression and encryption.
+    /// Returns true if the claim covers a batch of this size before compression and encryption.
     #[inline]
     pub(crate) fn holds(&self, bytes: usize, records: u32) -> bool {
         self.log.space().stored_bound(bytes, records) <= self.bytes
     }
 
-    /// Like [`Room::holds`], but reserves more if that is possible at once.
+    /// Like [`Room::holds`], but enlarges the claim if that is possible without waiting.
     #[inline]
     pub(crate) fn grow_to(&mut self, bytes: usize, records: u32, purpose: Purpose<'_>) -> bool {
         self.holds(bytes, records) || self.grow(self.log.space().stored_bound(bytes, records), purpose)
     }
 
+    /// Enlarges the claim to `bytes`, and by a quarter more for the next records if possible. Returns false if it
+    /// cannot.
     #[cold]
     fn grow(&mut self, bytes: u64, purpose: Purpose<'_>) -> bool {
-        // A queue frees whole segments, and a segment is at least one batch.
+        // A queue frees whole segments, and a batch cannot span segments, so a batch must not outgrow one.
         if self.log.queue_bytes().is_some_and(|limit| bytes > queue_segment_bytes(limit)) {
             return false;
         }
@@ -122,24 +133,26 @@ impl Room {
         self.add_for(missing + for_next_records, purpose, None) || self.add_for(missing, purpose, None)
     }
 
-    /// Reserves more, as far as the purpose allows that without a look at the pool of a job.
+    /// Claims `bytes` more within the allowance of `purpose`, or else within that of the job that causes the write. It
+    /// does not ask the pool whether that job is the oldest.
     fn add_for(&mut self, bytes: u64, purpose: Purpose<'_>, wait: Option<&RoomWait>) -> bool {
         if self.add(bytes, Allowance::of(purpose), wait) {
             return true;
         }
         let Some(job) = Handling::of(purpose) else { return false };
-        self.add(bytes, Allowance::of_job(&job, &self.log, InQueue::OneSegmentMore), wait)
+        self.add(bytes, Allowance::of_job(&job, &self.log, QueueAllowance::OneSegmentMore), wait)
     }
 
+    /// Claims `bytes` more if `allowance` permits it. Takes no lock: it checks, adds, checks again and rolls back.
     fn add(&mut self, bytes: u64, allowance: Allowance, wait: Option<&RoomWait>) -> bool {
         let space = self.log.space();
         let batch = self.bytes + bytes;
-        if !space.takes(bytes, batch, allowance, wait) {
+        if !space.has_capacity(bytes, batch, allowance, wait) {
             return false;
         }
-        space.reserve(bytes);
-        // Another sender may have taken the same space.
-        if !space.takes(0, batch, allowance, wait) {
+        space.claim(bytes);
+        // A concurrent sender may have claimed the same capacity since the first check.
+        if !space.has_capacity(0, batch, allowance, wait) {
             space.release(bytes);
             return false;
         }
@@ -152,26 +165,27 @@ impl Drop for Room {
     fn drop(&mut self) {
         if self.bytes > 0 {
             self.log.space().release(self.bytes);
-            // A batch can need less than it has reserved.
+            // The batch may have used less than was claimed, which leaves capacity for a waiter.
             self.log.space().wake_first_if_it_fits();
         }
     }
 }
 
-/// Gives out the room of a log.
+/// Grants claims on the capacity of a log.
 pub(crate) struct Space<'l> {
     pub(super) log: &'l Arc<Log>,
 }
 
 impl Space<'_> {
-    /// Brings the limits up to date, and returns true if records need a [`Room`]. No lock may be held.
+    /// Measures the store's size and free space if that is due, and returns true if records need a [`Room`]. No lock
+    /// may be held.
     #[inline]
     pub(crate) fn is_limited(&self) -> bool {
         self.log.env.measure_if_due();
         self.log.queue_bytes().is_some() || self.log.env.quota.is_limited()
     }
 
-    /// Returns the room that a batch of this size needs.
+    /// Returns an upper bound for the stored size of a batch, including the overhead of encryption.
     #[inline]
     pub(crate) fn stored_bound(&self, bytes: usize, records: u32) -> u64 {
         bytes as u64 + if self.log.is_encrypted() { u64::from(records) * ENCRYPTION_BYTES } else { 0 }
@@ -179,53 +193,63 @@ impl Space<'_> {
 
     // ───────── the limits
 
+    /// Returns the size of the log plus the bytes that senders have claimed.
     fn taken_bytes(&self) -> u64 {
-        // In this order, a batch that is appended meanwhile is not missed.
-        self.log.demand.reserved.load(Ordering::SeqCst) + self.log.size_bytes()
+        // The claims are loaded first, so a batch that is appended concurrently may be counted twice, but is never
+        // missed.
+        self.log.demand.claimed.load(Ordering::SeqCst) + self.log.size_bytes()
     }
 
-    fn reserve(&self, bytes: u64) {
-        self.log.demand.reserved.fetch_add(bytes, Ordering::SeqCst);
-        self.log.env.quota.reserve(bytes);
+    fn claim(&self, bytes: u64) {
+        self.log.demand.claimed.fetch_add(bytes, Ordering::SeqCst);
+        self.log.env.quota.claim(bytes);
     }
 
     fn release(&self, bytes: u64) {
-        self.log.demand.reserved.fetch_sub(bytes, Ordering::SeqCst);
-        self.log.env.quota.unreserve(bytes);
+        self.log.demand.claimed.fetch_sub(bytes, Ordering::SeqCst);
+        self.log.env.quota.release_claim(bytes);
     }
 
-    /// Returns true if there is room for `bytes` more, which belong to a batch of `batch` bytes.
-    fn takes(&self, bytes: u64, batch: u64, allowance: Allowance, wait: Option<&RoomWait>) -> bool {
-        self.queue_takes(bytes, batch, allowance.in_queue, wait)
-            && self.store_takes(bytes, allowance.in_store)
+    /// Returns true if the queue and the store both have capacity for `bytes` more, which belong to a batch of `batch`
+    /// bytes.
+    fn has_capacity(&self, bytes: u64, batch: u64, allowance: Allowance, wait: Option<&RoomWait>) -> bool {
+        self.queue_has_capacity(bytes, batch, allowance.in_queue, wait)
+            && self.store_has_capacity(bytes, allowance.in_store)
     }
 
-    fn queue_takes(&self, bytes: u64, batch: u64, allowed: InQueue, wait: Option<&RoomWait>) -> bool {
+    fn queue_has_capacity(
+        &self,
+        bytes: u64,
+        batch: u64,
+        allowed: QueueAllowance,
+        wait: Option<&RoomWait>,
+    ) -> bool {
         let Some(limit) = self.log.queue_bytes() else { return true };
         let total = self.taken_bytes() + bytes;
         match allowed {
-            InQueue::Limit => total + self.log.demand.claims.bytes_before(wait) <= limit,
-            InQueue::OneSegmentMore => total <= limit + batch.max(queue_segment_bytes(limit) / 4 * 5),
-            InQueue::OldestJob => total <= limit.saturating_mul(OLDEST_JOB_TIMES),
+            QueueAllowance::Limit => total + self.log.demand.requests.bytes_before(wait) <= limit,
+            QueueAllowance::OneSegmentMore => total <= limit + batch.max(queue_segment_bytes(limit) / 4 * 5),
+            QueueAllowance::OldestJob => total <= limit.saturating_mul(OLDEST_JOB_TIMES),
         }
     }
 
-    fn store_takes(&self, bytes: u64, allowed: InStore) -> bool {
+    fn store_has_capacity(&self, bytes: u64, allowed: StoreAllowance) -> bool {
         let quota = &self.log.env.quota;
         match allowed {
-            InStore::Limit => quota.has_room(bytes),
-            InStore::Margin(more) => quota.has_margin(bytes, more),
-            InStore::Unlimited => true,
+            StoreAllowance::Limit => quota.has_capacity(bytes),
+            StoreAllowance::Margin(more) => quota.has_margin(bytes, more),
+            StoreAllowance::Unlimited => true,
         }
     }
 
-    /// Returns true if this is a queue whose senders wait for commits, or soon will.
+    /// Returns true if this is a queue whose senders wait for commits or soon will: it is more than half full, it still
+    /// cannot take a refused request, or the store is nearly full.
     pub(super) fn is_tight_queue(&self) -> bool {
         let Some(limit) = self.log.queue_bytes() else { return false };
-        self.log.env.quota.is_tight() || self.taken_bytes() > limit / 2 || self.lacks_room_for_refused()
+        self.log.env.quota.is_tight() || self.taken_bytes() > limit / 2 || self.lacks_capacity_for_refused()
     }
 
-    fn lacks_room_for_refused(&self) -> bool {
+    fn lacks_capacity_for_refused(&self) -> bool {
         let refused = self.log.demand.refused.load(Ordering::Relaxed);
         refused > 0 && self.would_exceed_queue(refused)
     }
@@ -250,8 +274,9 @@ impl Space<'_> {
         Ok(())
     }
 
-    /// Returns an error if no room can become free before the transaction of this producer has ended, because readers
-    /// stop at its first record. `own_bytes` is what it has appended.
+    /// Returns an error if the queue cannot get capacity for `bytes` while the transaction of this producer is open:
+    /// readers stop at its first record, so no segment from there on can be deleted. `own_bytes` is the size that the
+    /// transaction has appended.
     pub(crate) fn check_transaction_fits(&self, producer_id: i64, own_bytes: u64, bytes: u64) -> Result<()> {
         let first = self.log.producers.first_of_transaction(producer_id)?;
         let Some((limit, first)) = self.log.queue_bytes().zip(first) else { return Ok(()) };
@@ -259,6 +284,7 @@ impl Space<'_> {
         if kept.iter().map(|kept| kept.segment.written()).sum::<u64>() + bytes <= limit {
             Ok(())
         } else if own_bytes + bytes + queue_segment_bytes(limit) <= limit {
+            // The transaction alone would fit. Records of other senders fill the queue, so report it as full.
             Err(self.refuse(bytes))
         } else {
             let why = "its transaction is too large for the queue (logstead.queue.max.bytes); commit it, and send the \
@@ -267,33 +293,34 @@ impl Space<'_> {
         }
     }
 
-    // ───────── taking room
+    // ───────── claiming capacity
 
-    /// Reserves room if it is free now.
+    /// Claims `bytes` if the capacity is free now. It neither waits nor frees space.
     pub(crate) fn try_room(&self, bytes: u64, purpose: Purpose<'_>, wait: Option<&RoomWait>) -> Option<Room> {
-        let mut room = Room { log: Arc::clone(self.log), bytes: 0 };
-        if room.add_for(bytes, purpose, wait) { Some(room) } else { None }
+        let mut claim = Room { log: Arc::clone(self.log), bytes: 0 };
+        claim.add_for(bytes, purpose, wait).then_some(claim)
     }
 
-    fn try_room_for_oldest(&self, bytes: u64, job: &Handling, wait: &RoomWait) -> Option<Room> {
+    /// Claims `bytes` with the larger allowance of the oldest unfinished job, if `job` is that one.
+    fn try_claim_for_oldest(&self, bytes: u64, job: &Handling, wait: &RoomWait) -> Option<Room> {
         if !job.pool.has_oldest(job.worker) {
             return None;
         }
-        let mut room = Room { log: Arc::clone(self.log), bytes: 0 };
-        let allowance = Allowance::of_job(job, self.log, InQueue::OldestJob);
-        if room.add(bytes, allowance, Some(wait)) { Some(room) } else { None }
+        let mut claim = Room { log: Arc::clone(self.log), bytes: 0 };
+        let allowance = Allowance::of_job(job, self.log, QueueAllowance::OldestJob);
+        claim.add(bytes, allowance, Some(wait)).then_some(claim)
     }
 
-    /// Makes one attempt to reserve room, and frees space for it if the sender is a thread. After a refusal, `wait`
-    /// knows whether waiting can help.
+    /// Makes one attempt to claim `bytes`. If the capacity is not free, joins the queue's waiters if waiting can help,
+    /// frees space, and tries again. After a refusal, `wait` records whether the sender should wait and retry.
     pub(crate) fn attempt(&self, bytes: u64, purpose: Purpose<'_>, wait: &RoomWait) -> Result<Room> {
         self.check_fits_queue(bytes)?;
-        if let Some(room) = self.try_room(bytes, purpose, Some(wait)) {
-            return Ok(room);
+        if let Some(claim) = self.try_room(bytes, purpose, Some(wait)) {
+            return Ok(claim);
         }
         let job = Handling::of(purpose);
         let is_queue = self.log.queue_bytes().is_some() && !self.lacks_only_disk_space(bytes, wait);
-        // These come before the space is freed, so that no commit is missed.
+        // The pool is queried before space is freed, so that a commit in between is not missed.
         let awaits_own_commit = job.as_ref().is_some_and(|job| self.awaits_commit_of(job));
         let is_stopped = job.as_ref().is_some_and(|job| job.ends_at_stop && job.pool.is_stop_asked());
         let may_wait = (is_queue || awaits_own_commit) && !is_stopped && !callback::is_inside();
@@ -303,33 +330,35 @@ impl Space<'_> {
             wait.leave(self.log);
         }
 
-        // Maintenance frees the space of a queue for a task that waits.
+        // An async task must not block, so maintenance frees the space of a queue for it.
         let is_left_to_maintenance = is_queue && wait.is_of_task();
         if !is_left_to_maintenance {
-            self.make_room(bytes, waits);
+            self.free_space(bytes, waits);
         }
         self.log.check_writable()?;
-        if let Some(room) = self.try_room(bytes, purpose, Some(wait)) {
-            return Ok(room);
+        if let Some(claim) = self.try_room(bytes, purpose, Some(wait)) {
+            return Ok(claim);
         }
-        let has_made_room = !is_left_to_maintenance || was_waiting;
-        let can_get_usual_room = waits && (awaits_own_commit || !has_made_room);
+        // The oldest job exceeds the limit only as a last resort: not while a pending commit or maintenance may free
+        // space.
+        let has_freed_space = !is_left_to_maintenance || was_waiting;
+        let may_fit_within_limit = waits && (awaits_own_commit || !has_freed_space);
         if let Some(job) = &job
-            && !can_get_usual_room
-            && let Some(room) = self.try_room_for_oldest(bytes, job, wait)
+            && !may_fit_within_limit
+            && let Some(claim) = self.try_claim_for_oldest(bytes, job, wait)
         {
-            return Ok(room);
+            return Ok(claim);
         }
         Err(self.refuse(bytes))
     }
 
-    /// Returns true if nothing but the headroom refuses these bytes. A sender to a queue does not wait for that,
-    /// because no reader of the queue may be able to change it.
+    /// Returns true if only the disk's headroom refuses these bytes. A sender to a queue does not wait in that case,
+    /// because the queue's readers may be unable to free disk space.
     fn lacks_only_disk_space(&self, bytes: u64, wait: &RoomWait) -> bool {
         let quota = &self.log.env.quota;
-        !quota.disk_has_room(bytes)
-            && quota.store_has_room(bytes)
-            && self.queue_takes(bytes, bytes, InQueue::Limit, Some(wait))
+        !quota.disk_has_capacity(bytes)
+            && quota.store_has_capacity(bytes)
+            && self.queue_has_capacity(bytes, bytes, QueueAllowance::Limit, Some(wait))
     }
 
     /// Returns true if the pool of a job is about to commit records of a queue, which can free space.
@@ -337,13 +366,13 @@ impl Space<'_> {
         self.log.env.queues.is_read_by(job.pool.group()) && job.pool.will_commit()
     }
 
-    /// Reserves room, and frees space for that if necessary. Waits for up to `patience` if that can help.
-    pub(crate) fn take_room(&self, bytes: u64, purpose: Purpose<'_>, patience: Duration) -> Result<Room> {
-        let wait = RoomWait::of_thread(patience);
+    /// Claims `bytes`, and frees space for them if necessary. Waits for up to `timeout` if that can help.
+    pub(crate) fn take_room(&self, bytes: u64, purpose: Purpose<'_>, timeout: Duration) -> Result<Room> {
+        let wait = RoomWait::of_thread(timeout);
         wait.repeat(|| self.attempt(bytes, purpose, &wait))
     }
 
-    /// Reserves room for sealed batches, if they need any. It does not wait.
+    /// Claims capacity for sealed batches, without waiting. Returns `None` if no size limit applies.
     pub(crate) fn take_room_for(&self, batches: &[Sealed], purpose: Purpose<'_>) -> Result<Option<Room>> {
         if batches.is_empty() || !self.is_limited() {
             return Ok(None);
@@ -354,14 +383,15 @@ impl Space<'_> {
         self.take_room(bytes, purpose, Duration::ZERO).map(Some)
     }
 
-    /// Deletes what the groups of a queue have committed, and what a full store may delete. For a sender that `waits`,
-    /// the records of the queue are synced if that is not enough, because only then can they be read and deleted.
-    fn make_room(&self, bytes: u64, waits: bool) {
+    /// Frees space for `bytes`: deletes the records that the groups of a queue have committed, and then what a full
+    /// store may delete. If that is not enough and the sender `waits`, the queue is synced, because only committed
+    /// records can be read and deleted. Inside a callback the work is left to maintenance.
+    fn free_space(&self, bytes: u64, waits: bool) {
         let env = &self.log.env;
         if callback::is_inside() {
             env.cleaner.request_check(self.log.key(), Duration::ZERO);
             env.confirm_lack_of_space(bytes);
-            if !env.quota.has_room(bytes) {
+            if !env.quota.has_capacity(bytes) {
                 env.cleaner.request(CleanerWork::FreeSpace);
             }
             return;
@@ -369,25 +399,25 @@ impl Space<'_> {
         if self.log.queue_bytes().is_some()
             && let Some(store) = env.hooks()
         {
-            let is_enough = || self.takes(bytes, bytes, Allowance::default(), None);
+            let is_enough = || self.has_capacity(bytes, bytes, Allowance::default(), None);
             let trim = || store.trim_queue(self.log.topic(), self.log.partition, &is_enough);
             trim();
             let end = self.log.log_end();
             if waits && !is_enough() && self.log.high_watermark() < end {
-                // The users of the partition get the error of its sync.
+                // A failed sync is reported to the other users of the partition.
                 let _ = self.log.wait_committed(end, None);
                 trim();
             }
         }
-        while !env.quota.has_room(bytes) && env.prepare_room(bytes) {}
+        while !env.quota.has_capacity(bytes) && env.prepare_room(bytes) {}
     }
 
-    /// Returns the error for records that have got no room, and has the readers of a queue commit early.
+    /// Returns the error for refused records. In a queue it records the refusal, which makes the readers commit early.
     #[cold]
     pub(crate) fn refuse(&self, bytes: u64) -> Error {
         let quota = &self.log.env.quota;
         let Some(max_bytes) = self.log.queue_bytes() else { return quota.full(bytes) };
         self.note_refusal(bytes);
-        if quota.has_room(bytes) { self.queue_full(max_bytes) } else { quota.full(bytes) }
+        if quota.has_capacity(bytes) { self.queue_full(max_bytes) } else { quota.full(bytes) }
     }
 }

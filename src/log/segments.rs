@@ -5,7 +5,7 @@
 //! - The list changes in only four ways: a new active segment is added, retention removes the first segments,
 //!   compaction replaces neighbours by one segment, and a read-only log takes over the list that it found on
 //!   disk.
-//! - The values that are remembered for searches by time ([`Maxima`]) always describe the current list.
+//! - The timestamps that are cached for searches by time ([`Maxima`]) always describe the current list.
 
 use std::ops::Range;
 
@@ -24,7 +24,7 @@ pub(super) struct Segments {
 
 /// A segment, and the base offset of the next one.
 #[derive(Debug)]
-pub(super) struct Chosen {
+pub(super) struct LocatedSegment {
     pub(super) segment: Arc<Segment>,
     pub(super) next_base: Offset,
 }
@@ -65,30 +65,33 @@ impl Segments {
     }
 
     /// Returns the last segment that begins at or before `offset`, or the first segment if none does.
-    pub(super) fn of(&self, offset: Offset) -> Option<Chosen> {
+    pub(super) fn of(&self, offset: Offset) -> Option<LocatedSegment> {
         let list = self.list.read();
         let after = list.partition_point(|segment| segment.base() <= offset).max(1);
         let segment = Arc::clone(list.get(after - 1)?);
         let next_base = list.get(after).map_or(Offset::MAX, |next| next.base());
-        Some(Chosen { segment, next_base })
+        Some(LocatedSegment { segment, next_base })
     }
 
-    /// Of the segments that may hold a part of `offsets`, those for which `keep` returns true.
-    pub(super) fn overlapping(&self, offsets: Range<Offset>, keep: impl Fn(&Segment) -> bool) -> Vec<Chosen> {
+    /// Returns the segments that may hold a part of `offsets` and for which `keep` returns true.
+    pub(super) fn overlapping(
+        &self,
+        offsets: Range<Offset>,
+        keep: impl Fn(&Segment) -> bool,
+    ) -> Vec<LocatedSegment> {
         let list = self.list.read();
         let first = list.partition_point(|segment| segment.base() <= offsets.start).saturating_sub(1);
         let overlapping =
             list.iter().enumerate().skip(first).take_while(|(_, segment)| segment.base() < offsets.end);
-        let chosen = |(i, segment): (usize, &Arc<Segment>)| Chosen {
+        let chosen = |(i, segment): (usize, &Arc<Segment>)| LocatedSegment {
             segment: Arc::clone(segment),
             next_base: list.get(i + 1).map_or(Offset::MAX, |next| next.base()),
         };
         overlapping.filter(|(_, segment)| keep(segment)).map(chosen).collect()
     }
 
-    /// Returns `at`, or the base of the first later segment that may have a record with at least this
-    /// timestamp. Uses only remembered values of sealed segments, so that a search over thousands of them
-    /// opens one or two.
+    /// Returns `at`, or the base of the first later segment that may have a record with at least this timestamp. Uses
+    /// only the cached timestamps of sealed segments, so that a search over thousands of them opens one or two.
     pub(super) fn skip_older(&self, at: Offset, timestamp: i64) -> Offset {
         let list = self.list.read();
         let first = list.partition_point(|segment| segment.base() <= at).saturating_sub(1);
@@ -117,8 +120,8 @@ impl Segments {
         self.changed(&list);
     }
 
-    /// Returns true if these segments are neighbours in the list.
-    pub(super) fn hold(&self, run: &[Arc<Segment>]) -> bool {
+    /// Returns true if the list still contains exactly these segments, consecutively.
+    pub(super) fn contains_run(&self, run: &[Arc<Segment>]) -> bool {
         let list = self.list.read();
         let Some(base) = run.first().map(|first| first.base()) else { return false };
         let at = list.partition_point(|segment| segment.base() < base);
@@ -126,7 +129,7 @@ impl Segments {
         there.len() == run.len() && there.iter().zip(run).all(|(a, b)| Arc::ptr_eq(a, b))
     }
 
-    /// Replaces neighbours by the segment that a compaction made of them.
+    /// Replaces the consecutive segments `old` by the segment that a compaction made of them.
     pub(super) fn replace(&self, old: &[Arc<Segment>], new: &Arc<Segment>) {
         let mut list = self.list.write();
         let at = list.partition_point(|segment| segment.base() < new.base());
@@ -135,8 +138,8 @@ impl Segments {
         self.changed(&list);
     }
 
-    /// Replaces the whole list. If `keeps_known` is set, sealed segments that did not change keep their maps
-    /// and indexes.
+    /// Replaces the whole list with the segments that a read-only store has found on disk. With `keeps_known`,
+    /// unchanged sealed segments are reused, with their maps and indexes.
     pub(super) fn take_over(&self, mut found: Vec<Arc<Segment>>, keeps_known: bool) {
         let mut list = self.list.write();
         if keeps_known {

@@ -1,10 +1,10 @@
-//! Chooses the size of segments, and for how long they are written, where the program has not set `segment.bytes` or
-//! `segment.ms`. Only whole segments are deleted or compacted, so both follow from the limits of the topic and the
-//! store, and from what compaction leaves.
+//! Chooses the size and the maximum age of segments if the program has not set `segment.bytes` or `segment.ms`. Only
+//! whole segments are deleted or compacted, so both are derived from the limits of the topic and the store, and from
+//! the size of the compacted log.
 //!
 //! Invariants:
 //! - `segment.bytes` stays the upper limit, and a segment takes at least one batch of any allowed size.
-//! - Nothing of this is stored. The default value of a setting stands for "not set", also in older stores.
+//! - The derived values are not stored. The default value of a setting stands for "not set", also in older stores.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ const QUEUE_PARTS: u64 = 20;
 /// However low a limit is, segments are not smaller than this.
 const BYTES_MIN: u64 = 16 * 1024;
 
-/// A compaction, or an erasure of events, rewrites a segment in one piece. One of this size fits into the time that
+/// A compaction, or an erasure of events, rewrites a whole segment at once. With this size that fits into the time that
 /// closing a store may take.
 const COMPACTED_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
@@ -60,7 +60,8 @@ pub(super) fn is_automatic(topic: &str, config: &TopicConfig) -> bool {
 fn within_limits(config: &TopicConfig, store_scale: Option<u64>, closed_bytes: u64) -> u64 {
     let retention = &config.retention;
     let hold = &config.retention.hold;
-    // A hold keeps more than `retention.bytes`, which alone would divide that into thousands of files.
+    // A hold can keep much more than `retention.bytes`. Segments sized by that setting alone would split the held
+    // records into thousands of files.
     let of_held =
         (closed_bytes / PARTS).max(WORTH_CLOSING).min(hold.max_bytes.unwrap_or(u64::MAX) / FINE_PARTS);
     let of_held = if hold.groups.is_empty() { 0 } else { of_held };
@@ -100,8 +101,8 @@ fn roll_bytes(config: &TopicConfig, store_scale: Option<u64>, closed_bytes: u64)
     within_limits(config, store_scale, closed_bytes).min(of_state).min(of_queue)
 }
 
-/// Returns true if these are the settings of a buffer, and a partition of this size is more than two segments above
-/// what it holds. With one more it would exceed its size: see [`TopicConfig::buffer_for`].
+/// Returns true if `config` is that of a buffer, and a partition of `bytes` exceeds the size of its hold by more than
+/// two segments. With one more segment it would exceed the buffer's size: see [`TopicConfig::buffer_for`].
 pub(super) fn is_overfull_buffer(config: &TopicConfig, bytes: u64) -> bool {
     let is_buffer = config.cleanup.delete && config.retention.bytes == Some(0);
     is_buffer && config.retention.hold.max_bytes.is_some_and(|held| bytes > held + 2 * (held / FINE_PARTS))
@@ -133,7 +134,8 @@ pub(super) fn span_ms(config: &TopicConfig) -> Option<u64> {
     Some(of_retention.map_or(roll_ms, |ms| ms.min(roll_ms)))
 }
 
-/// When the active segment is closed, besides the topic's settings.
+/// The size and the age at which the active segment is rolled, derived from the topic's settings and the store's
+/// limits.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RollLimits {
     pub(super) bytes: u64,
@@ -153,12 +155,14 @@ impl LogCore {
         is_automatic(self.topic(), config)
     }
 
+    /// Returns the current limits of the active segment. They depend on the size of the log and on how full the store
+    /// is.
     pub(super) fn roll_limits(&self, config: &TopicConfig) -> RollLimits {
         let bytes = if !self.has_automatic_sizes(config) {
             config.segment_bytes
         } else if self.env.quota.is_tight() && self.has_dead_records_in_active() {
-            // The active segments of many partitions can take a whole store, and only a closed one can go before all of
-            // its records are released.
+            // The active segments of many partitions can fill a whole store. Roll early, because the released records
+            // of a segment can only be deleted once it is closed.
             BYTES_MIN
         } else {
             roll_bytes(config, self.store_scale(config), self.segments.closed_bytes())
@@ -170,7 +174,7 @@ impl LogCore {
         RollLimits { bytes: bytes.min(of_queue.unwrap_or(bytes)), span_ms: span_ms(config) }
     }
 
-    /// Returns the size limit of the store that is divided into segments.
+    /// Returns the store's size limit from which the size of segments is derived.
     fn store_scale(&self, config: &TopicConfig) -> Option<u64> {
         // An append-only topic frees no segments. But an erasure copies them, and the copy has to fit on the disk.
         if config.append_only { self.env.quota.scale_of_disk() } else { self.env.quota.scale() }
@@ -192,7 +196,7 @@ impl LogCore {
         }
     }
 
-    /// Has the segment that was just closed deleted or compacted soon, if it can be.
+    /// Schedules a retention or compaction check after a roll, if the topic has a size limit or is compacted.
     pub(super) fn request_cleaning(&self, config: &TopicConfig) {
         let has_limit = config.retention.bytes.or(config.retention.hold.max_bytes).is_some();
         if config.cleanup.delete && has_limit || config.cleanup.compact && self.has_automatic_sizes(config) {

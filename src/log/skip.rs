@@ -1,6 +1,6 @@
 //! Moves a log without records forward to a later offset.
 //!
-//! The log is closed, its files are changed, and a recovery opens it again. So nothing in memory has to be moved.
+//! The log is closed, its files are changed, and recovery reopens it. So no state in memory has to be adjusted.
 //!
 //! Invariants:
 //! - The new start in `logstead-start` commits the move. The files are then those of an interrupted `delete_records`,
@@ -39,7 +39,8 @@ impl Skip<'_> {
         self.check().map(|end| end < self.to)
     }
 
-    /// Returns the end of the log, or an error if it cannot skip.
+    /// Returns the log end, or an error if the log cannot skip: `to` is out of range, a broker has created the log, or
+    /// it has records or an open transaction.
     fn check(&self) -> Result<Offset> {
         let Skip { log, to } = *self;
         log.check_writable()?;
@@ -54,8 +55,8 @@ impl Skip<'_> {
         if !log.is_created_here {
             return Err(self.refusal("a broker has created it, so its offsets cannot be moved here"));
         }
-        // A deletion leaves the marker of a transaction if that is not committed yet, and only a read tells it from a
-        // record.
+        // A deletion leaves a transaction marker that is not committed yet. Wait for its commit, because only a read
+        // can distinguish it from a record.
         log.wait_committed(end, None)?;
         let first_record = read_up_to(log, log.log_start(), IsolationLevel::ReadUncommitted);
         let why = if first_record < committed {
@@ -75,7 +76,7 @@ impl Skip<'_> {
         ErrorKind::InvalidTopic { topic: self.log.topic.to_string(), why }.into()
     }
 
-    /// Does what needs an open log.
+    /// Runs the steps that need the open log: loads the producer state, repeats the checks and syncs.
     pub(crate) fn prepare(&self) -> Result<PreparedSkip> {
         let log = self.log;
         log.producers.prepare()?;

@@ -1,4 +1,4 @@
-//! Tells in which state a store is. Readers, checks, backups, the inbox and recovery all ask here.
+//! Determines whether a store is closed, in use or crashed, for readers, checks, backups, the inbox and recovery.
 //!
 //! The answer follows from the locks that are held, and from the files that mark a store as complete. It depends
 //! neither on the time of a file nor on whether the lock file exists, because a copy may keep neither.
@@ -9,7 +9,7 @@ use super::origin;
 use crate::error::Result;
 use crate::storage::{LOCK_FILE, Open, Storage, remove_if_there};
 
-/// The file in the root of a store that marks an orderly stop. The next writer removes it before its first change.
+/// The file in the root of a store that marks a clean shutdown. The next writer removes it before its first change.
 pub(crate) const CLEAN_MARK: &str = ".kafka_cleanshutdown";
 
 /// The file in the root of a store that marks it as a checkpoint of another one.
@@ -33,7 +33,7 @@ const SYSTEM_NAMES: [&str; 7] = [
 pub(crate) enum StoreState {
     /// The directory is missing or empty. Whether other files are those of a store is checked when it is opened.
     NoStore,
-    /// It was closed in order, or it is a checkpoint. Its files say where its logs end.
+    /// It was shut down cleanly, or it is a checkpoint. Its files say where its logs end.
     Closed,
     /// A process has its lock, or that cannot be ruled out. It can still have the mark of a clean stop.
     InUse,
@@ -53,7 +53,7 @@ impl StoreState {
         if is_marked_clean(storage, root)? || has(storage, root, CHECKPOINT_MARK)? {
             return Ok(StoreState::Closed);
         }
-        // A writer may have come and removed the mark since the lock was tested.
+        // A writer may have opened the store and removed the mark since the lock was tested.
         Ok(if is_in_use(storage, root) { StoreState::InUse } else { StoreState::Crashed })
     }
 }
@@ -63,8 +63,9 @@ pub(crate) fn is_being_recovered(storage: &dyn Storage, root: &Path) -> Result<b
     has(storage, root, RECOVERY_MARK)
 }
 
-/// Keeps [`RECOVERY_MARK`] in a crashed store. Without it, the logs would seem to get shorter when the lock is taken,
-/// and stay so until their ends are published again. It is not synced, because it counts only with a held lock.
+/// A guard that keeps [`RECOVERY_MARK`] in a crashed store until it is recovered. Without the mark, the logs would seem
+/// to readers to get shorter when the lock is taken, until their ends are published again. The mark is not synced,
+/// because it only counts while the lock is held.
 pub(crate) struct RecoveryMark<'s> {
     storage: &'s dyn Storage,
     path: Option<PathBuf>,
@@ -111,12 +112,12 @@ pub(crate) fn may_continue(storage: &dyn Storage, root: &Path) -> bool {
     is_in_use(storage, root) || has(storage, root, CHECKPOINT_MARK).unwrap_or(true)
 }
 
-/// Returns true if nothing has changed since an orderly stop. Only the holder of the lock knows that this lasts.
+/// Returns true if nothing has changed since a clean shutdown. The result stays valid only for the holder of the lock.
 pub(crate) fn is_marked_clean(storage: &dyn Storage, root: &Path) -> Result<bool> {
     has(storage, root, CLEAN_MARK)
 }
 
-/// Returns `true` for names that leave a directory empty in the eyes of its user.
+/// Returns `true` for hidden, temporary and system files, which are ignored when deciding if a directory is empty.
 pub(crate) fn is_neutral(name: &str) -> bool {
     name.starts_with('.') || name.ends_with(".tmp") || SYSTEM_NAMES.contains(&name)
 }
@@ -128,6 +129,7 @@ fn is_empty(storage: &dyn Storage, root: &Path) -> Result<bool> {
     }
 }
 
+/// Returns true if the root has a file of this name, even if it cannot be read.
 fn has(storage: &dyn Storage, root: &Path, name: &str) -> Result<bool> {
     match storage.open(&root.join(name), Open::Read) {
         Err(error) if error.is_not_found() => Ok(false),

@@ -45,13 +45,16 @@ impl LogStats {
             segments,
             bytes,
             pinned_bytes: log.source.pins.bytes(),
-            index: log.key_index.figures(),
+            index: log.key_index.stats(),
             written: log.counters.written.get(),
             read: log.source.read.get(),
             deleted: log.counters.deleted.get(),
             missed: log.counters.missed.load(Ordering::Relaxed),
             syncs: log.flush.times.get(),
-            failure: log.failure().filter(|_| !log.is_retired()).cloned(),
+            failure: match log.failure() {
+                Some(failure) if !log.is_retired() => Some(failure.clone()),
+                _ => None,
+            },
         }
     }
 }

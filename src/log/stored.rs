@@ -1,4 +1,4 @@
-//! Checked batches as the bytes that the log has, for programs that pass them on.
+//! Verified batches in their stored form, for programs that forward them.
 
 use std::fmt;
 use std::io;
@@ -21,7 +21,7 @@ pub struct StoredBatches {
 pub struct StoredBatch {
     pub(super) header: BatchHeader,
     pub(super) bytes: Region,
-    /// The file if `bytes` are a part of its map, so that it has the bytes that were checked.
+    /// `Some` if `bytes` are a part of this file's memory map, so that the file has exactly the verified bytes.
     pub(super) file: Option<SharedFile>,
     pub(super) position: u64,
 }
@@ -57,6 +57,7 @@ impl StoredBatches {
                 continue;
             };
             let range = first.position..first.position + len;
+            // Write normally whatever `sendfile` has not sent of this contiguous run.
             let mut sent = first.file.as_ref().map_or(0, |file| file.0.send(range, target));
             for batch in run {
                 let rest = usize::try_from(sent).ok().and_then(|sent| batch.bytes().get(sent..));

@@ -515,7 +515,7 @@ fn an_offset_too_far_from_the_base_begins_a_new_segment() {
 #[test]
 fn full_indexes_begin_a_new_segment() {
     each(|bench| {
-        // There is room for two time entries, and one is kept for the roll.
+        // The index has space for two time entries, and one is kept for the roll.
         let (log, _) = bench.open(&page_cache().segment_index_bytes(24).index_interval_bytes(1));
         for i in 0..5 {
             append(&log, i);

@@ -7,7 +7,7 @@ use super::{LogEnv, OpenHints};
 use crate::error::Result;
 use crate::types::Offset;
 
-/// The figures of a partition that is not open.
+/// The statistics of a partition that is not open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct UnopenedStats {
     pub(crate) log_start: Offset,
@@ -19,17 +19,18 @@ pub(crate) struct UnopenedStats {
 }
 
 impl UnopenedStats {
+    /// Reads the statistics from the directory listing and the marks.
     pub(crate) fn read(env: &LogEnv, dir: &Path, hints: &OpenHints) -> Result<UnopenedStats> {
-        // Opening the partition reports the files that cannot be read.
+        // Unreadable files are not reported here, but when the partition is opened.
         let hints = hints.now(env)?;
         let marks = Marks::read(env.storage.as_ref(), dir, &hints, Listing::Once)?;
         let logs = marks.live_logs();
         let log_start = marks.log_start();
-        // An empty segment that a crash has left need not follow the one before it.
+        // After a crash, the base of an empty last segment may be beyond the real end of the log, so it is ignored.
         let may_have_crashed = hints.is_created_here && !hints.clean;
         let last = logs.iter().rfind(|(_, len)| *len > 0 || !may_have_crashed);
         let last_base = last.map(|(base, _)| *base);
-        // A writer can allocate more space for the last segment than it has used.
+        // The writer may have preallocated the last segment, so its committed position counts, and not its length.
         let used = |(base, len): &(Offset, u64)| match marks.committed {
             Some(committed) if committed.segment_base == *base => (*len).min(committed.position.into()),
             _ => *len,

@@ -1,10 +1,10 @@
-//! Finds the records to delete at the start of a segment that retention keeps for its newest ones.
+//! Finds expired records at the start of a segment that retention must keep because of its newest records.
 //!
-//! A segment takes a quarter of `retention.ms` or `retention.bytes`. One that began before a limit was lowered can have
-//! much more. Then the start of the log moves through it, and its file is removed when none of its records is left.
+//! A segment normally spans a quarter of `retention.ms` or `retention.bytes`. One that began before a limit was lowered
+//! can span much more. Then the log start advances inside it, and its file is removed when none of its records is left.
 //!
 //! Invariants:
-//! - Only records that are beyond `retention.ms` or `retention.bytes` and that no hold keeps are passed.
+//! - The log start only passes records that are beyond `retention.ms` or `retention.bytes` and that no hold keeps.
 //! - Other segments are deleted whole, as in Kafka. That includes those whose records were old when they arrived.
 
 use std::ops::Range;
@@ -12,7 +12,7 @@ use std::ops::Range;
 use crate::config::{IsolationLevel, TopicConfig};
 use crate::error::Result;
 use crate::log::Log;
-use crate::log::age::{AgeBasis, is_believed};
+use crate::log::age::{AgeBasis, is_plausible};
 use crate::log::retention::RetentionDecision;
 use crate::log::retention::log_start::{LogStartMove, RetentionInput};
 use crate::log::sizes::{largest_bytes, span_ms};
@@ -20,17 +20,18 @@ use crate::sync::Arc;
 use crate::types::Offset;
 
 impl Log {
-    /// If a segment was written for longer than these settings allow, returns how long its records may stay after they
-    /// have expired. `times` go from its first to its newest record, and `written` is the time of its file.
+    /// If a segment spans more time than `config` allows, returns how long its records may stay after they have
+    /// expired. `times` is the range from its first to its newest timestamp, and `written` is the modification time of
+    /// its file. Returns `None` if the records were already old when they were written.
     pub(crate) fn expiry_slack_ms(config: &TopicConfig, times: Range<i64>, written: i64) -> Option<u64> {
         let span = span_ms(config)?;
         // A compaction merges segments.
         let longest = span.saturating_mul(if config.cleanup.compact { 2 } else { 1 });
         let is_long = times.start >= 0 && times.start.saturating_add_unsigned(longest) < times.end;
-        if is_long && written <= times.end.saturating_add_unsigned(span) { Some(span / 2) } else { None }
+        (is_long && written <= times.end.saturating_add_unsigned(span)).then_some(span / 2)
     }
 
-    /// Returns true if a segment of this size is larger than these settings make one.
+    /// Returns true if a segment of this size is larger than any that `config` would produce.
     pub(crate) fn is_oversized(config: &TopicConfig, segment_bytes: u64) -> bool {
         segment_bytes > largest_bytes(config)
     }
@@ -51,8 +52,9 @@ impl Log {
         Ok(plan.map(|plan| plan.despite(input.rules.held.as_ref())))
     }
 
-    /// Returns the first record that `retention.bytes` or a hold keeps in the oldest segment that stays. `None` if that
-    /// segment is only deleted whole, which is also so if it cannot be read.
+    /// Applies `retention.bytes` inside the oldest segment that retention keeps, if that is oversized. Returns the
+    /// first offset that the limit or a hold keeps, or -1 if that offset is not inside the segment. Returns `None` if
+    /// the segment can only be deleted whole, or cannot be read.
     pub(crate) fn excess_inside(self: &Arc<Self>, input: &RetentionInput) -> Option<Offset> {
         let rules = &input.rules;
         if !rules.delete {
@@ -66,7 +68,7 @@ impl Log {
             return None;
         }
         let total: u64 = input.views.iter().skip(at).map(|view| view.bytes).sum();
-        // Searches for the first batch without which less than `bytes` would remain.
+        // Binary search for the first batch that must stay so that at least `bytes` remain.
         let first_within = |bytes: u64| {
             let excess = total.saturating_sub(bytes);
             let mut low = view.base;
@@ -87,8 +89,9 @@ impl Log {
         Some(if (view.base + 1..view.end).contains(&to) { to } else { -1 })
     }
 
-    /// Returns the first record to keep in the oldest segment that stays, and when to look again. `None` if that
-    /// segment is only deleted whole, which is also so if it cannot be read.
+    /// Applies `retention.ms` inside the oldest segment that retention keeps, if that spans too much time. Returns the
+    /// first offset to keep (-1 if it is not inside the segment) and the time of the next check. Returns `None` if the
+    /// segment can only be deleted whole, or cannot be read.
     pub(crate) fn expired_inside(self: &Arc<Self>, input: &RetentionInput) -> Option<(Offset, i64)> {
         let rules = &input.rules;
         if !rules.delete {
@@ -101,12 +104,12 @@ impl Log {
         let segment = input.segments.get(at)?;
         let view = input.views.get(at)?;
         let stamp = decision.stamp.filter(|stamp| stamp.by == AgeBasis::Records)?;
-        let first = segment.first_timestamp().ok()?.filter(|first| is_believed(*first, rules.now_ms))?;
-        // The search below compares timestamps as they are, which are too low if the clock was set back then.
+        let first = segment.first_timestamp().ok()?.filter(|first| is_plausible(*first, rules.now_ms))?;
+        // The search below compares raw timestamps, which are too low if the clock was set back when they were taken.
         if self.env.restored_time(first) != first {
             return None;
         }
-        // For a segment of an earlier run, this time is an estimate that assumes the current settings.
+        // Use `began_ms` only from this run. For an older segment it is an estimate that assumes the current settings.
         let began = segment.began_ms().filter(|began| *began >= self.env.opened_ms);
         let first = began.map_or(first, |began| began.max(first));
         let slack = Log::expiry_slack_ms(&self.config(), first..stamp.ms, segment.modified_ms().ok()?)?;
@@ -122,7 +125,7 @@ impl Log {
         if let Some(held) = &rules.held {
             to = to.min(held.position.max(held.max_ms.map_or(Some(-1), first_within)?));
         }
-        // Earlier segments are decided as a whole.
+        // An offset outside of this segment is left to the retention of whole segments.
         let to = if (view.base + 1..view.end).contains(&to) { to } else { -1 };
         Some((to, rules.now_ms.saturating_add_unsigned(slack)))
     }

@@ -1,5 +1,5 @@
-//! Changes records that are stored already: erases some for good, such as those of a person who wants to be forgotten,
-//! removes those that another partition replaces, or encrypts all with other keys.
+//! Rewrites stored records: erases some permanently (for example for a request to be forgotten), removes those that a
+//! record in another partition replaces, or re-encrypts all with new keys.
 //!
 //! The segments with these records are written again, and replace the old ones in the same way as after a compaction.
 //! So a crash leaves either the old or the new segments. All other records keep their offsets and their content.
@@ -27,7 +27,7 @@ use crate::types::Offset;
 #[cfg(any(feature = "events", feature = "encryption"))]
 use crate::{record::RecordIter, segment::name::QUARANTINE_PREFIX, storage::EntryKind, sync::callback};
 
-/// For a change that is neither stopped nor slowed down.
+/// The options for a rewrite that can neither be stopped nor throttled.
 #[cfg(any(feature = "events", feature = "encryption"))]
 const AT_ONCE: CompactOptions<'static> =
     CompactOptions { map_bytes: 0, bytes_per_second: None, wait: true, is_disk_full: false, stop: &|| false };
@@ -67,7 +67,7 @@ impl Compactor<'_> {
         self.remove_old_files()
     }
 
-    /// Removes what recoveries and repairs have set aside. [`Compactor::remove_old_files`] syncs the directory.
+    /// Removes the quarantine files of recoveries and repairs. [`Compactor::remove_old_files`] syncs the directory.
     #[cfg(any(feature = "events", feature = "encryption"))]
     fn remove_quarantined(&self) -> Result<()> {
         if self.log.env.is_read_only() {
@@ -96,15 +96,15 @@ impl Compactor<'_> {
         self.remove_old_files()
     }
 
-    /// Changes the records up to the offset `last`. Begins a new segment if some of them are in the active one.
-    /// Returns `false` if it was told to stop.
+    /// Applies `change` to the records up to the offset `last`, and rolls first if some are in the active segment.
+    /// Retries if the segments change meanwhile. Returns `false` if it was cancelled.
     fn change(&self, change: Change<'_>, last: Offset, options: &CompactOptions<'_>) -> Result<bool> {
         loop {
             self.log.check_writable()?;
             self.log.roll_active_if(|_| {
                 self.log.segments.all().last().is_some_and(|active| active.base() <= last)
             })?;
-            // This can run user code, so it comes before other threads can wait for the pass.
+            // Syncing can run user code, so it is done before taking `running`, for which other threads wait.
             self.sync_closed()?;
             let _frozen = self.log.env.freeze_clock();
             let _running = self.log.compaction.running.lock();
@@ -118,8 +118,9 @@ impl Compactor<'_> {
         }
     }
 
+    /// Rewrites and swaps each group of closed segments that `change` affects. `running` must be locked.
     fn change_once(&self, change: Change<'_>, options: &CompactOptions<'_>) -> Result<(), Stopped> {
-        // Checked after the pass has started: from now on, closing the log waits for it.
+        // Checked with `running` locked: from here on, closing the log waits for this rewrite.
         self.log.check_writable()?;
         let config = self.log.config();
         let now = self.log.env.checked_now();
@@ -128,13 +129,13 @@ impl Compactor<'_> {
         let aborted = self.log.producers.aborted_in(self.log.log_start()..closed.active_base)?;
         let producers = self.log.producers.last_of_each(closed.active_base)?;
         let mut pass = CompactionPass::new(self.log, options, config, closed, now.now_ms);
-        // Each erasure can close a tiny segment, so these must not add up.
+        // Each erasure can close a tiny segment, so small neighbours are merged.
         let bytes_max = match change {
             #[cfg(feature = "encryption")]
             Change::Encrypt(_) => u64::MAX,
             _ => WORTH_CLOSING,
         };
-        let groups = pass.groups(0..pass.closed.pieces.len(), pass.closed.active_base, bytes_max);
+        let groups = pass.groups(0..pass.closed.infos.len(), pass.closed.active_base, bytes_max);
         let no_keys = OffsetMap::new(0, 0);
         let mut filter = Filter::new(FilterRules {
             map: &no_keys,
@@ -146,13 +147,13 @@ impl Compactor<'_> {
             high_watermark: self.log.high_watermark(),
         });
         for group in groups {
-            let base = pass.closed.pieces.get(group.start).map_or(0, |piece| piece.base);
+            let base = pass.closed.infos.get(group.start).map_or(0, |info| info.base);
             let bases = base..pass.closed.next_base(group.end - 1);
             let has_one_of = |offsets: &[Offset]| {
                 let first = offsets.get(offsets.partition_point(|offset| *offset < base));
                 first.is_some_and(|offset| bases.contains(offset))
             };
-            let concerns = match change {
+            let is_affected = match change {
                 Change::Remove(offsets) => has_one_of(offsets),
                 #[cfg(any(feature = "events", feature = "encryption"))]
                 Change::Erase(Erased { before, offsets }) => {
@@ -161,7 +162,7 @@ impl Compactor<'_> {
                 #[cfg(feature = "encryption")]
                 Change::Encrypt(cipher) => pass.has_old_keys(group.clone(), cipher)?,
             };
-            if !concerns {
+            if !is_affected {
                 continue;
             }
             #[cfg(any(feature = "events", feature = "encryption"))]
@@ -170,16 +171,18 @@ impl Compactor<'_> {
             }
             // The transaction index of a segment has the transactions whose markers are in it.
             let markers = aborted.iter().filter(|txn| bases.contains(&txn.last_offset));
-            let mut walked = TransactionTracker::with_kept(markers.copied().collect());
-            let made = pass.rewrite_group(group.clone(), &mut filter, &mut walked, 0);
-            // Nothing later replaces what was erased.
-            made.and_then(|made| pass.exchange(group, made, 0)).inspect_err(|_| pass.discard(base))?;
+            let mut transactions = TransactionTracker::with_kept(markers.copied().collect());
+            let rewritten = pass.rewrite_group(group.clone(), &mut filter, &mut transactions, 0);
+            // `needed_to` is 0: the removal does not depend on later records that replace the removed ones.
+            rewritten
+                .and_then(|rewritten| pass.exchange(group, rewritten, 0))
+                .inspect_err(|_| pass.discard(base))?;
             #[cfg(any(feature = "events", feature = "encryption"))]
             if let Change::Erase(Erased { before, offsets }) = change {
                 let is_erased = |at| at < before || bases.contains(&at) && offsets.binary_search(&at).is_ok();
                 self.log.key_index().erase_recent(&is_erased);
             }
-            // What is known about compactions holds for the new segment too.
+            // The progress file is only valid for one count of swaps, so save it again.
             if let Some(progress) = self.log.compaction.known_progress() {
                 self.log.compaction.save(self.log, progress);
             }
@@ -208,7 +211,7 @@ impl CompactionPass<'_> {
         Ok(false)
     }
 
-    /// Returns `true` if a record in these segments would get another key today.
+    /// Returns `true` if a record in these segments is encrypted with an outdated key.
     #[cfg(feature = "encryption")]
     fn has_old_keys(&mut self, group: Range<usize>, cipher: &LogCipher) -> Result<bool, Stopped> {
         for index in group {

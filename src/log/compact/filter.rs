@@ -24,7 +24,7 @@ use crate::record::{
 };
 use crate::types::Offset;
 
-/// How long a tombstone that was kept for another partition waits at least before it causes another pass.
+/// The minimum delay before a tombstone that was kept for another partition triggers another pass.
 const RECHECK_MS: i64 = 24 * 60 * 60 * 1_000;
 
 /// A change to the records of closed segments.
@@ -53,21 +53,23 @@ pub(super) struct Erased<'e> {
 #[derive(Debug)]
 pub(super) struct FilterRules<'r> {
     pub(super) map: &'r OffsetMap,
-    /// If this is set, nothing is compacted. Instead the records are changed like this.
+    /// If set, the pass applies this change to the records instead of compacting them.
     pub(super) change: Option<Change<'r>>,
     pub(super) producers: &'r HashMap<i64, LastOfProducer>,
     pub(super) now_ms: i64,
     pub(super) delete_retention_ms: i64,
-    /// Whether a marker that commits a transaction of this crate is removed as soon as the transaction has no records.
-    /// Otherwise it is kept like a tombstone, and the size of a log would depend on the commits of a whole day.
+    /// Whether the commit marker of a transaction of this crate is removed as soon as the transaction has no records
+    /// left. If false, it is kept like a tombstone, so a log holds the markers of all commits within
+    /// `delete.retention.ms`.
     pub(super) drops_commits: bool,
     /// The batch that ends here remains even if it is empty, so that the log's end stays known. Kafka does
     /// this since version 4.4; before, it kept the last batch of each pass.
     pub(super) high_watermark: Offset,
 }
 
+/// What the filter does with a batch.
 #[derive(Debug)]
-pub(super) enum Outcome {
+pub(super) enum FilterOutcome {
     Dropped,
     Copied,
     Rewritten(Sealed),
@@ -100,7 +102,7 @@ pub(super) struct RecordCounts {
 pub(super) struct Unpacked<'b> {
     pub(super) header: &'b BatchHeader,
     pub(super) section: &'b [u8],
-    /// For formats 0 and 1: whether tombstones in its segment are still needed.
+    /// For formats 0 and 1, which have no delete horizon: whether the tombstones in this batch's segment are kept.
     pub(super) keeps_old_tombstones: bool,
 }
 
@@ -138,11 +140,14 @@ impl<'r> Filter<'r> {
         self.scratch = sealed.into_buffer();
     }
 
+    /// Decides whether a batch is dropped, copied, reduced to its header, or rewritten with the records that remain.
+    /// Batches must be passed in offset order. Gives remaining tombstones and obsolete markers a delete horizon, and
+    /// updates `first_horizon`.
     pub(super) fn filter(
         &mut self,
         batch: Unpacked<'_>,
-        walked: &mut TransactionTracker,
-    ) -> Result<Outcome, Refused> {
+        transactions: &mut TransactionTracker,
+    ) -> Result<FilterOutcome, Refused> {
         let Unpacked { header, section, .. } = batch;
         match self.rules.change {
             Some(Change::Remove(offsets)) => return Ok(self.erase(batch, Erased { before: 0, offsets })?),
@@ -151,7 +156,7 @@ impl<'r> Filter<'r> {
             #[cfg(feature = "encryption")]
             Some(Change::Encrypt(cipher)) => {
                 let renewed = cipher.renew(header, section).map_err(Refused::NotEncrypted)?;
-                return Ok(renewed.map_or(Outcome::Copied, Outcome::Rewritten));
+                return Ok(renewed.map_or(FilterOutcome::Copied, FilterOutcome::Rewritten));
             }
             None => {}
         }
@@ -160,16 +165,20 @@ impl<'r> Filter<'r> {
         } else {
             None
         };
-        let may_go = walked.may_go(header, marker);
+        let is_obsolete = transactions.is_obsolete(header, marker);
         let horizon_passed = header.delete_horizon().is_some_and(|horizon| horizon <= self.rules.now_ms);
         let is_own_commit = marker == Some(ControlType::Commit) && is_for_transactions(header.producer_id);
-        let goes =
-            may_go && (!header.is_control() || horizon_passed || self.rules.drops_commits && is_own_commit);
+        let is_dropped = is_obsolete
+            && (!header.is_control() || horizon_passed || self.rules.drops_commits && is_own_commit);
         let stays_empty = self.is_last_of_producer(header)
             || header.next_offset() == self.rules.high_watermark && !header.is_legacy();
         self.counted.read += u64::from(header.count.unsigned_abs());
-        if goes {
-            return Ok(if stays_empty { Outcome::Emptied(empty_batch(header)) } else { Outcome::Dropped });
+        if is_dropped {
+            return Ok(if stays_empty {
+                FilterOutcome::Emptied(empty_batch(header))
+            } else {
+                FilterOutcome::Dropped
+            });
         }
         let mut kept = 0_u32;
         let mut tombstone = false;
@@ -182,32 +191,36 @@ impl<'r> Filter<'r> {
         }
         self.counted.kept += u64::from(kept);
         if kept == 0 {
-            return Ok(if stays_empty { Outcome::Emptied(empty_batch(header)) } else { Outcome::Dropped });
+            return Ok(if stays_empty {
+                FilterOutcome::Emptied(empty_batch(header))
+            } else {
+                FilterOutcome::Dropped
+            });
         }
         let needs_horizon = !header.is_legacy()
             && header.delete_horizon().is_none()
-            && (tombstone || may_go && header.is_control());
+            && (tombstone || is_obsolete && header.is_control());
         let horizon = if needs_horizon {
             Some(self.rules.now_ms.saturating_add(self.rules.delete_retention_ms))
         } else {
             header.delete_horizon()
         };
-        // A later pass decides about the tombstones after the end of the map.
+        // Schedule the pass that removes the tombstones. Those after the end of the map are left to a later pass.
         if let Some(horizon) = horizon
             && tombstone
             && header.last_offset() <= self.rules.map.latest()
         {
-            let again = self.rules.now_ms.saturating_add(self.rules.delete_retention_ms.max(RECHECK_MS));
-            self.first_horizon = self.first_horizon.min(if horizon_passed { again } else { horizon });
+            let recheck_ms = self.rules.now_ms.saturating_add(self.rules.delete_retention_ms.max(RECHECK_MS));
+            self.first_horizon = self.first_horizon.min(if horizon_passed { recheck_ms } else { horizon });
         }
         if kept == header.count.unsigned_abs() && !needs_horizon {
-            return Ok(Outcome::Copied);
+            return Ok(FilterOutcome::Copied);
         }
-        Ok(Outcome::Rewritten(self.rewrite(batch, horizon)?))
+        Ok(FilterOutcome::Rewritten(self.rewrite(batch, horizon)?))
     }
 
-    /// Removes these records, and nothing else.
-    fn erase(&mut self, batch: Unpacked<'_>, erased: Erased<'_>) -> Result<Outcome, Invalid> {
+    /// Removes the `erased` records from a batch without compacting it. Control batches are kept.
+    fn erase(&mut self, batch: Unpacked<'_>, erased: Erased<'_>) -> Result<FilterOutcome, Invalid> {
         let header = batch.header;
         self.stays.clear();
         self.stays.extend(RecordIter::new(batch.section).map(|record| {
@@ -215,13 +228,13 @@ impl<'r> Filter<'r> {
             header.is_control() || offset >= erased.before && erased.offsets.binary_search(&offset).is_err()
         }));
         if self.stays.iter().all(|stays| *stays) {
-            return Ok(Outcome::Copied);
+            return Ok(FilterOutcome::Copied);
         }
         if self.stays.contains(&true) {
-            return self.rewrite(batch, header.delete_horizon()).map(Outcome::Rewritten);
+            return self.rewrite(batch, header.delete_horizon()).map(FilterOutcome::Rewritten);
         }
         let is_needed = self.is_last_of_producer(header) || header.next_offset() == self.rules.high_watermark;
-        Ok(if is_needed { Outcome::Emptied(empty_batch(header)) } else { Outcome::Dropped })
+        Ok(if is_needed { FilterOutcome::Emptied(empty_batch(header)) } else { FilterOutcome::Dropped })
     }
 
     /// Returns true if this batch is needed to detect duplicates of its producer, or to know its epoch.
@@ -238,6 +251,8 @@ impl<'r> Filter<'r> {
         }
     }
 
+    /// Returns true if compaction keeps a record: it is beyond the offset map, or it is the last one of its key and no
+    /// expired tombstone. Records without a key are dropped.
     fn keeps(&self, batch: Unpacked<'_>, record: &RawRecord<'_>) -> bool {
         let header = batch.header;
         if header.is_control() {

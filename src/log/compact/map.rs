@@ -1,15 +1,15 @@
 //! Maps each key to the offset of its last record, in a limited amount of memory, like Kafka's
 //! `SkimpyOffsetMap`.
 //!
-//! Keys are distinguished by a 128-bit hash (SipHash-2-4) with a new secret for each map, so nobody can
-//! choose keys that collide. Among a billion different keys, the chance that any two collide is below 10^-20.
-//! If two did, the older one would lose its record.
+//! Keys are distinguished by a 128-bit hash (SipHash-2-4) with a new secret for each map, so colliding keys cannot be
+//! constructed. Among a billion different keys, the chance that any two collide is below 10^-20. If two did, the older
+//! one would lose its record.
 //!
 //! Invariants:
 //! - Keys that [`OffsetMap::put`] has accepted are found again. A full map accepts nothing more, not even a
 //!   known key.
-//! - The memory follows the number of keys. A large map consists of several tables, which grow one at a time, so
-//!   growing needs little more than the map has afterwards.
+//! - Memory use grows with the number of keys. A large map consists of several tables, which are resized one at a time,
+//!   so a resize needs little extra memory.
 //! - If the system refuses more memory, the map is full.
 
 use std::ops::Range;
@@ -38,7 +38,7 @@ const PAGE_BYTES: usize = 4_096;
 /// A table begins with one page of memory.
 const FIRST_SLOTS: usize = PAGE_BYTES / ENTRY_BYTES;
 
-/// The fates of records take at most this part of the size of the map, in addition to it.
+/// The [`Fates`] take at most the size of the map divided by this, in addition to the map.
 const FATES_PART: usize = 32;
 
 /// The slots of this many keys are fetched into the cache together.
@@ -70,7 +70,7 @@ impl OffsetMap {
         let records = usize::try_from(records).unwrap_or(usize::MAX);
         let tables = (slots.min(records) / TABLE_SLOTS_MIN).clamp(1, TABLES_MAX);
         let mut secret = [0; 16];
-        // If this fails the hash is as good, but its secret is known.
+        // If this fails, the secret stays zero: the hash still works, but is predictable.
         let _ = getrandom::fill(&mut secret);
         OffsetMap {
             tables: (0..tables).map(|_| Table::default()).collect(),
@@ -92,12 +92,13 @@ impl OffsetMap {
         }
     }
 
-    /// Notes that `offset` is the last one of a key so far. Returns `false` if the map is full.
+    /// Records `offset` as the latest offset of a key. Returns `false` if the map is full.
     pub(crate) fn put(&mut self, key: &[u8], offset: Offset) -> bool {
         self.put_entry(Entry { hash: self.hash(key), offset })
     }
 
-    /// Calls [`OffsetMap::put`] for each key and offset, until the map is full.
+    /// Calls [`OffsetMap::put`] for each key and offset, in groups whose slots are prefetched together. Returns `false`
+    /// if the map is full.
     pub(super) fn put_all<'k>(&mut self, records: impl Iterator<Item = (&'k [u8], Offset)>) -> bool {
         let mut group = [Entry::default(); GROUP_KEYS];
         let mut len = 0;
@@ -115,10 +116,10 @@ impl OffsetMap {
     }
 
     fn put_group(&mut self, group: &[Entry]) -> bool {
-        // These reads do not depend on each other, so the processor waits for the memory once and not for each key.
+        // Prefetch: these reads are independent, so their cache misses overlap.
         for entry in group {
             let table = &self.tables[self.table_of(entry.hash)];
-            std::hint::black_box(table.slot(table.first_place(entry.hash)));
+            std::hint::black_box(table.slot(table.home_slot(entry.hash)));
         }
         for entry in group {
             if !self.put_entry(*entry) {
@@ -132,7 +133,7 @@ impl OffsetMap {
     fn put_entry(&mut self, entry: Entry) -> bool {
         let at = self.table_of(entry.hash);
         let table = &mut self.tables[at];
-        if self.is_full || !table.make_room(self.slots_max) {
+        if self.is_full || !table.ensure_capacity(self.slots_max) {
             self.is_full = true;
             return false;
         }
@@ -148,7 +149,7 @@ impl OffsetMap {
     pub(crate) fn get(&self, key: &[u8]) -> Option<Offset> {
         let hash = self.hash(key);
         let table = &self.tables[self.table_of(hash)];
-        let entry = table.slot(table.place(hash))?;
+        let entry = table.slot(table.find_slot(hash))?;
         Some(entry.offset)
     }
 
@@ -201,21 +202,22 @@ impl Table {
         self.slots.len() / ENTRY_BYTES
     }
 
-    /// Returns false if no further key fits.
+    /// Grows the table if one more key needs it. Returns false if no further key fits.
     #[inline]
-    fn make_room(&mut self, slots_max: usize) -> bool {
+    fn ensure_capacity(&mut self, slots_max: usize) -> bool {
         let slots = self.capacity();
         if slots == slots_max {
             return self.len < slots * FILL_TENTHS / 10;
         }
-        // While that is possible, a quarter of the slots stays free, so that searches are short.
+        // While the table can still grow, a quarter of the slots stays free, so that probe sequences are short.
         self.len < slots / 4 * 3 || self.grow((2 * slots).max(FIRST_SLOTS).min(slots_max))
     }
 
+    /// Rehashes into a table of `slots` slots. Returns false if the allocation fails.
     #[cold]
     fn grow(&mut self, slots: usize) -> bool {
         let Some(mut larger) = Buffer::try_zeroed(slots * ENTRY_BYTES) else { return false };
-        // A new page that is read before it is written causes two faults instead of one.
+        // Write to each page first: a new page that is read before it is written causes two page faults instead of one.
         for page in larger.chunks_mut(PAGE_BYTES) {
             page[0] = 0;
         }
@@ -228,10 +230,10 @@ impl Table {
         true
     }
 
-    /// Returns the offset that the key had before.
+    /// Inserts or replaces an entry. Returns the previous offset of the key.
     #[inline]
     fn put(&mut self, entry: Entry) -> Option<Offset> {
-        let at = self.place(entry.hash);
+        let at = self.find_slot(entry.hash);
         let before = self.slot(at);
         let slots: &mut [Slot] = self.slots.as_chunks_mut().0.as_chunks_mut().0;
         *slots.get_mut(at)? = [entry.hash[0], entry.hash[1], entry.offset as u64 + 1].map(u64::to_ne_bytes);
@@ -251,15 +253,16 @@ impl Table {
     }
 
     /// Returns the slot at which the search for a hash begins.
-    fn first_place(&self, hash: [u64; 2]) -> usize {
+    fn home_slot(&self, hash: [u64; 2]) -> usize {
         below(self.capacity(), hash[0])
     }
 
-    /// Returns the slot of a hash, or the free slot for it. There is one, because the table never fills up.
+    /// Probes linearly, and returns the slot of a hash, or the free slot for it. One exists, because the table never
+    /// fills up.
     #[inline]
-    fn place(&self, hash: [u64; 2]) -> usize {
+    fn find_slot(&self, hash: [u64; 2]) -> usize {
         let slots = self.slots();
-        let mut at = self.first_place(hash);
+        let mut at = self.home_slot(hash);
         while slots.get(at).and_then(entry_in).is_some_and(|entry| entry.hash != hash) {
             at = if at + 1 == slots.len() { 0 } else { at + 1 };
         }

@@ -53,7 +53,8 @@ use plan::{CleanerView, SegmentInfo};
 use progress::Progress;
 pub(crate) use read_mark::{ReadMark, Removal};
 pub(crate) use swap::{
-    CLEANED, Cleaned, FILE_NAME, SWAP, Swap, Unsettled, exchange_for, readable, see_exchange, settle,
+    CLEANED, Cleaned, FILE_NAME, SWAP, Swap, Unsettled, apply_exchange_to_listing, exchange_for, readable,
+    settle,
 };
 
 #[derive(Clone, Copy)]
@@ -61,7 +62,7 @@ pub(crate) struct CompactOptions<'o> {
     /// The largest size of the map of keys.
     pub(crate) map_bytes: usize,
     pub(crate) bytes_per_second: Option<u64>,
-    /// Whether to wait if another pass is running. A pass that does not wait also gives way to a [`Reservation`].
+    /// Whether to wait if another pass is running. A pass that does not wait also yields to a [`CompactionClaim`].
     pub(crate) wait: bool,
     /// Whether a write has found the disk full. A pass then also runs only to merge the empty segments that the last
     /// one has left, which frees their inodes.
@@ -106,17 +107,17 @@ pub struct CompactionReport {
 #[derive(Debug)]
 pub(crate) struct CompactionState {
     running: Mutex<()>,
-    /// The number of [`Reservation`]s.
-    reservations: AtomicUsize,
+    /// The number of [`CompactionClaim`]s.
+    claims: AtomicUsize,
     /// `None` if the log was never compacted, which is the usual case.
     cleaned: Mutex<Option<Box<Cleaned>>>,
-    /// Rises after readers have got new segments in place of old ones.
+    /// Incremented each time compacted segments have been published in place of old ones.
     rewrites: AtomicU64,
     /// Where the last pass ended, or -1 if there was none.
     cleaned_to: AtomicI64,
-    /// `None` until it was read, or a pass has changed it.
+    /// The content of `logstead-progress`. `None` until the file was read or a pass has set it.
     progress: Mutex<Option<Box<Progress>>>,
-    /// Why the log is no longer compacted, and where it started then.
+    /// The error that has made the log uncleanable, and the log start at that time.
     given_up: Mutex<Option<(Error, Offset)>>,
 }
 
@@ -124,7 +125,7 @@ impl CompactionState {
     pub(crate) fn new(cleaned: Cleaned, cleaned_to: Option<Offset>) -> CompactionState {
         let state = CompactionState {
             running: Mutex::ranked(Rank::Compaction, ()),
-            reservations: AtomicUsize::new(0),
+            claims: AtomicUsize::new(0),
             cleaned: Mutex::default(),
             rewrites: AtomicU64::new(0),
             cleaned_to: AtomicI64::new(cleaned_to.unwrap_or(-1)),
@@ -154,10 +155,10 @@ impl CompactionState {
         progress.write(log.env.storage.as_ref(), &log.dir, self.cleaned().exchanges);
     }
 
-    /// Keeps background passes away from the segments that are closed from now on.
-    pub(crate) fn reserve(&self) -> Reservation<'_> {
-        self.reservations.fetch_add(1, Ordering::SeqCst);
-        Reservation(self)
+    /// Makes background passes yield until the guard is dropped, so that the caller can compact the segments itself.
+    pub(crate) fn reserve(&self) -> CompactionClaim<'_> {
+        self.claims.fetch_add(1, Ordering::SeqCst);
+        CompactionClaim(self)
     }
 
     /// Waits for a running pass. No other one starts if the log is closed.
@@ -181,7 +182,7 @@ impl CompactionState {
         Some(self.cleaned_to.load(Ordering::Acquire)).filter(|to| *to >= 0)
     }
 
-    /// Returns an offset below which no record has older ones of its key in other partitions.
+    /// Returns the offset below which the older records of each key have been removed from the other partitions.
     pub(crate) fn replaced_to(&self) -> Offset {
         self.known_progress().map_or(0, |progress| progress.replaced_to)
     }
@@ -191,8 +192,8 @@ impl CompactionState {
         self.cleaned().exchanges
     }
 
-    /// Returns the reason why the log is no longer compacted, if there is one. When its start has moved, the damage
-    /// may be gone.
+    /// Returns the error that has made the log uncleanable, if any. It no longer applies once the log start has moved,
+    /// because the damage may have been deleted.
     pub(crate) fn uncleanable(&self, log_start: Offset) -> Option<Error> {
         self.given_up.lock().clone().filter(|(_, start)| *start == log_start).map(|(why, _)| why)
     }
@@ -206,11 +207,11 @@ impl CompactionState {
 
 /// Held by a caller that closes the active segment in order to compact it. Closing a segment wakes the cleaner, which
 /// would otherwise do the work, and the caller would have nothing to report.
-pub(crate) struct Reservation<'c>(&'c CompactionState);
+pub(crate) struct CompactionClaim<'c>(&'c CompactionState);
 
-impl Drop for Reservation<'_> {
+impl Drop for CompactionClaim<'_> {
     fn drop(&mut self) {
-        self.0.reservations.fetch_sub(1, Ordering::SeqCst);
+        self.0.claims.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
@@ -251,8 +252,8 @@ impl<'l> Compactor<'l> {
     }
 
     /// Closes the active segment if a compaction is due with it, and the program has not chosen the size of segments.
-    pub(crate) fn close_active_if_due(&self, what: &Cleanable) -> Result<()> {
-        if what.is_due_with_active && self.log.has_automatic_sizes(&self.log.config()) {
+    pub(crate) fn close_active_if_due(&self, cleanable: &Cleanable) -> Result<()> {
+        if cleanable.is_due_with_active && self.log.has_automatic_sizes(&self.log.config()) {
             self.log.roll_active()?;
         }
         Ok(())
@@ -273,7 +274,7 @@ impl<'l> Compactor<'l> {
 
     fn view<'v>(&self, closed: &'v ClosedSegments) -> Result<CleanerView<'v>> {
         Ok(CleanerView {
-            closed: &closed.pieces,
+            closed: &closed.infos,
             active_base: closed.active_base,
             active_bytes: self.log.segments.last().map_or(0, |active| active.written()),
             log_start: self.log.log_start(),
@@ -284,7 +285,8 @@ impl<'l> Compactor<'l> {
         })
     }
 
-    /// Returns the closed segments. What only merging and replacing them needs is set if `for_pass` is true.
+    /// Collects the closed segments with the sizes and timestamps that planning needs. The index sizes, the generations
+    /// and the directory listing, which only a pass needs, are collected if `for_pass` is true.
     fn closed(&self, config: &TopicConfig, now: CheckedTime, for_pass: bool) -> Result<ClosedSegments> {
         let log = self.log;
         let mut segments = self.log.segments.all();
@@ -300,35 +302,35 @@ impl<'l> Compactor<'l> {
         let ages = Ages::new(&log.env, &log.dir, now);
         let first_dirty = log.compaction.cleaned_to().unwrap_or(0).min(log.compaction.progress().cleaned_to);
         let next_bases = segments.iter().skip(1).chain([&active]).map(|next| next.base());
-        let mut pieces = Vec::with_capacity(segments.len());
+        let mut infos = Vec::with_capacity(segments.len());
         for (segment, next_base) in segments.iter().zip(next_bases) {
-            let mut piece =
+            let mut info =
                 SegmentInfo { base: segment.base(), bytes: segment.written(), ..SegmentInfo::default() };
-            let is_dirty = next_base > first_dirty && piece.bytes > 0;
+            let is_dirty = next_base > first_dirty && info.bytes > 0;
             if is_dirty && config.min_compaction_lag_ms > 0 {
-                piece.largest_timestamp = ages.youngest(segment)?.ms;
+                info.largest_timestamp = ages.youngest(segment)?.ms;
             }
             if is_dirty
                 && config.get_max_compaction_lag().is_some()
                 && let Some(span_ms) = span_ms(config)
             {
-                piece.first_timestamp = Some(ages.oldest(segment, span_ms)?);
+                info.first_timestamp = Some(ages.oldest(segment, span_ms)?);
             }
             if for_pass {
-                piece.index_bytes = len(name::offset_index(piece.base));
-                piece.time_index_bytes = len(name::time_index(piece.base));
+                info.index_bytes = len(name::offset_index(info.base));
+                info.time_index_bytes = len(name::time_index(info.base));
             }
             if for_pass
-                && piece.bytes > 0
+                && info.bytes > 0
                 && let Some(span_ms) = retention_span_ms(config)
             {
                 let youngest = ages.youngest(segment)?;
-                piece.generation =
+                info.generation =
                     Some((youngest.ms.div_euclid(span_ms.cast_signed()), youngest.by == AgeBasis::Records));
             }
-            pieces.push(piece);
+            infos.push(info);
         }
-        Ok(ClosedSegments::new(segments, pieces, active.base(), files))
+        Ok(ClosedSegments::new(segments, infos, active.base(), files))
     }
 
     /// Compacts what can be compacted. Returns `None` if there is nothing to do, if another pass is running
@@ -344,7 +346,7 @@ impl<'l> Compactor<'l> {
             return Err(why);
         }
         self.log.check_writable()?;
-        // This can run user code, so it comes before other threads can wait for the pass.
+        // Syncing can run user code, so it is done before taking `running`, for which other threads wait.
         self.sync_closed()?;
         let _frozen = self.log.env.freeze_clock();
         let running = if options.wait {
@@ -369,8 +371,9 @@ impl<'l> Compactor<'l> {
         }
     }
 
+    /// Runs one pass with `running` locked: plans it, builds the offset map, and rewrites the segments.
     fn compact_once(&self, options: &CompactOptions<'_>) -> Result<Option<CompactionReport>, Stopped> {
-        // Checked after the pass has started: from now on, closing the log waits for it.
+        // Checked with `running` locked: from here on, closing the log waits for this pass.
         self.log.check_writable()?;
         let config = self.log.config();
         let now = self.log.env.checked_now();
@@ -379,40 +382,41 @@ impl<'l> Compactor<'l> {
             return Ok(None);
         }
         let mut closed = self.closed(&config, now, true)?;
-        // Checked after the segments were listed, so that none of them was closed under a reservation.
-        if !options.wait && self.log.compaction.reservations.load(Ordering::SeqCst) > 0 {
+        // Checked after listing the segments, so the list has none that was closed by the holder of a
+        // [`CompactionClaim`].
+        if !options.wait && self.log.compaction.claims.load(Ordering::SeqCst) > 0 {
             return Ok(None);
         }
         closed.keep_synced(self.log);
-        let mut what = plan::cleanable(&self.view(&closed)?, &config, now.now_ms);
-        if what.reset {
-            self.log.compaction.cleaned_to.store(what.first_dirty, Ordering::Release);
+        let mut cleanable = plan::cleanable(&self.view(&closed)?, &config, now.now_ms);
+        if cleanable.reset {
+            self.log.compaction.cleaned_to.store(cleanable.first_dirty, Ordering::Release);
             self.log.env.ask_for_offset_files();
         }
         let mut pass = CompactionPass::new(self.log, options, config, closed, now.now_ms);
         pass.is_needed = self.is_needed;
-        if what.cleanable_bytes == 0 && self.log.compaction.progress() == Progress::assumed(0, true) {
-            pass.find_horizon(&what)?;
+        if cleanable.cleanable_bytes == 0 && self.log.compaction.progress() == Progress::assumed(0, true) {
+            pass.find_horizon(&cleanable)?;
         }
         let has_old_tombstones =
-            what.clean_bytes > 0 && self.log.compaction.progress().first_horizon <= now.now_ms;
-        let merges = options.is_disk_full && pass.can_merge_empty_segments(&what);
-        if what.cleanable_bytes == 0 && !has_old_tombstones && !merges {
+            cleanable.clean_bytes > 0 && self.log.compaction.progress().first_horizon <= now.now_ms;
+        let merges = options.is_disk_full && pass.can_merge_empty_segments(&cleanable);
+        if cleanable.cleanable_bytes == 0 && !has_old_tombstones && !merges {
             return Ok(None);
         }
-        // A caller that waits wants everything compacted.
+        // A caller that waits wants everything compacted, so do not just resume an interrupted pass.
         if options.wait {
-            what.paused = None;
+            cleanable.paused = None;
         }
         let began = Instant::now();
-        let aborted = self.log.producers.aborted_in(self.log.log_start()..what.first_uncleanable)?;
+        let aborted = self.log.producers.aborted_in(self.log.log_start()..cleanable.first_uncleanable)?;
         let producers = self.log.producers.last_of_each(pass.closed.active_base)?;
-        let (map, map_was_full) = pass.gather(&what, &aborted)?;
+        let (map, map_was_full) = pass.build_offset_map(&cleanable, &aborted)?;
         let end = map.latest() + 1;
         let mut report = CompactionReport {
             topic: self.log.topic.to_string(),
             partition: self.log.partition,
-            from: what.first_dirty,
+            from: cleanable.first_dirty,
             to: end,
             segments_before: 0,
             segments_after: 0,
@@ -424,7 +428,7 @@ impl<'l> Compactor<'l> {
             map_was_full,
             time: Duration::ZERO,
         };
-        pass.rewrite(&what, &map, &aborted, &producers, &mut report)?;
+        pass.rewrite(&cleanable, &map, &aborted, &producers, &mut report)?;
         // Recovery takes this offset for the end of the segments with gaps, so a repeated pass does not lower it.
         self.log.compaction.cleaned_to.fetch_max(end, Ordering::AcqRel);
         self.log.env.ask_for_offset_files();
@@ -432,7 +436,7 @@ impl<'l> Compactor<'l> {
         Ok(Some(report))
     }
 
-    /// Stores [`CompactionState::replaced_to`] for the next run, as far as the log is compacted.
+    /// Persists [`CompactionState::replaced_to`], capped at the offset up to which the log is compacted.
     pub(crate) fn note_replaced_to(&self, offset: Offset) {
         let log = self.log;
         let _frozen = log.env.freeze_clock();
@@ -457,7 +461,7 @@ impl<'l> Compactor<'l> {
         let first_base = log.segments.first_base().ok_or(ErrorKind::Closed)?;
         log.env.journal.release_segments(log, first_base)?;
         let _names = log.file_names.lock();
-        // After a failed exchange, the next open needs them.
+        // After a failed swap the log is poisoned, and the next open needs the leftover files.
         log.check_writable()?;
         swap::remove_leftovers(log.env.storage.as_ref(), &log.dir, first_base)
     }

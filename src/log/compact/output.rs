@@ -64,6 +64,7 @@ impl<'o> Output<'o> {
         })
     }
 
+    /// Appends a batch to the new segment, and adds it to the indexes and the digest.
     pub(super) fn push(&mut self, header: &BatchHeader, batch: &[u8]) -> Result<()> {
         let position = self.written + self.buffer.len() as u64;
         if position + batch.len() as u64 > SEGMENT_BYTES_MAX {
@@ -98,22 +99,22 @@ impl<'o> Output<'o> {
         Ok(())
     }
 
-    /// Writes the rest and makes the content of all files durable. Their names are not durable yet.
+    /// Flushes the buffer, writes the indexes, and syncs all files of the new segment. The directory is not synced yet.
     pub(super) fn end(mut self, aborted: &[AbortedTxn], modified_ms: i64) -> Result<NewSegment> {
         self.flush()?;
-        let put = |name: String, bytes: &[u8]| {
+        let write_file = |name: String, bytes: &[u8]| {
             let file = self.storage.open(&self.dir.join(name + CLEANED), Open::Truncate)?;
             file.write_at(bytes, 0)?;
             file.sync_data()
         };
         let indexes = self.index.end();
-        put(name::offset_index(self.base), &indexes.offsets)?;
-        put(name::time_index(self.base), &indexes.times)?;
+        write_file(name::offset_index(self.base), &indexes.offsets)?;
+        write_file(name::time_index(self.base), &indexes.times)?;
         let mut files =
             [name::log, name::offset_index, name::time_index, name::digest].map(|of| of(self.base)).to_vec();
         if !aborted.is_empty() {
             files.push(name::txn_index(self.base));
-            put(name::txn_index(self.base), &txn_index::encoded(aborted))?;
+            write_file(name::txn_index(self.base), &txn_index::encoded(aborted))?;
         }
         self.digest.end(self.written)?;
         // Retention uses this time if records have no timestamps. It becomes durable with the content.

@@ -8,8 +8,8 @@ use crate::config::TopicConfig;
 use crate::log::sizes::WORTH_CLOSING;
 use crate::types::Offset;
 
-/// Each pass rewrites the whole log. So tombstones are not removed one by one, but may be late by this part of
-/// `delete.retention.ms`.
+/// Each pass rewrites the whole log. So an expired tombstone triggers a pass only after a further `delete.retention.ms`
+/// divided by this, which lets one pass remove many.
 const TOMBSTONE_PARTS: u64 = 4;
 
 /// The sizes and times of a closed segment.
@@ -23,8 +23,9 @@ pub(crate) struct SegmentInfo {
     pub(crate) largest_timestamp: i64,
     /// The time of the first record. Only set if `max.compaction.lag.ms` is.
     pub(crate) first_timestamp: Option<i64>,
-    /// If retention deletes by age, only segments with the same value are merged. Otherwise old records would become as
-    /// young as the newest one with each pass. The value is a period of time, and whether timestamps have decided it.
+    /// The period of time to which the segment's age belongs, and whether record timestamps have determined it. If
+    /// retention deletes by age, only segments of the same generation are merged. Otherwise each pass would extend the
+    /// life of old records to that of the newest one.
     pub(crate) generation: Option<(i64, bool)>,
 }
 
@@ -52,13 +53,15 @@ pub(crate) struct Cleanable {
     pub(crate) first_uncleanable: Offset,
     pub(crate) clean_bytes: u64,
     pub(crate) cleanable_bytes: u64,
-    /// The size of as many compacted records as there are cleanable ones. A tombstone frees more than its own size.
+    /// An estimate of the bytes that the cleanable records supersede: their number times the mean size of a compacted
+    /// record. A tombstone frees more than its own size.
     pub(crate) replaced_bytes: u64,
-    /// Whether a compaction is due if the active segment counts, whose records are far smaller than what they replace.
+    /// Whether the active segment should be rolled for a compaction, because its records are far smaller than those
+    /// that they supersede.
     pub(crate) is_due_with_active: bool,
     /// Whether a deadline has passed: that of `max.compaction.lag.ms`, or that of a tombstone.
     pub(crate) overdue: bool,
-    /// The next time at which more is due or can be compacted.
+    /// The next time at which a deadline passes, or more segments become cleanable.
     pub(crate) next_ms: Option<i64>,
     /// Whether closed segments wait for a commit, or for the end of a transaction.
     pub(crate) is_blocked: bool,
@@ -86,7 +89,7 @@ fn share(bytes: u64, all: u64) -> f64 {
     if all == 0 { 0.0 } else { bytes.min(all) as f64 / all as f64 }
 }
 
-/// Returns the mean size of a compacted record. Without a figure from the last pass, each offset counts as a record.
+/// Returns the mean size of a compacted record. If the last pass has not saved it, each offset counts as a record.
 fn record_bytes(view: &CleanerView<'_>, first_dirty: Offset, clean_bytes: u64) -> u64 {
     let offsets = first_dirty.abs_diff(view.log_start);
     view.progress.record_bytes.or(clean_bytes.checked_div(offsets)).unwrap_or(0)
@@ -94,19 +97,23 @@ fn record_bytes(view: &CleanerView<'_>, first_dirty: Offset, clean_bytes: u64) -
 
 /// Returns the segment that contains `offset`, and all later ones.
 fn from_segment(closed: &[SegmentInfo], offset: Offset) -> &[SegmentInfo] {
-    let first = closed.partition_point(|piece| piece.base <= offset).saturating_sub(1);
+    let first = closed.partition_point(|segment| segment.base <= offset).saturating_sub(1);
     closed.get(first..).unwrap_or_default()
 }
 
+/// Computes the range of a log that can be compacted now, its dirty ratio, and the deadlines that make a compaction
+/// due. The range ends before the active segment, the last stable offset, and the first segment that is younger than
+/// `min.compaction.lag.ms`.
 pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i64) -> Cleanable {
-    let known = view.cleaned_to.filter(|at| (view.log_start..=view.log_end).contains(at));
-    let first_dirty = known.map_or(view.log_start, |at| at.min(view.progress.cleaned_to).max(view.log_start));
+    let valid_cleaned_to = view.cleaned_to.filter(|at| (view.log_start..=view.log_end).contains(at));
+    let first_dirty =
+        valid_cleaned_to.map_or(view.log_start, |at| at.min(view.progress.cleaned_to).max(view.log_start));
     // If the offset is in the active segment, all closed ones were compacted.
     let dirty = if first_dirty >= view.active_base { &[] } else { from_segment(view.closed, first_dirty) };
     let min_lag = i64::try_from(config.min_compaction_lag_ms).unwrap_or(i64::MAX);
     let too_young = match min_lag {
         0 => None,
-        lag => dirty.iter().find(|piece| piece.largest_timestamp > now_ms.saturating_sub(lag)),
+        lag => dirty.iter().find(|segment| segment.largest_timestamp > now_ms.saturating_sub(lag)),
     };
     let bound = view.stable_end.min(view.active_base).min(too_young.map_or(Offset::MAX, |p| p.base));
     let bound = bound.max(first_dirty);
@@ -114,21 +121,22 @@ pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i6
     let first_uncleanable = if bound >= view.active_base {
         view.active_base
     } else {
-        from_segment(view.closed, bound).first().map_or(view.active_base, |piece| piece.base)
+        from_segment(view.closed, bound).first().map_or(view.active_base, |segment| segment.base)
     };
-    let sum = |pieces: &[SegmentInfo]| pieces.iter().map(|piece| piece.bytes).sum();
-    let clean = view.closed.partition_point(|piece| piece.base < first_dirty);
-    let cleanable = dirty.partition_point(|piece| piece.base < first_uncleanable.max(first_dirty));
+    let sum = |segments: &[SegmentInfo]| segments.iter().map(|segment| segment.bytes).sum();
+    let clean = view.closed.partition_point(|segment| segment.base < first_dirty);
+    let cleanable = dirty.partition_point(|segment| segment.base < first_uncleanable.max(first_dirty));
     let max_lag = i64::try_from(config.max_compaction_lag_ms).unwrap_or(i64::MAX);
-    let oldest = dirty.iter().filter_map(|piece| piece.first_timestamp).filter(|t| *t > 0).min();
+    let oldest = dirty.iter().filter_map(|segment| segment.first_timestamp).filter(|t| *t > 0).min();
     let clean_bytes: u64 = sum(view.closed.get(..clean).unwrap_or_default());
     let cleanable_bytes = sum(dirty.get(..cleanable).unwrap_or_default());
-    let lag_ends = oldest.map(|oldest| oldest.saturating_add(max_lag).saturating_add(1));
-    let tombstones_go =
+    let max_lag_ends_ms = oldest.map(|oldest| oldest.saturating_add(max_lag).saturating_add(1));
+    let tombstones_due_ms =
         view.progress.first_horizon.saturating_add_unsigned(config.delete_retention_ms / TOMBSTONE_PARTS);
-    let is_old_enough = too_young.map(|piece| piece.largest_timestamp.saturating_add(min_lag));
-    let times = [lag_ends, Some(tombstones_go), is_old_enough].into_iter().flatten();
-    let continues = |paused: &Paused| {
+    let min_lag_ends_ms = too_young.map(|segment| segment.largest_timestamp.saturating_add(min_lag));
+    let deadlines = [max_lag_ends_ms, Some(tombstones_due_ms), min_lag_ends_ms].into_iter().flatten();
+    // An interrupted pass can be resumed only if its range is still cleanable.
+    let is_resumable = |paused: &Paused| {
         (view.progress.cleaned_to..=paused.end).contains(&first_dirty) && paused.end <= first_uncleanable
     };
     let record_bytes = record_bytes(view, first_dirty, clean_bytes);
@@ -145,26 +153,31 @@ pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i6
         cleanable_bytes,
         replaced_bytes: if cleanable_bytes > 0 { replaced_by(first_dirty, first_uncleanable) } else { 0 },
         is_due_with_active: is_active_worth_closing && ratio_with_active > config.min_cleanable_dirty_ratio.0,
-        overdue: cleanable_bytes > 0 && lag_ends.is_some_and(|at| at <= now_ms)
-            || clean_bytes + cleanable_bytes > 0 && tombstones_go <= now_ms,
-        next_ms: times.filter(|at| *at > now_ms).min(),
+        overdue: cleanable_bytes > 0 && max_lag_ends_ms.is_some_and(|at| at <= now_ms)
+            || clean_bytes + cleanable_bytes > 0 && tombstones_due_ms <= now_ms,
+        next_ms: deadlines.filter(|at| *at > now_ms).min(),
         is_blocked: view.stable_end < view.active_base,
-        paused: view.progress.paused.filter(continues),
-        reset: view.cleaned_to.is_some() && known.is_none(),
+        paused: view.progress.paused.filter(is_resumable),
+        reset: view.cleaned_to.is_some() && valid_cleaned_to.is_none(),
     }
 }
 
+/// The limits for a group of segments that is merged into one.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Limits {
+pub(crate) struct GroupLimits {
     pub(crate) segment_bytes: u64,
     pub(crate) index_bytes: u64,
     /// The files of all segments of a group are open while they are replaced.
     pub(crate) segments: usize,
 }
 
-/// Returns which segments are merged: as many as fit into one segment and its indexes, with all offsets in
-/// reach of the first base.
-pub(crate) fn groups(closed: &[SegmentInfo], limits: Limits, first_uncleanable: Offset) -> Vec<Range<usize>> {
+/// Splits consecutive segments into groups to merge. A group fits into one segment and its indexes, has one generation,
+/// and has offsets that fit into 31 bits relative to its first base.
+pub(crate) fn groups(
+    closed: &[SegmentInfo],
+    limits: GroupLimits,
+    first_uncleanable: Offset,
+) -> Vec<Range<usize>> {
     let mut groups = Vec::new();
     let mut rest = 0..closed.len();
     while let Some(first) = rest.next() {
@@ -174,23 +187,23 @@ pub(crate) fn groups(closed: &[SegmentInfo], limits: Limits, first_uncleanable: 
         let mut times = head.time_index_bytes;
         let mut end = first + 1;
         let mut generation = head.generation;
-        while let Some(piece) = closed.get(end) {
+        while let Some(segment) = closed.get(end) {
             // An empty segment can always join. Otherwise one would remain for every 2^31 offsets.
             let last = closed.get(end + 1).map_or(first_uncleanable, |next| next.base) - 1;
-            let reaches = piece.bytes == 0 || last - head.base <= Offset::from(i32::MAX);
-            if bytes + piece.bytes > limits.segment_bytes
-                || index + piece.index_bytes > limits.index_bytes
-                || times + piece.time_index_bytes > limits.index_bytes
-                || !reaches
+            let offsets_fit = segment.bytes == 0 || last - head.base <= Offset::from(i32::MAX);
+            if bytes + segment.bytes > limits.segment_bytes
+                || index + segment.index_bytes > limits.index_bytes
+                || times + segment.time_index_bytes > limits.index_bytes
+                || !offsets_fit
                 || end - first >= limits.segments
-                || generation.zip(piece.generation).is_some_and(|(one, other)| one != other)
+                || generation.zip(segment.generation).is_some_and(|(one, other)| one != other)
             {
                 break;
             }
-            generation = generation.or(piece.generation);
-            bytes += piece.bytes;
-            index += piece.index_bytes;
-            times += piece.time_index_bytes;
+            generation = generation.or(segment.generation);
+            bytes += segment.bytes;
+            index += segment.index_bytes;
+            times += segment.time_index_bytes;
             end += 1;
         }
         groups.push(first..end);
@@ -204,7 +217,7 @@ mod tests {
     use super::*;
     use crate::config::CleanupPolicy;
 
-    fn pieces(bases: &[Offset]) -> Vec<SegmentInfo> {
+    fn segments(bases: &[Offset]) -> Vec<SegmentInfo> {
         bases.iter().map(|base| SegmentInfo { base: *base, bytes: 100, ..SegmentInfo::default() }).collect()
     }
 
@@ -228,9 +241,9 @@ mod tests {
     #[test]
     fn min_lag_excludes_everything_from_the_first_young_segment_on() {
         const HOUR: i64 = 3_600_000;
-        let mut closed = pieces(&[0, 10, 20, 30]);
-        for (i, piece) in closed.iter_mut().enumerate() {
-            piece.largest_timestamp = if i < 2 { 0 } else { HOUR + 1 };
+        let mut closed = segments(&[0, 10, 20, 30]);
+        for (i, segment) in closed.iter_mut().enumerate() {
+            segment.largest_timestamp = if i < 2 { 0 } else { HOUR + 1 };
         }
         let config = config().min_compaction_lag_ms(HOUR as u64);
         let found = cleanable(&view(&closed, 40), &config, HOUR + 1);
@@ -243,7 +256,7 @@ mod tests {
 
     #[test]
     fn an_open_transaction_excludes_everything_from_its_segment_on() {
-        let closed = pieces(&[0, 10, 20]);
+        let closed = segments(&[0, 10, 20]);
         let open = CleanerView { stable_end: 3, ..view(&closed, 30) };
         let found = cleanable(&open, &config(), 0);
         assert_eq!((found.first_uncleanable, found.cleanable_bytes), (0, 0));
@@ -254,7 +267,7 @@ mod tests {
 
     #[test]
     fn with_a_saved_offset_outside_the_log_compaction_begins_at_its_start() {
-        let closed = pieces(&[5, 10, 20]);
+        let closed = segments(&[5, 10, 20]);
         for wrong in [200, 4] {
             let found =
                 cleanable(&CleanerView { cleaned_to: Some(wrong), ..view(&closed, 30) }, &config(), 0);
@@ -274,7 +287,7 @@ mod tests {
 
     #[test]
     fn a_ratio_that_equals_the_threshold_is_not_enough() {
-        let closed = pieces(&[0, 10, 20, 30]);
+        let closed = segments(&[0, 10, 20, 30]);
         let half = CleanerView { cleaned_to: Some(20), ..view(&closed, 40) };
         assert!(!cleanable(&half, &config(), 0).is_due(&config()));
         assert!(cleanable(&CleanerView { cleaned_to: Some(10), ..half }, &config(), 0).is_due(&config()));
@@ -282,8 +295,8 @@ mod tests {
 
     #[test]
     fn max_lag_makes_a_compaction_due_whatever_the_ratio() {
-        let mut closed = pieces(&[0, 10, 20, 30]);
-        closed.iter_mut().for_each(|piece| piece.first_timestamp = Some(1_000));
+        let mut closed = segments(&[0, 10, 20, 30]);
+        closed.iter_mut().for_each(|segment| segment.first_timestamp = Some(1_000));
         let config = config().max_compaction_lag_ms(500);
         let view = CleanerView { cleaned_to: Some(30), ..view(&closed, 40) };
         assert!(!cleanable(&view, &config, 1_500).is_due(&config));
@@ -294,32 +307,32 @@ mod tests {
 
     #[test]
     fn a_bound_within_a_segment_leaves_that_segment_alone() {
-        let closed = pieces(&[0, 10, 20]);
+        let closed = segments(&[0, 10, 20]);
         let found = cleanable(&CleanerView { stable_end: 19, ..view(&closed, 30) }, &config(), 0);
         assert_eq!((found.first_uncleanable, found.cleanable_bytes), (10, 100));
     }
 
     #[test]
     fn groups_respect_the_limits_of_bytes_indexes_and_offsets() {
-        let limits = Limits { segment_bytes: 250, index_bytes: 1_000, segments: 100 };
-        let closed = pieces(&[0, 10, 20, 30, 40]);
+        let limits = GroupLimits { segment_bytes: 250, index_bytes: 1_000, segments: 100 };
+        let closed = segments(&[0, 10, 20, 30, 40]);
         assert_eq!(groups(&closed, limits, 50), [0..2, 2..4, 4..5]);
-        let all = Limits { segment_bytes: 10_000, ..limits };
+        let all = GroupLimits { segment_bytes: 10_000, ..limits };
         assert_eq!(groups(&closed, all, 50), vec![0..5]);
-        assert_eq!(groups(&closed, Limits { segments: 3, ..all }, 50), [0..3, 3..5]);
+        assert_eq!(groups(&closed, GroupLimits { segments: 3, ..all }, 50), [0..3, 3..5]);
 
         let mut full = closed.clone();
-        full.iter_mut().for_each(|piece| piece.index_bytes = 400);
+        full.iter_mut().for_each(|segment| segment.index_bytes = 400);
         assert_eq!(groups(&full, all, 50), [0..2, 2..4, 4..5]);
-        full.iter_mut().for_each(|piece| (piece.index_bytes, piece.time_index_bytes) = (0, 600));
+        full.iter_mut().for_each(|segment| (segment.index_bytes, segment.time_index_bytes) = (0, 600));
         assert_eq!(groups(&full, all, 50).len(), 5);
 
         const FAR: Offset = i32::MAX as Offset;
-        // The last offset of a piece is at most one below the next base.
-        assert_eq!(groups(&pieces(&[0, FAR]), all, FAR + 1), vec![0..2]);
-        assert_eq!(groups(&pieces(&[0, FAR]), all, FAR + 2), [0..1, 1..2]);
-        assert_eq!(groups(&pieces(&[0, 7, FAR + 2]), all, FAR + 8), [0..1, 1..3]);
-        let mut empty = pieces(&[0, 7, FAR + 2]);
+        // The last offset of a segment is at most one below the next base.
+        assert_eq!(groups(&segments(&[0, FAR]), all, FAR + 1), vec![0..2]);
+        assert_eq!(groups(&segments(&[0, FAR]), all, FAR + 2), [0..1, 1..2]);
+        assert_eq!(groups(&segments(&[0, 7, FAR + 2]), all, FAR + 8), [0..1, 1..3]);
+        let mut empty = segments(&[0, 7, FAR + 2]);
         empty[1].bytes = 0;
         assert_eq!(groups(&empty, all, FAR + 9), [0..2, 2..3]);
         assert!(groups(&[], all, 0).is_empty());

@@ -1,7 +1,7 @@
-//! What a log must know about its compactions to continue them after a restart: when tombstones are due, and where a
+//! The file `logstead-progress`, with which compaction continues after a restart: when tombstones are due, and where a
 //! pass was interrupted.
 //!
-//! The file is a hint, so it is neither synced nor copied. It only counts for the segments that it was written for.
+//! The file is a hint, so it is neither synced nor copied. It is valid only for the count of swaps that it names.
 //! Without it the next pass reads all keys again, from the start of the log.
 
 use std::path::Path;
@@ -29,9 +29,9 @@ pub(super) struct Progress {
 pub(super) struct Paused {
     /// The pass uses the keys below this offset.
     pub(super) end: Offset,
-    /// It is done with the segments below this offset.
+    /// The segments below this offset are already rewritten.
     pub(super) rewritten_to: Offset,
-    /// Like [`Progress::first_horizon`], for these segments.
+    /// Like [`Progress::first_horizon`], for the rewritten segments.
     pub(super) first_horizon: i64,
 }
 
@@ -53,6 +53,7 @@ impl Progress {
         Progress::parse(&read_small(storage, &dir.join(FILE.0)).ok()??, exchanges)
     }
 
+    /// Parses the file. Returns `None` if it is damaged, or names another count of swaps than `exchanges`.
     fn parse(bytes: &[u8], exchanges: u64) -> Option<Progress> {
         let mut lines = FILE.decode(bytes).ok()?;
         if lines.next()? != format!("exchanges {exchanges}") {
@@ -97,7 +98,7 @@ impl Progress {
         FILE.encode(&text)
     }
 
-    /// If this fails, the next run only has more work.
+    /// Writes the file without a sync. Errors are ignored, because without it the next run only has more work.
     pub(super) fn write(&self, storage: &dyn Storage, dir: &Path, exchanges: u64) {
         let file = storage.open(&dir.join(FILE.0), Open::Truncate);
         let _ = file.and_then(|file| file.write_hint(&self.encode(exchanges), 0));

@@ -1,4 +1,4 @@
-//! Tells a reader that has read ahead whether a log still has these records. It asks before it returns one.
+//! Lets a reader check, before it returns a prefetched record, that retention or compaction has not removed it since.
 
 use crate::error::Result;
 use crate::log::{Log, ReadOptions};
@@ -31,8 +31,8 @@ impl ReadMark {
         log.log_start() <= offset && ReadMark::of(log) == self
     }
 
-    /// Returns whether the record that was read at this offset is gone. The log is only read if segments were replaced
-    /// since the mark. The deletion of its topic is an error.
+    /// Returns why the record that was read at this offset is gone, or `None` if it still exists. The log is only read
+    /// if the mark no longer holds. Returns an error if the topic was deleted.
     pub(crate) fn removal(self, log: &Log, offset: Offset) -> Result<Option<Removal>> {
         log.check_not_deleted()?;
         if self.holds_from(log, offset) {

@@ -1,8 +1,8 @@
-//! Reads the batches of a closed segment once, in pieces, and checks and decompresses each.
+//! Reads the batches of a closed segment once, in chunks, and verifies and decompresses each.
 //!
 //! Invariants:
-//! - Each returned batch has passed all checks of a regular read: checksum, place, digest and records.
-//! - Memory is limited to one piece or one batch, and one decompressed batch.
+//! - Each returned batch has passed all checks of a regular read: checksum, offsets, digest and records.
+//! - Memory is limited to one chunk or one batch, and one decompressed batch.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -16,7 +16,7 @@ use crate::sys::MappedVec;
 use crate::types::Offset;
 
 /// How many bytes are read at once.
-const PIECE_BYTES: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 
 /// A batch as it is stored, and its decompressed records.
 #[derive(Debug)]
@@ -32,11 +32,11 @@ pub(super) struct BatchReader<'s> {
     next_base: Offset,
     position: u64,
     expected: Offset,
-    /// The current piece, or `None` if it is in `copy`.
+    /// The current chunk, or `None` if it is in `copy`.
     region: Option<Region>,
     copy: MappedVec<u8>,
-    /// The position of the piece in the segment.
-    piece_at: u64,
+    /// The position of the chunk in the segment.
+    chunk_at: u64,
     /// `None` if there is nothing to read.
     pass: Option<ReadOnce<'s>>,
 }
@@ -48,16 +48,23 @@ impl<'s> BatchReader<'s> {
             (0, segment.base())
         } else {
             match segment.find(from) {
-                Ok(Some(landing)) => (landing.position, landing.header.base_offset),
+                Ok(Some(batch)) => (batch.position, batch.header.base_offset),
                 Ok(None) => (segment.visible(), next_base),
                 Err(fault) => return Err(damage(segment, from..next_base, fault)),
             }
         };
-        let region = None;
-        let copy = MappedVec::new();
         let file = if position < segment.visible() { Some(segment.file(Open::Read)?) } else { None };
         let pass = file.map(|file| ReadOnce::begin(file.as_ref(), position..segment.visible()));
-        Ok(BatchReader { segment, next_base, position, expected, region, copy, piece_at: position, pass })
+        Ok(BatchReader {
+            segment,
+            next_base,
+            position,
+            expected,
+            region: None,
+            copy: MappedVec::new(),
+            chunk_at: position,
+            pass,
+        })
     }
 
     pub(super) fn position(&self) -> u64 {
@@ -70,7 +77,8 @@ impl<'s> BatchReader<'s> {
         let position = self.position;
         let end = segment.visible();
         if position >= end {
-            // In a compacted segment the missing records would look like removed ones.
+            // Report a truncated segment: after compaction its missing records would be indistinguishable from removed
+            // ones.
             if segment.lacks_end(self.expected, self.next_base) {
                 return Err(corrupt(segment, position, self.expected..self.next_base, END_IS_MISSING));
             }
@@ -100,21 +108,22 @@ impl<'s> BatchReader<'s> {
     fn bytes(&mut self, len: u64) -> Result<&[u8]> {
         let left = self.segment.visible() - self.position;
         let len = len.min(left);
-        let have = self.piece_at + self.piece().len() as u64;
+        let have = self.chunk_at + self.chunk().len() as u64;
         if self.position + len > have {
-            self.read_piece(len.max(PIECE_BYTES).min(left))?;
+            self.read_chunk(len.max(CHUNK_BYTES).min(left))?;
         }
         Ok(self.slice(self.position, usize::try_from(len).unwrap_or(usize::MAX)))
     }
 
-    /// Reads the piece of `len` bytes at the current position.
-    fn read_piece(&mut self, len: u64) -> Result<()> {
-        // After an error the piece is empty.
+    /// Reads the chunk of `len` bytes at the current position.
+    fn read_chunk(&mut self, len: u64) -> Result<()> {
+        // Cleared first, so that the chunk is empty after an error.
         let mut copy = std::mem::replace(&mut self.copy, MappedVec::new());
         self.region = None;
-        self.piece_at = self.position;
+        self.chunk_at = self.position;
         match self.pass.as_mut().filter(|pass| pass.is_cold()) {
-            // Pages that are read through the map cannot be released.
+            // The file was not in the page cache. Read into a copy, because pages that are read through the map cannot
+            // be evicted afterwards.
             Some(pass) => {
                 pass.reach(self.position);
                 copy.resize(usize::try_from(len).unwrap_or(usize::MAX), 0);
@@ -127,14 +136,14 @@ impl<'s> BatchReader<'s> {
         Ok(())
     }
 
-    fn piece(&self) -> &[u8] {
+    fn chunk(&self) -> &[u8] {
         self.region.as_ref().map_or(&self.copy, Region::bytes)
     }
 
     /// Returns bytes at `position` that were already read.
     fn slice(&self, position: u64, len: usize) -> &[u8] {
-        let at = usize::try_from(position - self.piece_at).unwrap_or(usize::MAX);
-        let rest = self.piece().get(at..).unwrap_or_default();
+        let at = usize::try_from(position - self.chunk_at).unwrap_or(usize::MAX);
+        let rest = self.chunk().get(at..).unwrap_or_default();
         rest.get(..len).unwrap_or(rest)
     }
 }
@@ -166,6 +175,7 @@ fn check(
     Ok(())
 }
 
+/// Decompresses a batch, converts it if it has an old format, and validates its records.
 fn unpacked(bytes: &[u8]) -> Result<(BatchHeader, Cow<'_, [u8]>), Invalid> {
     let header = BatchHeader::parse(bytes)?;
     let (header, section) = if header.is_legacy() {

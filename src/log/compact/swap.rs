@@ -52,7 +52,7 @@ pub(crate) struct Cleaned {
     /// Everything that replaces removed records is below this offset, and durable. The compacted segments are
     /// only valid together with all of it.
     pub(crate) needed_to: Offset,
-    /// The number of exchanges so far. It shows readers in other processes that there was one.
+    /// The number of exchanges so far. Readers in other processes detect a new one by it.
     pub(crate) exchanges: u64,
     /// The exchange that is in progress.
     pub(crate) swap: Option<Swap>,
@@ -108,7 +108,7 @@ impl Cleaned {
             Some(_) => return None,
         };
         let is_valid = lines.next().is_none() && swap.is_none_or(|swap| swap.base < swap.end);
-        if is_valid { Some(Cleaned { sparse_below, needed_to, exchanges, swap }) } else { None }
+        is_valid.then_some(Cleaned { sparse_below, needed_to, exchanges, swap })
     }
 
     /// Returns the content of the file.
@@ -140,7 +140,7 @@ fn has_digest(storage: &dyn Storage, dir: &Path) -> Result<bool> {
     }
 }
 
-/// The files of a directory that an exchange concerns. It keeps track of its own changes, so a compaction lists the
+/// The file names that an exchange works on. The set follows its own renames and removals, so a compaction lists the
 /// directory once, however many exchanges it makes.
 pub(super) struct SwapFiles<'f> {
     storage: &'f dyn Storage,
@@ -200,7 +200,7 @@ pub(super) fn exchange(
     cleaned: &mut Cleaned,
     swap: Swap,
     needed_to: Offset,
-) -> Result<Vec<String>, Exchange> {
+) -> Result<Vec<String>, ExchangeFailure> {
     let storage = files.storage;
     let dir = files.dir;
     let begun = Cleaned {
@@ -211,25 +211,29 @@ pub(super) fn exchange(
     };
     let done = Cleaned { swap: None, ..begun };
     let mut begin = || {
-        // What an earlier exchange has left must not be mistaken for the old segments of this one.
+        // The `.deleted` files of an earlier exchange must not be mistaken for the old segments of this one.
         files.remove_deleted(swap.base..swap.end)?;
         let new = dir.join(name::log(swap.base) + CLEANED);
-        if !is_whole(storage, &new, swap)? {
+        if !matches_manifest(storage, &new, swap)? {
             return Err(Error::bad_file(&new, "its content differs from what was written"));
         }
         write_new(storage, &dir.join(DONE_NAME), &done.encode())
     };
-    begin().map_err(Exchange::NotBegun)?;
+    begin().map_err(ExchangeFailure::NotBegun)?;
     if let Err(error) = begun.write(storage, dir) {
-        // If the file is unchanged, for example because the disk is full, nothing has happened.
+        // If the manifest is unchanged, for example because the disk is full, the exchange has not begun.
         let is_as_before = Cleaned::read(storage, dir).is_ok_and(|found| found == *cleaned);
-        return Err(if is_as_before { Exchange::NotBegun(error) } else { Exchange::Begun(error) });
+        return Err(if is_as_before {
+            ExchangeFailure::NotBegun(error)
+        } else {
+            ExchangeFailure::Begun(error)
+        });
     }
     *cleaned = begun;
     roll_forward(&mut files, swap, false)
         .and_then(|()| storage.rename(&dir.join(DONE_NAME), &dir.join(FILE_NAME)))
         .and_then(|()| storage.sync_dir(dir))
-        .map_err(Exchange::Begun)?;
+        .map_err(ExchangeFailure::Begun)?;
     *cleaned = done;
     let _ = files.remove_deleted(swap.base..swap.end);
     Ok(files.with_suffix(DELETED, swap.base..swap.end))
@@ -256,21 +260,22 @@ pub(crate) fn exchange_for(storage: &dyn Storage, dir: &Path, bases: Range<Offse
     let mut cleaned = Cleaned::read(storage, dir)?;
     let needed_to = cleaned.needed_to;
     match exchange(SwapFiles::listed(storage, dir)?, &mut cleaned, swap, needed_to) {
-        // The next open removes what is left.
+        // The next open removes old files that could not be removed now.
         Ok(_) => Ok(()),
-        Err(Exchange::NotBegun(error) | Exchange::Begun(error)) => Err(error),
+        Err(ExchangeFailure::NotBegun(error) | ExchangeFailure::Begun(error)) => Err(error),
     }
 }
 
-/// Why an exchange has failed. Either nothing has changed, or it is not known how far it went.
+/// Why an exchange has failed: before anything changed (`NotBegun`), or with its outcome in doubt (`Begun`).
 #[derive(Debug)]
-pub(crate) enum Exchange {
+pub(crate) enum ExchangeFailure {
     NotBegun(crate::error::Error),
     Begun(crate::error::Error),
 }
 
-/// Returns true if a file is the new `.log` of an exchange, according to the device and not the cache.
-fn is_whole(storage: &dyn Storage, path: &Path, swap: Swap) -> Result<bool> {
+/// Returns true if a file has the length and the checksum of the new `.log` of `swap`. Reads from the device, not from
+/// the page cache.
+fn matches_manifest(storage: &dyn Storage, path: &Path, swap: Swap) -> Result<bool> {
     let file = storage.open(path, Open::Read)?;
     if file.len()? != swap.bytes {
         return Ok(false);
@@ -291,14 +296,14 @@ fn ending<'n>(
     bases: Range<Offset>,
 ) -> impl Iterator<Item = &'n str> {
     names.iter().filter_map(move |name| {
-        let (base, plain, has) = name::split_suffix(name)?;
-        if has == suffix && bases.contains(&base) { Some(plain) } else { None }
+        let (base, plain, found_suffix) = name::split_suffix(name)?;
+        (found_suffix == suffix && bases.contains(&base)).then_some(plain)
     })
 }
 
-/// Completes an exchange, wherever it has stopped. If it is complete, nothing changes. `named` is true if the
-/// new `.log` may already have its regular name.
-fn roll_forward(files: &mut SwapFiles<'_>, swap: Swap, named: bool) -> Result<()> {
+/// Does the renames of steps 3 and 4 that are still missing; it is idempotent. `may_be_renamed` is true if the new
+/// `.log` may already have its regular name.
+fn roll_forward(files: &mut SwapFiles<'_>, swap: Swap, may_be_renamed: bool) -> Result<()> {
     let storage = files.storage;
     let dir = files.dir;
     let base = swap.base;
@@ -318,7 +323,7 @@ fn roll_forward(files: &mut SwapFiles<'_>, swap: Swap, named: bool) -> Result<()
         // Until this rename, the next open and a broker take all files with regular names for old ones.
         files.rename(&moving, name::log(base))?;
         storage.sync_dir(dir)?;
-    } else if !named {
+    } else if !may_be_renamed {
         let why = "another program removed it while it was being renamed".to_owned();
         return Err(ErrorKind::BadFile { file: dir.join(moving), why }.into());
     }
@@ -339,7 +344,7 @@ fn roll_back(storage: &dyn Storage, dir: &Path, swap: Swap) -> Result<bool> {
     }
     for plain in &old {
         let is_log = matches!(SegmentFile::parse(plain), Some(SegmentFile::Log(_)));
-        if is_log && !walk(storage, &dir.join(format!("{plain}{DELETED}")), swap.base)?.1 {
+        if is_log && !scan_spans(storage, &dir.join(format!("{plain}{DELETED}")), swap.base)?.1 {
             return Ok(false);
         }
     }
@@ -356,13 +361,13 @@ fn roll_back(storage: &dyn Storage, dir: &Path, swap: Swap) -> Result<bool> {
     Ok(true)
 }
 
-/// Completes what a crash has interrupted, when a log is opened for writing. `ours` is true if only
-/// compactions can have left gaps in the log. Returns an error if neither side is complete; then nothing was
-/// changed.
+/// Rolls an interrupted exchange forward, or back if the new segment is damaged, when a log is opened for writing.
+/// `is_created_here` is true if only compactions can have left gaps in the log. If neither the old nor the new segments
+/// are complete, returns an error and changes nothing.
 pub(crate) fn settle(
     storage: &dyn Storage,
     dir: &Path,
-    ours: bool,
+    is_created_here: bool,
     events: &mut Vec<RecoveryEvent>,
 ) -> Result<Cleaned, Unsettled> {
     let mut cleaned = match Cleaned::read(storage, dir) {
@@ -382,7 +387,7 @@ pub(crate) fn settle(
         for suffix in [CLEANED, SWAP, ""] {
             let path = dir.join(name::log(swap.base) + suffix);
             whole = whole
-                || match is_whole(storage, &path, swap) {
+                || match matches_manifest(storage, &path, swap) {
                     Err(error) if error.is_not_found() => false,
                     whole => whole?,
                 };
@@ -403,7 +408,7 @@ pub(crate) fn settle(
         unless_missing(storage.remove_file(&dir.join(DONE_NAME)))?;
         cleaned.write(storage, dir)?;
     }
-    settle_brokers(storage, dir, ours, &mut cleaned, events)?;
+    recover_broker_swaps(storage, dir, is_created_here, &mut cleaned, events)?;
     Ok(cleaned)
 }
 
@@ -429,8 +434,8 @@ fn span(header: &BatchHeader) -> Span {
     (if header.is_legacy() { header.last_offset() } else { header.base_offset }, header.last_offset())
 }
 
-/// Returns the batches of a file, and whether it contains nothing else.
-fn walk(storage: &dyn Storage, path: &Path, base: Offset) -> Result<(Vec<Span>, bool)> {
+/// Returns the offset spans of the valid batches at the start of a file, and whether the file contains nothing else.
+fn scan_spans(storage: &dyn Storage, path: &Path, base: Offset) -> Result<(Vec<Span>, bool)> {
     let file = storage.open(path, Open::Read)?;
     file.drop_cache()?;
     let mut scan = Scan::new(file.as_ref(), 0, file.len()?).of_broker(base).reading_ahead();
@@ -446,11 +451,13 @@ fn walk(storage: &dyn Storage, path: &Path, base: Offset) -> Result<(Vec<Span>, 
     }
 }
 
-/// Completes what a broker has left between its renames, with more checks than the broker itself would make.
-fn settle_brokers(
+/// Recovers the `.swap` files of a broker's interrupted compaction, which has no manifest. A new segment is swapped in
+/// if it is valid and the old segments no longer have all its batches; otherwise it is removed. A broker itself checks
+/// less.
+fn recover_broker_swaps(
     storage: &dyn Storage,
     dir: &Path,
-    ours: bool,
+    is_created_here: bool,
     cleaned: &mut Cleaned,
     events: &mut Vec<RecoveryEvent>,
 ) -> Result<(), Unsettled> {
@@ -465,24 +472,24 @@ fn settle_brokers(
     for base in swaps {
         let log = name::log(base);
         let names = listed(storage, dir)?;
-        let (new, whole) = walk(storage, &dir.join(format!("{log}{SWAP}")), base)?;
+        let (new, whole) = scan_spans(storage, &dir.join(format!("{log}{SWAP}")), base)?;
         let end = new.last().map_or(base, |last| last.1) + 1;
-        // The first of the old segments is the first to lose its name.
-        let old_is_there = names.contains(&log);
+        // A broker renames the first of the old segments first.
+        let old_exists = names.contains(&log);
         let old_has_all = match new.first() {
             Some(_) => covers(storage, dir, &names, &new)?,
-            None => old_is_there || covers(storage, dir, &names, &[(base, base)])?,
+            None => old_exists || covers(storage, dir, &names, &[(base, base)])?,
         };
         if whole && !old_has_all {
             roll_forward(&mut SwapFiles::listed(storage, dir)?, Swap { base, end, bytes: 0, sum: 0 }, false)?;
-            if ours && cleaned.sparse_below < end {
+            if is_created_here && cleaned.sparse_below < end {
                 cleaned.sparse_below = end;
                 cleaned.write(storage, dir)?;
             }
             events.push(RecoveryEvent::SwapFinished { file: dir.join(log) });
             continue;
         }
-        if !whole && !old_is_there {
+        if !whole && !old_exists {
             return Err(Unsettled::Neither(format!(
                 "{log}{SWAP} is left from an interrupted compaction and damaged, and the original files are \
                  gone; restore the partition from a backup"
@@ -512,7 +519,7 @@ fn settle_brokers(
     Ok(())
 }
 
-/// Returns true if each of these batches is in a segment with a regular name.
+/// Returns true if the segments with regular names still contain each of the batches in `new`.
 fn covers(storage: &dyn Storage, dir: &Path, names: &SortedSet<String>, new: &[Span]) -> Result<bool> {
     let (Some(first), Some(last)) = (new.first(), new.last()) else { return Ok(true) };
     let mut logs: Vec<Offset> = names
@@ -526,7 +533,7 @@ fn covers(storage: &dyn Storage, dir: &Path, names: &SortedSet<String>, new: &[S
     let from = logs.partition_point(|base| *base <= first.0).saturating_sub(1);
     let mut left = new.iter().peekable();
     for base in logs.into_iter().skip(from) {
-        for old in walk(storage, &dir.join(name::log(base)), base)?.0 {
+        for old in scan_spans(storage, &dir.join(name::log(base)), base)?.0 {
             if left.peek().is_some_and(|next| **next == old) {
                 left.next();
             }
@@ -535,7 +542,7 @@ fn covers(storage: &dyn Storage, dir: &Path, names: &SortedSet<String>, new: &[S
     Ok(left.peek().is_none())
 }
 
-/// Reads the file for a reader in another process. If it is damaged, any closed segment may have gaps.
+/// Reads the manifest for a read-only store. If it is damaged, any closed segment may have gaps.
 pub(crate) fn readable(storage: &dyn Storage, dir: &Path) -> Result<Cleaned> {
     match Cleaned::read(storage, dir) {
         Err(error) if error.is_corrupt() => Ok(Cleaned::UNKNOWN),
@@ -546,7 +553,7 @@ pub(crate) fn readable(storage: &dyn Storage, dir: &Path) -> Result<Cleaned> {
 /// Changes a listing of the directory as if the exchange was complete, for readers in other processes and
 /// after a crash. Returns the name that the new `.log` has at the moment, or `None` if it has its regular
 /// name.
-pub(crate) fn see_exchange(swap: Swap, entries: &mut Vec<Entry>) -> Option<String> {
+pub(crate) fn apply_exchange_to_listing(swap: Swap, entries: &mut Vec<Entry>) -> Option<String> {
     let log = name::log(swap.base);
     let moving = format!("{log}{SWAP}");
     let at = entries.iter().position(|entry| entry.name == moving)?;

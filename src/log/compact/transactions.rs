@@ -13,14 +13,14 @@ use crate::types::Offset;
 pub(super) struct TransactionTracker {
     /// Aborted transactions that begin after the current offset, by their first offset.
     ahead: SortedMap<(Offset, i64), AbortedTxn>,
-    /// Aborted transactions at the current offset, and whether one of their batches was found.
+    /// Aborted transactions that span the current offset, by producer id, and whether one of their batches was seen.
     aborted: HashMap<i64, (AbortedTxn, bool)>,
     /// Producers with batches of a transaction that was not aborted and whose marker was not read yet.
     committed: HashSet<i64>,
     /// Aborted transactions whose markers remain.
     kept: Vec<AbortedTxn>,
-    /// If earlier batches of the log are skipped: the producers of which a marker was read. The first marker of a
-    /// producer may belong to a skipped batch, so it stays.
+    /// `Some` if the pass begins in the middle of the log: the producers of which a marker was read. The first marker
+    /// of a producer may belong to a batch before the start of the pass, so it is kept.
     ended: Option<HashSet<i64>>,
 }
 
@@ -35,14 +35,17 @@ impl TransactionTracker {
         TransactionTracker { ended: Some(HashSet::new()), ..TransactionTracker::new(aborted) }
     }
 
-    /// For a pass that removes neither transactions nor markers: `kept` has those whose markers it meets.
+    /// For a pass that removes neither transactions nor markers. `kept` has the aborted transactions whose markers are
+    /// in its segments.
     pub(super) fn with_kept(kept: Vec<AbortedTxn>) -> TransactionTracker {
         TransactionTracker { kept, ..TransactionTracker::default() }
     }
 
-    /// Returns true if a batch is no longer needed. `marker` is its type if it is a marker.
-    pub(super) fn may_go(&mut self, header: &BatchHeader, marker: Option<ControlType>) -> bool {
-        self.come_to(header);
+    /// Returns true if a batch is no longer needed: it is data of an aborted transaction, or the marker of a
+    /// transaction without remaining data. `marker` is the type of a control batch. Must be called for each batch, in
+    /// order.
+    pub(super) fn is_obsolete(&mut self, header: &BatchHeader, marker: Option<ControlType>) -> bool {
+        self.advance_to(header);
         if !header.is_control() {
             return self.is_aborted_data(header);
         }
@@ -52,7 +55,7 @@ impl TransactionTracker {
             // This marker was already removed from its batch.
             None => true,
             Some(ControlType::Abort) => match self.aborted.remove(&header.producer_id) {
-                Some((txn, met)) if met || is_first => {
+                Some((txn, has_data)) if has_data || is_first => {
                     self.kept.push(txn);
                     false
                 }
@@ -63,13 +66,14 @@ impl TransactionTracker {
         }
     }
 
+    /// Returns true for data of an aborted transaction. Records that the batch's transaction has data in the log.
     fn is_aborted_data(&mut self, header: &BatchHeader) -> bool {
         if !header.is_transactional() {
             return false;
         }
         match self.aborted.get_mut(&header.producer_id) {
-            Some((_, met)) => {
-                *met = true;
+            Some((_, has_data)) => {
+                *has_data = true;
                 true
             }
             None => {
@@ -79,9 +83,9 @@ impl TransactionTracker {
         }
     }
 
-    /// An abort only applies up to the offset of its marker. The marker itself is not always read: a walk can begin
-    /// after it.
-    fn come_to(&mut self, header: &BatchHeader) {
+    /// Updates `aborted` to the transactions that span this batch. They are expired by offset and not only by their
+    /// marker, because a pass can begin after the marker.
+    fn advance_to(&mut self, header: &BatchHeader) {
         let has_ended = |txn: &AbortedTxn| txn.last_offset < header.base_offset;
         if self.aborted.get(&header.producer_id).is_some_and(|(txn, _)| has_ended(txn)) {
             self.aborted.remove(&header.producer_id);

@@ -1,9 +1,9 @@
-//! The keys of a topic. Records under a wrong key would stop every reader, so a keyring may write to a topic only if it
-//! has, or has deleted, at least one of them.
+//! Checks that a keyring belongs to a topic. Records under a wrong key would stop every reader, so a keyring may write
+//! to a topic only if it has, or has deleted, at least one of the topic's keys.
 //!
-//! The records tell the keys. A topic may have no records yet, or no more. So the file [`TOPIC_KEYS`] in its first
-//! partition names one key: that for a record without a key at the creation, at the last re-encryption, or at the
-//! first append since the store was opened. It is not a customer's key, which an older backup can lack.
+//! The records name their keys, but a topic may have no records. So the file [`TOPIC_KEYS`] in its first partition
+//! names one key: the one used for records without a record key, as of the topic's creation, its last re-encryption, or
+//! the first append since the store was opened. It is not a subject's key, which an older backup can lack.
 //! ```text
 //! logstead-keys 1
 //! 0123456789abcdef
@@ -58,8 +58,8 @@ impl Encryption {
         Err(ErrorKind::WrongKey { topic: log.topic.to_string(), key }.into())
     }
 
-    /// Notes a key if a record with the key `id` is about to be written, and is the topic's first since the store was
-    /// opened.
+    /// Updates [`TOPIC_KEYS`] before the topic's first append since the store was opened. `id` is the key of the record
+    /// to be written, which is stored if the keyring has none for records without a record key.
     pub(super) fn record_first_key(&self, log: &LogCore, id: Option<KeyId>) {
         let Some(id) = id else { return };
         if self.checked.is_noted.load(Ordering::Relaxed) || log.check_writable().is_err() {
@@ -67,7 +67,7 @@ impl Encryption {
         }
         self.checked.is_noted.store(true, Ordering::Relaxed);
         if log.env.keyring.is_first_use(log.topic()) {
-            // If this fails, the records tell the key.
+            // Errors are ignored, because the records name their keys too.
             let _ = write(&log.env, &log.topic, self.cipher.key_for(None).map_or(id, |key| key.id()));
         }
     }
@@ -100,7 +100,7 @@ pub(crate) fn keys_in_use(log: &Arc<Log>) -> Result<SortedSet<KeyId>> {
     Ok(ids)
 }
 
-/// Notes the key that new records of a topic get, in place of the one that was noted before.
+/// Writes the key that new records of a topic get to [`TOPIC_KEYS`].
 pub(crate) fn record_newest(env: &LogEnv, topic: &TopicName) -> Result<()> {
     write(env, topic, LogCipher::new(&env.keyring, topic, 0).key_for(None)?.id())
 }
@@ -128,7 +128,7 @@ fn read(env: &LogEnv, topic: &TopicName) -> Result<Option<KeyId>> {
     }
 }
 
-/// Looks for a key that the keyring knows. The methods return true when they have found one.
+/// Searches a topic for a key that the keyring knows. The methods return true when they have found one.
 struct KeySearch<'s> {
     cipher: &'s LogCipher,
     unknown: SortedSet<KeyId>,
@@ -144,8 +144,8 @@ impl KeySearch<'_> {
         Ok(false)
     }
 
-    /// Asks for the noted key, and then for those in each partition. It reads their files, because the caller may not
-    /// open other logs.
+    /// Checks the key in [`TOPIC_KEYS`], and then those in each partition. It reads their files directly, because the
+    /// caller may not open other logs.
     fn topic(&mut self, env: &LogEnv, topic: &TopicName) -> Result<bool> {
         if self.any_of(read(env, topic)?)? {
             return Ok(true);
@@ -156,7 +156,7 @@ impl KeySearch<'_> {
                 |(name, number): (&str, &str)| name == topic.as_str() && number.parse::<u32>().is_ok();
             if entry.name.rsplit_once('-').is_some_and(is_partition) {
                 match self.partition(storage, &env.root.join(&entry.name)) {
-                    // The other partitions can still tell.
+                    // Skip an unreadable partition: another one may have a known key.
                     Err(error) if error.is_not_found() || error.is_corrupt() || error.is_unreadable() => {}
                     Ok(false) => {}
                     found => return found,
@@ -166,7 +166,8 @@ impl KeySearch<'_> {
         Ok(false)
     }
 
-    /// Asks for the keys at the beginning of each segment, and for all of the last one.
+    /// Checks the keys of the first encrypted batch of each segment, and of all batches of the last segment, up to
+    /// [`UNKNOWN_MAX`] unknown ones.
     fn partition(&mut self, storage: &dyn Storage, dir: &Path) -> Result<bool> {
         let mut logs = storage.list(dir)?;
         logs.retain(|entry| {

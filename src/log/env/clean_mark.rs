@@ -18,7 +18,7 @@ pub(crate) struct CleanMark {
     disk: Arc<dyn Storage>,
     root: PathBuf,
     is_kept: AtomicBool,
-    /// Locked during the removal. True if its sync has failed.
+    /// Locked while the mark is removed. True if the directory sync after a removal has failed.
     sync_failed: Mutex<bool>,
 }
 
@@ -32,12 +32,12 @@ impl CleanMark {
         })
     }
 
-    /// Returns the disk through which the store has to reach its files.
+    /// Returns the storage wrapper that removes the mark before the first change. The store must use it for all files.
     pub(super) fn disk(self: &Arc<Self>) -> Arc<dyn Storage> {
         Arc::new(MarkedDisk { disk: Arc::clone(&self.disk), mark: Arc::clone(self) })
     }
 
-    /// Notes that the store, which is locked now, has the mark.
+    /// Records that the mark was found when the store was locked.
     pub(crate) fn keep(&self) {
         self.is_kept.store(true, Ordering::Release);
     }
@@ -53,15 +53,17 @@ impl CleanMark {
         if self.is_kept() { self.remove_once() } else { Ok(()) }
     }
 
+    /// Removes the mark and syncs the directory, unless another thread has done so meanwhile.
     #[cold]
     fn remove_once(&self) -> Result<()> {
         self.disk.check_process()?;
-        // Only the locks of the disk are taken under this one.
+        // Exempt from the lock order: only the storage layer's locks are taken under this one.
         let mut sync_failed = self.sync_failed.lock_apart();
         let path = self.root.join(CLEAN_MARK);
         if self.is_kept() {
             if *sync_failed {
-                // Another sync alone would prove nothing, so the directory is changed again.
+                // A repeated sync can succeed without writing anything, so recreate the mark to make the directory
+                // dirty again.
                 self.disk.open(&path, Open::Truncate)?;
             }
             remove_if_there(self.disk.as_ref(), &path)?;
@@ -83,7 +85,8 @@ struct MarkedDisk {
 }
 
 impl MarkedDisk {
-    fn to_change(&self, path: &Path) -> Result<&dyn Storage> {
+    /// Removes the mark if `path` is in the store, and returns the storage on which to make the change.
+    fn before_change(&self, path: &Path) -> Result<&dyn Storage> {
         if self.mark.covers(path) {
             self.mark.remove()?;
         }
@@ -98,36 +101,36 @@ impl Storage for MarkedDisk {
                 Ok(Arc::new(MarkedFile { file: self.disk.open(path, how)?, mark: Arc::clone(&self.mark) }))
             }
             Open::Read | Open::Write => self.disk.open(path, how),
-            Open::Truncate | Open::New => self.to_change(path)?.open(path, how),
+            Open::Truncate | Open::New => self.before_change(path)?.open(path, how),
         }
     }
 
     fn create_dir(&self, dir: &Path) -> Result<()> {
-        self.to_change(dir)?.create_dir(dir)
+        self.before_change(dir)?.create_dir(dir)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        self.to_change(from)?;
-        self.to_change(to)?.rename(from, to)
+        self.before_change(from)?;
+        self.before_change(to)?.rename(from, to)
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> Result<bool> {
-        self.to_change(to)?.hard_link(from, to)
+        self.before_change(to)?.hard_link(from, to)
     }
 
     fn remove_file(&self, path: &Path) -> Result<()> {
-        // A file that does not exist is no change.
+        // Removing a missing file changes nothing, so the mark stays.
         if self.mark.covers(path)
             && let Err(error) = self.disk.open(path, Open::Read)
             && error.is_not_found()
         {
             return Err(error);
         }
-        self.to_change(path)?.remove_file(path)
+        self.before_change(path)?.remove_file(path)
     }
 
     fn remove_dir(&self, dir: &Path) -> Result<()> {
-        self.to_change(dir)?.remove_dir(dir)
+        self.before_change(dir)?.remove_dir(dir)
     }
 
     forward! { disk:
@@ -160,30 +163,30 @@ struct MarkedFile {
 }
 
 impl MarkedFile {
-    fn to_change(&self) -> Result<&dyn File> {
+    fn before_change(&self) -> Result<&dyn File> {
         self.mark.remove().map(|()| self.file.as_ref())
     }
 }
 
 impl File for MarkedFile {
     fn write_at(&self, bytes: &[u8], position: u64) -> Result<()> {
-        self.to_change()?.write_at(bytes, position)
+        self.before_change()?.write_at(bytes, position)
     }
 
     fn write_all_at(&self, parts: &[&[u8]], position: u64) -> Result<()> {
-        self.to_change()?.write_all_at(parts, position)
+        self.before_change()?.write_all_at(parts, position)
     }
 
     fn write_hint(&self, bytes: &[u8], position: u64) -> Result<()> {
-        self.to_change()?.write_hint(bytes, position)
+        self.before_change()?.write_hint(bytes, position)
     }
 
     fn map_hint(&self, len: usize) -> Option<HintMap> {
-        self.to_change().ok()?.map_hint(len)
+        self.before_change().ok()?.map_hint(len)
     }
 
     fn set_len(&self, len: u64) -> Result<()> {
-        self.to_change()?.set_len(len)
+        self.before_change()?.set_len(len)
     }
 
     forward! { file:

@@ -6,7 +6,7 @@ use crate::log::Log;
 use crate::sorted::SortedMap;
 use crate::sync::{AtomicBool, Mutex, Ordering, TaskWaker, Weak};
 
-/// How long after its last check a partition is checked again, if it has changed and is in no hurry: Kafka's
+/// The minimum time between two checks of a changed partition, unless a check is urgent: Kafka's
 /// `log.cleaner.backoff.ms`.
 pub(crate) const CHECK_PAUSE: Duration = Duration::from_secs(15);
 
@@ -42,7 +42,7 @@ pub(crate) struct PendingDelete {
 
 #[derive(Debug, Default)]
 pub(crate) struct CleanerQueue {
-    /// By [`CleanerWork`].
+    /// Indexed by [`CleanerWork`].
     requested: [AtomicBool; 2],
     checks: Mutex<CheckRequests>,
     deletes: Mutex<Vec<PendingDelete>>,
@@ -71,7 +71,7 @@ impl CleanerQueue {
         self.requested[work as usize].swap(false, Ordering::SeqCst)
     }
 
-    /// Has a partition checked when `pause` has passed since its last check, or earlier.
+    /// Schedules a check of a partition at most `pause` after its last check.
     pub(crate) fn request_check(&self, partition: (String, i32), pause: Duration) {
         let mut checks = self.checks.lock();
         let known = checks.partitions.entry(partition).or_insert(Duration::MAX);
@@ -82,7 +82,7 @@ impl CleanerQueue {
         }
     }
 
-    /// Has all partitions of a topic checked that was added or changed at this time.
+    /// Schedules a check of all partitions of a topic that was created or reconfigured at `now`.
     pub(crate) fn request_topic_check(&self, topic: &str, now: Duration) {
         self.checks.lock().topics.insert(topic.to_owned(), now);
         self.wake_checks.wake_always();

@@ -8,9 +8,9 @@ use crate::types::Offset;
 /// How urgently space is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Need {
-    /// Little is left. Only work that frees much is worth it.
+    /// The store is nearly full. Only work that frees much space is worth doing.
     Soon,
-    /// A size limit refuses a write otherwise.
+    /// A size limit is about to refuse a write.
     Now,
     /// The file system has refused a write.
     Disk,
@@ -24,8 +24,8 @@ pub(crate) trait StoreHooks: Send + Sync {
     /// Deletes what retention allows in a partition, unless the program decides when that is done.
     fn apply_retention(&self, topic: &str, partition: i32);
 
-    /// Deletes what the groups of a queue have committed. Unless that `is_enough`, it also syncs their newer offsets,
-    /// if more can then be deleted.
+    /// Deletes the records that the groups of a queue have committed. If `is_enough` then returns false, it also syncs
+    /// their newer offsets, provided that more can be deleted afterwards.
     fn trim_queue(&self, topic: &str, partition: i32, is_enough: &dyn Fn() -> bool);
 
     /// Moves a partition without records forward, and opens it again.
@@ -43,7 +43,7 @@ pub(crate) trait StoreHooks: Send + Sync {
     /// Creates `__consumer_offsets` or `__transaction_state`, unless it exists.
     fn create_internal_topic(&self, name: &str) -> Result<()>;
 
-    /// In a read-only store: takes over the changes that the writer has made to this topic.
+    /// In a read-only store: loads the changes that the writer has made to this topic.
     fn refresh_topic(&self, name: &str) -> Result<()>;
 
     /// In a read-only store: returns the transactions that the writer has decided up to now.

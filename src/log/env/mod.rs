@@ -41,12 +41,12 @@ use reserve::{Reserve, is_disk_full};
 /// The shortest time between two writes of the offset files.
 pub(crate) const OFFSET_FILES_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A few records that are committed are noted in the offset files only after this time, or with this many bytes in all.
-/// Until then `logstead-committed` shows that they were synced, and recovery reads them again.
+/// After a few commits, the offset files are written only after this time, or once `FEW_COMMITS_BYTES` are committed.
+/// Until then `logstead-committed` proves that the records were synced, and recovery scans them again.
 pub(crate) const FEW_COMMITS_INTERVAL: Duration = Duration::from_secs(300);
 const FEW_COMMITS_BYTES: u64 = 1 << 20;
 
-/// The place of the failure that lasts while the headroom refuses records.
+/// The name under which a failure is reported while the headroom refuses records.
 const FREE_SPACE: &str = "the free space of the disk";
 
 /// The environment of the logs of one store.
@@ -98,9 +98,9 @@ pub(crate) enum Mode {
     Reader {
         /// Which records are returned.
         shows: ReadVisibility,
-        /// Finds new records for waiting readers. Logs that nobody waits for have none.
+        /// Detects new records for waiting readers. `None` for logs in which no reader waits.
         watcher: Option<Arc<Watcher>>,
-        /// The disk of the store, which has to be told when the writer has ended.
+        /// The storage layer that overlays the journal on the files. It must be loaded when the writer has exited.
         view: Option<Arc<JournalView>>,
     },
 }
@@ -123,7 +123,7 @@ pub(crate) struct EnvOptions {
     pub(crate) index_memory: Arc<IndexMemory>,
 }
 
-/// Knows what has to be synced, and when.
+/// Tracks which logs and offset files must be synced, and when.
 #[derive(Debug, Default)]
 pub(crate) struct FlushScheduler {
     pub(super) rounds: SyncRounds,
@@ -133,7 +133,7 @@ pub(crate) struct FlushScheduler {
     pub(crate) offset_files_due: AtomicBool,
     /// The bytes that were committed since the offset files were written, without setting `offset_files_due`.
     pub(crate) committed_bytes: AtomicU64,
-    /// Wakes the thread that looks for work that is due.
+    /// Wakes the maintenance task that finds the work that is due.
     pub(crate) timer: TaskWaker,
 }
 
@@ -163,7 +163,7 @@ impl LogEnv {
         let clean_mark = clean_mark::CleanMark::new(&storage, &root);
         let storage = if matches!(mode, Mode::Writer { .. }) { clean_mark.disk() } else { storage };
         let quota = Arc::new(Quota::default());
-        let disk = Some(&storage).filter(|_| matches!(mode, Mode::Writer { in_memory: false, .. }));
+        let disk = matches!(mode, Mode::Writer { in_memory: false, .. }).then_some(&storage);
         let reserve = Reserve::new(disk, &root, &options.failures, &quota);
         LogEnv {
             journal,
@@ -198,8 +198,8 @@ impl LogEnv {
         }
     }
 
-    /// Returns the environment for logs of the same store that are read from another disk, such as one that does not
-    /// change, or that show other records.
+    /// Returns a read-only environment for the same store with another storage layer, such as a frozen view, or with
+    /// another visibility of records.
     pub(super) fn with_storage(&self, storage: Arc<dyn Storage>, shows: ReadVisibility) -> LogEnv {
         LogEnv::new(EnvOptions {
             storage,
@@ -243,7 +243,7 @@ impl LogEnv {
     }
 
     /// Returns true if this is a read-only store that returns these records.
-    pub(super) fn shows(&self, records: ReadVisibility) -> bool {
+    pub(super) fn has_visibility(&self, records: ReadVisibility) -> bool {
         matches!(self.mode, Mode::Reader { shows, .. } if shows == records)
     }
 
@@ -254,7 +254,8 @@ impl LogEnv {
         }
     }
 
-    /// In a read-only store whose writer has ended: from now on the files have what its journal has.
+    /// In a read-only store whose writer has exited: loads the journal, so that reads see the files as a replay would
+    /// leave them.
     pub(crate) fn read_journal(&self) -> Result<()> {
         match &self.mode {
             Mode::Reader { view: Some(view), .. } => view.load(),
@@ -284,8 +285,8 @@ impl LogEnv {
         }
     }
 
-    /// Calls `read`, which reads the ends of partitions, between two reads of the writer's decisions. In a writable
-    /// store this calls nothing and returns `None`.
+    /// Calls `read`, which reads the ends of partitions, between two reads of the writer's transaction decisions, and
+    /// returns both. In a writable store it does not call `read`, and returns `None`.
     pub(crate) fn decisions_around(
         &self,
         read: impl FnOnce() -> Result<()>,
@@ -302,8 +303,8 @@ impl LogEnv {
 
     // ───────── space
 
-    /// Repeats a write as long as it finds the disk full, and this thread or another one frees space. Other writes may
-    /// take the space first, so this can happen several times. Only for callers that may wait.
+    /// Calls `write`, and retries it after a full disk for as long as this thread or another one frees space.
+    /// Concurrent writes may take that space first, so there can be several retries. Only for callers that may block.
     pub(crate) fn with_room<T>(&self, mut write: impl FnMut() -> Result<T>) -> Result<T> {
         loop {
             let removals = self.quota.removals();
@@ -317,14 +318,14 @@ impl LogEnv {
         }
     }
 
-    /// Makes room if the store is nearly full or its disk is full, before a caller that may wait writes about this
-    /// much. Returns true if that has freed space.
+    /// Frees space before a write of about `bytes`, if the store is nearly full or its disk is full. Returns true if
+    /// space was freed. Only for callers that may block.
     pub(crate) fn prepare_room(&self, bytes: u64) -> bool {
         self.measure_if_due();
         self.confirm_lack_of_space(bytes);
         let need = if self.reserve.is_short() {
             Need::Disk
-        } else if !self.quota.has_room(bytes) {
+        } else if !self.quota.has_capacity(bytes) {
             Need::Now
         } else if self.quota.is_tight() {
             Need::Soon
@@ -333,25 +334,27 @@ impl LogEnv {
         };
         let has_freed = self.free_space(need);
         self.confirm_lack_of_space(bytes);
-        if !has_freed && self.quota.is_disk_tight() && !self.quota.disk_has_room(bytes) {
+        if !has_freed && self.quota.is_disk_tight() && !self.quota.disk_has_capacity(bytes) {
             self.failures.report::<()>(Work::Files, FREE_SPACE, &Err(self.quota.full(bytes)));
         }
         has_freed
     }
 
-    /// Asks the disk again if its last answer leaves no room for these bytes, so that nothing is refused by an old one.
+    /// If the cached free space is too small for `bytes`, queries the file system again, so that no write is refused
+    /// because of a stale value. After deletions it also makes the file system account for them, which XFS and Btrfs do
+    /// late.
     pub(super) fn confirm_lack_of_space(&self, bytes: u64) {
-        if self.quota.disk_has_room(bytes) {
+        if self.quota.disk_has_capacity(bytes) {
             return;
         }
         self.ask_disk();
-        if !self.quota.disk_has_room(bytes) && !callback::is_inside() && self.quota.take_removals() {
+        if !self.quota.disk_has_capacity(bytes) && !callback::is_inside() && self.quota.take_removals() {
             self.storage.settle_free_bytes(&self.root);
             self.ask_disk();
         }
     }
 
-    /// Sets the limit that follows from the free space of the disk.
+    /// Queries the free space of the disk, and updates the size limit that follows from it.
     #[cold]
     pub(crate) fn ask_disk(&self) {
         let count_records = || self.hooks().map(|store| store.record_bytes());
@@ -361,10 +364,10 @@ impl LogEnv {
         }
     }
 
-    /// Keeps the size of the store and its limits up to date. For callers that may wait.
+    /// Measures the disk's free space and the store's other files, if either is due. Only for callers that may block.
     #[inline]
     pub(crate) fn measure_if_due(&self) {
-        if self.quota.is_asking_due() && !callback::is_inside() {
+        if self.quota.is_disk_measurement_due() && !callback::is_inside() {
             self.ask_disk();
         }
         if self.quota.limit().is_some()
@@ -406,7 +409,8 @@ impl LogEnv {
 
     // ───────── syncs
 
-    /// Waits until the records are synced or have failed. Returns false if the time was up first.
+    /// Syncs the logs of `request` in a shared round, and waits until their records are synced or have failed. Returns
+    /// false if the deadline passed first.
     pub(crate) fn sync_together(&self, request: &Arc<SyncRequest>, deadline: Option<Instant>) -> bool {
         self.flush.rounds.sync(request, deadline)
     }
@@ -416,8 +420,8 @@ impl LogEnv {
         self.flush.max_open_files.min(self.storage.max_open_files())
     }
 
-    /// Syncs the logs that have waited longest if too many have unsynced files, because such files must stay
-    /// open. For threads that have appended; a leader must not call it.
+    /// Syncs the logs that have waited longest if too many have unsynced files, because such files must stay open.
+    /// Called after an append; the leader of a group commit must not call it.
     pub(crate) fn bound_dirty(&self) {
         let max = self.max_open_files() / 2;
         // An append from inside a delivery hook must not wait for a sync. The next append does it.
@@ -460,9 +464,9 @@ impl LogEnv {
         }
     }
 
-    /// Keeps the first error that could not be returned to anyone.
+    /// Logs an error that has no caller to return to, and keeps the first one for `Store::close`.
     pub(crate) fn record_unreported(&self, error: Error) {
-        // If the topic was deleted, its records are not missed.
+        // Records of a deleted topic do not count as lost.
         if !matches!(error.kind(), ErrorKind::TopicDeleted { .. }) {
             self.failures.warn(format_args!(
                 "a dropped producer or writer has lost records: {}",

@@ -1,13 +1,12 @@
-//! Remembers where partitions ended when their logs were opened, for code that remembers offsets.
+//! Records where each log ended when it was opened, so that stored offsets can be checked against that end.
 //!
 //! A log may contain less than was read from it before, because a crash has lost records or its files were
 //! restored from an older copy. Consumers and groups with an offset beyond the end would skip what is written
 //! there next.
 //!
 //! Invariants:
-//! - The end is noted with the partition locked, before anything can be appended.
-//! - Code that asks a partition for its log first handles what was noted (`LogEnv::check_opened`), with no lock
-//!   held.
+//! - The end is recorded with the partition locked, before anything can be appended.
+//! - Code that gets the log of a partition first checks the recorded ends (`LogEnv::check_opened`), with no lock held.
 
 use std::collections::HashMap;
 
@@ -30,7 +29,7 @@ pub(crate) struct OpenedLog {
 #[derive(Debug, Default)]
 struct UncheckedLogs {
     logs: Vec<OpenedLog>,
-    /// How many logs were noted before the first one in `logs`.
+    /// How many logs were recorded before the first one in `logs`.
     before: usize,
 }
 
@@ -55,14 +54,14 @@ impl OpenedLogs {
         self.pending.load(Ordering::Acquire)
     }
 
-    /// Returns what was noted and not handled yet, and a number for [`OpenedLogs::settled`]. Several threads may
-    /// get the same logs.
+    /// Returns the logs that are not checked yet, and a sequence number for [`OpenedLogs::settled`]. Several threads
+    /// may get the same logs.
     pub(crate) fn fresh(&self) -> (Vec<OpenedLog>, usize) {
         let fresh = self.fresh.lock();
         (fresh.logs.clone(), fresh.before + fresh.logs.len())
     }
 
-    /// Notes that everything is handled that [`OpenedLogs::fresh`] has returned with this number.
+    /// Marks the logs as checked that [`OpenedLogs::fresh`] has returned together with `up_to`.
     pub(crate) fn settled(&self, up_to: usize) {
         let mut fresh = self.fresh.lock();
         let done = up_to.saturating_sub(fresh.before).min(fresh.logs.len());
@@ -79,7 +78,8 @@ impl OpenedLogs {
     /// Forgets a topic that was deleted or is about to be created.
     pub(crate) fn forget(&self, topic: &str) {
         self.ends.lock().remove(topic);
-        // What was noted stays in the list, without effect: offsets of the topic are removed too.
+        // Its unchecked entries stay in the list. They have no effect, because the topic's group offsets are removed
+        // too.
     }
 }
 

@@ -17,7 +17,7 @@ pub(crate) struct Queues {
 }
 
 impl Queues {
-    /// Takes a log that was opened or has new settings.
+    /// Registers a log that was opened or reconfigured, if it is a queue.
     pub(in crate::log) fn add(&self, log: &Arc<Log>) {
         if log.queue_bytes().is_none() {
             return;
@@ -43,13 +43,14 @@ impl Queues {
         self.has_queue(group, &|log| log.space().is_tight_queue())
     }
 
-    fn has_queue(&self, group: &str, is_meant: &dyn Fn(&Arc<Log>) -> bool) -> bool {
+    /// Returns true if `predicate` holds for an open log that keeps records for `group`.
+    fn has_queue(&self, group: &str, predicate: &dyn Fn(&Arc<Log>) -> bool) -> bool {
         if !self.any.load(Ordering::Relaxed) {
             return false;
         }
         let Some(logs) = self.by_group.lock().get(group).cloned() else { return false };
         let mut logs = logs.iter().filter_map(Weak::upgrade);
-        logs.any(|log| log.is_in_use() && is_meant(&log) && log.is_held_for(group))
+        logs.any(|log| log.is_in_use() && predicate(&log) && log.is_held_for(group))
     }
 
     /// Shortens the time between two commits of a group, if senders depend on them.

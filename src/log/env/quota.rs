@@ -1,8 +1,8 @@
 //! The size limits of a store: `max_store_bytes`, and the free space of its disk ([`headroom`]). Both are a [`Limit`],
 //! and every rule here applies to each of them.
 //!
-//! Records are counted as they are written. The other files are measured, and the disk is asked, from time to time:
-//! more often the less room is left.
+//! Records are counted as they are written. The other files and the free space of the disk are measured from time to
+//! time: the less capacity remains, the more often.
 
 mod headroom;
 
@@ -13,12 +13,12 @@ use crate::sync::{Arc, AtomicBool, AtomicI64, AtomicU64, Mutex, OnceLock, Orderi
 use headroom::Headroom;
 
 /// Commits are never refused, because without them a hold would never release its records. Their logs are compacted
-/// each time that they have added this much to a full store or a full disk.
+/// each time commits have added this many bytes to a full store or a full disk.
 const EXCESS_BYTES: u64 = 16 * 1024;
 
-/// The margin for the other writes that lead to free space is the scale of a limit divided by this.
+/// The margin beyond a limit, for tombstones and the results of jobs, is the limit's scale divided by this.
 const MARGIN_PARTS: u64 = 20;
-/// This is more than the smallest segment.
+/// The smallest margin, which is more than the smallest segment.
 const MARGIN_MIN: u64 = 20 * 1024;
 
 /// Files besides the records count as far as they exceed `max_store_bytes` divided by this. So in most stores the
@@ -31,12 +31,12 @@ const SEGMENT_FILES_BYTES: u64 = 16 * 1024;
 /// A store is tight if less than the scale of a limit divided by this is left.
 const TIGHT_PARTS: u64 = 16;
 
-/// The next measurement is due after the remaining room divided by this is written.
-const STEPS_IN_ROOM: u64 = 16;
+/// The next measurement is due when the remaining capacity divided by this has been written.
+const STEPS_IN_REMAINING: u64 = 16;
 /// There are no more measurements than this while a store grows by the scale of its limit.
 const STEPS_IN_SCALE: u64 = 64;
 
-/// Other programs write to the disk too, so it is asked after this many bytes at the latest.
+/// Other programs write to the disk too, so its free space is queried after this many bytes at the latest.
 const DISK_STEP_BYTES_MAX: u64 = 16 << 20;
 
 /// See [`Quota::few_commits_bytes`], which is at most the scale divided by this.
@@ -48,18 +48,18 @@ struct Limit {
     used: u64,
     /// New records are refused beyond this size.
     end: u64,
-    /// Where the margin begins: at the end, or at the size of a store that has found itself above it.
+    /// Where the margin begins: at `end`, or at the store's size if that was already above the limit.
     margin_start: u64,
     /// Margins and segments are shares of this size.
     scale: u64,
 }
 
 impl Limit {
-    fn room(self) -> u64 {
+    fn remaining(self) -> u64 {
         self.end.saturating_sub(self.used)
     }
 
-    fn has_room(self, bytes: u64) -> bool {
+    fn has_capacity(self, bytes: u64) -> bool {
         self.used.saturating_add(bytes) <= self.end
     }
 
@@ -69,20 +69,20 @@ impl Limit {
     }
 
     fn is_tight(self) -> bool {
-        !self.has_room(self.scale / TIGHT_PARTS)
+        !self.has_capacity(self.scale / TIGHT_PARTS)
     }
 
     /// Returns how much may be written between two measurements.
     fn step(self) -> u64 {
-        (self.room() / STEPS_IN_ROOM).max(self.scale / STEPS_IN_SCALE).max(SEGMENT_FILES_BYTES)
+        (self.remaining() / STEPS_IN_REMAINING).max(self.scale / STEPS_IN_SCALE).max(SEGMENT_FILES_BYTES)
     }
 }
 
-/// Says when a measurement is due, by the bytes that were added to the store. The first one is due at once.
+/// The value of `Quota::added` at which the next measurement is due. The first one is due at once.
 #[derive(Debug, Default)]
-struct Due(AtomicI64);
+struct MeasurementDue(AtomicI64);
 
-impl Due {
+impl MeasurementDue {
     #[inline]
     fn is_reached(&self, added: u64) -> bool {
         self.0.load(Ordering::Relaxed) <= added.cast_signed()
@@ -110,26 +110,27 @@ pub(crate) struct Quota {
     of_store: OnceLock<StoreLimit>,
     /// Not set if the store keeps no space free.
     headroom: OnceLock<Headroom>,
-    /// The records take the difference of these two. So an append changes only one counter.
+    /// The size of the records is `added - removed`, so an append changes only one counter.
     added: AtomicU64,
     removed: AtomicU64,
-    /// Whether that includes the partitions that are not open.
+    /// Whether that size includes the partitions that are not open.
     is_counted: AtomicBool,
-    /// The bytes of records that are accepted and not written yet.
-    reserved: AtomicU64,
+    /// The bytes that senders have claimed for records that are not written yet.
+    claimed: AtomicU64,
     /// See [`EXCESS_BYTES`].
     excess: AtomicU64,
     /// How often commits were appended to a full store or a full disk, or records were released.
     commits: AtomicU64,
     /// How often files with records were removed.
     removals: AtomicU64,
-    /// What counts of the other files for `max_store_bytes`.
+    /// The size of the files other than records, as far as it counts against `max_store_bytes`.
     other_files: AtomicU64,
-    files_due: Due,
-    disk_due: Due,
+    files_due: MeasurementDue,
+    disk_due: MeasurementDue,
     /// What uses most of the space, according to the last check.
     held: Mutex<Arc<[HeldSpace]>>,
-    /// How many archivers keep segments open, and how much of the records the store has deleted meanwhile.
+    /// The number of archivers that keep segments open, and the bytes of records that were deleted meanwhile and still
+    /// take disk space.
     holders: AtomicU64,
     deleted: AtomicU64,
 }
@@ -143,7 +144,8 @@ impl Quota {
         self.set_records(record_bytes);
     }
 
-    /// Makes the free space a limit, when the store is opened. `kept_bytes` is the option of the program.
+    /// Makes the free space of the disk a limit, when the store is opened. `kept_bytes` is `keep_free_bytes`; 0
+    /// disables the limit.
     pub(crate) fn limit_to_disk(&self, root: &Path, kept_bytes: Option<u64>) {
         if kept_bytes != Some(0) {
             let _ = self.headroom.set(Headroom::new(root, kept_bytes));
@@ -202,10 +204,10 @@ impl Quota {
 
     /// Returns how many bytes of new records the store can still take.
     pub(crate) fn room(&self) -> Option<u64> {
-        self.lowest(Limit::room)
+        self.lowest(Limit::remaining)
     }
 
-    /// Returns true if less than a sixteenth is left.
+    /// Returns true if less than a sixteenth of a limit remains.
     #[inline]
     pub(crate) fn is_tight(&self) -> bool {
         !self.holds_for_each(|limit| !limit.is_tight())
@@ -215,59 +217,61 @@ impl Quota {
         self.of_disk().is_some_and(Limit::is_tight)
     }
 
-    /// Returns an error if the store has no room for this many more bytes.
+    /// Returns an error if this many more bytes would exceed a limit.
     #[inline]
     pub(crate) fn admit(&self, bytes: u64) -> Result<()> {
-        if self.has_room(bytes) { Ok(()) } else { Err(self.full(bytes)) }
+        if self.has_capacity(bytes) { Ok(()) } else { Err(self.full(bytes)) }
     }
 
     #[inline]
-    pub(in crate::log) fn has_room(&self, bytes: u64) -> bool {
-        self.store_has_room(bytes) && self.disk_has_room(bytes)
+    pub(in crate::log) fn has_capacity(&self, bytes: u64) -> bool {
+        self.store_has_capacity(bytes) && self.disk_has_capacity(bytes)
     }
 
     #[inline]
-    pub(in crate::log) fn store_has_room(&self, bytes: u64) -> bool {
-        let bytes = self.with_reserved(bytes);
-        self.of_store().is_none_or(|limit| limit.has_room(bytes))
+    pub(in crate::log) fn store_has_capacity(&self, bytes: u64) -> bool {
+        let bytes = self.plus_claimed(bytes);
+        self.of_store().is_none_or(|limit| limit.has_capacity(bytes))
     }
 
     #[inline]
-    pub(in crate::log) fn disk_has_room(&self, bytes: u64) -> bool {
-        let bytes = self.with_reserved(bytes);
-        self.of_disk().is_none_or(|limit| limit.has_room(bytes))
+    pub(in crate::log) fn disk_has_capacity(&self, bytes: u64) -> bool {
+        let bytes = self.plus_claimed(bytes);
+        self.of_disk().is_none_or(|limit| limit.has_capacity(bytes))
     }
 
     /// Returns true if these bytes exceed the margin by at most `extra`.
     pub(in crate::log) fn has_margin(&self, bytes: u64, extra: u64) -> bool {
-        let bytes = self.with_reserved(bytes);
+        let bytes = self.plus_claimed(bytes);
         self.holds_for_each(|limit| limit.has_margin(bytes, extra))
     }
 
-    /// Called before the records are counted, so that a batch that is appended meanwhile is not missed.
+    /// Adds the claimed bytes. Must be called before the size of the records is loaded, so that a batch that is
+    /// appended concurrently is not missed.
     #[inline]
-    fn with_reserved(&self, bytes: u64) -> u64 {
-        self.reserved.load(Ordering::SeqCst).saturating_add(bytes)
+    fn plus_claimed(&self, bytes: u64) -> u64 {
+        self.claimed.load(Ordering::SeqCst).saturating_add(bytes)
     }
 
-    pub(in crate::log) fn reserve(&self, bytes: u64) {
-        self.reserved.fetch_add(bytes, Ordering::SeqCst);
+    pub(in crate::log) fn claim(&self, bytes: u64) {
+        self.claimed.fetch_add(bytes, Ordering::SeqCst);
     }
 
-    pub(in crate::log) fn unreserve(&self, bytes: u64) {
-        self.reserved.fetch_sub(bytes, Ordering::SeqCst);
+    pub(in crate::log) fn release_claim(&self, bytes: u64) {
+        self.claimed.fetch_sub(bytes, Ordering::SeqCst);
     }
 
-    /// Returns the error for bytes that have got no room.
+    /// Returns the error for `bytes` that were refused. It names the disk or `max_store_bytes`, whichever is the cause.
     #[cold]
     pub(in crate::log) fn full(&self, bytes: u64) -> Error {
         let held = Arc::clone(&self.held.lock());
-        let is_disk = self.limit().is_none() || self.store_has_room(bytes) && !self.disk_has_room(bytes);
-        if let Some(headroom) = self.headroom.get().filter(|_| is_disk) {
+        let is_disk =
+            self.limit().is_none() || self.store_has_capacity(bytes) && !self.disk_has_capacity(bytes);
+        if is_disk && let Some(headroom) = self.headroom.get() {
             return headroom.full(&held);
         }
         let max_store_bytes = self.limit().unwrap_or(u64::MAX);
-        ErrorKind::StoreFull { max_store_bytes, used_bytes: self.with_reserved(self.used()), held }.into()
+        ErrorKind::StoreFull { max_store_bytes, used_bytes: self.plus_claimed(self.used()), held }.into()
     }
 
     pub(crate) fn set_held(&self, held: Vec<HeldSpace>) {
@@ -289,7 +293,7 @@ impl Quota {
         self.record_bytes() + self.other_files.load(Ordering::Relaxed)
     }
 
-    /// Takes the size of the records of all partitions.
+    /// Sets the size of the records of all partitions, including those that are not open.
     fn set_records(&self, bytes: u64) {
         let before = self.record_bytes();
         self.add(bytes.saturating_sub(before));
@@ -319,6 +323,7 @@ impl Quota {
         let _ = self.removed.fetch_update(Ordering::SeqCst, Ordering::SeqCst, more);
     }
 
+    /// Accounts for deleted records. While an archiver holds files open, the bytes keep counting as used.
     pub(crate) fn subtract(&self, bytes: u64) {
         self.deleted.fetch_add(bytes, Ordering::SeqCst);
         if self.holders.load(Ordering::SeqCst) == 0 {
@@ -329,7 +334,7 @@ impl Quota {
         }
     }
 
-    /// Notes that space has become free.
+    /// Records that space was freed.
     pub(in crate::log) fn note_removal(&self) {
         self.removals.fetch_add(1, Ordering::SeqCst);
     }
@@ -340,12 +345,12 @@ impl Quota {
         self.removals.load(Ordering::SeqCst)
     }
 
-    /// From now on deleted bytes count as used, because their files may stay open.
+    /// Makes deleted bytes count as used until [`Quota::release`], because an archiver may keep their files open.
     pub(crate) fn hold(&self) {
         self.holders.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Ends a [`Quota::hold`]. Returns true if less is used now.
+    /// Ends a [`Quota::hold`]. Returns true if it was the last one and deleted bytes were subtracted.
     pub(crate) fn release(&self) -> bool {
         self.holders.fetch_sub(1, Ordering::SeqCst) == 1 && self.subtract_deleted()
     }
@@ -353,7 +358,7 @@ impl Quota {
     fn subtract_deleted(&self) -> bool {
         let bytes = self.deleted.swap(0, Ordering::SeqCst);
         self.remove(bytes);
-        // Indexes have gone with the records.
+        // The indexes of the deleted segments are gone too, so the size of the other files is stale.
         if bytes > 0 && self.other_files.load(Ordering::Relaxed) > 0 {
             self.measure_files_soon();
         }
@@ -372,7 +377,7 @@ impl Quota {
         is_due
     }
 
-    /// Sets what the store needs besides its records.
+    /// Sets the measured size of all files other than records.
     pub(crate) fn set_other_files(&self, bytes: u64) {
         let Some(limit) = self.limit() else { return };
         self.other_files.store(bytes.saturating_sub(limit / OTHER_FILES_PARTS), Ordering::Relaxed);
@@ -390,17 +395,17 @@ impl Quota {
     }
 
     #[inline]
-    pub(in crate::log) fn is_asking_due(&self) -> bool {
+    pub(in crate::log) fn is_disk_measurement_due(&self) -> bool {
         self.disk_due.is_reached(self.added()) && self.headroom.get().is_some()
     }
 
-    /// Has the disk asked before the next records are accepted.
-    pub(in crate::log) fn ask_disk_soon(&self) {
+    /// Makes the next size check query the free space of the disk.
+    pub(in crate::log) fn measure_disk_soon(&self) {
         self.disk_due.set(0);
     }
 
-    /// Sets the limit of the disk from its `free_bytes`. Near the headroom, the first call needs the size of all
-    /// records, and does nothing if `count_records` cannot tell it.
+    /// Queries `free_bytes` and updates the limit of the disk. The first call near the headroom needs the size of all
+    /// records, and does nothing if `count_records` returns `None`.
     pub(in crate::log) fn ask_disk(
         &self,
         free_bytes: &dyn Fn() -> Option<u64>,
@@ -413,7 +418,8 @@ impl Quota {
             self.disk_due.set(self.added() + DISK_STEP_BYTES_MAX);
             return;
         };
-        // An append or a deletion at the same time must not raise the limit.
+        // Use the smaller of the sizes before and after the query, so that a concurrent append or deletion cannot raise
+        // the limit.
         let mut record_bytes = self.record_bytes().min(before);
         if !self.is_counted.load(Ordering::SeqCst) {
             let Some(counted) = count_records() else { return };
@@ -442,12 +448,12 @@ impl Quota {
         self.note_commit();
     }
 
-    /// Notes a commit or a release, after which more records may be deletable.
+    /// Counts a commit or a release, after which more records may be deletable.
     pub(in crate::log) fn note_commit(&self) {
         self.commits.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns a number that changes with each of these.
+    /// Returns a counter that changes with each [`Quota::note_commit`].
     pub(crate) fn commits(&self) -> u64 {
         self.commits.load(Ordering::Relaxed)
     }
@@ -513,10 +519,10 @@ mod tests {
             Some(quota.used())
         };
         while quota.used() < bytes_max {
-            if quota.is_asking_due() {
+            if quota.is_disk_measurement_due() {
                 quota.ask_disk(&free_bytes, &count_records);
             }
-            if !quota.has_room(4_096) {
+            if !quota.has_capacity(4_096) {
                 break;
             }
             quota.add(4_096);

@@ -10,10 +10,10 @@ const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
-pub(crate) struct Reopening(Mutex<State>);
+pub(crate) struct Reopening(Mutex<ReopeningState>);
 
 #[derive(Debug, Default)]
-struct State {
+struct ReopeningState {
     partitions: SortedSet<(String, i32)>,
     /// When the last attempt began, on the monotonic clock.
     tried_at: Duration,
@@ -25,11 +25,13 @@ impl Reopening {
         self.0.lock().partitions.insert(partition);
     }
 
+    /// Returns the time of the next attempt on the monotonic clock, or `None` if no partition waits.
     pub(crate) fn due(&self) -> Option<Duration> {
         let state = self.0.lock();
         if state.partitions.is_empty() { None } else { Some(state.tried_at + state.pause) }
     }
 
+    /// Takes the partitions to reopen now, and doubles the backoff, or resets it after a long time without attempts.
     pub(crate) fn take(&self, now: Duration) -> SortedSet<(String, i32)> {
         let mut state = self.0.lock();
         let is_repeat = now < state.tried_at + 2 * PAUSE_MAX;

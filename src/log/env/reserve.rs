@@ -1,7 +1,7 @@
-//! Keeps space for the writes that lead to free space, for the case that the file system refuses them: another program
-//! has filled the disk, or the account has reached its disk quota.
+//! Preallocates disk space for the writes that lead to free space, in case the file system refuses them: another
+//! program has filled the disk, or the account has reached its disk quota.
 //!
-//! The reserve has two parts. A write that finds the disk full gets one of them, and is repeated.
+//! The reserve has two parts. When a write finds the disk full, one part is deleted and the write is retried.
 //!
 //! Invariants:
 //! - A write is refused while a part is missing that it may not use. So new records cannot take the space that a
@@ -47,9 +47,9 @@ pub(crate) struct Reserve {
     failures: Failures,
     quota: Arc<Quota>,
     part_bytes: AtomicU64,
-    /// The files have to be looked at before the next records are written.
+    /// Whether the reserve files must be checked before the next records are written.
     is_due: AtomicBool,
-    /// Whether the store was too small for a reserve when they were last looked at.
+    /// Whether the store was too small for a reserve at the last check.
     was_small: AtomicBool,
     /// How many parts were given up or did not fit.
     missing_parts: AtomicU64,
@@ -78,7 +78,7 @@ impl Reserve {
 
     // ───────── its size
 
-    /// Takes the number of all partitions of the store.
+    /// Sizes the reserve for this total number of partitions in the store.
     pub(crate) fn set_partitions(&self, partitions: u64) {
         let needed = BASE_BYTES + partitions * PARTITION_BYTES / STEP_BYTES * STEP_BYTES;
         let bytes = needed.min(self.quota.limit().map_or(u64::MAX, |limit| limit / PARTS_IN_LIMIT));
@@ -102,7 +102,7 @@ impl Reserve {
         self.quota.record_bytes() >= SMALL_STORE_BYTES.max(PARTS * self.part_bytes.load(Ordering::Relaxed))
     }
 
-    /// Has the files looked at before the next records are written.
+    /// Makes the next append of records check the reserve files first.
     pub(in crate::log) fn check_soon(&self) {
         self.is_due.store(true, Ordering::SeqCst);
     }
@@ -120,8 +120,8 @@ impl Reserve {
 
     // ───────── writing
 
-    /// Calls `write`, if the state of the reserve allows that for its purpose. If the disk is full, this gives up the
-    /// parts that the purpose may use, and calls `write` again after each.
+    /// Calls `write`, unless a part of the reserve is missing that its purpose may not use. If the disk is full,
+    /// deletes the parts that the purpose may use, one at a time, and retries `write` after each.
     #[inline]
     pub(crate) fn write<T>(&self, purpose: Purpose<'_>, mut write: impl FnMut() -> Result<T>) -> Result<T> {
         let usable_parts = match purpose {
@@ -129,13 +129,13 @@ impl Reserve {
             Purpose::Tombstones => 1,
             Purpose::Commit | Purpose::Deletion => PARTS,
         };
-        if self.lacks_more_than(usable_parts) || usable_parts == 0 && self.is_look_due() {
+        if self.lacks_more_than(usable_parts) || usable_parts == 0 && self.is_check_due() {
             self.restore();
             self.check_lacks_at_most(usable_parts)?;
         }
         let mut written = write();
         if usable_parts > 0 && is_disk_full(&written) {
-            let _user = User::of(self);
+            let _user = ReserveUse::of(self);
             while is_disk_full(&written) && self.give_up_part(usable_parts) {
                 written = write();
             }
@@ -144,7 +144,7 @@ impl Reserve {
     }
 
     #[inline]
-    fn is_look_due(&self) -> bool {
+    fn is_check_due(&self) -> bool {
         self.is_due.load(Ordering::SeqCst) || self.was_small.load(Ordering::Relaxed) && self.is_wanted()
     }
 
@@ -155,7 +155,7 @@ impl Reserve {
         }
     }
 
-    /// Returns false if none of the `usable_parts` is left.
+    /// Deletes one part to free its space. Returns false if none of the `usable_parts` is left.
     #[cold]
     fn give_up_part(&self, usable_parts: u64) -> bool {
         let Some(files) = &self.files else { return false };
@@ -168,7 +168,8 @@ impl Reserve {
         true
     }
 
-    /// Makes as much of the reserve as fits, and reports it if a part stays missing.
+    /// Recreates as much of the reserve as fits, and reports a failure if a part stays missing. Does nothing while a
+    /// write uses the reserve.
     #[cold]
     pub(crate) fn restore(&self) {
         let users = self.users.lock();
@@ -180,25 +181,25 @@ impl Reserve {
         self.was_small.store(!is_wanted, Ordering::Relaxed);
         let Some(files) = &self.files else { return };
         let mut part_bytes = self.wanted_bytes() / PARTS;
-        // What was given up is taken back at any price. A new reserve must not come out of the headroom.
-        if !self.is_short() && !self.quota.disk_has_room(files.lacking_bytes(part_bytes)) {
+        // Parts that were given up are restored even out of the headroom. A new reserve must not use the headroom.
+        if !self.is_short() && !self.quota.disk_has_capacity(files.lacking_bytes(part_bytes)) {
             part_bytes = 0;
         }
         let (whole_parts, filled) = self.fill(files, part_bytes);
         // A small store can do without the inodes that it did not get.
         let filled = if is_wanted { filled } else { Ok(()) };
         self.failures.report(Work::Files, "the reserve", &filled);
-        // Other errors say nothing about the space. The next new segment tries again.
+        // Only a full disk counts as a missing part. After other errors, the next roll tries again.
         let missing_parts = if is_disk_full(&filled) { PARTS - whole_parts } else { 0 };
         self.missing_parts.store(missing_parts, Ordering::SeqCst);
     }
 
-    /// Returns how many parts have this size afterwards, and why the next one has not.
+    /// Grows each part to `part_bytes`. Returns the number of complete parts, and the error of the next one.
     fn fill(&self, files: &ReserveFiles, part_bytes: u64) -> (u64, Result<()>) {
         for part in 0..PARTS {
             let has_grown = files.fill(part, part_bytes);
             if !matches!(has_grown, Ok(false)) {
-                self.quota.ask_disk_soon();
+                self.quota.measure_disk_soon();
                 self.quota.measure_files_soon();
             }
             if let Err(error) = has_grown {
@@ -208,7 +209,8 @@ impl Reserve {
         (PARTS, Ok(()))
     }
 
-    /// Makes the reserve whole, also in a small store. Another process may have used it for a request.
+    /// Restores the reserve for the inbox, even in a small store. Another process may have used it up to write a
+    /// request.
     pub(crate) fn keep_for_inbox(&self) -> Result<()> {
         let Some(files) = &self.files else { return Ok(()) };
         let users = self.users.lock();
@@ -219,17 +221,17 @@ impl Reserve {
     }
 }
 
-/// A write that uses the reserve.
-struct User<'r>(&'r Reserve);
+/// A guard that counts a write as using the reserve, which keeps it from being restored meanwhile.
+struct ReserveUse<'r>(&'r Reserve);
 
-impl<'r> User<'r> {
+impl<'r> ReserveUse<'r> {
     fn of(reserve: &'r Reserve) -> Self {
         *reserve.users.lock() += 1;
-        User(reserve)
+        ReserveUse(reserve)
     }
 }
 
-impl Drop for User<'_> {
+impl Drop for ReserveUse<'_> {
     fn drop(&mut self) {
         *self.0.users.lock() -= 1;
     }

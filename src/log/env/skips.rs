@@ -1,4 +1,5 @@
-//! Keeps skips apart from the calls that are repeated because of one. Any number of either kind can run together.
+//! Mutual exclusion between skips and the calls that are retried because of one. Any number of either kind can run
+//! together.
 
 use crate::sync::{Condvar, Mutex};
 

@@ -1,11 +1,11 @@
 //! The file `logstead-committed`: 24 bytes that say how far a `Disk` topic's partition is durable.
 //!
-//! It is written in place after each group sync, but synced only when the log is closed. If it is whole,
-//! everything below its end was durable; otherwise nothing is assumed. Readers in other processes use it as
-//! the high watermark.
+//! It is written in place after each group sync, but synced only when the log is closed. If its checksum is valid,
+//! everything below its end is durable; otherwise nothing is assumed. Readers in other processes use it as the high
+//! watermark.
 //!
-//! An orderly stop adds 36 bytes, whatever the topic's durability: where the log ended, and a checksum of the
-//! header of its last batch. They count only while the store is marked as closed in order.
+//! A clean shutdown adds a [`Stop`] of 36 bytes, whatever the topic's durability: where the log ended, and a checksum
+//! of the header of its last batch. It counts only while the store has the clean-shutdown mark.
 //!
 //! A checkpoint has the 24 bytes for topics of every durability. In a `PageCache` topic, the first open for
 //! writing clears them.
@@ -24,7 +24,7 @@ use crate::types::Offset;
 
 pub(crate) const FILE_NAME: &str = "logstead-committed";
 
-/// Where the file has the checksum of `recovery::unchanged`.
+/// The position in the file of the directory listing's checksum: see `recovery::unchanged`.
 pub(in crate::log) const LISTING_AT: u64 = (Committed::BYTES + Stop::BYTES) as u64;
 
 /// The end of the committed part: a segment, a position in it, and the next offset.
@@ -50,6 +50,7 @@ pub(crate) enum FileContent {
 const ATTEMPTS: usize = 100;
 
 impl FileContent {
+    /// Reads the committed end. Retries while the checksum is wrong, because the writer may be overwriting it.
     pub(crate) fn read(file: &dyn File) -> Result<FileContent> {
         let mut bytes = [0; Committed::BYTES];
         for _ in 0..ATTEMPTS {
@@ -95,15 +96,15 @@ impl Committed {
         };
         let is_valid = sum == crc32fast::hash(&bytes[..20])
             && (0..=committed.end_offset).contains(&committed.segment_base);
-        if is_valid { Some(committed) } else { None }
+        is_valid.then_some(committed)
     }
 
-    /// Returns true if a file with these bytes names an earlier end, or has lost its end in a crash. One that was
-    /// cleared belongs to a `PageCache` topic, which has no such end.
+    /// Returns true if `bytes`, the content of the file, name an earlier end than this one, or are torn or too short.
+    /// Returns false for a cleared file: it belongs to a `PageCache` topic, which has no committed end.
     pub(in crate::log) fn is_later_than(&self, bytes: &[u8]) -> bool {
         let Some(slot) = bytes.first_chunk::<{ Self::BYTES }>() else { return true };
         *slot != [0; Self::BYTES]
-            && Committed::decode(slot).is_none_or(|told| told.end_offset < self.end_offset)
+            && Committed::decode(slot).is_none_or(|stored| stored.end_offset < self.end_offset)
     }
 
     /// Reads the committed end from a partition's directory. Returns `None` if the file proves nothing.
@@ -119,13 +120,13 @@ impl Committed {
     }
 }
 
-/// Returns true if the file may lack the last commits, because it was not synced and its writer has not ended in order.
-/// The file system can have lost it without a restart of the machine. The log then ends where a recovery would end it.
-pub(in crate::log) fn is_outlived(storage: &dyn Storage, dir: &Path) -> Result<bool> {
+/// Returns true if the file may be stale: it is not synced after commits, and its writer has not shut down cleanly. The
+/// file system can have lost the last writes even without a reboot. The log then ends where a recovery would end it.
+pub(in crate::log) fn may_be_stale(storage: &dyn Storage, dir: &Path) -> Result<bool> {
     let root = dir.parent().unwrap_or(dir);
     match StoreState::of(storage, root)? {
         StoreState::Crashed => Ok(true),
-        // The writer may also have failed to recover this partition, or be of a version that marks no recovery.
+        // The writer may also have failed to recover this partition, or be of a version that writes no recovery mark.
         StoreState::InUse => Ok(is_being_recovered(storage, root)? || is_from_before_restart(storage, dir)?),
         StoreState::Closed | StoreState::NoStore => Ok(false),
     }
@@ -140,15 +141,16 @@ fn is_from_before_restart(storage: &dyn Storage, dir: &Path) -> Result<bool> {
     }
 }
 
-/// Syncs what the writer may not have synced yet, for a reader that has found these segments up to `end`. Otherwise a
-/// power cut could remove records that were read, and other records would get their offsets.
+/// For a reader that has found `segments` up to `end`: syncs those from the recovery point on, unless the committed end
+/// proves them durable. Without the sync, a power cut could remove records that were read, and other records would get
+/// their offsets.
 pub(in crate::log) fn sync_unproven(
     storage: &dyn Storage,
     dir: &Path,
     (segments, end): (&[Arc<Segment>], Offset),
     recovery_point: Offset,
 ) -> Result<()> {
-    if Committed::read(storage, dir)?.is_some_and(|told| told.end_offset >= end) {
+    if Committed::read(storage, dir)?.is_some_and(|stored| stored.end_offset >= end) {
         return Ok(());
     }
     let proven = segments.partition_point(|segment| segment.base() <= recovery_point).saturating_sub(1);
@@ -165,16 +167,17 @@ pub(in crate::log) fn sync_unproven(
     }
 }
 
-/// Reads the whole file while another process may be writing it. Returns `None` if it does not exist.
-pub(in crate::log) fn read_settled(storage: &dyn Storage, dir: &Path) -> Result<Option<Vec<u8>>> {
+/// Reads the whole file, and retries while a concurrent write leaves the committed end torn. Returns `None` if the file
+/// does not exist.
+pub(in crate::log) fn read_consistent(storage: &dyn Storage, dir: &Path) -> Result<Option<Vec<u8>>> {
     let path = dir.join(FILE_NAME);
-    let is_settled = |bytes: &[u8]| {
+    let is_consistent = |bytes: &[u8]| {
         let slot = bytes.get(..Committed::BYTES).unwrap_or(bytes);
         slot.iter().all(|byte| *byte == 0) || Committed::decode(slot).is_some()
     };
     let mut bytes = read_small(storage, &path)?;
     for _ in 0..ATTEMPTS {
-        if bytes.as_deref().is_none_or(is_settled) {
+        if bytes.as_deref().is_none_or(is_consistent) {
             break;
         }
         bytes = read_small(storage, &path)?;
@@ -182,7 +185,7 @@ pub(in crate::log) fn read_settled(storage: &dyn Storage, dir: &Path) -> Result<
     Ok(bytes)
 }
 
-/// How a log ended when its store was closed in order.
+/// Where a log ended at the last clean shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stop {
     pub(crate) end: Committed,
@@ -208,12 +211,13 @@ impl Stop {
     fn decode(bytes: &[u8; Self::BYTES]) -> Option<Stop> {
         let number = |at: usize| Some(u32::from_be_bytes(*bytes.get(at..)?.first_chunk()?));
         let stop = Stop { end: Committed::decode(&bytes[..24])?, last: number(24)?, sum: number(28)? };
-        if number(32)? == crc32fast::hash(&bytes[..32]) { Some(stop) } else { None }
+        (number(32)? == crc32fast::hash(&bytes[..32])).then_some(stop)
     }
 
-    /// Reads what the last orderly stop has written. A program that does not know this file may have
-    /// appended since. So it counts only if the store's recovery point agrees, or if the last segment is
-    /// unchanged, as after the whole directory was restored from an older copy.
+    /// Reads the stop that the last clean shutdown has written. `slot` is the committed end in the same file, and must
+    /// match it. A program that does not know this file may have appended since. So the stop counts only if the store's
+    /// recovery point agrees, or if the last segment is unchanged, as after the whole directory was restored from an
+    /// older copy.
     pub(crate) fn read(
         storage: &dyn Storage,
         dir: &Path,
@@ -230,11 +234,11 @@ impl Stop {
             return Ok(None);
         };
         let agrees = recovery_point.is_none_or(|point| point == stop.end.end_offset);
-        Ok(if agrees || stop.is_of(storage, dir)? { Some(stop) } else { None })
+        Ok((agrees || stop.matches_last_segment(storage, dir)?).then_some(stop))
     }
 
     /// Returns true if the last segment in the directory is the one of this stop, unchanged.
-    fn is_of(&self, storage: &dyn Storage, dir: &Path) -> Result<bool> {
+    fn matches_last_segment(&self, storage: &dyn Storage, dir: &Path) -> Result<bool> {
         let entries = match storage.list(dir) {
             Err(error) if error.is_not_found() => return Ok(false),
             entries => entries?,
@@ -257,8 +261,8 @@ impl Stop {
         }
     }
 
-    /// Returns true if a later run has closed the segment of this stop, and added no record to the next one, which has
-    /// this base and length. The stop of that run is then missing: it was not synced, or could not be written.
+    /// Returns true if the last segment, which has this base and length, is empty and begins where this stop ends. A
+    /// later run has then rolled the log, and its own stop is missing: it was not synced, or could not be written.
     pub(crate) fn is_before_empty_segment(&self, base: Offset, len: u64) -> bool {
         len == 0 && base == self.end.end_offset && base > self.end.segment_base
     }
@@ -289,14 +293,14 @@ fn header_sum(file: &dyn File, position: u32) -> Result<u32> {
     Ok(crc32fast::hash(header.get(..read).unwrap_or_default()))
 }
 
-/// The open file of a log: in a `Disk` topic, if it could be opened.
+/// The open `logstead-committed` of a log. It is open in a `Disk` topic, unless that has failed.
 #[derive(Debug, Default)]
 pub(in crate::log) struct CommittedFile {
     file: OnceLock<Arc<dyn File>>,
     map: OnceLock<Option<HintMap>>,
-    /// Whether the log was closed in order, and neither it nor this file was written since.
+    /// Whether the log was closed cleanly, and neither it nor this file was written since.
     is_untouched: AtomicBool,
-    /// The committed end in the file during that time.
+    /// The committed end in the file while `is_untouched` is set.
     found: Mutex<Option<Committed>>,
 }
 
@@ -311,11 +315,11 @@ impl CommittedFile {
         self.is_untouched.load(Ordering::Acquire)
     }
 
-    /// Called before the first change. It writes the same end again, because readers of earlier versions tell by the
-    /// time of the file whether it has a writer.
+    /// Called before the first change of the log. Rewrites the same end, because readers of earlier versions detect a
+    /// live writer by the file's modification time.
     #[cold]
     pub(in crate::log) fn touch(&self) {
-        // Only the locks of the disk are taken under this one.
+        // Exempt from the lock order: only the storage layer's locks are taken under this one.
         let mut found = self.found.lock_apart();
         if let Some(slot) = found.take() {
             self.write_slot(slot);
@@ -349,7 +353,7 @@ impl CommittedFile {
         self.write_slot(slot);
     }
 
-    /// Returns the place of the committed end, for a commit that writes those of many logs.
+    /// Returns a memory map of the committed end, for a commit that writes the ends of many logs at once.
     pub(in crate::log) fn map(&self) -> Option<&HintMap> {
         let file = self.file.get()?;
         if self.is_untouched() {
@@ -370,7 +374,7 @@ impl CommittedFile {
         self.touch();
         // If this fails, these readers see no new records until the next open.
         let _ = file.write_hint(&[0; Committed::BYTES], 0);
-        // If a power cut after the next orderly stop brought the old content back, it would be taken for valid.
+        // Synced, because old content that a power cut brought back after the next clean shutdown would be trusted.
         let _ = file.sync_data();
     }
 
@@ -381,7 +385,8 @@ impl CommittedFile {
         }
     }
 
-    /// Writes down how the log ended, for the next open. Without this, the next open may miss some damage.
+    /// Writes the [`Stop`] at a clean shutdown. Without it, the next open may not detect a replaced or truncated last
+    /// segment.
     pub(in crate::log) fn write_stop(&self, log: &LogCore, active: &Segment) -> Result<()> {
         if !log.is_created_here || self.is_untouched() {
             return Ok(());

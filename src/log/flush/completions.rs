@@ -74,11 +74,11 @@ impl Log {
         outcome.receive().await
     }
 
-    /// Calls the completions whose outcome is known. If this thread has a [`callback::DelayedNotifications`], this
-    /// happens when it ends.
+    /// Runs the completions whose outcome is known. If this thread holds a [`callback::DelayedNotifications`], they run
+    /// when that is dropped.
     pub(crate) fn run_completions(self: &Arc<Self>) {
-        // No completion is missed: the high watermark was moved before this, and a thread that adds a
-        // completion reads it afterwards.
+        // No completion is missed: the caller has already advanced the high watermark, and a thread that adds a
+        // completion reads the high watermark afterwards.
         if self.flush.completions.len.load(Ordering::SeqCst) > 0 {
             callback::notify(Arc::clone(self) as Arc<dyn callback::Listener>);
         }
@@ -95,8 +95,8 @@ impl callback::Listener for Log {
         }
         // A thread that closes the log waits until this one is done.
         let _busy = callback::Busy::begin();
-        // The queue is locked during the comparison, so a thread that moves the high watermark later also
-        // gets here later.
+        // The high watermark is compared with the queue locked. A thread that advances it after the last comparison
+        // therefore finds `running` cleared, and runs the completions itself.
         while let Some((completion, outcome)) = queue.next(self) {
             completions.len.store(queue.waiting.len(), Ordering::SeqCst);
             drop(queue);

@@ -1,9 +1,9 @@
 //! Group commit: one thread at a time, the leader, syncs a log for all threads that wait. Meanwhile it holds
 //! no lock that an append needs.
 //!
-//! The leader notes the end of the log, syncs, moves the high watermark to that end and wakes the other
-//! threads. One of them leads next. It waits a moment for the others to append again ([`LeaderGuard::gather`]), so
-//! its sync covers all of them.
+//! The leader reads the end of the log, syncs, advances the high watermark to that end and wakes the waiters. One of
+//! them leads next. It waits briefly for the other waiters to append again ([`LeaderGuard::gather`]), so that its sync
+//! covers all of them.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use crate::segment::Segment;
 use crate::sync::{Arc, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Condvar, Mutex, Ordering, callback};
 use crate::types::Offset;
 
-/// Whether a thread leads a sync, and who waits for it.
+/// Leader election for syncs: a flag, and the threads that wait for it to be cleared.
 #[derive(Debug, Default)]
 pub(in crate::log) struct SyncLeader {
     leading: AtomicBool,
@@ -39,7 +39,7 @@ impl SyncLeader {
         leads
     }
 
-    /// Waits until this thread is the leader. It stays that until the result is dropped.
+    /// Waits until this thread is the leader. It leads until the guard is dropped.
     pub(in crate::log) fn take_turn(&self) -> impl Sized + '_ {
         struct Leading<'t>(&'t SyncLeader);
         impl Drop for Leading<'_> {
@@ -69,7 +69,7 @@ impl SyncLeader {
 
     /// Wakes all threads that wait for the leader.
     pub(super) fn wake_all(&self) {
-        // Without the lock, a thread that is about to sleep would miss this.
+        // Without the lock, a thread that is about to sleep would miss the wake-up.
         let _waiting = self.waiting.lock();
         self.done.notify_all();
     }
@@ -141,6 +141,7 @@ impl Log {
         Some(LeaderGuard { log: self, _busy: callback::Busy::begin() })
     }
 
+    /// Waits until this thread is the leader. Returns `None` if the deadline passes first.
     pub(in crate::log) fn lead_until(self: &Arc<Self>, deadline: Option<Instant>) -> Option<LeaderGuard<'_>> {
         loop {
             match self.try_lead() {
@@ -191,15 +192,15 @@ impl Log {
         Ok(true)
     }
 
-    /// Called when an append finds too many unsynced bytes or segments, or an overfull buffer. Leads a sync, or waits
-    /// for the thread that leads one. The caller must hold nothing that a leader waits for. Returns false if the time
-    /// was up.
+    /// Called when an append has returned 0, because of too many unsynced bytes or segments, or an overfull buffer.
+    /// Applies retention to such a buffer, and then leads a sync or waits for the current leader. The caller must hold
+    /// nothing that a leader waits for. Returns false if the deadline has passed.
     pub(crate) fn wait_for_sync_window(self: &Arc<Self>, deadline: Option<Instant>) -> Result<bool> {
         callback::check_outside("an append that has to wait for a sync")?;
         self.trim_if_overfull();
         let Some(_lead) = self.try_lead() else { return Ok(self.wait_for_leader(deadline)) };
         self.close_late_index();
-        // Another thread may have synced in the meantime, so that there is room again.
+        // Another thread may have synced in the meantime, so that the append fits into the window again.
         if self.flush.unsynced.bytes() <= self.config().flush_bytes && !self.must_sync_before_roll() {
             return Ok(true);
         }
@@ -225,7 +226,7 @@ impl Log {
         Ok(lead)
     }
 
-    /// Completes the indexes that a commit has left for later.
+    /// Completes and syncs the indexes of the last sealed segment, if a commit has deferred them.
     pub(crate) fn close_late_index(&self) {
         self.flush.late_index.close(self);
     }
@@ -237,7 +238,7 @@ impl Log {
         if let Some(failure) = self.failure() {
             return Err(failure.clone());
         }
-        // Every sync starts the time of `flush.ms` again.
+        // Every sync restarts the `flush.ms` timer, so with that setting it must include the active segment.
         let active_too = active_too || self.settings.syncs_page_cache();
         let ((active, position, end), covered) = self.flush.unsynced.begin(|| {
             let mut tail = self.writer.lock_end();
@@ -247,16 +248,18 @@ impl Log {
             tail.forget_copies();
             (Arc::clone(tail.active()), tail.active().written(), tail.next_offset())
         });
-        let also = if active_too && active.is_dirty() { Some(&active) } else { None };
-        let work = also.is_some() || covered.sealed.iter().any(|segment| segment.is_dirty());
-        let began = if work { Some(Instant::now()) } else { None };
-        let one_at_a_time = self.flush.file_sync.take_turn();
-        let sync = || covered.sealed.iter().chain(also).try_for_each(|segment| segment.sync());
+        let dirty_active = (active_too && active.is_dirty()).then_some(&active);
+        let has_dirty_files =
+            dirty_active.is_some() || covered.sealed.iter().any(|segment| segment.is_dirty());
+        let began = if has_dirty_files { Some(Instant::now()) } else { None };
+        let file_sync_turn = self.flush.file_sync.take_turn();
+        let sync = || covered.sealed.iter().chain(dirty_active).try_for_each(|segment| segment.sync());
         if let Err(error) = self.sync_files(sync) {
-            drop(one_at_a_time);
+            drop(file_sync_turn);
             if !error.is_transient() {
                 return Err(self.sync_failed(&error));
             }
+            // After a transient error the sync has not begun, so the next one can cover the same data.
             self.flush.unsynced.put_back(covered);
             let postponed = Err(error.after_write());
             self.report(Work::Sync, &postponed);
@@ -269,7 +272,7 @@ impl Log {
             self.flush.times.add(took);
         }
         self.flush.late_index.add(self, &covered.sealed);
-        drop(one_at_a_time);
+        drop(file_sync_turn);
         // Without the active segment nothing is committed, even if the topic has just become a `Disk` topic.
         let commits = active_too && self.settings.on_disk();
         let proven = if active_too { end } else { active.base() };
@@ -279,12 +282,13 @@ impl Log {
             }
             self.flush.committed_file.write(&active, position, end);
         }
-        let committed = if commits { Some((active.as_ref(), position)) } else { None };
+        let committed = commits.then_some((active.as_ref(), position));
         let (before, bytes) = self.publish_durable(&self.ends.recovery_point, proven, committed);
         if active_too {
             self.write_recovery_hints(&active, bytes);
         }
-        // The first recovery point shows that a partition is not empty, also if its directory is lost.
+        // Checkpointing the recovery point can be deferred, except for the first one: it proves that the partition is
+        // not empty, even if its directory is lost.
         let can_wait = commits && before > 0 && covered.sealed.is_empty();
         if before < proven {
             if can_wait { self.env.note_committed(bytes) } else { self.env.ask_for_offset_files() }
@@ -293,13 +297,13 @@ impl Log {
     }
 
     /// Writes the index and the restart point of the active segment if they are due, after a sync of `synced_bytes`.
-    /// After an error here a recovery only reads more.
+    /// Errors are ignored, because without these hints a recovery only reads more.
     pub(in crate::log) fn write_recovery_hints(&self, active: &Segment, synced_bytes: u64) {
         let is_index_due = || active.is_index_due(self.env.producers.restart_interval_bytes, synced_bytes);
         if !is_index_due() && !self.producers.has_restart_point() {
             return;
         }
-        let _one_at_a_time = self.flush.file_sync.take_turn();
+        let _file_sync_turn = self.flush.file_sync.take_turn();
         // Another sync may have completed the index of this segment meanwhile.
         if is_index_due() {
             let _ = active.flush_index();
@@ -307,12 +311,13 @@ impl Log {
         self.producers.write_restart_point();
     }
 
-    /// Ends a sync or a frame of the journal, which has made the log durable below `end`, and raises `point` to that.
-    /// With the active segment and the position of `end` in it, this also commits the records. Returns the earlier
-    /// value of `point`, and the number of bytes that were covered.
+    /// Publishes that a sync or a frame of the journal has made the log durable below `end`: raises `point`, which is
+    /// the recovery point or the journaled end. If `committed` has the active segment and the position of `end` in it,
+    /// also advances the high watermark and wakes readers. Returns the previous value of `point`, and the number of
+    /// bytes that the sync covered.
     ///
-    /// The caller has written `logstead-committed`. So a transaction is decided only when readers in other processes
-    /// know all of its records.
+    /// The caller must have written `logstead-committed`, so that a transaction is decided only when readers in other
+    /// processes can see all of its records.
     pub(in crate::log) fn publish_durable(
         &self,
         point: &AtomicI64,
@@ -329,8 +334,8 @@ impl Log {
         (before, bytes)
     }
 
-    /// Calls `sync`, unless the log has failed. If the sync fails, so does the log, and this returns the error of the
-    /// sync. The caller has its turn of `file_sync`.
+    /// Calls `sync`, unless the log has failed. If that fails with an error that is not transient, poisons the log.
+    /// Returns the error of the sync. The caller must hold `file_sync`.
     pub(in crate::log) fn sync_files(&self, sync: impl FnOnce() -> Result<()>) -> Result<()> {
         if let Some(failure) = self.failure() {
             return Err(failure.clone());
@@ -343,23 +348,23 @@ impl Log {
         })
     }
 
-    /// Makes it durable that a failed write was cut off. Otherwise a power cut could bring refused batches back. This
-    /// waits for no leader, so a thread that drains a queue may call it.
+    /// Syncs the truncation that has undone a failed write, so that a power cut cannot bring the refused batches back.
+    /// It waits for no leader, so a thread that drains a producer's queue may call it.
     #[cold]
     pub(in crate::log) fn sync_cuts(&self) -> Result<()> {
-        let _one_at_a_time = self.flush.file_sync.take_turn();
+        let _file_sync_turn = self.flush.file_sync.take_turn();
         let synced =
             self.sync_files(|| self.segments.all().iter().try_for_each(|segment| segment.sync_cut()));
         synced.map_err(|error| self.failure().cloned().unwrap_or(error))
     }
 
-    /// Poisons the log, and cuts off what is not committed. On some versions of Linux, reading a block fails after
-    /// writing it has failed, and then the log could not be opened again. Recovery must not cut such a block, because
-    /// it does not know exactly where the committed records end.
+    /// Poisons the log after a failed sync, and truncates the uncommitted bytes. On some versions of Linux, reading a
+    /// block fails after writing it has failed, and then the log could not be opened again. Recovery cannot truncate
+    /// such a block, because it does not know exactly where the committed records end.
     #[cold]
     pub(in crate::log) fn sync_failed(&self, error: &Error) -> Error {
         let poisoned = self.fail(error);
-        // After other errors, the files may belong to another program.
+        // Only truncate after an I/O error. After other errors, the files may belong to another program.
         if matches!(error.kind(), ErrorKind::Io { .. }) {
             // Waits for a running append. Later ones see the failure.
             self.writer.with_end(|_, _| ());
@@ -372,8 +377,8 @@ impl Log {
         poisoned
     }
 
-    /// Syncs and writes `logstead-committed`. From now on that file tells readers in other processes what is
-    /// committed.
+    /// Syncs the log and writes its end to `logstead-committed`. Readers in other processes then read only up to the
+    /// end in that file.
     pub(in crate::log) fn start_committed_file(self: &Arc<Self>) {
         let Some(_lead) = self.lead_until(None) else { return };
         // If the sync fails, the next append returns the error.
@@ -382,7 +387,7 @@ impl Log {
         }
     }
 
-    /// Clears `logstead-committed`. From now on readers in other processes return everything that is written.
+    /// Clears `logstead-committed`, so that readers in other processes return everything that is written.
     pub(in crate::log) fn clear_committed_file(self: &Arc<Self>) {
         // Waits for the current leader, because it may be about to write the file.
         let Some(_lead) = self.lead_until(None) else { return };

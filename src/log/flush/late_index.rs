@@ -1,18 +1,18 @@
-//! The indexes of the segment that was closed last. A commit leaves their two syncs to the maintenance.
+//! Defers the two index syncs of the most recently sealed segment from the commit to maintenance.
 //!
 //! Invariants:
-//! - At most one segment waits, and it is small. Its `.log` is durable and has its final length.
+//! - At most one segment is deferred, and it is small. Its `.log` is durable and has its final length.
 //! - Its time index is written, and its offset index gets the last entries when that is synced. Readers in other
 //!   processes may have maps of these files, so they are never truncated.
-//! - The recovery point in the offset file stays inside it, so a recovery and a broker write the files again.
-//! - It is not deleted, compacted or linked before they are complete.
+//! - The checkpointed recovery point stays inside it, so a recovery or a broker would rebuild its indexes.
+//! - It is not deleted, compacted or linked before its indexes are complete.
 
 use super::group_commit::SyncLeader;
 use crate::log::Log;
 use crate::segment::Segment;
 use crate::sync::{Arc, Mutex};
 
-/// The largest segment that waits. A recovery reads all of it.
+/// The largest segment whose indexes are deferred. A recovery reads all of it.
 pub(in crate::log) const LATE_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug, Default)]
@@ -23,7 +23,8 @@ pub(super) struct LateIndex {
 }
 
 impl LateIndex {
-    /// Completes the indexes of sealed segments that were just synced, except those of a last one that can wait.
+    /// Completes the indexes of sealed segments that were just synced. Those of the last one are deferred if it is
+    /// small and belongs to a `Disk` topic of this crate.
     pub(super) fn add(&self, log: &Log, sealed: &[Arc<Segment>]) {
         for segment in sealed {
             self.close(log);
@@ -40,7 +41,7 @@ impl LateIndex {
         }
     }
 
-    /// Completes the indexes that wait. If that fails they are removed, and a missing index is built again.
+    /// Completes and syncs the deferred indexes. If that fails they are removed, and a missing index is rebuilt.
     pub(super) fn close(&self, log: &Log) {
         let _one_at_a_time = self.writing.take_turn();
         let segment = self.segment.lock().take();

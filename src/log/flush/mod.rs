@@ -1,4 +1,4 @@
-//! Syncs a log, moves its high watermark, and calls what waits for that.
+//! Syncs a log, advances its high watermark, and runs the completions that wait for it.
 
 pub(crate) mod committed_file;
 pub(super) mod completions;
@@ -20,8 +20,8 @@ use unsynced::Unsynced;
 #[derive(Debug, Default)]
 pub(super) struct LogFlush {
     leader: SyncLeader,
-    /// The right to sync the files, which the leader and a turnover of the journal take in turn. Of two syncs at the
-    /// same time, only one would hear of a failed write.
+    /// The right to sync the files, which the group commit leader and a turnover of the journal take in turn. Of two
+    /// concurrent syncs of a file, only one would get the error of a failed write-back.
     pub(super) file_sync: SyncLeader,
     late_index: late_index::LateIndex,
     completions: Completions,

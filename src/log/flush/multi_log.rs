@@ -1,6 +1,6 @@
-//! Rounds of syncs for threads that wait for several logs: one thread syncs the logs of all who wait, each log once,
-//! through the journal or several at the same time. Threads that come meanwhile wait for the next round. So many
-//! threads that write to the same partitions need about as many syncs as one.
+//! Rounds of syncs for threads that wait for several logs. One thread syncs the logs of all waiters, each log once,
+//! through the journal or in parallel. Threads that arrive meanwhile wait for the next round. So many threads that
+//! write to the same partitions need about as many syncs as one.
 //!
 //! A thread that waits for one log needs no round, because the log lets one thread sync for all
 //! ([`Log::wait_committed`]).
@@ -23,10 +23,10 @@ pub(crate) struct SyncRounds {
 #[derive(Debug, Default)]
 struct RoundQueue {
     waiting: Vec<Arc<SyncRequest>>,
-    /// A thread syncs the logs of its round.
+    /// Whether a leader is syncing the logs of a round.
     is_syncing: bool,
-    /// How many threads the next round can have: those that have waited for the end of the last one, and those that
-    /// may come again soon.
+    /// How many requests the next round can expect: those that were waiting when the last one ended, and those of its
+    /// participants that may return soon.
     expected: usize,
     /// How long the last round took.
     took: Duration,
@@ -35,7 +35,7 @@ struct RoundQueue {
 /// The records for which a thread waits.
 #[derive(Debug)]
 pub(crate) struct SyncRequest {
-    parts: Vec<SyncTarget>,
+    targets: Vec<SyncTarget>,
     /// Set once the request is met, or has failed.
     failed: OnceLock<Arc<SyncErrors>>,
 }
@@ -49,29 +49,30 @@ struct SyncTarget {
     durable: bool,
 }
 
-/// The errors of logs that could not be synced, by the number of the log.
+/// The errors of logs that could not be synced, by `LogCore::instance`.
 type SyncErrors = SortedMap<u64, Error>;
 
 impl SyncRequest {
-    /// Everything that was written to these logs before the call is synced, whatever the durability of the topics.
+    /// Creates a request to sync everything that was written to these logs so far, whatever the durability of the
+    /// topics.
     pub(crate) fn durable(logs: impl IntoIterator<Item = Arc<Log>>) -> Arc<SyncRequest> {
         SyncRequest::new(
             logs.into_iter().map(|log| SyncTarget { end: log.log_end(), log, durable: true }).collect(),
         )
     }
 
-    /// Each log is committed up to its end here.
+    /// Creates a request to commit each log up to the given offset.
     pub(crate) fn committed(ends: impl IntoIterator<Item = (Arc<Log>, Offset)>) -> Arc<SyncRequest> {
         SyncRequest::new(ends.into_iter().map(|(log, end)| SyncTarget { log, end, durable: false }).collect())
     }
 
-    fn new(parts: Vec<SyncTarget>) -> Arc<SyncRequest> {
-        Arc::new(SyncRequest { parts, failed: OnceLock::new() })
+    fn new(targets: Vec<SyncTarget>) -> Arc<SyncRequest> {
+        Arc::new(SyncRequest { targets, failed: OnceLock::new() })
     }
 
-    /// Returns true if nothing is left to wait for. This does not change any more.
+    /// Returns true if the request is met or has failed. Once true, the result never changes.
     pub(in crate::log) fn is_over(&self) -> bool {
-        if self.failed.get().is_none() && self.parts.iter().all(SyncTarget::is_reached) {
+        if self.failed.get().is_none() && self.targets.iter().all(SyncTarget::is_reached) {
             let _ = self.failed.set(Arc::default());
         }
         self.failed.get().is_some()
@@ -92,9 +93,10 @@ impl SyncTarget {
         }
     }
 
+    /// Commits or syncs the log's own files up to `end`, without the journal.
     fn reach(&self) -> Result<()> {
         if !self.durable || self.log.is_on_disk() {
-            // The round has tried the journal, and has counted the syncs that one would save.
+            // Bypass the journal: the round has already tried it, and has counted the syncs that it would save.
             self.log.wait_committed_by(self.end, None, |lead| lead.commit_alone())?;
         }
         match self.log.failure() {
@@ -112,17 +114,17 @@ impl SyncTarget {
 }
 
 impl SyncRounds {
-    /// Waits until the request is met or has failed, and syncs for other threads too if no other thread does.
-    /// Returns false if the time was up first.
+    /// Waits until the request is met or has failed. If no round is running, this thread leads one for all waiters.
+    /// Returns false if the deadline passed first.
     pub(in crate::log) fn sync(&self, request: &Arc<SyncRequest>, deadline: Option<Instant>) -> bool {
         if request.is_over() {
             return true;
         }
-        if let [part] = request.parts.as_slice()
-            && !part.durable
+        if let [target] = request.targets.as_slice()
+            && !target.durable
         {
-            return part.log.wait_committed(part.end, deadline).unwrap_or_else(|error| {
-                let failed = SortedMap::from([(part.log.instance(), error)]);
+            return target.log.wait_committed(target.end, deadline).unwrap_or_else(|error| {
+                let failed = SortedMap::from([(target.log.instance(), error)]);
                 request.failed.set(Arc::new(failed)).is_ok()
             });
         }
@@ -163,26 +165,30 @@ struct SyncRound<'r> {
 
 impl Drop for SyncRound<'_> {
     fn drop(&mut self) {
-        // The thread of a transaction has something else to sync first.
-        let may_come_again =
-            self.requests.iter().filter(|request| !request.parts.iter().any(|part| part.durable)).count();
+        // Durable requests are not expected back soon: the thread of a transaction has something else to sync first.
+        let may_come_again = self
+            .requests
+            .iter()
+            .filter(|request| !request.targets.iter().any(|target| target.durable))
+            .count();
         let mut queue = self.rounds.queue.lock();
         queue.is_syncing = false;
         queue.expected = may_come_again + queue.waiting.len();
         queue.took = self.began.elapsed();
-        // If the leader has panicked, one of the others leads them again.
-        let is_left = |request: &&Arc<SyncRequest>| {
+        // If the leader has panicked, its unfinished requests are queued again, and one of their threads leads.
+        let is_unfinished = |request: &&Arc<SyncRequest>| {
             request.failed.get().is_none() && !Arc::ptr_eq(request, self.leader)
         };
-        queue.waiting.extend(self.requests.iter().filter(is_left).cloned());
+        queue.waiting.extend(self.requests.iter().filter(is_unfinished).cloned());
         self.rounds.moved.notify_all();
     }
 }
 
-/// Syncs the logs of these requests, each log once: with one frame as far as possible, and the others in their files.
+/// Syncs the logs of these requests, each log once: with one frame of the journal as far as possible, and the remaining
+/// logs in their own files, in parallel.
 fn sync_all_of(round: &[Arc<SyncRequest>]) -> SyncErrors {
-    let all = || round.iter().flat_map(|request| &request.parts).filter(|part| !part.is_reached());
-    let mut logs = Vec::from_iter(all().map(|part| Arc::clone(&part.log)));
+    let all = || round.iter().flat_map(|request| &request.targets).filter(|target| !target.is_reached());
+    let mut logs = Vec::from_iter(all().map(|target| Arc::clone(&target.log)));
     // One request names each log once.
     if round.len() > 1 {
         sort_by_key(&mut logs, |log| log.instance());
@@ -193,16 +199,16 @@ fn sync_all_of(round: &[Arc<SyncRequest>]) -> SyncErrors {
     if logs.len() >= 2 && env.journal.takes_frames() {
         env.commit_in_journal(&logs);
     }
-    let mut left: SortedMap<u64, SyncTarget> = SortedMap::new();
-    for part in all() {
-        left.entry(part.log.instance()).or_insert_with(|| part.clone()).include(part);
+    let mut remaining: SortedMap<u64, SyncTarget> = SortedMap::new();
+    for target in all() {
+        remaining.entry(target.log.instance()).or_insert_with(|| target.clone()).include(target);
     }
-    let left = left.into_values().collect();
+    let remaining = remaining.into_values().collect();
     let failed: Arc<Mutex<SyncErrors>> = Arc::default();
     let errors = Arc::clone(&failed);
     // The errors are collected by log.
-    let _ = env.pool.for_each(left, move |part: &SyncTarget| {
-        part.reach().inspect_err(|error| drop(errors.lock().insert(part.log.instance(), error.clone())))
+    let _ = env.pool.for_each(remaining, move |target: &SyncTarget| {
+        target.reach().inspect_err(|error| drop(errors.lock().insert(target.log.instance(), error.clone())))
     });
     std::mem::take(&mut *failed.lock())
 }

@@ -30,8 +30,8 @@ pub(in crate::log) struct Unsynced {
     bytes: AtomicU64,
     /// The bytes that the current sync covers.
     in_sync_bytes: AtomicU64,
-    /// The time of the oldest write that must be synced even if no caller waits for it, in milliseconds of
-    /// the monotonic clock, plus one. 0 if there is none, [`AT_ONCE`] if the sync is due now.
+    /// The time of the oldest write that must be synced even if no caller waits for it, in milliseconds of the
+    /// monotonic clock, plus one. 0 if there is none, [`AT_ONCE`] if the sync is due now.
     since_ms: AtomicU64,
     /// Sealed segments that are not known to be synced, oldest first, and their number.
     sealed: Mutex<Vec<Arc<Segment>>>,
@@ -39,7 +39,7 @@ pub(in crate::log) struct Unsynced {
     /// The offsets of the segments that are being sealed, or whose sync after that has not ended, each with a
     /// clone of [`UnsyncedLogs::unfinished`].
     unfinished: Mutex<Vec<(Range<Offset>, Arc<()>)>>,
-    /// The highest result of [`Unsynced::remember`]. It changes with `unfinished` locked.
+    /// The highest recovery point that [`Unsynced::remember`] has returned. It changes with `unfinished` locked.
     remembered: AtomicI64,
     /// Whether the log is in the store's list.
     listed: AtomicBool,
@@ -48,14 +48,14 @@ pub(in crate::log) struct Unsynced {
 /// How many sealed segments of a log may be unsynced. Each keeps a file descriptor open.
 const SEALED_MAX: usize = 32;
 
-/// If too many logs are unsynced, this part of them is synced at once. The device joins their syncs, and the list is
-/// not searched for each one.
+/// If too many logs are unsynced, the limit divided by this is synced in addition to the excess. The device merges
+/// their syncs, and the list is not searched for each one.
 const SYNCED_PART: usize = 16;
 
-/// A value of `since_ms`.
+/// The value of `since_ms` that makes a sync due immediately.
 const AT_ONCE: u64 = 1;
 
-/// The work that a sync has taken on. It is put back if the sync cannot begin.
+/// The pending work that a sync has taken from [`Unsynced`]. It is put back if the sync cannot begin.
 pub(in crate::log) struct Covered {
     since_ms: u64,
     pub(in crate::log) sealed: Vec<Arc<Segment>>,
@@ -68,7 +68,7 @@ impl Unsynced {
     }
 
     /// Returns how many bytes may be written before the next sync. The tail must be locked.
-    pub(in crate::log) fn room(&self, config: &TopicConfig) -> u64 {
+    pub(in crate::log) fn window_left(&self, config: &TopicConfig) -> u64 {
         let Some(window) = config.unsynced_window() else { return u64::MAX };
         let in_sync = self.in_sync_bytes.load(Ordering::Acquire);
         window.saturating_sub(self.bytes.load(Ordering::Relaxed) + in_sync)
@@ -89,8 +89,8 @@ impl Unsynced {
         self.sealed_len.load(Ordering::SeqCst)
     }
 
-    /// Notes that the active segment, which has these offsets, is going to be sealed. Returns true if this log has
-    /// given its end to the offset file.
+    /// Records that the active segment, which has these offsets, is about to be sealed. Returns true if a recovery
+    /// point at its end was already handed out for the checkpoint file.
     pub(in crate::log) fn add_unfinished(&self, offsets: Range<Offset>, of_store: &UnsyncedLogs) -> bool {
         let mut unfinished = self.unfinished.lock();
         let end = offsets.end;
@@ -98,7 +98,7 @@ impl Unsynced {
         self.remembered.load(Ordering::Relaxed) >= end
     }
 
-    /// Notes that this segment is finished, or was not sealed after all.
+    /// Records that this segment's length and indexes are durable, or that it was not sealed after all.
     pub(in crate::log) fn remove_unfinished(&self, segment: &Segment) {
         self.unfinished.lock().retain(|(offsets, _)| offsets.start != segment.base());
     }
@@ -108,7 +108,8 @@ impl Unsynced {
         self.unfinished.lock().first().map(|(offsets, _)| offsets.start)
     }
 
-    /// Returns the recovery point for the offset file, which stays inside that segment.
+    /// Returns the recovery point for the checkpoint file, and records it: `proven`, but at most the last offset of the
+    /// first unfinished segment.
     pub(in crate::log) fn remember(&self, proven: Offset) -> Offset {
         let unfinished = self.unfinished.lock();
         let point = unfinished.first().map_or(proven, |(offsets, _)| proven.min(offsets.end - 1));
@@ -116,12 +117,12 @@ impl Unsynced {
         point
     }
 
-    /// Begins a sync. Returns the result of `look` and the sealed segments that the sync must cover. Only the
-    /// leader calls this. `look` locks the tail and calls [`Unsynced::cover_bytes`].
-    pub(super) fn begin<T>(&self, look: impl FnOnce() -> T) -> (T, Covered) {
+    /// Begins a sync. Returns the result of `read_end` and the sealed segments that the sync must cover. Only the
+    /// leader calls this. `read_end` locks the tail and calls [`Unsynced::cover_bytes`].
+    pub(super) fn begin<T>(&self, read_end: impl FnOnce() -> T) -> (T, Covered) {
         // Reset before the end of the log is read, so that later writes make another sync due.
         let since_ms = self.since_ms.swap(0, Ordering::SeqCst);
-        let found = look();
+        let end = read_end();
         // Read after the end of the log: a segment is added here before the next one becomes active, so none
         // is missed.
         let sealed = match self.sealed_len() {
@@ -132,10 +133,10 @@ impl Unsynced {
                 std::mem::take(&mut *sealed)
             }
         };
-        (found, Covered { since_ms, sealed })
+        (end, Covered { since_ms, sealed })
     }
 
-    /// Notes that the sync that begins now covers all bytes written so far. The tail must be locked.
+    /// Moves all bytes written so far to the sync that begins now. The tail must be locked.
     pub(super) fn cover_bytes(&self) {
         self.in_sync_bytes.store(self.bytes.swap(0, Ordering::Relaxed), Ordering::Relaxed);
     }
@@ -159,7 +160,8 @@ impl Unsynced {
         let _ = self.since_ms.compare_exchange(0, covered.since_ms, Ordering::SeqCst, Ordering::SeqCst);
     }
 
-    /// Notes that the sync has ended and `logstead-committed` is updated, so its bytes no longer count. Returns them.
+    /// Ends the sync, after `logstead-committed` was updated, so that its bytes no longer count as unsynced. Returns
+    /// their number.
     pub(in crate::log) fn end(&self) -> u64 {
         self.in_sync_bytes.swap(0, Ordering::Release)
     }
@@ -189,8 +191,8 @@ impl Log {
         are_too_many && !callback::is_inside()
     }
 
-    /// Makes sure that a maintenance thread syncs the log in time: after `flush.ms` where that applies, and at
-    /// once if a segment of a `PageCache` topic was sealed.
+    /// Schedules a background sync: after `flush.ms` where that applies, and at once if a segment of a `PageCache`
+    /// topic was sealed. Also adds the log to the store's list of unsynced logs.
     pub(in crate::log) fn schedule_sync(self: &Arc<Self>) {
         let is_due = self.settings.flush_ms() > 0 || self.flush.unsynced.sealed_len() > 0;
         let is_new = !self.flush.unsynced.listed.load(Ordering::SeqCst) && self.env.flush.unsynced.add(self);
@@ -212,7 +214,7 @@ impl Log {
         }
     }
 
-    /// Has the maintenance threads sync the log at once. To be called after an append.
+    /// Requests an immediate background sync. Call it after the append.
     pub(crate) fn ask_for_sync(&self) {
         self.flush.unsynced.since_ms.store(AT_ONCE, Ordering::SeqCst);
         self.env.flush.timer.wake();
@@ -225,17 +227,19 @@ impl Log {
         }
     }
 
-    /// Has the maintenance threads sync the log after this time, unless another sync comes first. To be called
-    /// after an append. Has no effect in a `PageCache` topic.
+    /// Requests a background sync after `wait`, unless another sync comes first. Call it after the append. Has no
+    /// effect in a `PageCache` topic.
     pub(crate) fn ask_for_sync_within(&self, wait: Duration) {
         if !self.settings.on_disk() {
             return;
         }
         let now = self.env.clock.monotonic();
         let due_ms = u64::try_from((now + wait).as_millis()).unwrap_or(u64::MAX - 1);
+        // A sync is due `flush.ms` after `since_ms`, so `since_ms` is backdated to give the wanted deadline.
         let since_ms = due_ms.saturating_sub(self.settings.flush_ms()) + 1;
-        let is_later = |before: u64| if before == 0 || before > since_ms { Some(since_ms) } else { None };
-        if self.flush.unsynced.since_ms.fetch_update(Ordering::SeqCst, Ordering::SeqCst, is_later).is_ok() {
+        let move_earlier = |before: u64| (before == 0 || before > since_ms).then_some(since_ms);
+        if self.flush.unsynced.since_ms.fetch_update(Ordering::SeqCst, Ordering::SeqCst, move_earlier).is_ok()
+        {
             self.env.flush.timer.wake_by(now, now + wait);
         }
     }
@@ -252,12 +256,12 @@ impl Log {
             AT_ONCE => 0,
             since => (since - 1).saturating_add(self.settings.flush_ms()),
         };
-        if self.failure().is_none() { Some(Duration::from_millis(due)) } else { None }
+        self.failure().is_none().then_some(Duration::from_millis(due))
     }
 
-    /// Called after an append whose caller does not wait for the commit, and may hold a lock of its own. Has the
-    /// maintenance threads sync what [`Log::bound_unsynced`] would sync. This waits only if too many files would stay
-    /// open otherwise.
+    /// The background form of [`Log::bound_unsynced`], for an append whose caller does not wait for the commit and may
+    /// hold a lock of its own. Requests a sync if too much is unsynced. It blocks only if too many files would stay
+    /// open.
     pub(crate) fn ask_to_bound_unsynced(self: &Arc<Self>) -> Result<()> {
         let unsynced = &self.flush.unsynced;
         if unsynced.sealed_len() > SEALED_MAX / 2 || unsynced.bytes() > self.settings.flush_bytes() {
@@ -313,6 +317,7 @@ impl UnsyncedLogs {
         (due, next)
     }
 
+    /// Removes the logs that have no unsynced data from the list.
     fn retain_unsynced(&self, logs: &mut VecDeque<Arc<Log>>) {
         logs.retain(|log| {
             let listed = &log.flush.unsynced.listed;

@@ -1,4 +1,4 @@
-//! The last batch that a reader knows. It shows whether the files still have the log that was read.
+//! The last batch that a reader has seen, by which it detects that the log was truncated or replaced.
 
 use crate::error::Result;
 use crate::log::compact;
@@ -13,7 +13,7 @@ use crate::types::Offset;
 pub(super) struct LastBatch {
     segment_base: Offset,
     last_offset: Offset,
-    /// Its checksum, and where the file has it.
+    /// The batch's checksum, and its position in the file.
     crc: u32,
     crc_at: u64,
 }
@@ -29,13 +29,13 @@ impl LastBatch {
         Ok(file.read_at(&mut crc, self.crc_at)? == crc.len() && crc == self.crc.to_be_bytes())
     }
 
-    /// Returns true if it was in this segment, whose open file no longer has it.
+    /// Returns true if the batch was in this segment, and the segment's open file no longer has it.
     pub(super) fn is_overwritten(&self, segment: &Segment) -> Result<bool> {
         Ok(segment.base() == self.segment_base && !self.is_in(segment.file(Open::Read)?.as_ref())?)
     }
 
-    /// Returns true if the segments that were just found end before it, or have another batch at its offset. One that
-    /// was deleted, compacted or damaged is not lost. `is_shorter` says that they end before the known end.
+    /// Returns true if the reopened `segments` end before this batch, or have another batch at its offset. A batch that
+    /// was deleted, compacted or damaged is not lost. `is_shorter` says that they end before the known log end.
     pub(super) fn is_lost(
         &self,
         opening: &Opening<'_>,
@@ -47,7 +47,7 @@ impl LastBatch {
             return Ok(false);
         };
         let differs = if is_shorter {
-            // The published end can be behind the file.
+            // The published committed end can lag behind the file, so check the file itself.
             match storage.open(&opening.dir.join(name::log(self.segment_base)), Open::Read) {
                 Err(error) if error.is_not_found() => true,
                 file => !self.is_in(file?.as_ref())?,

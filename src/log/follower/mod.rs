@@ -1,10 +1,9 @@
 //! Follows a log that another process writes, in a store that was opened read-only.
 //!
-//! If the writer publishes a committed end (`logstead-committed`, in `Disk` topics created by this crate), a
-//! check takes it over: the bytes below it are there, durable and final. Otherwise (`PageCache` topics, a
-//! broker's directory), or if the reader wants all that was written, a check takes every whole batch after
-//! the last one, with a valid checksum. For a new segment, and for anything else that is not a simple
-//! continuation, the files are opened again.
+//! If the writer publishes a committed end (`logstead-committed`, in `Disk` topics created by this crate), a refresh
+//! adopts it: the bytes below it exist, and are durable and final. Without one (`PageCache` topics, a broker's
+//! directory), or if the reader wants all that was written, a refresh accepts every further complete batch with a valid
+//! checksum. For a new segment, and for anything else that is not a simple continuation, the files are opened again.
 //!
 //! Invariants:
 //! - No file is written or renamed, and no lock makes the writer wait.
@@ -41,10 +40,10 @@ use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
 use crate::types::{Durability, Offset, ReadVisibility};
 use last_batch::LastBatch;
 
-/// How long the names in a directory are not checked again while a reader is active.
+/// How often the directory is listed again while a reader is active.
 pub(super) const NAMES_AGE: Duration = Duration::from_secs(1);
 
-/// The same while readers only wait, and the system should report every change.
+/// How often the directory is listed again while readers only wait, and the OS should report every change.
 pub(super) const NAMES_AGE_ASLEEP: Duration = Duration::from_secs(10);
 
 /// How often files are opened again while another process moves them.
@@ -78,6 +77,7 @@ impl Default for FollowerState {
 
 #[derive(Debug, Default)]
 struct FollowerProgress {
+    /// The open `logstead-committed`, or `None` if it must be opened by name again.
     slot: Option<Arc<dyn File>>,
     /// Whether a committed end was published at the last check.
     has_committed_end: bool,
@@ -88,9 +88,9 @@ struct FollowerProgress {
     compared_at: Duration,
     /// The content of `partition.metadata`. It is different for a later topic with the same name.
     identity: Option<Vec<u8>>,
-    /// That file and the time of its last write. They are different in a copy.
+    /// The file id and the modification time of `partition.metadata`. They are different in a copy.
     identity_file: Option<((u64, u64), i64)>,
-    /// The leader epoch file (file and time of its last write) from which the log's start was read.
+    /// The file id and the modification time of the leader epoch file from which the log start was read.
     start_of: Option<((u64, u64), i64)>,
     /// Whether the store is a checkpoint, whose files are replaced under their names.
     is_copy: bool,
@@ -102,7 +102,7 @@ struct FollowerProgress {
     reloads: u64,
 }
 
-/// How far new batches were read.
+/// How far a scan of new batches has got: the byte position, the offset and the last batch.
 struct NewBatches {
     end: u64,
     next_offset: Offset,
@@ -112,7 +112,7 @@ struct NewBatches {
 /// Why the files must be opened again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reload {
-    /// There are other segments. What is known about the remaining ones is still true.
+    /// The set of segments has changed. The cached state of the remaining ones is still valid.
     Names,
     /// The name of an open file now leads to another file.
     Moved,
@@ -145,8 +145,8 @@ impl<'l> Follower<'l> {
         self.remember_last(&mut state)
     }
 
-    /// Called after a read has failed. Returns true if it should be repeated, because the writer has moved, replaced
-    /// or cut files meanwhile. If a checkpoint is being refreshed, this waits for a moment.
+    /// Handles a failed read. Returns true if it should be retried, because the writer has moved, replaced or truncated
+    /// files meanwhile. If a checkpoint is being refreshed, sleeps briefly first.
     #[cold]
     pub(super) fn reload_after(&self, error: &Error, is_last_attempt: bool) -> Result<bool> {
         let env = &self.log.env;
@@ -175,7 +175,7 @@ impl<'l> Follower<'l> {
         Ok(true)
     }
 
-    /// Takes over what the writer has done since the last check.
+    /// Catches up with the writer's changes since the last refresh.
     pub(super) fn refresh(&self) -> Result<()> {
         self.refresh_within(NAMES_AGE)
     }
@@ -188,18 +188,18 @@ impl<'l> Follower<'l> {
     /// Like [`Follower::refresh`]. Compares the names in the directory if the last comparison is `names_age` old.
     fn refresh_within(&self, names_age: Duration) -> Result<()> {
         let before = self.log.high_watermark();
-        let looked = {
+        let refreshed = {
             let _frozen = self.log.env.freeze_clock();
             self.refresh_locked(&mut self.follow.state.lock(), names_age)
         };
-        if self.log.high_watermark() != before || looked.is_err() {
+        if self.log.high_watermark() != before || refreshed.is_err() {
             self.log.waiters.notify();
         }
-        looked
+        refreshed
     }
 
-    /// Takes over the writer's changes if it has deleted or replaced a file that is open here. Otherwise nothing is
-    /// read.
+    /// Refreshes the log if the writer has deleted or replaced a segment file that is open here, so that the file is
+    /// closed.
     pub(crate) fn release_deleted(&self) -> Result<()> {
         let has_lost_name = |segment: &Arc<Segment>| segment.check_name().is_err();
         let segments = self.log.segments.all();
@@ -220,6 +220,8 @@ impl<'l> Follower<'l> {
         self.follow.state.lock().lacks_committed_end
     }
 
+    /// Picks up new batches, lists the directory if the last listing is `names_age` old, and reopens the files if
+    /// either finds that necessary.
     fn refresh_locked(&self, state: &mut FollowerProgress, names_age: Duration) -> Result<()> {
         if state.gone {
             return Err(self.deleted());
@@ -227,13 +229,13 @@ impl<'l> Follower<'l> {
         if state.is_replaced {
             return Err(self.replaced());
         }
-        let compares = self.log.env.clock.monotonic().saturating_sub(state.compared_at) >= names_age;
-        if compares || state.is_copy {
+        let is_listing_due = self.log.env.clock.monotonic().saturating_sub(state.compared_at) >= names_age;
+        if is_listing_due || state.is_copy {
             // The name may now lead to another file.
             state.slot = None;
         }
         let reload = match self.take_new_batches(state) {
-            Ok(None) if compares => self.compare_names(state),
+            Ok(None) if is_listing_due => self.compare_names(state),
             other => other,
         };
         match reload {
@@ -244,18 +246,19 @@ impl<'l> Follower<'l> {
         }
     }
 
-    /// Adds what comes after the known end, or returns why the files must be opened again.
+    /// Publishes the batches after the known end, or returns why the files must be opened again.
     fn take_new_batches(&self, state: &mut FollowerProgress) -> Result<Option<Reload>> {
         state.has_committed_end = false;
         state.lacks_committed_end = false;
-        if !self.log.is_created_here || self.log.env.shows(ReadVisibility::Written) {
+        if !self.log.is_created_here || self.log.env.has_visibility(ReadVisibility::Written) {
             return self.take_written(state);
         }
         let is_by_name = state.slot.is_none() && !state.is_copy;
         let slot = self.read_slot(state)?;
         state.has_committed_end = matches!(slot, FileContent::At(_));
         match slot {
-            // This end may be that of another directory than the one with the open segment.
+            // The file was just opened by name, so its end may belong to a directory that has replaced the one of the
+            // open segment.
             FileContent::At(_) if is_by_name && self.has_lost_active() => Ok(Some(Reload::Moved)),
             FileContent::At(committed) => self.take_committed(state, committed),
             FileContent::Absent if self.log.config().durability == Durability::Disk => {
@@ -274,7 +277,7 @@ impl<'l> Follower<'l> {
         self.log.segments.last().is_some_and(|active| active.check_name().is_err())
     }
 
-    /// Returns true if the open file of the active segment has other bytes in the place of the last known batch.
+    /// Returns true if the last known batch was overwritten in the open file of the active segment.
     fn is_overwritten(&self, state: &FollowerProgress) -> Result<bool> {
         state
             .last
@@ -282,6 +285,7 @@ impl<'l> Follower<'l> {
             .map_or(Ok(false), |(last, active)| last.is_overwritten(&active))
     }
 
+    /// Reads `logstead-committed`, and keeps it open for the next call unless the read fails.
     fn read_slot(&self, state: &mut FollowerProgress) -> Result<FileContent> {
         let file = match &state.slot {
             Some(file) => file,
@@ -298,6 +302,8 @@ impl<'l> Follower<'l> {
         slot
     }
 
+    /// Publishes the batches up to the writer's committed end. Returns why the files must be opened again if that end
+    /// does not continue the active segment.
     fn take_committed(&self, state: &mut FollowerProgress, committed: Committed) -> Result<Option<Reload>> {
         if committed.end_offset <= self.log.high_watermark() {
             return Ok(None);
@@ -313,22 +319,24 @@ impl<'l> Follower<'l> {
             return Ok(Some(Reload::Moved));
         }
         if from == 0 {
-            // The file may have been opened only now.
+            // An empty segment's file may have been opened by name only now, so it could belong to a later topic.
             self.check_identity(state)?;
         }
         // Checksums are not verified here, because every read verifies them.
-        let noted = self.add_batches(&active, from..to, false)?;
-        if (noted.end, noted.next_offset) != (to, committed.end_offset) {
+        let scanned = self.add_batches(&active, from..to, false)?;
+        if (scanned.end, scanned.next_offset) != (to, committed.end_offset) {
             // These batches are committed but damaged. Reads report them and continue after them.
             active.set_damaged();
         }
-        state.last = noted.last.or(state.last);
+        state.last = scanned.last.or(state.last);
         active.set_end(to);
         active.ends_before(committed.end_offset);
         self.publish(committed.end_offset);
         Ok(None)
     }
 
+    /// Without a committed end: verifies and publishes all complete batches after the known end. Returns why the files
+    /// must be opened again if the segment was truncated or replaced, or a next one exists.
     fn take_written(&self, state: &mut FollowerProgress) -> Result<Option<Reload>> {
         let Some(active) = self.log.segments.last() else { return Ok(Some(Reload::Names)) };
         let file = match active.file(Open::Read) {
@@ -343,14 +351,14 @@ impl<'l> Follower<'l> {
         }
         if len > from {
             if from == 0 {
-                // The file may have been opened only now.
+                // An empty segment's file may have been opened by name only now, so it could belong to a later topic.
                 self.check_identity(state)?;
             }
-            let noted = self.add_batches(&active, from..len, true)?;
-            if let Some(last) = noted.last {
+            let scanned = self.add_batches(&active, from..len, true)?;
+            if let Some(last) = scanned.last {
                 state.last = Some(last);
-                active.set_end(noted.end);
-                self.publish(noted.next_offset);
+                active.set_end(scanned.end);
+                self.publish(scanned.next_offset);
             }
         }
         if state.is_copy && len == from && self.is_longer_by_name(&active, len)? {
@@ -361,7 +369,7 @@ impl<'l> Follower<'l> {
         if end == active.base() || active.written() < len {
             return Ok(None);
         }
-        // The next segment begins where this one ends.
+        // If the writer has rolled, the next segment is named after the end of this one.
         match self.log.env.storage.open(&self.log.dir.join(name::log(end)), Open::Read) {
             Ok(_) => Ok(Some(Reload::Names)),
             Err(error) if error.is_not_found() => Ok(None),
@@ -374,30 +382,32 @@ impl<'l> Follower<'l> {
         Ok(self.log.env.storage.open(&segment.path(), Open::Read)?.len()? > len)
     }
 
-    /// Counts the batches in `bytes`, up to the first one that is not whole or not in its place.
-    fn add_batches(&self, active: &Segment, bytes: Range<u64>, checked: bool) -> Result<NewBatches> {
-        let mut noted = NewBatches { end: bytes.start, next_offset: self.log.high_watermark(), last: None };
+    /// Scans and indexes the batches in `bytes`, up to the first one that is incomplete or has wrong offsets. Verifies
+    /// their checksums if `verify_crcs` is set.
+    fn add_batches(&self, active: &Segment, bytes: Range<u64>, verify_crcs: bool) -> Result<NewBatches> {
+        let mut scanned = NewBatches { end: bytes.start, next_offset: self.log.high_watermark(), last: None };
         let mut scan = active.scan(active.file(Open::Read)?.as_ref(), bytes.start, bytes.end);
         loop {
-            match scan.next(checked)? {
-                Step::Batch { position, header } if self.follows(active, &header, noted.next_offset) => {
+            match scan.next(verify_crcs)? {
+                Step::Batch { position, header } if self.follows(active, &header, scanned.next_offset) => {
                     active.note(position, &header);
-                    noted = NewBatches {
+                    scanned = NewBatches {
                         end: scan.position(),
                         next_offset: header.next_offset(),
                         last: Some(LastBatch::new(active, position, &header)),
                     };
                 }
-                _ => return Ok(noted),
+                _ => return Ok(scanned),
             }
         }
     }
 
+    /// Returns true if a batch may come at the offset `next` in the active segment. A broker's log may have gaps.
     fn follows(&self, active: &Segment, header: &BatchHeader, next: Offset) -> bool {
         let in_reach = header.last_offset() - active.base() <= Offset::from(i32::MAX);
-        let behind =
+        let is_next =
             if self.log.is_created_here { header.base_offset == next } else { header.base_offset >= next };
-        in_reach && behind
+        in_reach && is_next
     }
 
     /// Remembers the last batch, to detect later if the log was cut or replaced.
@@ -421,14 +431,15 @@ impl<'l> Follower<'l> {
         self.log.ends.high_watermark.store(end, Ordering::SeqCst);
     }
 
-    /// Checks whether the directory has other segments than the known ones.
+    /// Lists the directory, and returns why the files must be opened again if they differ from the known segments. Also
+    /// adopts a new log start.
     fn compare_names(&self, state: &mut FollowerProgress) -> Result<Option<Reload>> {
         state.compared_at = self.log.env.clock.monotonic();
         // This comes first, because the files of a deleted topic would look like those of another compaction.
         self.check_identity(state)?;
         let now = compact::readable(self.log.env.storage.as_ref(), &self.log.dir)?;
         let known = self.log.compaction.cleaned();
-        // The other fields are not known if the file is lost.
+        // Only these two fields are compared, because the others are unknown if the manifest is lost.
         if (now.exchanges, now.swap) != (known.exchanges, known.swap) {
             return Ok(Some(Reload::Moved));
         }
@@ -446,7 +457,7 @@ impl<'l> Follower<'l> {
                 .log_start
                 .fetch_max(own.unwrap_or(0).min(self.log.high_watermark()), Ordering::AcqRel);
         }
-        // Of Kafka's two files, this one changes first when the start moves.
+        // Of Kafka's two files with the log start, the leader epoch file changes first when the start moves.
         let epochs = entries.iter().find(|entry| entry.name == LEADER_EPOCHS);
         let epochs = epochs.map(|entry| (entry.file, entry.modified_ms));
         if epochs != state.start_of && self.take_start()? {
@@ -467,8 +478,8 @@ impl<'l> Follower<'l> {
             let found = listed.binary_search_by_key(&segment.base(), |(base, _)| *base).ok();
             let is_as_known = match found.and_then(|found| listed.get(found)) {
                 Some((_, len)) if segment.is_sealed() => *len >= segment.written(),
-                // The length of the open file is read after that of the name, so it is at least as long,
-                // unless it is another file.
+                // The open file's length is read after the listing, so it is at least the listed one, unless the name
+                // now belongs to another file.
                 Some((_, len)) => *len <= segment.written() || segment.file(Open::Read)?.len()? >= *len,
                 // The file does not exist. That is correct if nothing was written to it.
                 None => segment.written() == 0,
@@ -480,8 +491,8 @@ impl<'l> Follower<'l> {
         Ok(if is_longer { Some(Reload::Names) } else { None })
     }
 
-    /// Takes over the log's start from the writer's files. Returns false if they disagree, because the writer
-    /// may be changing them.
+    /// Adopts the log start from the writer's files. Returns false if they disagree, which they do while the writer is
+    /// changing them.
     fn take_start(&self) -> Result<bool> {
         let epochs = unreadable_is_none(
             read_epochs(self.log.env.storage.as_ref(), &self.log.dir.join(LEADER_EPOCHS)).map(Some),
@@ -526,12 +537,13 @@ impl<'l> Follower<'l> {
         Some((file.id(), file.modified_ms().ok()?))
     }
 
-    /// Returns true if a recovery or a broker may have cut off known records: they need not have been durable, and the
-    /// directory is still the same.
+    /// Returns true if known records may have been truncated legitimately, by a broker or by a recovery: they need not
+    /// have been durable, and the directory is still the same. If false, missing records mean that the directory was
+    /// replaced.
     fn may_be_cut(&self, state: &FollowerProgress) -> bool {
         let log = self.log;
         let shows_durable =
-            log.config().durability == Durability::Disk && log.env.shows(ReadVisibility::Committed);
+            log.config().durability == Durability::Disk && log.env.has_visibility(ReadVisibility::Committed);
         !log.is_created_here
             || (!shows_durable || state.is_copy) && state.identity_file == self.identity_file()
     }
@@ -554,8 +566,9 @@ impl<'l> Follower<'l> {
         self.follow.state.lock().gone
     }
 
-    /// Opens the files again and continues with their content. While another process moves them, nothing
-    /// changes here, and the next check comes soon.
+    /// Reopens the files, and replaces the segments, the producer state and the offsets of the log. Retries while the
+    /// writer is moving files. If that lasts too long, the log stays unchanged, and the next refresh lists the
+    /// directory again.
     fn reload(&self, state: &mut FollowerProgress, why: Reload) -> Result<()> {
         for _ in 0..ATTEMPTS {
             if state.is_copy && checkpoint::is_unfinished(&self.log.env) {
@@ -597,6 +610,7 @@ impl<'l> Follower<'l> {
             if state.is_replaced {
                 return Err(self.replaced());
             }
+            // The log was only opened up to a published committed end, and the high watermark must not move back.
             if opening.is_limited() && is_shorter {
                 return Ok(());
             }
@@ -606,7 +620,8 @@ impl<'l> Follower<'l> {
             if why == Reload::Cut || has_lost {
                 self.log.key_index.distrust();
             }
-            // A segment may have the same length as the one that it has replaced.
+            // After a swap no segment is reused, because a new one may have the same base and length as the one that it
+            // replaces.
             let is_exchanged = opening.marks.cleaned.exchanges != self.log.compaction.cleaned().exchanges;
             self.replace_segments(segments, why == Reload::Names && !is_exchanged);
             self.log.compaction.set_cleaned(opening.marks.cleaned);
@@ -614,7 +629,7 @@ impl<'l> Follower<'l> {
             self.publish(next);
             state.reloads += 1;
             state.slot = None;
-            // The hints are older than the listing, which may lack only some of the segments that are being deleted.
+            // Read the log start again: the hints are older than the listing, which may have caught a deletion halfway.
             self.take_start()?;
             return self.remember_last(state);
         }
@@ -633,7 +648,8 @@ impl<'l> Follower<'l> {
         }
     }
 
-    /// What is known already: all that was read so far or, after a cut, what the offset files prove.
+    /// Returns the hints for reopening. The records read so far count as verified, except after a truncation, when only
+    /// the checkpointed recovery point does.
     fn hints(&self, why: Reload) -> Result<OpenHints> {
         Ok(OpenHints {
             recovery_point: match why {
@@ -657,8 +673,8 @@ impl<'l> Follower<'l> {
         self.log.segments.take_over(segments, keeps_known);
     }
 
-    /// Notes that a segment is read. If indexes cannot be mapped, that of the segment which was not read for
-    /// longest is dropped from memory.
+    /// Records a read of a segment. Indexes that cannot be mapped are held in memory for at most [`INDEXES_MAX`]
+    /// segments, and the one that was added first is evicted.
     pub(super) fn record_read(&self, segment: &Arc<Segment>) {
         if !segment.is_sealed() || segment.maps() {
             return;

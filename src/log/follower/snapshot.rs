@@ -1,10 +1,8 @@
 //! Opens a log as it is at one moment, while another process appends to it, deletes from it and compacts it.
 //! A read-only store copies its partitions this way.
 //!
-//! The files are listed, and those that the writer may remove are opened. A compaction that is exchanging
-//! segments at that moment counts as complete or as not begun, according to the same rules as after a crash.
-//! If a file is gone before it is opened, this starts again, but keeps what it has. So it succeeds even if
-//! compactions follow one another without a pause.
+//! If a file is gone before it is opened, the attempt is repeated, but the files that are already open are kept. So it
+//! succeeds even if compactions follow one another without a pause.
 //!
 //! Invariants:
 //! - The log contains everything that was committed before the call.
@@ -36,40 +34,45 @@ const ATTEMPTS: usize = 1_000;
 /// Between the first attempts there is no pause: most changes take less time than that.
 const QUICK_ATTEMPTS: usize = 20;
 
-/// Opens a partition as it is now. Keeps up to `room` of its files open, and subtracts their number. A later read
-/// of another file can fail with [`ErrorKind::BadFile`] because the writer has replaced it.
+/// Opens a snapshot of a partition. Keeps up to `file_budget` of its files open, and subtracts their number from it. A
+/// later read of another file can fail with [`ErrorKind::BadFile`] if the writer has replaced it.
 pub(crate) fn open_snapshot(
     env: &LogEnv,
     topic: &TopicName,
     partition: i32,
     config: Arc<TopicConfig>,
     hints: &OpenHints,
-    room: &mut usize,
+    file_budget: &mut usize,
 ) -> Result<Arc<Log>> {
     let dir: Arc<Path> = env.root.join(format!("{topic}-{partition}")).into();
     let storage = &env.storage;
-    let mut directory =
-        DirectorySnapshot { storage, dir: &dir, room: *room, open: HashMap::new(), read: HashMap::new() };
-    let mut last = None;
+    let mut directory = DirectorySnapshot {
+        storage,
+        dir: &dir,
+        file_budget: *file_budget,
+        open: HashMap::new(),
+        read: HashMap::new(),
+    };
+    let mut last_error = None;
     for attempt in 0..ATTEMPTS {
         if attempt >= QUICK_ATTEMPTS {
             std::thread::sleep(PAUSE);
         }
-        let is_outlived = committed_file::is_outlived(storage.as_ref(), &dir)?;
+        let may_be_stale = committed_file::may_be_stale(storage.as_ref(), &dir)?;
         let files = match directory.take() {
             Ok(Some(files)) => files,
             Ok(None) => continue,
             Err(error) if error.is_moved() && storage.list(&dir).is_ok() => {
-                last = Some(error);
+                last_error = Some(error);
                 continue;
             }
             Err(error) => return Err(error),
         };
-        if is_outlived && !committed_file::is_outlived(storage.as_ref(), &dir)? {
+        if may_be_stale && !committed_file::may_be_stale(storage.as_ref(), &dir)? {
             // A new writer may have appended records that are not committed.
             continue;
         }
-        let visibility = if is_outlived { ReadVisibility::Written } else { ReadVisibility::Committed };
+        let visibility = if may_be_stale { ReadVisibility::Written } else { ReadVisibility::Committed };
         let env_of_snapshot =
             Arc::new(env.with_storage(Arc::new(SnapshotStorage::new(storage, &dir, files)), visibility));
         let hints = OpenHints { clean: false, ..hints.clone() };
@@ -81,16 +84,16 @@ pub(crate) fn open_snapshot(
         match opened {
             Ok((log, _)) => {
                 sync_unproven(&log, hints.recovery_point.unwrap_or(0))?;
-                *room -= directory.open.len();
+                *file_budget -= directory.open.len();
                 return Ok(log);
             }
-            Err(error) if error.is_moved() => last = Some(error),
+            Err(error) if error.is_moved() => last_error = Some(error),
             Err(error) => return Err(error),
         }
     }
     let why = "another process changes its files all the time; try again".to_owned();
     let busy = || ErrorKind::Damaged { topic: topic.to_string(), partition, why }.into();
-    Err(last.unwrap_or_else(busy))
+    Err(last_error.unwrap_or_else(busy))
 }
 
 /// Opens a partition with everything that its writer has written, whether it was committed or not. The writer must
@@ -114,33 +117,35 @@ pub(super) fn sync_unproven(log: &Log, recovery_point: Offset) -> Result<()> {
     committed_file::sync_unproven(log.env.storage.as_ref(), &log.dir, found, recovery_point)
 }
 
-/// Takes the files of a directory as they are at one moment.
+/// Captures the files of a directory as they are at one moment.
 struct DirectorySnapshot<'t> {
     storage: &'t Arc<dyn Storage>,
     dir: &'t Path,
     /// How many files may stay open.
-    room: usize,
+    file_budget: usize,
     /// What earlier attempts have opened, by device and inode. These numbers are not used again as long as the
     /// file is open.
     open: HashMap<(u64, u64), Arc<dyn File>>,
-    /// The snapshots that earlier attempts have read, by name.
+    /// The producer snapshots that earlier attempts have read, by name.
     read: HashMap<String, Arc<[u8]>>,
 }
 
 impl DirectorySnapshot<'_> {
-    /// Returns `None` if the directory has changed meanwhile.
+    /// Makes one attempt to capture the files: opens the segments and reads the small files into memory. Returns `None`
+    /// if the directory has changed meanwhile.
     fn take(&mut self) -> Result<Option<Vec<SnapshotFile>>> {
         let cleaned = compact::readable(self.storage.as_ref(), self.dir)?;
         // Read before the files are listed, so that these contain everything below the committed end.
-        let committed = committed_file::read_settled(self.storage.as_ref(), self.dir)?;
+        let committed = committed_file::read_consistent(self.storage.as_ref(), self.dir)?;
         let Some(mut listed) = self.list(&cleaned)? else { return Ok(None) };
         let mut files = Vec::with_capacity(listed.len());
-        // The newest segments come first, because the oldest ones are opened only if there is room.
-        while let Some((shown, entry)) = listed.pop_last() {
-            let kept = match SegmentFile::parse(&shown) {
+        // The newest segments come first, because the oldest ones are opened only if the budget of open files allows
+        // it.
+        while let Some((final_name, entry)) = listed.pop_last() {
+            let kept = match SegmentFile::parse(&final_name) {
                 _ if entry.kind != EntryKind::File => Kept::Named,
-                // Whoever opens the copy can index the records again.
-                _ if range_of(&shown).is_some() => Kept::Spare,
+                // The key index is optional: it can be rebuilt from the records.
+                _ if range_of(&final_name).is_some() => Kept::Spare,
                 Some(SegmentFile::Log(_) | SegmentFile::Digest(_) | SegmentFile::TransactionIndex(_)) => {
                     self.hold(&entry)?
                 }
@@ -148,8 +153,10 @@ impl DirectorySnapshot<'_> {
                 Some(SegmentFile::OffsetIndex(_) | SegmentFile::TimeIndex(_)) => Kept::Spare,
                 Some(SegmentFile::Snapshot(_)) => Kept::Bytes(self.read(&entry)?),
                 Some(_) => continue,
-                None if [compact::FILE_NAME, committed_file::FILE_NAME].contains(&shown.as_str()) => continue,
-                None if entry.len <= SMALL_FILE_BYTES_MAX && !is_aside(&shown) => {
+                None if [compact::FILE_NAME, committed_file::FILE_NAME].contains(&final_name.as_str()) => {
+                    continue;
+                }
+                None if entry.len <= SMALL_FILE_BYTES_MAX && !is_quarantine_or_temp(&final_name) => {
                     match read_small(self.storage.as_ref(), &self.dir.join(&entry.name))? {
                         Some(bytes) => Kept::Bytes(bytes.into()),
                         None => return Ok(None),
@@ -158,7 +165,7 @@ impl DirectorySnapshot<'_> {
                 None => continue,
             };
             let name = entry.name.clone();
-            files.push(SnapshotFile { entry: Entry { name: shown, ..entry }, name, kept });
+            files.push(SnapshotFile { entry: Entry { name: final_name, ..entry }, name, kept });
         }
         if cleaned != Cleaned::default() {
             let bytes = Cleaned { swap: None, ..cleaned }.encode();
@@ -176,7 +183,7 @@ impl DirectorySnapshot<'_> {
         if compact::readable(self.storage.as_ref(), self.dir)? != *cleaned {
             return Ok(None);
         }
-        Ok(agreed(&before, entries, cleaned.swap))
+        Ok(consistent_listing(&before, entries, cleaned.swap))
     }
 
     /// Opens a file so that it can be read after the writer has removed it.
@@ -184,7 +191,7 @@ impl DirectorySnapshot<'_> {
         if let Some(file) = self.open.get(&entry.file) {
             return Ok(Kept::Open(Arc::clone(file)));
         }
-        if self.open.len() >= self.room {
+        if self.open.len() >= self.file_budget {
             return Ok(Kept::Named);
         }
         let file = self.storage.open(&self.dir.join(&entry.name), Open::Read)?;
@@ -213,9 +220,13 @@ impl DirectorySnapshot<'_> {
     }
 }
 
-/// Returns the files of the second of two listings, or `None` if one of them may lack a segment. A listing can lack a
-/// file that is renamed meanwhile under both of its names.
-fn agreed(before: &[Entry], mut entries: Vec<Entry>, swap: Option<Swap>) -> Option<SortedMap<String, Entry>> {
+/// Returns the files of the second of two listings, or `None` if they disagree about the segments or the files of
+/// `swap`. A single listing can miss a file that is renamed meanwhile under both of its names.
+fn consistent_listing(
+    before: &[Entry],
+    mut entries: Vec<Entry>,
+    swap: Option<Swap>,
+) -> Option<SortedMap<String, Entry>> {
     let moving = |entries: &[Entry]| -> SortedMap<String, (u64, u64)> {
         let of_swap = entries.iter().filter(|entry| {
             let base = name::split_suffix(&entry.name).map(|(base, ..)| base);
@@ -230,30 +241,30 @@ fn agreed(before: &[Entry], mut entries: Vec<Entry>, swap: Option<Swap>) -> Opti
         before.iter().map(|entry| (entry.name.as_str(), entry.file)).collect();
     let is_log = |entry: &Entry| matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Log(_)));
     let is_known = |entry: &Entry| ids.get(entry.name.as_str()) == Some(&entry.file);
-    // The length of a segment is read after the next one was seen, so it is complete. A segment that is new
-    // in the second listing does not count.
+    // The second listing has the final length of each segment whose successor the first has seen. A segment that is new
+    // in the second listing is left out.
     entries.retain(|entry| !is_log(entry) || is_known(entry));
     let logs = |entries: &[Entry]| entries.iter().filter(|entry| is_log(entry)).count();
     if logs(&entries) != logs(before) {
         return None;
     }
     Some(match swap {
-        Some(swap) => settled(swap, entries),
+        Some(swap) => resolve_swap(swap, entries),
         None => entries.into_iter().map(|entry| (entry.name.clone(), entry)).collect(),
     })
 }
 
-/// Returns the files by the names that they have when an exchange of segments is complete or, if its new files
-/// are not all renamed yet, by those that they had before it.
-fn settled(swap: Swap, entries: Vec<Entry>) -> SortedMap<String, Entry> {
+/// Resolves an exchange that is in progress: returns the files by the names that they will have after it or, if the new
+/// `.log` is still named `.cleaned`, by those that they had before it.
+fn resolve_swap(swap: Swap, entries: Vec<Entry>) -> SortedMap<String, Entry> {
     let log = name::log(swap.base);
     let has = |suffix| entries.iter().any(|entry| entry.name == format!("{log}{suffix}"));
     let is_moving = has(compact::SWAP);
     let is_begun = !has(compact::CLEANED);
-    let mut shown = SortedMap::new();
+    let mut by_final_name = SortedMap::new();
     for entry in entries {
         let Some((base, plain, suffix)) = name::split_suffix(&entry.name) else {
-            shown.insert(entry.name.clone(), entry);
+            by_final_name.insert(entry.name.clone(), entry);
             continue;
         };
         let is_old = is_moving
@@ -262,14 +273,14 @@ fn settled(swap: Swap, entries: Vec<Entry>) -> SortedMap<String, Entry> {
             && SegmentFile::parse(plain) != Some(SegmentFile::Snapshot(swap.base));
         let is_new = is_begun && [compact::SWAP, compact::CLEANED].contains(&suffix) && base == swap.base;
         if is_new || (suffix.is_empty() && !is_old) {
-            shown.insert(plain.to_owned(), entry);
+            by_final_name.insert(plain.to_owned(), entry);
         }
     }
-    shown
+    by_final_name
 }
 
-/// Returns true for files that are not a part of the log: what recovery has set aside, and temporary files.
-fn is_aside(name: &str) -> bool {
+/// Returns true for files that are not a part of the log: quarantine files and temporary files.
+fn is_quarantine_or_temp(name: &str) -> bool {
     name.starts_with(name::QUARANTINE_PREFIX) || name.ends_with(".tmp")
 }
 
@@ -295,7 +306,8 @@ mod tests {
         let with = |suffix| [&others[..], &[file(name::log(0) + suffix, 4)]].concat();
         let swap = Some(Swap { base: 0, end: 40, bytes: 0, sum: 0 });
         let first_segment = |before: &[Entry], entries| {
-            agreed(before, entries, swap).map(|shown| shown.get(&name::log(0)).map(|entry| entry.file))
+            consistent_listing(before, entries, swap)
+                .map(|shown| shown.get(&name::log(0)).map(|entry| entry.file))
         };
         assert_eq!(first_segment(&others, with("")), None);
         assert_eq!(first_segment(&with(compact::SWAP), others.to_vec()), None);

@@ -10,14 +10,15 @@
 //! (overlay, FUSE), and Windows drives in WSL. So watched logs are also checked every
 //! [`UNREPORTED_INTERVAL`].
 //!
-//! With many logs on a file system that reports every change, a log becomes *quiet* with such a check. Until its next
-//! report, readers and archivers skip it, and only a few quiet logs are checked each time.
+//! With many logs on a file system that reports every change, a log becomes *quiet* when such a check finds no change.
+//! Until its next report, readers and archivers skip it, and only a few quiet logs are checked each time.
 //!
 //! Invariants:
 //! - A quiet log was checked after its watch began, and has had no report since.
 //! - A reader announces the log before it checks it for the last time. So a later change is either reported
 //!   or found by the next regular check.
-//! - Soon after the last reader has stopped waiting and asking, no log is checked. No change is reported twice.
+//! - Soon after the last reader has stopped waiting and asking for the quiet logs, no log is checked. No change is
+//!   reported twice.
 //! - No lock is held while a log is checked.
 
 use std::collections::{HashMap, HashSet};
@@ -39,7 +40,7 @@ const UNREPORTED_INTERVAL: Duration = Duration::from_secs(1);
 /// How long many logs stay watched without a reader that waits or asks for the quiet ones.
 const QUIET_TIME: Duration = Duration::from_secs(10);
 
-/// Up to this many logs are all checked. Of more, this many quiet ones are.
+/// With up to this many logs, all are checked in each round. With more, only this many of the quiet ones are.
 const CHECKED_MAX: usize = 32;
 
 /// Shared by the logs of a read-only store and the readers that wait for them.
@@ -61,13 +62,14 @@ struct WatchedLogs {
     quiet: Arc<QuietLogs>,
     /// When a reader last asked for them.
     asked_at: Option<Instant>,
-    /// When the writer was last asked for changes that are reported.
+    /// When the writer was last asked to write in a way that the OS reports (`Watch::ask_for_reports`).
     requested_at: Option<Instant>,
-    /// How many checks of quiet logs there were. They take turns.
+    /// The rotating position of the next quiet logs to check.
     quiet_checks: usize,
-    /// The logs that are checked regularly.
-    others: Vec<Weak<Log>>,
-    /// Tasks that wait for new partitions, too. They are woken at the next regular check, and look for themselves.
+    /// The logs that cannot be watched, and are polled instead.
+    polled: Vec<Weak<Log>>,
+    /// Tasks that also wait for new partitions. They are woken at the next periodic check, and check for those
+    /// themselves.
     reminders: Vec<Weak<Notify>>,
     reminded_at: Option<Instant>,
     /// Whether the thread sleeps without a timeout, because no reader was waiting at its last check.
@@ -95,14 +97,14 @@ impl WatchedLogs {
 
     /// Returns how long the thread may wait for a report.
     fn timeout(&self) -> Option<Duration> {
-        match (self.others.is_empty(), self.is_idle) {
+        match (self.polled.is_empty(), self.is_idle) {
             (false, _) => Some(FOLLOW_INTERVAL),
             (true, false) => Some(UNREPORTED_INTERVAL),
             (true, true) => None,
         }
     }
 
-    /// Returns the logs that have changed, and whether names have. They are no longer watched.
+    /// Removes the changed logs from `watched`, and returns each with whether file names have changed in its directory.
     fn take(&mut self, changes: Changes) -> Vec<(Weak<Log>, bool)> {
         match changes {
             Changes::In(found) => found
@@ -135,7 +137,8 @@ impl Watcher {
         self.has_no_thread.load(Ordering::Acquire)
     }
 
-    /// A reader that is about to wait must call this before it checks the log for the last time.
+    /// Registers a log for watching. A reader that is about to wait must call this before it checks the log for the
+    /// last time.
     pub(crate) fn announce(self: &Arc<Self>, log: &Arc<Log>) {
         let Some(follow) = &log.follow else { return };
         if !follow.announced.swap(true, Ordering::SeqCst) {
@@ -173,7 +176,7 @@ impl Watcher {
         let number = if self.has_no_thread() { None } else { self.watch().watch(dir) };
         match number {
             Some(number) => {
-                // This is repeated, because another directory can take the place of the store.
+                // The request is repeated, because the store's directory can be replaced by another one.
                 if state.requested_at.is_none_or(|at| at.elapsed() >= UNREPORTED_INTERVAL) {
                     self.watch().ask_for_reports(&log.env.root);
                     state.requested_at = Some(Instant::now());
@@ -187,8 +190,8 @@ impl Watcher {
                 true
             }
             None => {
-                state.others.push(Arc::downgrade(log));
-                if state.others.len() == 1 && !self.has_no_thread() {
+                state.polled.push(Arc::downgrade(log));
+                if state.polled.len() == 1 && !self.has_no_thread() {
                     self.watch().wake();
                 }
                 false
@@ -196,7 +199,8 @@ impl Watcher {
         }
     }
 
-    /// Returns true if so many logs in this directory can become quiet.
+    /// Returns true if logs can become quiet: there are many, the thread runs, and the file system of `dir` reports all
+    /// changes.
     fn finds_quiet_logs(&self, dir: &Path, logs: usize) -> bool {
         logs > CHECKED_MAX && !self.has_no_thread() && self.watch().reports_all(dir)
     }
@@ -206,8 +210,8 @@ impl Watcher {
         logs <= CHECKED_MAX || self.finds_quiet_logs(dir, logs)
     }
 
-    /// Returns logs that have taken over all that their writer did before this call. They stay watched while this is
-    /// called from time to time.
+    /// Returns the quiet logs, which have caught up with all that their writer did before this call, or `None` if there
+    /// are none or reports are pending. They stay watched as long as this is called regularly.
     pub(crate) fn quiet_logs(&self) -> Option<Arc<QuietLogs>> {
         self.state.lock().asked_at = Some(Instant::now());
         self.known_quiet()
@@ -249,6 +253,8 @@ impl Watcher {
         }
     }
 
+    /// The loop of the thread: waits for reports, refreshes the changed logs, polls the unwatched ones, and checks the
+    /// watched ones every [`UNREPORTED_INTERVAL`].
     fn run(&self) {
         let mut checked_at = Instant::now();
         loop {
@@ -290,7 +296,7 @@ impl Watcher {
     /// Checks the logs that are not watched and have waiting readers.
     pub(crate) fn check_unwatched(&self) {
         let mut awaited = Vec::new();
-        self.state.lock().others.retain(|log| keep_if_awaited(log, &mut awaited));
+        self.state.lock().polled.retain(|log| keep_if_awaited(log, &mut awaited));
         for log in awaited.iter() {
             let _ = check_for_waiters(log, NAMES_AGE);
         }
@@ -318,7 +324,8 @@ impl Watcher {
         }
     }
 
-    /// Checks the watched logs that are not quiet, and a few others. Returns false if no logs can be quiet now.
+    /// The periodic check for many logs: refreshes those that are not quiet and a rotating few of the quiet ones, and
+    /// marks the unchanged ones as quiet. Returns false if no logs can be quiet now, so that the caller must check all.
     fn check_many(&self) -> bool {
         let (logs, quiet, is_asked, turn) = {
             let mut state = self.state.lock();
@@ -346,7 +353,8 @@ impl Watcher {
                 {
                     now_quiet.0.insert(Arc::as_ptr(log).addr());
                 } else if quiet.contains(log) {
-                    // Nothing is reported if the whole store is moved.
+                    // A quiet log has changed without a report, as when the whole store is moved. So no log counts as
+                    // quiet any more.
                     self.state.lock().quiet = Arc::default();
                     log.waiters.notify();
                     return false;
@@ -376,7 +384,7 @@ impl Watcher {
     /// Returns when the next check is due, if there is no thread for it.
     pub(crate) fn next_due(&self) -> Option<Duration> {
         let state = self.state.lock();
-        if state.thread.is_none() && !state.others.is_empty() { Some(FOLLOW_INTERVAL) } else { None }
+        (state.thread.is_none() && !state.polled.is_empty()).then_some(FOLLOW_INTERVAL)
     }
 }
 
@@ -388,7 +396,8 @@ fn keep_if_awaited(log: &Weak<Log>, awaited: &mut Vec<Arc<Log>>) -> bool {
         && !log.waiters.are_waiting()
     {
         follow.announced.store(false, Ordering::SeqCst);
-        // A reader that has just seen it announced relies on this list.
+        // Check again: a reader that began to wait just now has seen `announced` set, and relies on the log staying in
+        // the list.
         if !log.waiters.are_waiting() || follow.announced.swap(true, Ordering::SeqCst) {
             return false;
         }
@@ -397,9 +406,9 @@ fn keep_if_awaited(log: &Weak<Log>, awaited: &mut Vec<Arc<Log>>) -> bool {
     true
 }
 
-/// Checks a log for its waiting readers. They are also woken after an error or if settings may have changed,
-/// so that they find out themselves. This must not wake readers that check for themselves, or they would
-/// never sleep. Returns true if the log is up to date.
+/// Refreshes a log for its waiting readers. They are also woken after an error or if settings may have changed, so that
+/// they handle that themselves. They are not woken without a reason, or readers that poll would never sleep. Returns
+/// true if the log is up to date.
 fn check_for_waiters(log: &Log, names_age: Duration) -> bool {
     let Some(follower) = log.follower() else { return false };
     let refreshed = follower.refresh_within(names_age);

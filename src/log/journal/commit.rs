@@ -1,14 +1,14 @@
 //! Makes the new batches of several logs durable with one frame.
 //!
-//! A commit leads the sync of each of its logs. It waits for no leader while it leads another log, because that leader
-//! may be waiting for this one. A log that cannot take part is left to the caller, which syncs its file.
+//! A commit is the group commit leader of each of its logs. It waits for no leader while it leads another log, because
+//! that leader may be waiting for this one. A log that cannot take part is left to the caller, which syncs its file.
 
 use std::time::{Duration, Instant};
 
 use super::format::{Entry, FIRST_FRAME, FrameBuilder};
 use super::replay::read_tag;
 use super::sharing::LentLog;
-use super::{FRAME_AGE, FrameState, Journal, Journaled, Member, Place};
+use super::{FRAME_AGE, FrameSpace, FrameState, Journal, Journaled, JournaledLog};
 use crate::error::{Result, each};
 use crate::failures::Work;
 use crate::limits::JOURNAL_ENTRY_BYTES_MAX;
@@ -21,19 +21,19 @@ use crate::segment::Segment;
 use crate::storage::{HintMap, Open};
 use crate::sync::{Arc, MutexGuard, callback};
 
-/// With fewer logs, one write for each committed end is as cheap.
+/// With fewer logs than this, writing each committed end separately is as cheap as writing them through maps.
 const MAPPED_ENDS_MIN: usize = 4;
 
 /// A frame and its logs. If it is dropped before it is published, their batches wait for a sync as before.
 struct Commit<'c> {
     env: &'c LogEnv,
     frame: MutexGuard<'c, FrameState>,
-    place: Place,
-    parts: Vec<Part<'c>>,
+    place: FrameSpace,
+    members: Vec<FrameLog<'c>>,
 }
 
 /// A log whose batches are in the frame.
-struct Part<'c> {
+struct FrameLog<'c> {
     log: &'c Arc<Log>,
     end: Journaled,
     covered: Covered,
@@ -50,8 +50,10 @@ enum Lead<'c> {
     Lent(&'c LentLog),
 }
 
-impl Part<'_> {
-    /// Commits the batches, after the frame has become durable in this time.
+impl FrameLog<'_> {
+    /// Publishes the batches once the frame is durable: writes `logstead-committed` unless that was done through its
+    /// map, and advances the journaled end and, if `commits` is set, the high watermark. `took` is the time of the
+    /// sync.
     fn publish(&self, took: Duration, has_written_maps: bool) {
         let (log, Journaled { segment, position, offset }) = (self.log, &self.end);
         log.flush.times.add(took);
@@ -60,7 +62,7 @@ impl Part<'_> {
         if self.commits && !(has_written_maps && self.map.is_some()) {
             log.flush.committed_file.write(segment, *position, *offset);
         }
-        let committed = if self.commits { Some((segment.as_ref(), *position)) } else { None };
+        let committed = self.commits.then_some((segment.as_ref(), *position));
         let publish = || log.publish_durable(&log.ends.journaled, *offset, committed);
         match self.lead {
             Lead::Own { .. } => publish(),
@@ -81,32 +83,33 @@ impl LogEnv {
             }
         }
         // For one log, the sync of its own file is as fast.
-        if commit.parts.len() >= 2
+        if commit.members.len() >= 2
             && let Some(began) = commit.write()
         {
             commit.publish(began);
         }
     }
 
-    /// Like [`LogEnv::commit_in_journal`], for logs whose leaders wait for this call. It also writes a frame for a
-    /// single log, because other logs gather meanwhile.
+    /// Like [`LogEnv::commit_in_journal`], for logs whose leaders wait for this call. It writes a frame even for a
+    /// single log, because other logs queue up for the next one meanwhile.
     pub(super) fn commit_lent(&self, logs: &[Arc<LentLog>]) {
         let Some(mut commit) = Commit::begin(self, logs.len()) else { return };
         for lent in logs {
             commit.add(&lent.log, Lead::Lent(lent), &mut []);
         }
-        if !commit.parts.is_empty()
+        if !commit.members.is_empty()
             && let Some(began) = commit.write()
         {
             commit.publish(began);
         }
     }
 
-    /// Appends `last` to `log`, and makes it durable together with all that was written to `others`. No crash leaves
-    /// `last` without these. Returns `None`, and has appended nothing, if the journal cannot take all of it.
+    /// Appends `last` to `log`, and makes it durable in one frame with all that was written to `others`. No crash
+    /// leaves `last` without those records. Returns `None`, and has appended nothing, if the journal cannot take all of
+    /// it.
     ///
-    /// The system may write a page at any time. So `last` gets its place in the file as zeros, and is written there
-    /// when the frame is durable. After an error `log` is poisoned, and its recovery shows whether it has `last`.
+    /// The OS may write a page back at any time. So zeros are appended in place of `last`, and overwritten when the
+    /// frame is durable. After an error `log` is poisoned, and `last` is in doubt until the log is recovered.
     pub(crate) fn commit_in_journal_with(
         &self,
         others: &[Arc<Log>],
@@ -139,11 +142,11 @@ impl<'c> Commit<'c> {
     fn begin(env: &'c LogEnv, logs: usize) -> Option<Commit<'c>> {
         let mut frame = env.journal.frame.lock();
         frame.builder.clear();
-        Some(Commit { env, place: env.journal.place()?, frame, parts: Vec::with_capacity(logs) })
+        Some(Commit { env, place: env.journal.place()?, frame, members: Vec::with_capacity(logs) })
     }
 
-    /// Adds what is not durable in a log, and `last` after it. Returns the segment and the position of `last`, or
-    /// `None` if the log cannot take part.
+    /// Adds the bytes of a log that are not durable yet to the frame, followed by the batches `last`, for which it
+    /// appends placeholders. Returns the segment and the position of `last`, or `None` if the log cannot take part.
     fn add(&mut self, log: &'c Arc<Log>, lead: Lead<'c>, last: &mut [Sealed]) -> Option<(Arc<Segment>, u64)> {
         let topic = log.topic();
         let partition = log.partition();
@@ -159,7 +162,7 @@ impl<'c> Commit<'c> {
         let last_len: usize =
             last.iter().map(|batch| Entry { bytes: batch.bytes(), ..entry }.encoded_len()).sum();
         if !can_be_journaled(log, &segment, self.place.device)
-            || self.frame.builder.len_with(entry.encoded_len() + last_len) > self.place.room
+            || self.frame.builder.len_with(entry.encoded_len() + last_len) > self.place.max_bytes
         {
             return None;
         }
@@ -167,8 +170,8 @@ impl<'c> Commit<'c> {
         let last_at = entry.end();
         let mut entry =
             Entry { tag, topic, partition, base: segment.base(), position: last_at, next_offset, bytes: &[] };
-        // If this fails, the frame is not used.
-        log.reserve(&mut tail, last)?;
+        // If this fails, the caller drops the whole frame.
+        log.append_placeholders(&mut tail, last)?;
         for batch in &*last {
             let next_offset = batch.header().next_offset();
             entry = Entry { position: entry.end(), next_offset, bytes: batch.bytes(), ..entry };
@@ -178,54 +181,57 @@ impl<'c> Commit<'c> {
             Journaled { segment: Arc::clone(&segment), position: entry.end(), offset: entry.next_offset };
         let covered = log.flush.unsynced.cover_active();
         let commits = log.settings.on_disk();
-        self.parts.push(Part { log, end, covered, commits, map: None, lead });
+        self.members.push(FrameLog { log, end, covered, commits, map: None, lead });
         Some((segment, last_at))
     }
 
     /// Writes and syncs the frame. Returns when that began, or `None` if it has failed.
     fn write(&mut self) -> Option<Instant> {
         let began = Instant::now();
-        let ends = self.parts.iter().map(|part| (part.log, &part.end));
+        let ends = self.members.iter().map(|member| (member.log, &member.end));
         let is_durable = self.env.journal.write(self.env, &mut self.frame.builder, ends);
-        if is_durable { Some(began) } else { None }
+        is_durable.then_some(began)
     }
 
     /// Commits the logs in their order, after the frame has become durable.
     fn publish(&mut self, began: Instant) {
         let took = began.elapsed();
-        let has_written_maps = self.parts.len() >= MAPPED_ENDS_MIN && self.write_maps();
-        for part in self.parts.drain(..) {
-            part.publish(took, has_written_maps);
+        let has_written_maps = self.members.len() >= MAPPED_ENDS_MIN && self.write_maps();
+        for member in self.members.drain(..) {
+            member.publish(took, has_written_maps);
         }
     }
 
     /// Writes the committed ends of the logs that have a map for it. Returns false if their files must be written
     /// too: this has failed, or a reader in another process waits for inotify.
     fn write_maps(&mut self) -> bool {
-        let ends = self.parts.iter_mut().filter(|part| part.commits).filter_map(|part| {
-            part.map = part.log.flush.committed_file.map();
-            let Journaled { segment, position, offset } = &part.end;
-            Some((part.map?, Committed::at(segment, *position, *offset).encode()))
+        let ends = self.members.iter_mut().filter(|member| member.commits).filter_map(|member| {
+            member.map = member.log.flush.committed_file.map();
+            let Journaled { segment, position, offset } = &member.end;
+            Some((member.map?, Committed::at(segment, *position, *offset).encode()))
         });
         self.frame.ends.write(&self.env.root, ends)
     }
 
-    /// Commits the logs. `fill` writes the end of the last one, when all else is durable.
+    /// Writes the frame and commits its logs. `fill` overwrites the placeholders of the last log, once all else is
+    /// durable. If the frame fails, the logs' own files are synced instead, the last log after all others.
     fn finish_with(mut self, fill: impl FnOnce() -> Result<()>) -> Result<()> {
         let written = self.write();
-        let Some(last) = self.parts.pop() else { return Ok(()) };
+        let Some(last) = self.members.pop() else { return Ok(()) };
         let done = match written {
             Some(began) => {
-                // Readers in other processes must know all records before they see the end of the last log.
+                // Readers in other processes must see the records of the other logs before they see the end of the last
+                // one.
                 self.publish(began);
                 fill().map(|()| last.publish(began.elapsed(), false))
             }
             None => {
                 last.log.flush.unsynced.put_back(last.covered);
-                let others = each(self.parts.drain(..).map(|Part { log, covered, lead: _lead, .. }| {
-                    log.flush.unsynced.put_back(covered);
-                    log.sync(true).map(drop)
-                }));
+                let others =
+                    each(self.members.drain(..).map(|FrameLog { log, covered, lead: _lead, .. }| {
+                        log.flush.unsynced.put_back(covered);
+                        log.sync(true).map(drop)
+                    }));
                 others.and_then(|()| fill()).and_then(|()| last.log.sync(true).map(drop))
             }
         };
@@ -235,9 +241,9 @@ impl<'c> Commit<'c> {
 
 impl Drop for Commit<'_> {
     fn drop(&mut self) {
-        for part in self.parts.drain(..) {
-            part.log.flush.unsynced.put_back(part.covered);
-            // Its sync may have become due while nobody could see that.
+        for member in self.members.drain(..) {
+            member.log.flush.unsynced.put_back(member.covered);
+            // Its flush deadline was hidden from maintenance while the frame covered it, and may have passed.
             self.env.flush.timer.wake();
         }
     }
@@ -253,7 +259,8 @@ impl Journal {
         not_durable <= JOURNAL_ENTRY_BYTES_MAX && can_be_journaled(log, &active, device)
     }
 
-    /// Writes and syncs a frame that has its [`Place`], and whose entries have these ends. Returns false if that fails.
+    /// Writes and syncs a frame that fits into its [`FrameSpace`], switching files if the current one is full, and
+    /// records the `ends` of its logs. After a failure it returns false, and the journal takes no more frames.
     fn write<'l>(
         &self,
         env: &LogEnv,
@@ -284,7 +291,7 @@ impl Journal {
         // These can be the last references to deleted segments, whose files must not be closed under the lock.
         let mut earlier_segments = Vec::new();
         for (log, end) in ends {
-            let new = || Member { log: Arc::clone(log), first_base: end.segment.base(), end: None };
+            let new = || JournaledLog { log: Arc::clone(log), first_base: end.segment.base(), end: None };
             let member = current.logs.entry(log.instance()).or_insert_with(new);
             let earlier = if is_durable { member.end.replace(end.clone()) } else { None };
             earlier_segments.extend(earlier.filter(|earlier| !Arc::ptr_eq(&earlier.segment, &end.segment)));
@@ -303,8 +310,8 @@ impl Journal {
     }
 }
 
-/// Returns true if the bytes of the active segment are all that a sync would have to make durable, and a failure of
-/// their device is also one of the journal. The log of a broker is never journaled.
+/// Returns true if a frame can replace a sync of the log: only data of the active segment is unsynced, and it is on the
+/// journal's device, so that both fail together. The log of a broker is never journaled.
 fn can_be_journaled(log: &Log, active: &Segment, device: u64) -> bool {
     log.is_created_here
         && log.is_in_use()

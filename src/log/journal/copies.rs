@@ -5,7 +5,7 @@ use crate::limits::JOURNAL_ENTRY_BYTES_MAX;
 use crate::record::Sealed;
 use crate::segment::Segment;
 
-/// Bytes of the active segment without a gap.
+/// A contiguous range of bytes of the active segment, from `position` on.
 #[derive(Debug, Default)]
 pub(in crate::log) struct Copies {
     position: u64,
@@ -17,12 +17,13 @@ impl Copies {
         self.position + self.bytes.len() as u64
     }
 
-    /// Returns how many of the bytes come before `position`, if they reach up to there.
+    /// Returns how many of the copied bytes come before `position`, or `None` if it is outside of them.
     fn count_before(&self, position: u64) -> Option<usize> {
         usize::try_from(position.checked_sub(self.position)?).ok().filter(|count| *count <= self.bytes.len())
     }
 
-    /// Adds the last batches of the segment, which begin at `position`, unless too much of it is not durable.
+    /// Copies batches that were just written at `position`, and drops the copies that are durable by now. Does nothing
+    /// if more bytes are unsynced than an entry can hold.
     pub(in crate::log) fn add(&mut self, active: &Segment, position: u64, batches: &[Sealed]) {
         let durable = active.durable();
         if active.written().saturating_sub(durable) > JOURNAL_ENTRY_BYTES_MAX {
@@ -40,7 +41,8 @@ impl Copies {
         }
     }
 
-    /// Returns the position and the bytes of all that is not durable in the segment, if it is here.
+    /// Returns the position and the bytes of the segment's part that is not durable, or `None` if it was not copied
+    /// completely.
     pub(in crate::log) fn not_durable(&self, active: &Segment) -> Option<(u64, &[u8])> {
         match active.durable() {
             all if all == active.written() => Some((all, &[])),

@@ -17,7 +17,7 @@ pub(crate) const DIR_NAME: &str = "logstead-journal";
 pub(crate) const CATALOG_NAME: &str = "logstead-topics";
 pub(crate) const CATALOG_LINE: &str = "logstead-topics 1, with logstead-journal";
 
-/// An empty file in the root, which says that a journal was damaged and that nobody was told yet.
+/// An empty file in the root, which records that a journal was damaged and that this was not reported yet.
 pub(crate) const NOTE_NAME: &str = "logstead-journal.damaged";
 
 const FILE_NAMES: [&str; 2] = ["frames-0", "frames-1"];
@@ -25,7 +25,7 @@ const FILE_NAMES: [&str; 2] = ["frames-0", "frames-1"];
 /// The mark of files that get no frames.
 const NO_MARK: Mark = *b"inactive";
 
-/// Zeros are synced in pieces of this size, so that a commit on the same device waits for one piece at most.
+/// Zeros are synced in chunks of this size, so that a commit on the same device waits for one chunk at most.
 const ZEROS_BYTES: usize = 256 * 1024;
 
 pub(super) fn paths(root: &Path) -> [PathBuf; 2] {
@@ -71,7 +71,8 @@ pub(super) fn clear(file: &dyn File, mark: Mark, end: usize, trailer_at: usize) 
     let trailer = format::trailer(mark);
     file.write_at(&trailer, trailer_at as u64)?;
     file.sync_data()?;
-    // Earlier versions do not know the trailer. From the end to the beginning, a kill leaves no gap for them either.
+    // Earlier versions do not know the trailer. Zeroing from the end to the beginning leaves no gap for them after a
+    // kill.
     for at in (FIRST_FRAME..end).step_by(ZEROS_BYTES).rev() {
         write_zeros(file, at..end.min(at + ZEROS_BYTES))?;
     }
@@ -110,7 +111,7 @@ pub(super) fn keep_only(storage: &dyn Storage, root: &Path, entries: &[Entry<'_>
     empty(&second)
 }
 
-/// Cuts a file in place, durably. Its header gets the new length first.
+/// Truncates a file in place, durably. Its header gets the new length first. A hard-linked file is copied first.
 fn shorten(storage: &dyn Storage, path: &Path, mark: Mark, len: usize) -> Result<()> {
     let listed = storage.list(path.parent().unwrap_or(path))?;
     if let Some(shared) = listed.iter().find(|file| path.ends_with(&file.name) && file.links > 1) {
@@ -123,7 +124,7 @@ fn shorten(storage: &dyn Storage, path: &Path, mark: Mark, len: usize) -> Result
     cut(storage, path, len as u64)
 }
 
-/// Removes the directory, durably, if it exists. Files of others stay, and then so does the directory.
+/// Removes the directory, durably, if it exists. Foreign files stay, and then so does the directory.
 pub(super) fn remove(storage: &dyn Storage, root: &Path) -> Result<()> {
     let dir = root.join(DIR_NAME);
     let entries = match storage.list(&dir) {
@@ -141,17 +142,18 @@ pub(super) fn remove(storage: &dyn Storage, root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns what has shown that committed records may be missing: files of the journal, or its directory. This is for
-/// callers that change nothing, and that may run beside a writer.
+/// Returns the damaged or missing files of the journal, or its directory, if committed records may be lost. It changes
+/// nothing, and may run beside a writer.
 pub(crate) fn damage(storage: &dyn Storage, root: &Path) -> Result<Vec<PathBuf>> {
-    // A writer names the journal in the catalog after it has made the files, and no longer when it removes them.
-    let can_be_judged = || -> Result<bool> {
+    // A writer adds the journal to the catalog after it has created the files, and takes it out before it removes them.
+    // The files of a running writer change, so then only a missing directory counts.
+    let can_be_checked = || -> Result<bool> {
         let is_missing = || Ok::<_, Error>(!has(storage, root, DIR_NAME)? && is_named(storage, root)?);
         Ok(is_named(storage, root)? && (!is_in_use(storage, root) || is_missing()?))
     };
-    if can_be_judged()? {
+    if can_be_checked()? {
         let damaged = Content::read(storage, root, |file| file.drop_cache())?.judge(storage, root)?;
-        if !damaged.is_empty() && can_be_judged()? {
+        if !damaged.is_empty() && can_be_checked()? {
             return Ok(damaged);
         }
     }
@@ -165,7 +167,8 @@ fn noted_damage(storage: &dyn Storage, root: &Path) -> Result<Vec<PathBuf>> {
     }
 }
 
-/// Writes the note, durably, unless nothing is `damaged`. This must come before the files of the journal are changed.
+/// Creates [`NOTE_NAME`], durably, if any file is `damaged`. This must come before the files of the journal are
+/// changed.
 pub(super) fn note_damage(storage: &dyn Storage, root: &Path, damaged: &[PathBuf]) -> Result<()> {
     if damaged.is_empty() {
         return Ok(());
@@ -178,7 +181,7 @@ pub(super) fn note_damage(storage: &dyn Storage, root: &Path, damaged: &[PathBuf
 pub(crate) fn is_named(storage: &dyn Storage, root: &Path) -> Result<bool> {
     let mut line = [0; CATALOG_LINE.len()];
     match storage.open(&root.join(CATALOG_NAME), Open::Read).and_then(|file| file.read_at(&mut line, 0)) {
-        // Whoever reads the catalog reports that.
+        // An unreadable catalog is reported when it is loaded.
         Err(error) if error.is_moved() || error.is_unreadable() => Ok(false),
         read => read.map(|_| line == CATALOG_LINE.as_bytes()),
     }
@@ -252,7 +255,7 @@ impl Content {
         Ok(content)
     }
 
-    /// Forgets what follows `end` in a file, unless [`keep_only`] has replaced it by one with another mark.
+    /// Drops the content of a file after `end`, unless [`keep_only`] has replaced the file by one with another mark.
     pub(super) fn truncate(&mut self, number: usize, mark: Mark, end: usize) {
         if self.marks[number].is_none_or(|found| found == mark) {
             self.files[number].truncate(end);
@@ -270,8 +273,8 @@ impl Content {
     }
 
     /// Returns the files that may have lost a frame, or the directory if it is missing. No writer may have changed them
-    /// while they were read. A journal that is being made or removed is incomplete too, but it has no frames, and the
-    /// catalog does not name it.
+    /// while they were read. A journal that is being created or removed is incomplete too, but does not count: it has
+    /// no frames, and the catalog does not name it.
     pub(super) fn judge(&self, storage: &dyn Storage, root: &Path) -> Result<Vec<PathBuf>> {
         let frames = self.frames();
         let has_gap = |n: usize| !self.being_emptied[n] && format::has_gap(&self.files[n], &frames[n]);
@@ -284,11 +287,11 @@ impl Content {
         Ok(if has(storage, root, DIR_NAME)? { damaged } else { vec![root.join(DIR_NAME)] })
     }
 
-    /// Frees the space after the last frame of each file, as far as that is possible.
+    /// Truncates each file after its last frame, to free disk space. Errors are ignored.
     pub(super) fn release_zeros(&self, storage: &dyn Storage, root: &Path) {
         for (number, (path, frames)) in paths(root).iter().zip(self.frames()).enumerate() {
-            // The cut removes the trailer, so the frames that it has made obsolete must go too.
-            let last = frames.last().filter(|_| !self.being_emptied[number]);
+            // Truncating removes the trailer, so the frames that the trailer has made obsolete must go too.
+            let last = if self.being_emptied[number] { None } else { frames.last() };
             let end = last.map_or(FIRST_FRAME, |last| last.range.end);
             let _ = shorten(storage, path, self.mark(number).unwrap_or(NO_MARK), end);
         }

@@ -42,13 +42,13 @@ const BEING_EMPTIED: &[u8] = b"being emptied";
 /// The random number with which the frames of a file begin.
 pub(super) type Mark = [u8; 8];
 
-/// The first characters of the id of a topic, which tell it from others with the same name.
+/// The first characters of the id of a topic, which distinguish it from other topics with the same name.
 pub(in crate::log) type TopicTag = [u8; 8];
 
 /// The beginning of a frame, by which it can be recognized.
 pub(super) type FrameHeader = [u8; FRAME_HEADER_BYTES];
 
-/// What the beginning of a file says.
+/// The decoded header of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Header {
     Valid {
@@ -75,7 +75,7 @@ impl Header {
     pub(super) fn decode(file: &[u8]) -> Header {
         let check_sum = |rest: &mut Input<'_>| {
             let sum = crc32fast::hash(file.get(..file.len() - rest.0.len())?);
-            if rest.number() == Some(sum) { Some(()) } else { None }
+            (rest.number() == Some(sum)).then_some(())
         };
         let decode = || {
             let mut rest = Input(file);
@@ -99,7 +99,7 @@ impl Header {
     }
 }
 
-/// Whole batches, and their place in the `.log` file of a segment.
+/// Complete batches, and their position in the `.log` file of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Entry<'b> {
     pub(super) tag: Option<TopicTag>,
@@ -141,8 +141,8 @@ impl<'b> Entry<'b> {
         let entry = Entry { tag, topic, partition, base, position, next_offset, bytes };
         let is_valid =
             partition >= 0 && (0..=next_offset).contains(&base) && entry.end() <= SEGMENT_BYTES_MAX;
-        // The name becomes a part of a path.
-        if is_valid && TopicName::new(topic).is_ok() { Some(entry) } else { None }
+        // The name is validated because it becomes a part of a path.
+        (is_valid && TopicName::new(topic).is_ok()).then_some(entry)
     }
 }
 
@@ -183,7 +183,7 @@ impl FrameBuilder {
         self.0.extend_from_slice(bytes);
     }
 
-    /// Returns the frame, with zeros up to the place of the next one.
+    /// Fills in the header and returns the frame, padded with zeros to the alignment of the next one.
     pub(super) fn finish(&mut self, mark: Mark) -> &[u8] {
         let (header, entries) = self.0.split_at_mut(FRAME_HEADER_BYTES);
         header[..8].copy_from_slice(&mark);
@@ -196,16 +196,16 @@ impl FrameBuilder {
     }
 }
 
-/// A whole frame.
+/// A frame with valid checksums.
 #[derive(Clone, Debug)]
 pub(super) struct Frame<'b> {
-    /// Its place in the file.
+    /// Its byte range in the file.
     pub(super) range: Range<usize>,
     pub(super) header: FrameHeader,
     pub(super) entries: Vec<Entry<'b>>,
 }
 
-/// Returns the whole frames of a file, including those after a damaged one.
+/// Returns the valid frames of a file, including those after a damaged one.
 pub(super) fn frames(file: &[u8], mark: Mark) -> Vec<Frame<'_>> {
     let mut frames = Vec::new();
     let mut at = FIRST_FRAME;
@@ -245,22 +245,23 @@ pub(super) fn has_gap(file: &[u8], frames: &[Frame<'_>]) -> bool {
         return false;
     }
     let ends = frames.iter().map(|frame| frame.range.end.next_multiple_of(ALIGNMENT));
-    let places = [FIRST_FRAME].into_iter().chain(ends);
-    let in_place = places.zip(frames).take_while(|(at, frame)| frame.range.start == *at).count();
-    let (before, after) = frames.split_at(in_place);
-    // An interrupted write can leave any bytes, also a copy of an earlier frame. A copy is no sign of a later write.
+    let expected_starts = [FIRST_FRAME].into_iter().chain(ends);
+    let contiguous = expected_starts.zip(frames).take_while(|(at, frame)| frame.range.start == *at).count();
+    let (before, after) = frames.split_at(contiguous);
+    // An interrupted write can leave any bytes, even a copy of an earlier frame. So only an unknown frame after the gap
+    // proves damage.
     let known: SortedSet<FrameHeader> = before.iter().map(|frame| frame.header).collect();
     after.iter().any(|frame| !known.contains(&frame.header))
 }
 
-/// Returns the bytes that belong to a valid header of a frame, and the checksum that they should have.
+/// Returns the encoded entries after a valid frame header, and the checksum that they should have.
 fn entries_after<'b>(header: &FrameHeader, rest: &'b [u8], mark: Mark) -> Option<(&'b [u8], u32)> {
     let mut fields = Input(header.strip_prefix(&mark)?);
     let len: u32 = fields.number()?;
     let sum: u32 = fields.number()?;
     let own_sum: u32 = fields.number()?;
     let bytes = rest.get(..usize::try_from(len).ok()?)?;
-    if own_sum == crc32fast::hash(&header[..16]) { Some((bytes, sum)) } else { None }
+    (own_sum == crc32fast::hash(&header[..16])).then_some((bytes, sum))
 }
 
 fn decode_entries(bytes: &[u8]) -> Option<Vec<Entry<'_>>> {

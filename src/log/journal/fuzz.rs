@@ -8,8 +8,8 @@ use crate::segment::name;
 use crate::storage::{SimDisk, Storage, read_small};
 use crate::sync::Arc;
 
-/// Takes the input for the frames of a journal, and then for the entries of a frame with a valid checksum. Nothing may
-/// panic, and a view must show what a replay writes.
+/// Uses the input first as the frames of a journal, and then as the entries of a frame with a valid checksum. Nothing
+/// may panic, and a view must return what a replay writes.
 pub(crate) fn journal(data: &[u8]) {
     const MARK: format::Mark = *b"MARKMARK";
     let file = |frames: &[u8]| [&Header::encode(MARK, FIRST_FRAME + frames.len()), frames].concat();

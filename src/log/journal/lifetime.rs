@@ -1,4 +1,4 @@
-//! Decides that a store needs a journal, makes it, and removes it.
+//! Decides when a store needs a journal, creates it, and removes it.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ const COUNTING_TIME: Duration = Duration::from_secs(5);
 const SPACE_SHARE: u64 = 16;
 
 impl Journal {
-    /// Notes that a commit has needed this many syncs more than with a journal.
+    /// Counts the syncs that a journal would have saved a commit, and requests a journal once they are enough.
     pub(crate) fn note_extra_syncs(&self, env: &LogEnv, syncs: usize) {
         let Some(options) = self.options else { return };
         if syncs == 0 || self.takes_frames() {
@@ -41,8 +41,8 @@ impl Journal {
         }
     }
 
-    /// Creates the files, calls `announce`, and takes frames from then on. If there is too little space, or if a step
-    /// fails, the store goes on without a journal.
+    /// Creates the files, calls `announce` to add the journal to the catalog, and begins to take frames. If there is
+    /// too little space, or if a step fails, the store continues without a journal.
     pub(crate) fn create(&self, env: &LogEnv, announce: impl FnOnce() -> Result<()>) {
         let Some(options) = self.options else { return };
         let now = env.clock.monotonic();
@@ -50,7 +50,7 @@ impl Journal {
         let limits = [env.storage.free_bytes(&env.root), env.quota.limit()];
         let has_space = limits.into_iter().flatten().all(|bytes| bytes >= needed);
         let create = || {
-            // Tests compare the files of two runs.
+            // A fixed mark, because tests compare the files of two runs.
             let mark = if options.is_eager { *b"for test" } else { files::new_mark()? };
             let files = files::create(env.storage.as_ref(), &env.root, options.file_bytes(), mark)?;
             announce().map(|()| (files, mark))
@@ -79,7 +79,8 @@ impl Journal {
         }
     }
 
-    /// Empties the journal, calls `announce`, and removes the directory. It stays if it has to keep entries.
+    /// Empties the journal, calls `announce` to take it out of the catalog, and removes the directory. The journal
+    /// stays if it has to keep entries.
     pub(crate) fn remove(&self, env: &LogEnv, announce: impl FnOnce() -> Result<()>) -> Result<()> {
         if !self.exists() || !self.stop(env)? {
             return Ok(());

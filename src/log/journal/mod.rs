@@ -1,8 +1,9 @@
 //! The journal: a commit over several logs writes their new batches once more, as one frame, and syncs only that. The
 //! files of the logs are synced later, when the journal turns over. After a crash, [`replay`] completes them.
 //!
-//! Frames go to one of two files, while the other one is emptied. An entry says that a file has some bytes at some
-//! position, and that stays true as long as the entry exists. So frames need no order, and none can be outdated.
+//! Frames go to one of two files, while the other one is emptied. An entry says that a segment file has certain bytes
+//! at a certain position, and that stays true as long as the entry exists. So frames can be replayed in any order, and
+//! none can be stale.
 //!
 //! Invariants:
 //! - A frame is removed only when all its bytes are synced in their own files. It is overwritten with zeros, so the
@@ -16,7 +17,7 @@
 //!   never uses the failed frame.
 //! - The entries of a partition whose file cannot be synced stay until they are written to it again and synced.
 //! - An entry is never written to another topic with the same name.
-//! - Damage to the files is noted durably before they are changed.
+//! - Damage to the journal's files is recorded durably before they are changed.
 
 mod commit;
 mod copies;
@@ -68,7 +69,7 @@ pub(crate) struct JournalOptions {
     pub(crate) frames_end: usize,
     /// The store makes a journal whenever it could use one, and also when it is opened. For tests.
     pub(crate) is_eager: bool,
-    /// Recovery and readers use the journal. Tests turn this off to show that they would notice.
+    /// Whether recovery and readers use the journal. Tests turn it off to prove that they detect the loss.
     pub(crate) replays: bool,
 }
 
@@ -84,7 +85,7 @@ impl JournalOptions {
     }
 }
 
-/// What the store has to do for its journal.
+/// The maintenance work that the journal needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum JournalWork {
     Create,
@@ -103,7 +104,7 @@ pub(crate) struct Journal {
     /// Locked from the beginning of a frame until it is published.
     frame: Mutex<FrameState>,
     shared: SharedFrames,
-    state: Mutex<State>,
+    state: Mutex<JournalState>,
 }
 
 #[derive(Debug, Default)]
@@ -114,13 +115,13 @@ struct FrameState {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct JournalState {
     phase: Phase,
     /// The files that may have frames, the one for new frames first.
     files: Vec<JournalFile>,
-    /// The partitions that have entries after `files` was emptied.
-    kept: Vec<Kept>,
-    /// The logs that a turnover has poisoned, and whose users do not know it yet.
+    /// The partitions whose entries had to be kept when the files were emptied.
+    kept: Vec<KeptPartition>,
+    /// The logs that a turnover has poisoned, and whose waiters are not notified yet.
     poisoned: Vec<(Arc<Log>, Error)>,
     /// When the last frame was written. All times are those of the monotonic clock.
     used_at: Duration,
@@ -132,11 +133,12 @@ struct State {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// There is no journal. It would have saved some syncs since some time.
+    /// There is no journal. One would have saved `saved` syncs since the time `since`.
     Absent {
         saved: usize,
         since: Duration,
     },
+    /// Maintenance is going to create the journal.
     Wanted,
     Open,
     /// It takes no frames, and is removed when it has no entries.
@@ -151,7 +153,7 @@ impl Default for Phase {
 
 #[derive(Debug)]
 struct JournalFile {
-    /// Which of the two it is.
+    /// The number in the file's name: 0 or 1.
     number: usize,
     file: Arc<dyn File>,
     mark: Mark,
@@ -160,22 +162,22 @@ struct JournalFile {
     /// When the first frame was written.
     began_at: Duration,
     /// The logs with entries, by their instance.
-    logs: SortedMap<u64, Member>,
+    logs: SortedMap<u64, JournaledLog>,
 }
 
 /// A log that has entries in a file.
 #[derive(Clone, Debug)]
-struct Member {
+struct JournaledLog {
     log: Arc<Log>,
     /// The base of the first segment with an entry.
     first_base: Offset,
-    /// The end of the last entry. `None` if there is only one in a frame that has failed.
+    /// The end of the log's last entry. `None` if its only entry is in a frame that has failed.
     end: Option<Journaled>,
 }
 
 /// A partition whose entries are kept, because they could not be written to its files, or could not be removed.
 #[derive(Clone, Debug)]
-struct Kept {
+struct KeptPartition {
     topic: String,
     partition: i32,
     /// The log whose sync has failed.
@@ -192,11 +194,12 @@ struct Journaled {
     offset: Offset,
 }
 
-/// Where the next frame can go.
+/// The space for the next frame.
 #[derive(Clone, Copy, Debug)]
-struct Place {
-    /// Its largest size.
-    room: usize,
+struct FrameSpace {
+    /// The largest size of the frame.
+    max_bytes: usize,
+    /// The device that holds the journal.
     device: u64,
 }
 
@@ -225,40 +228,45 @@ impl Journal {
         self.options.is_none_or(|options| options.replays)
     }
 
-    fn set_phase(&self, state: &mut State, phase: Phase) {
+    fn set_phase(&self, state: &mut JournalState, phase: Phase) {
         state.phase = phase;
         self.is_open.store(phase == Phase::Open, Ordering::Relaxed);
     }
 
     /// Takes no more frames, because of an error.
-    fn give_up(&self, state: &mut State, now: Duration) {
+    fn give_up(&self, state: &mut JournalState, now: Duration) {
         self.set_phase(state, Phase::Closing);
         state.not_before = now + IDLE_TIME;
     }
 
     // ───────── frames
 
-    fn place(&self) -> Option<Place> {
+    /// Returns the space for the next frame, or `None` if the journal takes no frames. If the other file is empty, the
+    /// frame can switch to it and use all of it.
+    fn place(&self) -> Option<FrameSpace> {
         let state = self.state.lock();
         let (Phase::Open, [current, other]) = (state.phase, state.files.as_slice()) else { return None };
         let used = if other.logs.is_empty() { FIRST_FRAME } else { current.end };
-        Some(Place { room: self.options?.frames_end.saturating_sub(used), device: current.file.id().0 })
+        Some(FrameSpace {
+            max_bytes: self.options?.frames_end.saturating_sub(used),
+            device: current.file.id().0,
+        })
     }
 
-    /// Returns the device of the journal, if it has room for more than a few frames.
+    /// Returns the device of the journal, if at least a quarter of a file is free for frames.
     fn device_if_free(&self) -> Option<u64> {
         let place = self.place()?;
         let frames_end = self.options?.frames_end;
-        if place.room >= frames_end / 4 { Some(place.device) } else { None }
+        (place.max_bytes >= frames_end / 4).then_some(place.device)
     }
 
-    // ───────── when it exists
+    // ───────── lifetime
 
     /// Returns the next work, and when it is due.
     pub(crate) fn next_work(&self) -> Option<(JournalWork, Duration)> {
         let state = self.state.lock();
         let (work, due) = match (state.phase, state.files.as_slice()) {
-            // The work ends with `report_poisoned`.
+            // Any work is due at once, because it ends with `report_poisoned`.
             _ if !state.poisoned.is_empty() => return Some((JournalWork::Remove, Duration::ZERO)),
             (Phase::Wanted, _) => return Some((JournalWork::Create, Duration::ZERO)),
             (Phase::Open, [_, other]) if !other.logs.is_empty() => (JournalWork::TurnOver, Duration::ZERO),
@@ -272,7 +280,7 @@ impl Journal {
         Some((work, due.max(state.retry_at)))
     }
 
-    /// Notes that work has failed, so that it is not repeated at once.
+    /// Backs off after maintenance work on the journal has failed.
     pub(crate) fn postpone(&self, now: Duration) {
         let mut state = self.state.lock();
         state.retry_at = now + now.saturating_sub(state.used_at).clamp(RETRY, IDLE_TIME);
@@ -283,17 +291,22 @@ impl Journal {
         matches!(self.state.lock().phase, Phase::Open | Phase::Closing)
     }
 
-    /// Takes over the journal of an earlier process after its replay. It still has the entries of these partitions.
+    /// Adopts the journal of an earlier process after its replay. It still has the entries of the partitions in `kept`.
     pub(crate) fn take_over(&self, kept: Vec<(String, i32)>, now: Duration) {
-        let kept =
-            kept.into_iter().map(|(topic, partition)| Kept { topic, partition, log: None, written_to: None });
+        let kept = kept.into_iter().map(|(topic, partition)| KeptPartition {
+            topic,
+            partition,
+            log: None,
+            written_to: None,
+        });
         let mut state = self.state.lock();
         state.phase = Phase::Closing;
         state.kept = kept.collect();
         state.used_at = now;
     }
 
-    /// Has the entries of a log that was poisoned written again at once.
+    /// Called when a log is poisoned. If it has records that are durable only in the journal, closes the journal and
+    /// wakes maintenance, which writes them to the log's files again.
     pub(super) fn note_failure(&self, log: &Log) {
         if self.takes_frames() && !log.awaits_rewrite().is_empty() {
             let mut state = self.state.lock();
@@ -305,7 +318,7 @@ impl Journal {
         }
     }
 
-    /// Lets go of the logs of a store that is closed.
+    /// Drops the references to logs and files when the store is closed.
     pub(crate) fn forget_logs(&self) {
         let forgotten = {
             let mut state = self.state.lock();

@@ -19,14 +19,14 @@ pub(crate) struct Replayed {
     pub(crate) failed: Vec<((String, i32), Error)>,
 }
 
-/// Replays the journal that an earlier process has left, and removes the entries from it. The store must be locked.
-/// If the disk has no room for a part of this, the entries stay.
+/// Replays the journal that an earlier process has left, and removes the entries from it. The store must be locked. The
+/// entries of a partition that cannot be written stay, and so do all if the disk is too full to rewrite the journal.
 pub(crate) fn replay_all(storage: &dyn Storage, root: &Path, threads: usize) -> Result<Replayed> {
     // A frame must not be used before it is durable, because a later replay has to find it again.
     let content = Content::read(storage, root, |file| file.sync_data().and_then(|()| file.drop_cache()))?;
     let damaged = content.judge(storage, root)?;
     let entries = content.entries();
-    // If an id cannot be read, its partition fails below.
+    // An error of reading a topic id is ignored here: the write of that partition fails with it below.
     let is_foreign = |entries: &&[Entry<'_>]| is_of_other_topic(storage, root, entries).unwrap_or(false);
     if let Some(entries) = format::by_partition(&entries).find(is_foreign) {
         return Err(other_topic(root, &entries[0]));
@@ -43,6 +43,7 @@ pub(crate) fn replay_all(storage: &dyn Storage, root: &Path, threads: usize) -> 
     };
     let mut failed = write_all();
     if noted.is_ok() && failed.iter().any(|(_, error)| error.is_full()) {
+        // Free the unused space of the journal's own files, and try again.
         content.release_zeros(storage, root);
         failed = write_all();
     }
@@ -66,8 +67,8 @@ pub(super) fn read_tag(storage: &dyn Storage, dir: &Path) -> Result<Option<Topic
     Ok(tag.filter(|tag: &TopicTag| tag.iter().all(u8::is_ascii_graphic)))
 }
 
-/// Returns true if the directory for the entries of a partition has another id. The file of the id has no checksum, so
-/// one that differs in up to two characters counts as damaged.
+/// Returns true if the directory for the entries of a partition has another topic id. `partition.metadata` has no
+/// checksum, so an id that differs in up to two characters counts as damaged and not as different.
 pub(super) fn is_of_other_topic(storage: &dyn Storage, root: &Path, entries: &[Entry<'_>]) -> Result<bool> {
     let Some(found) = read_tag(storage, &root.join(entries[0].dir_name()))? else { return Ok(false) };
     let differs = |tag: TopicTag| tag.into_iter().zip(found).filter(|(one, other)| one != other).count() > 2;
@@ -84,8 +85,9 @@ pub(super) fn other_topic(root: &Path, entry: &Entry<'_>) -> Error {
     ErrorKind::NotAStore { path: root.to_owned(), why }.into()
 }
 
-/// Returns the listed `.log` of a segment if entries belong into it. Retention may have removed it. A segment with a
-/// digest was compacted, so only a journal that was copied at another time has entries for it.
+/// Returns the `.log` in `listed` to which an entry must be written, or `None` if retention has removed it or it was
+/// compacted. A segment with a digest was compacted, so only a journal that was copied at another time has entries for
+/// it.
 pub(super) fn target<'l>(listed: &'l [storage::Entry], entry: &Entry<'_>) -> Option<&'l storage::Entry> {
     let find = |name: String| listed.iter().find(|file| file.name == name);
     let log = find(name::log(entry.base))?;
@@ -99,13 +101,13 @@ fn is_lost(listed: &[storage::Entry], entry: &Entry<'_>) -> bool {
     !files.any(|file| matches!(file, SegmentFile::Log(base) if base >= entry.base))
 }
 
-/// Returns the end of the last of the sorted entries of a partition, if `logstead-committed` is behind it.
+/// Returns the end of the last of a partition's sorted entries, if `logstead-committed` lags behind it.
 pub(super) fn later_end(storage: &dyn Storage, dir: &Path, entries: &[Entry<'_>]) -> Option<Committed> {
     let last = entries.last()?;
-    let told = committed_file::read_settled(storage, dir).ok()??;
+    let stored = committed_file::read_consistent(storage, dir).ok()??;
     let position = u32::try_from(last.end()).ok()?;
     let end = Committed { segment_base: last.base, position, end_offset: last.next_offset };
-    if end.is_later_than(&told) { Some(end) } else { None }
+    end.is_later_than(&stored).then_some(end)
 }
 
 /// Writes the sorted entries of one partition, durably. `journal_ms` is when the journal was last written.
@@ -126,7 +128,8 @@ pub(super) fn write_partition(
         match target(&listed, &entries[0]) {
             Some(found) if found.links > 1 => detach(storage, &path, found.len)?,
             Some(_) => {}
-            // Its disk may not be mounted. The write below fails, so the journal keeps the entries.
+            // The directory is empty, so its disk may not be mounted. The write below fails, and the journal keeps the
+            // entries.
             None if listed.is_empty() => {}
             None if is_lost(&listed, &entries[0]) => {
                 storage.open(&path, Open::New).and_then(|_| storage.sync_dir(&dir))?
@@ -135,7 +138,8 @@ pub(super) fn write_partition(
         }
         write_segment(storage, &path, entries, journal_ms)?;
     }
-    // With this end, recovery reports the records of a damaged frame as lost. It is only a hint.
+    // Advance the committed end, so that recovery reports the records of a damaged frame as lost. It is only a hint, so
+    // errors are ignored.
     if let Some(end) = later_end(storage, &dir, entries) {
         let _ = storage.open(&dir.join(committed_file::FILE_NAME), Open::Write).and_then(|file| {
             keeping_time(storage, file.as_ref(), journal_ms, || file.write_hint(&end.encode(), 0))
@@ -159,7 +163,8 @@ fn write_segment(storage: &dyn Storage, path: &Path, entries: &[Entry<'_>], jour
     file.sync_data()
 }
 
-/// Writes to a file without changing its time, by which recovery and readers tell whether the machine has restarted.
+/// Calls `write`, and restores the file's modification time, from which recovery and readers determine whether the
+/// machine has rebooted since the last write.
 fn keeping_time(
     storage: &dyn Storage,
     file: &dyn File,
@@ -167,7 +172,7 @@ fn keeping_time(
     write: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let modified_ms = match file.modified_ms()? {
-        // An interrupted replay has changed it.
+        // The file is newer than the reboot and the journal is older, so an interrupted replay has changed the time.
         ms if storage.has_restarted_since(journal_ms) && !storage.has_restarted_since(ms) => journal_ms,
         ms => ms,
     };

@@ -1,5 +1,5 @@
-//! Lets threads that wait for different logs share a frame. Each of them leads the sync of its log. One writes the
-//! frame for all, and those that come meanwhile wait for the next one.
+//! Lets threads that commit different logs share a frame. Each of them is the group commit leader of its log. One
+//! writes the frame for all, and those that arrive meanwhile wait for the next one.
 //!
 //! Invariants:
 //! - A thread keeps the lead of its log, and waits, until the frame that took the log has ended.
@@ -36,7 +36,7 @@ struct FrameQueue {
     /// How many frames have taken their logs, and how many have ended.
     taken: u64,
     ended: u64,
-    /// How many logs the next frame can have: those of the last one, and those that have waited for its end.
+    /// How many logs the next frame can expect: those of the last one, and those that were waiting when it ended.
     expected: usize,
     /// How long the last frame took.
     took: Duration,
@@ -68,8 +68,8 @@ impl<'l> Committing<'l> {
     pub(in crate::log) fn share_frame(&self) -> Option<Duration> {
         let log = self.log;
         let journal = &log.env.journal;
-        let is_crowded = self.others >= OWN_SYNCS_MAX;
-        if !is_crowded && !journal.shared.expects_several.load(Ordering::Relaxed) {
+        let is_contended = self.others >= OWN_SYNCS_MAX;
+        if !is_contended && !journal.shared.expects_several.load(Ordering::Relaxed) {
             return None;
         }
         let end = log.log_end();
@@ -77,7 +77,7 @@ impl<'l> Committing<'l> {
             return None;
         }
         if !journal.takes_frames() {
-            journal.note_extra_syncs(&log.env, usize::from(is_crowded));
+            journal.note_extra_syncs(&log.env, usize::from(is_contended));
             return None;
         }
         if !journal.can_take(log) {
@@ -86,7 +86,7 @@ impl<'l> Committing<'l> {
         let lent = Arc::new(LentLog { log: Arc::clone(log), notifications: Notifications::default() });
         let took = journal.shared.wait_for_frame(&lent);
         lent.notifications.notify();
-        if log.high_watermark() >= end { Some(took) } else { None }
+        (log.high_watermark() >= end).then_some(took)
     }
 }
 
@@ -100,7 +100,7 @@ impl SharedFrames {
     /// Waits for the end of the next frame, and writes it if no other thread does. Returns how long it took.
     fn wait_for_frame(&self, lent: &Arc<LentLog>) -> Duration {
         let env = &lent.log.env;
-        // The user's clock is read before other threads depend on this one.
+        // The clock is user code, so it is read before other threads can be waiting for this one.
         let _later = DelayedNotifications::begin();
         let _frozen = env.freeze_clock();
         let mut queue = self.queue.lock();

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use super::files::{self, Content};
 use super::format::{Entry, FIRST_FRAME};
-use super::{IDLE_TIME, Journal, Journaled, Kept, Member, Phase, replay};
+use super::{IDLE_TIME, Journal, Journaled, JournaledLog, KeptPartition, Phase, replay};
 use crate::error::{ErrorKind, Result, each};
 use crate::failures::Work;
 use crate::log::{Log, LogEnv};
 use crate::sync::{Arc, Mutex, MutexGuard, Ordering, in_parallel};
 use crate::types::Offset;
 
-/// A turnover syncs few files at once, because commits share the device with it. It uses a thread for this many.
+/// A turnover uses one thread for this many logs. It syncs few files at once, because commits share the device with it.
 const LOGS_PER_THREAD: usize = 64;
 
 /// The locked [`Journal::turnover`].
@@ -34,7 +34,7 @@ impl Journal {
         self.begin_turnover(env).empty_older()
     }
 
-    /// Tells the users of the logs that a turnover has poisoned. This can run user code.
+    /// Truncates the logs that a turnover has poisoned, and wakes their waiters. This can run user code.
     pub(crate) fn report_poisoned(&self) {
         let poisoned = std::mem::take(&mut self.state.lock().poisoned);
         for (log, error) in poisoned {
@@ -47,15 +47,15 @@ impl Journal {
         }
     }
 
-    /// Takes no more frames, and empties the files. Returns false if they have to keep entries.
+    /// Stops taking frames, and empties the files. Returns false if they have to keep entries.
     pub(super) fn stop(&self, env: &LogEnv) -> Result<bool> {
         let _frozen = env.freeze_clock();
         let turnover = self.begin_turnover(env);
         if self.has_kept(|_| true) {
-            // The users of a partition that cannot be written get that error.
+            // The inner error is ignored: the users of a partition that cannot be written get it.
             let _ = turnover.release_kept(|_| true)?;
         } else if self.state.lock().files.is_empty() {
-            // The replay may have had no room for the note.
+            // The disk may have been too full for the replay to record damage. Do it before the files are removed.
             let storage = env.storage.as_ref();
             let root = &env.root;
             files::note_damage(
@@ -88,28 +88,31 @@ impl Journal {
     /// Removes the entries for partitions that are going to be created. They are of an earlier topic with this name,
     /// whose files another program has removed.
     pub(crate) fn release_names(&self, env: &LogEnv, topic: &str, partitions: &Range<u32>) -> Result<()> {
-        let is_meant =
-            |kept: &Kept| kept.topic == topic && partitions.contains(&kept.partition.cast_unsigned());
-        if self.has_kept(is_meant) {
+        let is_selected = |kept: &KeptPartition| {
+            kept.topic == topic && partitions.contains(&kept.partition.cast_unsigned())
+        };
+        if self.has_kept(is_selected) {
             env.failures.warn(format_args!(
                 "the journal discards the records of an earlier topic {topic}, whose files are gone"
             ));
         }
-        self.discard_kept(env, &is_meant)
+        self.discard_kept(env, &is_selected)
     }
 
-    fn discard_kept(&self, env: &LogEnv, is_meant: &dyn Fn(&Kept) -> bool) -> Result<()> {
-        if self.has_kept(is_meant) {
+    /// Removes the kept entries of the matching partitions without writing them, by marking them as written.
+    fn discard_kept(&self, env: &LogEnv, is_selected: &dyn Fn(&KeptPartition) -> bool) -> Result<()> {
+        if self.has_kept(is_selected) {
             let _turnover = self.begin_turnover(env);
             let mut state = self.state.lock();
-            for kept in state.kept.iter_mut().filter(|kept| is_meant(kept)) {
+            for kept in state.kept.iter_mut().filter(|kept| is_selected(kept)) {
                 kept.written_to = Some(0);
             }
         }
-        self.release_kept(env, is_meant)
+        self.release_kept(env, is_selected)
     }
 
-    /// Calls `open` when the files of a partition have got its entries, and these are removed.
+    /// Writes a partition's entries to its files, removes them from the journal, and then calls `open`. If the disk is
+    /// too full to remove them, the log is still opened, provided that its files have all their bytes.
     pub(in crate::log) fn open_partition<T>(
         &self,
         env: &LogEnv,
@@ -117,32 +120,32 @@ impl Journal {
         open: impl FnOnce() -> Result<(Arc<Log>, T)>,
     ) -> Result<(Arc<Log>, T)> {
         self.release(env, |member| member.log.partition() == partition && member.log.topic() == topic)?;
-        let is_meant = |kept: &Kept| kept.is(topic, partition);
-        let full = match self.release_kept(env, is_meant) {
+        let is_selected = |kept: &KeptPartition| kept.is(topic, partition);
+        let full = match self.release_kept(env, is_selected) {
             Err(full) if full.is_full() => full,
             released => return released.and_then(|()| open()),
         };
-        // The entries stay true, unless recovery cuts off some of their bytes.
+        // The entries can stay in the journal: they remain valid, unless recovery truncates some of their bytes.
         let written_to =
-            self.state.lock().kept.iter().find(|kept| is_meant(kept)).and_then(|kept| kept.written_to);
+            self.state.lock().kept.iter().find(|kept| is_selected(kept)).and_then(|kept| kept.written_to);
         let Some(written_to) = written_to else { return Err(full) };
         let opened = open()?;
         if opened.0.log_end() >= written_to {
             return Ok(opened);
         }
-        for kept in self.state.lock().kept.iter_mut().filter(|kept| is_meant(kept)) {
+        for kept in self.state.lock().kept.iter_mut().filter(|kept| is_selected(kept)) {
             kept.written_to = None;
         }
         Err(full)
     }
 
-    /// Empties the files that have entries of such logs.
-    fn release(&self, env: &LogEnv, is_meant: impl Fn(&Member) -> bool) -> Result<()> {
-        let has_entries = || self.state.lock().files.iter().any(|file| file.logs.values().any(&is_meant));
+    /// Empties the files that have entries of the matching logs, which syncs all logs in these files.
+    fn release(&self, env: &LogEnv, is_selected: impl Fn(&JournaledLog) -> bool) -> Result<()> {
+        let has_entries = || self.state.lock().files.iter().any(|file| file.logs.values().any(&is_selected));
         if !self.exists() {
             return Ok(());
         }
-        // A frame that is being written may have such entries.
+        // Wait for a frame that is being written, because it may have such entries.
         drop(self.frame.lock());
         if has_entries() {
             let _frozen = env.freeze_clock();
@@ -157,26 +160,26 @@ impl Journal {
         Ok(())
     }
 
-    fn has_kept(&self, is_meant: impl Fn(&Kept) -> bool) -> bool {
-        self.state.lock().kept.iter().any(is_meant)
+    fn has_kept(&self, is_selected: impl Fn(&KeptPartition) -> bool) -> bool {
+        self.state.lock().kept.iter().any(is_selected)
     }
 
-    /// Writes the entries that were kept for such partitions to their files, and removes them.
-    fn release_kept(&self, env: &LogEnv, is_meant: impl Fn(&Kept) -> bool) -> Result<()> {
-        if !self.has_kept(&is_meant) {
+    /// Writes the kept entries of the matching partitions to their files, and removes them from the journal.
+    fn release_kept(&self, env: &LogEnv, is_selected: impl Fn(&KeptPartition) -> bool) -> Result<()> {
+        if !self.has_kept(&is_selected) {
             return Ok(());
         }
-        self.begin_turnover(env).release_kept(is_meant)?
+        self.begin_turnover(env).release_kept(is_selected)?
     }
 }
 
-impl Kept {
+impl KeptPartition {
     fn is(&self, topic: &str, partition: i32) -> bool {
         self.topic == topic && self.partition == partition
     }
 
     /// Returns the entries of this partition. `entries` must be sorted by topic and partition.
-    fn part<'e, 'b>(&self, entries: &'e [Entry<'b>]) -> &'e [Entry<'b>] {
+    fn entries_of<'e, 'b>(&self, entries: &'e [Entry<'b>]) -> &'e [Entry<'b>] {
         let rest =
             &entries[entries.partition_point(|e| (e.topic, e.partition) < (&self.topic, self.partition))..];
         &rest[..rest.partition_point(|entry| self.is(entry.topic, entry.partition))]
@@ -184,6 +187,8 @@ impl Kept {
 }
 
 impl Turnover<'_> {
+    /// Syncs the logs with entries in the older file, and clears that file. If it is empty, the files are switched
+    /// first. If a sync or the clearing fails, the journal is stopped.
     fn empty_older(&self) -> Result<()> {
         let older = {
             let _no_frame = self.journal.frame.lock();
@@ -225,7 +230,8 @@ impl Turnover<'_> {
         Ok(())
     }
 
-    /// Takes no more frames. Replaces the files by ones that have only the entries of logs that cannot be synced.
+    /// Stops taking frames, and syncs all logs with entries. Then replaces the files by ones that have only the entries
+    /// of the logs whose sync has failed and that could not be rewritten either.
     fn stop(&self) -> Result<()> {
         let mut members = Vec::new();
         let mut ends = Vec::new();
@@ -243,11 +249,11 @@ impl Turnover<'_> {
             }
         }
         self.env.flush.timer.wake();
-        let mut kept = Vec::<Kept>::new();
+        let mut kept = Vec::<KeptPartition>::new();
         for log in self.sync(members)? {
             if !kept.iter().any(|kept| kept.is(log.topic(), log.partition())) {
                 let (topic, partition) = log.key();
-                kept.push(Kept { topic, partition, log: Some(log), written_to: None });
+                kept.push(KeptPartition { topic, partition, log: Some(log), written_to: None });
             }
         }
         if kept.is_empty() {
@@ -259,7 +265,7 @@ impl Turnover<'_> {
             for (number, mark, end) in ends {
                 content.truncate(number, mark, end);
             }
-            // The users of these logs have got an error already, and this is tried again.
+            // The error is ignored: the users of these logs have got one already, and the write is retried later.
             let _ = self.write_again(&content, &mut kept, |_| true);
             self.remove_written(&content, &mut kept)?;
         }
@@ -272,12 +278,12 @@ impl Turnover<'_> {
         Ok(())
     }
 
-    /// Writes the kept entries of such partitions to their files, and removes all entries that are written. The inner
-    /// result is that of the partitions.
-    fn release_kept(&self, is_meant: impl Fn(&Kept) -> bool) -> Result<Result<()>> {
+    /// Writes the kept entries of the matching partitions to their files, and removes all entries that are written. The
+    /// outer error is the journal's, and the inner one that of a partition.
+    fn release_kept(&self, is_selected: impl Fn(&KeptPartition) -> bool) -> Result<Result<()>> {
         let mut kept = self.journal.state.lock().kept.clone();
         let content = Content::read(self.env.storage.as_ref(), &self.env.root, |_| Ok(()))?;
-        let written = self.write_again(&content, &mut kept, is_meant);
+        let written = self.write_again(&content, &mut kept, is_selected);
         let is_unchanged = kept.iter().all(|kept| kept.written_to.is_none());
         let removed = if is_unchanged { Ok(()) } else { self.remove_written(&content, &mut kept) };
         let is_empty = kept.is_empty();
@@ -290,23 +296,25 @@ impl Turnover<'_> {
         removed.map(|()| written)
     }
 
+    /// Writes the kept entries of the selected partitions to their segment files again, durably, and sets `written_to`
+    /// for each that succeeds.
     fn write_again(
         &self,
         content: &Content,
-        kept: &mut [Kept],
-        is_meant: impl Fn(&Kept) -> bool,
+        kept: &mut [KeptPartition],
+        is_selected: impl Fn(&KeptPartition) -> bool,
     ) -> Result<()> {
         let storage = self.env.storage.as_ref();
         let root = &self.env.root;
         let entries = content.entries();
-        each(kept.iter_mut().filter(|kept| kept.written_to.is_none() && is_meant(kept)).map(|kept| {
-            // The cache keeps pages that are mapped, also if the device lacks them.
+        each(kept.iter_mut().filter(|kept| kept.written_to.is_none() && is_selected(kept)).map(|kept| {
+            // Unmap first: mapped pages cannot be dropped from the page cache, even if the device lacks them.
             if let Some(log) = &kept.log {
                 for segment in log.segments.all() {
                     segment.unmap_log();
                 }
             }
-            let entries = kept.part(&entries);
+            let entries = kept.entries_of(&entries);
             replay::write_partition(storage, root, entries, content.modified_ms)?;
             kept.written_to = Some(entries.last().map_or(0, |last| last.next_offset));
             if let Some(log) = kept.log.take() {
@@ -317,7 +325,7 @@ impl Turnover<'_> {
     }
 
     /// Replaces the files by ones that have only the entries that are not written yet.
-    fn remove_written(&self, content: &Content, kept: &mut Vec<Kept>) -> Result<()> {
+    fn remove_written(&self, content: &Content, kept: &mut Vec<KeptPartition>) -> Result<()> {
         let storage = self.env.storage.as_ref();
         let root = &self.env.root;
         let entries = content.entries();
@@ -326,17 +334,18 @@ impl Turnover<'_> {
         files::keep_only(
             storage,
             root,
-            &Vec::from_iter(waiting.flat_map(|kept| kept.part(&entries)).copied()),
+            &Vec::from_iter(waiting.flat_map(|kept| kept.entries_of(&entries)).copied()),
         )?;
         kept.retain(|kept| kept.written_to.is_none());
         Ok(())
     }
 
-    /// Syncs the files of these logs. Returns those for which that is not possible any more.
-    fn sync(&self, members: Vec<Member>) -> Result<Vec<Arc<Log>>> {
+    /// Syncs the files of these logs up to their last entries. Returns the logs that have failed or are closed, and so
+    /// cannot be synced. A transient error is returned as an error.
+    fn sync(&self, members: Vec<JournaledLog>) -> Result<Vec<Arc<Log>>> {
         let failed = Mutex::new(Vec::new());
         let threads = members.len().div_ceil(LOGS_PER_THREAD).min(self.env.pool.threads_max());
-        let synced = in_parallel(threads, &members, |Member { log, end, .. }| {
+        let synced = in_parallel(threads, &members, |JournaledLog { log, end, .. }| {
             let Some(Err(error)) = end.as_ref().map(|end| sync_journaled(log, end)) else { return Ok(()) };
             match error.kind() {
                 _ if error.is_transient() => return Err(error),
@@ -356,14 +365,14 @@ impl Turnover<'_> {
 /// poisoned, and this returns the error of the sync.
 fn sync_journaled(log: &Log, end: &Journaled) -> Result<()> {
     log.writer.lock_end().release_copies();
-    let one_at_a_time = log.flush.file_sync.take_turn();
+    let file_sync_turn = log.flush.file_sync.take_turn();
     if log.is_synced(end.offset) {
         return Ok(());
     }
     log.sync_files(|| end.segment.sync_to(end.position))?;
     log.ends.recovery_point.fetch_max(end.offset, Ordering::AcqRel);
-    drop(one_at_a_time);
-    // The frames were small syncs, so this is no bulk load.
+    drop(file_sync_turn);
+    // Passes 0 synced bytes, so that this does not count as a bulk load: the frames were small syncs.
     log.write_recovery_hints(&end.segment, 0);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The files of a store as a replay of its journal would leave them, for those who must not write.
+//! The files of a store as a replay of its journal would leave them, for readers that must not write.
 //!
 //! After a crash, segments can lack bytes that the journal has, and `logstead-committed` can name an earlier end than
 //! the journal. The view lays these bytes over the files.
@@ -22,7 +22,7 @@ use crate::sorted::SortedMap;
 use crate::storage::{self, File, LockGuard, Map, Open, SendTarget, Storage, Watch, forward};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
 
-/// A disk on which the partitions of one store have what its journal has.
+/// A storage layer that overlays the entries of a store's journal on its partitions.
 #[derive(Debug)]
 pub(crate) struct JournalView {
     disk: Arc<dyn Storage>,
@@ -38,18 +38,18 @@ struct Patches {
     by_path: Mutex<SortedMap<PathBuf, Arc<Patch>>>,
 }
 
-/// What a file lacks.
+/// The bytes that the journal has and a file lacks.
 #[derive(Debug)]
 struct Patch {
     /// See [`File::id`].
     file: (u64, u64),
-    /// A frame with entries of the file's segment.
+    /// A frame with entries of the file's segment. The patch is valid as long as that frame exists.
     witness: Witness,
-    lack: Lack,
+    content: PatchContent,
 }
 
 #[derive(Debug)]
-enum Lack {
+enum PatchContent {
     /// Bytes of a segment, by position.
     Batches(Vec<(u64, Vec<u8>)>),
     /// The end for `logstead-committed`.
@@ -67,7 +67,8 @@ impl JournalView {
         Ok(Arc::new(view))
     }
 
-    /// Compares the journal with the files again, because a writer has ended.
+    /// Reads the journal and computes the patches. Called at the open, and again when a writer has exited or changed
+    /// the journal.
     pub(crate) fn load(&self) -> Result<()> {
         let disk = self.disk.as_ref();
         let may_have_writer = || is_in_use(disk, &self.root);
@@ -98,29 +99,30 @@ impl JournalView {
                 return Err(other_topic(&self.root, &entries[0]));
             }
             match self.compare(entries, &witnesses, &mut patches) {
-                // Whoever reads the partition gets the error, or finds that it is gone.
+                // Skipped: a reader of the partition gets the error, or finds that it is gone.
                 Err(error) if error.is_moved() || error.is_unreadable() => {}
                 compared => compared?,
             }
         }
         if had_writer || may_have_writer() {
             // A writer publishes the ends itself, and its last frame may still fail.
-            patches.retain(|_, patch| matches!(patch.lack, Lack::Batches(_)));
+            patches.retain(|_, patch| matches!(patch.content, PatchContent::Batches(_)));
         }
         self.patches.exist.store(!patches.is_empty(), Ordering::SeqCst);
         *self.patches.by_path.lock() = patches;
         Ok(())
     }
 
-    /// Returns true if the machine may have restarted since the journal was written, or if its writer has shortened it
-    /// to the entries that it could not write to their partitions.
+    /// Returns true if the files may lack entries although a writer is running: the machine may have rebooted since the
+    /// journal was written, or the writer has reduced the journal to the entries that it could not write to their
+    /// partitions.
     fn may_be_needed(&self) -> bool {
         let files = self.disk.list(&self.root.join(DIR_NAME)).unwrap_or_default();
         files.iter().all(|file| self.disk.has_restarted_since(file.modified_ms))
             || files.iter().any(|file| file.len != files[0].len)
     }
 
-    /// Adds what the files of one partition lack.
+    /// Compares the entries of one partition with its files, and adds a patch for each file that lacks something.
     fn compare(
         &self,
         entries: &[Entry<'_>],
@@ -129,9 +131,9 @@ impl JournalView {
     ) -> Result<()> {
         let dir = self.root.join(entries[0].dir_name());
         let listed = self.disk.list(&dir)?;
-        let mut add = |name: &str, file, last: &Entry<'_>, lack| {
+        let mut add = |name: &str, file, last: &Entry<'_>, content| {
             let witness = witnesses[&(last.topic, last.partition, last.base)];
-            patches.insert(dir.join(name), Arc::new(Patch { file, witness, lack }));
+            patches.insert(dir.join(name), Arc::new(Patch { file, witness, content }));
         };
         for entries in format::by_segment(entries) {
             let Some(found) = target(&listed, &entries[0]) else { continue };
@@ -140,30 +142,31 @@ impl JournalView {
             file.drop_cache()?;
             let mut missing = Vec::new();
             for entry in entries {
-                let mut there = vec![0; entry.bytes.len()];
-                if file.read_at(&mut there, entry.position)? < there.len() || there != entry.bytes {
+                let mut on_disk = vec![0; entry.bytes.len()];
+                if file.read_at(&mut on_disk, entry.position)? < on_disk.len() || on_disk != entry.bytes {
                     missing.push((entry.position, entry.bytes.to_vec()));
                 }
             }
             if !missing.is_empty() {
-                add(&found.name, file.id(), &entries[0], Lack::Batches(missing));
+                add(&found.name, file.id(), &entries[0], PatchContent::Batches(missing));
             }
         }
         let slot = listed.iter().find(|file| file.name == committed_file::FILE_NAME);
         if let Some((slot, end)) = slot.zip(later_end(self.disk.as_ref(), &dir, entries)) {
-            add(&slot.name, slot.file, &entries[entries.len() - 1], Lack::End(end));
+            add(&slot.name, slot.file, &entries[entries.len() - 1], PatchContent::End(end));
         }
         Ok(())
     }
 
-    /// Returns the patch of a file that was just opened or listed. Forgets it if a writer has emptied the journal.
+    /// Returns the patch of a file that was just opened or listed. If its witness frame is no longer in the journal,
+    /// the patches are computed again first.
     fn patch(&self, path: &Path, file: (u64, u64)) -> Result<Option<Arc<Patch>>> {
         let Some(patch) = self.patches.of(path, file) else { return Ok(None) };
-        let (Witness(number, position, header), mut there) = (patch.witness, FrameHeader::default());
+        let (Witness(number, position, header), mut on_disk) = (patch.witness, FrameHeader::default());
         let journal = self.disk.open(&files::paths(&self.root)[number], Open::Read);
-        match journal.and_then(|journal| journal.read_at(&mut there, position)) {
+        match journal.and_then(|journal| journal.read_at(&mut on_disk, position)) {
             Err(error) if !error.is_moved() => Err(error),
-            _ if there == header => Ok(Some(patch)),
+            _ if on_disk == header => Ok(Some(patch)),
             _ => {
                 // The writer may have moved the entries of a partition that it could not write.
                 self.patches.by_path.lock().remove(path);
@@ -202,9 +205,11 @@ impl Patches {
 impl Patch {
     /// Returns the length of the file with this patch.
     fn len(&self, len: u64) -> u64 {
-        match &self.lack {
-            Lack::Batches(all) => all.iter().map(|(at, bytes)| at + bytes.len() as u64).fold(len, u64::max),
-            Lack::End(_) => len.max(Committed::BYTES as u64),
+        match &self.content {
+            PatchContent::Batches(all) => {
+                all.iter().map(|(at, bytes)| at + bytes.len() as u64).fold(len, u64::max)
+            }
+            PatchContent::End(_) => len.max(Committed::BYTES as u64),
         }
     }
 }
@@ -298,8 +303,8 @@ impl File for ViewedFile {
     fn read_at(&self, into: &mut [u8], position: u64) -> Result<usize> {
         let Some(patch) = self.patch() else { return self.file.read_at(into, position) };
         let read = self.file.read_at(into, position)?;
-        match &patch.lack {
-            Lack::Batches(all) => {
+        match &patch.content {
+            PatchContent::Batches(all) => {
                 let wanted = position..position.saturating_add(into.len() as u64);
                 let end = patch.len(0).clamp(position + read as u64, wanted.end);
                 let into = &mut into[..(end - position) as usize];
@@ -310,13 +315,13 @@ impl File for ViewedFile {
                 }
                 Ok(into.len())
             }
-            Lack::End(end)
+            PatchContent::End(end)
                 if position == 0 && into.len() >= Committed::BYTES && end.is_later_than(&into[..read]) =>
             {
                 lay_over(into, 0, &end.encode(), 0);
                 Ok(read.max(Committed::BYTES))
             }
-            Lack::End(_) => Ok(read),
+            PatchContent::End(_) => Ok(read),
         }
     }
 
@@ -324,8 +329,8 @@ impl File for ViewedFile {
         if self.patch().is_some() { 0 } else { self.file.send(range, to) }
     }
 
-    fn map(&self, there: u64, len: u64) -> Result<Option<Arc<Map>>> {
-        if self.patch().is_some() { Ok(None) } else { self.file.map(there, len) }
+    fn map(&self, on_disk: u64, len: u64) -> Result<Option<Arc<Map>>> {
+        if self.patch().is_some() { Ok(None) } else { self.file.map(on_disk, len) }
     }
 
     forward! { file:

@@ -3,17 +3,18 @@
 use std::ops::Range;
 
 use super::IndexSpec;
-use super::unread::behind_damage;
+use super::unread::resume_offset;
 use crate::error::{ErrorKind, Result};
 use crate::key_index::{Entry, Mark};
 use crate::log::{Log, ReadCursor, ReadOptions, RecordRef};
 use crate::types::Offset;
 
-/// How many entries are passed on at once, about, but not more than a file has. Searches wait while these are added.
-const PIECE: usize = 1024;
+/// The approximate number of entries that are passed on at once, unless a run has fewer. Searches wait while they are
+/// added.
+const CHUNK_ENTRIES: usize = 1024;
 
-/// Receives entries, the offset below which there are no others, and a batch that contains the last record or
-/// a later one.
+/// Receives new entries, the offset below which the index is then complete, and the mark of a batch that contains the
+/// last record or a later one.
 pub(super) type EntrySink<'t> = dyn FnMut(&mut Vec<Entry>, Offset, Mark) -> Result<()> + 't;
 
 impl IndexSpec {
@@ -37,8 +38,8 @@ impl IndexSpec {
     }
 }
 
-/// Passes the entries of the committed records in `offsets` to `take`. The last read can return later records
-/// too. Those before `limit` are passed as well.
+/// Passes the entries of the committed records in `offsets` to `take`. The last read can return later records too,
+/// which are indexed as far as they are below `limit`. Unreadable ranges get an entry of their own.
 pub(super) fn index_records(
     log: &Log,
     spec: &IndexSpec,
@@ -47,7 +48,7 @@ pub(super) fn index_records(
     limit: Offset,
     take: &mut EntrySink<'_>,
 ) -> Result<()> {
-    let piece = log.env.index_memory.run_entries.min(PIECE);
+    let chunk_entries = log.env.index_memory.run_entries.min(CHUNK_ENTRIES);
     let mut entries = Vec::new();
     // Keys are not encrypted.
     let options = if spec.by.headers.is_empty() {
@@ -64,9 +65,9 @@ pub(super) fn index_records(
         let records = match log.read_on(cursor, at, options) {
             Ok(records) => records,
             Err(error) => {
-                at = match (behind_damage(&error, at), error.kind()) {
+                at = match (resume_offset(&error, at), error.kind()) {
                     (Some(next), _) => spec.add_unread(at..next.min(limit), &mut entries),
-                    // They were deleted in the meantime.
+                    // Retention has deleted the records meanwhile.
                     (_, ErrorKind::OffsetOutOfRange { valid, .. }) if valid.start > at => {
                         valid.start.min(limit)
                     }
@@ -83,7 +84,7 @@ pub(super) fn index_records(
             }
             for record in batch.records().take_while(|record| record.offset() < limit) {
                 spec.add(&record, batch.position(), &mut entries);
-                if entries.len() >= piece {
+                if entries.len() >= chunk_entries {
                     take(&mut entries, record.offset() + 1, mark)?;
                 }
             }

@@ -1,7 +1,7 @@
-//! Removes the entries of erased records. Their hashes would let somebody test whether a key was in the log.
+//! Removes the entries of erased records, whose hashes would reveal whether a key was in the log.
 //!
-//! Invariant: while a file of the index can have such an entry, [`ERASURE_MARK`] exists, durably. An index that
-//! is loaded beside it is built again. The callers of these methods keep other erasures and compactions out.
+//! Invariant: while a file of the index can have such an entry, [`ERASURE_MARK`] exists, durably. An index that is
+//! loaded while it exists is rebuilt. The callers of these methods exclude other erasures and compactions.
 
 use super::KeyIndex;
 use super::files::{ERASURE_MARK, may_write_index, remove_unused};
@@ -11,7 +11,7 @@ use crate::sync::{Arc, Ordering};
 use crate::types::Offset;
 
 impl KeyIndex<'_> {
-    /// Called before an erasure replaces a segment.
+    /// Creates [`ERASURE_MARK`], durably. Called before an erasure replaces a segment.
     pub(in crate::log) fn begin_erasure(&self) -> Result<()> {
         if !self.load()? {
             return Ok(());
@@ -27,7 +27,8 @@ impl KeyIndex<'_> {
         Ok(())
     }
 
-    /// Writes the files again whose segments were replaced. It also completes an erasure that has failed.
+    /// Rebuilds the runs whose segments were replaced, and removes [`ERASURE_MARK`]. It also completes an erasure that
+    /// has failed.
     pub(in crate::log) fn end_erasure(&self) -> Result<()> {
         if !self.load()? || !self.keys().is_erasing.load(Ordering::Relaxed) {
             return Ok(());
@@ -45,7 +46,7 @@ impl KeyIndex<'_> {
         remove_if_there(log.env.storage.as_ref(), &log.dir.join(ERASURE_MARK)).map(drop)
     }
 
-    /// Returns `false` if the log has no index that this store writes.
+    /// Loads the index. Returns `false` if the log has no index that this store writes.
     fn load(&self) -> Result<bool> {
         let by = &self.log.config().index;
         if by.is_on() && may_write_index(self.log) {

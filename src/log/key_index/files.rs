@@ -19,7 +19,7 @@ pub(super) fn may_write_index(log: &Log) -> bool {
 /// Returns whether the log still has the records that a run was made of.
 pub(super) fn matches_log(log: &Log, run: &Run) -> Result<bool> {
     let Head { to, last, .. } = run.head;
-    // A crash can take the last records of a `PageCache` topic, and others can get their offsets.
+    // A crash can lose the last records of a `PageCache` topic, and other records can get their offsets.
     if to > log.high_watermark().min(log.key_index.durable_when_opened) || last == Mark::NONE {
         return Ok(false);
     }
@@ -33,7 +33,8 @@ pub(super) fn write_run(log: &Log, spec: &IndexSpec, tail: &RecentEntries) -> Re
     write_entries(log, tail.head(spec), tail.recent.entries())
 }
 
-/// Creates a run, in a file if that is possible.
+/// Creates a run: in a file if possible, and else in memory. Returns `IndexBehind` if it is in memory and the memory
+/// for indexes is used up.
 pub(super) fn write_entries(
     log: &Log,
     head: Head,

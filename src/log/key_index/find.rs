@@ -1,4 +1,4 @@
-//! Finds records by key or header: takes their places from the index, and reads them from the log.
+//! Finds records by key or header: takes their locations from the index, and reads them from the log.
 
 use std::collections::VecDeque;
 use std::iter::FusedIterator;
@@ -28,7 +28,7 @@ enum Visible {
     AsRead(IsolationLevel),
     /// Those of committed and of open transactions.
     NotAborted,
-    /// Those of committed transactions, also behind an open one.
+    /// Those of committed transactions, even beyond the last stable offset.
     Committed,
 }
 
@@ -49,14 +49,15 @@ impl Visible {
         }
     }
 
-    /// Returns whether a record that was read at that level counts.
+    /// Returns true if a record that was read at [`Visible::level`] belongs to the result.
     fn includes(self, log: &Log, record: &SharedRecord) -> Result<bool> {
         let Some(id) = record.transaction() else { return Ok(true) };
         if matches!(self, Visible::AsRead(_)) {
             return Ok(true);
         }
         let offset = record.offset();
-        // This comes first, because a transaction that is not open any more has its outcome.
+        // Undecided transactions are checked first: one that is not among them already has an outcome for the lookup
+        // below.
         let (end, undecided) = log.undecided()?;
         if offset >= end || undecided.iter().any(|(first, producer)| *producer == id && *first <= offset) {
             return Ok(self == Visible::NotAborted);
@@ -68,7 +69,7 @@ impl Visible {
     }
 }
 
-/// The reason why [`Locations`] cannot return the next place yet.
+/// The reason why [`Locations`] cannot return the next location yet.
 enum Obstacle {
     Damaged(Arc<Run>),
     Unlisted,
@@ -86,8 +87,7 @@ impl From<Unlisted> for Obstacle {
     }
 }
 
-/// The places of a hash in an index, in order. They can be taken from both ends. A run is only searched when it is
-/// its turn.
+/// The locations of a hash in an index, in offset order. They can be taken from both ends. Runs are searched lazily.
 #[derive(Debug)]
 struct Locations {
     /// The index to which the hash belongs.
@@ -97,7 +97,7 @@ struct Locations {
     offsets: Range<Offset>,
     runs: Arc<Vec<Arc<Run>>>,
     /// The runs that were not searched yet.
-    left: Range<usize>,
+    unsearched: Range<usize>,
     front: Option<RunMatches>,
     back: Option<RunMatches>,
     recent: RecentMatches,
@@ -126,32 +126,34 @@ impl Locations {
         Ok(Some(RunMatches { run: Arc::clone(run), entries }))
     }
 
-    /// Returns the next place.
+    /// Returns the next location from the front or the back.
     fn take(&mut self, from_back: bool) -> Result<Option<RecordLocation>, Obstacle> {
         while !self.offsets.is_empty() {
-            let place = if from_back { self.take_last()? } else { self.take_first()? };
-            let Some(place) = place else { break };
+            let location = if from_back { self.take_last()? } else { self.take_first()? };
+            let Some(location) = location else { break };
             // A record has several entries with one hash if it has a header twice.
-            if self.offsets.contains(&place.0) {
+            if self.offsets.contains(&location.0) {
                 if from_back {
-                    self.offsets.end = place.0;
+                    self.offsets.end = location.0;
                 } else {
-                    self.offsets.start = place.0 + 1;
+                    self.offsets.start = location.0 + 1;
                 }
-                return Ok(Some(place));
+                return Ok(Some(location));
             }
         }
         Ok(None)
     }
 
+    /// Returns the lowest remaining location: from the runs in order, then from the run that was opened from the back,
+    /// then from the recent entries.
     fn take_first(&mut self) -> Result<Option<RecordLocation>, Obstacle> {
         loop {
             if let Some(found) = &mut self.front
-                && let Some(place) = found.take(false)?
+                && let Some(location) = found.take(false)?
             {
-                return Ok(Some(place));
+                return Ok(Some(location));
             }
-            match self.left.next() {
+            match self.unsearched.next() {
                 Some(run) => self.front = self.search(run)?,
                 None => break,
             }
@@ -160,17 +162,19 @@ impl Locations {
         Ok(if last.is_some() { last } else { self.recent.pop_front()? })
     }
 
+    /// Returns the highest remaining location: from the recent entries, then from the runs in reverse, then from the
+    /// run that was opened from the front.
     fn take_last(&mut self) -> Result<Option<RecordLocation>, Obstacle> {
-        if let Some(place) = self.recent.pop_back()? {
-            return Ok(Some(place));
+        if let Some(location) = self.recent.pop_back()? {
+            return Ok(Some(location));
         }
         loop {
             if let Some(found) = &mut self.back
-                && let Some(place) = found.take(true)?
+                && let Some(location) = found.take(true)?
             {
-                return Ok(Some(place));
+                return Ok(Some(location));
             }
-            match self.left.next_back() {
+            match self.unsearched.next_back() {
                 Some(run) => self.back = self.search(run)?,
                 None => break,
             }
@@ -184,14 +188,14 @@ impl KeyIndex<'_> {
     pub(crate) fn last_of(&self, wanted: SearchTerm, level: IsolationLevel) -> Result<Option<SharedRecord>> {
         self.check_indexed(&wanted)?;
         if level == IsolationLevel::ReadCommitted
-            && let Some(record) = self.last_behind_open(&wanted)?
+            && let Some(record) = self.last_beyond_stable_offset(&wanted)?
         {
             return Ok(Some(record));
         }
         self.last_visible(wanted, Visible::AsRead(level))
     }
 
-    /// Like [`KeyIndex::last_of`], but the level decides only about open transactions.
+    /// Like [`KeyIndex::last_of`], but never returns an aborted record. The level only decides about open transactions.
     pub(crate) fn last_not_aborted(
         &self,
         wanted: SearchTerm,
@@ -201,16 +205,17 @@ impl KeyIndex<'_> {
         self.last_visible(wanted, Visible::without_aborted(level))
     }
 
+    /// Returns the last record with this value that is `visible`.
     fn last_visible(&self, wanted: SearchTerm, visible: Visible) -> Result<Option<SharedRecord>> {
         let latest = {
             let state = self.up_to_date()?;
             state.spec.as_ref().and_then(|spec| {
                 let latest = state.tail.recent.back(wanted.hash(spec)).next()?;
                 let unread_after = spec.unread.within(&(latest.offset..Offset::MAX));
-                if unread_after.is_empty() { Some(latest) } else { None }
+                unread_after.is_empty().then_some(latest)
             })
         };
-        // Usually the latest entry leads to the record, and the others need not be collected.
+        // Fast path: usually the latest recent entry points to the record, and no full search is needed.
         if let Some(latest) = latest
             && let Some(records) =
                 read_at_location(self.log, (latest.offset, latest.position), visible.level())?
@@ -225,9 +230,9 @@ impl KeyIndex<'_> {
         self.find_visible(wanted, 0..Offset::MAX, visible)?.next_back().transpose()
     }
 
-    /// Returns the last committed record with this value after the start of an open transaction. Reads end there, but a
-    /// program must find what it has committed, whatever other transactions do.
-    fn last_behind_open(&self, wanted: &SearchTerm) -> Result<Option<SharedRecord>> {
+    /// Returns the last committed record with this value beyond the last stable offset. Reads end there, but a program
+    /// must find what it has committed, whatever other transactions are open.
+    fn last_beyond_stable_offset(&self, wanted: &SearchTerm) -> Result<Option<SharedRecord>> {
         let stable = self.log.read_end(IsolationLevel::ReadCommitted)?;
         if stable >= self.log.high_watermark() {
             return Ok(None);
@@ -245,7 +250,7 @@ impl KeyIndex<'_> {
         self.find_visible(wanted, offsets, Visible::AsRead(level))
     }
 
-    /// Like [`KeyIndex::find`], but the level decides only about open transactions.
+    /// Like [`KeyIndex::find`], but never returns an aborted record. The level only decides about open transactions.
     pub(crate) fn find_not_aborted(
         &self,
         wanted: SearchTerm,
@@ -255,6 +260,8 @@ impl KeyIndex<'_> {
         self.find_visible(wanted, offsets, Visible::without_aborted(level))
     }
 
+    /// Splits `offsets` into the ranges that the index covers and those that it could not read, and returns one lazy
+    /// search for each, in order.
     fn find_visible(
         &self,
         wanted: SearchTerm,
@@ -278,16 +285,17 @@ impl KeyIndex<'_> {
         let mut searches = VecDeque::new();
         let mut next = offsets.start;
         for unread in state.spec.iter().flat_map(|spec| spec.unread.within(&offsets)) {
-            searches
-                .extend([search(next..unread.start, true), search(unread.clone(), false)].map(Source::One));
+            searches.extend(
+                [search(next..unread.start, true), search(unread.clone(), false)].map(SearchSource::One),
+            );
             next = unread.end;
         }
-        searches.push_back(Source::One(search(next..offsets.end, true)));
+        searches.push_back(SearchSource::One(search(next..offsets.end, true)));
         Ok(KeyRecords { searches })
     }
 
-    /// Returns the number of entries for this value, without reading records. A result of `enough` or more can be too
-    /// small.
+    /// Returns the number of entries for this value, without reading records. Counting may stop at `enough`, so a
+    /// result of `enough` or more is only a lower bound.
     #[cfg(feature = "events")]
     pub(crate) fn count(&self, wanted: &SearchTerm, offsets: Range<Offset>, enough: usize) -> Result<usize> {
         self.check_indexed(wanted)?;
@@ -314,7 +322,7 @@ impl KeyIndex<'_> {
     }
 }
 
-/// Reads the record at a place and those after it in its batch. Returns `None` if it was deleted.
+/// Reads the record at a location and those after it in its batch. Returns `None` if it was deleted.
 fn read_at_location(
     log: &Log,
     (offset, position): RecordLocation,
@@ -339,8 +347,8 @@ impl IndexState {
         let first = runs.partition_point(|run| run.head.to <= offsets.start);
         let end = runs.partition_point(|run| run.head.from < offsets.end);
         let spec = self.spec.clone();
-        let left = first..end.max(first);
-        Locations { spec, hash, offsets, runs, left, front: None, back: None, recent }
+        let unsearched = first..end.max(first);
+        Locations { spec, hash, offsets, runs, unsearched, front: None, back: None, recent }
     }
 }
 
@@ -348,7 +356,7 @@ impl IndexState {
 #[derive(Debug)]
 struct LastBatch {
     offsets: Range<Offset>,
-    /// All records that were searched for, once a second one is needed.
+    /// The matching records of the batch, collected when a second one is needed. `Some(None)` if that has failed.
     found: Option<Option<Picked>>,
 }
 
@@ -370,7 +378,7 @@ struct Search {
 }
 
 impl Search {
-    /// Returns the next record that counts and that the log still has.
+    /// Returns the next visible record that retention or compaction has not removed since it was read.
     fn take(&mut self, from_back: bool) -> Result<Option<SharedRecord>> {
         self.log.refresh()?;
         let mark = ReadMark::of(&self.log);
@@ -379,22 +387,23 @@ impl Search {
             self.mark = mark;
         }
         while let Some(record) = self.take_next(from_back)? {
-            let is_there = self.mark.removal(&self.log, record.offset())?.is_none();
-            if is_there && self.visible.includes(&self.log, &record)? {
+            let still_exists = self.mark.removal(&self.log, record.offset())?.is_none();
+            if still_exists && self.visible.includes(&self.log, &record)? {
                 return Ok(Some(record));
             }
         }
         Ok(None)
     }
 
+    /// Returns the next matching record, without checking its transaction. Repairs damaged runs on the way.
     fn take_next(&mut self, from_back: bool) -> Result<Option<SharedRecord>> {
         if !self.unread.is_empty() {
             let unread = std::mem::take(&mut self.unread);
             self.found = search_unread(&self.log, &self.wanted, unread, self.visible.level());
         }
         loop {
-            let place = match self.locations.take(from_back) {
-                Ok(Some(place)) => place,
+            let location = match self.locations.take(from_back) {
+                Ok(Some(location)) => location,
                 Ok(None) if from_back => return self.found.pop_back().transpose(),
                 Ok(None) => return self.found.pop_front().transpose(),
                 Err(Obstacle::Damaged(run)) => {
@@ -406,8 +415,8 @@ impl Search {
                     continue;
                 }
             };
-            let Some(record) = self.read(place)? else { continue };
-            // The record can have been read with an earlier one of its batch.
+            let Some(record) = self.read(location)? else { continue };
+            // The record may have been decrypted with an earlier one of its batch, and its key deleted since.
             match record.forgotten(&self.log.env.keyring)? {
                 None => return Ok(Some(record)),
                 Some(erased) if self.wanted.is_in(&erased.record()) => return Ok(Some(erased)),
@@ -455,16 +464,17 @@ impl Search {
         Ok(())
     }
 
-    /// Returns the record at a place, if it is one that is searched for.
-    fn read(&mut self, place: RecordLocation) -> Result<Option<SharedRecord>> {
-        let offset = place.0;
+    /// Returns the record at a location if it matches; hashes can collide. For a second location in the same batch, all
+    /// matches of the batch are collected with one read.
+    fn read(&mut self, location: RecordLocation) -> Result<Option<SharedRecord>> {
+        let offset = location.0;
         let level = self.visible.level();
         if let Some(batch) = self.batch.as_mut().filter(|batch| batch.offsets.contains(&offset)) {
             let found = match &batch.found {
                 Some(found) => found,
                 None => {
                     let first = batch.offsets.start.max(self.log.log_start());
-                    let records = match read_at_location(&self.log, (first, place.1), level) {
+                    let records = match read_at_location(&self.log, (first, location.1), level) {
                         Err(_) if self.log.encryption.is_some() => None,
                         records => records?,
                     };
@@ -484,7 +494,7 @@ impl Search {
                 return Ok(record);
             }
         }
-        let Some(records) = read_at_location(&self.log, place, level)? else { return Ok(None) };
+        let Some(records) = read_at_location(&self.log, location, level)? else { return Ok(None) };
         let batch = records.batches().next().filter(|batch| batch.base_offset() <= offset);
         self.batch = batch
             .map(|batch| LastBatch { offsets: batch.base_offset()..batch.last_offset() + 1, found: None });
@@ -507,13 +517,13 @@ impl Search {
 #[must_use = "records are read when the iterator returns them"]
 pub struct KeyRecords {
     /// In the order of the partitions and their offsets.
-    searches: VecDeque<Source>,
+    searches: VecDeque<SearchSource>,
 }
 
 /// The search in one partition, or those in several whose records are merged by their timestamps.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "nearly all are of one partition")]
-enum Source {
+enum SearchSource {
     One(Search),
     Merged(Vec<MergedSearch>),
 }
@@ -530,7 +540,8 @@ struct MergedSearch {
 }
 
 impl MergedSearch {
-    /// Returns the place of the next record at one end, which is empty if there is none.
+    /// Returns the slot with the next record at one end, which is `None` if there is none. Buffered records are first
+    /// checked again for removal and erasure.
     fn head(&mut self, from_back: bool) -> Result<&mut Option<SharedRecord>> {
         let MergedSearch { records, log, mark, front, back } = self;
         for taken in [&mut *front, &mut *back] {
@@ -550,11 +561,13 @@ impl MergedSearch {
     }
 }
 
-impl Source {
+impl SearchSource {
+    /// Returns the next record. Of merged searches that is the one with the lowest timestamp, or the highest from the
+    /// back.
     fn take(&mut self, from_back: bool) -> Result<Option<SharedRecord>> {
         let sources = match self {
-            Source::One(search) => return search.take(from_back),
-            Source::Merged(sources) => sources,
+            SearchSource::One(search) => return search.take(from_back),
+            SearchSource::Merged(sources) => sources,
         };
         let mut heads = Vec::with_capacity(sources.len());
         for source in sources {
@@ -573,19 +586,19 @@ impl KeyRecords {
         KeyRecords { searches: VecDeque::new() }
     }
 
-    /// Merges the searches of several partitions, one for each, by their timestamps, and equal ones in this order.
+    /// Merges the searches of several partitions, one for each, by timestamp. Ties keep the order of `all`.
     pub(crate) fn merged(all: Vec<KeyRecords>) -> KeyRecords {
         match <[KeyRecords; 1]>::try_from(all) {
             Ok([only]) => only,
             Err(all) => {
                 let mut merged = Vec::new();
                 for records in all {
-                    let Some(Source::One(first)) = records.searches.front() else { continue };
+                    let Some(SearchSource::One(first)) = records.searches.front() else { continue };
                     let log = Arc::clone(&first.log);
                     let mark = first.mark;
                     merged.push(MergedSearch { records, log, mark, front: None, back: None });
                 }
-                KeyRecords { searches: VecDeque::from([Source::Merged(merged)]) }
+                KeyRecords { searches: VecDeque::from([SearchSource::Merged(merged)]) }
             }
         }
     }

@@ -1,10 +1,11 @@
-//! The maintenance of an index: it follows the log, so that searches find little to do, and keeps the number of
-//! files small.
+//! The maintenance of an index: it indexes new records, so that searches have little to catch up, and keeps the number
+//! of files small.
 //!
 //! Invariants:
 //! - Merging and rebuilding do not lock `work`, so searches can index new records in the meantime. The result is
 //!   used only if the runs that it replaces are still in use.
-//! - The file of a merged run is synced before its parts are removed. Others can be indexed again quickly.
+//! - The file of a merged run is synced before its parts are removed. Other runs are not, because they can be rebuilt
+//!   quickly.
 
 use std::ops::Range;
 
@@ -17,7 +18,7 @@ use crate::log::env::cleaner::CleanerWork;
 use crate::sync::{Arc, Ordering};
 use crate::types::Offset;
 
-/// So many neighbours of about the same size are merged into one.
+/// This many adjacent runs of about the same size are merged into one.
 const MERGED: usize = 8;
 
 /// With more files than this, they are merged even if records arrive faster than they are indexed.
@@ -33,7 +34,8 @@ pub(crate) struct MaintenanceResult {
 }
 
 impl KeyIndex<'_> {
-    /// Does a part of the work that is due. For one maintenance thread at a time.
+    /// Does one step of maintenance: indexes new records, removes runs of deleted ones, and rebuilds or merges runs.
+    /// Only one maintenance thread may call it at a time.
     pub(crate) fn maintain(&self) -> Result<MaintenanceResult> {
         let config = self.log.config();
         if !may_write_index(self.log) {
@@ -47,13 +49,14 @@ impl KeyIndex<'_> {
         }
         let keys = self.keys();
         let end = self.log.high_watermark();
-        // A search may have to wait for one step. An index that lags behind by less than half a file is left to it.
+        // Steps are bounded, because a search may have to wait for one. A backlog below half a run is left to the next
+        // search.
         let run_entries = keys.memory.run_entries as Offset;
-        let behind_min = run_entries / 2;
+        let backlog_min = run_entries / 2;
         let step = run_entries * 4;
         let has_grown = keys.maintained_to.swap(end, Ordering::Relaxed) != end;
         let indexed = keys.indexed_to(&config.index).map(|to| to.max(self.log.log_start()));
-        let is_behind = indexed.is_none_or(|to| end - to >= behind_min);
+        let is_behind = indexed.is_none_or(|to| end - to >= backlog_min);
         if is_behind {
             keys.update(
                 self.log,
@@ -66,12 +69,12 @@ impl KeyIndex<'_> {
             return Ok(MaintenanceResult::default());
         }
         keys.remove_deleted(self.log);
-        let behind = keys.indexed_to(&config.index).map_or(Offset::MAX, |to| self.log.high_watermark() - to);
-        let may_merge = behind < behind_min || keys.state.read().runs.len() > RUNS_MAX;
+        let backlog = keys.indexed_to(&config.index).map_or(Offset::MAX, |to| self.log.high_watermark() - to);
+        let may_merge = backlog < backlog_min || keys.state.read().runs.len() > RUNS_MAX;
         let runs = Arc::clone(&keys.state.read().runs);
-        let settled = runs.get(..keys.settled(&runs)).unwrap_or_default();
-        let has_worked = keys.rebuild_compacted(self.log, settled)? || may_merge && keys.merge(self.log);
-        Ok(MaintenanceResult { has_grown, has_more: has_worked || is_behind && behind >= behind_min })
+        let final_runs = runs.get(..keys.final_run_count(&runs)).unwrap_or_default();
+        let has_worked = keys.rebuild_compacted(self.log, final_runs)? || may_merge && keys.merge(self.log);
+        Ok(MaintenanceResult { has_grown, has_more: has_worked || is_behind && backlog >= backlog_min })
     }
 
     /// Whether the log has an index, or had one that was switched off.
@@ -88,11 +91,11 @@ impl KeyIndex<'_> {
             .is_some_and(|keys| keys.maintained_to.load(Ordering::Relaxed) != self.log.high_watermark())
     }
 
-    /// Has a maintenance thread remove the index after it was switched off.
+    /// Schedules maintenance after a change of settings, which builds the index or removes it if it was switched off.
     pub(in crate::log) fn settings_changed(&self, was_on: bool) {
         let is_on = self.log.config().index.is_on();
         if was_on && !is_on {
-            // Its presence says that there may be files.
+            // Create the in-memory index: maintenance only removes the files of a log that has one.
             self.keys();
         }
         if was_on || is_on {
@@ -110,14 +113,15 @@ impl LoadedIndex {
         }
         let gone: Vec<Arc<Run>> = {
             let mut state = self.state.write();
-            let (gone, left) = state.runs.iter().cloned().partition(|run| run.head.to <= start);
-            state.runs = Arc::new(left);
+            let (gone, live) = state.runs.iter().cloned().partition(|run| run.head.to <= start);
+            state.runs = Arc::new(live);
             gone
         };
         remove_runs(log, &gone);
         self.count();
     }
 
+    /// Adds `offsets` to the ranges whose segments were swapped, and merges it with those that it touches.
     pub(super) fn note_exchange(&self, mut offsets: Range<Offset>) {
         let mut exchanged = self.exchanged.lock();
         exchanged.retain(|other| {
@@ -147,11 +151,12 @@ impl LoadedIndex {
         let first = runs.partition_point(|run| run.head.to <= offsets.start);
         let old =
             runs.get(first..runs.partition_point(|run| run.head.from < offsets.end)).unwrap_or_default();
-        // Reading a run takes much less time than reading its records.
+        // If less than half of a run is affected, only that part is indexed again: copying entries is much faster than
+        // reading records.
         let part = |run: &Run| {
             let part = offsets.start.max(run.head.from)..offsets.end.min(run.head.to);
             let is_small = part.end - part.start < (run.head.to - run.head.from) / 2;
-            if is_small { Some(part) } else { None }
+            is_small.then_some(part)
         };
         for runs in old.chunk_by(|one, next| part(one).is_none() && part(next).is_none()) {
             self.rebuild(log, runs, part(&runs[0])).inspect_err(|_| self.note_exchange(offsets.clone()))?;
@@ -159,7 +164,8 @@ impl LoadedIndex {
         Ok(true)
     }
 
-    /// Replaces neighbouring runs by new ones. Of a single run, it can be enough to index a `part` again.
+    /// Replaces adjacent runs by rebuilt ones. With `part`, `old` is a single run, and only these offsets are indexed
+    /// again if possible.
     fn rebuild(&self, log: &Arc<Log>, old: &[Arc<Run>], part: Option<Range<Offset>>) -> Result<()> {
         let (Some(first), Some(last)) = (old.first(), old.last()) else { return Ok(()) };
         let spec = self.spec()?;
@@ -183,8 +189,8 @@ impl LoadedIndex {
         Ok(())
     }
 
-    /// Merges the first neighbours that have become many. Returns `false` if there are none, or if they cannot be
-    /// merged now.
+    /// Merges the first [`MERGED`] adjacent runs of the same size tier. Returns `false` if there are none, or if they
+    /// cannot be merged now.
     fn merge(&self, log: &Log) -> bool {
         let runs = Arc::clone(&self.state.read().runs);
         let tier = |run: &Run| (run.head.count as usize / self.memory.run_entries).max(1).ilog(MERGED as _);
@@ -195,15 +201,15 @@ impl LoadedIndex {
                 && runs.iter().all(|run| tier(run) == tier(&runs[0]))
                 && runs.windows(2).all(|pair| pair[0].head.to == pair[1].head.from)
         };
-        let settled = runs.get(..self.settled(&runs)).unwrap_or_default();
-        let Some(old) = settled.windows(MERGED).find(are_alike) else { return false };
+        let final_runs = runs.get(..self.final_run_count(&runs)).unwrap_or_default();
+        let Some(old) = final_runs.windows(MERGED).find(are_alike) else { return false };
         let merged = merge_runs(log, old, true);
         merged.is_some_and(|merged| self.replace(log, old, vec![merged]))
     }
 
-    /// Returns how many runs stay as they are while new records are indexed. The last one may be replaced by one
-    /// with more entries.
-    fn settled(&self, runs: &[Arc<Run>]) -> usize {
+    /// Returns how many of the first runs are final. A small last run is not, because new entries may be joined with
+    /// it.
+    fn final_run_count(&self, runs: &[Arc<Run>]) -> usize {
         let is_small = runs.last().is_some_and(|last| (last.head.count as usize) < self.memory.run_entries);
         runs.len() - usize::from(is_small)
     }
@@ -214,18 +220,18 @@ impl LoadedIndex {
         let is_replaced = {
             let mut state = self.state.write();
             let at = state.runs.iter().position(|run| old.first().is_some_and(|old| Arc::ptr_eq(run, old)));
-            let there = at.and_then(|at| state.runs.get(at..at + old.len())).unwrap_or_default();
-            let are_there = !there.is_empty() && there.iter().zip(old).all(|(a, b)| Arc::ptr_eq(a, b));
-            if are_there && let Some(at) = at {
+            let current = at.and_then(|at| state.runs.get(at..at + old.len())).unwrap_or_default();
+            let are_current = !current.is_empty() && current.iter().zip(old).all(|(a, b)| Arc::ptr_eq(a, b));
+            if are_current && let Some(at) = at {
                 let mut runs = Vec::clone(&state.runs);
                 runs.splice(at..at + old.len(), new.iter().cloned());
                 state.runs = Arc::new(runs);
             }
-            are_there
+            are_current
         };
         // A new file can have taken the name of an old one.
-        let (gone, left) = if is_replaced { (old, &*new) } else { (&*new, old) };
-        let names: Vec<String> = left.iter().map(|run| run.head.name()).collect();
+        let (gone, live) = if is_replaced { (old, &*new) } else { (&*new, old) };
+        let names: Vec<String> = live.iter().map(|run| run.head.name()).collect();
         let gone: Vec<Arc<Run>> =
             gone.iter().filter(|run| !names.contains(&run.head.name())).cloned().collect();
         remove_runs(log, &gone);
@@ -236,16 +242,16 @@ impl LoadedIndex {
     /// Removes the whole index, because it was switched off.
     fn discard(&self, log: &Log) {
         let _merging = self.merging.lock();
-        let mut place = self.work.lock();
+        let mut cursor = self.work.lock();
         if log.config().index.is_on() || !may_write_index(log) || self.is_discarded.load(Ordering::Relaxed) {
             return;
         }
-        *place = None;
+        *cursor = None;
         self.forget();
         let storage = log.env.storage.as_ref();
         let files = storage.list(&log.dir).unwrap_or_default();
         for file in files.iter().filter(|file| range_of(&file.name).is_some()) {
-            // What remains is removed or used again when the index is switched on.
+            // A file that remains is removed or reused when the index is switched on again.
             let _ = storage.remove_file(&log.dir.join(&file.name));
         }
         self.is_discarded.store(true, Ordering::Relaxed);

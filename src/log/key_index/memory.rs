@@ -18,8 +18,8 @@ const BUILT_ENTRY_BYTES: usize = 64;
 pub(crate) struct IndexMemory {
     /// How many entries a new file has.
     pub(super) run_entries: usize,
-    /// How many entries a new file has if many records are to be indexed. Such a file needs no merge for long, but its
-    /// entries are in memory together while it is made.
+    /// How many entries a new file has in bulk indexing. Such a file needs no merge for a long time, but all its
+    /// entries are in memory while it is built.
     pub(super) backlog_entries: usize,
     bytes_max: usize,
     used: AtomicUsize,
@@ -36,7 +36,7 @@ impl IndexMemory {
         IndexMemory { run_entries, backlog_entries, bytes_max, used, logs }
     }
 
-    /// Counts a log that needed `before` bytes and now needs `now`.
+    /// Updates the total for an index whose memory has changed from `before` to `now` bytes.
     pub(super) fn count(&self, before: usize, now: usize) {
         self.used.fetch_add(now, Ordering::Relaxed);
         self.used.fetch_sub(before, Ordering::Relaxed);
@@ -50,8 +50,8 @@ impl IndexMemory {
         self.used() > self.bytes_max
     }
 
-    /// Called after entries of a log were added. If too much memory is in use, the logs whose indexes have not
-    /// grown for longest write their entries to files. The caller works on the index of `log`.
+    /// Called after entries of a log were added. While too much memory is in use, evicts the recent entries of the
+    /// least recently grown indexes to files. The caller has locked `work` of the index of `log`.
     pub(super) fn bound(&self, log: &Arc<Log>) {
         let is_log = |other: &Weak<Log>| std::ptr::eq(other.as_ptr(), Arc::as_ptr(log));
         {

@@ -8,8 +8,8 @@
 //!   After a run was lost or found damaged, its range is indexed again before the next search.
 //! - Only committed records are indexed, in order, by one thread at a time: the one that has locked `work`.
 //!   Other threads can search in the meantime.
-//! - A file is used only if the log still has the batch that its head names, and if a crash cannot have
-//!   replaced the records before that batch.
+//! - A file is used only if the log still has the batch that its header names, and if a crash cannot have replaced the
+//!   records before that batch.
 //! - Files are written and removed only with `work` or `merging` locked and the log in use, so they never belong
 //!   to the next log of this directory.
 //! - Records that could not be read are not taken for absent: each search reads their offsets itself ([`unread`]).
@@ -54,10 +54,11 @@ pub(crate) use memory::IndexMemory;
 /// How many entries a new file has. Smaller ones are replaced when more entries follow.
 pub(crate) const RUN_ENTRIES: usize = 1 << 16;
 
-/// How many records are indexed before a log is closed. More of them would take long, and are indexed later.
+/// A close indexes at most this many outstanding records. More would take long, and are left to the next run.
 const BEHIND_MAX: Offset = 1 << 18;
 
-/// A close leaves so many bytes of records to the next run. Reading them is quicker than replacing a file of the index.
+/// A close does not save the index if at most this many bytes of records are unsaved. Reading them again is quicker
+/// than replacing a file of the index.
 const UNSAVED_BYTES_MAX: u64 = 16 << 10;
 
 /// A record has at least this size, unless it is compressed very well.
@@ -65,7 +66,7 @@ const RECORD_BYTES_MIN: u64 = 8;
 
 #[derive(Debug)]
 struct LoadedIndex {
-    /// Locked by the thread that changes the index, with the place where it continues to read the log.
+    /// Locked by the thread that updates the index. Holds its read position in the log.
     work: Mutex<Option<ReadCursor>>,
     /// Locked by the thread that replaces runs by others with the same records.
     merging: Mutex<()>,
@@ -81,11 +82,11 @@ struct LoadedIndex {
     exchanged: Mutex<Vec<Range<Offset>>>,
     /// Set while [`ERASURE_MARK`] is needed for an erasure of this process. Changed only with `work` locked.
     is_erasing: AtomicBool,
-    /// The high watermark when a maintenance thread last looked, or -1 if none did.
+    /// The high watermark at the last call of [`KeyIndex::maintain`], or -1 before the first.
     maintained_to: AtomicI64,
     /// Set if the files were removed because the index was switched off.
     is_discarded: AtomicBool,
-    /// In a read-only store, when to look for newer files of the writer.
+    /// In a read-only store, the indexed offset at which to list the directory again for newer files of the writer.
     listed_to: AtomicI64,
 }
 
@@ -205,6 +206,7 @@ impl IndexState {
         self.runs = Arc::new(new);
     }
 
+    /// Returns true if the index is loaded for the settings `by`, has no gap, and is searchable up to `end`.
     fn is_ready(&self, by: &IndexedBy, end: Offset) -> bool {
         self.is_whole && self.is_for(by) && self.tail.recent.linked_to() >= end
     }
@@ -213,7 +215,7 @@ impl IndexState {
         self.spec.as_ref().is_some_and(|spec| (spec.by.keys, &spec.by.headers) == (by.keys, &by.headers))
     }
 
-    fn figures(&self) -> KeyIndexStats {
+    fn stats(&self) -> KeyIndexStats {
         let in_files = self.runs.iter().map(|run| u64::from(run.head.count)).sum::<u64>();
         let files = self.runs.iter().filter(|run| run.memory_bytes() == 0);
         KeyIndexStats {
@@ -252,8 +254,8 @@ impl LoadedIndex {
         self.follow(log, &mut cursor, end)
     }
 
-    /// In a read-only store, returns whether the writer has made files for many records whose entries are in
-    /// memory here. Looks for them only now and then.
+    /// In a read-only store, returns true if the writer has written index files for records whose entries are in memory
+    /// here. It lists the directory only if half a run is in memory, and at most once for each half run.
     fn has_newer_files(&self, log: &Log) -> Result<bool> {
         let (covered, to, entries) = {
             let state = self.state.read();
@@ -276,10 +278,11 @@ impl LoadedIndex {
     /// Returns the end of what is indexed, or `None` if the index must be loaded, or has a gap.
     fn indexed_to(&self, by: &IndexedBy) -> Option<Offset> {
         let state = self.state.read();
-        if state.is_ready(by, 0) { Some(state.tail.recent.to()) } else { None }
+        state.is_ready(by, 0).then(|| state.tail.recent.to())
     }
 
-    /// Uses the files that are there and still right. None of their entries are read yet.
+    /// Loads the index from the files that still match the log and the settings, and removes the others. After an
+    /// interrupted erasure all are removed. No entries are read yet.
     fn load(&self, log: &Log, by: &IndexedBy) -> Result<()> {
         self.is_discarded.store(false, Ordering::Relaxed);
         self.exchanged.lock().clear();
@@ -289,7 +292,7 @@ impl LoadedIndex {
         let mut entries = retried(log, || storage.list(&log.dir))?;
         if may_write_index(log) && entries.iter().any(|entry| entry.name == ERASURE_MARK) {
             entries.clear();
-            // After an error the mark stays, and the next erasure tries again and returns it.
+            // After an error the mark stays, and the next erasure retries the removal and returns the error.
             let is_removed = remove_unused(log, &[]).is_ok()
                 && !self.is_erasing.load(Ordering::Relaxed)
                 && storage.remove_file(&log.dir.join(ERASURE_MARK)).is_ok();
@@ -313,10 +316,10 @@ impl LoadedIndex {
                     && secret.is_none_or(|secret| secret == run.head.secret)
                     && matches_log(log, &run)?
                     && unread.take_over(log, &run);
-                Ok(if is_usable { Some(run) } else { None })
+                Ok(is_usable.then_some(run))
             };
             let opened = if follows { open() } else { Ok(None) };
-            // After any error the records are indexed again, but one that passes is no reason to remove the file.
+            // The range is indexed again after any error, but the file is kept, because the error may be transient.
             let Ok(run) = opened else { continue };
             match run {
                 Some(run) => runs.push(Arc::new(run)),
@@ -401,20 +404,21 @@ impl LoadedIndex {
         Ok(())
     }
 
-    /// If many records are to be indexed, makes files for the first of them, on several threads. Returns `false` if
-    /// there are few.
+    /// Bulk indexing: if many records are outstanding, builds runs for the first of them on several threads. Returns
+    /// `false` if there are few.
     fn catch_up(&self, log: &Arc<Log>, spec: &IndexSpec, end: Offset) -> Result<bool> {
         let run = self.memory.backlog_entries as Offset;
         let from = self.state.read().tail.recent.to().max(log.log_start());
-        let behind = end.saturating_sub(from);
-        // A compacted log can have more offsets than records. Then nobody knows how many records these are.
-        if behind < (run / 2).max(1) || log.size_bytes() / RECORD_BYTES_MIN < behind as u64 {
+        let backlog = end.saturating_sub(from);
+        // A compacted log can have far more offsets than records. If it is too small for that many records, the backlog
+        // is unknown.
+        if backlog < (run / 2).max(1) || log.size_bytes() / RECORD_BYTES_MIN < backlog as u64 {
             return Ok(false);
         }
         self.write_tail(log, spec)?;
         let threads = log.env.pool.threads_max().clamp(1, BUILDERS);
-        let parts = ((behind - 1) / run + 1).min(threads as Offset);
-        let step = ((behind - 1) / parts + 1).min(run);
+        let parts = ((backlog - 1) / run + 1).min(threads as Offset);
+        let step = ((backlog - 1) / parts + 1).min(run);
         let parts = (0..parts).map(|part| from + part * step..(from + (part + 1) * step).min(end));
         let new = Mutex::new(Vec::new());
         in_parallel(threads, &parts.collect::<Vec<_>>(), |offsets| {
@@ -447,7 +451,7 @@ impl LoadedIndex {
         let run = Arc::new(write_entries(log, new.0, new.1.iter().copied())?);
         let last = self.state.read().runs.last().cloned();
         let small = last.filter(|last| {
-            // A full one can be part of a merge.
+            // A full run is not joined, because maintenance may be merging it.
             (last.head.count as usize) < self.memory.run_entries
                 && last.head.to == run.head.from
                 && last.head.count as usize + run.head.count as usize <= self.memory.run_entries
@@ -480,7 +484,7 @@ impl LoadedIndex {
         Ok(())
     }
 
-    /// Stops using a run that is damaged. The next search indexes its range again.
+    /// Removes a damaged run. The next search indexes its range again.
     fn drop_run(&self, log: &Log, run: &Arc<Run>) {
         let _work = self.work.lock();
         let is_used = {
@@ -505,7 +509,7 @@ impl LoadedIndex {
         self.release_tail(log);
     }
 
-    /// The caller has locked `work`.
+    /// Writes the recent entries to a file and frees their memory. The caller has locked `work`.
     fn release_tail(&self, log: &Log) {
         let written = self.spec().and_then(|spec| self.write_tail(log, &spec));
         if written.is_ok() {
@@ -515,14 +519,14 @@ impl LoadedIndex {
         self.count();
     }
 
-    /// Updates what [`IndexMemory`] and the metrics know of this index.
+    /// Reports the current size of the index to [`IndexMemory`] and to the metrics.
     fn count(&self) {
-        let (bytes, figures) = {
+        let (bytes, stats) = {
             let state = self.state.read();
-            (state.memory_bytes(), state.figures())
+            (state.memory_bytes(), state.stats())
         };
-        self.entries.store(figures.entries, Ordering::Relaxed);
-        self.file_bytes.store(figures.bytes, Ordering::Relaxed);
+        self.entries.store(stats.entries, Ordering::Relaxed);
+        self.file_bytes.store(stats.bytes, Ordering::Relaxed);
         let before = self.counted.swap(bytes, Ordering::Relaxed);
         self.memory.count(before, bytes);
     }
@@ -543,7 +547,7 @@ impl LazyKeyIndex {
     }
 
     /// Returns the size of the index, without waiting for a thread that works on it.
-    pub(super) fn figures(&self) -> KeyIndexStats {
+    pub(super) fn stats(&self) -> KeyIndexStats {
         let Some(keys) = self.loaded.get() else { return KeyIndexStats::default() };
         KeyIndexStats {
             entries: keys.entries.load(Ordering::Relaxed),
@@ -560,14 +564,14 @@ impl LazyKeyIndex {
         }
     }
 
-    /// Notes that the segments with these offsets were replaced, so that some of their entries have no record.
+    /// Records that the segments with these offsets were swapped, so that some of their entries have no record.
     pub(super) fn note_exchange(&self, offsets: Range<Offset>) {
         if let Some(keys) = self.loaded.get() {
             keys.note_exchange(offsets);
         }
     }
 
-    /// Notes that the log was cut, so that entries of its index can belong to other records.
+    /// Marks the index as stale because the log was truncated, so that its entries can point to other records.
     pub(super) fn distrust(&self) {
         if let Some(keys) = self.loaded.get() {
             keys.stale.store(true, Ordering::Release);
@@ -589,9 +593,9 @@ impl<'l> KeyIndex<'l> {
         self.log.key_index.loaded.get_or_init(|| Box::new(LoadedIndex::new(&self.log.env.index_memory)))
     }
 
-    /// Returns about how large the files of the index are when they have all records, and no deleted ones.
+    /// Estimates the size of the index files once they cover all records of the log, and no deleted ones.
     pub(crate) fn expected_bytes(&self) -> u64 {
-        /// So many records show how many entries the others have.
+        /// The number of records that is indexed to estimate the entries per record.
         const SAMPLE: Offset = 1_024;
         /// An entry, and its part of the directory of its file.
         const ENTRY_BYTES: u64 = 14;
@@ -604,7 +608,7 @@ impl<'l> KeyIndex<'l> {
         let end = self.log.log_end();
         let sampled = start.saturating_add(SAMPLE).min(self.log.high_watermark());
         if keys.indexed_to(by).is_none_or(|to| to < sampled) {
-            // Without a sample, each record is taken to have each indexed field once.
+            // Errors are ignored: without a sample, each record is assumed to have each indexed field once.
             let _ = keys.update(self.log, by, sampled);
         }
         let state = keys.state.read();
@@ -629,7 +633,7 @@ impl<'l> KeyIndex<'l> {
         loop {
             keys.update(self.log, &config.index, self.log.high_watermark())?;
             let state = keys.state.read();
-            // Another thread may have found damage since, and dropped a part.
+            // Another thread may have dropped a damaged run since the update.
             if state.is_ready(&config.index, 0) {
                 return Ok(state);
             }
@@ -649,8 +653,8 @@ impl<'l> KeyIndex<'l> {
             return;
         }
         // Only committed records are indexed. If this fails, closing the log returns the error.
-        let behind = self.log.log_end() - keys.state.read().tail.recent.to();
-        if behind <= BEHIND_MAX && self.log.sync_all().is_ok() {
+        let backlog = self.log.log_end() - keys.state.read().tail.recent.to();
+        if backlog <= BEHIND_MAX && self.log.sync_all().is_ok() {
             let _ = keys.update(self.log, &config.index, self.log.high_watermark());
         }
         let _frozen = self.log.env.freeze_clock();

@@ -1,5 +1,5 @@
 //! The entries of one hash that are not in a file yet. They are listed a part at a time, so that the cost of a search
-//! follows the records that it returns.
+//! is proportional to the records that it returns.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -15,7 +15,7 @@ const PART_MAX: usize = 4_096;
 /// Where a record may be: its offset, and the position of its batch.
 pub(super) type RecordLocation = (Offset, u32);
 
-/// The next place is known after [`RecentMatches::list_more`].
+/// The next location is not listed yet: call [`RecentMatches::list_more`].
 pub(super) struct Unlisted;
 
 #[derive(Debug)]
@@ -42,14 +42,14 @@ impl RecentMatches {
     pub(super) fn pop_front(&mut self) -> Result<Option<RecordLocation>, Unlisted> {
         match self.front.pop_front() {
             None if self.unlisted.is_empty() => Ok(self.back.pop_front()),
-            place => place.map(Some).ok_or(Unlisted),
+            location => location.map(Some).ok_or(Unlisted),
         }
     }
 
     pub(super) fn pop_back(&mut self) -> Result<Option<RecordLocation>, Unlisted> {
         match self.back.pop_back() {
             None if self.unlisted.is_empty() => Ok(self.front.pop_back()),
-            place => place.map(Some).ok_or(Unlisted),
+            location => location.map(Some).ok_or(Unlisted),
         }
     }
 
@@ -78,7 +78,8 @@ impl RecentMatches {
         }
     }
 
-    /// The chains lead backwards, so this lists a range of offsets, and not a number of entries. `front` is empty.
+    /// Lists the next part at the front, which is empty. The hash chains lead backwards, so a part is a range of
+    /// offsets here, and not a number of entries.
     fn list_front(&mut self, recent: &Recent, hash: u64) {
         let first = recent.first_offset(hash, self.unlisted.start).unwrap_or(self.unlisted.end);
         let end = first.saturating_add(self.part as Offset).min(self.unlisted.end);

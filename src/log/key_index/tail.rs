@@ -19,8 +19,8 @@ impl RecentEntries {
         RecentEntries { recent: Recent::new(from), mark: Mark::NONE, entries_max }
     }
 
-    /// Takes entries out of the list, up to the end of the range that a run can have. The records below `to`
-    /// have no others. Returns `true` if a run must be written before more is added.
+    /// Moves entries from `entries` into the future run, as far as their offsets fit into its 32-bit range. `entries`
+    /// is complete for the records below `to`. Returns `true` if a run must be written before more is added.
     pub(super) fn add(&mut self, entries: &mut Vec<Entry>, to: Offset, mark: Mark) -> bool {
         let first = self.recent.from();
         let fitting = entries.partition_point(|entry| entry.offset - first <= Offset::from(u32::MAX));

@@ -38,8 +38,8 @@ impl UnreadRanges {
         self.0.read().iter().map(part).filter(|part| !part.is_empty()).collect()
     }
 
-    /// Adds the ranges of a file. Returns `false` if the file must be built again: it is damaged, or the records were
-    /// restored.
+    /// Loads the unread ranges that a run has recorded. Returns `false` if the run must be rebuilt: it is damaged, or
+    /// the records have become readable again.
     pub(super) fn take_over(&self, log: &Log, run: &Run) -> bool {
         let found = run.find(Hasher::new(run.head.secret).unread(), &(0..Offset::MAX));
         let entries = found.and_then(|found| found.map(|index| run.entry(index)).collect::<Result<Vec<_>>>());
@@ -55,7 +55,7 @@ impl UnreadRanges {
 }
 
 impl IndexSpec {
-    /// Notes that these offsets, or as many as an entry can stand for, cannot be read. Returns their end.
+    /// Records that these offsets, or as many as one entry can stand for, cannot be read. Returns their end.
     pub(super) fn add_unread(&self, offsets: Range<Offset>, entries: &mut Vec<Entry>) -> Offset {
         let count = u32::try_from(offsets.end - offsets.start).unwrap_or(u32::MAX);
         entries.push(Entry { hash: self.hasher.unread(), offset: offsets.start, position: count });
@@ -65,10 +65,11 @@ impl IndexSpec {
     }
 }
 
-/// Returns where reading continues if this error of a read at `at` concerns only some records.
-pub(super) fn behind_damage(error: &Error, at: Offset) -> Option<Offset> {
+/// Returns the offset at which reading resumes, if the error of a read at `at` affects only some records.
+pub(super) fn resume_offset(error: &Error, at: Offset) -> Option<Offset> {
     match error.kind() {
-        // Such a record is intact, and a reader must not skip it. The index notes it, and each search reads it again.
+        // Such a record is intact, so the error has no offset to resume at. The index records it as unread, and each
+        // search reads it again.
         ErrorKind::KeyNotFound { offset, .. } => Some(offset + 1),
         _ => error.resume_at().map(|(_, next)| next).filter(|next| *next > at),
     }
@@ -102,7 +103,7 @@ pub(super) fn search_unread(
                 at = records.next_offset().unwrap_or(offsets.end);
             }
             Err(error) => {
-                at = behind_damage(&error, at).unwrap_or(offsets.end);
+                at = resume_offset(&error, at).unwrap_or(offsets.end);
                 found.push_back(Err(error));
             }
         }

@@ -1,12 +1,13 @@
-//! How the transactions of a log have ended.
+//! The outcomes of the transactions of a log.
 //!
-//! The markers in the log decide. A `.txnindex` file has no checksum, and a missing one looks like "nothing was
-//! aborted". So the entries of a segment are compared with its batches before a reader first depends on them.
+//! The markers in the log are authoritative. A `.txnindex` file has no checksum, and a missing one looks like "nothing
+//! was aborted". So the index entries of a segment are compared with its batches before a reader first depends on them.
 //!
 //! Invariants:
-//! - Entries are used only if this process has noted them with an append, or has found them in the log.
-//! - A transaction that is open where records are damaged or missing may have lost its marker. Its records before that
-//!   place are neither returned nor left out: reading them is an error, unless something else proves the outcome.
+//! - Entries are used only if this process has added them with an append, or has found them in the log.
+//! - A transaction that is open where records are damaged or missing may have lost its marker, and is *in doubt*. Its
+//!   records before the damage are neither returned nor skipped: reading them is an error, unless something else proves
+//!   the outcome.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -15,7 +16,7 @@ use super::Producers;
 use super::names::is_for_transactions;
 use super::state::{ProducerEntry, ProducerState};
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::segments::Chosen;
+use crate::log::segments::LocatedSegment;
 use crate::record::{BatchHeader, EndMarker};
 use crate::segment::txn_index::{Doubt, Findings};
 use crate::segment::{AbortedTxn, Fault, Found, FoundBatch, Segment};
@@ -28,10 +29,12 @@ use crate::types::Offset;
 pub(in crate::log) struct TxnEnds {
     /// The producers, first offsets and markers of aborted transactions, sorted. Those of a producer do not overlap.
     aborted: Vec<(i64, Offset, Offset)>,
+    /// The transactions that are in doubt.
     doubts: Vec<Doubt>,
 }
 
 impl TxnEnds {
+    /// Sorts the aborted transactions for binary search, and merges overlapping ones of the same producer.
     fn new(aborted: &[AbortedTxn], doubts: Vec<Doubt>) -> TxnEnds {
         let mut aborted: Vec<_> =
             aborted.iter().map(|txn| (txn.producer_id, txn.first_offset, txn.last_offset)).collect();
@@ -46,11 +49,12 @@ impl TxnEnds {
         TxnEnds { aborted, doubts }
     }
 
-    /// Returns whether a transactional batch of this producer is aborted. The epoch of the producer is not compared.
+    /// Returns whether a transactional batch of this producer is aborted, or an error if its transaction is in doubt.
+    /// The epoch of the producer is not compared.
     pub(in crate::log) fn is_aborted(&self, producer_id: i64, batch: Range<Offset>) -> Result<bool> {
         let mut doubts = self.doubts.iter().filter(|doubt| doubt.producer_id == producer_id);
         if let Some(doubt) = doubts.find(|doubt| doubt.offsets.contains(&batch.start)) {
-            return Err(unknown(doubt, batch));
+            return Err(in_doubt_error(doubt, batch));
         }
         let after =
             self.aborted.partition_point(|(id, first, _)| (*id, *first) <= (producer_id, batch.start));
@@ -60,8 +64,9 @@ impl TxnEnds {
     }
 }
 
+/// Returns the error for reading `offsets` of a transaction that is in doubt.
 #[cold]
-fn unknown(doubt: &Doubt, offsets: Range<Offset>) -> Error {
+fn in_doubt_error(doubt: &Doubt, offsets: Range<Offset>) -> Error {
     let why =
         "the end of the transaction with these offsets may have been there, so it is not known whether they \
                are committed"
@@ -77,11 +82,11 @@ fn unknown(doubt: &Doubt, offsets: Range<Offset>) -> Error {
 pub(super) struct SegmentTransactions {
     aborted: Vec<AbortedTxn>,
     doubts: Vec<Doubt>,
-    /// The entries of the segment's file, once they were needed.
+    /// The entries of the segment's `.txnindex`, loaded on first use.
     listed: Option<Vec<AbortedTxn>>,
     /// The offset of the last marker of each producer, in a segment with gaps.
     markers: HashMap<i64, Offset>,
-    /// Whether the pages that are read for this leave the cache again.
+    /// Whether the pages that the scan reads are evicted from the page cache again.
     is_read_once: bool,
 }
 
@@ -93,7 +98,8 @@ impl SegmentTransactions {
         Ok(self.listed.as_deref().unwrap_or_default())
     }
 
-    fn take_marker(
+    /// Applies a transaction marker to `state`, and records the transaction if the marker aborts it.
+    fn apply_marker(
         &mut self,
         segment: &Segment,
         state: &mut ProducerState,
@@ -104,14 +110,15 @@ impl SegmentTransactions {
         let offset = header.base_offset;
         let mut found = state.apply(header, Some(marker), true);
         if !marker.is_abort && is_for_transactions(id) {
-            // This crate continues with a higher epoch after an abort. So there was none in the damaged part.
+            // This crate continues with a higher epoch after an abort. So a commit with the same epoch proves that the
+            // damaged part had no abort, and resolves the doubt.
             self.doubts.retain(|doubt| (doubt.producer_id, doubt.epoch) != (id, header.producer_epoch));
         }
         if !segment.is_contiguous() {
             let floor = self.markers.insert(id, offset).map_or(segment.base(), |before| before + 1);
             if marker.is_abort {
-                // An entry can be older than a compaction that removed the first records of transactions. It stays if
-                // it hides the same records.
+                // The segment is compacted. Its index entry can be older than a compaction that removed the
+                // transaction's first records, and so begin earlier. It is kept if it hides the same records.
                 let stable = state.open_transactions(0).next().map_or(offset + 1, |(first, _)| first);
                 let first = found.map_or(offset, |found| found.first_offset);
                 let listed = self.listed(segment)?;
@@ -128,8 +135,9 @@ impl SegmentTransactions {
         Ok(())
     }
 
-    /// Passes offsets that cannot be read, from `position` on. Only the file can tell which markers were there.
-    fn pass(
+    /// Skips the `lost` offsets, which are unreadable from `position` on. Each open transaction is ended if the
+    /// `.txnindex` lists its abort in that range, and is in doubt otherwise.
+    fn skip_lost(
         &mut self,
         segment: &Segment,
         state: &mut ProducerState,
@@ -162,11 +170,11 @@ fn open_in(state: &ProducerState) -> Vec<(Offset, i64, i16)> {
 
 impl Producers {
     /// Returns the aborted transactions that overlap these offsets, in the order of their first offsets. Returns an
-    /// error if the outcome of one is not known.
+    /// error if one is in doubt.
     pub(crate) fn aborted_in(&self, offsets: Range<Offset>) -> Result<Vec<AbortedTxn>> {
         let (mut aborted, doubts) = self.collect_ends(offsets, true)?;
         aborted.sort_unstable_by_key(|txn| txn.first_offset);
-        doubts.first().map_or(Ok(aborted), |doubt| Err(unknown(doubt, doubt.offsets.clone())))
+        doubts.first().map_or(Ok(aborted), |doubt| Err(in_doubt_error(doubt, doubt.offsets.clone())))
     }
 
     /// Returns how the transactions that overlap these offsets have ended.
@@ -174,8 +182,9 @@ impl Producers {
         self.collect_ends(offsets, false).map(|(aborted, doubts)| TxnEnds::new(&aborted, doubts))
     }
 
-    /// Returns the transactions that overlap these offsets and are aborted, and those whose outcome is not known.
-    /// `is_read_once` says that no reader is going to need the segments that have to be read for this.
+    /// Returns the transactions that overlap these offsets and are aborted, and those that are in doubt. Verifies the
+    /// index of each segment first if that was not done yet. `is_read_once` says that no reader is going to need the
+    /// segments that are scanned for that.
     fn collect_ends(
         &self,
         offsets: Range<Offset>,
@@ -186,21 +195,22 @@ impl Producers {
         let matters =
             |segment: &Segment| segment.may_have_aborted() || !segment.has_no_findings_from(offsets.start);
         let mut aborted = Vec::new();
-        let mut unknown = Vec::new();
+        let mut in_doubt = Vec::new();
         // The marker of a transaction may be in a later segment than its records.
         for chosen in &self.segments.overlapping(offsets.start..Offset::MAX, matters) {
             let segment = &chosen.segment;
             let mut collect = || segment.collect_aborted(offsets.start, offsets.end, &mut aborted);
             let mut is_complete = if segment.is_compared_from(offsets.start) { collect()? } else { None };
             if is_complete.is_none() {
-                self.compare(chosen, is_read_once)?;
+                self.verify_index(chosen, is_read_once)?;
                 is_complete = collect()?;
             }
             let findings = segment.findings();
             let doubts = findings.iter().flat_map(|findings| &findings.doubts);
-            unknown.extend(doubts.filter(|doubt| overlaps(doubt.offsets.clone())).cloned());
+            in_doubt.extend(doubts.filter(|doubt| overlaps(doubt.offsets.clone())).cloned());
             let open = findings.as_ref().and_then(|findings| findings.open.as_ref());
             let are_ended = open.is_some_and(|open| open.iter().all(|(first, ..)| *first >= offsets.end));
+            // Stop when all transactions that overlap the offsets have ended.
             if is_complete == Some(true) || are_ended && chosen.next_base >= offsets.end {
                 break;
             }
@@ -209,26 +219,27 @@ impl Producers {
             let presumed = self.presumed.lock();
             aborted.extend(presumed.iter().filter(|txn| overlaps(txn.first_offset..txn.last_offset)));
         }
-        Ok((aborted, unknown))
+        Ok((aborted, in_doubt))
     }
 
-    /// Reads a segment, and corrects its entries and its file.
+    /// Scans a segment's batches, and replaces its aborted transactions by those found, in memory and in the file.
     #[cold]
-    fn compare(&self, chosen: &Chosen, is_read_once: bool) -> Result<()> {
+    fn verify_index(&self, chosen: &LocatedSegment, is_read_once: bool) -> Result<()> {
         let segment = &chosen.segment;
-        let mut walked = SegmentTransactions { is_read_once, ..SegmentTransactions::default() };
+        let mut transactions = SegmentTransactions { is_read_once, ..SegmentTransactions::default() };
         let mut state = self.open_at(segment.base())?;
         let is_closed = chosen.next_base != Offset::MAX;
-        self.walk_batches(chosen, &mut state, Offset::MAX, &mut walked)?;
-        // Appends add entries under this lock, so only what they have added meanwhile is read with it.
+        self.walk_batches(chosen, &mut state, Offset::MAX, &mut transactions)?;
+        // Appends add entries under this lock. The scan above ran without it, so only the batches that were appended
+        // meanwhile are read with it held.
         let appends = if is_closed { None } else { Some(self.known.lock()) };
         if appends.is_some() && state.end() < self.ends.log_end() {
-            walked.is_read_once = false;
-            self.walk_batches(chosen, &mut state, Offset::MAX, &mut walked)?;
+            transactions.is_read_once = false;
+            self.walk_batches(chosen, &mut state, Offset::MAX, &mut transactions)?;
         }
-        segment.set_aborted(&walked.aborted)?;
+        segment.set_aborted(&transactions.aborted)?;
         let open = if is_closed { Some(open_in(&state)) } else { None };
-        segment.set_compared(segment.base(), Some(Findings { open, doubts: walked.doubts }));
+        segment.set_compared(segment.base(), Some(Findings { open, doubts: transactions.doubts }));
         drop(appends);
         self.store_aborted(chosen);
         Ok(())
@@ -236,7 +247,8 @@ impl Producers {
 
     /// Returns a state with the transactions that are open at the base of a segment.
     fn open_at(&self, base: Offset) -> Result<ProducerState> {
-        // Without snapshots, each segment would need all batches before it.
+        // Prefer what the scan of the previous segment has left open: without snapshots, `state_at` replays all earlier
+        // batches.
         let before = self.segments.of(base - 1).filter(|before| before.next_base == base);
         let findings =
             before.and_then(|before| before.segment.findings()).filter(|found| found.doubts.is_empty());
@@ -251,51 +263,53 @@ impl Producers {
     /// Adds the batches of a segment up to `end` to the state, and the transactions aborted in them to the segment.
     pub(super) fn replay_segment(
         &self,
-        chosen: &Chosen,
+        chosen: &LocatedSegment,
         state: &mut ProducerState,
         end: Offset,
     ) -> Result<()> {
         let segment = &chosen.segment;
         let from = state.end();
         let continues = from > segment.base();
-        let mut walked = SegmentTransactions::default();
+        let mut transactions = SegmentTransactions::default();
         if continues && let Some(findings) = segment.findings() {
-            walked.doubts = findings.doubts.clone();
+            transactions.doubts = findings.doubts.clone();
         }
-        self.walk_batches(chosen, state, end, &mut walked)?;
-        if !continues || !walked.aborted.is_empty() {
+        self.walk_batches(chosen, state, end, &mut transactions)?;
+        if !continues || !transactions.aborted.is_empty() {
             let mut aborted = if continues { segment.aborted()? } else { Vec::new() };
             aborted.retain(|txn| txn.last_offset < from);
-            aborted.extend(walked.aborted);
+            aborted.extend(transactions.aborted);
             segment.set_aborted(&aborted)?;
             self.store_aborted(chosen);
         }
-        let findings = if walked.doubts.is_empty() {
+        let findings = if transactions.doubts.is_empty() {
             None
         } else {
-            Some(Findings { open: None, doubts: walked.doubts })
+            Some(Findings { open: None, doubts: transactions.doubts })
         };
         segment.set_compared(from, findings);
         Ok(())
     }
 
-    /// Writes the entries of a closed segment, which is not synced again later. If this fails, they stay in memory.
-    fn store_aborted(&self, Chosen { segment, .. }: &Chosen) {
+    /// Writes and syncs the transaction index of a closed segment, which no later sync covers. If this fails, the
+    /// entries stay in memory.
+    fn store_aborted(&self, LocatedSegment { segment, .. }: &LocatedSegment) {
         if !self.env.is_read_only()
             && segment.is_sealed()
-            && self.segments.hold(std::slice::from_ref(segment))
+            && self.segments.contains_run(std::slice::from_ref(segment))
         {
             let _ = segment.flush_aborted(true);
         }
     }
 
-    /// Adds the batches of a segment from the state's end up to `end`, if they are whole and in their place.
+    /// Replays the batches of a segment from the state's end up to `end` into `state`, and collects the aborted and
+    /// in-doubt transactions in `transactions`. Damaged ranges are skipped.
     pub(super) fn walk_batches(
         &self,
-        Chosen { segment, next_base }: &Chosen,
+        LocatedSegment { segment, next_base }: &LocatedSegment,
         state: &mut ProducerState,
         end: Offset,
-        walked: &mut SegmentTransactions,
+        transactions: &mut SegmentTransactions,
     ) -> Result<()> {
         let from = state.end().max(segment.base());
         let bytes = segment.written();
@@ -320,10 +334,13 @@ impl Producers {
             Err(error) if error.is_not_found() && bytes == 0 => return Ok(()),
             file => file?,
         };
-        let mut pass =
-            if walked.is_read_once { Some(ReadOnce::begin(file.as_ref(), position..bytes)) } else { None };
+        let mut pass = if transactions.is_read_once {
+            Some(ReadOnce::begin(file.as_ref(), position..bytes))
+        } else {
+            None
+        };
         let mut batches = segment.batches(file.as_ref(), position..bytes, next_offset, follows)?;
-        // The offset after the last batch, and the position of damage behind it.
+        // The offset after the last batch, and the position of damage that follows it.
         let mut next = from;
         let mut damage = None;
         loop {
@@ -334,7 +351,12 @@ impl Producers {
                 Found::Batch { header, .. } if header.base_offset < from => damage = None,
                 Found::Batch { position, header } => {
                     if let Some(position) = damage.take() {
-                        walked.pass(segment, state, position, next..header.base_offset.min(end))?;
+                        transactions.skip_lost(
+                            segment,
+                            state,
+                            position,
+                            next..header.base_offset.min(end),
+                        )?;
                     }
                     if header.base_offset >= end {
                         return Ok(());
@@ -345,7 +367,7 @@ impl Producers {
                         None
                     };
                     match marker {
-                        Some(marker) => walked.take_marker(segment, state, &header, &marker)?,
+                        Some(marker) => transactions.apply_marker(segment, state, &header, &marker)?,
                         None => drop(state.apply(&header, None, true)),
                     }
                     next = header.next_offset();
@@ -358,7 +380,7 @@ impl Producers {
                         damage = damage.or(Some(bytes));
                     }
                     if let Some(position) = damage {
-                        walked.pass(segment, state, position, next..end)?;
+                        transactions.skip_lost(segment, state, position, next..end)?;
                     }
                     return Ok(());
                 }

@@ -3,7 +3,7 @@
 use super::state::ProducerState;
 use super::{Producers, SegmentTransactions, snapshot};
 use crate::error::Result;
-use crate::log::segments::Chosen;
+use crate::log::segments::LocatedSegment;
 use crate::segment::Segment;
 use crate::sync::Arc;
 use crate::types::Offset;
@@ -26,7 +26,7 @@ impl Producers {
         for (i, segment) in segments.iter().enumerate().skip(first) {
             if state.end() < end {
                 let next_base = segments.get(i + 1).map_or(Offset::MAX, |next| next.base());
-                let chosen = Chosen { segment: Arc::clone(segment), next_base };
+                let chosen = LocatedSegment { segment: Arc::clone(segment), next_base };
                 self.walk_batches(&chosen, &mut state, end, &mut SegmentTransactions::default())?;
             }
         }

@@ -9,7 +9,7 @@ use crate::types::Offset;
 /// The size of a marker.
 const MARKER_BYTES: usize = 78;
 
-/// Markers that were written to a log. Readers do not see the outcome before [`show`] is called.
+/// Markers that were written to a log. Readers do not see the outcome before [`publish_outcomes`] is called.
 pub(crate) struct Markers {
     pub(crate) log: Arc<Log>,
     pub(in crate::log) offsets: Vec<Offset>,
@@ -18,8 +18,8 @@ pub(crate) struct Markers {
 }
 
 impl Markers {
-    /// Ends the transactions of these producers (ids and epochs), with one write if possible, and shows the outcome to
-    /// readers. Returns the end of the last marker.
+    /// Ends the transactions of these producers (ids and epochs), with one write if possible, and publishes the outcome
+    /// to readers. Returns the end of the last marker.
     ///
     /// The outcome must be final: readers see it at once, although a crash may still remove the markers. Then
     /// the same ones have to be written again.
@@ -30,12 +30,12 @@ impl Markers {
         coordinator_epoch: i32,
     ) -> Result<Offset> {
         let markers = [Markers::write(log, producers, kind, coordinator_epoch)?];
-        show(&markers);
+        publish_outcomes(&markers);
         let [markers] = markers;
         markers.end
     }
 
-    /// Like [`Markers::append`], but does not show the outcome.
+    /// Like [`Markers::append`], but does not publish the outcome.
     pub(crate) fn write(
         log: &Arc<Log>,
         producers: &[(i64, i16)],
@@ -71,15 +71,17 @@ pub(crate) fn marker(
     Ok(builder.seal(Compression::None, None, &mut Vec::new())?)
 }
 
-/// Lets readers see the outcomes of the transactions to which these markers belong, in all partitions at one moment.
-/// The outcomes must be final, although a crash may still remove the markers.
-pub(crate) fn show(markers: &[Markers]) {
+/// Publishes the outcomes of the transactions to which these markers belong, atomically in all partitions. The outcomes
+/// must be final, although a crash may still remove the markers.
+pub(crate) fn publish_outcomes(markers: &[Markers]) {
     if let Some(first) = markers.first() {
         show_commits(&first.log.env, [], markers);
     }
 }
 
-/// Does the same, and shows the transactions of these producers (ids and epochs) as committed in all their partitions.
+/// Like [`publish_outcomes`], and in the same atomic step publishes the transactions of `producers` (ids and epochs) as
+/// committed in all their partitions, even where no marker is written yet. Then wakes the readers of the logs with
+/// markers.
 pub(crate) fn show_commits(
     env: &LogEnv,
     producers: impl IntoIterator<Item = (i64, i16)>,
@@ -87,12 +89,12 @@ pub(crate) fn show_commits(
 ) {
     {
         let _frozen = env.freeze_clock();
-        let show_markers = || {
+        let publish_markers = || {
             for markers in markers {
-                markers.log.producers.show(&markers.offsets);
+                markers.log.producers.publish_outcomes(&markers.offsets);
             }
         };
-        env.producers.outcomes.show(producers, show_markers);
+        env.producers.outcomes.publish(producers, publish_markers);
     }
     for markers in markers {
         markers.log.notify_appended(!markers.offsets.is_empty());

@@ -1,8 +1,8 @@
 //! The state of a log's producers. It is loaded when it is first needed, updated by appends, and written to
 //! files beside the segments.
 //!
-//! It consists of the restart point or the newest valid snapshot, and what later batches say. Reading these also finds
-//! the aborted transactions of segments whose index may be lost.
+//! It is loaded from the restart point or the newest valid snapshot, followed by a replay of the later batches. The
+//! replay also finds the aborted transactions of segments whose index may be lost.
 //!
 //! Invariants:
 //! - The state is loaded before anything is appended. A batch is added to it before it is published, so a
@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use super::LogEnv;
 use super::ends::Ends;
-use super::segments::{Chosen, Segments};
+use super::segments::{LocatedSegment, Segments};
 use crate::error::{Error, ErrorKind, Result};
 use crate::record::{EndMarker, Sealed};
 use crate::segment::{AbortedTxn, Segment, name};
@@ -71,10 +71,10 @@ pub(super) struct ProducerCache {
     /// From here on the log must be read to load the state, because its indexes of aborted transactions may
     /// be lost.
     unproven: Offset,
-    /// Whether the log was closed in order.
+    /// Whether the log was closed cleanly.
     clean: bool,
-    /// The end of the log at some times of the steady clock, the latest last. They show which producers have
-    /// not written for long.
+    /// Samples of the log end with their times on the steady clock, the latest last. They identify the producers that
+    /// have not written for a long time.
     ends: VecDeque<(Duration, Offset)>,
     restart: restart::RestartPoints,
 }
@@ -136,7 +136,8 @@ impl Producers {
         if self.ready.load(Ordering::Acquire) { Ok(()) } else { self.with(|_| ()) }
     }
 
-    /// Does the same before an append or a roll, and writes what recovery had no space for.
+    /// Loads the state before an append or a roll. First writes the active segment's transaction index if the disk was
+    /// too full for that during recovery.
     pub(super) fn prepare_to_write(&self) -> Result<()> {
         if self.lacks_aborted.load(Ordering::Acquire) {
             let _one_thread = self.known.lock();
@@ -151,17 +152,17 @@ impl Producers {
     }
 
     /// Rebuilds the indexes of aborted transactions of the recovered segments, durably. This must happen before the
-    /// recovered end is written down as synced, because the next recovery trusts the indexes below that end.
+    /// recovered end is checkpointed, because the next recovery trusts the indexes below that end.
     pub(super) fn recover_aborted(&self) -> Result<()> {
         self.prepare()?;
         let unproven = self.known.lock().unproven;
         for segment in self.segments.all().iter().filter(|segment| segment.base() >= unproven) {
             if segment.written() == 0 {
-                // The index is synced first, so it may list markers that were lost.
+                // The index is synced before the segment, so it may list markers that were lost.
                 segment.set_aborted(&[])?;
             }
             match segment.rewrite_aborted() {
-                // The log can be read. The next recovery rebuilds this index, as long as no segment follows.
+                // The log stays readable, and the next recovery rebuilds this index, as long as no segment follows.
                 Err(error) if error.is_full() && !segment.is_sealed() => {
                     self.lacks_aborted.store(true, Ordering::Release)
                 }
@@ -171,15 +172,17 @@ impl Producers {
         Ok(())
     }
 
+    /// Calls `ask` with the locked state, which is loaded or brought up to date first.
     fn with<T>(&self, ask: impl FnOnce(&mut ProducerState) -> T) -> Result<T> {
         let _frozen = self.env.freeze_clock();
         let mut known = self.known.lock();
         Ok(ask(self.up_to_date(&mut known)?))
     }
 
+    /// Returns the state at the end of the log. Loads it on first use.
     fn up_to_date<'k>(&self, known: &'k mut ProducerCache) -> Result<&'k mut ProducerState> {
-        // In a read-only store, the state follows the writer when it is needed. If the writer has cut its
-        // log, the state is loaded again.
+        // In a read-only store, the state catches up with the writer on demand. If the writer has truncated its log,
+        // the state is loaded again.
         let end = if self.env.is_read_only() {
             self.ends.high_watermark()
         } else {
@@ -190,7 +193,8 @@ impl Producers {
             Some(state) if state.end() < end => {
                 let replayed = self.replay(state, end);
                 if replayed.is_err() {
-                    // The aborted transactions are not in the segments yet, so this is read again.
+                    // The replay has stopped halfway, and its aborted transactions are not in the segments yet. Drop
+                    // the state, so that it is loaded again.
                     known.state = None;
                 }
                 replayed?;
@@ -200,7 +204,7 @@ impl Producers {
                 if !self.env.is_read_only()
                     && let Some(active) = self.segments.last()
                 {
-                    // Appends add to these entries.
+                    // Load the active segment's transaction index, because appends add to it.
                     active.load_aborted(end)?;
                 }
                 known.state = Some(state);
@@ -210,6 +214,8 @@ impl Producers {
         Ok(known.state.get_or_insert_default())
     }
 
+    /// Loads the state at `end`: from the restart point, or else from the newest valid snapshot that is not beyond
+    /// `unproven`, and replays the batches after it.
     fn read(&self, known: &mut ProducerCache, end: Offset) -> Result<ProducerState> {
         let from = end.min(known.unproven);
         if let Some(mut state) = self.resume(known, from, end)? {
@@ -219,8 +225,8 @@ impl Producers {
         let (snapshot, bad) = self.newest_snapshot(candidates)?;
         known.snapshots.retain(|at| !bad.contains(at));
         let first = self.segments.first_base().unwrap_or(0);
-        // A close leaves no transaction open, and does not always sync the snapshot. So without one, earlier segments
-        // matter only to producers with names.
+        // A clean close leaves no transaction open, and does not always sync the snapshot. So if there is none, earlier
+        // segments matter only to named producers, and the replay can be skipped if the last segment has no producers.
         let may_skip = known.clean && self.is_created_here && self.env.producers.names.is_empty();
         if snapshot.is_none() && may_skip && !self.last_has_producers()? {
             return Ok(ProducerState::new(end, []));
@@ -228,9 +234,8 @@ impl Producers {
         let mut state = snapshot.unwrap_or_else(|| ProducerState::new(first, []));
         self.replay(&mut state, end)?;
         if !self.is_created_here {
-            // In a broker's log, compaction depends on which producers are known. They expire after the
-            // replay: a transaction that is open in the snapshot keeps its producer, but may have ended
-            // since.
+            // In a broker's log, compaction depends on which producers are known. They are expired after the replay,
+            // not before: a transaction that is open in the snapshot keeps its producer, but may have ended since.
             let env = &self.env;
             let now_ms = env.clock.now_ms();
             state.expire(now_ms, env.producers.expiration_ms, |id| env.producers.names.is_in_use(id));
@@ -260,13 +265,14 @@ impl Producers {
         Ok((None, bad))
     }
 
+    /// Returns true if the last segment with records has a batch with a producer id.
     fn last_has_producers(&self) -> Result<bool> {
         let segments = self.segments.all();
         let Some(last) = segments.iter().rev().find(|segment| segment.written() > 0) else {
             return Ok(false);
         };
         let mut found = ProducerState::new(last.base(), []);
-        let last = Chosen { segment: Arc::clone(last), next_base: Offset::MAX };
+        let last = LocatedSegment { segment: Arc::clone(last), next_base: Offset::MAX };
         self.walk_batches(&last, &mut found, Offset::MAX, &mut SegmentTransactions::default())?;
         Ok(found.entries().len() > 0)
     }
@@ -304,7 +310,7 @@ impl Producers {
         Appending { producers: self, known: self.known.lock() }
     }
 
-    /// Limits the memory for producers that were opened, used and closed.
+    /// Evicts closed producers if the state has too many entries.
     fn bound(&self, state: &mut ProducerState) {
         if state.has_too_many() {
             state.forget_closed(|id| self.env.producers.names.may_write(id));
@@ -318,8 +324,9 @@ impl Producers {
 
     // ───────── queries
 
-    /// Returns the first offset of a transaction that is open, or whose outcome is not shown yet. A transaction does
-    /// not count if `is_decided` returns true for the id and the epoch of its producer and for its first offset.
+    /// Returns the first offset of the earliest transaction that is open, or whose outcome is not published yet. A
+    /// transaction does not count if `is_decided` returns true for the id and the epoch of its producer and for its
+    /// first offset.
     pub(super) fn first_unstable(
         &self,
         is_decided: impl Fn(i64, i16, Offset) -> bool,
@@ -329,7 +336,7 @@ impl Producers {
         Ok(first.map(|first| first.max(log_start)))
     }
 
-    /// Returns the first offsets and the producers of all such transactions.
+    /// Returns the first offset and the producer id of each transaction that [`Producers::first_unstable`] considers.
     pub(super) fn unstable(
         &self,
         is_decided: impl Fn(i64, i16, Offset) -> bool,
@@ -338,8 +345,8 @@ impl Producers {
         self.with(|state| state.unstable(log_start, is_decided))
     }
 
-    /// In a read-only store: from now on the open transactions below `end` count as aborted for which `is_aborted`
-    /// returns true, with the id and the epoch of their producer and their first offset. Their markers are missing.
+    /// In a read-only store: treats open transactions that begin below `end` as aborted, although they have no marker.
+    /// It applies to those for which `is_aborted` returns true, given the producer's id and epoch and the first offset.
     pub(super) fn presume_aborted(
         &self,
         end: Offset,
@@ -359,17 +366,18 @@ impl Producers {
         })?;
         let mut presumed = self.presumed.lock();
         for txn in aborted {
-            let is_it = |other: &AbortedTxn| {
+            let is_same = |other: &AbortedTxn| {
                 (other.producer_id, other.first_offset) == (txn.producer_id, txn.first_offset)
             };
-            if !presumed.iter().any(is_it) {
+            if !presumed.iter().any(is_same) {
                 presumed.push(txn);
             }
         }
         Ok(())
     }
 
-    /// Does the same without waiting for other threads. Returns `None` if the state is in use, or was not loaded yet.
+    /// Like [`Producers::first_unstable`], but never blocks and ignores decisions. Returns `None` if the state is
+    /// locked, or was not loaded yet.
     pub(crate) fn first_unstable_now(&self) -> Option<Offset> {
         let log_start = self.ends.log_start();
         let known = self.known.try_lock()?;
@@ -383,16 +391,17 @@ impl Producers {
         self.with(|state| state.open_transactions(log_start).map(|(first, id)| (id, first)).collect())
     }
 
-    /// For a log that is being closed. If its state is not loaded, it was closed in order before, and has none.
+    /// Returns true if a transaction is open, without loading the state. For a log that is being closed: if its state
+    /// is not loaded, it was closed cleanly before, and has none.
     pub(super) fn has_open_transactions(&self) -> bool {
         self.known.lock().state.as_ref().is_some_and(|state| state.open_transactions(0).next().is_some())
     }
 
-    /// Lets readers see the outcomes of the transactions that these markers have ended.
-    pub(super) fn show(&self, markers: &[Offset]) {
+    /// Publishes the outcomes of the transactions that the markers at these offsets have ended.
+    pub(super) fn publish_outcomes(&self, markers: &[Offset]) {
         // The append of the markers has loaded the state.
         if let Some(state) = &mut self.known.lock().state {
-            state.show(markers);
+            state.publish_outcomes(markers);
         }
     }
 
@@ -403,7 +412,7 @@ impl Producers {
 
     /// Returns what must be kept of each producer when the segments before `end` are rewritten.
     ///
-    /// These segments are durable, but a power cut can take what follows. So a named producer keeps its last batch
+    /// These segments are durable, but a power cut can lose what follows. So a named producer keeps its last batch
     /// before `end`, even if it has written later ones.
     pub(crate) fn last_of_each(&self, end: Offset) -> Result<HashMap<i64, LastOfProducer>> {
         let names = &self.env.producers.names;
@@ -433,8 +442,8 @@ impl Producers {
         })
     }
 
-    /// Forgets producers that have written nothing for long. Only time counts in which the log was open, so
-    /// jumps of the wall clock have no effect, even between two runs.
+    /// Expires the producers that have not written for `producer.id.expiration.ms`. Only the time in which the log was
+    /// open counts, so jumps of the wall clock have no effect, even between two runs.
     pub(crate) fn expire(&self) {
         // This is the user's clock, so it is called with no lock held.
         let now = self.env.clock.steady();
@@ -444,6 +453,7 @@ impl Producers {
         if ends.back().is_none_or(|(_, end)| *end < state.end()) {
             ends.push_back((now, state.end()));
         }
+        // Keep the newest sample that is old enough. Producers that have not written since its offset have expired.
         let old = ends.partition_point(|(at, _)| Some(*at) <= long_ago);
         ends.drain(..old.saturating_sub(1));
         if let (Some((_, end)), true) = (ends.front(), old > 0) {
@@ -470,10 +480,12 @@ impl Producers {
         self.write_snapshot(at, &bytes, sync)
     }
 
+    /// Writes the snapshot file for the offset `at`, durably if `sync` is set. A partial file is removed.
     fn write_snapshot(&self, at: Offset, bytes: &[u8], sync: bool) -> Result<()> {
         let storage = &self.env.storage;
         let path = self.dir.join(name::snapshot(at));
-        // The segments before a snapshot that exists may count as deleted already, so no failure may destroy it.
+        // Replace an existing snapshot atomically: the segments before it may already count as deleted, so a failure
+        // must not destroy it.
         if sync && self.known.lock().snapshots.contains(&at) {
             return replace(storage.as_ref(), &path, bytes);
         }
@@ -502,7 +514,7 @@ impl Producers {
     /// Like [`Producers::keep`], but the snapshot has the state at the offset `end`. A log that skips has no records
     /// between `end` and `first`.
     pub(super) fn keep_state_of(&self, end: Offset, first: Offset) -> Result<()> {
-        if !self.would_miss_snapshot() {
+        if !self.needs_durable_snapshot() {
             return Ok(());
         }
         match self.snapshot_at(end)? {
@@ -511,14 +523,14 @@ impl Producers {
         }
     }
 
-    /// Returns true if a producer may continue with its id after a restart. Only for such a producer is a
-    /// snapshot needed.
-    fn would_miss_snapshot(&self) -> bool {
+    /// Returns true if the state must survive a restart: it has a named producer, an open transaction, or a producer of
+    /// a broker's log. Only then is a durable snapshot needed.
+    fn needs_durable_snapshot(&self) -> bool {
         let known = self.known.lock();
-        let would_miss = |(id, entry): (i64, &ProducerEntry)| {
+        let must_survive = |(id, entry): (i64, &ProducerEntry)| {
             entry.txn_first.is_some() || !self.is_created_here || self.env.producers.names.is_named(id)
         };
-        known.state.as_ref().is_some_and(|state| state.entries().any(would_miss))
+        known.state.as_ref().is_some_and(|state| state.entries().any(must_survive))
     }
 
     /// Writes the snapshot of a log that is being closed, and removes that of the last close.
@@ -528,7 +540,7 @@ impl Producers {
         if !clean {
             self.prepare()?;
         }
-        self.take_snapshot(self.would_miss_snapshot())?;
+        self.take_snapshot(self.needs_durable_snapshot())?;
         let bases = self.segments.all().iter().map(|segment| segment.base()).collect();
         let old = snapshot::to_remove(
             &self.known.lock().snapshots,
@@ -536,7 +548,7 @@ impl Producers {
             self.ends.log_start(),
             self.ends.log_end(),
         );
-        // If a crash brings one back, it is still true.
+        // The removals are not synced: a snapshot that a crash brings back is still valid.
         for at in old {
             self.forget_snapshot(at);
             remove_if_there(self.env.storage.as_ref(), &self.dir.join(name::snapshot(at)))?;
@@ -558,7 +570,8 @@ impl Producers {
         self.state_at(end).map(|state| Some(snapshot::encode(&state)))
     }
 
-    /// Returns true if producers would be forgotten when the files are opened as after an orderly stop.
+    /// Returns true if the log has no snapshot although it may have producers, which an open after a clean shutdown
+    /// would then not find.
     pub(crate) fn lacks_snapshot(&self) -> bool {
         let known = self.known.lock();
         let missed = match &known.state {
@@ -581,7 +594,7 @@ pub(super) struct Appending<'p> {
 }
 
 impl Appending<'_> {
-    /// Returns what to do with the first of the batches to append.
+    /// Checks the first batch of an append against its producer's epoch and sequence, and detects duplicates.
     pub(super) fn check(&self, batch: &Sealed) -> Result<FirstBatch, Refused> {
         let header = batch.header();
         if header.producer_id < 0 {

@@ -19,7 +19,7 @@
 //! Invariants:
 //! - Each id and epoch is assigned only once, and only after the file contains it durably.
 //! - What the ids of a name have written does not expire as long as the file has the name.
-//! - Code that asks about names, with a log's producers locked, never waits for the file.
+//! - Queries about names, which are made with a log's producers locked, never wait for the file.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Write as _;
@@ -79,6 +79,7 @@ impl Identity {
         (self.ids().len(), self.epoch) < (other.ids().len(), other.epoch)
     }
 
+    /// Returns the identity with the next epoch, or with a new id if the epochs are used up.
     fn next(&self) -> Result<Self> {
         match self.epoch.checked_add(1) {
             Some(epoch) => Ok(Identity { epoch, ..self.clone() }),
@@ -124,7 +125,7 @@ impl Drop for OpenId {
 pub(crate) struct ProducerNames {
     /// Locked by code that changes the files.
     files: Mutex<Files>,
-    known: Mutex<NameEntry>,
+    known: Mutex<NameTable>,
     open: OpenIds,
 }
 
@@ -142,13 +143,13 @@ struct Files {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct NameEntry {
+struct NameTable {
     by_name: SortedMap<String, Identity>,
     /// The name of each id, including earlier ids.
     by_id: HashMap<i64, String>,
 }
 
-impl NameEntry {
+impl NameTable {
     fn insert(&mut self, name: &str, identity: Identity) {
         // An id belongs to its name until the name is removed.
         self.by_id.extend(identity.ids().into_iter().map(|id| (id, name.to_owned())));
@@ -165,8 +166,8 @@ impl NameEntry {
 }
 
 impl ProducerNames {
-    /// Reads the file. If it is damaged, or missing although there were names, returns an error, and uses the
-    /// names of the file that replaces it, if there is one.
+    /// Reads the file. If it is damaged, or missing although there were names, loads the names from [`SPARE_NAME`] if
+    /// that exists, and returns an error.
     pub(crate) fn read(&self, storage: &dyn Storage, root: &Path) -> Result<()> {
         let mut files = self.files.lock();
         let lost = match read(&mut files.main, storage, root, FILE_NAME) {
@@ -182,7 +183,7 @@ impl ProducerNames {
             Err(error) if !error.is_corrupt() => return Err(error),
             spare => spare.ok().flatten().unwrap_or_default(),
         };
-        // The last assigned epoch is not known. After the largest possible one, each name gets a new id.
+        // The last assigned epoch is not known. Setting the largest one makes each name continue with a new id.
         for identity in known.by_name.values_mut() {
             identity.epoch = i16::MAX;
         }
@@ -210,13 +211,13 @@ impl ProducerNames {
         };
         self.write(&mut files.main, storage, &root.join(FILE_NAME), line(name, Some(&next)))?;
         if has_new_id {
-            // If this fails, the next open does it.
+            // If this fails, the next open updates the spare file.
             let _ = self.write(&mut files.spare, storage, &root.join(SPARE_NAME), line(name, Some(&next)));
         }
         Ok(next)
     }
 
-    /// Updates a file in which only this line is missing.
+    /// Appends `line` to a large file, or replaces a small one with all names.
     fn write(&self, file: &mut Ledger, storage: &dyn Storage, path: &Path, line: String) -> Result<()> {
         if file.add(storage, path, line)? {
             return Ok(());
@@ -236,21 +237,22 @@ impl ProducerNames {
         let Some(identity) = self.known.lock().remove(name) else { return Ok(false) };
         self.write(&mut files.main, storage, &root.join(FILE_NAME), line(name, None))
             .inspect_err(|_| self.known.lock().insert(name, identity))?;
-        // If this fails, the next open does it.
+        // If this fails, the next open updates the spare file.
         let _ = self.write(&mut files.spare, storage, &root.join(SPARE_NAME), line(name, None));
         Ok(true)
     }
 
-    /// Updates the files in a root with these names. It is the root of this store or of a copy.
+    /// Writes these names to both files in `root`, unless they already have them. `root` is that of this store or of a
+    /// copy.
     pub(crate) fn copy(&self, storage: &dyn Storage, root: &Path) -> Result<()> {
         let known = self.known.lock().clone();
         for name in [FILE_NAME, SPARE_NAME] {
             let mut file = Ledger::default();
-            let there = match read(&mut file, storage, root, name) {
+            let stored = match read(&mut file, storage, root, name) {
                 Err(error) if !error.is_corrupt() => return Err(error),
-                there => there.ok().flatten().unwrap_or_default(),
+                stored => stored.ok().flatten().unwrap_or_default(),
             };
-            let is_same = if name == FILE_NAME { known == there } else { known.by_id == there.by_id };
+            let is_same = if name == FILE_NAME { known == stored } else { known.by_id == stored.by_id };
             if !is_same {
                 file.replace(storage, &root.join(name), text(&known))?;
             }
@@ -264,7 +266,7 @@ impl ProducerNames {
         if known.by_name.is_empty() { None } else { Some(text(&known)) }
     }
 
-    /// Replaces the files that older versions cannot read.
+    /// Rewrites the files that have appended lines, which older versions cannot read.
     pub(crate) fn settle(&self, storage: &dyn Storage, root: &Path) -> Result<()> {
         let Files { main, spare } = &mut *self.files.lock();
         for (file, name) in [(main, FILE_NAME), (spare, SPARE_NAME)] {
@@ -293,9 +295,9 @@ impl ProducerNames {
         Identity::random().map(|identity| self.open(identity))
     }
 
-    /// Returns the identity for a transactional id that was last used with this id and epoch, if it was.
+    /// Returns the next identity of a transactional id. `last` is the id and the epoch with which it was last used.
     pub(crate) fn for_transactions(&self, last: Option<(i64, i16)>) -> Result<Identity> {
-        // The largest epoch is left for a marker that aborts a transaction of the last one.
+        // The largest epoch is kept free for the marker that aborts a transaction of the epoch before it.
         let next = last.filter(|(_, epoch)| (0..i16::MAX - 1).contains(epoch));
         let identity = match next {
             Some((id, epoch)) => Identity { id, epoch: epoch + 1, before: Vec::new(), open: None },
@@ -327,13 +329,13 @@ impl ProducerNames {
 }
 
 /// Reads one of the files. Returns `None` if it does not exist.
-fn read(file: &mut Ledger, storage: &dyn Storage, root: &Path, name: &str) -> Result<Option<NameEntry>> {
+fn read(file: &mut Ledger, storage: &dyn Storage, root: &Path, name: &str) -> Result<Option<NameTable>> {
     let path = root.join(name);
     let Some(text) = file.read(storage, &path)? else { return Ok(None) };
     parse(&text).map(Some).map_err(|why| ErrorKind::BadFile { file: path, why }.into())
 }
 
-fn text(known: &NameEntry) -> String {
+fn text(known: &NameTable) -> String {
     let lines = known.by_name.iter().map(|(name, identity)| line(name, Some(identity)));
     FILE.with_version(&lines.collect::<String>())
 }
@@ -351,8 +353,8 @@ fn line(name: &str, identity: Option<&Identity>) -> String {
     line
 }
 
-fn parse(text: &str) -> Result<NameEntry, String> {
-    let mut known = NameEntry::default();
+fn parse(text: &str) -> Result<NameTable, String> {
+    let mut known = NameTable::default();
     for line in FILE.after_version(text)? {
         match line.split_once(' ') {
             Some((name, GONE)) => drop(known.remove(name)),

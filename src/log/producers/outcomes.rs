@@ -9,13 +9,13 @@ use crate::log::LogCore;
 use crate::sync::{Arc, AtomicU64, Mutex, Ordering, Rank, RwLock};
 use crate::types::Offset;
 
-/// Lets all logs of a store show the outcome of a transaction at the same moment.
+/// Publishes the outcome of a transaction atomically in all logs of a store.
 #[derive(Debug)]
 pub(crate) struct Outcomes {
-    /// Locked for writing while outcomes are shown.
+    /// Locked for writing while outcomes are published.
     moment: RwLock<()>,
-    /// How often outcomes were shown.
-    shown: AtomicU64,
+    /// How often outcomes were published.
+    publish_count: AtomicU64,
     /// The ids and epochs of the producers whose last transaction is committed, but may lack markers.
     commits: Mutex<HashSet<(i64, i16)>>,
     /// Why the recovery could not read which transactions of earlier processes are committed.
@@ -27,9 +27,9 @@ pub(crate) struct Outcomes {
 pub(crate) struct Decided {
     /// The committed transactions, by the ids of their producers.
     pub(crate) commits: HashMap<i64, Decision>,
-    /// The writer does not exist any more. All other transactions of this crate are aborted.
+    /// Whether the writer has exited, so that all transactions of this crate that are not in `commits` are aborted.
     pub(crate) is_final: bool,
-    /// For each partition of `__transaction_state` the number of its log, and up to where it was read.
+    /// For each partition of `__transaction_state`, the instance of its log and the offset up to which it was read.
     pub(crate) read_to: HashMap<i32, (u64, Offset)>,
 }
 
@@ -46,28 +46,28 @@ pub(crate) struct Decision {
 }
 
 impl Decision {
-    fn places(&self) -> impl Iterator<Item = (&str, i32)> {
+    fn topic_partitions(&self) -> impl Iterator<Item = (&str, i32)> {
         self.partitions
             .iter()
             .flat_map(|(topic, numbers)| numbers.iter().map(|number| (topic.as_str(), *number)))
     }
 
     fn includes(&self, log: &LogCore) -> bool {
-        self.places().any(|place| place == (log.topic(), log.partition()))
+        self.topic_partitions().any(|partition| partition == (log.topic(), log.partition()))
     }
 
     /// Returns where the transaction begins in a log, if this is known.
     pub(super) fn first_in(&self, log: &LogCore) -> Option<Offset> {
-        let mut firsts = self.places().zip(&self.first_offsets);
-        let (_, first) = firsts.find(|(place, _)| *place == (log.topic(), log.partition()))?;
+        let mut firsts = self.topic_partitions().zip(&self.first_offsets);
+        let (_, first) = firsts.find(|(partition, _)| *partition == (log.topic(), log.partition()))?;
         Some(*first).filter(|first| *first >= 0)
     }
 }
 
 /// The decisions that a reader found before and after it read the ends of some partitions. If a transaction was decided
 /// before, all its records are below these ends. An open transaction in one of the partitions is the decided one, and
-/// not a later one of the same producer, if it begins at the same offset. It also is if the decision is still the last
-/// one of its producer afterwards.
+/// not a later one of the same producer, in two cases: it begins at the offset that the decision names, or the decision
+/// is still the last one of its producer afterwards.
 pub(crate) struct DecisionWindow {
     pub(in crate::log) before: Arc<Decided>,
     pub(in crate::log) after: Arc<Decided>,
@@ -76,14 +76,19 @@ pub(crate) struct DecisionWindow {
 impl Default for Outcomes {
     fn default() -> Self {
         let moment = RwLock::ranked(Rank::Outcomes, ());
-        Outcomes { moment, shown: AtomicU64::new(0), commits: Mutex::default(), unreadable: Mutex::default() }
+        Outcomes {
+            moment,
+            publish_count: AtomicU64::new(0),
+            commits: Mutex::default(),
+            unreadable: Mutex::default(),
+        }
     }
 }
 
 impl Outcomes {
-    /// Returns a number that changes whenever outcomes of transactions are shown.
+    /// Returns a number that changes whenever outcomes of transactions are published.
     pub(crate) fn shown(&self) -> u64 {
-        self.shown.load(Ordering::SeqCst)
+        self.publish_count.load(Ordering::SeqCst)
     }
 
     /// In a writable store: returns true if the open transaction of this producer is committed.
@@ -108,15 +113,16 @@ impl Outcomes {
         }
     }
 
-    /// Shows the transactions of these producers (ids and epochs) as committed, at one moment with what `also` shows.
-    pub(super) fn show(&self, producers: impl IntoIterator<Item = (i64, i16)>, also: impl FnOnce()) {
+    /// Publishes the transactions of these producers (ids and epochs) as committed, atomically with what `also`
+    /// publishes.
+    pub(super) fn publish(&self, producers: impl IntoIterator<Item = (i64, i16)>, also: impl FnOnce()) {
         let _moment = self.moment.write();
         self.commits.lock().extend(producers);
-        self.shown.fetch_add(1, Ordering::SeqCst);
+        self.publish_count.fetch_add(1, Ordering::SeqCst);
         also();
     }
 
-    /// Calls `read` while no outcome is being shown.
+    /// Calls `read` while no outcome is being published.
     pub(super) fn at_one_moment<T>(&self, read: impl FnOnce() -> T) -> T {
         let _moment = self.moment.read();
         read()
@@ -137,7 +143,8 @@ impl DecisionWindow {
         self.outcome(log, producer_id, epoch, None) == Outcome::Committed
     }
 
-    /// `first` is the offset at which the open transaction begins in the log, if it is known.
+    /// Returns the outcome of a producer's open transaction in `log`. `first` is the offset at which it begins there,
+    /// if known.
     pub(super) fn outcome(
         &self,
         log: &LogCore,

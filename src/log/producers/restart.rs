@@ -32,8 +32,8 @@ pub(super) struct RestartPoints {
     last_base: Offset,
     /// The position of the last point in that segment.
     last_position: u64,
-    /// The first and the last state whose records are not synced yet. A sync beside a busy writer reaches only the
-    /// first, and the last one is near the end when the writer stops.
+    /// The first and the last state whose records are not synced yet. Beside a busy writer a sync reaches only the
+    /// first; when the writer stops, the last one is near the end of the log.
     waiting: Vec<ProducerState>,
 }
 
@@ -42,7 +42,8 @@ impl Producers {
         self.env.producers.restart_interval_bytes
     }
 
-    /// Keeps the state at `position`, the end of an append, if the last point is far enough behind.
+    /// Queues a copy of the state as a restart point at `position`, the end of an append, if that is at least one
+    /// interval after the last point.
     #[inline]
     pub(super) fn note_restart_point(&self, known: &mut ProducerCache, active: &Segment, position: u64) {
         let RestartPoints { last_base, last_position, waiting } = &mut known.restart;
@@ -91,13 +92,14 @@ impl Producers {
         self.store_point(active, &state)
     }
 
+    /// Writes `state` as the restart point of the active segment, without a sync.
     fn store_point(&self, active: &Segment, state: &ProducerState) -> Result<()> {
-        // Damage has to be found again after a restart.
+        // No point is written while a transaction is in doubt, so that a restart finds the damage again.
         if active.findings().is_some_and(|findings| !findings.doubts.is_empty()) {
             return Ok(());
         }
         let compared_from = active.compared_from();
-        let Some(Proof { sum, .. }) = proof(active, state.end())? else { return Ok(()) };
+        let Some(Fingerprint { sum, .. }) = fingerprint(active, state.end())? else { return Ok(()) };
         let fields = [
             &state.end().to_be_bytes()[..],
             &compared_from.to_be_bytes(),
@@ -109,7 +111,8 @@ impl Producers {
         self.env.storage.open(&self.dir.join(FILE_NAME), Open::Truncate)?.write_hint(&bytes, 0)
     }
 
-    /// Returns the state at the restart point, if that is in the segment with the offset `from` and not after `end`.
+    /// Loads the state from the restart point, if that is in the segment with the offset `from`, is not after `end`,
+    /// and still matches the segment. Also restores the segment's aborted transactions.
     pub(super) fn resume(
         &self,
         known: &mut ProducerCache,
@@ -127,13 +130,15 @@ impl Producers {
         };
         let point = bytes.as_deref().and_then(decode).filter(|(state, ..)| state.end() <= end);
         let Some((state, compared_from, sum)) = point else { return Ok(None) };
-        let Some(proof) = proof(&segment, state.end())?.filter(|proof| proof.sum == sum) else {
+        let Some(fingerprint) =
+            fingerprint(&segment, state.end())?.filter(|fingerprint| fingerprint.sum == sum)
+        else {
             return Ok(None);
         };
-        segment.set_aborted(&proof.aborted)?;
+        segment.set_aborted(&fingerprint.aborted)?;
         segment.set_compared(compared_from, None);
         known.restart.last_base = segment.base();
-        known.restart.last_position = proof.position;
+        known.restart.last_position = fingerprint.position;
         Ok(Some(state))
     }
 }
@@ -146,21 +151,21 @@ fn decode(bytes: &[u8]) -> Option<(ProducerState, Offset, u32)> {
     Some((snapshot::decode(fields.0, end).ok()?, compared_from, sum))
 }
 
-/// Reads a file of commit e0f0cd3e, which has only a CRC-32 before the body.
+/// Returns the body of a file in the earlier format, which has no version but only a CRC-32 before the body.
 fn body_without_version(bytes: &[u8]) -> Option<&[u8]> {
     let (sum, body) = bytes.split_first_chunk()?;
-    if u32::from_be_bytes(*sum) == crc32fast::hash(body) { Some(body) } else { None }
+    (u32::from_be_bytes(*sum) == crc32fast::hash(body)).then_some(body)
 }
 
 /// Identifies the content of a segment before an offset.
-struct Proof {
+struct Fingerprint {
     sum: u32,
     position: u64,
     aborted: Vec<AbortedTxn>,
 }
 
-/// Returns `None` if no batch of the segment ends at this offset.
-fn proof(segment: &Segment, end: Offset) -> Result<Option<Proof>> {
+/// Computes the fingerprint of a segment's content before `end`. Returns `None` if no batch ends at this offset.
+fn fingerprint(segment: &Segment, end: Offset) -> Result<Option<Fingerprint>> {
     if end <= segment.base() {
         return Ok(None);
     }
@@ -171,7 +176,8 @@ fn proof(segment: &Segment, end: Offset) -> Result<Option<Proof>> {
     };
     let mut aborted = segment.aborted()?;
     aborted.retain(|txn| txn.last_offset < end);
-    let place = [segment.base().cast_unsigned(), last.position, last.header.crc.into()].map(u64::to_be_bytes);
-    let sum = crc32fast::hash(&[place.as_flattened(), &txn_index::encoded(&aborted)].concat());
-    Ok(Some(Proof { sum, position: last.position + last.header.size() as u64, aborted }))
+    let last_batch =
+        [segment.base().cast_unsigned(), last.position, last.header.crc.into()].map(u64::to_be_bytes);
+    let sum = crc32fast::hash(&[last_batch.as_flattened(), &txn_index::encoded(&aborted)].concat());
+    Ok(Some(Fingerprint { sum, position: last.position + last.header.size() as u64, aborted }))
 }

@@ -76,11 +76,10 @@ fn entry(fields: &mut Input<'_>) -> Option<ProducerEntry> {
     let entry = ProducerEntry {
         coordinator_epoch,
         last_timestamp: timestamp,
-        txn_first: if txn_first >= 0 { Some(txn_first) } else { None },
+        txn_first: (txn_first >= 0).then_some(txn_first),
         ..ProducerEntry::new(epoch)
     };
-    let last = if last_offset >= 0 { Some(last) } else { None };
-    Some(entry.with_last(last))
+    Some(entry.with_last((last_offset >= 0).then_some(last)))
 }
 
 /// Returns which of these snapshots must be removed when a log is opened that has these segments, start and
@@ -95,11 +94,12 @@ pub(crate) fn to_remove(
 ) -> Vec<Offset> {
     let first_base = bases.range(..=log_start).next_back().copied().unwrap_or(log_start);
     let last_base = bases.last().copied().unwrap_or(NO_OFFSET);
-    let is_there = |offset: &&Offset| **offset <= end;
-    // The snapshot of an orderly stop.
-    let at_close = snapshots.iter().filter(is_there).rfind(|offset| !bases.contains(offset));
+    let is_within_log = |offset: &&Offset| **offset <= end;
+    // The snapshot of a clean shutdown is the only one that need not be at the base of a segment.
+    let at_close = snapshots.iter().filter(is_within_log).rfind(|offset| !bases.contains(offset));
     let at_close = at_close.filter(|offset| **offset > last_base);
-    let of_log = |offset: &&Offset| is_there(offset) && (bases.contains(offset) || at_close == Some(offset));
+    let of_log =
+        |offset: &&Offset| is_within_log(offset) && (bases.contains(offset) || at_close == Some(offset));
     let at_start = snapshots.iter().filter(|offset| **offset <= first_base).rfind(of_log);
     let kept = |offset: &&Offset| of_log(offset) && (**offset > first_base || at_start == Some(offset));
     snapshots.iter().filter(|offset| !kept(offset)).copied().collect()

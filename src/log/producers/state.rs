@@ -151,14 +151,15 @@ pub(crate) struct ProducerState {
     producers: SortedMap<i64, ProducerEntry>,
     /// The first offsets of open transactions, and their producers.
     open: SortedMap<Offset, i64>,
-    /// The first offsets, the producers and the markers of ended transactions whose outcome is not shown yet.
-    hidden: Vec<(Offset, i64, Offset)>,
-    /// Everything below this offset was added.
+    /// The first offsets, the producers and the marker offsets of ended transactions whose outcome is not published
+    /// yet.
+    unpublished: Vec<(Offset, i64, Offset)>,
+    /// The state reflects all batches below this offset.
     end: Offset,
     threshold: EvictionThreshold,
 }
 
-/// If there are more producers than this, some may be removed. Ignored when states are compared.
+/// The number of producers above which closed ones are evicted. Ignored when states are compared.
 #[derive(Clone, Copy, Debug)]
 struct EvictionThreshold(usize);
 
@@ -181,7 +182,13 @@ impl ProducerState {
     pub(crate) fn new(end: Offset, entries: impl IntoIterator<Item = (i64, ProducerEntry)>) -> Self {
         let producers: SortedMap<i64, ProducerEntry> = entries.into_iter().collect();
         let open = producers.iter().filter_map(|(id, entry)| Some((entry.txn_first?, *id))).collect();
-        ProducerState { producers, open, hidden: Vec::new(), end, threshold: EvictionThreshold::default() }
+        ProducerState {
+            producers,
+            open,
+            unpublished: Vec::new(),
+            end,
+            threshold: EvictionThreshold::default(),
+        }
     }
 
     pub(crate) fn end(&self) -> Offset {
@@ -200,8 +207,8 @@ impl ProducerState {
         self.producers.get(&producer_id)
     }
 
-    /// Decides whether a client's batch may be appended after everything that was added. `marker` is its
-    /// content if it is a marker.
+    /// Checks a batch's epoch and sequence numbers against the state, and detects duplicates. `marker` is its content
+    /// if it is a transaction marker.
     pub(crate) fn check(
         &self,
         header: &BatchHeader,
@@ -240,20 +247,20 @@ impl ProducerState {
         Ok(SequenceCheck::Append)
     }
 
-    /// Adds a batch of the log, whatever the order in which its producer has written. Returns the transaction
-    /// that it aborts, if any. If `is_shown` is false, a marker counts for readers from [`ProducerState::show`] on.
+    /// Applies a batch of the log without checking its sequence numbers. Returns the transaction that it aborts, if
+    /// any. If `is_published` is false, a marker has no effect for readers until [`ProducerState::publish_outcomes`].
     pub(crate) fn apply(
         &mut self,
         header: &BatchHeader,
         marker: Option<&EndMarker>,
-        is_shown: bool,
+        is_published: bool,
     ) -> Option<AbortedTxn> {
         self.end = header.next_offset();
         if header.producer_id < 0 || header.is_legacy() {
             return None;
         }
         if header.is_control() {
-            return marker.and_then(|marker| self.end_transaction(header, marker, is_shown));
+            return marker.and_then(|marker| self.end_transaction(header, marker, is_published));
         }
         let new = || ProducerEntry::new(header.producer_epoch);
         let entry = self.producers.entry(header.producer_id).or_insert_with(new);
@@ -267,11 +274,12 @@ impl ProducerState {
         None
     }
 
+    /// Applies a transaction marker. Returns the entry for the transaction index if it aborts an open transaction.
     fn end_transaction(
         &mut self,
         header: &BatchHeader,
         marker: &EndMarker,
-        is_shown: bool,
+        is_published: bool,
     ) -> Option<AbortedTxn> {
         let producer_id = header.producer_id;
         let last_offset = header.base_offset;
@@ -282,8 +290,8 @@ impl ProducerState {
         // Without an open transaction, there is none to end.
         let first_offset = entry.txn_first.take()?;
         self.open.remove(&first_offset);
-        if !is_shown {
-            self.hidden.push((first_offset, producer_id, last_offset));
+        if !is_published {
+            self.unpublished.push((first_offset, producer_id, last_offset));
         }
         if !marker.is_abort {
             return None;
@@ -292,9 +300,9 @@ impl ProducerState {
         Some(AbortedTxn { producer_id, first_offset, last_offset, last_stable_offset })
     }
 
-    /// Shows the outcomes of the transactions that these markers have ended.
-    pub(crate) fn show(&mut self, markers: &[Offset]) {
-        self.hidden.retain(|(_, _, marker)| !markers.contains(marker));
+    /// Publishes the outcomes of the transactions that the markers at these offsets have ended.
+    pub(crate) fn publish_outcomes(&mut self, markers: &[Offset]) {
+        self.unpublished.retain(|(_, _, marker)| !markers.contains(marker));
     }
 
     /// Returns the first offsets of the open transactions, and their producers. A transaction that is
@@ -306,25 +314,27 @@ impl ProducerState {
         self.open.iter().map(|(first, id)| (*first, *id)).filter(move |(_, id)| !is_gone(*id))
     }
 
-    /// Returns the first offset of a transaction that is open, or whose outcome is not shown yet. A transaction does
-    /// not count if `is_decided` returns true for the id and the epoch of its producer and for its first offset.
+    /// Returns the first offset of the earliest transaction that is open, or whose outcome is not published yet. A
+    /// transaction does not count if `is_decided` returns true for the id and the epoch of its producer and for its
+    /// first offset.
     pub(crate) fn first_unstable(
         &self,
         log_start: Offset,
         is_decided: impl Fn(i64, i16, Offset) -> bool,
     ) -> Option<Offset> {
-        let hidden = self.hidden.iter().map(|(first, ..)| *first);
-        self.undecided(log_start, is_decided).map(|(first, _)| first).take(1).chain(hidden).min()
+        let unpublished = self.unpublished.iter().map(|(first, ..)| *first);
+        self.undecided(log_start, is_decided).map(|(first, _)| first).take(1).chain(unpublished).min()
     }
 
-    /// Returns the first offsets and the producers of all such transactions.
+    /// Returns the first offset and the producer id of each transaction that [`ProducerState::first_unstable`]
+    /// considers.
     pub(crate) fn unstable(
         &self,
         log_start: Offset,
         is_decided: impl Fn(i64, i16, Offset) -> bool,
     ) -> Vec<(Offset, i64)> {
-        let hidden = self.hidden.iter().map(|(first, id, _)| (*first, *id));
-        self.undecided(log_start, is_decided).chain(hidden).collect()
+        let unpublished = self.unpublished.iter().map(|(first, id, _)| (*first, *id));
+        self.undecided(log_start, is_decided).chain(unpublished).collect()
     }
 
     fn undecided(
@@ -374,8 +384,8 @@ impl ProducerState {
         self.threshold = EvictionThreshold(2 * self.producers.len().max(CLOSED_MAX));
     }
 
-    /// Returns true if there are so many producers that some should be removed. This is so rare that it costs
-    /// next to nothing per producer.
+    /// Returns true if closed producers should be evicted. The threshold is twice the size after the last eviction, so
+    /// the amortized cost for each producer is small.
     pub(crate) fn has_too_many(&self) -> bool {
         self.producers.len() > self.threshold.0
     }
@@ -403,9 +413,9 @@ impl ProducerEntry {
     }
 }
 
-/// Returns true if a batch continues where another one of the same producer ends, so that both can be written
-/// together. Less simple cases are checked when the first one is in the log.
-pub(crate) fn goes_on(before: &BatchHeader, header: &BatchHeader) -> bool {
+/// Returns true if a batch continues the sequence of `before`, a batch of the same producer, so that both can be
+/// written together. In all other cases it is checked after `before` is in the log.
+pub(crate) fn continues_sequence(before: &BatchHeader, header: &BatchHeader) -> bool {
     let transactional = |header: &BatchHeader| (header.is_transactional(), header.is_control());
     before.producer_epoch == header.producer_epoch
         && header.base_sequence == increment_sequence(before.last_sequence(), 1)

@@ -1,11 +1,11 @@
 //! What opening a partition has found and done, and the rule that distinguishes what a crash leaves from
 //! damage to committed data (rot).
 //!
-//! An invalid byte in the synced part is damage. So is one that is followed by more whole batches than a crash can
-//! leave unsynced. A `PageCache` topic has no such limit, so there the damage itself must tell. A power cut leaves
-//! pages that were never written: they have zeros, or the file ends before them. The log then ends at the first gap,
-//! whatever the time of the file, which a copy does not keep. Other wrong bytes before whole batches are damage, unless
-//! the machine is known to have restarted since: some file systems then show the old content of a block.
+//! An invalid byte in the synced part is damage. So is one that is followed by more valid batches than a crash can
+//! leave unsynced. A `PageCache` topic has no such limit, so there the kind of damage decides. A power cut leaves pages
+//! that were never written: they have zeros, or the file ends before them. The log then ends at the first gap, whatever
+//! the time of the file, which a copy does not keep. Other wrong bytes before valid batches are damage, unless the
+//! machine is known to have rebooted since: some file systems then expose the old content of a block.
 //!
 //! Bytes that cannot be read are never cut, because `logstead-committed` can be behind the committed end. A failed
 //! write can leave such bytes, so the thread whose sync fails cuts the log at its committed end
@@ -101,7 +101,7 @@ pub enum RecoveryEvent {
 }
 
 impl RecoveryEvent {
-    /// Returns false if the event only tidies up.
+    /// Returns false if the event is only a cleanup, which loses no records.
     pub(crate) fn is_loss(&self) -> bool {
         use RecoveryEvent::{LeftoverRemoved, SegmentSetAside, SwapFinished, SwapUndone};
         !matches!(
@@ -185,23 +185,24 @@ pub(in crate::log) enum Verdict {
     Rot,
 }
 
-/// Decides about invalid bytes. They are rot if the offset expected there is below the synced end (`proven`),
-/// or if whole batches reach further after them (`valid_behind`) than a crash can leave unsynced (`window`).
+/// Classifies invalid bytes. They are rot if the offset `expected` there is below the synced end (`proven`), or if
+/// valid batches reach further after them (`valid_after`, in bytes) than a crash can leave unsynced (`window`).
 pub(in crate::log) fn classify(
     expected: Offset,
     proven: Offset,
-    valid_behind: Option<u64>,
+    valid_after: Option<u64>,
     window: Option<u64>,
 ) -> Verdict {
-    let beyond_window = match (valid_behind, window) {
+    let beyond_window = match (valid_after, window) {
         (Some(bytes), Some(window)) => bytes > window,
         _ => false,
     };
     if expected < proven || beyond_window { Verdict::Rot } else { Verdict::Residue }
 }
 
-/// Returns how many bytes of whole batches a crash can leave after the bytes `bad` of a segment, or `None` for any
-/// number. They reach from where the offset `expected` should be to the end. `unsynced_window` is that of the topic.
+/// Returns how many bytes of valid batches a crash can leave after the start of the invalid bytes, or `None` for any
+/// number. `bad` is the byte range from where the offset `expected` should be to the end of the segment.
+/// `unsynced_window` is that of the topic, and `None` in a `PageCache` topic.
 pub(in crate::log) fn crash_window(
     storage: &dyn Storage,
     unsynced_window: Option<u64>,
@@ -220,9 +221,10 @@ pub(in crate::log) fn crash_window(
     Ok(Some(0))
 }
 
-/// Returns true if a page of the batch at the start of `bad` was not written back, or not since the batch was added.
+/// Returns true if the batch at the start of `bad` looks like the result of a power cut: the file ends inside it at a
+/// page boundary, or its part of some page is all zeros.
 fn lacks_page(file: &dyn File, bad: Range<u64>, expected: Offset) -> Result<bool> {
-    /// Larger pages consist of such ones.
+    /// Every larger page size is a multiple of this one.
     const PAGE_BYTES: u64 = 4_096;
     /// The base offset and the length, which does not count these bytes.
     const PREFIX_BYTES: usize = 12;
@@ -235,7 +237,7 @@ fn lacks_page(file: &dyn File, bad: Range<u64>, expected: Offset) -> Result<bool
     let length =
         if prefix.starts_with(&expected.to_be_bytes()) { u32::from_be_bytes([a, b, c, d]) } else { 0 };
     let claimed_end = bad.start + PREFIX_BYTES as u64 + u64::from(length);
-    // The length may be what is wrong.
+    // The length field may be the damaged part, so the batch ends at the next valid one at the latest.
     let next_batch = Scan::new(file, bad.start, bad.end).resync()?;
     let batch_end = claimed_end.min(next_batch.unwrap_or(u64::MAX));
     if batch_end > bad.end && bad.end.is_multiple_of(PAGE_BYTES) {
@@ -247,6 +249,7 @@ fn lacks_page(file: &dyn File, bad: Range<u64>, expected: Offset) -> Result<bool
         let next = (at + 1).next_multiple_of(PAGE_BYTES).min(bad.end);
         let (part, _) = page.split_at_mut((next - at) as usize);
         file.read_at(part, at)?;
+        // The high bytes of the base offset are legitimately zero.
         let is_start_of_offset = at == bad.start && expected.to_be_bytes().starts_with(part);
         if !is_start_of_offset && part.iter().all(|byte| *byte == 0) {
             return Ok(true);
@@ -265,19 +268,19 @@ pub(in crate::log) struct ValidBatches {
     pub(in crate::log) next_offset: Offset,
 }
 
-/// Returns how many bytes from the start of `bad` on reach to the last whole batch of a log, or `None` if none follows.
-/// `bad` ends with its segment, and `here` are the whole batches in it. `whole_in` finds those of a `later` segment,
-/// by its base and length. Zeros after the data of a segment do not count.
-pub(in crate::log) fn reach_of_whole(
+/// Returns the distance in bytes from the start of `bad` to the end of the log's last valid batch, or `None` if none
+/// follows. `bad` ends with its segment, and `here` describes the valid batches in it. `last_valid_in` finds those of a
+/// `later` segment, by its base and length. Zeros after the data of a segment do not count.
+pub(in crate::log) fn distance_to_last_valid(
     bad: Range<u64>,
     here: Option<ValidBatches>,
     later: &[(Offset, u64)],
-    whole_in: impl Fn(Offset, u64) -> Result<Option<ValidBatches>>,
+    last_valid_in: impl Fn(Offset, u64) -> Result<Option<ValidBatches>>,
 ) -> Result<Option<u64>> {
     let mut reach = here.map(|last| last.end.saturating_sub(bad.start));
     let mut passed = reach.unwrap_or(bad.end - bad.start);
     for &(base, len) in later.iter().filter(|(_, len)| *len > 0) {
-        match whole_in(base, len)? {
+        match last_valid_in(base, len)? {
             Some(last) => {
                 passed += last.end;
                 reach = Some(passed);
@@ -288,19 +291,19 @@ pub(in crate::log) fn reach_of_whole(
     Ok(reach)
 }
 
-/// Returns the whole batches in `bad`, which begins with an invalid byte, with offsets from `expected` on.
-pub(in crate::log) fn whole_behind(
+/// Finds the last valid batch with offsets from `expected` on in `bad`, which begins with an invalid byte.
+pub(in crate::log) fn last_valid_after(
     segment: &Segment,
     bad: Range<u64>,
     expected: Offset,
 ) -> Result<Option<ValidBatches>> {
     let file = segment.file(Open::Read)?;
-    last_whole(segment.scan(file.as_ref(), bad.start, bad.end), segment.base(), expected)
+    last_valid(segment.scan(file.as_ref(), bad.start, bad.end), segment.base(), expected)
 }
 
 /// Returns the last whole batch that `scan` finds and that can belong to the segment with this base, after the
 /// batches below `expected`. A crash can also leave copies of older batches, which do not count.
-pub(in crate::log) fn last_whole(
+pub(in crate::log) fn last_valid(
     mut scan: Scan<'_>,
     base: Offset,
     expected: Offset,
@@ -308,7 +311,7 @@ pub(in crate::log) fn last_whole(
     let mut whole = None;
     loop {
         match scan.next(true)? {
-            Step::Batch { header, .. } if is_of(base, &header, expected) => {
+            Step::Batch { header, .. } if can_belong_to(base, &header, expected) => {
                 whole = Some(ValidBatches { end: scan.position(), next_offset: header.next_offset() });
             }
             Step::Batch { .. } => {}
@@ -320,7 +323,7 @@ pub(in crate::log) fn last_whole(
 }
 
 /// Returns true if a batch can belong to the segment, after the batches below `expected`.
-fn is_of(base: Offset, header: &BatchHeader, expected: Offset) -> bool {
+fn can_belong_to(base: Offset, header: &BatchHeader, expected: Offset) -> bool {
     header.base_offset >= expected && header.last_offset() - base <= Offset::from(i32::MAX)
 }
 
@@ -330,7 +333,8 @@ pub(in crate::log) fn is_whole(segment: &Segment, bytes: Range<u64>, expected: O
     Ok(matches!(scan.next(true)?, Step::Batch { header, .. } if header.base_offset == expected))
 }
 
-/// Copies the bytes from `position` to `len` of a segment to a separate file, durably, before they are cut.
+/// Copies the bytes from `position` to `len` of a segment to a quarantine file, durably, before they are truncated.
+/// Returns its path.
 pub(in crate::log) fn set_aside(
     storage: &dyn Storage,
     dir: &Path,
@@ -338,14 +342,14 @@ pub(in crate::log) fn set_aside(
     position: u64,
     len: u64,
 ) -> Result<PathBuf> {
-    const PIECE_BYTES: u64 = 1 << 20;
+    const CHUNK_BYTES: u64 = 1 << 20;
     let to = dir.join(name::quarantine(segment.base(), position));
     let copy = storage.open(&to, Open::Truncate)?;
-    let mut piece = vec![0; usize::try_from(PIECE_BYTES.min(len - position)).unwrap_or(0)];
+    let mut chunk = vec![0; usize::try_from(CHUNK_BYTES.min(len - position)).unwrap_or(0)];
     let mut at = position;
     while at < len {
-        let read = segment.file(Open::Write)?.read_at(&mut piece, at)?;
-        let bytes = piece.get(..read.min(usize::try_from(len - at).unwrap_or(read))).unwrap_or_default();
+        let read = segment.file(Open::Write)?.read_at(&mut chunk, at)?;
+        let bytes = chunk.get(..read.min(usize::try_from(len - at).unwrap_or(read))).unwrap_or_default();
         if bytes.is_empty() {
             break;
         }

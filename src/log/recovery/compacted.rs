@@ -1,7 +1,7 @@
-//! Notices lost records where compactions and erasures have left gaps between offsets. There the offsets prove nothing,
-//! so the other files of a segment must: its digest, its index, and the end of the compacted part.
+//! Detects lost records where compactions and erasures have left gaps between offsets. There a gap proves no loss, so
+//! other files must: a segment's digest, its index, and the end of the compacted part.
 //!
-//! A broker that compacts a log leaves the files of this crate behind. So they count only if no broker has used the
+//! A broker that compacts a log does not update the files of this crate. So they count only if no broker has used the
 //! store.
 
 use super::classify::RecoveryEvent;
@@ -16,8 +16,8 @@ use crate::sync::Arc;
 use crate::types::Offset;
 
 impl Opening<'_> {
-    /// Compares the `.log` files with the other files of the directory. Returns the bases of missing ones, whose other
-    /// files must stay.
+    /// Compares the `.log` files with their digests and indexes, and records missing or changed segments in
+    /// `compacted`. Returns the bases of the missing ones, whose other files must be kept.
     pub(super) fn survey_compacted(&mut self) -> Result<SortedSet<Offset>> {
         if !self.hints.is_created_here {
             return Ok(SortedSet::new());
@@ -31,7 +31,7 @@ impl Opening<'_> {
         let mut found = CompactedPart::default();
         if sparse_below > 0 && origin::is_of_ours(storage, &self.env.root)? {
             found.missing.extend(&lost);
-            // A compaction ends where a segment begins.
+            // The compacted part always ends at the base of a segment, so that segment must exist.
             found.missing.extend(Some(sparse_below).filter(|base| bases.binary_search(base).is_err()));
             let swap = cleaned.swap;
             let is_exchanged = |base| swap.is_some_and(|swap| (swap.base..swap.end).contains(&base));
@@ -42,18 +42,20 @@ impl Opening<'_> {
                 match (Digested::read(storage, &self.dir, base, len)?, bases.get(i + 1)) {
                     (None, _) => {}
                     (Some(Digested::WithoutGaps), _) => drop(found.without_gaps.insert(base)),
-                    (Some(Digested::Compacted(told)), Some(next)) => {
-                        if told != len {
-                            found.changed.insert(base, told);
+                    (Some(Digested::Compacted(compacted_len)), Some(next)) => {
+                        if compacted_len != len {
+                            found.changed.insert(base, compacted_len);
                         }
                         if base >= sparse_below {
-                            // The file that says how far compactions went is older than this segment.
+                            // The manifest is older than this compacted segment, so extend the compacted part over it.
                             cleaned.sparse_below = *next;
                         }
                     }
-                    (Some(Digested::Compacted(told)), None) if told == len => found.has_last = true,
+                    (Some(Digested::Compacted(compacted_len)), None) if compacted_len == len => {
+                        found.has_last = true
+                    }
                     (Some(Digested::Compacted(_)), None) if self.env.is_read_only() => {}
-                    // The segment is going to grow, so the digest would never fit.
+                    // The last segment is going to be appended to, so its digest would never match.
                     (Some(Digested::Compacted(_)), None) => {
                         storage.remove_file(&self.dir.join(name::digest(base)))?
                     }
@@ -78,7 +80,8 @@ impl Opening<'_> {
         Ok(lost)
     }
 
-    /// Tells the segments behind which records are lost, so that reads return errors there.
+    /// Marks the segments that were truncated or replaced, or are followed by a missing one, so that reads return
+    /// errors there. Reports each as rot.
     pub(super) fn record_losses(&mut self, segments: &[Arc<Segment>]) -> Result<()> {
         for (segment, next) in segments.iter().zip(segments.iter().skip(1)) {
             let file = segment.path();
@@ -91,7 +94,7 @@ impl Opening<'_> {
                 && !segment.is_contiguous()
             {
                 match segment.find(base) {
-                    // The missing segment has become a part of this one.
+                    // The missing segment was merged into this one.
                     Ok(Some(_)) => continue,
                     Ok(None) | Err(Fault::Bytes { .. }) => segment.set_lost_from(base),
                     Err(Fault::Disk(error)) => return Err(error),

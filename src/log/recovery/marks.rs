@@ -4,7 +4,7 @@
 //! Invariants:
 //! - Nothing is changed, and no segment is scanned.
 //! - A mark with a checksum is preferred to one of Kafka's files, and the file that differs is named.
-//! - A damaged file counts as missing. An error that passes is returned, and says nothing about the file.
+//! - A damaged file counts as missing. A transient error is returned, because it says nothing about the file.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ use crate::types::Offset;
 pub(crate) struct OpenHints {
     pub(crate) recovery_point: Option<Offset>,
     pub(crate) log_start: Option<Offset>,
-    /// Whether the store was closed in order.
+    /// Whether the store was shut down cleanly.
     pub(crate) clean: bool,
     /// Whether this crate has created the topic. Then only compactions leave gaps between offsets.
     pub(crate) is_created_here: bool,
@@ -35,8 +35,8 @@ pub(crate) struct OpenHints {
 }
 
 impl OpenHints {
-    /// Returns the hints for this moment. A read-only store has no lock, so it must ask each time whether the store is
-    /// still closed.
+    /// Returns the hints with an up-to-date `clean`. A read-only store holds no lock, so it must check the
+    /// clean-shutdown mark each time.
     pub(in crate::log) fn now(&self, env: &LogEnv) -> Result<OpenHints> {
         let clean = self.clean || env.is_read_only() && is_marked_clean(env.storage.as_ref(), &env.root)?;
         Ok(OpenHints { clean, ..self.clone() })
@@ -52,7 +52,7 @@ impl OpenHints {
 /// How the directory of a partition is listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Listing {
-    /// Nobody changes it, or it does not matter if a segment is missed.
+    /// One listing: no writer changes the directory, or it does not matter if a segment is missed.
     Once,
     /// A writer may change it. The segments that are found have no gap, and reach the committed end.
     BesideWriter,
@@ -63,7 +63,8 @@ pub(crate) enum Listing {
 pub(crate) struct WrongMark {
     pub(crate) file: PathBuf,
     pub(crate) why: String,
-    /// It says that records were deleted, and may be right. Others are simply written again.
+    /// Whether the file says that records were deleted and may be right, so that the user must decide. Other wrong
+    /// files are simply rewritten.
     pub(crate) needs_decision: bool,
 }
 
@@ -82,7 +83,7 @@ pub(crate) struct Marks {
     pub(crate) proven_end: Option<Offset>,
     /// The committed end that a writer has published.
     pub(crate) committed: Option<Committed>,
-    /// How the log ended at the last orderly stop, if the store has not changed since.
+    /// Where the log ended at the last clean shutdown, if the store has not changed since.
     pub(crate) stop: Option<Stop>,
     /// What was compacted, and the exchange of segments that is under way.
     pub(crate) cleaned: Cleaned,
@@ -118,7 +119,8 @@ impl Marks {
                     marks.read_cleaned(storage)?;
                 }
             }
-            // A writer publishes an end after it has made the segment, and a start before it removes one.
+            // The committed end is read before the listing and the start after it, because a writer publishes an end
+            // after it has created the segment, and a start before it removes one.
             Listing::BesideWriter => {
                 marks.read_end(storage)?;
                 marks.read_cleaned(storage)?;
@@ -153,7 +155,7 @@ impl Marks {
         self.lost_before(first).map_or(self.start.unwrap_or(0).max(first), |lost| lost.start)
     }
 
-    /// Returns the offsets that no mark calls deleted, although the first segment has this base.
+    /// Returns the lost offsets before the first segment, whose base is `first`: those that no mark declares deleted.
     pub(crate) fn lost_before(&self, first: Offset) -> Option<Range<Offset>> {
         if !self.hints.is_created_here || self.highest_start()? >= first {
             return None;
@@ -180,7 +182,7 @@ impl Marks {
         }
     }
 
-    /// Returns the bases and lengths of the other segments.
+    /// Returns the bases and lengths of the segments that are not [deleted](Self::deleted_logs).
     pub(crate) fn live_logs(&self) -> &[(Offset, u64)] {
         self.logs.get(self.deleted_logs()..).unwrap_or_default()
     }
@@ -207,12 +209,14 @@ impl Marks {
         self.dir.with_file_name(name)
     }
 
-    /// Files below this offset may be gone. A writer changes the leader epochs before the store's offset file.
+    /// Returns the highest start that any file names; files below it may be gone. It includes the leader epochs, which
+    /// a writer changes before the store's offset file.
     fn highest_start(&self) -> Option<Offset> {
         self.start.max(first_of(self.epochs.as_deref()))
     }
 
-    /// Returns the content of a file, or `None` if it cannot be used.
+    /// Returns the content of a file. If it cannot be used, records the error in `unreadable` and returns `None`. A
+    /// transient error is returned.
     fn keep_error<T>(&mut self, name: &'static str, read: Result<T>) -> Result<Option<T>> {
         match read {
             Err(error) if !error.is_passing() => {
@@ -242,12 +246,13 @@ impl Marks {
         Ok(())
     }
 
-    /// If files are created during a listing, it may contain later ones and miss earlier ones. So there are two: the
-    /// second one has every segment up to the newest of the first one, and the final lengths of the closed ones.
+    /// Lists a directory that a writer may be changing. If files are created during a listing, it may contain later
+    /// ones and miss earlier ones. So there are two: the second one has every segment up to the newest of the first
+    /// one, and the final lengths of the closed ones.
     fn list_beside_writer(&mut self, storage: &dyn Storage) -> Result<()> {
         let mut first = storage.list(&self.dir)?;
         self.entries = storage.list(&self.dir)?;
-        // A deletion may have taken all segments of the first listing.
+        // Retention may have deleted all segments of the first listing. Then list again.
         while let Some(newest) = first.iter().filter_map(base_of).max()
             && self.entries.iter().all(|entry| base_of(entry) != Some(newest))
         {
@@ -266,10 +271,11 @@ impl Marks {
         Ok(())
     }
 
+    /// Fills `logs` from the listing, as if an exchange in progress were complete.
     fn find_logs(&mut self) {
         if let Some(swap) = self.cleaned.swap {
             let log = name::log(swap.base);
-            if let Some(moving) = compact::see_exchange(swap, &mut self.entries) {
+            if let Some(moving) = compact::apply_exchange_to_listing(swap, &mut self.entries) {
                 self.stand_in = Some((swap.base, moving.into()));
             } else if !self.has(&format!("{log}{}", compact::CLEANED)) {
                 // The other new files get their regular names after the `.log`.
@@ -291,6 +297,7 @@ impl Marks {
         }
     }
 
+    /// Sets `start` from the three files that name it, and records one that contradicts the others in `wrong`.
     fn find_start(&mut self) {
         let offset_file = self.hints.log_start;
         if !self.hints.is_created_here {
@@ -302,7 +309,8 @@ impl Marks {
         self.start = sources.start(&bases);
         let mut wrong = sources.unconfirmed(&bases);
         let needs_decision = wrong.is_some();
-        // The files also differ while a writer changes them, and after a crash.
+        // A mere difference counts only after a clean shutdown: the files also differ while a writer changes them, and
+        // after a crash.
         if !needs_decision && self.hints.clean {
             wrong = sources.difference(&bases);
         }
@@ -312,6 +320,8 @@ impl Marks {
         }
     }
 
+    /// Sets `proven_end` to the higher of the recovery point and the committed end, unless a checksummed end that
+    /// matches the last segment overrides a higher recovery point.
     fn find_proven_end(&mut self, storage: &dyn Storage) -> Result<()> {
         self.proven_end = self.hints.recovery_point.max(self.committed.map(|end| end.end_offset));
         if let Some(stop) = self.stop {
@@ -325,8 +335,8 @@ impl Marks {
         Ok(())
     }
 
-    /// Returns true if nothing follows a committed end, apart from the zeros that a writer puts ahead of its data.
-    /// Otherwise a power cut may only have brought an earlier end back.
+    /// Returns true if nothing follows a committed end, apart from preallocated zeros. If something does, the end may
+    /// just be stale after a power cut.
     fn is_last_byte(&self, storage: &dyn Storage, end: Committed) -> Result<bool> {
         let position = u64::from(end.position);
         let Some(&(base, len)) = self.logs.last() else { return Ok(false) };
@@ -338,7 +348,8 @@ impl Marks {
         Ok(matches!(unless_lost(step)?, Some(Step::End)))
     }
 
-    /// Takes an end that has a checksum and fits the last segment. A lower recovery point is only out of date.
+    /// Sets `proven_end` to an end that has a checksum and matches the last segment. A higher recovery point is
+    /// reported as wrong; a lower one is only out of date.
     fn prefer_end(&mut self, end: Offset) {
         if let Some(point) = self.proven_end.filter(|point| *point > end) {
             let partition = self.dir.file_name().unwrap_or_default().display();
@@ -356,9 +367,9 @@ impl Marks {
 pub(crate) const WITHOUT_LOG: &str = "the file is missing, and with it its records; restore it, or delete the other \
                                       files with its number to go on without them";
 
-/// Returns the bases of segments whose `.log` is missing, although their digest or their filled index is there. A
-/// deletion removes the `.log` first too, but only below `start`. `bases` are those of the existing `.log` files, in
-/// increasing order.
+/// Returns the bases of segments whose `.log` is missing, although their digest or a non-empty time index exists. Those
+/// below `start` do not count, because a deletion also removes the `.log` first. `bases` are those of the existing
+/// `.log` files, in increasing order.
 pub(crate) fn without_log(
     entries: &[Entry],
     bases: &[Offset],

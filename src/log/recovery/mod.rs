@@ -1,4 +1,4 @@
-//! Opens a partition: finds out where its log starts and ends, and what a crash has left.
+//! Recovery of a partition: determines where its log starts and ends, and cleans up after a crash.
 
 pub(super) mod classify;
 mod compacted;

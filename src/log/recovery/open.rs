@@ -1,4 +1,4 @@
-//! Opens a partition. After a clean stop its files are trusted; otherwise they are checked.
+//! Opens a partition. After a clean shutdown its files are trusted; otherwise they are checked.
 //!
 //! What is proven to be synced (by the recovery point or `logstead-committed`) is not checked again, as far
 //! as the index reaches. Every later batch is checked, read from the device and not from the cache, and the
@@ -7,7 +7,7 @@
 //! Invariants:
 //! - What recovery leaves is durable, including names, before it is available to readers.
 //! - If a recovery is interrupted, the next one has the same result as a single one, whatever was lost.
-//! - Nothing after a cut, or after a gap that a crash has left, is available to readers. It is set aside.
+//! - Nothing after a cut, or after a gap that a crash has left, is available to readers. It is quarantined.
 //! - Rot is reported and left as it is: no file with committed records is cut, emptied or removed.
 
 use std::ops::Range;
@@ -16,11 +16,12 @@ use std::path::Path;
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::compact::{self, Unsettled};
-use crate::log::flush::committed_file::{self, is_outlived, sync_unproven};
+use crate::log::flush::committed_file::{self, may_be_stale, sync_unproven};
 use crate::log::flush::late_index::LATE_BYTES_MAX;
 use crate::log::offset_files::LEADER_EPOCHS;
 use crate::log::recovery::classify::{
-    RecoveryEvent, ValidBatches, Verdict, classify, crash_window, is_whole, reach_of_whole, whole_behind,
+    RecoveryEvent, ValidBatches, Verdict, classify, crash_window, distance_to_last_valid, is_whole,
+    last_valid_after,
 };
 use crate::log::recovery::marks::{Listing, Marks, OpenHints};
 use crate::log::{LogCore, LogEnv};
@@ -41,7 +42,7 @@ const CLOSED_MAX: usize = 64;
 /// The largest total size of these segments. Their indexes are in memory until they are written.
 const CLOSED_BYTES_MAX: u64 = 64 << 20;
 
-/// The cache drops only whole groups of pages. This is a multiple of their size.
+/// The page cache evicts only whole groups of pages. This is a multiple of their size.
 const CACHE_UNIT_BYTES: u64 = 32 << 20;
 
 /// The result of reading a segment.
@@ -50,7 +51,7 @@ struct ScannedSegment {
     next_offset: Offset,
     /// Whether committed bytes are damaged.
     rotten: bool,
-    /// Whether the log ends here, because what comes after it does not follow.
+    /// Whether the log ends in this segment, so that later segments are dropped.
     cut: bool,
     /// The damaged bytes after the last whole batch. Empty if there are none.
     bad_end: Range<u64>,
@@ -69,6 +70,7 @@ pub(in crate::log) struct CompactedPart {
     pub(super) has_last: bool,
 }
 
+/// The state of the recovery of one partition.
 pub(in crate::log) struct Opening<'c> {
     pub(in crate::log) env: &'c LogEnv,
     pub(in crate::log) topic: &'c TopicName,
@@ -82,8 +84,8 @@ pub(in crate::log) struct Opening<'c> {
     pub(in crate::log) proven: Offset,
     /// Where readers of committed records must stop, if a writer has published that.
     pub(in crate::log) limit: Option<Offset>,
-    /// See [`is_outlived`].
-    is_outlived: bool,
+    /// See [`may_be_stale`].
+    may_be_stale: bool,
     /// A file name that shows that segments are being exchanged.
     pub(in crate::log) in_flux: Option<String>,
     pub(in crate::log) compacted: CompactedPart,
@@ -121,7 +123,8 @@ fn read_marks(
     }
     check_readable(&marks)?;
     if marks.has_exchange() || marks.deleted_logs() > 0 {
-        // Files are about to be removed on the word of a mark, whose name a killed writer may not have synced.
+        // Files are about to be removed because of a mark. Sync its directory entry first, which a killed writer may
+        // not have done.
         storage.sync_dir(dir)?;
     }
     if marks.has_exchange() || marks.error_of(compact::FILE_NAME).is_some() {
@@ -131,11 +134,13 @@ fn read_marks(
     Ok(marks)
 }
 
-/// Returns an error if a mark is out of reach that may be right, and whose content no other file has.
+/// Returns the error of an unreadable mark, unless recovery can do without it: the leader epochs, or a corrupt file
+/// other than `logstead-committed`.
 fn check_readable(marks: &Marks) -> Result<()> {
     for (name, error) in &marks.unreadable {
-        let is_replaced = *name == LEADER_EPOCHS || error.is_corrupt() && *name != committed_file::FILE_NAME;
-        if !is_replaced {
+        let is_dispensable =
+            *name == LEADER_EPOCHS || error.is_corrupt() && *name != committed_file::FILE_NAME;
+        if !is_dispensable {
             return Err(error.clone());
         }
     }
@@ -153,8 +158,9 @@ impl<'c> Opening<'c> {
         pins: &Arc<Pins>,
     ) -> Result<Self> {
         let dir: Arc<Path> = env.root.join(format!("{topic}-{partition}")).into();
-        // Asked first, because a recovery that ends meanwhile publishes a later end.
-        let was_outlived = env.shows(ReadVisibility::Committed) && is_outlived(env.storage.as_ref(), &dir)?;
+        // Checked before the marks are read, because a recovery that ends meanwhile publishes a later end.
+        let was_stale =
+            env.has_visibility(ReadVisibility::Committed) && may_be_stale(env.storage.as_ref(), &dir)?;
         let mut events = Vec::new();
         let marks = read_marks(env, &dir, &hints, &mut events).map_err(|unsettled| match unsettled {
             Unsettled::Disk(error) => error,
@@ -167,10 +173,10 @@ impl<'c> Opening<'c> {
             end if hints.is_created_here => end.max(marks.start).unwrap_or(0),
             end => end.unwrap_or(0),
         };
-        let is_told = marks.committed.is_some() && env.shows(ReadVisibility::Committed);
-        let is_outlived = is_told && was_outlived;
+        let has_committed_end = marks.committed.is_some() && env.has_visibility(ReadVisibility::Committed);
+        let may_be_stale = has_committed_end && was_stale;
         let mut limit = None;
-        if is_told && !is_outlived {
+        if has_committed_end && !may_be_stale {
             // The committed end that was read may be from before a crash, and so older than a compaction.
             limit = Some(proven.max(marks.cleaned.needed_to));
         }
@@ -185,7 +191,7 @@ impl<'c> Opening<'c> {
             marks,
             proven,
             limit,
-            is_outlived,
+            may_be_stale,
             in_flux: None,
             compacted: CompactedPart::default(),
             seen_epoch: 0,
@@ -211,21 +217,24 @@ impl<'c> Opening<'c> {
     pub(in crate::log) fn segments(&mut self) -> Result<(Vec<Arc<Segment>>, Offset)> {
         let found = self.find_segments()?;
         self.record_losses(&found.0)?;
-        if self.is_outlived {
+        if self.may_be_stale {
             sync_unproven(self.env.storage.as_ref(), &self.dir, (&found.0, found.1), self.proven)?;
         }
-        if self.is_outlived && !is_outlived(self.env.storage.as_ref(), &self.dir)? {
+        if self.may_be_stale && !may_be_stale(self.env.storage.as_ref(), &self.dir)? {
             // Another process has opened the store for writing meanwhile, and may have appended records.
             self.in_flux = Some(committed_file::FILE_NAME.to_owned());
         }
         Ok(found)
     }
 
+    /// Builds the list of segments and returns it with the next offset. Proven segments are taken as they are. The
+    /// others are scanned in order, up to the first one in which the log ends; later ones are quarantined.
     fn find_segments(&mut self) -> Result<(Vec<Arc<Segment>>, Offset)> {
         self.survey()?;
         let found = self.without_deleted()?;
         let Some(last) = found.len().checked_sub(1) else {
-            // Without these files a new segment would hide the loss, as if retention had deleted the records.
+            // The whole directory is empty, although the log has had records. A new segment would hide the loss, as if
+            // retention had deleted them.
             let has_no_files =
                 self.hints.is_created_here && self.marks.epochs.is_none() && self.marks.committed.is_none();
             if has_no_files && let Some(end @ 1..) = self.hints.recovery_point {
@@ -240,7 +249,8 @@ impl<'c> Opening<'c> {
         } else {
             // Compacted segments were synced, whatever the offset file says.
             let compacted = found.partition_point(|(base, _)| self.may_have_gaps(*base)).min(last);
-            // A segment that ends exactly there may still have zeros after its data (`segment::preallocation`).
+            // A segment that ends exactly at `proven` is scanned too: it may still have preallocated zeros after its
+            // data (`segment::preallocation`).
             found.partition_point(|(base, _)| *base < self.proven).saturating_sub(1).max(compacted)
         };
         let mut segments: Vec<Arc<Segment>> = Vec::with_capacity(found.len());
@@ -258,7 +268,9 @@ impl<'c> Opening<'c> {
                 }
                 segment.seal();
                 if self.may_lack_index(base, next_base) {
-                    // If this fails, it fails again when the indexes are needed, and is reported then.
+                    // The last proven segment may have had its index syncs deferred (`flush::late_index`), so its
+                    // indexes are rebuilt. Errors are ignored: they recur when the indexes are needed, and are reported
+                    // then.
                     let is_late = i + 1 == first_unproven
                         && len <= LATE_BYTES_MAX
                         && next_base > self.hints.recovery_point;
@@ -268,25 +280,26 @@ impl<'c> Opening<'c> {
             }
             let later = found.get(i + 1..).unwrap_or_default();
             let next_base = later.first().map(|next| next.0);
-            let mut walked = self.walk(&segment, len, later)?;
-            next_offset = walked.next_offset;
-            segment.set_end(walked.end);
+            let mut scanned = self.scan_segment(&segment, len, later)?;
+            next_offset = scanned.next_offset;
+            segment.set_end(scanned.end);
             segment.ends_before(next_offset);
-            if !walked.cut && next_base.is_some_and(|next| segment.is_contiguous() && next != next_offset) {
-                walked.cut = self.ends_before_gap(&segment, &walked, later)?;
+            if !scanned.cut && next_base.is_some_and(|next| segment.is_contiguous() && next != next_offset) {
+                scanned.cut = self.ends_before_gap(&segment, &scanned, later)?;
             }
-            if next_base == Some(next_offset) && walked.end < len && !self.env.is_read_only() {
-                // A crash came before the zeros ahead of the data were durably cut.
-                segment.cut_keeping_time(|file| file.set_len(walked.end))?;
+            if next_base == Some(next_offset) && scanned.end < len && !self.env.is_read_only() {
+                // A crash came before the preallocated zeros of this closed segment were durably truncated.
+                segment.cut_keeping_time(|file| file.set_len(scanned.end))?;
                 segment.file(Open::Write)?.sync_data()?;
             }
-            let is_last = i == last || walked.cut;
-            if walked.cut {
+            let is_last = i == last || scanned.cut;
+            if scanned.cut {
                 self.set_aside_all(later)?;
             }
-            if is_last && !walked.rotten {
+            if is_last && !scanned.rotten {
                 if next_base.is_some() && !self.env.is_read_only() {
-                    // It was read as a closed segment, and the index files of those are written later.
+                    // The segment was scanned as a closed one, whose index files are written later, but it becomes the
+                    // active one.
                     segment.sync_index()?;
                 }
                 break;
@@ -347,6 +360,9 @@ impl<'c> Opening<'c> {
         !has_both_files || !is_durable
     }
 
+    /// The last step of recovery: checks the end of the log against its start, its proven end and the last stop, and
+    /// prepares the active segment for appends. If committed records are missing at the end, it begins a new segment
+    /// after them.
     fn finish(
         &mut self,
         segments: Vec<Arc<Segment>>,
@@ -377,13 +393,13 @@ impl<'c> Opening<'c> {
             self.events.push(RecoveryEvent::Rot { file: last.path(), position, why });
         }
         if segments.is_empty() {
-            return self.fresh(next_offset);
+            return self.new_empty_segment(next_offset);
         }
         if self.compacted.has_last
             && !self.env.is_read_only()
             && let Some(last) = segments.last()
         {
-            // Its digest would not know new batches.
+            // The last segment was compacted, and its digest would not cover new batches. Begin a new one.
             last.seal();
             return self.skip_damage(segments, next_offset.max(self.marks.cleaned.sparse_below));
         }
@@ -392,7 +408,7 @@ impl<'c> Opening<'c> {
         {
             let file = active.file(Open::Write)?;
             if file.len()? > active.written() {
-                // Zeros that were written ahead of the data.
+                // Truncate the preallocated zeros.
                 active.cut_keeping_time(|file| file.set_len(active.written()))?;
             }
             if !self.hints.clean {
@@ -431,7 +447,7 @@ impl<'c> Opening<'c> {
     }
 
     /// Creates a log with one empty segment.
-    fn fresh(&self, base: Offset) -> Result<(Vec<Arc<Segment>>, Offset)> {
+    fn new_empty_segment(&self, base: Offset) -> Result<(Vec<Arc<Segment>>, Offset)> {
         if self.env.is_read_only() {
             let segment = self.segment(base);
             segment.begin_index();
@@ -443,22 +459,31 @@ impl<'c> Opening<'c> {
         Ok((vec![Arc::new(segment)], base))
     }
 
-    /// Reads the batches of a segment after the proven part, and decides where it ends.
-    fn walk(&mut self, segment: &Segment, len: u64, later: &[(Offset, u64)]) -> Result<ScannedSegment> {
+    /// Scans and indexes the batches of a segment after the proven part, and determines where it ends. Invalid bytes
+    /// are truncated if a crash has left them, and reported as rot otherwise. `later` has the bases and lengths of the
+    /// following segments.
+    fn scan_segment(
+        &mut self,
+        segment: &Segment,
+        len: u64,
+        later: &[(Offset, u64)],
+    ) -> Result<ScannedSegment> {
         let how = if self.env.is_read_only() { Open::Read } else { Open::Write };
         let is_recovering = !self.env.is_read_only() && !self.hints.clean;
         if how == Open::Write
             && (self.shared.remove(&segment.base()) || is_recovering && self.is_mapped(segment)?)
         {
-            // The file may be cut here or grow, which must not affect its other names or the maps of readers.
-            // Mapped pages also stay in the page cache, whether the device has them or not; the copy is synced.
+            // Replace the file by a private copy. It may be truncated here or grow, which must not affect its hard
+            // links or the maps of readers. Mapped pages also stay in the page cache, whether the device has them or
+            // not; the copy is synced.
             detach(self.env.storage.as_ref(), &segment.path(), len)?;
         }
         let file = segment.file(how)?;
         let slot = self.marks.committed.filter(|slot| slot.segment_base == segment.base());
         let proven_bytes = slot.map_or(0, |slot| u64::from(slot.position));
-        if is_recovering || self.is_outlived && len > proven_bytes {
-            // After a failed sync, the cache has bytes that the device lacks and that no later sync writes.
+        if is_recovering || self.may_be_stale && len > proven_bytes {
+            // Evict the unproven part from the page cache: after a failed sync, the cache has bytes that the device
+            // lacks and that no later sync writes.
             match proven_bytes.min(len) / CACHE_UNIT_BYTES * CACHE_UNIT_BYTES {
                 0 => file.drop_cache()?,
                 from => file.release(from..len + CACHE_UNIT_BYTES),
@@ -481,7 +506,7 @@ impl<'c> Opening<'c> {
         let mut batches = if is_recovering { batches.reading_ahead() } else { batches };
         let mut rotten = false;
         // The last whole batch after the first damage.
-        let mut last_whole = None;
+        let mut last_valid = None;
         let mut bad_end = 0..0;
         loop {
             if self.limit.is_some_and(|limit| expected >= limit) {
@@ -502,10 +527,10 @@ impl<'c> Opening<'c> {
                     self.has_markers |= header.is_control();
                 }
                 Found::Damage { position, why } => {
-                    if last_whole.is_none_or(|last: ValidBatches| last.end <= position) {
-                        last_whole = whole_behind(segment, position..len, expected)?;
+                    if last_valid.is_none_or(|last: ValidBatches| last.end <= position) {
+                        last_valid = last_valid_after(segment, position..len, expected)?;
                     }
-                    if self.cut_or_report(segment, expected, position..len, last_whole, later, why)? {
+                    if self.cut_or_report(segment, expected, position..len, last_valid, later, why)? {
                         return Ok(ScannedSegment {
                             end: position,
                             next_offset: expected,
@@ -518,9 +543,9 @@ impl<'c> Opening<'c> {
                     bad_end = position..len;
                 }
                 Found::End => {
-                    // A whole batch that is not known to be in its place may still have the offsets that it
-                    // claims.
-                    let claimed = match last_whole {
+                    // A valid batch after the damage may really have the offsets that it claims, even if that cannot be
+                    // confirmed. So they are not reused.
+                    let claimed = match last_valid {
                         Some(last) if !bad_end.is_empty() => last.next_offset,
                         _ => 0,
                     };
@@ -544,17 +569,17 @@ impl<'c> Opening<'c> {
 
     /// Returns the offset after the last batch of the last segment, if it is known.
     fn known_end(&self, segment: &Segment, len: u64) -> Option<Offset> {
-        let told = self
+        let from_committed = self
             .marks
             .committed
             .filter(|slot| slot.segment_base == segment.base() && u64::from(slot.position) <= len);
         let at_stop = Some(self.proven).filter(|end| self.hints.clean && *end != Offset::MAX);
-        told.map(|slot| slot.end_offset).or(at_stop)
+        from_committed.map(|slot| slot.end_offset).or(at_stop)
     }
 
-    /// Decides about the bytes in `bad`, which begin with an invalid one and reach to the segment's end. If a
-    /// crash has left them, cuts them off and returns true; otherwise reports them as rot. `whole` describes
-    /// the whole batches among them.
+    /// Classifies the bytes in `bad`, which begin with an invalid one and reach to the segment's end. If a crash has
+    /// left them, truncates them and returns true; otherwise reports them as rot. `whole` describes the valid batches
+    /// among them.
     fn cut_or_report(
         &mut self,
         segment: &Segment,
@@ -564,7 +589,8 @@ impl<'c> Opening<'c> {
         later: &[(Offset, u64)],
         why: Invalid,
     ) -> Result<bool> {
-        let behind = reach_of_whole(bad.clone(), whole, later, |base, len| self.whole_in(base, len))?;
+        let behind =
+            distance_to_last_valid(bad.clone(), whole, later, |base, len| self.last_valid_in(base, len))?;
         let mut verdict =
             classify(expected, self.proven, behind, self.window(segment, bad.clone(), expected)?);
         if self.env.is_read_only() && is_whole(segment, bad.clone(), expected)? {
@@ -586,8 +612,8 @@ impl<'c> Opening<'c> {
         }
     }
 
-    fn whole_in(&self, base: Offset, len: u64) -> Result<Option<ValidBatches>> {
-        whole_behind(&self.segment(base), 0..len, base)
+    fn last_valid_in(&self, base: Offset, len: u64) -> Result<Option<ValidBatches>> {
+        last_valid_after(&self.segment(base), 0..len, base)
     }
 
     /// Returns true if the log ends with this segment, because the next one does not follow it: a crash has
@@ -596,12 +622,12 @@ impl<'c> Opening<'c> {
     fn ends_before_gap(
         &mut self,
         segment: &Segment,
-        walked: &ScannedSegment,
+        scanned: &ScannedSegment,
         later: &[(Offset, u64)],
     ) -> Result<bool> {
-        let next_offset = walked.next_offset;
-        let behind = reach_of_whole(0..0, None, later, |base, len| self.whole_in(base, len))?;
-        let window = self.window(segment, walked.bad_end.clone(), next_offset)?;
+        let next_offset = scanned.next_offset;
+        let behind = distance_to_last_valid(0..0, None, later, |base, len| self.last_valid_in(base, len))?;
+        let window = self.window(segment, scanned.bad_end.clone(), next_offset)?;
         match classify(next_offset, self.proven, behind, window) {
             Verdict::Residue => Ok(true),
             Verdict::Rot => {
@@ -619,7 +645,7 @@ impl<'c> Opening<'c> {
     pub(in crate::log) fn leader_epoch(&self) -> i32 {
         match self.marks.epochs.as_ref().and_then(|epochs| epochs.last()) {
             Some(last) => last.0,
-            // The checksum does not cover this epoch, so it is only used if no other is known.
+            // The batch checksum does not cover the leader epoch, so that of the batches is only a fallback.
             None => self.seen_epoch,
         }
     }
@@ -643,8 +669,8 @@ impl<'c> Opening<'c> {
             if self.hints.is_created_here && self.proven != Offset::MAX { self.proven } else { 0 };
         // Never the base of the damaged segment, because creating that again would empty it.
         let base = next_offset.max(committed).max(segments.last().map_or(0, |last| last.base() + 1));
-        let (fresh, next_offset) = self.fresh(base)?;
-        segments.extend(fresh);
+        let (empty, next_offset) = self.new_empty_segment(base)?;
+        segments.extend(empty);
         Ok((segments, next_offset))
     }
 
@@ -657,7 +683,7 @@ impl<'c> Opening<'c> {
     ) -> Result<(Vec<Arc<Segment>>, Offset)> {
         let all: Vec<_> = segments.iter().map(|segment| (segment.base(), segment.written())).collect();
         self.set_aside_all(&all)?;
-        self.fresh(start)
+        self.new_empty_segment(start)
     }
 
     pub(in crate::log) fn interrupted(&self, name: &str) -> Error {
@@ -665,9 +691,9 @@ impl<'c> Opening<'c> {
         self.damaged(format!("{name} {why}"))
     }
 
-    /// The error for readers while segments are being exchanged. If this crate is exchanging them, that ends
-    /// soon, and the reader tries again.
-    pub(in crate::log) fn in_motion(&self, name: &str) -> Error {
+    /// Returns the error for a reader that has found the file `name` in flux. A change by this crate ends soon, so it
+    /// gets a "not found" error, after which the reader retries. A broker's unfinished swap is damage.
+    pub(in crate::log) fn in_flux_error(&self, name: &str) -> Error {
         if [compact::FILE_NAME, committed_file::FILE_NAME].contains(&name) {
             Error::io(&self.dir.join(name), "read", &std::io::ErrorKind::NotFound.into())
         } else {

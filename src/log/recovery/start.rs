@@ -110,25 +110,27 @@ impl StartSources<'_> {
     pub(super) fn unconfirmed(&self, bases: &[Offset]) -> Option<(&'static str, String)> {
         let start = self.start(bases).unwrap_or(0);
         let files = [(LEADER_EPOCHS, first_of(self.epochs)), (LOG_STARTS, self.offset_file)];
-        let (file, says) = files.into_iter().find_map(|(file, says)| {
+        let (file, claimed) = files.into_iter().find_map(|(file, claimed)| {
             // A start at a segment's base was left by a deletion that a crash has interrupted.
-            let says = says.filter(|says| *says > start && !bases.contains(says))?;
-            Some((file, says))
+            let claimed = claimed.filter(|claimed| *claimed > start && !bases.contains(claimed))?;
+            Some((file, claimed))
         })?;
         let why = format!(
-            "only this file says that the log starts at {says}, so it is ignored and the log starts at {start}; \
-             if the records before {says} were deleted, delete them again, otherwise delete this file"
+            "only this file says that the log starts at {claimed}, so it is ignored and the log starts at {start}; \
+             if the records before {claimed} were deleted, delete them again, otherwise delete this file"
         );
-        if self.own.is_none() { Some((file, why)) } else { None }
+        self.own.is_none().then_some((file, why))
     }
 
-    /// Returns a file that names another start, and the reason to report it. After an orderly stop there is none.
+    /// Returns a file that names another start, and the reason to report it. After a clean shutdown there should be
+    /// none.
     pub(super) fn difference(&self, bases: &[Offset]) -> Option<(&'static str, String)> {
         let start = self.start(bases).unwrap_or(0).max(bases.first().copied().unwrap_or(0));
         let files = [(LEADER_EPOCHS, first_of(self.epochs)), (LOG_STARTS, self.offset_file)];
-        let (file, says) =
-            files.into_iter().find_map(|(file, says)| Some((file, says.filter(|says| *says != start)?)))?;
-        Some((file, format!("it says that the log starts at {says}, but the log starts at {start}")))
+        let (file, claimed) = files
+            .into_iter()
+            .find_map(|(file, claimed)| Some((file, claimed.filter(|claimed| *claimed != start)?)))?;
+        Some((file, format!("it says that the log starts at {claimed}, but the log starts at {start}")))
     }
 }
 
@@ -173,8 +175,8 @@ impl Opening<'_> {
             return lost.start;
         }
         let own = self.marks.own_start;
-        // Recovery ignores a start after the log's end, because Kafka's files may be wrong. `logstead-start`
-        // is right: all remaining records were deleted.
+        // Recovery ignores a start after the log's end, because Kafka's files may be wrong. But `logstead-start` is
+        // trusted even then: all remaining records were deleted.
         let start = self.hints.log_start.max(own).unwrap_or(0).max(first);
         if !self.env.is_read_only() {
             self.repair_starts(segments, own, start);
@@ -188,8 +190,8 @@ impl Opening<'_> {
         is_behind && self.hints.is_created_here && !self.env.is_read_only()
     }
 
-    /// Repairs the files that contain the start, so that the loss of another one does no harm. If this fails,
-    /// the next open tries again, because nothing depends on it yet.
+    /// Rewrites `logstead-start` and the leader epochs if they do not name `start`, so that the loss of one file does
+    /// no harm. Errors are ignored: nothing depends on the repair yet, and the next open tries again.
     fn repair_starts(&mut self, segments: &[Arc<Segment>], own: Option<Offset>, start: Offset) {
         let begins_at = |offset| segments.iter().any(|segment| segment.base() == offset);
         let storage = self.env.storage.as_ref();
@@ -207,7 +209,7 @@ impl Opening<'_> {
             {
                 return;
             }
-            // The epochs in it may be wrong as well.
+            // The file's only epoch is not the one that recovery has seen, so prefer that of the batches.
             Some(epochs)
                 if epochs.len() == 1 && epochs.iter().all(|(epoch, _)| *epoch != self.seen_epoch) =>
             {
@@ -241,7 +243,7 @@ impl Opening<'_> {
         // Epochs never decrease, so if the first and the last are the same, all are.
         let first = segments.iter().find_map(epoch_of)?;
         let last = segments.iter().rev().find_map(epoch_of)?.max(self.seen_epoch);
-        if first == last { Some(first) } else { None }
+        (first == last).then_some(first)
     }
 }
 
@@ -249,25 +251,25 @@ pub(in crate::log) fn first_of(epochs: Option<&[(i32, Offset)]>) -> Option<Offse
     epochs.and_then(|epochs| epochs.first()).map(|(_, start)| *start)
 }
 
-/// Returns the start that Kafka's two files prove, in a log that this crate has created, or `None` if nothing
-/// is known to be deleted. `told` is from the offset file of log starts, and `bases` are the bases of the
-/// segments in increasing order.
+/// Returns the start that Kafka's two files prove, in a log that this crate has created, or `None` if nothing is known
+/// to be deleted. `checkpointed` is from the offset file of log starts, and `bases` are the bases of the segments in
+/// increasing order.
 ///
 /// The leader epochs change first. So if the two files differ, the lower start is the one that was reached.
 fn confirmed(
-    told: Option<Offset>,
+    checkpointed: Option<Offset>,
     epochs: Option<&[(i32, Offset)]>,
     mut bases: impl Iterator<Item = Offset>,
 ) -> Option<Offset> {
     let first = bases.next();
     let epochs = first_of(epochs);
-    if first.is_some() && (told == first || epochs == first) {
+    if first.is_some() && (checkpointed == first || epochs == first) {
         // Everything before the first segment is already gone.
         return first;
     }
-    match (told, epochs) {
-        (Some(told), Some(epochs)) => Some(told.min(epochs)),
-        (Some(told), None) => bases.find(|base| *base == told),
+    match (checkpointed, epochs) {
+        (Some(checkpointed), Some(epochs)) => Some(checkpointed.min(epochs)),
+        (Some(checkpointed), None) => bases.find(|base| *base == checkpointed),
         (None, _) => None,
     }
 }
@@ -303,8 +305,8 @@ mod tests {
         assert_eq!(confirmed(Some(92), Some(&[(0, 12)]), bases()), Some(12));
         assert_eq!(confirmed(Some(92), None, bases()), None);
         // Nothing comes before the first segment, so a file that names its base is right.
-        for (told, epochs) in [(Some(5), 1), (Some(1), 5), (None, 5), (Some(7), 5), (Some(5), 7)] {
-            assert_eq!(confirmed(told, Some(&[(0, epochs)]), [5, 9].into_iter()), Some(5));
+        for (checkpointed, epochs) in [(Some(5), 1), (Some(1), 5), (None, 5), (Some(7), 5), (Some(5), 7)] {
+            assert_eq!(confirmed(checkpointed, Some(&[(0, epochs)]), [5, 9].into_iter()), Some(5));
         }
     }
 

@@ -1,7 +1,7 @@
 //! Examines the directory of a log that is being opened, and removes from the log what recovery rejects.
 //!
 //! Invariants:
-//! - A file with records is never removed. It is set aside under a name that is not read.
+//! - A file with records is never removed. It is quarantined under a name that is not read.
 //! - In a read-only store nothing is changed.
 
 use crate::error::Result;
@@ -19,7 +19,8 @@ use crate::sync::Arc;
 use crate::types::Offset;
 
 impl Opening<'_> {
-    /// Takes note of the files in the directory. Removes what interrupted operations have left.
+    /// Classifies the files in the directory: records the indexes, snapshots and hard-linked segments, and removes what
+    /// interrupted operations have left. Sets `in_flux` if a read-only store finds an exchange in progress.
     pub(in crate::log) fn survey(&mut self) -> Result<()> {
         let storage = Arc::clone(&self.env.storage);
         if self.marks.is_moving {
@@ -76,7 +77,7 @@ impl Opening<'_> {
             return Ok(());
         }
         if self.marks.cleaned.sparse_below == Offset::MAX {
-            // It is not known which segments were compacted. The active one was not.
+            // The manifest is damaged, so it is not known which segments were compacted. Assume all but the active one.
             self.marks.cleaned.sparse_below = self.marks.logs.last().map_or(0, |last| last.0);
             if !self.env.is_read_only() {
                 self.marks.cleaned.write(storage.as_ref(), &self.dir)?;
@@ -97,7 +98,7 @@ impl Opening<'_> {
         Ok(())
     }
 
-    /// Returns what is known about the log's producers. Snapshots that do not belong to it are removed.
+    /// Returns the unloaded producer state with the list of valid snapshots. Removes stray and torn snapshots.
     pub(in crate::log) fn producers(
         &mut self,
         segments: &[Arc<Segment>],
@@ -114,12 +115,12 @@ impl Opening<'_> {
                 self.env.storage.remove_file(&self.dir.join(name::snapshot(offset)))?;
             }
             if is_beyond {
-                // If such a snapshot came back after a crash, it would be used for other records.
+                // If a snapshot beyond the end came back after a crash, it would be applied to other records.
                 self.env.storage.sync_dir(&self.dir)?;
             }
         }
-        // Done after a clean stop too: a roll does not sync its snapshot, and the power may fail soon after
-        // the stop.
+        // Torn snapshots are removed after a clean shutdown too: a roll does not sync its snapshot, and the power may
+        // fail soon after the shutdown.
         if !self.env.is_read_only() {
             snapshots.retain(|offset| self.keeps_snapshot(*offset));
         }
@@ -143,18 +144,20 @@ impl Opening<'_> {
         !torn || storage.remove_file(&path).is_err()
     }
 
+    /// Truncates a segment of `len` bytes at `position`, durably, and reports that. With `quarantines`, the bytes are
+    /// first copied to a quarantine file.
     pub(in crate::log) fn cut_tail(
         &mut self,
         segment: &Segment,
         position: u64,
         len: u64,
         why: Invalid,
-        keep: bool,
+        quarantines: bool,
     ) -> Result<()> {
         if self.env.is_read_only() {
             return Ok(());
         }
-        let quarantine = if keep {
+        let quarantine = if quarantines {
             Some(set_aside(self.env.storage.as_ref(), &self.dir, segment, position, len)?)
         } else {
             None
@@ -171,7 +174,7 @@ impl Opening<'_> {
         Ok(())
     }
 
-    /// Removes segments from the log by renaming them.
+    /// Removes segments from the log: quarantines those with data, and deletes the empty ones and all their indexes.
     pub(in crate::log) fn set_aside_all(&mut self, later: &[(Offset, u64)]) -> Result<()> {
         if later.is_empty() || self.env.is_read_only() {
             return Ok(());

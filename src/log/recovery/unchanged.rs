@@ -1,4 +1,5 @@
-//! Tells after a crash whether a partition is still as it was when it was last closed. Then it needs no recovery.
+//! Determines after a crash whether a partition is still as it was when it was last closed, so that it needs no
+//! recovery.
 //!
 //! The last step of closing a log writes a checksum of the listing of its directory to `logstead-committed`.
 //!
@@ -22,7 +23,8 @@ pub(crate) const CHECKED_PARTITIONS_MAX: usize = 64;
 /// also have a committed end.
 const NEW_PARTITION_FILES: usize = 5;
 
-/// The checksum includes what the store's offset files have to say, because these are written later.
+/// Returns a checksum of the names, lengths, inodes and times of `files`. It includes `offsets`, the recovery point and
+/// the log start, because the store's offset files are written later and may be stale.
 fn listing_sum(mut files: Vec<Entry>, offsets: [Option<Offset>; 2]) -> [u8; 4] {
     sort_by(&mut files, |one, other| one.name.cmp(&other.name));
     let mut sum = crc32fast::Hasher::new();
@@ -36,15 +38,17 @@ fn listing_sum(mut files: Vec<Entry>, offsets: [Option<Offset>; 2]) -> [u8; 4] {
     sum.finalize().to_be_bytes()
 }
 
+/// Writes the checksum of the directory listing to `logstead-committed`, if it has changed.
 pub(in crate::log) fn note_listing(log: &LogCore) -> Result<()> {
     let sum =
         listing_sum(log.env.storage.list(&log.dir)?, [Some(log.log_end()), log.log_start_to_remember()]);
     let file = log.env.storage.open(&log.dir.join(FILE_NAME), Open::Write)?;
-    let mut noted = [0; 4];
-    file.read_at(&mut noted, LISTING_AT)?;
-    if noted == sum { Ok(()) } else { file.write_hint(&sum, LISTING_AT) }
+    let mut stored = [0; 4];
+    file.read_at(&mut stored, LISTING_AT)?;
+    if stored == sum { Ok(()) } else { file.write_hint(&sum, LISTING_AT) }
 }
 
+/// Returns true if the partition was never written, or its listing has the checksum that its last close has stored.
 pub(crate) fn is_unchanged(storage: &dyn Storage, dir: &Path, hints: &OpenHints) -> Result<bool> {
     let files = storage.list(dir)?;
     let is_empty = |name: &String| files.iter().any(|file| file.name == *name && file.len == 0);
@@ -52,7 +56,7 @@ pub(crate) fn is_unchanged(storage: &dyn Storage, dir: &Path, hints: &OpenHints)
         let count = files.iter().filter(|file| file.name != FILE_NAME).count();
         return Ok(count == NEW_PARTITION_FILES && first_segment_files().iter().all(is_empty));
     }
-    let mut noted = [0; 4];
-    let read = storage.open(&dir.join(FILE_NAME), Open::Read)?.read_at(&mut noted, LISTING_AT)?;
-    Ok(read == noted.len() && noted == listing_sum(files, [hints.recovery_point, hints.log_start]))
+    let mut stored = [0; 4];
+    let read = storage.open(&dir.join(FILE_NAME), Open::Read)?.read_at(&mut stored, LISTING_AT)?;
+    Ok(read == stored.len() && stored == listing_sum(files, [hints.recovery_point, hints.log_start]))
 }

@@ -2,10 +2,11 @@
 //!
 //! Invariants:
 //! - A new start is durable before readers see it, and they see it before any file is removed.
-//! - If no segment is removed, `logstead-start` is enough for that, because recovery prefers it to Kafka's two files.
-//!   These follow within a second, and before the store is closed. Otherwise all files come first.
-//! - Before that, a snapshot of the producers at the first remaining segment is durable, if it may still be
-//!   needed.
+//! - If no segment is removed, writing `logstead-start` makes the start durable, because recovery prefers it to Kafka's
+//!   two files. These follow within a second, and before the store is closed. If segments are removed, all files are
+//!   written first.
+//! - Before the start is written, a snapshot of the producers at the first remaining segment is durable, if it may
+//!   still be needed.
 //! - Only closed, synced and committed segments are removed. The name of the active segment that remains is
 //!   durable.
 //! - Readers of a removed segment can continue: its file stays open, and the space is freed when the last one
@@ -54,7 +55,7 @@ pub(crate) struct LogStartMove {
     /// A reader at this position or a later one misses no record.
     records_end: Offset,
     /// Segments that begin below this offset are closed and synced, and no sync uses them any more.
-    settled: Offset,
+    synced_below: Offset,
     /// The new start is inside the first segment of a log of this crate, so Kafka's files are written later.
     pub(crate) is_inside: bool,
     /// No record was left after the new start.
@@ -64,6 +65,7 @@ pub(crate) struct LogStartMove {
 }
 
 impl LogStartMove {
+    /// Records the position of the hold that the move may override, so that deleting unread records is logged.
     pub(in crate::log) fn despite(self, held: Option<&Held>) -> Self {
         LogStartMove { held_at: held.map(|held| held.position), ..self }
     }
@@ -87,7 +89,8 @@ pub(crate) struct RetentionInput {
 }
 
 impl RetentionInput {
-    /// For a check that neither the program nor a lack of space has caused.
+    /// Enables the grace period [`NEW_RECORDS_MS`], for a check that neither the program nor a lack of space has
+    /// caused.
     pub(crate) fn keeping_new(self) -> Self {
         RetentionInput { keeps_new: true, ..self }
     }
@@ -103,8 +106,11 @@ impl<'l> Retention<'l> {
         Retention { log }
     }
 
+    /// Captures the segments, offsets and limits on which the decisions depend. `held` is the slowest group of the
+    /// hold.
     pub(crate) fn input(&self, now: CheckedTime, held: Option<Held>) -> RetentionInput {
-        // Aborted records must not fill a queue whose group has had no reason to commit.
+        // The group's position is advanced over markers and aborted records. These must not fill a queue whose group
+        // has had no reason to commit.
         let lowest = self.log.queue_bytes().map_or(Offset::MIN, |_| self.log.log_start());
         let held = held.map(|held| Held {
             position: read_up_to(self.log, held.position.max(lowest), IsolationLevel::ReadCommitted),
@@ -139,6 +145,8 @@ impl<'l> Retention<'l> {
             let now_ms = input.now.now_ms;
             let is_too_old = |ms: &u64| input.keeps_new && stamp.ms.saturating_add_unsigned(*ms) < now_ms;
             let Some(ms) = input.rules.retention_ms.filter(is_too_old) else { return Ok(stamp) };
+            // The segment has expired. Make it expire `NEW_RECORDS_MS` after its last write instead, unless the file's
+            // time is in the future.
             let written_ms = Some(segment.modified_ms()?).filter(|ms| *ms <= now_ms.saturating_add(1_000));
             let kept = written_ms.map(|at| at.saturating_sub_unsigned(ms.saturating_sub(NEW_RECORDS_MS)));
             Ok(Stamp { ms: kept.map_or(stamp.ms, |kept| kept.max(stamp.ms)), ..stamp })
@@ -163,12 +171,14 @@ impl<'l> Retention<'l> {
         };
         let plan = self.plan_to(to)?;
         let changes_something = to > self.log.log_start() || !self.segments_to_remove(plan).is_empty();
-        Ok(if changes_something { Some(plan) } else { None })
+        Ok(changes_something.then_some(plan))
     }
 
+    /// Plans a move of the log start to `to`. Syncs what must be durable before it: the records below `to`, the closed
+    /// segments and the name of the active one.
     pub(crate) fn plan_to(&self, to: Offset) -> Result<LogStartMove> {
         self.log.check_writable()?;
-        // Loads the state of the producers, for which the segments are needed that will be removed.
+        // Loads the state of the producers now, because that needs the segments that will be removed.
         self.log.producers.prepare()?;
         if to > self.log.recovery_point() {
             // After a power cut, the log must not end before its start.
@@ -176,10 +186,10 @@ impl<'l> Retention<'l> {
         }
         let records_end = records_end(self.log, to, IsolationLevel::ReadCommitted);
         let is_at_end = to == self.log.log_end();
-        let settled = self.sync_closed()?;
+        let synced_below = self.sync_closed()?;
         let base = self.log.segments.of(to).map(|chosen| chosen.segment.base()).filter(|base| *base < to);
         let is_inside = self.log.is_created_here && base.is_some() && base == self.log.segments.first_base();
-        Ok(LogStartMove { to, records_end, settled, is_inside, is_at_end, held_at: None })
+        Ok(LogStartMove { to, records_end, synced_below, is_inside, is_at_end, held_at: None })
     }
 
     /// Returns the offset below which records are released. A release counts only while the settings allow it.
@@ -231,8 +241,8 @@ impl<'l> Retention<'l> {
         let end = self.log.high_watermark();
         match before {
             // The high watermark, as in Kafka.
-            -1 => Ok(if end > start { Some(end) } else { None }),
-            before if (0..=end).contains(&before) => Ok(if before > start { Some(before) } else { None }),
+            -1 => Ok((end > start).then_some(end)),
+            before if (0..=end).contains(&before) => Ok((before > start).then_some(before)),
             requested if (end..=self.log.log_end()).contains(&requested) => {
                 let (topic, partition) = self.log.key();
                 let kind = ErrorKind::OffsetOutOfRange { topic, partition, requested, valid: start..end };
@@ -250,8 +260,8 @@ impl<'l> Retention<'l> {
         active.base() < before && active.written() >= WORTH_CLOSING
     }
 
-    /// Returns true if the store needs the space of the active segment, however small it is. One more record in it
-    /// would keep all of that space.
+    /// Returns true if space is so short that the active segment is worth deleting, however small it is. If it stayed
+    /// active, one more record in it would keep all of its space.
     fn is_space_needed(&self) -> bool {
         let Some(active) = self.log.segments.last() else { return false };
         let env = &self.log.env;
@@ -260,9 +270,9 @@ impl<'l> Retention<'l> {
         on_disk.into_iter().chain(env.quota.room()).any(|free_bytes| free_bytes < needed_bytes)
     }
 
-    /// Closes the active segment if records before this offset are to be deleted from it, so that its space can be
-    /// freed. A segment stays active if the program has set its size. So does a small one, unless it can go as a whole
-    /// and space is short.
+    /// Rolls the active segment if records before this offset are to be deleted from it, so that its space can be
+    /// freed. It stays active if the program has set the segment size. So does a small one, unless all its records are
+    /// deleted and space is short.
     pub(crate) fn close_before_deleting(&self, before: Offset) -> Result<()> {
         if !self.log.has_automatic_sizes(&self.log.config()) {
             return Ok(());
@@ -313,13 +323,13 @@ impl<'l> Retention<'l> {
         }
         let mut segments = self.log.segments.all();
         segments.truncate(below(plan.to, segments.iter().map(|segment| segment.base())));
-        segments.retain(|segment| segment.base() < plan.settled);
+        segments.retain(|segment| segment.base() < plan.synced_below);
         segments
     }
 
-    /// Makes durable what must be so before the store's offset file contains the new start: the state of
-    /// producers that only the removed segments contain, the file for a start inside a segment, and the
-    /// leader epochs. The caller has locked `file_names`.
+    /// The first step of a move: makes durable what must precede the new start in the store's offset file. That is the
+    /// state of producers that only the removed segments contain, `logstead-start` for a start inside a segment, and
+    /// the leader epochs. The caller has locked `file_names`.
     pub(crate) fn begin_move(&self, plan: LogStartMove) -> Result<()> {
         if plan.to > self.log.log_start() && self.log.config().append_only {
             // The topic has become append-only since the move was planned.
@@ -330,7 +340,7 @@ impl<'l> Retention<'l> {
             self.log.producers.keep(first)?;
         }
         if plan.is_inside && plan.is_at_end {
-            // Another thread can begin the next segment before it sees the new start.
+            // Another thread can roll before it sees the new start, and would then write no durable snapshot there.
             self.log.producers.keep(plan.to)?;
         }
         if plan.is_inside && plan.to <= self.log.log_start() {
@@ -342,7 +352,8 @@ impl<'l> Retention<'l> {
             && self.log.segments.of(plan.to).is_some_and(|chosen| chosen.segment.base() == plan.to);
         if !begins_segment || plan.records_end < plan.to {
             match write_start(self.log.env.storage.as_ref(), &self.log.dir, plan.records_end..plan.to) {
-                // Deleting must work on a full disk. Readers then take all deleted offsets for records.
+                // Deleting must work on a full disk. Without the file, readers only assume that all deleted offsets had
+                // records.
                 Err(error) if begins_segment && error.is_full() => {}
                 written => written?,
             }
@@ -359,7 +370,8 @@ impl<'l> Retention<'l> {
         Ok(())
     }
 
-    /// Does the same for a log that is in use.
+    /// Like [`Retention::write_epochs`], for a log that is in use. If `file_names` is locked, it is retried with the
+    /// next write of the offset files.
     pub(crate) fn update_epochs(&self) -> Result<()> {
         if self.log.epochs_are_due.load(Ordering::SeqCst) {
             match self.log.lock_file_names(false) {
@@ -391,21 +403,22 @@ impl<'l> Retention<'l> {
         replace(self.log.env.storage.as_ref(), &path, epochs_text(&moved).as_bytes())
     }
 
-    /// Lets readers see the new start, which is durable.
+    /// Publishes the new start, which must be durable, to readers. Logs a warning if it passes records that a hold's
+    /// group has not read.
     pub(crate) fn publish_start(
         &self,
         LogStartMove { to, records_end, held_at, is_inside, .. }: LogStartMove,
     ) {
         let before = self.log.ends.log_start.fetch_max(to, Ordering::AcqRel);
         let failures = &self.log.env.failures;
-        let place = &self.log.core;
-        failures.end_damage_before(place.topic(), place.partition, to);
+        let log = &self.log.core;
+        failures.end_damage_before(log.topic(), log.partition, to);
         if let Some(held_at) = held_at
             && held_at.max(before) < records_end
         {
             let unread = held_at.max(before)..records_end;
             failures.warn(format_args!(
-                "{place}: the offsets {unread:?} were deleted unread, at the limit of the hold"
+                "{log}: the offsets {unread:?} were deleted unread, at the limit of the hold"
             ));
         }
         self.log.counters.deleted.add(u64::try_from(to - before).unwrap_or(0), 0);
@@ -440,7 +453,7 @@ impl<'l> Retention<'l> {
         let synced = self.log.env.storage.sync_dir(&self.log.dir);
         self.log.counters.deleted.add(0, gone.bytes);
         self.log.env.storage.empty_trash();
-        // The files are closed only now.
+        // The space is freed only now that the files are closed.
         self.log.env.quota.note_removal();
         self.log.env.senders.wake();
         (gone, removed.and(synced))
@@ -497,19 +510,19 @@ impl<'l> Retention<'l> {
     /// Renames files to mark them as deleted. Returns all that must be removed later, and the first error.
     fn mark_deleted(&self, names: Vec<String>) -> (Vec<String>, Result<()>) {
         let mut result = Ok(());
-        let mut aside = Vec::new();
+        let mut pending = Vec::new();
         for name in names {
-            let away = format!("{name}{DELETED_SUFFIX}");
-            match self.log.env.storage.rename(&self.log.dir.join(&name), &self.log.dir.join(&away)) {
-                Ok(()) => aside.push(away),
+            let renamed = format!("{name}{DELETED_SUFFIX}");
+            match self.log.env.storage.rename(&self.log.dir.join(&name), &self.log.dir.join(&renamed)) {
+                Ok(()) => pending.push(renamed),
                 Err(error) if error.is_not_found() => {}
                 Err(error) => {
                     result = result.and(Err(error));
-                    aside.push(name);
+                    pending.push(name);
                 }
             }
         }
-        (aside, result)
+        (pending, result)
     }
 
     /// Removes files that are due. Those that cannot be removed are scheduled again.

@@ -22,9 +22,8 @@ use crate::types::Offset;
 /// By default the store asks its own groups. A program that keeps its positions in its own database can
 /// provide them with [`StoreOptions::group_positions`](crate::StoreOptions::group_positions).
 ///
-/// It is called with no lock held, by whoever looks for segments to delete: a background thread,
-/// [`Store::maintain`](crate::Store::maintain), or an append that found the store full. It must not wait for
-/// the store.
+/// It is called with no lock held, by the thread that applies retention: a background thread,
+/// [`Store::maintain`](crate::Store::maintain), or an append that found the store full. It must not wait for the store.
 ///
 /// The store notices within 15 seconds that a group no longer holds a segment.
 pub trait GroupPositions: Send + Sync {
@@ -143,7 +142,7 @@ pub enum RetentionDecision {
 }
 
 impl RetentionDecision {
-    /// Returns true if the segment will be deleted the next time that the store looks.
+    /// Returns true if the next retention check deletes the segment.
     pub fn goes(&self) -> bool {
         matches!(
             self,
@@ -201,7 +200,7 @@ pub(crate) fn decide(
     let mut total: u64 = segments.iter().map(|segment| segment.bytes).sum();
     let mut decisions = Vec::new();
     let mut older: Option<Offset> = None;
-    // When all earlier segments will be deleted.
+    // The time by which all earlier segments will be deleted, or `None` if that is not known.
     let mut free_at = Some(i64::MIN);
     for (i, segment) in segments.iter().enumerate() {
         let is_last = i + 1 == segments.len();
@@ -212,13 +211,13 @@ pub(crate) fn decide(
             None => older = Some(segment.base),
             Some(_) => {}
         }
-        let own = if matches!(one.fate, RetentionDecision::BehindOlder { .. }) {
+        let own_until_ms = if matches!(one.fate, RetentionDecision::BehindOlder { .. }) {
             Some(i64::MIN)
         } else {
             one.until_ms
         };
         if older.is_some() {
-            one.until_ms = free_at.zip(own).map(|(free, own)| free.max(own));
+            one.until_ms = free_at.zip(own_until_ms).map(|(free, own_until_ms)| free.max(own_until_ms));
             free_at = one.until_ms;
         }
         decisions.push(one);
@@ -229,7 +228,8 @@ pub(crate) fn decide(
     Ok(decisions)
 }
 
-/// `total` is the size of this segment and all later ones.
+/// Decides about one segment, regardless of the older ones. `total` is the size of this segment and all later ones.
+/// `stamp` is only called if the age matters.
 fn decide_one(
     rules: &RetentionRules,
     segment: &SegmentView,
@@ -251,8 +251,8 @@ fn decide_one(
         return untimed(RetentionDecision::NotDeleted);
     }
     // Returns true if at least `limit` bytes remain without this segment.
-    let leaves = |limit: u64| total.checked_sub(limit).is_some_and(|over| over >= segment.bytes);
-    let over_bytes = rules.retention_bytes.is_some_and(leaves);
+    let leaves_at_least = |limit: u64| total.checked_sub(limit).is_some_and(|over| over >= segment.bytes);
+    let over_bytes = rules.retention_bytes.is_some_and(leaves_at_least);
     let is_released = segment.end <= rules.released;
     let held = rules.held.as_ref().filter(|held| held.position < segment.end);
     let stamp = match rules.retention_ms.or(held.and_then(|held| held.max_ms)) {
@@ -261,37 +261,37 @@ fn decide_one(
     };
     let ends = |ms: u64| stamp.map(|stamp| stamp.ms.saturating_add_unsigned(ms));
     let is_past = |end: Option<i64>| end.is_some_and(|end| rules.now_ms > end);
-    let old_at = rules.retention_ms.and_then(ends);
-    let decisions = |fate, until_ms: Option<i64>| {
+    let expires_at = rules.retention_ms.and_then(ends);
+    let timed = |fate, until_ms: Option<i64>| {
         // It is deleted after that time, not at that time.
         Ok(SegmentDecision { fate, stamp, until_ms: until_ms.map(|end| end.saturating_add(1)) })
     };
-    // Until when a group holds it. The inner `None` means for ever.
-    let held = held.filter(|held| !held.max_bytes.is_some_and(leaves));
-    let holds = held.map(|held| held.max_ms.and_then(ends));
-    if let Some(old_at) = old_at
+    // Until when a group holds the segment: `None` if none does, and `Some(None)` if the hold has no time limit.
+    let held = held.filter(|held| !held.max_bytes.is_some_and(leaves_at_least));
+    let held_until = held.map(|held| held.max_ms.and_then(ends));
+    if let Some(expires_at) = expires_at
         && !over_bytes
         && !is_released
-        && !is_past(Some(old_at))
+        && !is_past(Some(expires_at))
     {
-        return decisions(
+        return timed(
             RetentionDecision::Young,
-            holds.map_or(Some(old_at), |end| end.map(|end| end.max(old_at))),
+            held_until.map_or(Some(expires_at), |end| end.map(|end| end.max(expires_at))),
         );
     }
     let why = match rules.retention_bytes {
         _ if over_bytes => RetentionDecision::OverBytes,
         _ if is_released => RetentionDecision::Released,
-        _ if old_at.is_some() => RetentionDecision::TooOld,
+        _ if expires_at.is_some() => RetentionDecision::TooOld,
         Some(_) => return untimed(RetentionDecision::WithinBytes),
         None => return untimed(RetentionDecision::Unlimited),
     };
     match held {
-        Some(held) if !is_past(holds.flatten()) => {
+        Some(held) if !is_past(held_until.flatten()) => {
             let fate = RetentionDecision::Held { group: held.group.clone(), position: held.position };
-            decisions(fate, holds.flatten())
+            timed(fate, held_until.flatten())
         }
-        _ => decisions(why, None),
+        _ => timed(why, None),
     }
 }
 

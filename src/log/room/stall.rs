@@ -1,6 +1,6 @@
-//! Knows which group holds the room of a queue, and reports a queue that stands still.
+//! Tracks which group keeps a queue full, and reports a stalled queue.
 //!
-//! A queue stands still if it has refused a sender, and its slowest group has not moved for [`STALL_TIME`] since.
+//! A queue is stalled if it has refused a sender, and its slowest group has not advanced for [`STALL_TIME`] since.
 
 use std::time::Duration;
 
@@ -12,18 +12,20 @@ use crate::sync::Ordering;
 
 const STALL_TIME: Duration = Duration::from_secs(10);
 
-/// How often maintenance looks at a queue that has refused a sender.
+/// How often maintenance checks a queue that has refused a sender.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Stall {
-    /// `None` until retention has looked at the queue.
+    /// The slowest group and its position. `None` until retention has checked the queue.
     holder: Option<QueueHolder>,
     /// The first refusal since the holder has moved, on the monotonic clock.
     since: Option<Duration>,
 }
 
 impl Space<'_> {
+    /// Records that a sender was refused. The first refusal starts the stall timer, wakes the readers and schedules a
+    /// check.
     pub(super) fn note_refusal(&self, bytes: u64) {
         let now = self.log.env.clock.monotonic();
         self.log.demand.refused.store(bytes, Ordering::Relaxed);
@@ -33,7 +35,7 @@ impl Space<'_> {
         }
         stall.since = Some(now);
         drop(stall);
-        // A consumer that waits for records has to shorten the time until its next automatic commit.
+        // Wake the consumers that wait for records, so that they shorten the time until their next automatic commit.
         self.log.waiters.notify();
         self.log.env.cleaner.request_check(self.log.key(), CHECK_INTERVAL);
     }
@@ -45,8 +47,8 @@ impl Space<'_> {
         ErrorKind::QueueFull { topic, partition, max_bytes, groups, holder }.into()
     }
 
-    /// Takes the slowest group after retention has deleted what it can. Returns when to look again, if a sender was
-    /// refused and there is still no room for it.
+    /// Records the slowest group after retention has deleted what it can, and reports or clears a stall. Returns the
+    /// time until the next check, if the queue still has no capacity for a refused sender.
     pub(crate) fn note_holder(&self, held: Option<&Held>) -> Option<Duration> {
         let Some((max_bytes, held)) = self.log.queue_bytes().zip(held) else {
             self.log.report(Work::Queue, &Ok(()));
@@ -55,24 +57,24 @@ impl Space<'_> {
         let now = self.log.env.clock.monotonic();
         let holder =
             QueueHolder { group: held.group.clone(), offset: held.position.max(self.log.log_start()) };
-        let lacks_room = self.lacks_room_for_refused();
-        if !lacks_room {
+        let lacks_capacity = self.lacks_capacity_for_refused();
+        if !lacks_capacity {
             self.log.demand.refused.store(0, Ordering::Relaxed);
         }
 
         let mut stall = self.log.demand.stall.lock();
         let has_moved = stall.holder.as_ref().is_some_and(|before| *before != holder);
-        if !lacks_room {
+        if !lacks_capacity {
             stall.since = None;
         } else if has_moved {
             stall.since = Some(now);
         }
         stall.holder = Some(holder);
-        let stands_still = stall.since.is_some_and(|since| now.saturating_sub(since) >= STALL_TIME);
+        let is_stalled = stall.since.is_some_and(|since| now.saturating_sub(since) >= STALL_TIME);
         drop(stall);
 
-        let state = if stands_still { Err(self.queue_full(max_bytes)) } else { Ok(()) };
+        let state = if is_stalled { Err(self.queue_full(max_bytes)) } else { Ok(()) };
         self.log.report(Work::Queue, &state);
-        if lacks_room { Some(CHECK_INTERVAL) } else { None }
+        lacks_capacity.then_some(CHECK_INTERVAL)
     }
 }

@@ -1,9 +1,10 @@
-//! How threads and async tasks wait for room. Both repeat their attempt when they are woken, until their time is over.
+//! Backpressure: how threads and async tasks wait for capacity. Both retry when they are woken, until their timeout
+//! expires.
 //!
 //! Invariants:
-//! - A sender is listed before space is freed for it, so it misses no commit.
-//! - Commits, deletions, new settings and closing wake the senders. Only positions that the program keeps move without
-//!   a sign, so with these a sender also looks at short intervals.
+//! - A sender is registered as a waiter before space is freed for it, so it misses no commit.
+//! - Commits, deletions, new settings and closing wake the senders. Only positions that the program keeps advance
+//!   without a wake-up, so with these a sender also polls at short intervals.
 //! - A thread frees space itself. For a task, maintenance does that and then wakes it.
 
 use std::task::Waker;
@@ -14,63 +15,64 @@ use crate::error::Result;
 use crate::log::Log;
 use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, Notify, OnceLock, Ordering};
 
-/// How often a sender looks without being woken. That also finds out whether its queue stands still.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a sender retries without being woken. That also detects a stalled queue.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns when to look again for room whose arrival is not reported, after waiting this long.
+/// Returns the polling interval for capacity whose arrival wakes no waiter. It grows with the time `waited` so far.
 pub(crate) fn room_pause(waited: Duration) -> Duration {
     (waited / 8).clamp(Duration::from_millis(1), Duration::from_millis(100))
 }
 
-/// The bytes for which senders wait in one log, in the order of the senders.
+/// The requests of the senders that wait for capacity in one log, in the order of their arrival.
 #[derive(Debug, Default)]
-pub(super) struct Claims(Mutex<Vec<Claim>>);
+pub(super) struct PendingRequests(Mutex<Vec<PendingRequest>>);
 
 #[derive(Clone, Copy, Debug)]
-struct Claim {
+struct PendingRequest {
     sender: u64,
     bytes: u64,
 }
 
-impl Claims {
-    /// Returns how much the senders before this one wait for. One that does not wait comes last.
+impl PendingRequests {
+    /// Returns how many bytes the senders ahead of `wait` are waiting for. A sender that does not wait comes last.
     pub(super) fn bytes_before(&self, wait: Option<&RoomWait>) -> u64 {
         let own = wait.and_then(|wait| wait.waiter.get()).map_or(u64::MAX, |waiter| waiter.number);
-        let claims = self.0.lock();
-        claims.iter().take_while(|claim| claim.sender < own).map(|claim| claim.bytes).sum()
+        let requests = self.0.lock();
+        requests.iter().take_while(|request| request.sender < own).map(|request| request.bytes).sum()
     }
 
-    fn add(&self, new: Claim) {
-        let mut claims = self.0.lock();
-        let place = claims.partition_point(|claim| claim.sender < new.sender);
-        claims.insert(place, new);
+    fn add(&self, new: PendingRequest) {
+        let mut requests = self.0.lock();
+        let index = requests.partition_point(|request| request.sender < new.sender);
+        requests.insert(index, new);
     }
 
     fn remove(&self, sender: u64) {
-        self.0.lock().retain(|claim| claim.sender != sender);
+        self.0.lock().retain(|request| request.sender != sender);
     }
 }
 
 impl Space<'_> {
+    /// Wakes the waiting senders if the request of the first one in this log fits now.
     pub(super) fn wake_first_if_it_fits(&self) {
         let senders = &self.log.env.senders;
         if !senders.any.load(Ordering::SeqCst) || self.log.check_process().is_err() {
             return;
         }
-        let Some(first) = self.log.demand.claims.0.lock().first().copied() else { return };
-        // The claims of the others do not count for the first sender.
-        if !self.would_exceed_queue(first.bytes) && self.log.env.quota.has_room(first.bytes) {
+        let Some(first) = self.log.demand.requests.0.lock().first().copied() else { return };
+        // The requests of later waiters do not count against the first one.
+        if !self.would_exceed_queue(first.bytes) && self.log.env.quota.has_capacity(first.bytes) {
             senders.wake();
         }
     }
 }
 
-/// One call of a sender, from its first attempt to its last.
+/// The waiting state of one send call, from its first attempt to its last.
 #[derive(Debug)]
 pub(crate) struct RoomWait {
-    patience: Duration,
+    timeout: Duration,
     is_of_task: bool,
-    /// The current attempt is the last one.
+    /// Whether the timeout has expired, so that the current attempt is the last one.
     is_over: AtomicBool,
     /// Set when it first has to wait.
     waiter: OnceLock<Arc<Waiter>>,
@@ -79,7 +81,7 @@ pub(crate) struct RoomWait {
 /// A sender that waits.
 #[derive(Debug)]
 struct Waiter {
-    /// The log for which it has waited first, and through which it reaches the store.
+    /// The first log for which it has waited, which gives access to the store's `LogEnv`.
     log: Arc<Log>,
     number: u64,
     began: Instant,
@@ -90,21 +92,22 @@ struct Waiter {
 
 #[derive(Debug, Default)]
 struct WaiterState {
-    /// The logs in which it needs room, and how much. A record without a key can take any of them.
+    /// The logs in which it needs capacity, and how much. A record without a key can go to any of them.
     needs: Vec<(Arc<Log>, u64)>,
     /// When maintenance has to free space for a task and wake it. Like `max.block.ms`, this is real time.
     due: Option<Instant>,
 }
 
 impl RoomWait {
-    pub(crate) fn of_thread(patience: Duration) -> RoomWait {
-        let is_over = AtomicBool::new(patience.is_zero());
-        RoomWait { patience, is_of_task: false, is_over, waiter: OnceLock::new() }
+    pub(crate) fn of_thread(timeout: Duration) -> RoomWait {
+        let is_over = AtomicBool::new(timeout.is_zero());
+        RoomWait { timeout, is_of_task: false, is_over, waiter: OnceLock::new() }
     }
 
-    /// Even with no time to wait, a task gives maintenance one chance to delete what was read.
-    pub(crate) fn of_task(patience: Duration) -> RoomWait {
-        RoomWait { patience, is_of_task: true, is_over: AtomicBool::new(false), waiter: OnceLock::new() }
+    /// Creates the wait of an async task. Even with a timeout of zero, it gives maintenance one chance to delete what
+    /// was read.
+    pub(crate) fn of_task(timeout: Duration) -> RoomWait {
+        RoomWait { timeout, is_of_task: true, is_over: AtomicBool::new(false), waiter: OnceLock::new() }
     }
 
     pub(crate) fn is_of_task(&self) -> bool {
@@ -115,7 +118,8 @@ impl RoomWait {
         self.waiter.get().is_some()
     }
 
-    /// Begins or continues to wait for room in a log. Returns false if the time is over.
+    /// Registers the sender as waiting for `bytes` in a log, unless it already is. Returns false if its timeout has
+    /// expired.
     pub(super) fn join(&self, log: &Arc<Log>, bytes: u64) -> bool {
         if self.is_over.load(Ordering::Relaxed) {
             return false;
@@ -127,18 +131,19 @@ impl RoomWait {
         }
         state.needs.push((Arc::clone(log), bytes));
         drop(state);
-        log.demand.claims.add(Claim { sender: waiter.number, bytes });
+        log.demand.requests.add(PendingRequest { sender: waiter.number, bytes });
         true
     }
 
-    /// Stops waiting for a log, because that cannot help.
+    /// Stops waiting for a log, because waiting cannot help there.
     pub(crate) fn leave(&self, log: &Arc<Log>) {
         let Some(waiter) = self.waiter.get() else { return };
         waiter.state.lock().needs.retain(|(known, _)| !Arc::ptr_eq(known, log));
-        log.demand.claims.remove(waiter.number);
+        log.demand.requests.remove(waiter.number);
     }
 
-    /// For a thread: repeats `attempt` while it finds no room, and waits in between.
+    /// For a thread: repeats `attempt` while it fails for lack of space, and sleeps in between. Returns the error once
+    /// the timeout has expired, or if the attempt has joined no log's waiters.
     pub(crate) fn repeat<T>(&self, attempt: impl Fn() -> Result<T>) -> Result<T> {
         loop {
             let full = match attempt() {
@@ -146,8 +151,8 @@ impl RoomWait {
                 done => return done,
             };
             let Some(waiter) = self.waiter_with_needs() else { return Err(full) };
-            waiter.notify.wait_until(self.next_look(waiter));
-            self.note_time();
+            waiter.notify.wait_until(self.next_retry(waiter));
+            self.check_timeout();
         }
     }
 
@@ -156,17 +161,18 @@ impl RoomWait {
     pub(crate) fn prepare_task(&self, task: &Waker) {
         if let Some(waiter) = self.waiter.get() {
             waiter.notify.wake_task(task);
-            self.note_time();
+            self.check_timeout();
         }
     }
 
-    /// For a task whose attempt has found no room. Returns true if it will be woken for another one.
+    /// Parks a task whose attempt was refused, and schedules maintenance to free space for it. Returns false if it must
+    /// not wait, and so will not be woken.
     pub(crate) fn park_task(&self, task: &Waker, is_first: bool) -> bool {
         let Some(waiter) = self.waiter_with_needs() else { return false };
         if is_first {
             waiter.notify.wake_task(task);
         }
-        waiter.serve_by(if is_first { Instant::now() } else { self.next_look(waiter) });
+        waiter.serve_by(if is_first { Instant::now() } else { self.next_retry(waiter) });
         true
     }
 
@@ -178,15 +184,15 @@ impl RoomWait {
         Some(waiter)
     }
 
-    fn next_look(&self, waiter: &Waiter) -> Instant {
+    fn next_retry(&self, waiter: &Waiter) -> Instant {
         let waited = waiter.began.elapsed();
         let is_polling = waiter.log.env.senders.has_own_positions.load(Ordering::Relaxed);
-        let pause = if is_polling { room_pause(waited) } else { LOOK_INTERVAL };
-        Instant::now() + pause.min(self.patience.saturating_sub(waited))
+        let pause = if is_polling { room_pause(waited) } else { RETRY_INTERVAL };
+        Instant::now() + pause.min(self.timeout.saturating_sub(waited))
     }
 
-    fn note_time(&self) {
-        if self.waiter.get().is_some_and(|waiter| waiter.began.elapsed() >= self.patience) {
+    fn check_timeout(&self) {
+        if self.waiter.get().is_some_and(|waiter| waiter.began.elapsed() >= self.timeout) {
             self.is_over.store(true, Ordering::Relaxed);
         }
     }
@@ -201,13 +207,14 @@ impl Drop for RoomWait {
         waiter.log.env.senders.remove(waiter);
         let needs = std::mem::take(&mut waiter.state.lock().needs);
         for (log, _) in needs {
-            log.demand.claims.remove(waiter.number);
+            log.demand.requests.remove(waiter.number);
             log.space().wake_first_if_it_fits();
         }
     }
 }
 
 impl Waiter {
+    /// Makes maintenance free space for this task and wake it, at `time` at the latest.
     fn serve_by(&self, time: Instant) {
         let mut state = self.state.lock();
         state.due = Some(state.due.map_or(time, |due| due.min(time)));
@@ -216,7 +223,7 @@ impl Waiter {
     }
 }
 
-/// The senders of a store that wait for room.
+/// The senders of a store that wait for capacity.
 #[derive(Debug, Default)]
 pub(crate) struct WaitingSenders {
     waiters: Mutex<Vec<Arc<Waiter>>>,
@@ -226,7 +233,7 @@ pub(crate) struct WaitingSenders {
 }
 
 impl WaitingSenders {
-    /// Notes that the program keeps the positions of groups.
+    /// Records that the program keeps the positions of groups, so that waiters have to poll.
     pub(crate) fn set_has_own_positions(&self) {
         self.has_own_positions.store(true, Ordering::Relaxed);
     }
@@ -256,7 +263,7 @@ impl WaitingSenders {
         if self.any.load(Ordering::SeqCst) { self.waiters.lock().clone() } else { Vec::new() }
     }
 
-    /// Lets all senders try again. This calls no code of the user.
+    /// Makes all waiters retry: wakes threads, and schedules maintenance for tasks. Calls no user code.
     pub(crate) fn wake(&self) {
         for waiter in self.all() {
             if waiter.is_task {
@@ -267,7 +274,7 @@ impl WaitingSenders {
         }
     }
 
-    /// Wakes the tasks too without freeing space, so that they find out that their producer is closed.
+    /// Wakes all waiters directly, tasks too, without freeing space, so that they notice that their producer is closed.
     pub(crate) fn wake_at_once(&self) {
         for waiter in self.all() {
             waiter.notify.notify();
@@ -280,7 +287,7 @@ impl WaitingSenders {
         Some(first.saturating_duration_since(Instant::now()))
     }
 
-    /// Frees space for the tasks, and lets them try again.
+    /// Frees space for the tasks that are scheduled, once for each log with the sum of their needs, and wakes them.
     pub(crate) fn serve_tasks(&self) {
         let mut tasks = self.all();
         tasks.retain(|waiter| waiter.state.lock().due.take().is_some());
@@ -295,7 +302,7 @@ impl WaitingSenders {
             }
         }
         for (log, bytes) in needs {
-            log.space().make_room(bytes, true);
+            log.space().free_space(bytes, true);
         }
         for task in tasks {
             task.notify.notify();

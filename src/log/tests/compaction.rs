@@ -55,7 +55,7 @@ fn put(log: &Arc<Log>, batch: Sealed) -> Offset {
     let mut batches = [batch];
     assert_eq!(log.append_making_room(&mut batches, None, crate::log::Purpose::Records).unwrap(), 1);
     let offset = batches[0].header().base_offset;
-    log.producers.show(&[offset]);
+    log.producers.publish_outcomes(&[offset]);
     offset
 }
 

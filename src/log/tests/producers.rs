@@ -69,7 +69,7 @@ fn put(log: &Arc<Log>, batch: Sealed) -> Result<std::ops::Range<Offset>> {
     let mut batches = [batch];
     assert_eq!(log.append(&mut batches, None, crate::log::Purpose::Records)?, 1);
     let header = batches[0].header();
-    log.producers.show(&[header.base_offset]);
+    log.producers.publish_outcomes(&[header.base_offset]);
     Ok(header.base_offset..header.next_offset())
 }
 
@@ -569,7 +569,7 @@ fn readers_of_committed_records_pass_a_transaction_when_its_outcome_is_shown() {
     let markers = Markers::write(&log, &[(1, 0)], Abort, 0).unwrap();
     log.wait_committed(3, None).unwrap();
     assert_eq!((log.high_watermark(), log.read_end(ReadCommitted).unwrap()), (3, 0));
-    crate::log::producers::markers::show(&[markers]);
+    crate::log::producers::markers::publish_outcomes(&[markers]);
     assert_eq!(log.read_end(ReadCommitted).unwrap(), 3);
     assert!(committed_offsets(&log).is_empty());
 }

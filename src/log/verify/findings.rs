@@ -72,7 +72,7 @@ impl VerifyReport {
         self.damaged.len() as u64 + self.damaged_more
     }
 
-    /// Keeps only this many of them.
+    /// Withdraws the findings that were added since [`VerifyReport::findings`] returned this count.
     pub(crate) fn withdraw_since(&mut self, findings: u64) {
         self.damaged.truncate(usize::try_from(findings).unwrap_or(usize::MAX));
         self.damaged_more = findings - self.damaged.len() as u64;

@@ -15,7 +15,9 @@ use std::path::{Path, PathBuf};
 use super::compact::{self, Cleaned, Unsettled};
 use super::flush::committed_file::Committed;
 use super::origin;
-use super::recovery::classify::{ValidBatches, Verdict, classify, crash_window, last_whole, reach_of_whole};
+use super::recovery::classify::{
+    ValidBatches, Verdict, classify, crash_window, distance_to_last_valid, last_valid,
+};
 use super::recovery::marks::{Listing, Marks, OpenHints, WITHOUT_LOG};
 use super::state::is_in_use;
 use super::verify::findings::VerifyReport;
@@ -46,7 +48,7 @@ pub(crate) struct Claims {
     pub(crate) lock_holder: LockHolder,
 }
 
-/// Tells verification whether a locked store has a writer, or is locked by the repair that calls it.
+/// Says whether a locked store has a writer, or is locked by the repair that runs the verification.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum LockHolder {
     #[default]
@@ -69,13 +71,15 @@ struct Verifying<'v> {
     proven: Offset,
     /// The next offset, or `None` after damage.
     expected: Option<Offset>,
+    /// The lowest offset that the next batch may have. Unlike `expected`, it stays known after damage.
     floor: Offset,
     /// `None` after damage, because it is not known then how transactions have ended.
     transactions: Option<Transactions>,
 }
 
+/// A segment to verify, as it was listed.
 #[derive(Clone, Copy)]
-struct Piece<'l> {
+struct ListedSegment<'l> {
     base: Offset,
     len: u64,
     next_base: Option<Offset>,
@@ -85,15 +89,15 @@ struct Piece<'l> {
     later: &'l [(Offset, u64)],
 }
 
-impl Piece<'_> {
+impl ListedSegment<'_> {
     /// Returns true if later segments contain anything.
-    fn has_more_behind(&self) -> bool {
+    fn has_later_data(&self) -> bool {
         self.later.iter().any(|(_, len)| *len > 0)
     }
 }
 
-/// Verifies the partition in `dir` as a recovery would leave it, and adds what is wrong to `report`.
-/// Small files that are damaged are left out. The caller reports them.
+/// Verifies the partition in `dir` as a recovery would leave it, and adds what is wrong to `report`. Damaged small
+/// files are skipped; the caller reports them.
 pub(crate) fn verify(
     disk: &Arc<dyn Storage>,
     dir: &Path,
@@ -109,11 +113,11 @@ pub(crate) fn verify(
     let root = dir.parent().unwrap_or(dir);
     let has_writer = || claims.lock_holder == LockHolder::Writer && is_in_use(storage, root);
     if marks.has_exchange() && !has_writer() {
-        let mut settled = report.clone();
-        let outcome = verify_settled(disk, dir, claims.clone(), &mut settled);
-        // A writer that has begun meanwhile has renamed the files itself.
+        let mut dry_run_report = report.clone();
+        let outcome = verify_after_swap_recovery(disk, dir, claims.clone(), &mut dry_run_report);
+        // Use the result only if no writer has started meanwhile, which would have renamed the files itself.
         if !has_writer() && compact::readable(storage, dir)? == marks.cleaned {
-            *report = settled;
+            *report = dry_run_report;
             return outcome;
         }
         marks = Marks::read(storage, dir, &claims.hints, Listing::BesideWriter)?;
@@ -122,7 +126,7 @@ pub(crate) fn verify(
 }
 
 /// Completes an interrupted exchange of segments in memory, and verifies the result.
-fn verify_settled(
+fn verify_after_swap_recovery(
     disk: &Arc<dyn Storage>,
     dir: &Path,
     claims: Claims,
@@ -139,6 +143,7 @@ fn verify_settled(
     verify_files(&storage, dir, claims, marks, report)
 }
 
+/// Verifies the listing, the last stop, all segments and the consistency of the marks.
 fn verify_files(
     storage: &dyn Storage,
     dir: &Path,
@@ -185,7 +190,7 @@ fn verify_files(
 /// How often a directory is listed again while a writer exchanges segments in it.
 const LISTINGS_MAX: usize = 100;
 
-/// Returns the path and the text of the finding, if the log does not start with the first segment of a listing.
+/// Returns the path and the text of a finding if there is no segment, or segments are lost before the first one.
 fn missing_start(dir: &Path, marks: &Marks) -> Option<(PathBuf, String)> {
     let Some(&(first, _)) = marks.logs.first() else {
         return Some((dir.to_owned(), "it has no segment file".to_owned()));
@@ -248,13 +253,20 @@ impl Verifying<'_> {
         Marks::read(self.storage, self.dir, &self.claims.hints, Listing::BesideWriter)
     }
 
+    /// Verifies the segments in order, up to the end of the committed log. Adapts to segments that a writer deletes or
+    /// compacts meanwhile, and withdraws findings that such a change has caused.
     fn segments(&mut self, mut logs: Vec<(Offset, u64)>) -> Result<()> {
         let mut next = 0;
         let mut sparse_before = false;
         while let Some(&(base, len)) = logs.get(next) {
             let later = logs.get(next + 1..).unwrap_or_default();
-            let piece =
-                Piece { base, len, next_base: later.first().map(|next| next.0), contiguous: false, later };
+            let segment = ListedSegment {
+                base,
+                len,
+                next_base: later.first().map(|next| next.0),
+                contiguous: false,
+                later,
+            };
             next += 1;
             if let Some(slot) = self.slot.filter(|slot| !self.claims.hints.clean && slot.segment_base < base)
             {
@@ -271,17 +283,17 @@ impl Verifying<'_> {
                 self.cleaned = marks.cleaned;
                 logs = marks.logs;
                 next = logs.partition_point(|(other, _)| *other < base.max(self.floor));
-                self.forget_to(logs.get(next).map(|next| next.0));
+                self.restart_at(logs.get(next).map(|next| next.0));
                 continue;
             }
             let file = match file {
                 Err(error) if error.is_not_found() && !self.is_listed(base)? => {
-                    self.forget_to(piece.next_base);
+                    self.restart_at(segment.next_base);
                     continue;
                 }
                 Err(error) if error.is_corrupt() => {
                     self.report.damage(&self.dir.join(name::log(base)), 0, error.to_string());
-                    self.forget_to(piece.next_base);
+                    self.restart_at(segment.next_base);
                     continue;
                 }
                 file => file?,
@@ -290,9 +302,9 @@ impl Verifying<'_> {
             let len = if later.is_empty() { len } else { file.len()? };
             let contiguous = self.claims.hints.is_created_here
                 && (base >= self.cleaned.sparse_below || self.was_skipped(base, len)?);
-            let piece = Piece { len, contiguous, ..piece };
+            let segment = ListedSegment { len, contiguous, ..segment };
             if contiguous && sparse_before {
-                self.follow_compacted(base)?;
+                self.check_compacted_end(base)?;
                 // Compaction may have removed what was before this segment.
                 self.expected = self.expected.map(|expected| expected.max(base));
             }
@@ -302,19 +314,20 @@ impl Verifying<'_> {
                 self.transactions = None;
             }
             let findings = self.report.findings();
-            let goes_on = self.segment(piece, &file)? && !self.ends_before_gap(piece, file.as_ref())?;
+            let log_continues =
+                self.segment(segment, &file)? && !self.ends_before_gap(segment, file.as_ref())?;
             if self.report.findings() != findings && self.is_superseded(base, file.as_ref())? {
                 self.report.withdraw_since(findings);
-                self.forget_to(piece.next_base);
+                self.restart_at(segment.next_base);
                 continue;
             }
-            if !goes_on {
+            if !log_continues {
                 self.report.uncommitted_bytes += later.iter().map(|later| later.1).sum::<u64>();
                 return Ok(());
             }
-            self.follow(piece);
+            self.check_next_base(segment);
         }
-        self.last_is_committed(&logs);
+        self.check_committed_end(&logs);
         Ok(())
     }
 
@@ -347,9 +360,10 @@ impl Verifying<'_> {
         }
     }
 
-    /// Returns true if an erasure has left this segment as it was, and no broker can have compacted it since.
+    /// Returns true if the digest says that this segment in the compacted part was never rewritten, and no broker can
+    /// have compacted it since.
     fn was_skipped(&self, base: Offset, len: u64) -> Result<bool> {
-        Ok(!self.is_in_motion(base)
+        Ok(!self.is_being_exchanged(base)
             && Digested::read(self.storage, self.dir, base, len)? == Some(Digested::WithoutGaps)
             && self.is_of_ours()?)
     }
@@ -359,7 +373,7 @@ impl Verifying<'_> {
     }
 
     /// Checks that the first segment after the compacted part, which has this base, begins where that part ends.
-    fn follow_compacted(&mut self, base: Offset) -> Result<()> {
+    fn check_compacted_end(&mut self, base: Offset) -> Result<()> {
         let end = self.cleaned.sparse_below;
         if end < base && self.expected.is_some_and(|expected| expected <= end) && self.is_of_ours()? {
             let why = format!("offsets {end}..{base} before it are missing");
@@ -376,7 +390,7 @@ impl Verifying<'_> {
     }
 
     /// Returns true during an exchange of this segment, when its other files may be old or new.
-    fn is_in_motion(&self, base: Offset) -> bool {
+    fn is_being_exchanged(&self, base: Offset) -> bool {
         self.cleaned.swap.is_some_and(|swap| (swap.base..swap.end).contains(&base))
     }
 
@@ -386,34 +400,37 @@ impl Verifying<'_> {
     }
 
     /// Returns true if a recovery ends the log with this segment, because a power cut has taken its last records.
-    fn ends_before_gap(&self, piece: Piece<'_>, file: &dyn File) -> Result<bool> {
+    fn ends_before_gap(&self, segment: ListedSegment<'_>, file: &dyn File) -> Result<bool> {
         let is_unsynced_gap = |(next, expected)| (self.proven..next).contains(&expected);
-        Ok(piece.contiguous
-            && piece.next_base.zip(self.expected).is_some_and(is_unsynced_gap)
+        Ok(segment.contiguous
+            && segment.next_base.zip(self.expected).is_some_and(is_unsynced_gap)
             && self.may_have_gaps()
-            && self.is_residue(piece, file, piece.len..piece.len)?)
+            && self.is_residue(segment, file, segment.len..segment.len)?)
     }
 
     /// Checks that the next segment begins where this one ended.
-    fn follow(&mut self, piece: Piece<'_>) {
-        if let (Some(next), Some(expected)) = (piece.next_base, self.expected)
-            && piece.contiguous
+    fn check_next_base(&mut self, segment: ListedSegment<'_>) {
+        if let (Some(next), Some(expected)) = (segment.next_base, self.expected)
+            && segment.contiguous
             && next != expected
-            && piece.has_more_behind()
+            && segment.has_later_data()
         {
             let why = format!("the records from offset {expected} to {next} after it are missing");
-            self.report.damage(&self.dir.join(name::log(piece.base)), piece.len, why);
-            self.forget_to(piece.next_base);
+            self.report.damage(&self.dir.join(name::log(segment.base)), segment.len, why);
+            self.restart_at(segment.next_base);
         }
     }
 
-    fn forget_to(&mut self, next_base: Option<Offset>) {
+    /// Restarts the checks at the segment `next_base`, after records were skipped. Transactions are not checked any
+    /// more.
+    fn restart_at(&mut self, next_base: Option<Offset>) {
         self.transactions = None;
         self.expected = next_base;
         self.floor = next_base.unwrap_or(self.floor);
     }
 
-    fn last_is_committed(&mut self, logs: &[(Offset, u64)]) {
+    /// Reports committed offsets that are missing at the end of the log.
+    fn check_committed_end(&mut self, logs: &[(Offset, u64)]) {
         let Some(expected) =
             self.expected.filter(|expected| self.claims.hints.is_created_here && *expected < self.proven)
         else {
@@ -437,31 +454,31 @@ impl Verifying<'_> {
     }
 
     /// Verifies a segment. Returns `false` if the committed log ends in it.
-    fn segment(&mut self, piece: Piece<'_>, file: &Arc<dyn File>) -> Result<bool> {
-        let path = self.dir.join(name::log(piece.base));
-        let mut pass = ReadOnce::begin(file.as_ref(), 0..piece.len);
+    fn segment(&mut self, segment: ListedSegment<'_>, file: &Arc<dyn File>) -> Result<bool> {
+        let path = self.dir.join(name::log(segment.base));
+        let mut pass = ReadOnce::begin(file.as_ref(), 0..segment.len);
         // This reads the bytes from the device, not from the cache.
         file.drop_cache()?;
         self.report.segments += 1;
-        let slot = self.slot.filter(|slot| !self.claims.hints.clean && slot.segment_base == piece.base);
-        let end = slot.map_or(piece.len, |slot| u64::from(slot.position).min(piece.len));
-        self.report.uncommitted_bytes += piece.len - end;
-        let mut indexes = self.indexes(piece)?;
-        let mut told: Vec<Disagreement> = Vec::new();
-        let mut batches = self.batches(piece, file.as_ref(), end)?;
+        let slot = self.slot.filter(|slot| !self.claims.hints.clean && slot.segment_base == segment.base);
+        let end = slot.map_or(segment.len, |slot| u64::from(slot.position).min(segment.len));
+        self.report.uncommitted_bytes += segment.len - end;
+        let mut indexes = self.indexes(segment)?;
+        let mut disagreements: Vec<Disagreement> = Vec::new();
+        let mut batches = self.batches(segment, file.as_ref(), end)?;
         loop {
             pass.reach(batches.position());
             let found = match batches.next() {
                 Err(error) if matches!(error.kind(), ErrorKind::Io { .. }) => {
                     self.report.damage(&path, batches.position(), error.to_string());
-                    self.forget_to(piece.next_base);
+                    self.restart_at(segment.next_base);
                     return Ok(true);
                 }
                 found => found?,
             };
             let (position, why) = match found {
                 Found::End => {
-                    // Zeros that were written ahead of the data.
+                    // The rest is preallocated zeros.
                     self.report.uncommitted_bytes += end.saturating_sub(batches.position());
                     break;
                 }
@@ -469,7 +486,7 @@ impl Verifying<'_> {
                     match self.batch(&path, position, &header, &mut batches)? {
                         Ok(()) => {
                             if let Some(indexes) = &mut indexes {
-                                indexes.batch(position, &header, &mut told);
+                                indexes.batch(position, &header, &mut disagreements);
                             }
                         }
                         Err(why) => {
@@ -482,14 +499,14 @@ impl Verifying<'_> {
                 }
                 Found::Damage { position, why } => (position, why),
             };
-            // The rest of the indexes cannot be compared.
+            // After damage, the rest of the indexes and the transactions cannot be compared.
             (indexes, self.transactions) = (None, None);
-            let surely = self.claims.hints.clean
+            let is_committed = self.claims.hints.clean
                 || slot.is_some()
-                || self.was_exchanged(piece.base)
+                || self.was_exchanged(segment.base)
                 || self.expected.is_none_or(|next| next < self.proven);
-            let can_end_here = !piece.has_more_behind() || self.may_have_gaps();
-            if !surely && can_end_here && self.is_residue(piece, file.as_ref(), position..end)? {
+            let can_end_here = !segment.has_later_data() || self.may_have_gaps();
+            if !is_committed && can_end_here && self.is_residue(segment, file.as_ref(), position..end)? {
                 self.report.uncommitted_bytes += end - position;
                 return Ok(false);
             }
@@ -499,33 +516,35 @@ impl Verifying<'_> {
         if let Some(transactions) = &mut self.transactions {
             let ended = transactions.take_ended();
             if indexes.is_some() {
-                ended.compare(self.storage, self.dir, piece.base, &mut told)?;
+                ended.compare(self.storage, self.dir, segment.base, &mut disagreements)?;
             }
         }
         if let Some(indexes) = indexes {
-            indexes.end(&mut told);
+            indexes.end(&mut disagreements);
         }
-        for (file, position, why) in told {
+        for (file, position, why) in disagreements {
             self.report.damage(&file, position, why);
         }
         if slot.is_some() {
-            self.last_is_committed(&[(piece.base, end)]);
+            self.check_committed_end(&[(segment.base, end)]);
         }
         Ok(slot.is_none())
     }
 
     /// Returns true if a crash or an unfinished write can have left these bytes, which begin with an invalid one.
-    fn is_residue(&self, piece: Piece<'_>, file: &dyn File, bad: Range<u64>) -> Result<bool> {
+    fn is_residue(&self, segment: ListedSegment<'_>, file: &dyn File, bad: Range<u64>) -> Result<bool> {
         let expected = self.expected.unwrap_or(self.floor);
-        let here = last_whole(self.scan(piece.base, file, bad.clone()), piece.base, expected)?;
-        let behind = reach_of_whole(bad.clone(), here, piece.later, |base, len| self.whole_in(base, len))?;
+        let here = last_valid(self.scan(segment.base, file, bad.clone()), segment.base, expected)?;
+        let behind = distance_to_last_valid(bad.clone(), here, segment.later, |base, len| {
+            self.last_valid_in(base, len)
+        })?;
         let window = crash_window(self.storage, self.claims.unsynced_window, file, bad, expected)?;
         Ok(classify(expected, self.proven, behind, window) == Verdict::Residue)
     }
 
-    fn whole_in(&self, base: Offset, len: u64) -> Result<Option<ValidBatches>> {
+    fn last_valid_in(&self, base: Offset, len: u64) -> Result<Option<ValidBatches>> {
         match self.open(base) {
-            Ok(file) => last_whole(self.scan(base, file.as_ref(), 0..len), base, base),
+            Ok(file) => last_valid(self.scan(base, file.as_ref(), 0..len), base, base),
             // The check of that segment says whether this is damage.
             Err(error) if error.is_not_found() || error.is_corrupt() => Ok(None),
             Err(error) => Err(error),
@@ -537,33 +556,39 @@ impl Verifying<'_> {
         if self.claims.hints.is_created_here { scan } else { scan.of_broker(base) }
     }
 
-    /// Scans the first `end` bytes of a segment.
-    fn batches<'f>(&mut self, piece: Piece<'_>, file: &'f dyn File, end: u64) -> Result<Batches<'f>> {
+    /// Returns a scan of the first `end` bytes of a segment, which checks the offsets and the digest of each batch.
+    fn batches<'f>(
+        &mut self,
+        segment: ListedSegment<'_>,
+        file: &'f dyn File,
+        end: u64,
+    ) -> Result<Batches<'f>> {
         let slot_end =
-            self.slot.filter(|slot| slot.segment_base == piece.base && u64::from(slot.position) == end);
-        let is_last_at_stop = self.claims.hints.clean && piece.next_base.is_none();
-        let at_stop = if is_last_at_stop { Some(self.proven) } else { None };
+            self.slot.filter(|slot| slot.segment_base == segment.base && u64::from(slot.position) == end);
+        let is_last_at_stop = self.claims.hints.clean && segment.next_base.is_none();
+        let at_stop = is_last_at_stop.then_some(self.proven);
         let range = OffsetRange {
-            base: piece.base,
-            contiguous: piece.contiguous,
-            next_base: piece.next_base,
-            end: piece.next_base.or(slot_end.map(|slot| slot.end_offset)).or(at_stop),
+            base: segment.base,
+            contiguous: segment.contiguous,
+            next_base: segment.next_base,
+            end: segment.next_base.or(slot_end.map(|slot| slot.end_offset)).or(at_stop),
         };
-        let knows = self.digest(piece)?.map(|knows| -> BatchCheck<'f> { Box::new(knows) });
-        let scan = self.scan(piece.base, file, 0..end).reading_ahead();
-        let floor = self.floor.max(piece.base);
-        let first = self.expected.filter(|expected| !piece.contiguous || *expected >= piece.base);
-        Ok(Batches::new(scan, range, knows, first.unwrap_or(floor), first.is_some()))
+        let digest_check =
+            self.digest(segment)?.map(|digest_check| -> BatchCheck<'f> { Box::new(digest_check) });
+        let scan = self.scan(segment.base, file, 0..end).reading_ahead();
+        let floor = self.floor.max(segment.base);
+        let first = self.expected.filter(|expected| !segment.contiguous || *expected >= segment.base);
+        Ok(Batches::new(scan, range, digest_check, first.unwrap_or(floor), first.is_some()))
     }
 
     /// Returns the check for the headers of a segment that was compacted. A damaged digest is reported.
-    fn digest(&mut self, piece: Piece<'_>) -> Result<Option<impl Fn(u64, &[u8]) -> bool + use<>>> {
+    fn digest(&mut self, segment: ListedSegment<'_>) -> Result<Option<impl Fn(u64, &[u8]) -> bool + use<>>> {
         // During an exchange, the digest can be that of the other segment with this base.
-        if self.claims.hints.is_created_here && piece.contiguous || self.is_in_motion(piece.base) {
+        if self.claims.hints.is_created_here && segment.contiguous || self.is_being_exchanged(segment.base) {
             return Ok(None);
         }
-        let digest = digest_reader(self.storage, self.dir, piece.base, piece.len)?;
-        let path = self.dir.join(name::digest(piece.base));
+        let digest = digest_reader(self.storage, self.dir, segment.base, segment.len)?;
+        let path = self.dir.join(name::digest(segment.base));
         // A missing digest is not damage: its check is left out.
         if digest.is_none() && self.storage.open(&path, Open::Read).is_ok() {
             self.report.damage(&path, 0, "it is damaged, or it does not belong to the current segment file");
@@ -571,33 +596,33 @@ impl Verifying<'_> {
         Ok(digest)
     }
 
-    /// Returns the indexes of a segment that is known to be closed. Those of others are hints and still being
-    /// written.
-    fn indexes(&mut self, piece: Piece<'_>) -> Result<Option<IndexCheck>> {
-        let end = piece.next_base.unwrap_or(Offset::MAX);
-        // Only the segment before the committed one can still wait for its indexes.
+    /// Opens the indexes of a segment for comparison with its batches. Returns `None` if they may still be incomplete,
+    /// or the segment is being exchanged.
+    fn indexes(&mut self, segment: ListedSegment<'_>) -> Result<Option<IndexCheck>> {
+        let end = segment.next_base.unwrap_or(Offset::MAX);
+        // Only the segment just before the one with the committed end can have deferred indexes.
         let is_far_behind = self.slot.is_some_and(|slot| end < slot.segment_base);
         let is_complete = self.claims.hints.has_durable_indexes(end) || is_far_behind;
-        if !is_complete || self.is_in_motion(piece.base) {
+        if !is_complete || self.is_being_exchanged(segment.base) {
             return Ok(None);
         }
-        let mut told = Vec::new();
+        let mut disagreements = Vec::new();
         let indexes = IndexCheck::open(
             self.storage,
             self.dir,
-            piece.base,
-            piece.len,
+            segment.base,
+            segment.len,
             self.claims.hints.clean,
-            &mut told,
+            &mut disagreements,
         )?;
-        for (file, position, why) in told {
+        for (file, position, why) in disagreements {
             self.report.damage(&file, position, why);
         }
         Ok(Some(indexes))
     }
 
-    /// Verifies the records of a batch that is in its place, and the rest of its header. The inner error says
-    /// what is wrong.
+    /// Verifies the records and the remaining header fields of a batch whose checksum and offsets are valid. The inner
+    /// error says what is wrong.
     fn batch(
         &mut self,
         path: &Path,
@@ -638,7 +663,7 @@ impl Verifying<'_> {
         Ok(Ok(()))
     }
 
-    /// Checks the fields outside Kafka's checksum, except those for the place of the batch.
+    /// Checks the header fields outside Kafka's checksum that the scan has not checked.
     fn check_header(&self, header: &BatchHeader) -> Result<(), Invalid> {
         if header.base_offset < self.floor {
             // For a wrapper (old message formats), this is only known after unpacking.

@@ -50,26 +50,26 @@ impl Ended {
         storage: &dyn Storage,
         dir: &Path,
         base: Offset,
-        told: &mut Vec<Disagreement>,
+        disagreements: &mut Vec<Disagreement>,
     ) -> Result<()> {
         let path = dir.join(name::txn_index(base));
-        let mut tell = |at: usize, why: String| told.push((path.clone(), at as u64, why));
+        let mut report = |at: usize, why: String| disagreements.push((path.clone(), at as u64, why));
         let bytes = match read_small(storage, &path) {
             Err(error) if error.is_corrupt() => {
-                tell(0, error.to_string());
+                report(0, error.to_string());
                 return Ok(());
             }
             bytes => bytes?.unwrap_or_default(),
         };
         let sane = txn_index::sane_prefix(&bytes, base);
         if sane.len() / txn_index::ENTRY_BYTES != bytes.len() / txn_index::ENTRY_BYTES {
-            tell(sane.len(), "its entries are invalid or not in ascending order".to_owned());
+            report(sane.len(), "its entries are invalid or not in ascending order".to_owned());
         }
         let entries: Vec<(i64, Offset)> =
             txn_index::entries(sane).map(|entry| (entry.producer_id, entry.last_offset)).collect();
         for (i, (id, offset)) in entries.iter().enumerate() {
             if !self.markers.contains(&(*id, *offset)) {
-                tell(
+                report(
                     i * txn_index::ENTRY_BYTES,
                     format!("no transaction of producer {id} was aborted at offset {offset}"),
                 );
@@ -80,7 +80,7 @@ impl Ended {
             let offset = txn.last_offset;
             if !entries.contains(&(id, offset)) {
                 let why = "is missing, so its records would count as committed";
-                tell(
+                report(
                     sane.len(),
                     format!("the transaction of producer {id} aborted at offset {offset} {why}"),
                 );

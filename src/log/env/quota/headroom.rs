@@ -3,8 +3,8 @@
 //! Commits, the margin of the limit and the copy that a compaction writes fit into the headroom. So a store that has
 //! filled its disk by itself gets no error from the file system.
 //!
-//! Invariant: the limit is a size of the records. So the store's own appends and deletions count at once, and all other
-//! changes of the disk with its next answer.
+//! Invariant: the limit is expressed as a size of the records. So the store's own appends and deletions count at once,
+//! and all other changes on the disk count from the next measurement of its free space.
 
 use std::path::{Path, PathBuf};
 
@@ -16,8 +16,8 @@ use crate::sync::{AtomicBool, AtomicU64, Mutex, Ordering};
 const PARTS: u64 = 6;
 const BYTES_MAX: u64 = 128 << 20;
 
-/// The limit that has the largest headroom. Margins and segments do not grow beyond those of this limit, because they
-/// must fit into the headroom. With more room than this, the disk sets no limit.
+/// The scale at which the headroom reaches its maximum. Margins and segments do not grow beyond those of this scale,
+/// because they must fit into the headroom. With more free space than this above the headroom, the disk sets no limit.
 const SCALE_MAX: u64 = BYTES_MAX * (PARTS - 1);
 
 #[derive(Debug)]
@@ -31,14 +31,14 @@ pub(super) struct Headroom {
     margin_start: AtomicU64,
     scale: AtomicU64,
     /// Locked while these fields are changed.
-    last: Mutex<Answer>,
+    last: Mutex<Measurement>,
     /// See [`Headroom::note_removals`].
     removals: AtomicU64,
 }
 
-/// The last answer of the disk near the headroom.
+/// The last measurement of the free space near the headroom, for error messages.
 #[derive(Clone, Copy, Debug, Default)]
-struct Answer {
+struct Measurement {
     free_bytes: u64,
     kept_bytes: u64,
 }
@@ -62,6 +62,7 @@ impl Headroom {
         self.is_near.load(Ordering::Acquire)
     }
 
+    /// Returns true if this much free space is little enough for the disk to set a limit.
     pub(super) fn is_near_with(&self, free_bytes: u64) -> bool {
         free_bytes.saturating_sub(self.chosen_bytes.unwrap_or(BYTES_MAX)) < SCALE_MAX
     }
@@ -79,12 +80,12 @@ impl Headroom {
         })
     }
 
-    /// Ends the limit, because much is free or the disk gives no answer.
+    /// Lifts the limit, because there is much free space or it cannot be measured.
     pub(super) fn set_far(&self) {
         self.is_near.store(false, Ordering::Release);
     }
 
-    /// Takes an answer of the disk, and returns the limit that follows from it.
+    /// Updates the limit from a new measurement of the free space, and returns it.
     pub(super) fn set_free(&self, free_bytes: u64, record_bytes: u64) -> Limit {
         let all_bytes = record_bytes.saturating_add(free_bytes);
         let kept_bytes = self.chosen_bytes.unwrap_or((all_bytes / PARTS).min(BYTES_MAX));
@@ -92,8 +93,8 @@ impl Headroom {
         let scale = end.max(record_bytes).min(SCALE_MAX);
 
         let mut last = self.last.lock();
-        *last = Answer { free_bytes, kept_bytes };
-        // What is written into the margin must not move the margin.
+        *last = Measurement { free_bytes, kept_bytes };
+        // Bytes that are written into the margin must not move its start up.
         let earlier_start = if self.is_near() { self.margin_start.load(Ordering::Relaxed) } else { u64::MAX };
         let margin_start = end.max(record_bytes.min(earlier_start));
         self.end.store(end, Ordering::Relaxed);
@@ -103,13 +104,13 @@ impl Headroom {
         Limit { used: record_bytes, end, margin_start, scale }
     }
 
-    /// Takes how often the store has removed files. Returns true if that has changed since the last call.
+    /// Stores the store's count of removals. Returns true if it has changed since the last call.
     pub(super) fn note_removals(&self, removals: u64) -> bool {
         self.removals.swap(removals, Ordering::Relaxed) != removals
     }
 
     pub(super) fn full(&self, held: &[HeldSpace]) -> Error {
-        let Answer { free_bytes, kept_bytes } = *self.last.lock();
+        let Measurement { free_bytes, kept_bytes } = *self.last.lock();
         let held: String = held.iter().map(|held| format!("; {held}")).collect();
         let advice = format!(
             "its disk has {free_bytes} bytes free, and {kept_bytes} are kept free (keep_free_bytes){held}; free \

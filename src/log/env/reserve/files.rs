@@ -1,8 +1,8 @@
 //! The files of the reserve.
 //!
-//! Each part is a file that is removed whole, because Btrfs frees nothing when a file is shortened. It has pseudorandom
-//! bytes, because some file systems store no blocks for zeros. A file keeps only one inode, and a first commit needs
-//! eight. So on a file system that is short of inodes, a part also has empty files.
+//! Each part is a file that is removed whole, because Btrfs frees nothing when a file is truncated. It has pseudorandom
+//! bytes, because some file systems store no blocks for zeros. Removing a file frees only one inode, and a first commit
+//! needs eight. So on a file system that is short of inodes, a part also has empty files.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -52,8 +52,8 @@ impl ReserveFiles {
         (0..PARTS).map(|part| bytes.saturating_sub(self.len(part).unwrap_or(0))).sum()
     }
 
-    /// Gives a part at least this size, and returns true if it was smaller. What fits stays after an error, because
-    /// another program could take its space.
+    /// Grows a part to at least `bytes`, and returns true if it was smaller. After an error the partial file is kept,
+    /// because another program could take its space.
     pub(super) fn fill(&self, part: u64, bytes: u64) -> Result<bool> {
         let is_smaller = bytes > 0 && self.len(part)? < bytes;
         if is_smaller {
@@ -105,18 +105,19 @@ impl ReserveFiles {
             && self.storage.rename(spare, &self.path(0)).is_ok()
     }
 
-    /// Removes the highest part that is there, if it is one of the `usable_parts` highest, and returns its number.
-    /// After an error the caller returns that of its own write.
+    /// Removes the highest part that exists, if it is one of the `usable_parts` highest, and returns its number. Errors
+    /// are ignored: the caller then returns the error of its own write.
     pub(super) fn give_up_part(&self, usable_parts: u64) -> Option<u64> {
         (PARTS - usable_parts..PARTS).rev().find(|part| self.remove(*part))
     }
 
-    /// For a process that does not have the store: frees enough for a small file. Returns true if it did.
+    /// Removes one part, so that a process that does not hold the store can write an inbox request. Returns true if it
+    /// did.
     pub(crate) fn give_up_for_request(&self) -> bool {
         self.give_up_part(PARTS).is_some()
     }
 
-    /// Returns true if the part had a file.
+    /// Removes the files of a part. Returns true if there was one.
     fn remove(&self, part: u64) -> bool {
         let mut has_removed = false;
         if self.has_few_inodes() {

@@ -205,7 +205,7 @@ fn a_transaction_is_unstable_until_its_outcome_is_shown_or_known_to_be_committed
     assert_eq!(state.first_unstable(0, |id, epoch, _| (id, epoch) == (1, 1)), Some(0));
     state.apply(&of(1, control(0, 4)), Some(&marker(false, 0)), false);
     assert_eq!(state.first_unstable(0, |_, _, _| true), Some(0));
-    state.show(&[4]);
+    state.publish_outcomes(&[4]);
     assert_eq!(state.first_unstable(0, |_, _, _| false), Some(3));
 }
 
@@ -221,12 +221,12 @@ fn a_marker_without_a_transaction_changes_no_offset_and_its_coordinator_counts()
 #[test]
 fn batches_of_one_write_continue_in_the_same_epoch_and_kind() {
     let first = data(0, 5, 0, 3);
-    assert!(goes_on(&first, &data(0, 8, 3, 1)));
-    assert!(!goes_on(&first, &data(0, 7, 3, 1)) && !goes_on(&first, &data(0, 9, 3, 1)));
-    assert!(!goes_on(&first, &data(1, 8, 3, 1)));
-    assert!(!goes_on(&first, &transactional(data(0, 8, 3, 1))));
-    assert!(goes_on(&data(0, i32::MAX, 0, 1), &data(0, 0, 1, 1)));
-    assert!(!goes_on(&control(0, 0), &control(0, 1)));
+    assert!(continues_sequence(&first, &data(0, 8, 3, 1)));
+    assert!(!continues_sequence(&first, &data(0, 7, 3, 1)) && !continues_sequence(&first, &data(0, 9, 3, 1)));
+    assert!(!continues_sequence(&first, &data(1, 8, 3, 1)));
+    assert!(!continues_sequence(&first, &transactional(data(0, 8, 3, 1))));
+    assert!(continues_sequence(&data(0, i32::MAX, 0, 1), &data(0, 0, 1, 1)));
+    assert!(!continues_sequence(&control(0, 0), &control(0, 1)));
 }
 
 #[test]
