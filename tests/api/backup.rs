@@ -186,7 +186,7 @@ impl Story {
             story.checkpoint(&store);
         }
         let disk = store.topic("disk").unwrap();
-        store.alter_topic("disk", disk.config().partitions(2)).unwrap();
+        store.update_topic("disk", disk.config().partitions(2)).unwrap();
         disk.partition(1).unwrap().append([Record::to("disk").value("added")], None, Acks::All).unwrap();
         store.create_topic("new", topic_config(Durability::Disk)).unwrap();
         story.fill(&store, "new", 5);
@@ -569,7 +569,7 @@ fn topics_can_be_created_altered_and_deleted_during_a_checkpoint() {
                     // The values contain the round, so that records of the deleted topic with the same name
                     // are recognized.
                     fill(&store, name, &mut Vec::new(), round, 40);
-                    store.alter_topic(name, topic.config().partitions(3)).unwrap();
+                    store.update_topic(name, topic.config().partitions(3)).unwrap();
                     store.delete_topic(name).unwrap();
                     round += 1;
                 }
@@ -1156,7 +1156,7 @@ fn a_named_producer_gets_keys_moved_in_a_copy_as_in_the_source() {
     let (before, sent) = import(&store);
     assert_eq!(sent.unwrap(), before);
     store.checkpoint(COPY).unwrap();
-    store.alter_topic("lines", topic.config().partitions(7)).unwrap();
+    store.update_topic("lines", topic.config().partitions(7)).unwrap();
     store.checkpoint(COPY).unwrap();
     store.checkpoint("/b/new").unwrap();
     for dir in [DATA, COPY, "/b/new"] {

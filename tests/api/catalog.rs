@@ -98,7 +98,7 @@ fn a_topic_that_becomes_a_disk_topic_keeps_what_it_had_through_a_power_cut() {
     for i in 0..40_u8 {
         append(&topic, 0, &[i; 1_000]);
     }
-    store.alter_topic("t", topic.config().durability(Durability::Disk)).unwrap();
+    store.update_topic("t", topic.config().durability(Durability::Disk)).unwrap();
     for seed in 0..20 {
         let after = open(&disk.crash(seed));
         let again = after.topic("t").unwrap();
@@ -119,7 +119,7 @@ fn a_topic_that_becomes_a_page_cache_topic_shows_what_was_written_without_a_sync
     partition.append([Record::to(&topic).value("a")], None, Acks::Leader).unwrap();
     assert_eq!(partition.try_high_watermark().unwrap(), 0);
     let syncs = disk.counts().syncs;
-    store.alter_topic("t", topic.config().durability(Durability::PageCache)).unwrap();
+    store.update_topic("t", topic.config().durability(Durability::PageCache)).unwrap();
     assert_eq!(partition.try_high_watermark().unwrap(), 1);
     let of_the_catalog = disk.counts().syncs - syncs;
     let receipt = partition.append([Record::to(&topic).value("b")], None, Acks::All).unwrap();
@@ -138,7 +138,7 @@ fn a_receipt_says_disk_only_for_what_was_synced() {
         delivery.wait_timeout(Duration::ZERO).unwrap().unwrap().durability,
         Some(Durability::PageCache)
     );
-    store.alter_topic("t", topic.config().durability(Durability::Disk)).unwrap();
+    store.update_topic("t", topic.config().durability(Durability::Disk)).unwrap();
     assert_eq!(delivery.try_receipt().unwrap().unwrap().durability, Some(Durability::Disk));
 }
 
@@ -152,7 +152,7 @@ fn open_handles_use_new_settings_from_the_next_batch_on() {
     producer.send(Record::to(&topic).value(&[1; 5_000][..])).unwrap().wait().unwrap();
     writer.send(Record::to(&topic).value(&[1; 5_000][..])).unwrap();
     writer.flush().unwrap();
-    store.alter_topic("t", topic.config().max_message_bytes(2_000).segment_bytes(4_000)).unwrap();
+    store.update_topic("t", topic.config().max_message_bytes(2_000).segment_bytes(4_000)).unwrap();
     for _ in 0..20 {
         producer.send(Record::to(&topic).value(&[1; 700][..])).unwrap();
         writer.send(Record::to(&topic).value(&[1; 700][..])).unwrap();
@@ -165,7 +165,7 @@ fn open_handles_use_new_settings_from_the_next_batch_on() {
     let logs = disk.files().iter().filter(|file| file.extension().is_some_and(|e| e == "log")).count();
     assert!(logs > 5, "{logs} segments");
     // Records with old timestamps are refused from now on.
-    store.alter_topic("t", topic.config().timestamp_before_max_ms(1_000)).unwrap();
+    store.update_topic("t", topic.config().timestamp_before_max_ms(1_000)).unwrap();
     let old = producer.send(Record::to(&topic).value("v").timestamp_ms(5)).unwrap_err();
     assert!(matches!(old.kind(), ErrorKind::InvalidTimestamp { .. }), "{old}");
 }
@@ -177,7 +177,7 @@ fn partitions_can_be_added_while_a_producer_sends_and_never_removed() {
     let topic = store.create_topic("t", TopicConfig::default()).unwrap();
     let producer = store.producer_with(ProducerConfig::default().batch_size(200)).unwrap();
     producer.send(Record::to(&topic).value("before")).unwrap().wait().unwrap();
-    store.alter_topic("t", topic.config().partitions(6)).unwrap();
+    store.update_topic("t", topic.config().partitions(6)).unwrap();
     assert_eq!((topic.partitions(), store.topic("t").unwrap().config().properties()[0].1.as_str()), (6, "6"));
     let last = producer.send(Record::to(&topic).partition(5).value("there")).unwrap().wait().unwrap();
     assert_eq!((last.partition, last.offset), (5, 0));
@@ -190,7 +190,7 @@ fn partitions_can_be_added_while_a_producer_sends_and_never_removed() {
         }
         assert!(i < 1_999, "{reached:?}");
     }
-    let fewer = store.alter_topic("t", topic.config().partitions(5)).unwrap_err();
+    let fewer = store.update_topic("t", topic.config().partitions(5)).unwrap_err();
     assert!(matches!(fewer.kind(), ErrorKind::InvalidConfig { name: "num.partitions", .. }), "{fewer}");
     let mut consumer = store.consumer().unwrap();
     consumer.assign_all(["t"]).unwrap();
@@ -206,7 +206,7 @@ fn existing_records_in_the_directory_of_a_new_partition_are_kept() {
     let topic = store.create_topic("t", TopicConfig::default()).unwrap();
     let foreign = Path::new(DIR).join("t-1/00000000000000000000.log");
     disk.write_file(&foreign, b"somebody's").unwrap();
-    let refused = store.alter_topic("t", topic.config().partitions(2)).unwrap_err();
+    let refused = store.update_topic("t", topic.config().partitions(2)).unwrap_err();
     assert!(refused.to_string().contains("t-1") && refused.to_string().contains("move it away"), "{refused}");
     assert_eq!(topic.partitions(), 1);
     store.close().unwrap();
@@ -241,7 +241,7 @@ fn a_topic_whose_directory_belongs_to_another_one_is_refused() {
     // Such a directory is not used for a new partition either.
     let mixed = store.create_topic("payments", TopicConfig::default()).unwrap();
     disk.write_file(Path::new(DIR).join("payments-1/partition.metadata"), metadata("Orders-1")).unwrap();
-    let refused = store.alter_topic("payments", mixed.config().partitions(2)).unwrap_err();
+    let refused = store.update_topic("payments", mixed.config().partitions(2)).unwrap_err();
     assert!(matches!(refused.kind(), ErrorKind::InvalidTopic { .. }), "{refused}");
     assert_eq!((mixed.partitions(), metadata("payments-1")), (1, metadata("Orders-1")));
     assert_eq!(values(&orders, 0), [b"one"]);
@@ -252,14 +252,14 @@ fn changes_that_are_not_possible_return_the_reason() {
     let disk = SimDisk::new(1);
     let store = open(&disk);
     let unknown = |error: Error| assert!(matches!(error.kind(), ErrorKind::UnknownTopic { .. }), "{error}");
-    unknown(store.alter_topic("none", TopicConfig::default()).unwrap_err());
+    unknown(store.update_topic("none", TopicConfig::default()).unwrap_err());
     unknown(store.delete_topic("none").unwrap_err());
     let topic = store.create_topic("t", TopicConfig::default()).unwrap();
-    let invalid = store.alter_topic("t", topic.config().segment_bytes(1)).unwrap_err();
+    let invalid = store.update_topic("t", topic.config().segment_bytes(1)).unwrap_err();
     assert!(matches!(invalid.kind(), ErrorKind::InvalidConfig { .. }), "{invalid}");
     store.close().unwrap();
     let reader = options(&disk).open_read_only(DIR).unwrap();
-    for refused in [reader.delete_topic("t"), reader.alter_topic("t", TopicConfig::default())] {
+    for refused in [reader.delete_topic("t"), reader.update_topic("t", TopicConfig::default())] {
         assert!(matches!(refused.unwrap_err().kind(), ErrorKind::ReadOnly { .. }));
     }
 }
@@ -273,7 +273,7 @@ fn a_change_without_free_space_changes_nothing() {
     let (files, before) = (disk.files(), topic.config().properties());
     disk.set_capacity(Some(used(&disk)));
     for wanted in [topic.config().partitions(3), topic.config()] {
-        let full = store.alter_topic("t", wanted.durability(Durability::Disk).flush_ms(7)).unwrap_err();
+        let full = store.update_topic("t", wanted.durability(Durability::Disk).flush_ms(7)).unwrap_err();
         assert!(matches!(full.kind(), ErrorKind::Full { .. }), "{full}");
         assert_eq!((topic.config().properties(), topic.partitions()), (before.clone(), 1));
         // `logstead-committed` may exist already.
@@ -281,7 +281,7 @@ fn a_change_without_free_space_changes_nothing() {
         assert_eq!(left.collect::<Vec<_>>(), files);
     }
     disk.set_capacity(None);
-    store.alter_topic("t", topic.config().durability(Durability::Disk).partitions(3)).unwrap();
+    store.update_topic("t", topic.config().durability(Durability::Disk).partitions(3)).unwrap();
     assert_eq!(topic.partitions(), 3);
     append(&topic, 2, b"w");
 }
@@ -389,7 +389,7 @@ fn a_brokers_topic_can_be_altered_and_deleted() {
     let store = open(&disk);
     let topic = store.topic("made-elsewhere").unwrap();
     assert_eq!(topic.id(), id);
-    store.alter_topic("made-elsewhere", topic.config().segment_bytes(5_000).partitions(3)).unwrap();
+    store.update_topic("made-elsewhere", topic.config().segment_bytes(5_000).partitions(3)).unwrap();
     append(&topic, 2, b"w");
     store.close().unwrap();
     let store = open(&disk);
@@ -580,11 +580,11 @@ fn life(seed: u64) -> Life {
     for p in [0, 1, 0] {
         life.append("a", p);
     }
-    life.step(|store| store.alter_topic("a", config.clone().durability(Durability::PageCache)).unwrap());
+    life.step(|store| store.update_topic("a", config.clone().durability(Durability::PageCache)).unwrap());
     for p in [0, 1, 1] {
         life.append("a", p);
     }
-    life.step(|store| store.alter_topic("a", config.clone().partitions(3).flush_ms(7)).unwrap());
+    life.step(|store| store.update_topic("a", config.clone().partitions(3).flush_ms(7)).unwrap());
     life.all_kept("a");
     for p in [2, 0] {
         life.append("a", p);
@@ -648,7 +648,7 @@ fn after_a_change_fails_at_any_operation_the_store_works() {
                 let old = store.create_topic("a", topic_config(Durability::PageCache)).unwrap();
                 append(&old, 0, b"v");
                 disk.fail_nth(op, nth, FaultKind::Io, sticky);
-                let _ = store.alter_topic("a", topic_config(Durability::Disk).partitions(3));
+                let _ = store.update_topic("a", topic_config(Durability::Disk).partitions(3));
                 let _ = store.create_topic("b", TopicConfig::default());
                 let deleted = store.delete_topic("a").is_ok();
                 let made = store.create_topic("a", TopicConfig::default().partitions(4)).is_ok();
@@ -750,7 +750,7 @@ fn a_delivery_hook_called_by_an_alteration_does_not_block_topic_creation() {
             true => topic.config().max_message_bytes(2_000),
             false => topic.config().durability(Durability::PageCache),
         };
-        store.alter_topic("t", wanted).unwrap();
+        store.update_topic("t", wanted).unwrap();
         assert_eq!(heard.try_recv(), Ok((true, true)), "stricter: {stricter}");
     }
 }
@@ -820,6 +820,7 @@ fn the_largest_value_of_a_setting_is_refused_or_the_store_opens_again_and_keeps_
 }
 
 #[test]
+#[expect(deprecated, reason = "`alter_topic` has to reset the settings that it does not name")]
 fn a_topic_keeps_which_settings_were_set() {
     let dir = tempfile::tempdir().unwrap();
     let set = |store: &Store| -> Vec<&str> {
@@ -830,7 +831,7 @@ fn a_topic_keeps_which_settings_were_set() {
     let week = TopicConfig::from_properties([("retention.ms", "604800000")]).unwrap();
     let topic = store.create_topic("t", week.flush_ms(7)).unwrap();
     assert_eq!(set(&store), ["flush.ms", "retention.ms"]);
-    store.alter_topic("t", topic.config().segment_jitter_ms(0)).unwrap();
+    store.update_topic("t", topic.config().segment_jitter_ms(0)).unwrap();
     store.close().unwrap();
 
     let store = Store::open(dir.path()).unwrap();

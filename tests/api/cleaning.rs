@@ -177,7 +177,7 @@ fn a_running_compaction_removes_nothing_that_new_settings_keep() {
             let is_writing =
                 || disk.files().iter().any(|file| file.extension().is_some_and(|end| end == "cleaned"));
             wait_until("no compaction begins", || is_writing() || pass.is_finished());
-            store.alter_topic("t", new).unwrap();
+            store.update_topic("t", new).unwrap();
             let kept = count();
             pass.join().unwrap();
             assert_eq!(count(), kept);

@@ -688,10 +688,10 @@ fn a_compacted_topic_takes_records_with_a_key_only() {
     assert_eq!(partition.try_log_end_offset().unwrap(), 0);
     producer.send(Record::to(&topic).key("").value("v")).unwrap().wait().unwrap();
     // Records are checked against the current settings.
-    store.alter_topic("c", topic.config().cleanup_policy(Cleanup::DELETE)).unwrap();
+    store.update_topic("c", topic.config().cleanup_policy(Cleanup::DELETE)).unwrap();
     producer.send(Record::to(&topic).value("v")).unwrap().wait().unwrap();
     assert!(store.compact_now("c").is_err_and(|e| matches!(e.kind(), ErrorKind::InvalidConfig { .. })));
-    store.alter_topic("c", topic.config().cleanup_policy(Cleanup::COMPACT)).unwrap();
+    store.update_topic("c", topic.config().cleanup_policy(Cleanup::COMPACT)).unwrap();
     refuse();
     assert_eq!(store.compact_now("c").unwrap()[0].records_after, 1);
 }

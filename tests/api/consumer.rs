@@ -498,7 +498,7 @@ fn a_reader_in_another_process_continues_where_it_saved_its_positions() {
     append(&topic, 0, 3);
     append(&topic, 1, 0);
     // A partition that was added after the positions were saved is read from its start.
-    writer.alter_topic("t", topic.config().partitions(3)).unwrap();
+    writer.update_topic("t", topic.config().partitions(3)).unwrap();
     append(&topic, 2, 0);
     assert_eq!(read(), (true, vec![(0, 3), (1, 0), (2, 0)]));
     // A topic that was created again has other records under the same offsets.

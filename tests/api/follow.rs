@@ -331,7 +331,7 @@ fn a_reader_sees_topics_that_are_created_extended_deleted_and_recreated() {
     writer.store.delete_topic("v").unwrap();
     assert!(matches!(unread.partition(0).unwrap_err().kind(), ErrorKind::TopicDeleted { .. }));
 
-    writer.store.alter_topic("t", writer.topic.config().partitions(3).flush_ms(77)).unwrap();
+    writer.store.update_topic("t", writer.topic.config().partitions(3).flush_ms(77)).unwrap();
     writer.topic.partition(2).unwrap().append([Record::to("t").value("new")], None, Acks::All).unwrap();
     assert_eq!(reader.topic("t").unwrap().partitions(), 3);
     assert_eq!(old.config(), writer.topic.config());
@@ -411,7 +411,7 @@ fn a_reader_follows_a_topic_whose_durability_changes() {
     let partition = reader.topic("t").unwrap().partition(0).unwrap();
     for _ in 0..3 {
         for (durability, shown) in [(Durability::PageCache, 4), (Durability::Disk, 0)] {
-            writer.store.alter_topic("t", writer.topic.config().durability(durability)).unwrap();
+            writer.store.update_topic("t", writer.topic.config().durability(durability)).unwrap();
             let before = partition.try_high_watermark().unwrap();
             assert_eq!(before, writer.next as i64, "what was written before is committed");
             writer.append(4, Acks::Leader);

@@ -63,7 +63,7 @@ fn directories_of_users_are_no_partitions_and_stay_as_they_are() {
         assert_eq!(topics(&store), ["orders/1"]);
         store.checkpoint(&backup).unwrap();
         assert_eq!(topics(&Store::open(&backup).unwrap()), ["orders/1"]);
-        let more = store.alter_topic("orders", TopicConfig::keep_all().partitions(2));
+        let more = store.update_topic("orders", TopicConfig::keep_all().partitions(2));
         for refused in [more, store.create_topic("photos", TopicConfig::default()).map(drop)] {
             assert!(refused.unwrap_err().to_string().contains("move that directory away"));
         }

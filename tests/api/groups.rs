@@ -273,7 +273,7 @@ fn members_notice_topics_that_are_created_deleted_or_extended() {
     bench.fill("t2", 0, 3);
     assert_eq!(poll(&mut a).len(), 3);
     let config = bench.store.topic("t2").unwrap().config().partitions(3);
-    bench.store.alter_topic("t2", config).unwrap();
+    bench.store.update_topic("t2", config).unwrap();
     poll(&mut a);
     assert_eq!(a.assignment().count(), 7);
     a.commit().unwrap();
@@ -710,9 +710,10 @@ fn the_offsets_topic_cannot_be_deleted_and_stays_compacted_and_synced() {
     bench.group().commit_offsets([("t", 0, 5)]).unwrap();
     let settled = [("cleanup.policy", "compact".to_owned()), ("logstead.durability", "disk".to_owned())];
     assert!(settled.iter().all(|setting| policy().contains(setting)));
-    bench.store.alter_topic(OFFSETS, careless().retention_ms(1)).unwrap();
+    let deleting = careless().cleanup_policy(logstead::CleanupPolicy::DELETE).retention_ms(1);
+    bench.store.update_topic(OFFSETS, deleting).unwrap();
     assert!(settled.iter().all(|setting| policy().contains(setting)));
-    assert_eq!(kind(bench.store.alter_topic(OFFSETS, topic.config().partitions(4))), "InvalidConfig");
+    assert_eq!(kind(bench.store.update_topic(OFFSETS, topic.config().partitions(4))), "InvalidConfig");
     assert_eq!(kind(bench.store.delete_topic(OFFSETS)), "InvalidTopic");
     assert_eq!(bench.committed(0), Some(5));
     drop(topic);
@@ -1136,7 +1137,7 @@ fn a_committed_offset_is_never_past_the_end_of_a_log_that_lost_records() {
     let mut bench = Bench::new();
     bench.store.create_topic("p", TopicConfig::default().durability(Durability::PageCache)).unwrap();
     bench.fill("p", 0, 3);
-    bench.store.alter_topic("p", bench.store.topic("p").unwrap().config().segment_ms(77)).unwrap();
+    bench.store.update_topic("p", bench.store.topic("p").unwrap().config().segment_ms(77)).unwrap();
     let mut moved = 0;
     for seed in 0..20 {
         let before = bench.store.topic("p").unwrap().partition(0).unwrap().try_high_watermark().unwrap();

@@ -284,7 +284,7 @@ fn a_partition_that_was_added_while_the_group_was_off_is_read_from_its_first_rec
             first.commit().unwrap();
         }
         first.close().unwrap();
-        bench.store.alter_topic("t", TopicConfig::keep_all().partitions(2)).unwrap();
+        bench.store.update_topic("t", TopicConfig::keep_all().partitions(2)).unwrap();
         bench.send(0, 1);
         bench.send(1, 2);
         bench.store.clone().close().unwrap();

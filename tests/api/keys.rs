@@ -240,7 +240,7 @@ impl World {
         let Ok(topic) = self.store.topic("t") else { return assert!(self.faulty) };
         let headers = [&["tag"][..], &[], &["tag", "other"]][self.random.below(3) as usize];
         let config = topic.config().index_keys(!self.random.one_in(4)).index_headers(headers.iter().copied());
-        let altered = self.store.alter_topic("t", config);
+        let altered = self.store.update_topic("t", config);
         assert!(altered.is_ok() || self.faulty, "{altered:?}");
     }
 
@@ -454,7 +454,7 @@ fn a_topic_finds_records_that_were_stored_before_it_got_more_partitions() {
     let topic = indexed(&store, 1);
     let keys: Vec<String> = (0..40).map(|i| format!("key-{i}")).collect();
     for (round, partitions) in [1, 3, 8].into_iter().enumerate() {
-        store.alter_topic("t", topic.config().partitions(partitions)).unwrap();
+        store.update_topic("t", topic.config().partitions(partitions)).unwrap();
         keys.iter().filter(|key| !key.ends_with('7')).for_each(|key| put(&topic, key, &round.to_string()));
         if round == 0 {
             keys.iter().filter(|key| key.ends_with('7')).for_each(|key| put(&topic, key, "once"));
@@ -486,7 +486,7 @@ fn a_topic_without_an_index_is_saved_as_by_earlier_versions() {
     assert!(!catalog().contains("logstead.index"));
     let topic = store.create_topic("found", TopicConfig::default().index_keys(true)).unwrap();
     assert!(catalog().contains("logstead.index.keys=true"));
-    store.alter_topic("found", topic.config().index_keys(false)).unwrap();
+    store.update_topic("found", topic.config().index_keys(false)).unwrap();
     assert!(!catalog().contains("logstead.index"), "{}", catalog());
 }
 
@@ -614,7 +614,7 @@ fn the_store_indexes_and_merges_in_the_background_and_removes_an_index_that_is_s
     };
     append(2_000);
     assert_eq!(store.stats().total().index_entries, 0);
-    store.alter_topic("t", topic.config().index_keys(true)).unwrap();
+    store.update_topic("t", topic.config().index_keys(true)).unwrap();
     wait_until(&store, |figures| figures.index_entries >= 1_950);
     // The thread is waiting now, or about to. The next records wake it.
     for _ in 0..3 {
@@ -630,7 +630,7 @@ fn the_store_indexes_and_merges_in_the_background_and_removes_an_index_that_is_s
     }
     assert_eq!(partition.of_key("k7", ..).unwrap().count(), 4);
     assert!(store.stats().total().index_bytes > 3_000 * 12);
-    store.alter_topic("t", topic.config().index_keys(false)).unwrap();
+    store.update_topic("t", topic.config().index_keys(false)).unwrap();
     let start = std::time::Instant::now();
     while !index_files(&disk).is_empty() {
         assert!(start.elapsed() < Duration::from_secs(100), "{:?}", index_files(&disk));

@@ -143,9 +143,9 @@ fn live(maintenance: Maintenance, first: usize, begin: impl Fn(&'static str)) {
         store.checkpoint("/copy").unwrap();
         begin("recover");
         store.recover("plain", 0).unwrap();
-        begin("alter_topic and delete_topic");
+        begin("update_topic and delete_topic");
         let more = store.topic("cached").unwrap().config().partitions(4).durability(Durability::Disk);
-        store.alter_topic("cached", more).unwrap();
+        store.update_topic("cached", more).unwrap();
         store.delete_topic("cached").unwrap();
         begin("close");
         // The clock moved so far that the consumer was removed from its group.

@@ -34,7 +34,7 @@ impl Bench {
     }
 
     fn grow(&self, partitions: u32) {
-        self.store.alter_topic("t", TopicConfig::keep_all().partitions(partitions)).unwrap();
+        self.store.update_topic("t", TopicConfig::keep_all().partitions(partitions)).unwrap();
     }
 
     fn create_again(&self) {
@@ -711,7 +711,7 @@ fn the_lag_is_zero_exactly_if_a_member_would_get_no_record() {
     topic.partition(0).unwrap().wait_committed(4, None).unwrap();
     assert_eq!(group.lag().unwrap().total, 0, "only markers are left");
 
-    store.alter_topic("t", topic.config().partitions(2)).unwrap();
+    store.update_topic("t", topic.config().partitions(2)).unwrap();
     producer.send(Record::to("t").partition(1).value("v")).unwrap().wait().unwrap();
     assert_eq!((group.lag().unwrap().total, read_all(group.clone()), group.lag().unwrap().total), (1, 1, 0));
 }

@@ -139,7 +139,7 @@ fn a_pool_counts_what_was_deleted_before_it_was_read() {
 #[test]
 fn a_group_continues_after_any_pause_whether_it_subscribes_or_assigns() {
     let mut bench = Bench::new();
-    bench.store.alter_topic("t", TopicConfig::default().retention(20 * DAY)).unwrap();
+    bench.store.update_topic("t", TopicConfig::keep_all().retention(20 * DAY)).unwrap();
     let readers = |store: &Store| {
         let mut by_hand = store.group("by hand").consumer().unwrap();
         by_hand.assign([("t", 0)]).unwrap();
@@ -167,14 +167,14 @@ fn the_offsets_of_a_held_group_live_as_long_as_the_hold() {
     let mut bench = Bench::new();
     bench.restart(|options| options.offsets_retention(7 * DAY));
     let config = bench.store.topic("t").unwrap().config();
-    bench.store.alter_topic("t", config.clone().hold_for(["held"]).hold_max_bytes(1 << 30)).unwrap();
+    bench.store.update_topic("t", config.clone().hold_for(["held"]).hold_max_bytes(1 << 30)).unwrap();
     bench.send(3);
     for group in ["held", "other"] {
         bench.store.group(group).commit_offsets([("t", 0, 1)]).unwrap();
     }
     bench.pass(30);
     assert_eq!((bench.committed("held"), bench.committed("other")), (Some(1), None));
-    bench.store.alter_topic("t", config).unwrap();
+    bench.store.update_topic("t", config).unwrap();
     bench.pass(1);
     assert_eq!(bench.committed("held"), None);
 }

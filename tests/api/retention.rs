@@ -202,7 +202,7 @@ fn in_a_compacted_topic_only_segments_below_the_start_are_deleted() {
     append(&topic, 15, 10);
     // The start of the log stays when the policy changes.
     assert_eq!(bench.store.delete_records("t", 0, 4).unwrap(), 4);
-    bench.store.alter_topic("t", topic.config().cleanup_policy(Cleanup::COMPACT)).unwrap();
+    bench.store.update_topic("t", topic.config().cleanup_policy(Cleanup::COMPACT)).unwrap();
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
     assert_eq!(fates(&bench.store), [Fate::NotDeleted, Fate::NotDeleted, Fate::NotDeleted]);
     let refused = bench.store.delete_records("t", 0, 6).unwrap_err();
@@ -215,7 +215,7 @@ fn a_topic_with_both_policies_deletes_old_segments() {
     let bench = Bench::new();
     let topic = bench.topic(TopicConfig::default().retention_ms(10_000));
     append(&topic, 15, 10);
-    bench.store.alter_topic("t", topic.config().cleanup_policy(Cleanup::COMPACT_DELETE)).unwrap();
+    bench.store.update_topic("t", topic.config().cleanup_policy(Cleanup::COMPACT_DELETE)).unwrap();
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 3);
     assert_eq!(bench.bases(), [15]);
 }
@@ -572,7 +572,7 @@ fn topics_of_older_versions_and_of_brokers_keep_everything() {
     let named: HashMap<_, _> = topic.config().properties().into_iter().collect();
     assert_eq!(named["retention.ms"], "-1");
     // From now on the topic has a `retention.ms`.
-    store.alter_topic("t", topic.config().retention_ms(1)).unwrap();
+    store.update_topic("t", topic.config().retention_ms(1)).unwrap();
     assert_eq!(store.run_retention_now().unwrap().segments, 3);
 }
 
@@ -797,7 +797,7 @@ fn group_positions_may_panic_fail_or_call_the_store() {
     append(&topic, 15, 10);
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 1);
     for group in ["panics", "fails"] {
-        bench.store.alter_topic("t", five(held(group))).unwrap();
+        bench.store.update_topic("t", five(held(group))).unwrap();
         assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
     }
     let report = bench.store.explain_retention("t").unwrap();
@@ -837,7 +837,7 @@ fn a_full_store_deletes_what_it_may_and_then_names_the_largest_partitions() {
     assert!(refused.to_string().contains("other-0 has"), "{refused}");
     // The same call succeeds after space was freed.
     bench.store.delete_records("other", 0, -1).unwrap();
-    bench.store.alter_topic("other", other.config().retention_ms(1)).unwrap();
+    bench.store.update_topic("other", other.config().retention_ms(1)).unwrap();
     bench.advance(2_000);
     append(&other, 10, 10);
 }
@@ -903,9 +903,9 @@ fn on_a_full_disk_an_append_first_deletes_what_retention_allows() {
     );
     // Retention may delete nothing, so the append fails. Everything else works, and the append succeeds once
     // there is space.
-    bench.store.alter_topic("t", topic.config().retention_bytes(None)).ok();
+    bench.store.update_topic("t", topic.config().retention_bytes(None)).ok();
     bench.disk.set_capacity(None);
-    bench.store.alter_topic("t", topic.config().retention_bytes(None).retention_ms(None)).unwrap();
+    bench.store.update_topic("t", topic.config().retention_bytes(None).retention_ms(None)).unwrap();
     bench.disk.set_capacity(Some(size(&bench.disk)));
     let record = || Record::to(&topic).value(&VALUE);
     let mut refused = Ok(());

@@ -259,7 +259,7 @@ fn a_disk_that_one_segment_has_filled_can_be_freed_in_each_way() {
         bench.store.run_retention_now().map(drop)
     };
     let by_setting: Free = |bench| {
-        bench.store.alter_topic("t", bench.store.topic("t")?.config().retention_bytes(0))?;
+        bench.store.update_topic("t", bench.store.topic("t")?.config().retention_bytes(0))?;
         bench.store.run_retention_now().map(drop)
     };
     let by_offset: Free = |bench| bench.store.delete_records("t", 0, -1).map(drop);

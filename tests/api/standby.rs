@@ -101,7 +101,7 @@ impl World {
             }
             12..17 => drop(self.source.compact_now("keys")),
             17 if name != "stays" => self.source.delete_topic(name).unwrap(),
-            _ => self.source.alter_topic(name, config(name, durability)).unwrap(),
+            _ => self.source.update_topic(name, config(name, durability)).unwrap(),
         }
     }
 

@@ -6,7 +6,6 @@
     clippy::disallowed_types,
     reason = "a test looks at files as they are"
 )]
-#![allow(deprecated, reason = "`Store::alter_topic` replaces all settings of a topic, which many tests need")]
 
 #[path = "../common/mod.rs"]
 mod common;

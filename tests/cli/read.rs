@@ -156,7 +156,7 @@ fn a_reader_follows_into_new_partitions_and_ends_with_its_topic() {
     let mut reader = shell.start(&words("read orders --last 1 --follow"));
     reader.line();
     let store = Store::open(shell.store()).unwrap();
-    store.alter_topic("orders", store.topic("orders").unwrap().config().partitions(4)).unwrap();
+    store.update_topic("orders", store.topic("orders").unwrap().config().partitions(4)).unwrap();
     for (partition, value) in [(3, "in a new one"), (0, "in an old one")] {
         store
             .producer()

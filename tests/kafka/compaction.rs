@@ -103,7 +103,7 @@ fn compact(dir: &Path, settings: &Value) {
                 properties.push((property, value.as_str().unwrap()));
             }
         }
-        store.alter_topic(&name, TopicConfig::from_properties(properties).unwrap()).unwrap();
+        store.update_topic(&name, TopicConfig::from_properties(properties).unwrap()).unwrap();
     }
     // Each call compacts one partition.
     for _ in 0..=partitions {

@@ -78,7 +78,7 @@ fn go_on(dir: &Path) -> Vec<String> {
         for name in store.topic_names() {
             let topic = store.topic(&name).unwrap();
             if sitting == 0 {
-                store.alter_topic(&name, config(&settings["topics"][&name], topic.partitions())).unwrap();
+                store.update_topic(&name, config(&settings["topics"][&name], topic.partitions())).unwrap();
             }
             for p in 0..topic.partitions() as i32 {
                 let partition = topic.partition(p).unwrap();

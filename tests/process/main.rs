@@ -6,7 +6,6 @@
     clippy::disallowed_types,
     reason = "tests may panic and access files directly"
 )]
-#![allow(deprecated, reason = "`Store::alter_topic` replaces all settings of a topic, which many tests need")]
 
 #[path = "../common/mod.rs"]
 mod common;

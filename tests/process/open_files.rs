@@ -146,10 +146,10 @@ fn bursts_of_small_segments_are_written_compacted_and_deleted_within_the_limit_o
             assert!(open_files() - before <= 32 + 4, "{} files", open_files() - before);
         }
     }
-    store.alter_topic("deleted", config.clone().retention_bytes(0)).unwrap();
+    store.update_topic("deleted", config.clone().retention_bytes(0)).unwrap();
     assert_eq!(store.run_retention_now().unwrap().segments, 120);
     store
-        .alter_topic("compacted", config.cleanup_policy(CleanupPolicy::COMPACT).segment_bytes(1 << 20))
+        .update_topic("compacted", config.cleanup_policy(CleanupPolicy::COMPACT).segment_bytes(1 << 20))
         .unwrap();
     assert_eq!(
         store.compact_now("compacted").unwrap().iter().map(|report| report.records_after).sum::<u64>(),

@@ -307,7 +307,7 @@ fn a_topic_stays_encrypted_and_append_only_without_either_file_of_the_catalog() 
     store.create_topic("t", TopicConfig::keep_all().encrypted()).unwrap();
     committed(&store).append([Record::to("t").value("secret")], None, Acks::All).unwrap();
     older.push(disk.read_file(&catalog).unwrap());
-    store.alter_topic("ledger", TopicConfig::keep_all().append_only()).unwrap();
+    store.update_topic("ledger", TopicConfig::keep_all().append_only()).unwrap();
     let settings = |store: &Store| store.topics().iter().map(|topic| topic.config()).collect::<Vec<_>>();
     let (right, killed) = (settings(&store), disk.kill());
     let good = disk.read_file(&catalog).unwrap();
@@ -336,6 +336,7 @@ fn topics_in(catalog: &[u8]) -> Vec<&str> {
 }
 
 #[test]
+#[expect(deprecated, reason = "the reset by `alter_topic` must not switch encryption off")]
 fn encryption_can_be_set_again_after_both_files_of_the_catalog_were_lost() {
     let (disk, config) = (SimDisk::new(1), TopicConfig::keep_all().encrypted());
     let store = open(&disk);
@@ -344,7 +345,7 @@ fn encryption_can_be_set_again_after_both_files_of_the_catalog_were_lost() {
     store.close().unwrap();
     let store = open(&with(&disk, &["/s/logstead-topics", "/s/logstead-settings"].map(PathBuf::from), None));
     let partition = committed(&store);
-    store.alter_topic("t", config).unwrap();
+    store.update_topic("t", config).unwrap();
     assert_eq!(scan(&partition).0, [(0, "secret".to_owned())]);
     assert!(store.alter_topic("t", TopicConfig::keep_all()).is_err());
 }
@@ -356,7 +357,7 @@ fn no_crash_makes_the_two_files_of_the_catalog_look_damaged() {
     store.create_topic("ledger", TopicConfig::default().append_only()).unwrap();
     disk.record_states(true);
     store.create_topic("t", TopicConfig::keep_all().encrypted()).unwrap();
-    store.alter_topic("t", TopicConfig::keep_all().encrypted().append_only().partitions(2)).unwrap();
+    store.update_topic("t", TopicConfig::keep_all().encrypted().append_only().partitions(2)).unwrap();
     store.delete_topic("t").unwrap();
     for state in sample(disk.crash_points(), 4).iter().flat_map(|point| point.states(2, 1)) {
         let store = open(&state);
@@ -406,7 +407,7 @@ fn a_writer_stores_what_it_has_accepted_or_its_flush_fails() {
     let mut writer = partition.writer(ProducerConfig::default()).unwrap();
     let before = partition.try_high_watermark().unwrap();
     writer.send(Record::to("t").value(&value(0, 2_000))).unwrap();
-    store.alter_topic("t", topic.config().max_message_bytes(1_000)).unwrap();
+    store.update_topic("t", topic.config().max_message_bytes(1_000)).unwrap();
     // So many that the first batch is appended during one of these calls.
     (0..1_000).for_each(|n| writer.send(Record::to("t").value(&value(n, 200))).unwrap());
     assert_eq!(writer.flush().unwrap(), before + 1_001);

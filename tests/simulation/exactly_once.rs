@@ -428,7 +428,7 @@ fn check_last_offset_after_a_removal(config: TopicConfig, remove: impl Fn(&Store
         for disk in point.states(common::cases(4, 16), 1) {
             let store = manual(&clock).disk(&disk).open(DIR).unwrap();
             let partition = store.topic("t").unwrap().partition(0).unwrap();
-            let is_lost = partition.high_watermark() == 3;
+            let is_lost = partition.try_high_watermark().unwrap() == 3;
             let is_removed = partition.get(0).unwrap().is_none();
             lost_both |= is_lost && is_removed;
             let expected = if is_lost { 0 } else { 3 };
@@ -609,7 +609,7 @@ fn a_name_stores_nothing_twice_after_its_topic_got_more_partitions() {
         store.create_topic("lines", TopicConfig::default().partitions(2)).unwrap();
         let grow = |store: &Store, partitions| {
             let config = store.topic("lines").unwrap().config().partitions(partitions);
-            store.alter_topic("lines", config).unwrap();
+            store.update_topic("lines", config).unwrap();
         };
         import(&store, &lines[..30], false).unwrap();
         for (partitions, sent) in [(3, 40), (5, 50), (7, 60)] {
@@ -668,7 +668,7 @@ fn a_name_stores_nothing_twice_when_its_topic_gets_more_partitions_while_it_send
         for (number, line) in (1..).zip(&lines[..sent]) {
             let grow_at = |moment| {
                 if number == sent && grown == moment {
-                    store.alter_topic("lines", topic.config().partitions(5)).unwrap();
+                    store.update_topic("lines", topic.config().partitions(5)).unwrap();
                 }
             };
             grow_at(Grown::BeforeItAsks);

@@ -306,7 +306,7 @@ impl World {
             }
             15..=16 if self.places(Assign).len() < 3 => {
                 let partitions = self.places(Assign).len() as u32 + 1;
-                self.store.alter_topic(FIRST, self.config(FIRST).partitions(partitions)).unwrap();
+                self.store.update_topic(FIRST, self.config(FIRST).partitions(partitions)).unwrap();
                 "add a partition"
             }
             _ => (self.restart(readers), "restart").1,

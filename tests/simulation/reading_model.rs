@@ -83,7 +83,7 @@ impl World {
             96..98 if self.members.iter().flatten().count() > 1 => self.members[member] = None,
             _ => {
                 self.partitions += 1;
-                self.store.alter_topic("t", TopicConfig::keep_all().partitions(self.partitions)).unwrap();
+                self.store.update_topic("t", TopicConfig::keep_all().partitions(self.partitions)).unwrap();
             }
         }
     }

@@ -317,7 +317,7 @@ impl World {
         let of = |random: &mut Random, most: u64| (!random.one_in(3)).then(|| random.below(most));
         self.models[t].retention_ms = of(&mut self.random, 30 * HOUR as u64);
         self.models[t].retention_bytes = of(&mut self.random, 30 * BATCH);
-        self.store.alter_topic(TOPICS[t].0, self.config(t)).unwrap();
+        self.store.update_topic(TOPICS[t].0, self.config(t)).unwrap();
         // This can sync the records, but need not, so `durable` stays the same.
     }
 

@@ -51,7 +51,7 @@ fn a_batch_begins_when_it_has_its_records_or_its_bytes_or_has_waited_long_enough
 #[test]
 fn a_batch_can_be_larger_than_the_buffer_and_have_records_of_several_partitions() {
     let world = World::new();
-    world.store.alter_topic("t", TopicConfig::keep_all().partitions(4)).unwrap();
+    world.store.update_topic("t", TopicConfig::keep_all().partitions(4)).unwrap();
     world.send("t", 0..700);
     let config = PoolConfig::default().buffered_records(10).batch_records(700).batch_wait(Duration::MAX);
     let (_pool, batches) = start(&world, config, |_| Ok(()));
@@ -103,7 +103,7 @@ fn the_search_for_a_bad_record_does_not_open_the_breaker_and_the_pool_stops_at_t
 #[test]
 fn records_that_share_a_transaction_have_their_results_once_whichever_of_them_fail() {
     let world = World::new();
-    world.store.alter_topic("t", TopicConfig::keep_all().partitions(2)).unwrap();
+    world.store.update_topic("t", TopicConfig::keep_all().partitions(2)).unwrap();
     world.store.create_topic("out", TopicConfig::keep_all()).unwrap();
     world.send("t", 0..200);
     let ((group, consumer), attempts) = (world.member("g", &["t"]), Arc::new(Mutex::new(Vec::new())));
@@ -143,7 +143,7 @@ fn a_handler_for_single_records_refuses_a_batch_size() {
 #[test]
 fn a_partition_that_moves_to_another_member_leaves_its_batch_and_its_pause() {
     let world = World::new();
-    world.store.alter_topic("t", TopicConfig::keep_all().partitions(2)).unwrap();
+    world.store.update_topic("t", TopicConfig::keep_all().partitions(2)).unwrap();
     let records = [Record::to("t").partition(0).value("0"), Record::to("t").partition(1).value("1")];
     world.store.producer().unwrap().send_all(records).unwrap();
     let config = PoolConfig::default().batch_records(2).batch_wait(SECOND);

@@ -72,7 +72,7 @@ fn live(
 
 fn with_records(partitions: u32) -> World {
     let world = World::new();
-    world.store.alter_topic("t", TopicConfig::keep_all().partitions(partitions)).unwrap();
+    world.store.update_topic("t", TopicConfig::keep_all().partitions(partitions)).unwrap();
     world.store.create_topic("out", TopicConfig::keep_all()).unwrap();
     world.send("t", 0..30);
     world

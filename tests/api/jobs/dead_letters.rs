@@ -58,7 +58,7 @@ fn letters_are_sent_back_once_for_each_failure_without_the_headers_of_the_failur
 fn after_a_kill_each_letter_is_sent_once_although_others_have_written_between_its_records() {
     let world = World::new();
     // Each record is a batch of its own.
-    world.store.alter_topic("t", TopicConfig::keep_all().max_message_bytes(100)).unwrap();
+    world.store.update_topic("t", TopicConfig::keep_all().max_message_bytes(100)).unwrap();
     world.send("t", 1..4);
     fail_all(&world);
     let letters = world.store.dead_letters("dead").unwrap();

@@ -15,7 +15,7 @@ fn by_key() -> PoolConfig {
 
 /// Gives the topic so many partitions, and sends the next record of each key.
 fn send_round(world: &World, round: u32, partitions: u32) {
-    world.store.alter_topic("t", TopicConfig::keep_all().partitions(partitions)).unwrap();
+    world.store.update_topic("t", TopicConfig::keep_all().partitions(partitions)).unwrap();
     let producer = world.store.producer().unwrap();
     for key in 0..KEYS {
         producer.send(Record::to("t").key(&[key as u8]).value(&(round * KEYS + key).to_string())).unwrap();

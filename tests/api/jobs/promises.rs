@@ -106,7 +106,7 @@ fn a_record_with_any_number_of_headers_becomes_a_dead_letter_and_is_sent_back_wh
 fn only_the_last_record_of_a_key_is_sent_back_to_a_compacted_topic() {
     for compacts in [false, true] {
         let world = World::new();
-        world.store.alter_topic("t", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
+        world.store.update_topic("t", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
         let (producer, of) = (world.store.producer().unwrap(), |key| Record::to("t").key(key));
         producer
             .send_all(["new", "deleted", "last", "aborted", "open"].map(|key| of(key).value("bad")))
@@ -255,7 +255,7 @@ fn a_trial_of_the_circuit_breaker_that_hangs_does_not_stop_the_pool() {
 fn records_that_a_power_cut_has_taken_no_longer_count_as_done() {
     let world = World::new();
     world.send("t", [0]);
-    world.store.alter_topic("t", TopicConfig::keep_all().durability(Durability::PageCache)).unwrap();
+    world.store.update_topic("t", TopicConfig::keep_all().durability(Durability::PageCache)).unwrap();
     world.send("t", 1..4);
     let (group, consumer) = world.member("g", &["t"]);
     let pool =

@@ -172,7 +172,7 @@ fn a_timer_that_cannot_fire_stays_with_its_reason_and_delays_no_other() {
         .append([Record::to(&topic).key("foreign").value("x")], None, Acks::All)
         .unwrap();
     world.store.delete_topic("gone").unwrap();
-    world.store.alter_topic("t", TopicConfig::keep_all().max_message_bytes(500)).unwrap();
+    world.store.update_topic("t", TopicConfig::keep_all().max_message_bytes(500)).unwrap();
 
     for world in [&world.killed(), &world] {
         let timers = world.store.timers("d").unwrap();

@@ -156,18 +156,18 @@ fn a_program_that_limits_all_its_topics_cannot_lose_keys() {
     for name in ["passphrase-key", "subject-keys"] {
         let config = || store.topic(name).unwrap().config();
         assert_refused(
-            store.alter_topic(name, config().cleanup_policy(CleanupPolicy::DELETE).retention_ms(1)),
+            store.update_topic(name, config().cleanup_policy(CleanupPolicy::DELETE).retention_ms(1)),
         );
         assert_refused(
-            store.alter_topic(name, config().cleanup_policy(CleanupPolicy::DELETE).retention_bytes(1)),
+            store.update_topic(name, config().cleanup_policy(CleanupPolicy::DELETE).retention_bytes(1)),
         );
-        assert_refused(store.alter_topic(name, config().durability(Durability::PageCache)));
+        assert_refused(store.update_topic(name, config().durability(Durability::PageCache)));
         assert_refused(store.delete_records(name, 0, -1).map(drop));
         assert_refused(store.erase_records(name, |_| true).map(drop));
-        store.alter_topic(name, config().segment_bytes(1 << 20).partitions(3)).unwrap();
+        store.update_topic(name, config().segment_bytes(1 << 20).partitions(3)).unwrap();
     }
     let compacted = TopicConfig::keep_all().partitions(2).cleanup_policy(CleanupPolicy::COMPACT);
-    assert_refused(store.alter_topic("passphrase-key", compacted));
+    assert_refused(store.update_topic("passphrase-key", compacted));
     assert_eq!(read(&disk, DIR, "secret").unwrap(), 1);
 }
 

@@ -126,6 +126,7 @@ fn a_compacted_topic_keeps_the_last_value_and_drops_tombstones() {
 }
 
 #[test]
+#[expect(deprecated, reason = "the reset by `alter_topic` must not switch encryption off")]
 fn without_the_right_key_nothing_is_written_or_read() {
     let dir = tempfile::tempdir().unwrap();
     let key = Key::random().unwrap();
@@ -135,7 +136,7 @@ fn without_the_right_key_nothing_is_written_or_read() {
     let refused = store.alter_topic("t", TopicConfig::default()).unwrap_err();
     assert!(refused.to_string().contains("logstead.encrypted"), "{refused}");
     store.create_topic("plain", TopicConfig::default()).unwrap();
-    assert!(store.alter_topic("plain", TopicConfig::default().encrypted()).is_err());
+    assert!(store.update_topic("plain", TopicConfig::default().encrypted()).is_err());
     drop(topic);
     store.close().unwrap();
 

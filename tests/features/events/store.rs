@@ -138,12 +138,13 @@ fn an_append_that_makes_no_sense_is_refused() {
 }
 
 #[test]
+#[expect(deprecated, reason = "the reset by `alter_topic` must not switch retention on")]
 fn nothing_deletes_events() {
     let (store, events) = new();
     events.append("a", 0, happened("")).unwrap();
     let config = || store.topic("events").unwrap().config();
-    assert!(store.alter_topic("events", config().retention_ms(1)).is_err());
-    assert!(store.alter_topic("events", config().cleanup_policy(Cleanup::COMPACT)).is_err());
+    assert!(store.update_topic("events", config().retention_ms(1)).is_err());
+    assert!(store.update_topic("events", config().cleanup_policy(Cleanup::COMPACT)).is_err());
     assert!(store.alter_topic("events", TopicConfig::default()).is_err());
     assert!(store.delete_records("events", 0, -1).is_err());
     assert_eq!(events.version("a").unwrap(), 1);

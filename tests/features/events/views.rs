@@ -104,7 +104,7 @@ fn check(events: &Events, view: &View) {
 /// Makes the segments of the view so small that they are compacted.
 fn shrink(store: &Store) {
     let topic = store.topic("events.view.numbers").unwrap();
-    store.alter_topic(topic.name(), topic.config().segment_bytes(700)).unwrap();
+    store.update_topic(topic.name(), topic.config().segment_bytes(700)).unwrap();
 }
 
 #[test]

@@ -156,12 +156,12 @@ fn a_changelog_that_has_lost_its_beginning_is_rebuilt_or_refused() {
     let counted = || count(&run(counter(), &store, once()), "counts", "a");
     let cut = |name: &str, policy_afterwards| {
         let topic = store.topic(name).unwrap();
-        store.alter_topic(name, topic.config().cleanup_policy(CleanupPolicy::COMPACT_DELETE)).unwrap();
+        store.update_topic(name, topic.config().cleanup_policy(CleanupPolicy::COMPACT_DELETE)).unwrap();
         let partition = topic.partition(0).unwrap();
         let end = partition.try_log_end_offset().unwrap();
         partition.wait_committed(end, None).unwrap();
         store.delete_records(name, 0, end).unwrap();
-        store.alter_topic(name, topic.config().cleanup_policy(policy_afterwards)).unwrap();
+        store.update_topic(name, topic.config().cleanup_policy(policy_afterwards)).unwrap();
     };
     assert_eq!(counted(), Some(3));
     cut("app-counts-changelog", CleanupPolicy::COMPACT);

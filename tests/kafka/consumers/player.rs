@@ -127,7 +127,7 @@ impl Player {
         let (name, count) = (text(&call["topic"]), int(&call["partitions"]));
         let existed = self.topics.insert(name.to_owned(), count).is_some();
         if call["call"] == "grow" {
-            return self.store.alter_topic(name, self.store.topic(name)?.config().partitions(count as u32));
+            return self.store.update_topic(name, self.store.topic(name)?.config().partitions(count as u32));
         }
         if existed {
             self.store.delete_topic(name)?;

@@ -463,7 +463,7 @@ impl Story {
                 .partitions(partitions)
                 .segment_bytes(2_000 + self.random.below(30_000))
                 .durability(if self.random.one_in(3) { Durability::PageCache } else { Durability::Disk });
-            store.alter_topic(&name, config.clone()).unwrap();
+            store.update_topic(&name, config.clone()).unwrap();
             self.topics.insert(name, config);
         }
     }

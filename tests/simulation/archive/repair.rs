@@ -175,7 +175,7 @@ fn each_small_file_of_a_partition_is_verified_and_repaired() {
     append_numbered(&store, 0..20);
     store.erase_records("t", |record| record.offset() == 3).unwrap();
     store.delete_records("t", 0, 2).unwrap();
-    store.alter_topic("t", store.topic("t").unwrap().config().partitions(2)).unwrap();
+    store.update_topic("t", store.topic("t").unwrap().config().partitions(2)).unwrap();
     store.archive_to(directory(&sound.disk), on_request()).unwrap().stop().unwrap();
     store.close().unwrap();
     // The others belong to a segment, or are hints.
