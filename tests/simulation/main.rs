@@ -45,5 +45,5 @@ mod shards;
 mod streams_crash;
 mod transaction_faults;
 mod transient_errors;
-mod window;
+mod unsynced_limit;
 mod windows;

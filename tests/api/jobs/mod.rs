@@ -6,6 +6,7 @@ mod dead_letters;
 mod device;
 mod growth;
 mod pacing;
+mod pool;
 mod progress;
 mod promises;
 mod queues;

@@ -18,7 +18,7 @@ use logstead::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::advice::told;
+use super::advice::told;
 use crate::common::{manual, used};
 
 const NOW: i64 = 1_700_000_000_000;

@@ -1,0 +1,6 @@
+//! Consumers, their groups and their positions.
+
+mod consumer;
+mod groups;
+mod handover;
+mod positions;

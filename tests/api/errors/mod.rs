@@ -1,0 +1,7 @@
+//! Bad input, panics and failures without a caller, and the advice that errors give.
+
+mod advice;
+mod advice_of_features;
+mod bad_input;
+mod failures;
+mod panics;

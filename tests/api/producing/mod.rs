@@ -1,0 +1,8 @@
+//! Producers and transactions, and the batches that they store.
+
+mod awaited;
+mod codecs;
+mod page_cache;
+mod producer;
+mod stored_batches;
+mod transactions;

@@ -1,0 +1,7 @@
+//! Retention and compaction, the disk space that they free, and readers whose records they delete.
+
+mod adverse_conditions;
+mod compaction;
+mod deletion;
+mod resume;
+mod space;

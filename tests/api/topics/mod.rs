@@ -1,0 +1,5 @@
+//! The catalog of topics, their settings, and their indexes by keys and headers.
+
+mod catalog;
+mod keys;
+mod settings;
