@@ -139,6 +139,8 @@ format() {
 lint() {
   component clippy clippy
   cargo clippy --workspace --all-targets --all-features -- -D warnings
+  # `--all-targets` leaves out a program with `test = false`.
+  cargo clippy --workspace --test kafka --all-features -- -D warnings
 }
 
 # Kafka's own classes.

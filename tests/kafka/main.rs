@@ -1,4 +1,5 @@
-//! Compares logstead with Kafka. Tests that need Kafka's classes are ignored by default: see `README.md`.
+//! Compares logstead with Kafka's own classes and brokers: see `README.md`. A plain `cargo test` does not build this
+//! program, so tests that need no Java belong in `tests/api/kafka`.
 
 #![allow(
     clippy::unwrap_used,
@@ -25,9 +26,7 @@ mod compaction;
 mod consumers;
 #[cfg(feature = "cli")]
 mod dump_log;
-mod golden;
 mod groups;
-mod legacy;
 mod mixed;
 mod ours;
 mod producers;

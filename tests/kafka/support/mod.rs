@@ -3,3 +3,5 @@
 pub(crate) mod oracle;
 pub(crate) mod reading;
 pub(crate) mod stories;
+
+use crate::dump;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use logstead::{ConsumerConfig, IsolationLevel, Store};
 
-use crate::dump;
-use crate::support::oracle::{Seen, compare};
+use super::dump;
+use super::oracle::{Seen, compare};
 
 /// The records of a directory, in the format of Kafka's tools.
 pub(crate) fn read(dir: &Path) -> Vec<String> {

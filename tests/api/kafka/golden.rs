@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use logstead::{Acks, ErrorKind, Record, Store};
 
-use crate::support::oracle::{Seen, workplace};
-use crate::support::reading::{as_kafka_saw_it, record_for_time, topics};
+use super::oracle::{Seen, workplace};
+use super::reading::{as_kafka_saw_it, record_for_time, topics};
 
 /// Unpacks one of the directories. Returns what clients found in it, without the topics that this build
 /// cannot read.
