@@ -122,7 +122,7 @@ async fn relay(mut database: Database, log: Partition, has_rows: Arc<Notify>, mu
 /// How a round of the relay has ended.
 enum Round {
     Appended,
-    /// The rows stay in the outbox until the consumer has made room.
+    /// The queue is full. The rows stay in the outbox until the consumer's commits have freed space.
     QueueFull,
     OutboxEmpty,
 }
@@ -155,7 +155,7 @@ async fn bill(mut database: Database, mut consumer: Consumer, count: i64, mut st
         };
         position = consumer.position(TOPIC, 0)?;
         block_in_place(|| database.write_invoices(&records, position))?;
-        // The commit only lets the queue delete what is done. A start never reads it.
+        // The commit only lets the queue delete processed records. A restart never reads it.
         consumer.commit_async()?;
     }
     Ok(block_in_place(|| consumer.close())?)
