@@ -1,4 +1,4 @@
-//! An application that commit 0cedbfd has stored continues. It had no description and no clocks, and it has left a
+//! An application that version 0.1.1 has stored continues. It had no description and no clocks, and it has left a
 //! record in a repartition topic.
 
 use std::io::Read;
@@ -29,17 +29,17 @@ fn stored() -> Store {
     load(include_str!("old.txt"))
 }
 
-/// Returns a disk with the files that commit 3196f112 has written to this folder of the fixture.
+/// Returns a disk with the files that version 0.1.4 has written to this folder of the fixture.
 pub(super) fn disk_of_3196f112(folder: &str) -> SimDisk {
     unpack(include_bytes!("../../fixtures/state-3196f112.tar.zst"), folder)
 }
 
-/// Returns a disk on which commit e0f0cd3e has stored the applications of `growing` and `identity`.
+/// Returns a disk on which version 0.1.5 has stored the applications of `growing` and `identity`.
 pub(super) fn disk_of_e0f0cd3e() -> SimDisk {
     unpack(include_bytes!("../../fixtures/state-e0f0cd3e.tar.zst"), "both")
 }
 
-/// Returns a disk on which commit e0f0cd3e has counted ten records with five labels, and then ten with one.
+/// Returns a disk on which version 0.1.5 has counted ten records with five labels, and then ten with one.
 pub(super) fn disk_with_hash_map_keys() -> SimDisk {
     unpack(include_bytes!("../../fixtures/hash-map-keys-e0f0cd3e.tar.zst"), "keys")
 }

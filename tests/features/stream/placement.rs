@@ -233,7 +233,7 @@ fn send_ids(store: &Store, topic: &str, space: &str, numbers: std::ops::Range<i3
 
 const TOPICS: [&str; 6] = ["spaced", "mixed", "own", "rekeyed", "split", "sites"];
 
-/// Commit 3196f112 has processed 8 keys with a space in each topic, and in `mixed` also without one.
+/// Version 0.1.4 has processed 8 keys with a space in each topic, and in `mixed` also without one.
 #[test]
 fn rows_that_were_placed_by_the_bytes_of_the_sender_continue() {
     let store = old::load(include_str!("placement.txt"));

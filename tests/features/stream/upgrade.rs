@@ -1,4 +1,4 @@
-//! Applications that commit 6b012e2 has stored. Their rows are in the tasks of their input's partitions, and their
+//! Applications that version 0.1.3 has stored. Their rows are in the tasks of their input's partitions, and their
 //! joins of windows have no state.
 
 use logstead::stream::{Builder, Tumbling, Windowed};
