@@ -7,7 +7,7 @@ use super::fault::StepResult;
 use super::graph::{Graph, Source, StepKind, Topology};
 use super::ids::{StepId, TopicId};
 use super::semantics::Semantics;
-use super::task::{Memory, Task};
+use super::task::{MemorySlot, Task};
 use crate::{ErrorKind, Result};
 
 /// Describes an application: which topics it reads, what it does with their records, and where the results
@@ -68,8 +68,8 @@ impl Builder {
         self
     }
 
-    /// Gives the steps that are added afterwards the results of Kafka Streams even where these are wrong. This is only
-    /// for the comparison with Kafka Streams.
+    /// Makes the steps that are added afterwards give the results of Kafka Streams, even where these are wrong. It
+    /// exists only for the comparison with Kafka Streams.
     #[doc(hidden)]
     #[must_use]
     pub fn with_kafkas_faults(self) -> Self {
@@ -93,14 +93,14 @@ impl Builder {
         self.graph.borrow_mut()
     }
 
-    /// A place where a step keeps what it remembers.
-    pub(super) fn memory<T>(&self) -> Memory<T> {
+    /// Allocates a slot in every task for a value of the type `T` that a step keeps in memory only.
+    pub(super) fn memory<T>(&self) -> MemorySlot<T> {
         let mut graph = self.graph();
         graph.memories += 1;
-        Memory::new(graph.memories - 1)
+        MemorySlot::new(graph.memories - 1)
     }
 
-    /// Completes the topology.
+    /// Completes the topology. Fails with the first mistake that was recorded while it was built.
     pub(super) fn build(self) -> Result<Topology> {
         let mut graph = self.graph.into_inner();
         if let Some(why) = graph.mistake.take() {

@@ -1,25 +1,27 @@
-//! How far time has advanced for a step. Each state has a clock, which is committed with its rows.
+//! The stream time of a step, and how far its windows are closed. Each state has a clock, which is committed with its
+//! rows.
 
 use super::fault::{Fault, StepResult};
 
-/// The time of a clock that nothing has moved yet.
+/// The stream time before the first record.
 pub(super) const UNKNOWN: i64 = -1;
 
 /// The greatest timestamp that windows and joins take. Their lengths can be added to it without an overflow.
 pub(super) const TIME_MAX: i64 = i64::MAX / 2;
 
-/// Stands for [`Clock::closed`] until the step has said how long its windows stay open.
+/// The value of [`Clock::emitted_to`] in a state that was stored without a clock. [`Clock::advance`] replaces it,
+/// because only the step knows how long its windows stay open.
 const NOT_STORED: i64 = i64::MIN;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Clock {
-    /// The greatest timestamp that the step has seen.
+    /// The stream time: the greatest timestamp that the step has seen.
     pub(super) now: i64,
     /// The time up to which windows are closed. It is stored, so that a longer grace period opens none of them again.
-    pub(super) closes: i64,
+    pub(super) closed_to: i64,
     /// The time up to which closed windows have been emitted.
-    pub(super) closed: i64,
-    /// In a join of streams, the timestamp of the waiting record where the last search ended.
+    pub(super) emitted_to: i64,
+    /// In a join of streams, the timestamp of the unmatched record at which the last search for expired ones stopped.
     pub(super) oldest: Option<i64>,
     /// When the timer of a processor fires next.
     pub(super) due: Option<i64>,
@@ -28,7 +30,8 @@ pub(super) struct Clock {
 /// When the windows of a step close, or how long a join keeps its records.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Closing {
-    /// How long after a record the last window can end that has it, or a record that it is combined with.
+    /// The longest time from the timestamp of a record to the end of a window that contains it, or to the timestamp of
+    /// a record that it can be combined with.
     pub(super) length: i64,
     pub(super) grace: i64,
 }
@@ -42,7 +45,7 @@ impl Closing {
 
 impl Default for Clock {
     fn default() -> Self {
-        Clock { now: UNKNOWN, closes: i64::MIN, closed: UNKNOWN, oldest: None, due: None }
+        Clock { now: UNKNOWN, closed_to: i64::MIN, emitted_to: UNKNOWN, oldest: None, due: None }
     }
 }
 
@@ -50,23 +53,23 @@ impl Clock {
     /// The clock of a state that was stored without one. `latest` is the greatest timestamp of its rows.
     pub(super) fn of_rows(latest: i64) -> Self {
         match latest {
-            0..=TIME_MAX => Clock { now: latest, closed: NOT_STORED, ..Clock::default() },
+            0..=TIME_MAX => Clock { now: latest, emitted_to: NOT_STORED, ..Clock::default() },
             _ => Clock::default(),
         }
     }
 
-    /// Takes the timestamp of a record. Returns the time up to which windows are closed, if they close `wait`
-    /// milliseconds after their end.
+    /// Advances the stream time to the timestamp `time` of a record, unless it is later already. Returns the time up to
+    /// which windows are closed, given that they close `wait` milliseconds after their end.
     pub(super) fn advance(&mut self, time: i64, wait: i64) -> StepResult<i64> {
         if !(0..=TIME_MAX).contains(&time) {
             let why = format!("windows and joins take timestamps from 0 to {TIME_MAX}, not {time}");
             return Err(Box::new(Fault::Record(why.into())));
         }
-        if self.closed == NOT_STORED {
-            self.closed = (self.now - wait).max(UNKNOWN);
+        if self.emitted_to == NOT_STORED {
+            self.emitted_to = (self.now - wait).max(UNKNOWN);
         }
         self.now = self.now.max(time);
-        self.closes = self.closes.max(self.now - wait);
-        Ok(self.closes)
+        self.closed_to = self.closed_to.max(self.now - wait);
+        Ok(self.closed_to)
     }
 }

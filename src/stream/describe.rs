@@ -12,19 +12,19 @@ use super::ids::StepId;
 /// show it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Description {
-    parts: Vec<Vec<Step>>,
+    parts: Vec<Vec<StepDescription>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Step {
+struct StepDescription {
     name: String,
-    kind: Kind,
+    kind: DescribedKind,
     before: Vec<String>,
     after: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Kind {
+enum DescribedKind {
     Source(String),
     Processor(Vec<String>),
     Sink(String),
@@ -55,25 +55,34 @@ impl Builder {
         let graph = self.graph();
         let parts = graph.parts();
         Description {
-            parts: parts.iter().map(|steps| steps.iter().map(|id| step(&graph, *id)).collect()).collect(),
+            parts: parts
+                .iter()
+                .map(|steps| steps.iter().map(|id| describe_step(&graph, *id)).collect())
+                .collect(),
         }
     }
 }
 
-fn step(graph: &Graph, id: StepId) -> Step {
+/// Describes one step: its name, its topic or states, and the names of the steps before and after it.
+fn describe_step(graph: &Graph, id: StepId) -> StepDescription {
     let name = |id: &StepId| graph.steps[id.0].name.clone();
     let this = &graph.steps[id.0];
-    let next = graph.steps.iter().filter(|step| step.after.contains(&id));
+    let next = graph.steps.iter().filter(|step| step.parents.contains(&id));
     let kind = match this.kind {
-        StepKind::Source(topic) => Kind::Source(graph.topic_name(topic)),
-        StepKind::Sink(topic) => Kind::Sink(graph.topic_name(topic)),
+        StepKind::Source(topic) => DescribedKind::Source(graph.topic_name(topic)),
+        StepKind::Sink(topic) => DescribedKind::Sink(graph.topic_name(topic)),
         StepKind::Processor | StepKind::Custom | StepKind::TableOfTopic | StepKind::TableChange => {
             let states = graph.states.iter().filter(|state| state.step == id);
-            Kind::Processor(states.map(|state| state.name.clone()).collect())
+            DescribedKind::Processor(states.map(|state| state.name.clone()).collect())
         }
     };
-    let before = this.after.iter().map(name).collect();
-    Step { name: this.name.clone(), kind, before, after: next.map(|step| step.name.clone()).collect() }
+    let before = this.parents.iter().map(name).collect();
+    StepDescription {
+        name: this.name.clone(),
+        kind,
+        before,
+        after: next.map(|step| step.name.clone()).collect(),
+    }
 }
 
 impl fmt::Display for Description {
@@ -81,19 +90,19 @@ impl fmt::Display for Description {
         writeln!(f, "Topologies:")?;
         for (number, steps) in self.parts.iter().enumerate() {
             writeln!(f, "   Sub-topology: {number}")?;
-            for Step { name, kind, before, after } in steps {
+            for StepDescription { name, kind, before, after } in steps {
                 match kind {
-                    Kind::Source(topic) => writeln!(f, "    Source: {name} (topics: [{topic}])")?,
-                    Kind::Processor(states) => {
+                    DescribedKind::Source(topic) => writeln!(f, "    Source: {name} (topics: [{topic}])")?,
+                    DescribedKind::Processor(states) => {
                         writeln!(f, "    Processor: {name} (stores: [{}])", states.join(", "))?;
                     }
-                    Kind::Sink(topic) => writeln!(f, "    Sink: {name} (topic: {topic})")?,
+                    DescribedKind::Sink(topic) => writeln!(f, "    Sink: {name} (topic: {topic})")?,
                 }
-                if !matches!(kind, Kind::Sink(_)) {
+                if !matches!(kind, DescribedKind::Sink(_)) {
                     let after = if after.is_empty() { "none".to_owned() } else { after.join(", ") };
                     writeln!(f, "      --> {after}")?;
                 }
-                if !matches!(kind, Kind::Source(_)) {
+                if !matches!(kind, DescribedKind::Source(_)) {
                     writeln!(f, "      <-- {}", before.join(", "))?;
                 }
             }
@@ -114,15 +123,15 @@ impl Description {
         for step in self.parts.iter().flatten() {
             let name = &step.name;
             match &step.kind {
-                Kind::Source(topic) => {
+                DescribedKind::Source(topic) => {
                     line(format_args!("{topic:?} [shape=box];"));
                     line(format_args!("{topic:?} -> {name:?};"));
                 }
-                Kind::Sink(topic) => {
+                DescribedKind::Sink(topic) => {
                     line(format_args!("{topic:?} [shape=box];"));
                     line(format_args!("{name:?} -> {topic:?};"));
                 }
-                Kind::Processor(states) => {
+                DescribedKind::Processor(states) => {
                     for state in states {
                         line(format_args!("{state:?} [shape=cylinder];"));
                         line(format_args!("{name:?} -> {state:?} [dir=both, style=dashed];"));

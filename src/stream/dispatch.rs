@@ -7,7 +7,7 @@ use super::messages::Message;
 use super::task::Task;
 
 impl Graph {
-    /// Processes a record of a topic. A panic in a function of the user becomes an error.
+    /// Passes a record to every source that reads its topic. A panic in a function of the user becomes an error.
     #[inline]
     pub(super) fn process(&self, task: &mut Task, message: &Message<'_>) -> StepResult {
         let Message { topic, key, value, headers, time, erased, .. } = *message;
@@ -18,16 +18,18 @@ impl Graph {
         task.guard(|task| {
             for source in self.sources.iter().filter(|source| source.topic == topic) {
                 match (source.read)(task, key, value, time) {
-                    // A table deletes the row, and a stream that needs a value leaves out the record.
+                    // An erased record has lost its value. A table takes it as a tombstone. A stream that needs a value
+                    // fails to decode it, which is no error here: the record is skipped.
                     Err(fault) if erased && matches!(*fault, Fault::Record(_)) => {}
-                    done => done?,
+                    result => result?,
                 }
             }
             Ok(())
         })
     }
 
-    /// Has the steps send what they hold only in memory.
+    /// Flushes the results that steps buffer in the memory of the task (the partial counts of `count_by`) to their
+    /// internal topics.
     pub(super) fn release(&self, task: &mut Task) -> StepResult {
         for release in &self.releases {
             (release.send)(task, release.to)?;
@@ -35,13 +37,15 @@ impl Graph {
         Ok(())
     }
 
-    /// Advances the clock of a state to the stream time of another task. Returns whether results may have been emitted.
+    /// Advances the stream time of a state to `now`, which another task has reached: emits the results that were held
+    /// back until then, and fires the stream-time timers of the state. Returns whether held results may have been
+    /// emitted.
     pub(super) fn catch_up(&self, task: &mut Task, state: StateId, now: i64) -> StepResult<bool> {
         let mut has_closed = false;
         if let Some(close) = &self.states[state.0].close
             && now >= task.closes_at[state.0]
         {
-            // The results can reach later states.
+            // The emitted results can reach later states, so the cached times of their next results become invalid too.
             task.closes_at[state.0..].fill(i64::MIN);
             task.closes_at[state.0] = task.guard(|task| close(task, now))?;
             has_closed = true;
@@ -80,17 +84,18 @@ impl Graph {
     /// wall clock, or the timestamp of the record that was just processed. Returns the first error.
     #[inline]
     pub(super) fn fire(&self, task: &mut Task, by: TimerClock, time: i64) -> StepResult {
-        let mut done = Ok(());
+        let mut result = Ok(());
         for timer in self.timers.iter().filter(|timer| timer.clock == by) {
             if task.has_state(timer.state) && !task.is_rebuilding() {
-                done = done.and(timer.fire_if_due(task, time));
+                result = result.and(timer.fire_if_due(task, time));
             }
         }
-        done
+        result
     }
 }
 
 impl TimerSpec {
+    /// Fires the timer if it is due at `now`, and schedules it for the next multiple of its interval after that.
     #[inline]
     fn fire_if_due(&self, task: &mut Task, mut now: i64) -> StepResult {
         let clock = task.clock(self.state);
@@ -98,15 +103,15 @@ impl TimerSpec {
             now = now.max(clock.now);
             clock.now = now;
         }
-        // Of the tasks that share a processor, only the first has its timer.
+        // If several tasks share a processor, only the first of them has a started timer.
         let Some(due) = clock.due else { return Ok(()) };
         if now < due {
             // The wall clock may have been set back, or the program may have a shorter interval now.
             clock.due = Some(due.min(now.saturating_add(self.every)));
             return Ok(());
         }
-        let passed = now.saturating_sub(due) % self.every;
-        clock.due = Some((now - passed).saturating_add(self.every));
+        let into_interval = now.saturating_sub(due) % self.every;
+        clock.due = Some((now - into_interval).saturating_add(self.every));
         task.detached(|task| (self.fire)(task, now))
     }
 }

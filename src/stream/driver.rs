@@ -13,7 +13,7 @@ use super::graph::{TimerClock, Topology};
 use super::ids::TopicId;
 use super::messages::Message;
 use super::serde::{Data, Stored, publish};
-use super::state::{Builtin, LocalState, SharedState};
+use super::state::{LocalState, SharedState};
 use super::task::Task;
 use super::view::View;
 use crate::config::to_ms;
@@ -40,7 +40,7 @@ pub struct TestDriver {
     topology: Topology,
     states: Vec<SharedState>,
     task: Task,
-    /// The records that the task has sent and that the driver has not looked at yet.
+    /// The records that the task has sent and that the driver has not routed yet.
     sent: VecDeque<RawRecord>,
     /// The records that went to topics of the user and were not read yet.
     results: Vec<RawRecord>,
@@ -75,7 +75,7 @@ struct RawRecord {
     value: Option<Vec<u8>>,
     headers: Vec<u8>,
     time: i64,
-    is_of_timer: bool,
+    is_detached: bool,
 }
 
 impl TestDriver {
@@ -86,12 +86,8 @@ impl TestDriver {
     pub fn new(app: Builder) -> Result<TestDriver> {
         let topology = app.build()?;
         let states = topology.states.iter();
-        let states: Vec<SharedState> = states
-            .map(|state| {
-                let store = Builtin::in_memory();
-                Arc::new(Mutex::new(LocalState::new(&state.name, store, false)))
-            })
-            .collect();
+        let states: Vec<SharedState> =
+            states.map(|state| Arc::new(Mutex::new(LocalState::temporary(&state.name)))).collect();
         let shared = states.iter().cloned().map(Some).collect();
         let mut task = Task::new(topology.memories, shared);
         topology.start_timers(&mut task, 0);
@@ -126,19 +122,21 @@ impl TestDriver {
         let refused = |why: Refusal| ErrorKind::Unencodable { topic: topic.to_owned(), why: why.to_string() };
         let has_key = publish(&key, &mut key_bytes).map_err(refused)?;
         let has_value = publish(&value, &mut value_bytes).map_err(refused)?;
-        let key = if has_key { Some(&key_bytes[..]) } else { None };
-        let value = if has_value { Some(&value_bytes[..]) } else { None };
+        let key = has_key.then_some(&key_bytes[..]);
+        let value = has_value.then_some(&value_bytes[..]);
         let unknown = || ErrorKind::UnknownTopic { topic: topic.to_owned() };
         let topic = self.source(topic).ok_or_else(unknown)?;
-        let mut all = Vec::new();
-        let mut passed = Vec::new();
-        let headers =
-            Headers::collect(&mut all, || headers.iter().map(|header| (header.key.as_bytes(), header.value)));
-        let headers = self.topology.passed_headers(headers, &mut passed);
-        let done = self.process(&Message { headers, ..Message::new(topic, key, value, timestamp_ms) });
-        self.finish(done)
+        let mut header_bytes = Vec::new();
+        let mut passed_bytes = Vec::new();
+        let headers = Headers::collect(&mut header_bytes, || {
+            headers.iter().map(|header| (header.key.as_bytes(), header.value))
+        });
+        let headers = self.topology.passed_headers(headers, &mut passed_bytes);
+        let outcome = self.process(&Message { headers, ..Message::new(topic, key, value, timestamp_ms) });
+        self.finish(outcome)
     }
 
+    /// Finds the topic of the user with this name, if the topology reads it.
     fn source(&self, name: &str) -> Option<TopicId> {
         let mut sources = self.topology.sources.iter().map(|source| source.topic);
         sources.find(|topic| {
@@ -153,8 +151,8 @@ impl TestDriver {
     /// Returns [`ErrorKind::StreamFailed`] if a function panics.
     pub fn advance_ms(&mut self, ms: u64) -> Result<()> {
         self.now = self.now.saturating_add_unsigned(ms);
-        let done = self.topology.fire(&mut self.task, TimerClock::Wall, self.now);
-        self.finish(done)
+        let outcome = self.topology.fire(&mut self.task, TimerClock::Wall, self.now);
+        self.finish(outcome)
     }
 
     /// Like [`TestDriver::advance_ms`], with a `Duration`. It is rounded up to whole milliseconds.
@@ -165,8 +163,9 @@ impl TestDriver {
         self.advance_ms(to_ms(duration))
     }
 
+    /// Processes one message, and then fires the stream-time timers that it makes due.
     fn process(&mut self, message: &Message<'_>) -> StepResult {
-        if message.is_of_timer {
+        if message.is_detached {
             self.task.detached(|task| self.topology.process(task, message))?;
         } else {
             self.topology.process(&mut self.task, message)?;
@@ -174,36 +173,43 @@ impl TestDriver {
         self.topology.fire(&mut self.task, TimerClock::Stream, message.time)
     }
 
-    /// Keeps all that follows from a record or a timer, or undoes it. `done` is the result of the first step.
-    fn finish(&mut self, done: StepResult) -> Result<()> {
-        let results = self.results.len();
-        let done = done.and_then(|()| self.pass_on());
-        if done.is_err() {
+    /// Processes all that follows from an input record or a timer, and then commits the changes of the task, or rolls
+    /// them back if anything has failed. `outcome` is the result of processing the record or firing the timer.
+    fn finish(&mut self, outcome: StepResult) -> Result<()> {
+        let results_before = self.results.len();
+        let outcome = outcome.and_then(|()| self.route_sent());
+        if outcome.is_err() {
             self.task.sent.clear();
             self.sent.clear();
-            self.results.truncate(results);
+            self.results.truncate(results_before);
         }
-        let settled = self.task.settle(done.is_ok());
+        let mut rolled_back = Ok(());
+        if outcome.is_ok() {
+            self.task.commit_record();
+        } else {
+            rolled_back = self.task.roll_back_record();
+        }
         self.task.all_delivered();
-        let detached = self.task.faults.drain(..).next();
-        let fault = settled.and(done).err().map(|fault| *fault).or(detached);
+        let detached_fault = self.task.faults.drain(..).next();
+        let fault = rolled_back.and(outcome).err().map(|fault| *fault).or(detached_fault);
         match fault {
             Some(fault) => Err(self.error(fault)),
             None => Ok(()),
         }
     }
 
-    /// Processes the records that the task has sent to topics that it reads itself.
-    fn pass_on(&mut self) -> StepResult {
+    /// Routes the records that the task has sent, until none is left. Those for topics that the topology reads are
+    /// processed, and those for topics of the user are kept as results.
+    fn route_sent(&mut self) -> StepResult {
         loop {
             self.topology.release(&mut self.task)?;
             self.sent.extend(self.task.sent.iter().map(|message| {
-                let Message { topic, key, value, time, is_of_timer, .. } = message;
+                let Message { topic, key, value, time, is_detached, .. } = message;
                 let mut headers = Vec::new();
                 message.headers.append_to(&mut headers);
                 let key = key.map(<[u8]>::to_vec);
                 let value = value.map(<[u8]>::to_vec);
-                RawRecord { topic, key, value, headers, time, is_of_timer }
+                RawRecord { topic, key, value, headers, time, is_detached }
             }));
             self.task.sent.clear();
             let Some(record) = self.sent.pop_front() else { return Ok(()) };
@@ -211,7 +217,7 @@ impl TestDriver {
                 let message =
                     Message::new(record.topic, record.key.as_deref(), record.value.as_deref(), record.time);
                 let headers = Headers::from_appended(&record.headers);
-                self.process(&Message { headers, is_of_timer: record.is_of_timer, ..message })?;
+                self.process(&Message { headers, is_detached: record.is_detached, ..message })?;
             }
             if !self.topology.topics[record.topic.0].internal {
                 self.results.push(record);
@@ -242,6 +248,7 @@ impl TestDriver {
         found.into_iter().map(|raw| self.decode(raw)).collect()
     }
 
+    /// Decodes the key and the value of a result.
     fn decode<K: Data, V: Data>(&self, raw: RawRecord) -> Result<TestRecord<K, V>> {
         let decode = || {
             let key = K::from_inner(raw.key.as_deref().map(K::Inner::receive).transpose()?)?;

@@ -1,7 +1,7 @@
 //! The connections between the steps of a topology.
 //!
-//! A step is a function that gets a record and passes results to the steps after it. All tasks share these
-//! functions, which cannot change. What a step remembers is in the [`Task`] that it gets with each record.
+//! A step is a function that gets a record and passes results to the steps after it. All tasks share these functions,
+//! which are immutable. The mutable data of a step is in the [`Task`] that it gets with each record.
 
 use std::sync::{Arc, OnceLock};
 
@@ -51,11 +51,12 @@ impl<F: ?Sized> Edge<F> {
         self.declared.lock().push(function);
     }
 
-    /// Whether nothing follows this step.
+    /// Whether no step consumes the results of this step.
     pub(super) fn is_end(&self) -> bool {
         self.functions().is_empty()
     }
 
+    /// Returns the functions. The first call freezes the list, so that later calls take no lock.
     pub(super) fn functions(&self) -> &[Box<F>] {
         self.complete.get_or_init(|| std::mem::take(&mut *self.declared.lock()).into())
     }

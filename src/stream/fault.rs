@@ -13,29 +13,29 @@ pub(super) type StepResult<T = ()> = Result<T, Box<Fault>>;
 /// Why a key or a value cannot be written.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", .0.full)]
-pub struct Refusal(Box<Why>);
+pub struct Refusal(Box<FaultText>);
 
 impl Refusal {
     #[cold]
     pub(super) fn of<T>(why: &dyn Display) -> Refusal {
         let safe = format!("a value of the type {} cannot be stored", type_name::<T>());
-        Refusal(Box::new(Why { full: format!("{safe}: {why}"), safe }))
+        Refusal(Box::new(FaultText { full: format!("{safe}: {why}"), safe }))
     }
 }
 
-/// The text of a fault, and the same without the parts that can quote a value.
+/// The text of a fault in two forms: `full`, and `safe` for encrypted data, without the parts that can quote a value.
 #[derive(Debug)]
-pub(super) struct Why {
+pub(super) struct FaultText {
     full: String,
     safe: String,
 }
 
-impl Why {
-    /// The text for an error of a codec, after the words `what`.
+impl FaultText {
+    /// Builds the text for an error of a codec, with `what` as its prefix.
     #[cold]
-    pub(super) fn of(what: Option<&str>, error: &HandlerError) -> Why {
+    pub(super) fn of(what: Option<&str>, error: &HandlerError) -> FaultText {
         let start = what.map_or_else(String::new, |what| format!("{what}: "));
-        Why { full: format!("{start}{error}"), safe: start + &reason(error.inner(), true) }
+        FaultText { full: format!("{start}{error}"), safe: start + &reason(error.inner(), true) }
     }
 
     pub(super) fn text(self, is_encrypted: bool) -> String {
@@ -43,9 +43,9 @@ impl Why {
     }
 }
 
-impl From<String> for Why {
-    fn from(text: String) -> Why {
-        Why { full: text.clone(), safe: text }
+impl From<String> for FaultText {
+    fn from(text: String) -> FaultText {
+        FaultText { full: text.clone(), safe: text }
     }
 }
 
@@ -53,23 +53,23 @@ impl From<String> for Why {
 pub(super) enum Fault {
     /// The record cannot be decoded, a value cannot be stored, or a function of the user panicked. The error policy
     /// decides.
-    Record(Why),
-    /// A topic does not take a result, for example because it is too large. The error policy decides.
+    Record(FaultText),
+    /// A topic rejects a result, for example because it is too large. The error policy decides.
     Refused(Error),
     /// The state cannot be read or written. The application stops.
-    State { table: String, why: Why },
+    State { table: String, why: FaultText },
     /// The store returned an error. The application stops.
     Store(Error),
     /// An encryption key was deleted. The application starts again from its last commit.
     KeyDeleted,
-    /// Two tasks have stored the same row of this state. The application starts again with another plan.
-    Split(StateId),
+    /// Two tasks have stored a row with the same key in this state. The application restarts with another plan.
+    DuplicateRow(StateId),
 }
 
 impl Fault {
     #[cold]
     pub(super) fn record(what: &str, error: &HandlerError) -> Box<Self> {
-        Box::new(Fault::Record(Why::of(Some(what), error)))
+        Box::new(Fault::Record(FaultText::of(Some(what), error)))
     }
 
     #[cold]
@@ -83,12 +83,13 @@ impl Fault {
 }
 
 impl Fault {
-    /// Whether this concerns one record only, so that the application can go on without it.
+    /// Whether the fault concerns one record only, so that the application can skip that record.
     pub(super) fn is_of_record(&self) -> bool {
         matches!(self, Fault::Record(_) | Fault::Refused(_))
     }
 
-    /// The error for the user. `place` is the record that was being processed, if it is known.
+    /// Converts the fault into the error for the user. `place` names the record that was being processed, if it is
+    /// known.
     pub(super) fn into_error(self, app: &str, place: Option<String>, is_encrypted: bool) -> Error {
         let why = match self {
             Fault::Store(error) | Fault::Refused(error) => return error,
@@ -96,7 +97,7 @@ impl Fault {
             Fault::State { table, why } => {
                 format!("the state {table:?} cannot be used: {}", why.text(is_encrypted))
             }
-            Fault::Split(_) => "two tasks have the same row".to_owned(),
+            Fault::DuplicateRow(_) => "two tasks have the same row".to_owned(),
             Fault::KeyDeleted => "an encryption key was deleted".to_owned(),
         };
         let place = place.unwrap_or_else(|| "a record".to_owned());

@@ -1,15 +1,15 @@
 //! Joins of two tables where the left row names the key of the right one.
 //!
-//! Both rows can be in different partitions, so they exchange messages through two internal topics. A left row
-//! subscribes to the key that it names. The other side answers with the row of this key, now and after each
-//! change. An answer counts only if the left row is still the one that asked.
+//! The two rows can be in different partitions, so they exchange messages through two internal topics. A left row
+//! subscribes to its foreign key with a request. The right side answers with the row of this key, at once and after
+//! each change. An answer is applied only if the left row has not changed since the request.
 //!
 //! An inner join gets no answer for a right row that is still missing. So it cannot ignore an outdated answer that
 //! deletes the result, unless the left row has changed its foreign key. Such a change is always answered.
 //!
 //! A request and its answers have a hash of the left value. That value can have other bytes when it is read and encoded
-//! again, for example after its type has changed. So the hash of an answer is compared with that of the last request
-//! while messages are on their way ([`Asked`]). At other times the subscription is that of the current row.
+//! again, for example after its type has changed. So while messages are in flight, the hash of an answer is compared
+//! with that of the last request ([`RequestHashes`]). At other times the subscription is that of the current row.
 
 use std::collections::HashMap;
 use std::hash::Hasher;
@@ -24,41 +24,49 @@ use super::pair::Pair;
 use super::serde::{Data, Stored, bytes_of, copied, store_some};
 use super::state::{Layout, Rows, StateLookup};
 use super::table::{Table, TableNode};
-use super::task::{Remembered, Task};
+use super::task::{Task, TaskLocal};
 use crate::HandlerError;
 use crate::types::TopicRole;
 
-/// The request of a left row to the key that it named before or names now.
+/// What a left row requests from the right side, for its former or its current foreign key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Instruction {
-    /// The row no longer names this key.
-    Leave,
-    /// The row no longer names any key, so its result must be deleted.
-    LeaveAndDelete,
-    /// An answer if the right row exists.
+    /// Unsubscribe: the row now has another foreign key.
+    Unsubscribe,
+    /// Unsubscribe, and answer so that the result is deleted: the row no longer has a foreign key.
+    UnsubscribeAndDelete,
+    /// Subscribe, and answer if the right row exists.
     IfFound,
-    /// An answer in any case.
+    /// Subscribe, and answer in any case.
     Always,
 }
 
 impl Instruction {
-    const ALL: [Instruction; 4] =
-        [Instruction::Leave, Instruction::LeaveAndDelete, Instruction::IfFound, Instruction::Always];
+    const ALL: [Instruction; 4] = [
+        Instruction::Unsubscribe,
+        Instruction::UnsubscribeAndDelete,
+        Instruction::IfFound,
+        Instruction::Always,
+    ];
 
     fn from_mark(mark: i64) -> Option<Instruction> {
-        Instruction::ALL.into_iter().find(|ask| *ask as i64 == mark)
+        Instruction::ALL.into_iter().find(|instruction| *instruction as i64 == mark)
     }
 }
 
-/// The hash in the last request of each left row that has changed lately, by the bytes of its key.
+/// The value hash in the last request of each left row whose messages may be in flight, by the bytes of its key.
 #[derive(Default)]
-struct Asked(HashMap<Vec<u8>, Option<u64>>);
+struct RequestHashes(HashMap<Vec<u8>, Option<u64>>);
 
-/// With more rows than this, a task asks its owner to let it forget them.
-const ASKED_MAX: usize = 10_000;
+/// With more hashes than this, a task sets `is_full`, so that all messages are delivered and the hashes can be dropped.
+const REQUEST_HASHES_MAX: usize = 10_000;
 
-impl Remembered for Asked {
-    fn settle(&mut self, _: bool) {
+impl TaskLocal for RequestHashes {
+    fn commit_record(&mut self) {
+        self.all_delivered();
+    }
+
+    fn roll_back_record(&mut self) {
         self.all_delivered();
     }
 
@@ -102,6 +110,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         })
     }
 
+    /// Builds a foreign key join, a left join if `is_left`. It has three stages: changes of left rows send requests,
+    /// the right side stores subscriptions and answers, and the answers are joined with the current left rows.
     fn foreign<K2: Data, T: Stored, R: Stored>(
         &self,
         is_left: bool,
@@ -110,66 +120,67 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         join: impl Fn(&V, Option<&T>) -> Option<R> + Send + Sync + 'static,
     ) -> Table<'b, K, R> {
         let app = self.app;
-        self.send_old(true);
-        other.send_old(true);
+        self.require_old_values();
+        other.require_old_values();
         let left_row = self.getter();
         let right_row = other.getter();
-        let (asks, answers) = {
+        let (requests, answers) = {
             let mut graph = app.graph();
             let id = graph.steps.len();
-            let asks =
+            let requests =
                 TopicRole::ForeignKeyJoin.name(&format!("KTABLE-FK-JOIN-SUBSCRIPTION-REGISTRATION-{id:010}"));
             let answers =
                 TopicRole::ForeignKeyJoin.name(&format!("KTABLE-FK-JOIN-SUBSCRIPTION-RESPONSE-{id:010}"));
-            let asks = graph.internal_topic::<K2::Inner>(asks);
+            let requests = graph.internal_topic::<K2::Inner>(requests);
             let answers = graph.internal_topic::<K>(answers);
-            graph.step("KTABLE-SINK", &[self.step], StepKind::Sink(asks));
-            (asks, answers)
+            graph.step("KTABLE-SINK", &[self.step], StepKind::Sink(requests));
+            (requests, answers)
         };
 
-        // A left row changes: it leaves the old key and asks for the new one.
+        // Stage 1: a changed left row unsubscribes from its old foreign key and subscribes to the new one.
         let foreign_key = Arc::new(move |value: &Option<V>| select(value.as_ref()?).into_inner());
         let foreign = Arc::clone(&foreign_key);
-        let asked = Arc::new(app.memory::<Asked>());
-        let noted = Arc::clone(&asked);
+        let request_hashes = Arc::new(app.memory::<RequestHashes>());
+        let sent_hashes = Arc::clone(&request_hashes);
         self.node.out.add(Box::new(move |task, key, change, time| {
             let new = foreign(change.new);
             let old = foreign(change.old);
-            let same = bytes(&new)? == bytes(&old)?;
+            let has_same_foreign_key = key_bytes(&new)? == key_bytes(&old)?;
             let hash = change.new.as_ref().map(hash).transpose()?;
-            let Asked(hashes) = task.memory(&noted);
+            let RequestHashes(hashes) = task.memory(&sent_hashes);
             hashes.insert(bytes_of(key)?, hash);
-            task.is_full |= hashes.len() > ASKED_MAX;
-            let mut ask =
-                |foreign: &Option<K2::Inner>, ask| send_ask(task, asks, foreign, key, ask, hash, time);
-            let is_known = change.old.is_some();
-            if is_left && change.new.is_none() && !is_known || !is_left && new.is_none() && old.is_none() {
+            task.is_full |= hashes.len() > REQUEST_HASHES_MAX;
+            let mut request = |foreign: &Option<K2::Inner>, instruction| {
+                send_request(task, requests, foreign, key, instruction, hash, time)
+            };
+            let had_row = change.old.is_some();
+            if is_left && change.new.is_none() && !had_row || !is_left && new.is_none() && old.is_none() {
                 return Ok(());
             }
             if !is_left && new.is_none() {
-                return ask(&old, Instruction::LeaveAndDelete);
+                return request(&old, Instruction::UnsubscribeAndDelete);
             }
-            if old.is_some() && !same {
-                ask(&old, Instruction::Leave)?;
+            if old.is_some() && !has_same_foreign_key {
+                request(&old, Instruction::Unsubscribe)?;
             }
-            let must_answer = is_left || old.is_some() && !same;
-            ask(&new, if must_answer { Instruction::Always } else { Instruction::IfFound })
+            let must_answer = is_left || old.is_some() && !has_same_foreign_key;
+            request(&new, if must_answer { Instruction::Always } else { Instruction::IfFound })
         }));
 
-        // The right side remembers who asked, and answers.
+        // Stage 2: the right side stores the subscriptions, and answers each request and each change of a right row.
         let read = Arc::clone(&right_row);
-        let known = Arc::new(OnceLock::new());
-        let subscriptions: Arc<OnceLock<Subscriptions<K2::Inner, K>>> = Arc::clone(&known);
-        let source = app.read_raw(asks, move |task, foreign, ask, time| {
+        let subscriptions_cell = Arc::new(OnceLock::new());
+        let subscriptions: Arc<OnceLock<Subscriptions<K2::Inner, K>>> = Arc::clone(&subscriptions_cell);
+        let source = app.read_raw(requests, move |task, foreign, request, time| {
             let subscriptions = *subscriptions.get().expect("it is set before the first record");
-            receive(task, subscriptions, &read, answers, foreign, ask, time)
+            handle_request(task, subscriptions, &read, answers, foreign, request, time)
         });
         let subscriptions = {
             let mut graph = app.graph();
             let step =
                 graph.join("KTABLE-FK-JOIN-SUBSCRIPTION", &[source, other.step], StepKind::TableChange);
             graph.step("KTABLE-SINK", &[step], StepKind::Sink(answers));
-            *known.get_or_init(|| {
+            *subscriptions_cell.get_or_init(|| {
                 let state = graph.state::<Subscription<K2::Inner, K>, u64>(Layout::Plain, step);
                 graph.states[state.0].rows_begin_with_key = false;
                 Rows::new(state)
@@ -182,11 +193,11 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             Ok(())
         }));
 
-        // The answer meets the left row again.
+        // Stage 3: an answer is joined with the current left row, unless it is outdated.
         let node = TableNode::new();
         let results = Arc::clone(&node);
         let source = app.read_raw(answers, move |task, key, answer, time| {
-            let last_hash = task.memory(&asked).0.get(key.unwrap_or_default()).copied().flatten();
+            let last_hash = task.memory(&request_hashes).0.get(key.unwrap_or_default()).copied().flatten();
             let key: K = stored(K::load(key.unwrap_or_default()))?;
             let answer = stored(Pair::<T, u64>::load(answer.unwrap_or_default()))?;
             let current = left_row(task, &key)?.map(|(value, _)| value);
@@ -197,12 +208,12 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 None => None,
                 Some(_) if last_hash.is_some() => last_hash,
                 Some(_) if is_about_current()? => answer.second,
-                // An earlier version has left this answer in a topic.
+                // No request is in flight, so an earlier version of this crate has left this answer in a stored topic.
                 Some(value) => Some(hash(value)?),
             };
-            let found = answer.first.is_some() || is_left;
+            let has_result = answer.first.is_some() || is_left;
             if current_hash != answer.second {
-                if found {
+                if has_result {
                     return Ok(());
                 }
                 let foreign = foreign_key(&current);
@@ -211,31 +222,39 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                     mark if mark == key_mark(foreign.as_ref())? => {}
                     // The row has a foreign key again, and its answer may or may not have come.
                     NO_KEY => {
-                        return send_ask(task, asks, &foreign, &key, Instruction::Always, current_hash, time);
+                        return send_request(
+                            task,
+                            requests,
+                            &foreign,
+                            &key,
+                            Instruction::Always,
+                            current_hash,
+                            time,
+                        );
                     }
                     _ => return Ok(()),
                 }
             }
             let result = match current {
-                Some(value) if found => join(&value, answer.first.as_ref()),
+                Some(value) if has_result => join(&value, answer.first.as_ref()),
                 _ => None,
             };
             results.replace(task, &key, &result, time)
         });
-        let after = [source, self.step];
-        let step = app.graph().join("KTABLE-FK-JOIN-OUTPUT", &after, StepKind::TableChange);
+        let parents = [source, self.step];
+        let step = app.graph().join("KTABLE-FK-JOIN-OUTPUT", &parents, StepKind::TableChange);
         Table::replaced_by_records(app, step, node)
     }
 }
 
-fn bytes<K: Stored>(key: &Option<K>) -> Result<Option<Vec<u8>>, Refusal> {
+fn key_bytes<K: Stored>(key: &Option<K>) -> Result<Option<Vec<u8>>, Refusal> {
     key.as_ref().map(bytes_of).transpose()
 }
 
 /// The mark of an answer that does not name a foreign key.
 const NO_KEY: i64 = 0;
 
-/// Identifies the foreign key in an answer.
+/// Returns the hash that identifies the foreign key in an answer. It is odd, so it differs from [`NO_KEY`].
 fn key_mark<K2: Stored>(foreign: Option<&K2>) -> Result<i64, Refusal> {
     let Some(foreign) = foreign else { return Ok(NO_KEY) };
     Ok(hash(foreign)? as i64 | 1)
@@ -248,20 +267,23 @@ fn hash<V: Stored>(value: &V) -> Result<u64, Refusal> {
     Ok(hasher.finish())
 }
 
-fn send_ask<K2: Stored, K: Stored>(
+/// Sends the request of the left row `key` to the task of the foreign key. `hash` is that of the left value.
+fn send_request<K2: Stored, K: Stored>(
     task: &mut Task,
-    asks: TopicId,
+    requests: TopicId,
     foreign: &Option<K2>,
     key: &K,
-    ask: Instruction,
+    instruction: Instruction,
     hash: Option<u64>,
     time: i64,
 ) -> StepResult {
-    let value =
-        |out: &mut Vec<u8>| super::pair::write(out, ask as i64, Some(key), hash.as_ref()).map(|()| true);
-    task.send(asks, |out| store_some(foreign.as_ref(), out), value, time)
+    let value = |out: &mut Vec<u8>| {
+        super::pair::write(out, instruction as i64, Some(key), hash.as_ref()).map(|()| true)
+    };
+    task.send(requests, |out| store_some(foreign.as_ref(), out), value, time)
 }
 
+/// Sends the right `row` to the task of the left row `key`. `hash` is the one from the request of that left row.
 fn send_answer<K: Stored, K2: Stored, T: Stored>(
     task: &mut Task,
     answers: TopicId,
@@ -276,44 +298,45 @@ fn send_answer<K: Stored, K2: Stored, T: Stored>(
     task.send(answers, |out| store_some(Some(key), out), value, time)
 }
 
-fn receive<K2: Stored, K: Stored, T: Stored>(
+/// Handles a request on the right side: stores or deletes the subscription, and answers as the instruction says.
+fn handle_request<K2: Stored, K: Stored, T: Stored>(
     task: &mut Task,
     subscriptions: Subscriptions<K2, K>,
-    read: &super::table::Getter<K2, T>,
+    right_row: &super::table::Getter<K2, T>,
     answers: TopicId,
     foreign: Option<&[u8]>,
-    ask: Option<&[u8]>,
+    request: Option<&[u8]>,
     time: i64,
 ) -> StepResult {
-    let message = stored(Pair::<K, u64>::load(ask.unwrap_or_default()))?;
-    let (Some(ask), Some(left)) = (Instruction::from_mark(message.mark), message.first) else {
+    let message = stored(Pair::<K, u64>::load(request.unwrap_or_default()))?;
+    let (Some(instruction), Some(left)) = (Instruction::from_mark(message.mark), message.first) else {
         return Ok(());
     };
     let mut foreign: Option<K2> = stored(foreign.map(K2::load).transpose())?;
     let mut row = None;
     let mut time = time;
     if let Some(key) = foreign {
-        if let Some((value, row_time)) = read(task, &key)? {
+        if let Some((value, row_time)) = right_row(task, &key)? {
             row = Some(value);
             time = time.max(row_time);
         }
         let subscription = Subscription { foreign: key, left: copied(&left)? };
-        let stays = matches!(ask, Instruction::IfFound | Instruction::Always);
-        let hash = if stays { message.second } else { None };
+        let subscribes = matches!(instruction, Instruction::IfFound | Instruction::Always);
+        let hash = if subscribes { message.second } else { None };
         subscriptions.put(task, &subscription, &hash, time)?;
         foreign = Some(subscription.foreign);
     }
-    match ask {
-        Instruction::Leave => Ok(()),
+    match instruction {
+        Instruction::Unsubscribe => Ok(()),
         Instruction::IfFound if row.is_none() => Ok(()),
-        Instruction::LeaveAndDelete => {
+        Instruction::UnsubscribeAndDelete => {
             send_answer::<K, K2, T>(task, answers, &left, None, None, message.second, time)
         }
         _ => send_answer(task, answers, &left, foreign.as_ref(), row.as_ref(), message.second, time),
     }
 }
 
-/// The left rows that name this key, with the hashes of their values, by key.
+/// Returns the keys of the left rows that subscribe to `foreign`, in key order, with the hashes of their values.
 fn subscribers<K2: Stored, K: Stored>(
     task: &Task,
     subscriptions: Subscriptions<K2, K>,

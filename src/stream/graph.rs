@@ -16,7 +16,8 @@ use crate::types::TopicRole;
 
 pub(super) struct Step {
     pub(super) name: String,
-    pub(super) after: Vec<StepId>,
+    /// The steps whose results this step gets.
+    pub(super) parents: Vec<StepId>,
     pub(super) kind: StepKind,
 }
 
@@ -27,13 +28,13 @@ impl Step {
     }
 }
 
-/// How the name of a [`StepKind::Custom`] begins, and so the stored meaning of its state.
+/// The prefix of the name of a [`StepKind::Custom`]. Applications store it as part of the meaning of the step's state.
 pub(super) const CUSTOM_STEP: &str = "KSTREAM-PROCESSOR";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum StepKind {
     Source(TopicId),
-    /// A step for records that is none of the three below.
+    /// A step on a stream that is neither `Custom` nor `TableOfTopic`.
     Processor,
     /// Calls a [`Processor`](super::Processor) of the program.
     Custom,
@@ -59,14 +60,14 @@ pub(super) struct Topic {
     pub(super) name: String,
     /// An internal topic takes records from one part of the topology to another. The store does not have it.
     pub(super) internal: bool,
-    /// It is internal, and its keys are windows.
+    /// Whether the topic is internal and its keys are windows.
     pub(super) has_windows: bool,
 }
 
 pub(super) struct StateSpec {
     pub(super) name: String,
     pub(super) layout: Layout,
-    /// How the rows are computed, as far as the kind of the step and the layout do not tell it.
+    /// How the rows are computed, as far as that does not follow from the kind of the step and the layout.
     pub(super) method: String,
     pub(super) step: StepId,
     /// Whether the program has chosen the name.
@@ -77,10 +78,10 @@ pub(super) struct StateSpec {
     pub(super) computed_from: Option<StateId>,
     /// [`Stored::record_key`] of the type of its keys.
     record_key: fn(&[u8]) -> Option<&[u8]>,
-    /// [`Stored::task_key`] of that type.
+    /// [`Stored::task_key`] of the type of its keys.
     pub(super) task_key: fn(&[u8], bool) -> Option<&[u8]>,
     pub(super) key_type: KeyType,
-    /// Whether it belongs to a processor whose records may have got other keys since they were read.
+    /// Whether the state belongs to a processor whose records may have been rekeyed since they were read.
     pub(super) has_new_keys: bool,
     /// [`Stored::encodings`] of the types of its keys and values.
     pub(super) encodings: Vec<&'static str>,
@@ -90,12 +91,13 @@ pub(super) struct StateSpec {
     pub(super) shares_time: bool,
     /// Whether the key of a row, without the times of the layout, begins with its [`task_key`](Self::task_key).
     pub(super) rows_begin_with_key: bool,
-    /// For a step that keeps an index of its rows in memory.
+    /// Called when a row moves between tasks, for a step that keeps an index of its rows in memory.
     pub(super) on_move: Option<Box<OnMove>>,
     /// `None` unless its step aggregates records in windows, or joins streams.
     pub(super) closing: Option<Closing>,
+    /// `None` unless the step holds results back until a stream time.
     pub(super) close: Option<Box<Close>>,
-    /// `None` if the state is not that of a table.
+    /// Forwards the change of a row to the later steps. `None` if the state is not that of a table.
     pub(super) pass_on: Option<Box<PassOn>>,
     /// Computes all rows from those of `computed_from`.
     pub(super) compute: Option<Box<Compute>>,
@@ -121,12 +123,13 @@ impl StateSpec {
         (self.record_key)(self.layout.without_times(row)?)
     }
 
-    /// Tells the step that a row changes its task. The row must be in `task`.
+    /// Notifies the step that a row is leaving `task` or has arrived in it. The row must be in `task` during the call.
     pub(super) fn note_move(&self, task: &mut Task, row: &[u8], direction: RowMove) -> StepResult {
         self.on_move.as_ref().map_or(Ok(()), |on_move| task.guard(|task| on_move(task, row, direction)))
     }
 
-    /// Whether the row with this key of a changelog is looked up under other bytes.
+    /// Whether this changelog key decodes to a key that is now encoded to other bytes, so that lookups would miss the
+    /// row.
     pub(super) fn is_respelled(&self, key: &[u8]) -> bool {
         self.layout.without_times(key).is_some_and(self.is_respelled)
     }
@@ -158,7 +161,7 @@ pub(super) enum TimerClock {
     Wall,
 }
 
-/// Acts at the given time.
+/// Runs the action of a timer. The argument is the current time of its clock.
 pub(super) type Fire = dyn Fn(&mut Task, i64) -> StepResult + Send + Sync;
 
 pub(super) struct TimerSpec {
@@ -169,7 +172,7 @@ pub(super) struct TimerSpec {
     pub(super) fire: Box<Fire>,
 }
 
-/// Sends what a step holds only in the memory of a task.
+/// Flushes the results that a step buffers in the memory of a task to the internal topic `to`.
 pub(super) struct Release {
     pub(super) to: TopicId,
     pub(super) send: Box<ReleaseTo>,
@@ -191,11 +194,11 @@ pub(super) struct Graph {
     pub(super) states: Vec<StateSpec>,
     pub(super) timers: Vec<TimerSpec>,
     pub(super) releases: Vec<Release>,
-    /// The steps whose inputs have to meet by key.
+    /// The steps whose inputs must be co-partitioned.
     pub(super) joins: Vec<StepId>,
-    /// The steps with the table and the stream of each join of the two.
+    /// For each join of a stream with a table: the step of the table, and that of the stream.
     pub(super) lookups: Vec<(StepId, StepId)>,
-    /// The number of steps that remember something.
+    /// The number of memory slots that each task has: see `Builder::memory`.
     pub(super) memories: usize,
     /// Whether results get the headers of their input.
     pub(super) passes_headers: bool,
@@ -208,16 +211,16 @@ pub(super) struct Graph {
 
 impl Graph {
     /// Adds a step. Its name is the prefix and its number, as in Kafka.
-    pub(super) fn step(&mut self, prefix: &str, after: &[StepId], kind: StepKind) -> StepId {
+    pub(super) fn step(&mut self, prefix: &str, parents: &[StepId], kind: StepKind) -> StepId {
         let id = self.steps.len();
         let name = format!("{prefix}-{id:010}");
-        self.steps.push(Step { name, after: after.to_vec(), kind });
+        self.steps.push(Step { name, parents: parents.to_vec(), kind });
         StepId(id)
     }
 
-    /// Adds a step where the records of several steps meet by key.
-    pub(super) fn join(&mut self, prefix: &str, after: &[StepId], kind: StepKind) -> StepId {
-        let step = self.step(prefix, after, kind);
+    /// Adds a step whose inputs must be co-partitioned.
+    pub(super) fn join(&mut self, prefix: &str, parents: &[StepId], kind: StepKind) -> StepId {
+        let step = self.step(prefix, parents, kind);
         self.joins.push(step);
         step
     }
@@ -279,8 +282,8 @@ impl Graph {
         StateId(self.states.len() - 1)
     }
 
-    /// Notes that a state holds results back until a stream time. Its tasks share that time, so that the results of a
-    /// task without new records come too.
+    /// Registers that a state holds results back until a stream time, when `close` emits them. Its tasks share the
+    /// stream time, so that a task without new records emits its results too.
     pub(super) fn holds_results(
         &mut self,
         state: StateId,
@@ -295,7 +298,8 @@ impl Graph {
         self.steps[self.states[state.0].step.0].kind == StepKind::Custom
     }
 
-    /// Gives a state the name that the user chose.
+    /// Gives a state the name that the user chose, and derives from it the names of the repartition topic that feeds
+    /// the state and of the state that it is computed from.
     pub(super) fn rename_state(&mut self, state: StateId, name: &str) {
         self.states[state.0].name = name.to_owned();
         self.states[state.0].is_named = true;
@@ -307,11 +311,13 @@ impl Graph {
         }
     }
 
-    pub(super) fn mistake(&mut self, why: String) {
+    /// Records a mistake in the topology. Only the first is kept, and `Builder::build` returns it as an error.
+    pub(super) fn record_mistake(&mut self, why: String) {
         self.mistake.get_or_insert(why);
     }
 
-    /// Returns the headers of an input record that its results get. Those of this crate describe only their own record.
+    /// Returns the headers of an input record that are passed on to its results. Headers of this crate are filtered
+    /// out, because they describe only their own record. `buffer` holds the result if a copy is needed.
     pub(super) fn passed_headers<'a>(&self, headers: Headers<'a>, buffer: &'a mut Vec<u8>) -> Headers<'a> {
         let passes =
             |(name, _): &(&[u8], _)| !name.starts_with(b"logstead.") && !name.starts_with(b"logstead-");
@@ -344,12 +350,14 @@ impl Graph {
         (0..self.steps.len()).map(StepId).filter(writes)
     }
 
-    /// A step and all steps whose results reach it, sorted. `crosses` says through which topics they can go.
+    /// Returns `step` and all steps whose results reach it, sorted. The search continues from a source to the sinks of
+    /// its topic if `crosses` returns `true` for that topic.
     pub(super) fn upstream(&self, step: StepId, crosses: impl Fn(TopicId) -> bool) -> Vec<StepId> {
         self.upstream_through(step, crosses, |_| true)
     }
 
-    /// Like [`Graph::upstream`], but does not look before the steps for which `passes` returns `false`.
+    /// Like [`Graph::upstream`], but the search stops at the steps for which `passes` returns `false`. These steps are
+    /// included, and their inputs are not.
     pub(super) fn upstream_through(
         &self,
         step: StepId,
@@ -357,16 +365,16 @@ impl Graph {
         passes: impl Fn(StepId) -> bool,
     ) -> Vec<StepId> {
         let mut seen = vec![false; self.steps.len()];
-        let mut open = vec![step];
-        while let Some(step) = open.pop() {
+        let mut to_visit = vec![step];
+        while let Some(step) = to_visit.pop() {
             if seen[step.0] {
                 continue;
             }
             seen[step.0] = true;
             if passes(step) {
-                open.extend(&self.steps[step.0].after);
+                to_visit.extend(&self.steps[step.0].parents);
                 if let Some(topic) = self.source(step).filter(|topic| crosses(*topic)) {
-                    open.extend(self.sinks(topic));
+                    to_visit.extend(self.sinks(topic));
                 }
             }
         }
@@ -381,9 +389,10 @@ impl Graph {
         topics
     }
 
-    /// The steps that depend on each other without a topic between them, each group sorted. Kafka calls them
-    /// sub-topologies.
+    /// Returns the parts of the topology, which Kafka calls sub-topologies: the groups of steps that are connected
+    /// without a topic between them. Each group is sorted.
     pub(super) fn parts(&self) -> Vec<Vec<StepId>> {
+        // Each step is labelled with the lowest index in its part.
         let mut part: Vec<usize> = (0..self.steps.len()).collect();
         let mut unite = |a: StepId, b: StepId| {
             let low = part[a.0].min(part[b.0]);
@@ -395,8 +404,8 @@ impl Graph {
             }
         };
         for (id, step) in self.steps.iter().enumerate() {
-            for after in &step.after {
-                unite(StepId(id), *after);
+            for parent in &step.parents {
+                unite(StepId(id), *parent);
             }
         }
         for source in &self.sources {

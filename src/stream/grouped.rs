@@ -17,7 +17,7 @@ pub struct GroupedStream<'b, K, V> {
     pub(super) stream: Stream<'b, K, V>,
     /// The internal topic that the records came through.
     pub(super) fed_by: Option<TopicId>,
-    /// Those steps after `stream` that only need to know whether a record has a value.
+    /// The subset of the steps after `stream` that only need to know whether a record has a value.
     counts: Arc<Records<K, Option<()>>>,
 }
 
@@ -71,12 +71,12 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
     }
 }
 
-/// Adds a record to the result of its group, if there is one.
+/// Adds a record to the result of its group, which is `None` for the first record. Returns the new result.
 type Add<K, V, R> = dyn Fn(&<K as Data>::Inner, &V, Option<R>) -> StepResult<Option<R>> + Send + Sync;
 /// Combines two values.
 pub(super) type Reduce<V> = Arc<dyn Fn(V, &V) -> V + Send + Sync>;
 
-/// The method that the program has called. Applications store its name.
+/// The kind of aggregation. Applications store its name.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Method {
     Count,
@@ -143,13 +143,14 @@ impl<K: Data, V: Data, R: Stored> Fold<K, V, R> {
     }
 }
 
-/// Returns a value that exists in the type that the user's function expects.
+/// Converts a stored value into the type that the user's function takes. Fails if the value is missing and that type
+/// cannot express that.
 pub(super) fn data<D: Data>(inner: Option<D::Inner>) -> StepResult<D> {
     stored(D::from_inner(inner))
 }
 
 impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
-    /// Groups records that are where their keys belong.
+    /// Groups records that are already partitioned by their keys.
     pub(super) fn of(stream: Stream<'b, K, V>, fed_by: Option<TopicId>) -> Self {
         GroupedStream { stream, fed_by, counts: Edge::new() }
     }
@@ -195,6 +196,8 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
         self.fold(Fold::aggregate(Arc::new(init), add))
     }
 
+    /// Adds the step of an aggregation without windows: it applies `fold` to the row of each record's key, and sends
+    /// the change on. A row has the greatest timestamp of its records.
     pub(super) fn fold<R: Stored>(&self, fold: Fold<K, V, R>) -> Table<'b, K::Inner, R> {
         let app = self.stream.app;
         let name = if fold.method == Method::Reduce { "KSTREAM-REDUCE" } else { "KSTREAM-AGGREGATE" };
@@ -208,6 +211,7 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
             let before = rows.get(task, key)?;
             let time = before.as_ref().map_or(time, |(_, before)| time.max(*before));
+            // The row is read again for the old value, because `fold.add` consumes `before`.
             let old = match &before {
                 _ if !results.sends_old() => None,
                 Some(_) => rows.value(task, key)?,

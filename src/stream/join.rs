@@ -32,13 +32,15 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         self.with_table(table, true, move |value, row| Some(join(value, row)))
     }
 
+    /// Adds a join of this stream with a table. Records without a value are dropped, and so are those for which `join`
+    /// returns `None`.
     fn with_table<T: Stored, R: 'static>(
         &self,
         table: &Table<'b, K::Inner, T>,
-        left: bool,
+        is_left: bool,
         join: impl Fn(&V::Inner, Option<&T>) -> Option<R> + Send + Sync + 'static,
     ) -> Stream<'b, K, R> {
-        let (stream, _) = self.by_key(left);
+        let (stream, _) = self.by_key(is_left);
         let get = table.getter();
         let joined = stream.step("KSTREAM-JOIN", false, |next| {
             Box::new(move |task, key, value, time| {
@@ -54,7 +56,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             })
         });
         let mut graph = self.app.graph();
-        graph.steps[joined.step.0].after.push(table.step);
+        graph.steps[joined.step.0].parents.push(table.step);
         graph.joins.push(joined.step);
         graph.lookups.push((table.step, stream.step));
         drop(graph);
@@ -62,9 +64,9 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     }
 }
 
-/// Which rows a join of tables has.
+/// The kind of a join of two tables.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum JoinKind {
     Inner,
     Left,
     Outer,
@@ -77,7 +79,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         other: &Table<'b, K, T>,
         join: impl Fn(&V, &T) -> R + Send + Sync + 'static,
     ) -> Table<'b, K, R::Inner> {
-        self.join_as(Kind::Inner, other, Arc::new(move |a, b| join(a?, b?).into_inner()))
+        self.join_as(JoinKind::Inner, other, Arc::new(move |a, b| join(a?, b?).into_inner()))
     }
 
     /// Joins each row with the row of the same key in another table, if there is one.
@@ -86,7 +88,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         other: &Table<'b, K, T>,
         join: impl Fn(&V, Option<&T>) -> R + Send + Sync + 'static,
     ) -> Table<'b, K, R::Inner> {
-        self.join_as(Kind::Left, other, Arc::new(move |a, b| join(a?, b).into_inner()))
+        self.join_as(JoinKind::Left, other, Arc::new(move |a, b| join(a?, b).into_inner()))
     }
 
     /// Joins the rows with the same key, and includes keys that only one of the tables has.
@@ -99,20 +101,22 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             (None, None) => None,
             _ => join(a, b).into_inner(),
         });
-        self.join_as(Kind::Outer, other, join)
+        self.join_as(JoinKind::Outer, other, join)
     }
 
+    /// Adds a join of two tables. Unless it has to store its pairs, it needs no state: when a row of one table changes,
+    /// it looks up the row of the other.
     fn join_as<T: Stored, R: Stored>(
         &self,
-        kind: Kind,
+        kind: JoinKind,
         other: &Table<'b, K, T>,
         join: Join<V, T, R>,
     ) -> Table<'b, K, R> {
-        if kind != Kind::Inner {
-            self.send_old(true);
+        if kind != JoinKind::Inner {
+            self.require_old_values();
         }
-        if kind == Kind::Outer {
-            other.send_old(true);
+        if kind == JoinKind::Outer {
+            other.require_old_values();
         }
         let left = self.getter();
         let right = other.getter();
@@ -122,6 +126,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         }
         let node = TableNode::new();
 
+        // A row of this table changes.
         let table = Arc::clone(&node);
         let apply = Arc::clone(&join);
         let get = Arc::clone(&right);
@@ -131,14 +136,22 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             if row.is_none() && change.new.is_some() && has_expired(task, key) {
                 task.count_late();
             }
-            let nothing = change.new.is_none() && change.old.is_none();
-            if row.is_none() && (kind == Kind::Inner || nothing) {
+            let is_absent = change.new.is_none() && change.old.is_none();
+            if row.is_none() && (kind == JoinKind::Inner || is_absent) {
                 return Ok(());
             }
             let result = |value: &Option<V>| apply(value.as_ref(), row.as_ref());
-            changed(&table, task, key, &result(change.new), || result(change.old), latest(time, row_time))
+            put_and_send(
+                &table,
+                task,
+                key,
+                &result(change.new),
+                || result(change.old),
+                latest(time, row_time),
+            )
         }));
 
+        // A row of the other table changes.
         let table = Arc::clone(&node);
         let apply = Arc::clone(&join);
         let get = Arc::clone(&left);
@@ -148,20 +161,27 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             if row.is_none() && change.new.is_some() && has_expired(task, key) {
                 task.count_late();
             }
-            let nothing = change.new.is_none() && change.old.is_none();
-            if row.is_none() && (kind != Kind::Outer || nothing) {
+            let is_absent = change.new.is_none() && change.old.is_none();
+            if row.is_none() && (kind != JoinKind::Outer || is_absent) {
                 return Ok(());
             }
             let result = |value: &Option<T>| apply(row.as_ref(), value.as_ref());
-            changed(&table, task, key, &result(change.new), || result(change.old), latest(time, row_time))
+            put_and_send(
+                &table,
+                task,
+                key,
+                &result(change.new),
+                || result(change.old),
+                latest(time, row_time),
+            )
         }));
 
-        let before = Rc::clone(&self.hooks);
-        let also = Rc::clone(&other.hooks);
+        let left_hooks = Rc::clone(&self.hooks);
+        let right_hooks = Rc::clone(&other.hooks);
         let old = Arc::clone(&node);
         let send_old = move |app: &Builder, _| {
-            (before.send_old)(app, true);
-            (also.send_old)(app, true);
+            (left_hooks.send_old)(app, true);
+            (right_hooks.send_old)(app, true);
             old.send_old()
         };
         let own = Arc::clone(&node);
@@ -178,7 +198,8 @@ fn latest(time: i64, row: Option<i64>) -> i64 {
     row.map_or(time, |row| time.max(row))
 }
 
-fn changed<K: Stored, R: Stored>(
+/// Writes the new row of a join to `table` and sends the change on. `old` is called only if a later step needs it.
+fn put_and_send<K: Stored, R: Stored>(
     table: &TableNode<K, R>,
     task: &mut Task,
     key: &K,
@@ -191,7 +212,7 @@ fn changed<K: Stored, R: Stored>(
     table.send(task, key, new, &old, time)
 }
 
-/// Computes a row of a join that has no state.
+/// Returns the getter of a join that has no state. It looks up both rows and joins them on each call.
 fn joined_row<K: Stored, A: Stored, B: Stored, R: Stored>(
     left: Getter<K, A>,
     right: Getter<K, B>,

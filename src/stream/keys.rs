@@ -1,5 +1,5 @@
-//! Turns the key of an input record into the bytes that states have for it. Senders can spell one key in several ways,
-//! and all of them have to reach the same task.
+//! Normalizes the key of an input record to the bytes that states use for it. Senders can encode one key in several
+//! ways (*spellings*), such as JSON with other white space, and all of them have to reach the same task.
 
 use std::any::{Any, TypeId};
 use std::sync::Arc;
@@ -7,16 +7,17 @@ use std::sync::Arc;
 use super::serde::{JSON, Stored};
 use crate::typed::TypedTopic;
 
-/// Appends the bytes of [`Stored::store`]. Returns `false` if there are none.
+/// Appends the bytes of [`Stored::store`] for a key. Returns `false` if the key has another type, is `None`, or cannot
+/// be encoded.
 pub(super) type Encode = fn(&dyn Any, &mut Vec<u8>) -> bool;
 
-/// Decodes a key and appends its bytes. Returns `false` if that fails. Without an [`Encode`], a typed topic uses its
-/// codec.
+/// Normalizes a key: decodes it and appends it encoded again. Returns `false` if that fails. Without an [`Encode`], a
+/// typed topic encodes with its codec.
 pub(super) type Respell = Arc<dyn Fn(&[u8], Option<Encode>, &mut Vec<u8>) -> bool + Send + Sync>;
 
 /// The type of the keys of a state.
 pub(super) struct KeyType {
-    /// Those of the type, and of an `Option` of it.
+    /// The ids of the key type `K` and of `Option<K>`.
     pub(super) ids: [TypeId; 2],
     pub(super) encode: Encode,
 }
@@ -34,7 +35,8 @@ impl KeyType {
 /// How a source reads the keys of a topic of the user.
 pub(super) struct SourceKey {
     pub(super) id: TypeId,
-    /// Whether it uses the codec of a typed topic. Then only a state knows how to encode the keys.
+    /// Whether the source uses the codec of a typed topic. In that case only a state knows the stored encoding of the
+    /// keys.
     pub(super) is_typed: bool,
     pub(super) is_window: bool,
     /// `None` if each key has only one spelling.
@@ -48,7 +50,7 @@ impl SourceKey {
             id == TypeId::of::<Vec<u8>>() || K::encodings().iter().all(|name| !["", JSON].contains(name));
         let respell: Respell =
             Arc::new(|bytes, _, out| K::receive(bytes).is_ok_and(|key| key.store(out).is_ok()));
-        let respell = if K::IS_WINDOW || !is_plain { Some(respell) } else { None };
+        let respell = (K::IS_WINDOW || !is_plain).then_some(respell);
         SourceKey { id, is_typed: false, is_window: K::IS_WINDOW, respell }
     }
 

@@ -19,8 +19,8 @@ pub(super) struct Message<'a> {
     pub(super) time: i64,
     /// Whether the key with which the value was encrypted has been deleted.
     pub(super) erased: bool,
-    /// Whether it follows from no single record of the input: see `Task::detached`.
-    pub(super) is_of_timer: bool,
+    /// Whether the message results from a timer or another cause that is no single input record: see `Task::detached`.
+    pub(super) is_detached: bool,
 }
 
 impl<'a> Message<'a> {
@@ -34,7 +34,7 @@ impl<'a> Message<'a> {
             headers: Headers::default(),
             time,
             erased: false,
-            is_of_timer: false,
+            is_detached: false,
         }
     }
 }
@@ -55,15 +55,15 @@ struct Entry {
     headers: Range<usize>,
     time: i64,
     erased: bool,
-    is_of_timer: bool,
+    is_detached: bool,
 }
 
 impl Messages {
     #[inline(always)]
     pub(super) fn push(&mut self, message: &Message<'_>) {
-        let Message { topic, partition, order, key, value, headers, time, erased, is_of_timer } = *message;
+        let Message { topic, partition, order, key, value, headers, time, erased, is_detached } = *message;
         let mut copy = |part: &[u8]| {
-            // Many parts are empty, and this saves a call.
+            // Many parts are empty, and the check saves the call of `memcpy` for them.
             if !part.is_empty() {
                 self.bytes.extend_from_slice(part);
             }
@@ -73,11 +73,11 @@ impl Messages {
         let key = key.map(&mut copy);
         let value = value.map(&mut copy);
         let headers = self.add_headers(headers);
-        self.entries.push(Entry { topic, partition, order, key, value, headers, time, erased, is_of_timer });
+        self.entries.push(Entry { topic, partition, order, key, value, headers, time, erased, is_detached });
     }
 
-    /// Adds a message whose key and value are written by these functions. They return `false` if there is no key or
-    /// no value.
+    /// Adds a message whose key and value are encoded directly into the buffer by `key` and `value`. These return
+    /// `false` for a missing key or value. After an error the list is unchanged.
     #[inline]
     pub(super) fn write(
         &mut self,
@@ -89,10 +89,10 @@ impl Messages {
     ) -> Result<(), Refusal> {
         let first = self.bytes.len();
         let has_key = key(&mut self.bytes).inspect_err(|_| self.bytes.truncate(first))?;
-        let key = if has_key { Some(first..self.bytes.len()) } else { None };
+        let key = has_key.then_some(first..self.bytes.len());
         let start = self.bytes.len();
         let has_value = value(&mut self.bytes).inspect_err(|_| self.bytes.truncate(first))?;
-        let value = if has_value { Some(start..self.bytes.len()) } else { None };
+        let value = has_value.then_some(start..self.bytes.len());
         let headers = self.add_headers(headers);
         self.entries.push(Entry {
             topic,
@@ -103,15 +103,15 @@ impl Messages {
             headers,
             time,
             erased: false,
-            is_of_timer: false,
+            is_detached: false,
         });
         Ok(())
     }
 
-    /// Notes that the messages from this index on follow from no single record, like those of a timer.
+    /// Sets [`Message::is_detached`] in the messages from `index` on.
     pub(super) fn detach_from(&mut self, index: usize) {
         for entry in &mut self.entries[index..] {
-            entry.is_of_timer = true;
+            entry.is_detached = true;
         }
     }
 
@@ -124,14 +124,14 @@ impl Messages {
 
     #[inline(always)]
     pub(super) fn get(&self, index: usize) -> Option<Message<'_>> {
-        let Entry { topic, partition, ref order, ref key, ref value, ref headers, time, erased, is_of_timer } =
+        let Entry { topic, partition, ref order, ref key, ref value, ref headers, time, erased, is_detached } =
             *self.entries.get(index)?;
         let part = |range: &Range<usize>| &self.bytes[range.clone()];
         let order = part(order);
         let key = key.as_ref().map(part);
         let value = value.as_ref().map(part);
         let headers = Headers::from_appended(part(headers));
-        Some(Message { topic, partition, order, key, value, headers, time, erased, is_of_timer })
+        Some(Message { topic, partition, order, key, value, headers, time, erased, is_detached })
     }
 
     #[inline]

@@ -24,13 +24,14 @@
 //!
 //! # How it works
 //!
-//! Each step of a topology is a function that gets a record and passes its results to the next steps (`edge`).
-//! These functions never change. What a step remembers is in the task that it gets with each record: small
-//! things in memory, and rows in a state (`task`, `state`). So all threads share one topology, and a task can
+//! Each step of a topology is a function that gets a record and passes its results to the next steps (`edge`). These
+//! functions are immutable. The mutable data of a step is in the task that it gets with each record: transient values
+//! in memory, and durable rows in a state store (`task`, `state`). So all threads share one topology, and a task can
 //! move to another thread.
 //!
-//! Records that need another partition go through an internal topic, which exists only in memory. It divides the
-//! topology into parts, and each part has a task for each partition (`graph`, `app::plan`).
+//! Records that need another partition go through an internal topic, which exists only in memory. Such topics divide
+//! the topology into *parts* (Kafka's sub-topologies), and each part has a task for each partition (`graph`,
+//! `app::plan`).
 
 mod app;
 mod builder;
@@ -87,7 +88,7 @@ pub use top::Ranking;
 pub use view::{Row, View};
 pub use windows::{Hopping, JoinWithin, Session, Sliding, TimeWindows, Tumbling, Windowed};
 
-// The earlier names.
+// Aliases that keep programs compiling which use the former names of these types.
 #[doc(hidden)]
 pub use {
     DroppedRecords as Dropped, GroupedStream as Grouped, RunningApp as Running,

@@ -8,14 +8,15 @@ use crate::HandlerError;
 const HAS_FIRST: u8 = 1;
 const HAS_SECOND: u8 = 2;
 
-/// A number that belongs to the step, and two values.
+/// Two optional values and a number, `mark`, whose meaning the step defines.
 pub(super) struct Pair<A, B> {
     pub(super) mark: i64,
     pub(super) first: Option<A>,
     pub(super) second: Option<B>,
 }
 
-/// Appends the bytes of two values that [`Pair`] can read.
+/// Appends the encoding of a [`Pair`]: the mark, a byte that says which values are present, the first value with its
+/// length, and the second value.
 pub(super) fn write<A: Stored, B: Stored>(
     out: &mut Vec<u8>,
     mark: i64,

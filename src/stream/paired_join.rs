@@ -1,8 +1,8 @@
 //! A join of two tables that stores the last pair of rows of each key.
 //!
-//! Other joins need no state: they look up the row of the other table when one table changes. That is not enough if one
-//! record changes the rows of both before the join gets either change, or if a window can expire in one table
-//! before the other table gets to it.
+//! Other joins of tables need no state: they look up the row of the other table when one table changes. That is not
+//! enough if one record changes the rows of both before the join gets either change, or if a window can expire in one
+//! table before the other table emits its row for that window.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::pair::Pair;
 use super::serde::{Stored, copied};
 use super::state::{Layout, Rows, StateLookup};
 use super::table::{Getter, Table, TableNode, TableWindows, rows_getter};
-use super::task::{Memory, Remembered, Task};
+use super::task::{MemorySlot, Task, TaskLocal};
 
 /// Returns the row of a join of two tables.
 pub(super) type Join<A, B, R> = Arc<dyn Fn(Option<&A>, Option<&B>) -> Option<R> + Send + Sync>;
@@ -32,7 +32,7 @@ struct Expiry {
     after: i64,
     /// The states before the join that close windows or hold results back.
     clocks: Vec<StateId>,
-    countdown: Memory<Countdown>,
+    countdown: MemorySlot<Countdown>,
 }
 
 /// The number of changes before the next search for expired pairs. It begins at the number of pairs, so the searches
@@ -40,26 +40,28 @@ struct Expiry {
 #[derive(Default)]
 struct Countdown(usize);
 
-impl Remembered for Countdown {}
+impl TaskLocal for Countdown {}
 
 /// Returns true if a lookup in `table` reads a state whose changes also reach `other`.
 fn reads_input_of(graph: &Graph, table: StepId, other: StepId) -> bool {
-    // A suppression has a state only for the rows that wait.
+    // The state of `suppress` has only the rows that it holds back, so a lookup passes through it.
     let has_rows = |state: &&StateSpec| state.close.is_none() || state.layout.has_windows();
     if graph.states.iter().filter(has_rows).any(|state| state.step == table) {
         graph.upstream(other, |_| false).contains(&table)
     } else {
-        graph.steps[table.0].after.iter().any(|before| reads_input_of(graph, *before, other))
+        graph.steps[table.0].parents.iter().any(|before| reads_input_of(graph, *before, other))
     }
 }
 
+/// Whether `table`, or a step before it in its part, holds results back until a stream time.
 fn holds_results(graph: &Graph, table: StepId) -> bool {
     let before = graph.upstream(table, |_| false);
     graph.states.iter().any(|state| state.close.is_some() && before.contains(&state.step))
 }
 
 impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
-    /// Returns true if a join with `other` has to store its pairs. The getters of both tables were made.
+    /// Returns true if a join with `other` has to store its pairs. Call it after `getter` of both tables, which can add
+    /// states.
     pub(super) fn needs_pairs<B>(&self, other: &Table<'b, K, B>) -> bool {
         let graph = self.app.graph();
         graph.semantics.stores_pairs()
@@ -69,6 +71,7 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
                 || reads_input_of(&graph, other.step, self.step))
     }
 
+    /// Adds a join with `other` that stores the last pair of rows of each key.
     pub(super) fn paired_join<B: Stored, R: Stored>(
         &self,
         other: &Table<'b, K, B>,
@@ -79,8 +82,9 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
         let expiry = windows.map(|windows| Expiry::new(self.app, step, windows));
         let pairs = Rows::new(self.app.graph().state::<K, Pair<A, B>>(Layout::Plain, step));
         let paired = Arc::new(PairedJoin { pairs, join, table: TableNode::new(), expiry });
-        // With a lookup, no result has the new row of one table and the old row of the other. But it could find a row
-        // that is about to be held back.
+        // When one table changes, the row of the other is looked up if possible, so that no result pairs a new row with
+        // an outdated one. A table that holds results back is not looked up: that could return a row before it is
+        // emitted.
         let looks_up = |side: StepId, own: Option<TableWindows>| {
             !holds_results(&self.app.graph(), side) && !own.and(windows).is_some_and(TableWindows::are_held)
         };
@@ -120,7 +124,7 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
         (self.getter(), Box::new(self.has_expired()))
     }
 
-    /// Returns a function that tells whether the rows of a key's window have expired in this table.
+    /// Returns a function that checks whether the window of a key has expired in a state of this table.
     pub(super) fn has_expired(&self) -> impl Fn(&Task, &K) -> bool + Send + Sync + use<K, A> {
         let graph = self.app.graph();
         let before = graph.upstream(self.step, |_| false);
@@ -137,7 +141,7 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
 /// The functions that return a row of a table, and whether its window has expired there.
 type Lookup<K, V> = (Getter<K, V>, Box<dyn Fn(&Task, &K) -> bool + Send + Sync>);
 
-/// Replaces `row` by the current one, if its table is looked up and still has the window.
+/// Refreshes `row` from its table. Keeps it if there is no `lookup`, or if the window has expired in that table.
 fn look_up<K, V>(lookup: Option<&Lookup<K, V>>, task: &Task, key: &K, row: &mut Option<V>) -> StepResult {
     if let Some((get, _)) = lookup.filter(|(_, has_expired)| !has_expired(task, key)) {
         *row = get(task, key)?.map(|(value, _)| value);
@@ -150,6 +154,7 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
         (self.join)(pair.first.as_ref(), pair.second.as_ref())
     }
 
+    /// Applies `change` to the stored pair of `key`, and sends the change of the joined row on.
     fn update(
         &self,
         task: &mut Task,
@@ -159,7 +164,7 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
     ) -> StepResult {
         let (mut pair, before) =
             self.pairs.get(task, key)?.unwrap_or((Pair { mark: 0, first: None, second: None }, time));
-        let old = task.of_old(|| self.row(&pair));
+        let old = task.map_old_value(|| self.row(&pair));
         let time = time.max(before);
         change(task, &mut pair)?;
         let new = self.row(&pair);
@@ -176,13 +181,16 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
         self.remove_expired(task, key)
     }
 
+    /// Removes the pairs of expired windows, if the countdown to the next scan has run out. `changed` is the key that
+    /// was just updated.
     fn remove_expired(&self, task: &mut Task, changed: &K) -> StepResult {
         let (Some(expiry), Some((start, _))) = (&self.expiry, changed.window_bounds()) else { return Ok(()) };
         if let Countdown(left @ 1..) = task.memory(&expiry.countdown) {
             *left -= 1;
             return Ok(());
         }
-        // A clock moves before its step emits the windows, in their order. So later ones than `changed` may still come.
+        // A step advances its clock before it emits its closed windows in order. So windows after `changed` may still
+        // arrive, and its start limits the time.
         let now = expiry.clocks.iter().map(|state| task.clock(*state).now).fold(start, i64::min);
         let mut expired = Vec::new();
         let mut kept = 0;
@@ -204,6 +212,8 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
 }
 
 impl Expiry {
+    /// Keeps a pair for the longest retention of the states before `join`, plus the time for which results are held
+    /// back.
     fn new(app: &Builder, join: StepId, windows: TableWindows) -> Expiry {
         let countdown = app.memory();
         let graph = app.graph();

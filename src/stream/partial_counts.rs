@@ -1,7 +1,7 @@
 //! Counts that are added up in each task before they go to the task of their key.
 //!
-//! A task holds its partial counts only in memory. So the application releases them before each commit, and the
-//! committed offsets and tables belong together.
+//! A task holds its partial counts only in memory. So the application flushes (*releases*) them before each commit,
+//! which keeps the committed tables consistent with the committed offsets.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -17,29 +17,32 @@ use super::serde::{Data, Stored};
 use super::state::KeyHasher;
 use super::steps::{Stream, decode};
 use super::table::Table;
-use super::task::{Memory, Remembered, Task};
+use super::task::{MemorySlot, Task, TaskLocal};
 
 /// The counts are released when those of a task take about this much memory.
 const BYTES_MAX: usize = 4 << 20;
 
-/// The beginning of a partial count in the internal topic. Any other value is a single record, which is left
-/// in a stored repartition topic of `group_by`.
+/// The prefix of a partial count in the internal topic. Any other value counts as one record: it is left over in a
+/// stored repartition topic of `group_by`.
 const MARK: &[u8; 8] = b"\xff\0counts";
 
-/// The keys are in one piece of memory, because the speed depends on how much of this fits into the CPU's cache.
+/// The counts of one task since the last release. All keys share one buffer, because the speed depends on how much of
+/// the table fits into the CPU's cache.
 #[derive(Default)]
 struct PartialCounts {
     counts: HashTable<PartialCount>,
     keys: Vec<u8>,
     hasher: KeyHasher,
-    /// The key of each count that the current record has changed, and its timestamp before that.
-    changed: Vec<(Range<usize>, i64)>,
+    /// The undo log of the current input record: the key of each count that it has incremented, and the previous value
+    /// of [`PartialCount::latest`].
+    undo_log: Vec<(Range<usize>, i64)>,
 }
 
 struct PartialCount {
     /// Where the key is in [`PartialCounts::keys`].
     key: Range<usize>,
     records: u64,
+    /// The greatest timestamp of the counted records.
     latest: i64,
 }
 
@@ -71,19 +74,21 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
         &self,
         select: impl Fn(&K, &V) -> K2 + Send + Sync + 'static,
     ) -> Table<'b, K2::Inner, u64> {
-        let place = Arc::new(self.app.memory::<PartialCounts>());
-        let held = Arc::clone(&place);
+        let slot = Arc::new(self.app.memory::<PartialCounts>());
+        let released_slot = Arc::clone(&slot);
         // The steps have the names of those of `group_by`, so a table without a name continues after a change.
         let mut graph = self.app.graph();
         let step = graph.step("KSTREAM-KEY-SELECT", &[self.step], StepKind::Processor);
         let topic = graph.repartition_after::<K2::Inner>("KSTREAM", step);
-        graph.releases.push(Release { to: topic, send: Box::new(move |task, to| release(task, &held, to)) });
+        graph
+            .releases
+            .push(Release { to: topic, send: Box::new(move |task, to| release(task, &released_slot, to)) });
         drop(graph);
         self.out.add(Box::new(move |task, key, value, time| {
             let key = select(key, value);
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
             let can_undo = task.skips();
-            let partial = task.memory(&place);
+            let partial = task.memory(&slot);
             partial.add(key, time, can_undo)?;
             task.is_full |= partial.bytes() > BYTES_MAX;
             Ok(())
@@ -102,17 +107,19 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
 }
 
 impl PartialCounts {
+    /// Counts one record of `key`. With `can_undo`, the increment is noted in the undo log.
     #[inline]
     fn add(&mut self, key: &impl Stored, time: i64, can_undo: bool) -> StepResult {
-        let PartialCounts { counts, keys, hasher, changed } = self;
+        let PartialCounts { counts, keys, hasher, undo_log } = self;
+        // The key is encoded at the end of the buffer, and removed again if it has a count already.
         let start = keys.len();
         key.store(keys).inspect_err(|_| keys.truncate(start))?;
         let key = &keys[start..];
-        let of = |count: &PartialCount| &keys[count.key.clone()];
+        let key_of = |count: &PartialCount| &keys[count.key.clone()];
         let hash = hasher.hash(key);
-        if let Some(count) = counts.find_mut(hash, |count| of(count) == key) {
+        if let Some(count) = counts.find_mut(hash, |count| key_of(count) == key) {
             if can_undo {
-                changed.push((count.key.clone(), count.latest));
+                undo_log.push((count.key.clone(), count.latest));
             }
             count.records += 1;
             count.latest = count.latest.max(time);
@@ -120,9 +127,9 @@ impl PartialCounts {
         } else {
             let count = PartialCount { key: start..keys.len(), records: 1, latest: time };
             if can_undo {
-                changed.push((count.key.clone(), time));
+                undo_log.push((count.key.clone(), time));
             }
-            counts.insert_unique(hash, count, |count| hasher.hash(of(count)));
+            counts.insert_unique(hash, count, |count| hasher.hash(key_of(count)));
         }
         Ok(())
     }
@@ -133,13 +140,14 @@ impl PartialCounts {
     }
 }
 
-impl Remembered for PartialCounts {
-    fn settle(&mut self, keep: bool) {
-        if keep {
-            self.changed.clear();
-            return;
-        }
-        for (key, latest) in self.changed.drain(..).rev() {
+impl TaskLocal for PartialCounts {
+    fn commit_record(&mut self) {
+        self.undo_log.clear();
+    }
+
+    /// Takes back the increments in the undo log, the last first. A count that drops to zero is removed.
+    fn roll_back_record(&mut self) {
+        for (key, latest) in self.undo_log.drain(..).rev() {
             let hash = self.hasher.hash(&self.keys[key.clone()]);
             let Ok(mut entry) = self.counts.find_entry(hash, |count| count.key == key) else { continue };
             let count = entry.get_mut();
@@ -152,11 +160,12 @@ impl Remembered for PartialCounts {
     }
 }
 
-/// Sends the counts of a task in the order of their timestamps, and then of their first records.
-fn release(task: &mut Task, place: &Memory<PartialCounts>, to: TopicId) -> StepResult {
-    let partial = task.memory(place);
+/// Sends the counts of a task to the topic `to` and clears them. They are ordered by timestamp, and then by the arrival
+/// of their first records.
+fn release(task: &mut Task, slot: &MemorySlot<PartialCounts>, to: TopicId) -> StepResult {
+    let partial = task.memory(slot);
     let keys = std::mem::take(&mut partial.keys);
-    partial.changed.clear();
+    partial.undo_log.clear();
     if partial.counts.is_empty() {
         return Ok(());
     }

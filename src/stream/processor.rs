@@ -13,7 +13,7 @@ use super::steps::Stream;
 use super::task::Task;
 use crate::Headers;
 
-/// A step that remembers something, can return any number of records, and can act at intervals.
+/// A step that has state, can return any number of records, and can act at intervals.
 ///
 /// A processor gets all records of its keys: see [`Stream::process`]. What it keeps in its fields is lost when the
 /// application stops, and when it panics.
@@ -110,7 +110,7 @@ pub struct Output<'a, K, V> {
     next: &'a Records<K, V>,
     state: Rows<Vec<u8>, Vec<u8>>,
     /// The first error. After it, nothing more is sent or written.
-    done: StepResult,
+    outcome: StepResult,
 }
 
 impl<K, V> fmt::Debug for Output<'_, K, V> {
@@ -122,8 +122,8 @@ impl<K, V> fmt::Debug for Output<'_, K, V> {
 impl<K, V> Output<'_, K, V> {
     /// Passes a record to the next steps.
     pub fn send(&mut self, key: K, value: V, time_ms: i64) {
-        if self.done.is_ok() {
-            self.done = self.next.send(self.task, &key, &value, time_ms);
+        if self.outcome.is_ok() {
+            self.outcome = self.next.send(self.task, &key, &value, time_ms);
         }
     }
 
@@ -159,8 +159,8 @@ impl<K, V> Output<'_, K, V> {
     }
 
     fn write<RK: Stored>(&mut self, key: &RK, value: Option<&impl Stored>) {
-        if self.done.is_ok() {
-            self.done = match (bytes_of(key), value.map(row_bytes).transpose()) {
+        if self.outcome.is_ok() {
+            self.outcome = match (bytes_of(key), value.map(row_bytes).transpose()) {
                 (Ok(key), Ok(value)) => self.state.put(self.task, &key, &value, 0),
                 (Err(refusal), _) | (_, Err(refusal)) => Err(refusal.into()),
             };
@@ -168,8 +168,8 @@ impl<K, V> Output<'_, K, V> {
     }
 
     fn fail(&mut self, fault: Box<Fault>) {
-        if self.done.is_ok() {
-            self.done = Err(fault);
+        if self.outcome.is_ok() {
+            self.outcome = Err(fault);
         }
     }
 }
@@ -182,18 +182,22 @@ struct ProcessorNode<K, V, M> {
 }
 
 impl<P: Send + 'static, K, V, M: Fn() -> P> ProcessorNode<K, V, M> {
+    /// Calls `act` with the processor of the task, which is created on first use. Does nothing during a rebuild.
+    /// Returns the first error of the processor's [`Output`].
     fn call(&self, task: &mut Task, act: impl FnOnce(&mut P, &mut Output<'_, K, V>)) -> StepResult {
         if task.is_rebuilding() {
             return Ok(());
         }
-        // The processor is out of the task while it works, because its results go through the task.
-        let known = task.state(self.state.state()).processor.take().and_then(|known| known.downcast().ok());
-        let mut processor: Box<P> = known.unwrap_or_else(|| Box::new((self.make)()));
-        let mut output = Output { task, next: &self.next, state: self.state, done: Ok(()) };
+        // The processor is taken out of the task during the call, because its output borrows the task. A panic drops
+        // it.
+        let existing =
+            task.state(self.state.state()).processor.take().and_then(|existing| existing.downcast().ok());
+        let mut processor: Box<P> = existing.unwrap_or_else(|| Box::new((self.make)()));
+        let mut output = Output { task, next: &self.next, state: self.state, outcome: Ok(()) };
         act(&mut processor, &mut output);
-        let done = output.done;
+        let outcome = output.outcome;
         task.state(self.state.state()).processor = Some(processor);
-        done
+        outcome
     }
 }
 
@@ -214,7 +218,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
             let mut graph = app.graph();
             let step = graph.step(CUSTOM_STEP, &[self.step], StepKind::Custom);
             if every.every == 0 {
-                graph.mistake("a processor acts at intervals of 0 ms".to_owned());
+                graph.record_mistake("a processor acts at intervals of 0 ms".to_owned());
             }
             let state = graph.state::<Vec<u8>, Vec<u8>>(Layout::Plain, step);
             graph.states[state.0].has_new_keys = self.rekeyed;

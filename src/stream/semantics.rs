@@ -10,25 +10,27 @@ pub(super) enum Semantics {
 }
 
 impl Semantics {
-    /// How much longer than its length a period lasts whose last millisecond belongs to it, as that of sliding windows,
-    /// sessions and joins does. Kafka Streams ends it at the beginning of that millisecond.
+    /// Returns the milliseconds to add to the length of a period with an inclusive end, such as a sliding window, a
+    /// session or a join window: 1, or 0 for Kafka Streams, which closes the period at the beginning of its last
+    /// millisecond.
     pub(super) fn last_ms(self) -> i64 {
         i64::from(self == Semantics::Corrected)
     }
 
-    /// Whether the old value of a change is always the one that later steps have got. Kafka Streams sends the initial
-    /// value for a new row, and no old value for a session that grows.
+    /// Whether the old value of a change is always the value that was last sent for the row. Kafka Streams sends the
+    /// initial value for a new row, and no old value for a session that grows.
     pub(super) fn has_exact_old_values(self) -> bool {
         self == Semantics::Corrected
     }
 
-    /// Whether a record closes windows before it is added, and closed sessions are final. Kafka Streams adds it first,
-    /// and loses the windows that expire by that.
+    /// Whether the windows that a record closes are collected before it is added, and closed sessions are final. Kafka
+    /// Streams adds the record first, and loses the windows that expire through that write.
     pub(super) fn closes_first(self) -> bool {
         self == Semantics::Corrected
     }
 
-    /// Whether a record without a partner is emitted as soon as its join and the grace period have passed.
+    /// Whether an unmatched record of a stream join is emitted as soon as its join window and the grace period have
+    /// passed.
     pub(super) fn ends_joins_in_time(self) -> bool {
         self == Semantics::Corrected
     }

@@ -76,8 +76,8 @@ pub trait Serde: Sized + 'static {
     }
 }
 
-/// Marks a type that is stored as JSON. If [`codec::Json`] refuses a value, such as one with a NaN, the record fails
-/// that has caused it.
+/// Marks a type that is stored as JSON. If [`codec::Json`] refuses a value, such as one with a NaN, the input record
+/// that produced the value fails.
 ///
 /// In a stored row of a [stream application](crate::guide::streams), `null` in place of a float is read as NaN. Within
 /// a tagged or untagged enum or a flattened struct, make the field an `Option` to read such a row.
@@ -201,7 +201,8 @@ pub trait Stored: Sized + 'static {
         vec![""]
     }
 
-    /// Appends the bytes for the state of an application. They contain everything.
+    /// Appends the encoding for states and internal topics. Unlike that of [`Stored::publish`], it never loses
+    /// information.
     #[doc(hidden)]
     fn store(&self, out: &mut Vec<u8>) -> Result<(), Refusal>;
 
@@ -227,8 +228,8 @@ pub trait Stored: Sized + 'static {
         Some(stored)
     }
 
-    /// Returns the part of these bytes that chooses the task. `without_times` says whether all windows of a key are in
-    /// one.
+    /// Returns the part of the bytes of [`Stored::store`] that determines the task. With `without_times`, all windows
+    /// of a key belong to the same task.
     #[doc(hidden)]
     fn task_key(stored: &[u8], without_times: bool) -> Option<&[u8]> {
         if without_times { Self::record_key(stored) } else { Some(stored) }
@@ -363,7 +364,8 @@ pub(super) fn store_some(value: Option<&impl Stored>, out: &mut Vec<u8>) -> Resu
     Ok(true)
 }
 
-/// Appends the bytes of a value that a state is going to keep, or refuses it if they could not be read again.
+/// Appends the bytes of a value that is going to be written to a state. Refuses a value whose bytes cannot be decoded
+/// again.
 #[inline]
 pub(super) fn store_row<T: Stored>(value: &T, out: &mut Vec<u8>) -> Result<(), Refusal> {
     let start = out.len();

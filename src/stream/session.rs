@@ -48,7 +48,7 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
     }
 }
 
-/// Joins the results of two sessions. The first one is missing at the beginning.
+/// Merges the result of a session into the result so far, which is `None` for the first session.
 type Merge<R> = Box<dyn Fn(Option<R>, R) -> StepResult<Option<R>> + Send + Sync>;
 
 impl<'b, K: Data, V: Data> SessionWindowedStream<'b, K, V>
@@ -69,7 +69,7 @@ where
                 "the retention of {ms} ms is shorter than the {} ms that sessions need",
                 self.retention
             );
-            self.grouped.stream.app.graph().mistake(why);
+            self.grouped.stream.app.graph().record_mistake(why);
         }
         self.retention = ms;
         self
@@ -128,6 +128,7 @@ where
         self.fold(Fold::aggregate(init, add), Box::new(merge))
     }
 
+    /// Adds the step and the state of a session aggregation. `fold` adds a record, and `merge` combines two sessions.
     fn fold<R: Stored>(&self, fold: Fold<K, V, R>, merge: Merge<R>) -> Table<'b, Windowed<K::Inner>, R> {
         let app = self.grouped.stream.app;
         let semantics = app.graph().semantics;
@@ -137,7 +138,8 @@ where
             let step = graph.step("KSTREAM-AGGREGATE", &[self.grouped.stream.step], StepKind::Processor);
             let layout = Layout::Spans { of: SpansOf::Sessions, retention };
             let state = graph.state::<K::Inner, R>(layout, step);
-            // A record up to one gap later would have continued a session, and is late one gap after that.
+            // A record up to one gap later could continue the session, and that record becomes late one more gap after
+            // it.
             let length = self.session.gap.saturating_mul(2);
             graph.states[state.0].closing = Some(Closing { length, grace: self.session.grace });
             graph.states[state.0].method =
@@ -179,7 +181,7 @@ where
             windows: Some(TableWindows {
                 closes_after: gap + grace + semantics.last_ms(),
                 shared: None,
-                held_for: if self.on_close { Some(0) } else { None },
+                held_for: self.on_close.then_some(0),
             }),
             ..table
         }
@@ -205,11 +207,13 @@ impl<K: Data, V: Data, R: Stored> SessionAggregator<K, V, R>
 where
     K::Inner: Serde,
 {
-    /// Sessions that end before `closed` are closed.
+    /// Adds a record: merges all sessions of `key` within the gap of `time` into one, deletes those that are replaced,
+    /// and emits the changes unless results wait for the close. Sessions that end before `closed` are closed.
     fn add(&self, task: &mut Task, key: &K::Inner, value: &V, time: i64, closed: i64) -> StepResult {
-        // A closed session is final, however long it is kept.
-        let first = if self.semantics.closes_first() { closed.max(time - self.gap) } else { time - self.gap };
-        let mut merged = self.rows.of_key(task, key, first, i64::MAX)?;
+        // A closed session is never extended, even if the retention still keeps it.
+        let min_end =
+            if self.semantics.closes_first() { closed.max(time - self.gap) } else { time - self.gap };
+        let mut merged = self.rows.of_key(task, key, min_end, i64::MAX)?;
         merged.retain(|(Span(_, start), ..)| *start <= time + self.gap);
         let mut start = time;
         let mut end = time;
@@ -241,7 +245,8 @@ where
             replaced = old;
         }
         if !merged.is_empty() {
-            // Nothing undoes the result of a timer. If it fails, the sessions that it would have merged must stay.
+            // Changes that follow from a timer are not rolled back. So check that the result can be stored before the
+            // sessions that it merges are deleted.
             if let Some(result) = &result {
                 self.rows.check(task, result)?;
             }
@@ -274,7 +279,8 @@ where
         }
     }
 
-    /// See [`Close`](super::graph::Close).
+    /// Advances the stream time to `now` and emits the sessions that close. Returns the stream time at which the next
+    /// one closes. See [`Close`](super::graph::Close).
     fn close(&self, task: &mut Task, now: i64) -> StepResult<i64> {
         let closed = task.clock(self.state).advance(now, self.closes_after)?;
         let rows = self.take_closed(task, closed)?;
@@ -282,13 +288,14 @@ where
         Ok(self.rows.first_from(task, closed)?.map_or(i64::MAX, |end| end + self.closes_after + 1))
     }
 
-    /// Returns the sessions that have closed since the last call, if they wait for that. Their times are their ends.
+    /// Returns the sessions that have closed since the last call, each with its end as its timestamp, and notes them as
+    /// emitted. Returns none unless results are emitted on close.
     fn take_closed(&self, task: &mut Task, closed: i64) -> StepResult<Closed<K::Inner, R>> {
         let clock = task.clock(self.state);
-        if !self.on_close || closed <= clock.closed {
+        if !self.on_close || closed <= clock.emitted_to {
             return Ok(Vec::new());
         }
-        let first = std::mem::replace(&mut clock.closed, closed).max(0);
+        let first = std::mem::replace(&mut clock.emitted_to, closed).max(0);
         let rows = self.rows.between(task, first, closed - 1)?.into_iter();
         Ok(rows.map(|(Span(end, start), key, result, _)| (start, key, result, end)).collect())
     }

@@ -39,22 +39,25 @@ impl<K: Data, V: Data, R: Stored> SlidingAggregator<K, V, R>
 where
     K::Inner: Serde,
 {
+    /// Adds a record to all open windows that contain it, and creates the windows that it defines. Drops it if it is
+    /// late.
     pub(super) fn add(&self, task: &mut Task, added: &AddedRecord<'_, K::Inner, V>) -> StepResult {
         let closed = task.advance(self.state, added.time, self.grace)?;
         if added.time + self.size < closed {
             task.count_late();
             return Ok(());
         }
-        // An early record closes no window.
+        // A record with a timestamp below the window size closes no window.
         if added.time < self.size {
             return self.add_early(task, added);
         }
-        let add = |task: &mut Task| self.add_late(task, added);
+        let add = |task: &mut Task| self.add_regular(task, added);
         let rows = add_and_close(task, self.results.semantics, add, |task| self.take_closed(task))?;
         self.results.emit_closed(task, rows)
     }
 
-    /// See [`Close`](super::graph::Close).
+    /// Advances the stream time to `now` and emits the windows that close. Returns the stream time at which the next
+    /// one closes. See [`Close`](super::graph::Close).
     pub(super) fn close(&self, task: &mut Task, now: i64) -> StepResult<i64> {
         let closed = task.clock(self.state).advance(now, self.grace)?;
         let rows = self.take_closed(task)?;
@@ -63,7 +66,7 @@ where
         Ok(next.map_or(i64::MAX, |start| start + self.size + self.grace + 1))
     }
 
-    /// Adds the record to a window that is still open.
+    /// Adds the record to the window that begins at `start`, unless that is closed. `before` is its row, if it exists.
     fn update(
         &self,
         task: &mut Task,
@@ -75,7 +78,8 @@ where
         self.update_from(task, added, start, (before, is_new))
     }
 
-    /// Like `update`, also for a new window that begins with the result of another one.
+    /// Like `update`, but a new window can inherit the result of another one. `before` is the result to add to, and
+    /// whether the window is new.
     fn update_from(
         &self,
         task: &mut Task,
@@ -90,7 +94,8 @@ where
         self.results.update(task, &*self.rows, key, start, value, before, *time)
     }
 
-    /// Creates the window that begins right after the record, from the result of the later records.
+    /// Creates the window that begins right after the record. `later` is the row that has the records after it. Does
+    /// nothing if there are none.
     fn begin_after(
         &self,
         task: &mut Task,
@@ -108,18 +113,20 @@ where
         }
     }
 
-    /// A record with a timestamp below the size of the windows. No window begins before 0, so all these
-    /// records share the window that begins there.
+    /// Adds a record whose timestamp is below the window size. No window begins before 0, so all such records share the
+    /// window that begins at 0.
     fn add_early(&self, task: &mut Task, added: &AddedRecord<'_, K::Inner, V>) -> StepResult {
         let time = added.time;
         let windows = self.rows.of_key(task, added.key, 0, time + 1)?;
-        let exists: Vec<i64> = windows.iter().map(|(span, ..)| span.0).collect();
+        let existing_starts: Vec<i64> = windows.iter().map(|(span, ..)| span.0).collect();
+        // `first` is the row of the window at 0, `later` a row with the records after this one, and `previous` the
+        // timestamp of the record before this one.
         let mut first = None;
         let mut later = None;
         let mut previous = None;
         for (Span(start, _), result, latest) in windows {
             if start == 0 {
-                previous = if latest < time { Some(latest) } else { None };
+                previous = (latest < time).then_some(latest);
                 first = Some((result, latest));
             } else if start <= time {
                 later = Some((copied(&result)?, latest));
@@ -132,22 +139,27 @@ where
         {
             later = Some((copied(result)?, *latest));
         }
-        if !exists.contains(&(time + 1)) {
+        if !existing_starts.contains(&(time + 1)) {
             self.begin_after(task, added, later)?;
         }
         if let Some(previous) = previous
-            && !exists.contains(&(previous + 1))
+            && !existing_starts.contains(&(previous + 1))
         {
             self.update(task, added, previous + 1, None)?;
         }
         self.update(task, added, 0, first)
     }
 
-    fn add_late(&self, task: &mut Task, added: &AddedRecord<'_, K::Inner, V>) -> StepResult {
+    /// Adds a record whose timestamp is at least the window size. Updates the windows that contain it, and creates
+    /// those that are missing of these three: the one that begins after the previous record, the one that ends with
+    /// this record, and the one that begins after it.
+    fn add_regular(&self, task: &mut Task, added: &AddedRecord<'_, K::Inner, V>) -> StepResult {
         let time = added.time;
         let size = self.size;
         let windows = self.rows.of_key(task, added.key, (time - 2 * size).max(0), time + 1)?;
-        let exists: Vec<i64> = windows.iter().map(|(span, ..)| span.0).collect();
+        let existing_starts: Vec<i64> = windows.iter().map(|(span, ..)| span.0).collect();
+        // `before` is the result of the last window that ends before the record, `later` the row of the last window
+        // that contains it and ends after it, and `previous` the timestamp of the record before this one.
         let mut before = None;
         let mut later = None;
         let mut previous = None;
@@ -175,28 +187,29 @@ where
         }
         // If the window after the previous record ends with this one, Kafka Streams creates it here and again below.
         if let Some(previous) = previous
-            && !exists.contains(&(previous + 1))
+            && !existing_starts.contains(&(previous + 1))
             && previous + size + 1 >= time + self.results.semantics.last_ms()
         {
             self.update(task, added, previous + 1, None)?;
         }
-        if !exists.contains(&(time - size)) {
+        if !existing_starts.contains(&(time - size)) {
             let has_previous = previous.is_some_and(|previous| time - size <= previous);
             let shared = if has_previous { before } else { None };
             self.update_from(task, added, time - size, (shared.map(|result| (result, time)), true))?;
         }
-        if exists.contains(&(time + 1)) { Ok(()) } else { self.begin_after(task, added, later) }
+        if existing_starts.contains(&(time + 1)) { Ok(()) } else { self.begin_after(task, added, later) }
     }
 
-    /// Returns the windows that have closed since the last call, if they wait for that.
+    /// Returns the windows that have closed since the last call, and notes them as emitted. Returns none unless results
+    /// are emitted on close.
     fn take_closed(&self, task: &mut Task) -> StepResult<Closed<K::Inner, R>> {
         let clock = task.clock(self.state);
-        let closed = clock.closes;
-        if !self.results.on_close || closed <= clock.closed {
+        let closed = clock.closed_to;
+        if !self.results.on_close || closed <= clock.emitted_to {
             return Ok(Vec::new());
         }
-        let first = if clock.closed == UNKNOWN { 0 } else { clock.closed - self.size };
-        clock.closed = closed;
+        let first = if clock.emitted_to == UNKNOWN { 0 } else { clock.emitted_to - self.size };
+        clock.emitted_to = closed;
         let rows = self.rows.between(task, first, closed - self.size - 1)?;
         let rows = rows.into_iter().map(|(Span(start, _), key, result, time)| (start, key, result, time));
         Ok(rows.collect())

@@ -22,8 +22,8 @@ pub struct Stream<'b, K, V> {
     pub(super) app: &'b Builder,
     pub(super) step: StepId,
     pub(super) out: Arc<Records<K, V>>,
-    /// Whether the key may have changed since the records were read, so that a record can be in another
-    /// partition than its key belongs to.
+    /// Whether the key may have changed since the records were read, so that a record can be in another partition than
+    /// that of its key.
     pub(super) rekeyed: bool,
 }
 
@@ -84,7 +84,8 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
         Stream { app, step, out, rekeyed }
     }
 
-    /// Adds a step that passes its results to the given edge.
+    /// Adds a step without state. `work` gets the output edge of the step, and returns the function that handles a
+    /// record.
     pub(super) fn step<K2: 'static, V2: 'static>(
         &self,
         name: &str,
@@ -213,7 +214,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
         // A stream that is merged with itself gives each record once.
         if !Arc::ptr_eq(&self.out, &other.out) {
             other.out.add(pass(Arc::clone(&merged.out)));
-            self.app.graph().steps[merged.step.0].after.push(other.step);
+            self.app.graph().steps[merged.step.0].parents.push(other.step);
         }
         merged
     }
@@ -308,7 +309,8 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     /// The application passes its own records on in memory. In the topic they have the header `logstead.stream.app`,
     /// so that it does not process them a second time.
     ///
-    /// The key of a window loses its end on this way. Use [`Stream::to`] and [`Builder::stream_of_windows`] for it.
+    /// The key of a window loses its end in the topic. Use [`Stream::to`] and [`Builder::stream_of_windows`] for such
+    /// keys.
     ///
     /// Records are not passed on in memory if they can come back to the same topic, or if it has `LogAppendTime`.
     pub fn through(&self, topic: &str) -> Stream<'b, K, V> {
@@ -322,21 +324,23 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         self.repartitioned(true).0
     }
 
-    /// Also returns the internal topic. `keep_all` tells whether records without a key are kept.
-    pub(super) fn repartitioned(&self, keep_all: bool) -> (Stream<'b, K, V>, TopicId) {
-        let topic = self.send_by_key(keep_all, || true);
+    /// Repartitions the stream by key, and also returns the internal topic. Records without a key are dropped unless
+    /// `keeps_keyless` is set.
+    pub(super) fn repartitioned(&self, keeps_keyless: bool) -> (Stream<'b, K, V>, TopicId) {
+        let topic = self.send_by_key(keeps_keyless, || true);
         (self.app.read_topic(topic, K::Inner::load, V::Inner::load), topic)
     }
 
-    /// Sends the records to a new internal topic. Their values are empty unless `needs_values` returns `true`.
+    /// Sends the records to a new internal topic, and returns it. Values are sent as empty bytes unless `needs_values`
+    /// returns `true`. Records without a key are dropped unless `keeps_keyless` is set.
     pub(super) fn send_by_key(
         &self,
-        keep_all: bool,
+        keeps_keyless: bool,
         needs_values: impl Fn() -> bool + Send + Sync + 'static,
     ) -> TopicId {
         let topic = self.app.graph().repartition_after::<K::Inner>("KSTREAM", self.step);
         self.out.add(Box::new(move |task, key, value, time| {
-            if key.inner().is_none() && !keep_all {
+            if key.inner().is_none() && !keeps_keyless {
                 return Ok(());
             }
             let key = |out: &mut Vec<u8>| store_some(key.inner(), out);
@@ -352,12 +356,13 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         topic
     }
 
-    /// Returns this stream if its records are where their keys belong, and repartitions it otherwise.
-    pub(super) fn by_key(&self, keep_all: bool) -> (Stream<'b, K, V>, Option<TopicId>) {
+    /// Returns the stream partitioned by key: itself, or after a rekeying its repartition together with the internal
+    /// topic.
+    pub(super) fn by_key(&self, keeps_keyless: bool) -> (Stream<'b, K, V>, Option<TopicId>) {
         if !self.rekeyed {
             return (self.clone(), None);
         }
-        let (stream, topic) = self.repartitioned(keep_all);
+        let (stream, topic) = self.repartitioned(keeps_keyless);
         (stream, Some(topic))
     }
 }

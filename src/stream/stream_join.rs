@@ -1,7 +1,7 @@
 //! Joins of two streams.
 //!
-//! Each side keeps its records for as long as later ones of the other side can match them. In left and outer
-//! joins, a record that has found no partner waits in another state until no partner can come any more.
+//! Each side stores its records for as long as later ones of the other side can match them. In left and outer joins, an
+//! unmatched record also waits in a third state, and is emitted without a partner once none can arrive any more.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -39,8 +39,8 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         within: JoinWithin,
         join: impl Fn(&V::Inner, &V2::Inner) -> R + Send + Sync + 'static,
     ) -> Stream<'b, K, R> {
-        let alone = Sides { left: false, right: false };
-        self.join_as(alone, other, within, Arc::new(move |a, b| Some(join(a?, b?))))
+        let emits_unmatched = Sides { left: false, right: false };
+        self.join_as(emits_unmatched, other, within, Arc::new(move |a, b| Some(join(a?, b?))))
     }
 
     /// Like [`Stream::join`], but records of this stream without a partner give a result too, once no partner
@@ -51,8 +51,8 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         within: JoinWithin,
         join: impl Fn(&V::Inner, Option<&V2::Inner>) -> R + Send + Sync + 'static,
     ) -> Stream<'b, K, R> {
-        let alone = Sides { left: true, right: false };
-        self.join_as(alone, other, within, Arc::new(move |a, b| Some(join(a?, b))))
+        let emits_unmatched = Sides { left: true, right: false };
+        self.join_as(emits_unmatched, other, within, Arc::new(move |a, b| Some(join(a?, b))))
     }
 
     /// Like [`Stream::join`], but records without a partner give a result too, whichever stream they come
@@ -63,27 +63,28 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         within: JoinWithin,
         join: impl Fn(Option<&V::Inner>, Option<&V2::Inner>) -> R + Send + Sync + 'static,
     ) -> Stream<'b, K, R> {
-        let alone = Sides { left: true, right: true };
-        self.join_as(alone, other, within, Arc::new(move |a, b| Some(join(a, b))))
+        let emits_unmatched = Sides { left: true, right: true };
+        self.join_as(emits_unmatched, other, within, Arc::new(move |a, b| Some(join(a, b))))
     }
 
-    /// `alone` tells for both sides whether their records give a result without a partner.
+    /// Adds a windowed join of two streams. `emits_unmatched` says for each side whether a record without a partner
+    /// gives a result.
     fn join_as<V2: Data, R: 'static>(
         &self,
-        alone: Sides<bool>,
+        emits_unmatched: Sides<bool>,
         other: &Stream<'b, K, V2>,
         within: JoinWithin,
         join: Join<V::Inner, V2::Inner, R>,
     ) -> Stream<'b, K, R> {
         let app = self.app;
         // As in Kafka Streams, a left join gets the records without a key from both sides. They advance its time.
-        let keep_all = alone.left || alone.right;
-        let (left, _) = self.by_key(keep_all);
+        let keeps_keyless = emits_unmatched.left || emits_unmatched.right;
+        let (left, _) = self.by_key(keeps_keyless);
         // A stream that is joined with itself goes through one internal topic, not two.
-        let itself = same_edge(&self.out).is_some_and(|edge| Arc::ptr_eq(&edge, &other.out));
+        let is_self_join = same_edge(&self.out).is_some_and(|edge| Arc::ptr_eq(&edge, &other.out));
         let right = match same_edge(&left.out) {
-            Some(out) if itself => Stream::new(app, left.step, out, false),
-            _ => other.by_key(keep_all).0,
+            Some(out) if is_self_join => Stream::new(app, left.step, out, false),
+            _ => other.by_key(keeps_keyless).0,
         };
         let JoinWithin { before, after, grace } = within;
         let retention = before + after + grace + app.graph().semantics.last_ms();
@@ -96,16 +97,16 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
                 graph.state::<K::Inner, V::Inner>(layout, this),
                 graph.state::<K::Inner, V2::Inner>(layout, that),
             ];
-            // A partner of a record comes later than it, and is kept as long.
+            // A partner can be later than the record, and is then kept for a whole join window itself.
             let length = (before + after).saturating_add(before.max(after));
             for state in states {
                 graph.states[state.0].closing = Some(Closing { length, grace });
             }
             let step = graph.join("KSTREAM-MERGE", &[this, that], StepKind::Processor);
-            let waiting = if alone.left {
+            let waiting = if emits_unmatched.left {
                 let state = graph.state::<Waiting<K::Inner>, Vec<u8>>(Layout::Plain, step);
                 graph.states[state.0].rows_begin_with_key = false;
-                // The bytes are values of both sides.
+                // The values of this state are the encoded values of either side.
                 graph.states[state.0]
                     .encodings
                     .extend([V::Inner::encodings(), V2::Inner::encodings()].concat());
@@ -116,20 +117,20 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             (step, states, waiting)
         };
         let out = Edge::new();
-        let turned = Arc::clone(&join);
-        let turned: Join<V2::Inner, V::Inner, R> = Arc::new(move |b, a| turned(a, b));
-        let unmatched = UnmatchedJoin { left: Arc::clone(&join), right: Arc::clone(&turned) };
+        let swapped = Arc::clone(&join);
+        let swapped: Join<V2::Inner, V::Inner, R> = Arc::new(move |b, a| swapped(a, b));
+        let unmatched = UnmatchedJoin { left: Arc::clone(&join), right: Arc::clone(&swapped) };
         let context = Arc::new(JoinContext {
             waiting,
             clock: states[0],
             next: Arc::clone(&out),
-            alone: Box::new(move |is_left, value| unmatched.result(is_left, value)),
+            join_unmatched: Box::new(move |is_left, value| unmatched.result(is_left, value)),
             later: Sides { left: after, right: before },
-            shortest: if alone.right { before.min(after) } else { after },
+            shortest_wait: if emits_unmatched.right { before.min(after) } else { after },
             grace,
             semantics: app.graph().semantics,
         });
-        if alone.left {
+        if emits_unmatched.left {
             let context = Arc::clone(&context);
             app.graph().holds_results(states[0], move |task, now| context.close(task, now));
         }
@@ -137,18 +138,18 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         let right_rows = Arc::new(Spans::new(states[1], retention));
         let this = Side {
             is_left: true,
-            mine: Arc::clone(&left_rows),
-            theirs: Arc::clone(&right_rows),
+            own_rows: Arc::clone(&left_rows),
+            other_rows: Arc::clone(&right_rows),
             join,
-            alone: alone.left,
+            emits_unmatched: emits_unmatched.left,
             context: Arc::clone(&context),
         };
         let that = Side {
             is_left: false,
-            mine: right_rows,
-            theirs: left_rows,
-            join: turned,
-            alone: alone.right,
+            own_rows: right_rows,
+            other_rows: left_rows,
+            join: swapped,
+            emits_unmatched: emits_unmatched.right,
             context,
         };
         left.out.add(Box::new(move |task, key, value, time| this.add(task, key, value.inner(), time)));
@@ -194,29 +195,30 @@ impl<T> Sides<T> {
 
 /// The data that both sides of a join use.
 struct JoinContext<K: Data, R> {
-    /// The records that wait for their first partner, if they give a result without one.
+    /// The unmatched records that wait for their first partner. `None` in an inner join.
     waiting: Option<Rows<Waiting<K::Inner>, Vec<u8>>>,
     /// The state whose clock both sides use.
     clock: StateId,
     next: Arc<Records<K, R>>,
-    alone: Box<JoinUnmatched<R>>,
+    join_unmatched: Box<JoinUnmatched<R>>,
     /// How much later than a record its partner can be, by the side of the record.
     later: Sides<i64>,
-    /// The least of these for a side whose records wait.
-    shortest: i64,
+    /// The smallest value of `later` among the sides that emit unmatched records.
+    shortest_wait: i64,
     grace: i64,
     semantics: Semantics,
 }
 
-/// The key of a waiting record. The records leave in the order of these keys.
+/// The key of an unmatched record. Such records expire in the order of these keys.
 struct Waiting<K> {
     time: i64,
     is_left: bool,
     key: K,
+    /// Distinguishes records with the same key and timestamp.
     number: i64,
 }
 
-const NUMBER: usize = size_of::<i64>();
+const NUMBER_BYTES: usize = size_of::<i64>();
 
 impl<K: Stored> Stored for Waiting<K> {
     fn encodings() -> Vec<&'static str> {
@@ -232,18 +234,18 @@ impl<K: Stored> Stored for Waiting<K> {
     }
 
     fn task_key(stored: &[u8], without_times: bool) -> Option<&[u8]> {
-        K::task_key(stored.get(size_of::<i64>() + 1..)?.split_last_chunk::<NUMBER>()?.0, without_times)
+        K::task_key(stored.get(size_of::<i64>() + 1..)?.split_last_chunk::<NUMBER_BYTES>()?.0, without_times)
     }
 
     fn record_key(stored: &[u8]) -> Option<&[u8]> {
-        K::record_key(stored.get(size_of::<i64>() + 1..)?.split_last_chunk::<NUMBER>()?.0)
+        K::record_key(stored.get(size_of::<i64>() + 1..)?.split_last_chunk::<NUMBER_BYTES>()?.0)
     }
 
     fn load(bytes: &[u8]) -> Result<Self, HandlerError> {
         let read = || {
             let (time, rest) = bytes.split_first_chunk()?;
             let (is_left, rest) = rest.split_first()?;
-            let (key, number) = rest.split_last_chunk::<NUMBER>()?;
+            let (key, number) = rest.split_last_chunk::<NUMBER_BYTES>()?;
             Some((i64::from_be_bytes(*time), *is_left != 0, key, i64::from_be_bytes(*number)))
         };
         let (time, is_left, key, number) = read().ok_or("the row is no waiting record")?;
@@ -254,50 +256,52 @@ impl<K: Stored> Stored for Waiting<K> {
 /// One side of a join. `A` is the type of its values, and `B` that of the other side.
 struct Side<K: Data, A, B, R> {
     is_left: bool,
-    mine: Arc<Spans<K::Inner, A>>,
-    theirs: Arc<Spans<K::Inner, B>>,
+    own_rows: Arc<Spans<K::Inner, A>>,
+    other_rows: Arc<Spans<K::Inner, B>>,
     join: Join<A, B, R>,
-    /// Whether records without a partner give a result.
-    alone: bool,
+    emits_unmatched: bool,
     context: Arc<JoinContext<K, R>>,
 }
 
 impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
+    /// Handles a record of this side: stores it, and emits a result for each partner in the join window. If there is
+    /// none and this side emits unmatched records, the record waits, or is emitted at once if its window has passed.
     fn add(&self, task: &mut Task, key: &K, value: Option<&A>, time: i64) -> StepResult {
         let context = &*self.context;
         let clock = task.clock(context.clock);
         clock.advance(time, context.grace)?;
         let now = clock.now;
         if context.semantics.ends_joins_in_time() {
-            context.emit_expired(task, now, context.shortest)?;
+            context.emit_expired(task, now, context.shortest_wait)?;
         }
         let Some(value) = value else { return Ok(()) };
         let Some(row_key) = key.inner() else {
-            return if self.alone { self.emit(task, key, value, None, time) } else { Ok(()) };
+            return if self.emits_unmatched { self.emit(task, key, value, None, time) } else { Ok(()) };
         };
         let earlier = context.later.of(!self.is_left);
         let later = context.later.of(self.is_left);
         if !context.semantics.ends_joins_in_time() && time == now {
             context.emit_expired(task, now, later)?;
         }
-        let number = self.mine.add(task, row_key, time, value)?;
-        let first = (time - earlier).max(self.theirs.kept_by_former_task(task));
-        let partners = self.theirs.of_key(task, row_key, first, time + later)?;
-        let now = now.max(self.mine.former_time(task)).max(self.theirs.former_time(task));
-        let found = !partners.is_empty();
-        if !found && !self.alone && time + earlier + later + context.grace < now {
+        let number = self.own_rows.add(task, row_key, time, value)?;
+        let first = (time - earlier).max(self.other_rows.kept_by_former_task(task));
+        let partners = self.other_rows.of_key(task, row_key, first, time + later)?;
+        let now = now.max(self.own_rows.former_time(task)).max(self.other_rows.former_time(task));
+        let has_partner = !partners.is_empty();
+        if !has_partner && !self.emits_unmatched && time + earlier + later + context.grace < now {
             task.count_late();
         }
+        // The partners are matched now, so they no longer wait.
         for (Span(partner_time, _), partner, _) in partners {
             if let Some(waiting) = &context.waiting {
                 let key = copied(row_key)?;
                 let partner = Waiting { time: partner_time, is_left: !self.is_left, key, number: 0 };
-                waiting.remove_similar(task, &partner, NUMBER)?;
+                waiting.remove_ignoring_suffix(task, &partner, NUMBER_BYTES)?;
             }
             self.emit(task, key, value, Some(&partner), time.max(partner_time))?;
         }
         match &context.waiting {
-            Some(waiting) if self.alone && !found => {
+            Some(waiting) if self.emits_unmatched && !has_partner => {
                 if time + later < now {
                     return self.emit(task, key, value, None, time);
                 }
@@ -319,18 +323,20 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
 }
 
 impl<K: Data, R: 'static> JoinContext<K, R> {
-    /// See [`Close`](super::graph::Close).
+    /// Advances the stream time to `now` and emits the unmatched records that expire. Returns a stream time before
+    /// which no other expires. See [`Close`](super::graph::Close).
     fn close(&self, task: &mut Task, now: i64) -> StepResult<i64> {
         task.clock(self.clock).advance(now, self.grace)?;
-        self.emit_expired(task, now, self.shortest)?;
+        self.emit_expired(task, now, self.shortest_wait)?;
         let oldest = task.clock(self.clock).oldest;
-        Ok(oldest.map_or(now, |oldest| oldest.saturating_add(self.shortest + self.grace + 1)))
+        Ok(oldest.map_or(now, |oldest| oldest.saturating_add(self.shortest_wait + self.grace + 1)))
     }
 
-    /// Emits the waiting records that can find no partner any more. None can leave before [`Clock::oldest`] is further
-    /// back than `later` and the grace period.
+    /// Emits and removes the unmatched records whose join window and grace period have passed. No scan is needed while
+    /// [`Clock::oldest`] is within `later` and the grace period of `now`.
     ///
-    /// Kafka Streams takes the record at which its last search ended for the oldest one, and so emits some too late.
+    /// Kafka Streams takes the record at which its last scan ended for the oldest one, and so emits some too late.
+    /// `Semantics::Kafka` imitates that.
     ///
     /// [`Clock::oldest`]: super::clock::Clock::oldest
     fn emit_expired(&self, task: &mut Task, now: i64, later: i64) -> StepResult {
@@ -351,32 +357,35 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
             return Ok(());
         }
         let mut oldest = i64::MAX;
-        // Whether a record of the side was found that still waits.
-        let mut open = Sides { left: false, right: false };
-        let mut leaving = Vec::new();
+        // For each side, whether the scan has passed a record that is not expired.
+        let mut has_unexpired = Sides { left: false, right: false };
+        let mut expired = Vec::new();
         waiting.scan(task, |stored_key, row, value| {
             let time = row.time;
-            let stays = time + self.later.of(row.is_left) + self.grace >= now;
+            let is_unexpired = time + self.later.of(row.is_left) + self.grace >= now;
             let is_in_time = self.semantics.ends_joins_in_time();
-            let goes_on =
-                if is_in_time { time + later + self.grace < now } else { !(open.left && open.right) };
-            if !is_in_time || (stays && !open.left && !open.right) {
+            let continues = if is_in_time {
+                time + later + self.grace < now
+            } else {
+                !(has_unexpired.left && has_unexpired.right)
+            };
+            if !is_in_time || (is_unexpired && !has_unexpired.left && !has_unexpired.right) {
                 oldest = time;
             }
             if row.is_left {
-                open.left |= stays;
+                has_unexpired.left |= is_unexpired;
             } else {
-                open.right |= stays;
+                has_unexpired.right |= is_unexpired;
             }
-            if goes_on && !stays {
-                leaving.push((stored_key.to_owned(), row, value));
+            if continues && !is_unexpired {
+                expired.push((stored_key.to_owned(), row, value));
             }
-            goes_on
+            continues
         })?;
         task.clock(self.clock).oldest = Some(oldest);
-        for (stored_key, row, value) in leaving {
+        for (stored_key, row, value) in expired {
             waiting.remove_stored(task, &stored_key)?;
-            task.detached(|task| match (self.alone)(row.is_left, &value)? {
+            task.detached(|task| match (self.join_unmatched)(row.is_left, &value)? {
                 Some(result) => {
                     self.next.send(task, &stored(K::from_inner(Some(row.key)))?, &result, row.time)
                 }
@@ -387,7 +396,8 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
     }
 }
 
-/// Returns the edge with other types if it has these types, which is so if a stream is joined with itself.
+/// Casts `edge` to the value type `B`. That succeeds if `A` and `B` are the same type, as in a join of a stream with
+/// itself.
 fn same_edge<K: 'static, A: 'static, B: 'static>(edge: &Arc<Records<K, A>>) -> Option<Arc<Records<K, B>>> {
     let edge: Arc<dyn Any + Send + Sync> = Arc::clone(edge) as _;
     edge.downcast().ok()

@@ -15,38 +15,43 @@ use super::semantics::Semantics;
 use super::serde::{Serde, Stored, bytes_of, copied};
 use super::state::{Layout, Rows};
 use super::table::{Getter, Table, TableNode, TableWindows};
-use super::task::{Memory, Remembered, Task};
+use super::task::{MemorySlot, Task, TaskLocal};
 use super::windows::Windowed;
 use crate::config::to_ms;
 
-/// The bytes of each key in the state, by the time that decides when it leaves, and by its bytes in a topic.
+/// The buffered keys in the order of emission. An entry maps the start of the wait and the key as a topic has it to the
+/// key as the state has it.
 type Keys = BTreeMap<(i64, Vec<u8>), Vec<u8>>;
 
-/// The keys that wait. They are read from the state when they are needed first.
+/// An index of the buffered keys. It is loaded from the state on first use, and again after a rollback.
 #[derive(Default)]
 struct Queue {
     keys: Option<Keys>,
     is_changed: bool,
 }
 
-impl Remembered for Queue {
-    fn settle(&mut self, keep: bool) {
-        if std::mem::take(&mut self.is_changed) && !keep {
+impl TaskLocal for Queue {
+    fn commit_record(&mut self) {
+        self.is_changed = false;
+    }
+
+    fn roll_back_record(&mut self) {
+        if std::mem::take(&mut self.is_changed) {
             self.keys = None;
         }
     }
 }
 
-/// When a key leaves.
+/// When a buffered key is emitted.
 struct EmitRule<K> {
-    /// The time of a new key, from the key and the timestamp of its change.
-    begins: fn(&K, i64) -> i64,
+    /// Returns when the wait of a newly buffered key begins, from the key and the timestamp of its change.
+    wait_start: fn(&K, i64) -> i64,
     /// How long a key waits after that time.
     wait: i64,
-    /// How many keys can wait. Then the oldest leave early.
+    /// How many keys can be buffered. Beyond that, the oldest are emitted early.
     max_keys: usize,
-    /// Whether deletions are passed on.
-    deletions: bool,
+    /// Whether tombstones are emitted.
+    emits_deletions: bool,
 }
 
 impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
@@ -54,7 +59,8 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
     ///
     /// Time advances only with records. So the last windows wait until a later record of any key arrives.
     pub fn suppress_until_window_closes(&self) -> Table<'b, Windowed<K>, V> {
-        // A window that was emitted must take no more records, whichever task has closed it.
+        // A window that was emitted must accept no more records, whichever task has closed it. So the windows before
+        // this step share their stream time.
         let mut graph = self.app.graph();
         let before = graph.upstream(self.step, |topic| graph.topics[topic.0].internal);
         for state in graph.states.iter_mut().filter(|state| before.contains(&state.step)) {
@@ -62,10 +68,10 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         }
         drop(graph);
         let rule = EmitRule {
-            begins: |window: &Windowed<K>, _| window.end,
+            wait_start: |window: &Windowed<K>, _| window.end,
             wait: self.windows.map_or(0, |windows| windows.closes_after),
             max_keys: usize::MAX,
-            deletions: false,
+            emits_deletions: false,
         };
         self.suppress(rule)
     }
@@ -77,7 +83,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     /// If more than `max_keys` keys of a partition wait, the oldest leave early.
     pub fn suppress_for_ms(&self, ms: u64, max_keys: usize) -> Table<'b, K, V> {
         let wait = i64::try_from(ms).unwrap_or(i64::MAX);
-        self.suppress(EmitRule { begins: |_, time| time, wait, max_keys, deletions: true })
+        self.suppress(EmitRule { wait_start: |_, time| time, wait, max_keys, emits_deletions: true })
     }
 
     /// Like [`Table::suppress_for_ms`], with a `Duration`. It is rounded up to whole milliseconds.
@@ -85,6 +91,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         self.suppress_for_ms(to_ms(duration), max_keys)
     }
 
+    /// Adds a step that buffers the last change of each key, and emits it as `rule` says.
     fn suppress(&self, rule: EmitRule<K>) -> Table<'b, K, V> {
         let step = self.app.graph().step("KTABLE-SUPPRESS", &[self.step], StepKind::TableChange);
         let rows = Rows::new(self.app.graph().state::<K, Pair<V, V>>(Layout::Plain, step));
@@ -109,8 +116,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         Table { windows: self.windows.map(held), ..self.suppressed(step, node, rows) }
     }
 
-    /// A later step gets old values and rows from the table before this one. For a key that is `waiting`, it gets the
-    /// row that was emitted last.
+    /// Builds the handle of the suppressed table. Later steps look rows up in the table before the suppression, except
+    /// for the keys that are buffered in `waiting`: for these they get the value that was emitted last.
     fn suppressed(
         &self,
         step: StepId,
@@ -132,25 +139,29 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     }
 }
 
+/// The step of a suppression.
 struct Buffer<K, V> {
-    /// For each key that waits: its time, its new value, and the value that the later steps know.
+    /// For each buffered key: the start of its wait (`mark`), its new value (`first`), and the value that was emitted
+    /// last (`second`).
     rows: Rows<K, Pair<V, V>>,
-    queue: Memory<Queue>,
+    queue: MemorySlot<Queue>,
     table: Arc<TableNode<K, V>>,
     rule: EmitRule<K>,
     semantics: Semantics,
 }
 
 impl<K: Stored, V: Stored> Buffer<K, V> {
+    /// Returns the index of the buffered keys for a change, and loads it if necessary.
     fn keys<'t>(&self, task: &'t mut Task) -> StepResult<&'t mut Keys> {
         if task.memory(&self.queue).keys.is_none() {
-            task.memory(&self.queue).keys = Some(read(task, self.rows)?);
+            task.memory(&self.queue).keys = Some(load_keys(task, self.rows)?);
         }
         let queue = task.memory(&self.queue);
         queue.is_changed = true;
         Ok(queue.keys.get_or_insert_default())
     }
 
+    /// Buffers a change. A key that is buffered already keeps the start of its wait.
     fn add(&self, task: &mut Task, key: &K, change: Change<'_, V>, time: i64) -> StepResult {
         let first = change.new.as_ref().map(copied).transpose()?;
         let old = || change.old.as_ref().map(copied).transpose();
@@ -158,26 +169,28 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
             Some(row) if !self.semantics.has_exact_old_values() => (row.mark, old()?),
             Some(row) => (row.mark, row.second),
             None => {
-                let begins = (self.rule.begins)(key, time);
-                self.keys(task)?.insert(sort_key(begins, key)?, bytes_of(key)?);
-                (begins, old()?)
+                let wait_start = (self.rule.wait_start)(key, time);
+                self.keys(task)?.insert(sort_key(wait_start, key)?, bytes_of(key)?);
+                (wait_start, old()?)
             }
         };
         self.rows.put(task, key, &Some(Pair { mark, first, second }), time)
     }
 
+    /// Updates the index for a buffered row that moves between tasks.
     fn note_move(&self, task: &mut Task, stored_key: &[u8], direction: RowMove) -> StepResult {
         let Some((row, _)) = self.rows.get_stored(task, stored_key)? else { return Ok(()) };
         let key = super::fault::stored(K::load(stored_key))?;
-        let place = sort_key(row.mark, &key)?;
+        let position = sort_key(row.mark, &key)?;
         match direction {
-            RowMove::Leaving => self.keys(task)?.remove(&place),
-            RowMove::Arrived => self.keys(task)?.insert(place, stored_key.to_owned()),
+            RowMove::Leaving => self.keys(task)?.remove(&position),
+            RowMove::Arrived => self.keys(task)?.insert(position, stored_key.to_owned()),
         };
         Ok(())
     }
 
-    /// See [`Close`](super::graph::Close).
+    /// Advances the stream time to `time`, and emits the keys whose wait is over or that exceed `max_keys`. Returns the
+    /// stream time at which the next key is due. See [`Close`](super::graph::Close).
     fn close(&self, task: &mut Task, time: i64) -> StepResult<i64> {
         let clock = task.clock(self.rows.state());
         clock.now = clock.now.max(time);
@@ -193,7 +206,7 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
             let key = super::fault::stored(K::load(&stored_key))?;
             let Some((row, time)) = self.rows.get_stored(task, &stored_key)? else { continue };
             self.rows.remove_stored(task, &stored_key)?;
-            if row.first.is_some() || self.rule.deletions {
+            if row.first.is_some() || self.rule.emits_deletions {
                 self.table.put(task, &key, &row.first, time)?;
                 let change = Change { new: &row.first, old: &row.second };
                 task.detached(|task| self.table.out.send(task, &key, change, time))?;
@@ -202,17 +215,20 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
     }
 }
 
-/// Keys with the same time leave in the order of their bytes in a topic, as in Kafka.
-fn sort_key<K: Stored>(begins: i64, key: &K) -> Result<(i64, Vec<u8>), Refusal> {
+/// Returns the position of a key in [`Keys`]. Keys with the same time are emitted in the order of their bytes in a
+/// topic, as in Kafka.
+fn sort_key<K: Stored>(wait_start: i64, key: &K) -> Result<(i64, Vec<u8>), Refusal> {
     let mut bytes = Vec::new();
-    key.publish(&mut bytes).map(|()| (begins, bytes))
+    key.publish(&mut bytes).map(|()| (wait_start, bytes))
 }
 
-fn read<K: Stored, V: Stored>(task: &Task, rows: Rows<K, Pair<V, V>>) -> StepResult<Keys> {
+fn load_keys<K: Stored, V: Stored>(task: &Task, rows: Rows<K, Pair<V, V>>) -> StepResult<Keys> {
     let mut keys = Vec::new();
     rows.scan(task, |stored_key, key, row| {
         keys.push((row.mark, key, stored_key.to_owned()));
         true
     })?;
-    keys.into_iter().map(|(begins, key, stored_key)| Ok((sort_key(begins, &key)?, stored_key))).collect()
+    keys.into_iter()
+        .map(|(wait_start, key, stored_key)| Ok((sort_key(wait_start, &key)?, stored_key)))
+        .collect()
 }

@@ -32,7 +32,7 @@ impl<K, V> fmt::Debug for Table<'_, K, V> {
     }
 }
 
-/// What later steps have to know about the windows in the keys of a table.
+/// The properties of the windows in the keys of a table, as far as later steps need them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TableWindows {
     /// How much later than its end a window closes.
@@ -94,6 +94,7 @@ pub(super) struct TableNode<K, V> {
     pub(super) state: OnceLock<StateId>,
 }
 
+/// See [`TableHooks::send_old`].
 type SendOld = dyn Fn(&Builder, bool) -> bool;
 type MakeGetter<K, V> = dyn Fn(&Builder) -> Getter<K, V>;
 
@@ -127,7 +128,7 @@ impl<K: Stored, V: Stored> TableNode<K, V> {
         true
     }
 
-    /// Passes a change on, without the old value if nobody needs it.
+    /// Sends a change to the later steps. The old value is left out unless one of them needs it.
     pub(super) fn send(
         &self,
         task: &mut Task,
@@ -157,6 +158,7 @@ impl<K: Stored, V: Stored> TableNode<K, V> {
         })
     }
 
+    /// Makes `state` the state of this table, and registers the function that forwards changes of its stored rows.
     pub(super) fn set_state(self: &Arc<Self>, app: &Builder, state: StateId) {
         let _ = self.state.set(state);
         let table = Arc::clone(self);
@@ -166,7 +168,7 @@ impl<K: Stored, V: Stored> TableNode<K, V> {
         }));
     }
 
-    /// Replaces the row of a key by the value that a record brings.
+    /// Replaces the row of `key` by `new`, and sends the change on.
     pub(super) fn replace(&self, task: &mut Task, key: &K, new: &Option<V>, time: i64) -> StepResult {
         let mut old = None;
         if let Some(rows) = self.rows.get() {
@@ -178,7 +180,8 @@ impl<K: Stored, V: Stored> TableNode<K, V> {
         self.send(task, key, new, &old, time)
     }
 
-    /// Makes a table from records that replace rows.
+    /// Adds a step that makes a table from records, each of which replaces the row of its key. The table of a topic
+    /// gets a state only if a later step needs one.
     pub(super) fn source<'b, K0, V0>(
         records: &Stream<'b, K0, V0>,
         name: &str,
@@ -202,33 +205,33 @@ impl<K: Stored, V: Stored> TableNode<K, V> {
     }
 }
 
-/// A row that does not exist.
+/// Returns a reference to `None`, which stands for a row that does not exist.
 fn none<V>() -> &'static Option<V> {
     &None
 }
 
-/// Passes the rows of a state to later steps.
+/// Returns a getter that looks rows up in a state.
 pub(super) fn rows_getter<K: Stored, V: Stored>(rows: Rows<K, V>) -> Getter<K, V> {
     Arc::new(move |task, key| rows.get(task, key))
 }
 
 impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
-    /// A table whose rows are replaced as a whole. It gets a state when a later step needs one.
+    /// Builds the handle of a table whose rows are replaced as a whole. It gets a state when a later step needs one.
     pub(super) fn replaced_by_records(app: &'b Builder, step: StepId, node: Arc<TableNode<K, V>>) -> Self {
-        let old = Arc::clone(&node);
-        let rows = Arc::clone(&node);
+        let node_for_old = Arc::clone(&node);
+        let node_for_getter = Arc::clone(&node);
         let send_old = move |app: &Builder, force: bool| {
-            if old.rows.get().is_none() && !force {
+            if node_for_old.rows.get().is_none() && !force {
                 return false;
             }
-            old.keep_rows(app, step);
-            old.send_old()
+            node_for_old.keep_rows(app, step);
+            node_for_old.send_old()
         };
-        let getter = move |app: &Builder| rows_getter(rows.keep_rows(app, step));
+        let getter = move |app: &Builder| rows_getter(node_for_getter.keep_rows(app, step));
         Table::new(app, step, node, send_old, getter)
     }
 
-    /// A table that always has a state and knows the old values.
+    /// Builds the handle of a table that always has a state, so that it can always send old values.
     pub(super) fn aggregated(
         app: &'b Builder,
         step: StepId,
@@ -250,15 +253,21 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         Table { app, step, node, hooks: Rc::new(hooks), windows: None }
     }
 
-    pub(super) fn send_old(&self, force: bool) -> bool {
-        (self.hooks.send_old)(self.app, force)
+    /// Makes this table send old values with its changes. It gets a state if it needs one for that.
+    pub(super) fn require_old_values(&self) {
+        (self.hooks.send_old)(self.app, true);
+    }
+
+    /// Makes this table send old values if that needs no additional state, and returns whether it does.
+    fn request_old_values(&self) -> bool {
+        (self.hooks.send_old)(self.app, false)
     }
 
     pub(super) fn getter(&self) -> Getter<K, V> {
         (self.hooks.getter)(self.app)
     }
 
-    /// The state of this table is filled from this internal topic, and both get the same name.
+    /// Records that the state of this table is filled from the internal `topic`, so that naming the table names both.
     pub(super) fn fed_by(&self, topic: Option<TopicId>) {
         if let Some(state) = self.node.state.get() {
             self.app.graph().states[state.0].fed_by = topic;
@@ -290,7 +299,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     pub fn filter(&self, keep: impl Fn(&K, &V) -> bool + Send + Sync + 'static) -> Table<'b, K, V> {
         let node = TableNode::new();
         let keep = Arc::new(keep);
-        if self.send_old(false) {
+        if self.request_old_values() {
             node.send_old();
         }
         let table = Arc::clone(&node);
@@ -308,7 +317,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                         stored = rows.value(task, key)?;
                         &stored
                     }
-                    None if task.of_old(|| Some(pass(change.old))) == Some(true) => change.old,
+                    None if task.map_old_value(|| Some(pass(change.old))) == Some(true) => change.old,
                     None => none(),
                 };
                 if table.sends_old() && old.is_none() && new.is_none() {
@@ -342,7 +351,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 let old = match table.rows.get() {
                     _ if !table.sends_old() => None,
                     Some(rows) => rows.value(task, key)?,
-                    None => task.of_old(|| apply(key, change.old.as_ref()?)),
+                    None => task.map_old_value(|| apply(key, change.old.as_ref()?)),
                 };
                 table.put(task, key, &new, time)?;
                 table.send(task, key, &new, &old, time)
@@ -357,26 +366,27 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         self.derived(step, node, getter)
     }
 
-    /// A table that is computed row by row from this one. `getter` computes a row without a state.
+    /// Builds the handle of a table that is computed row by row from this one. Unless it has a state, its rows are
+    /// looked up through `getter`, which wraps the getter of this table.
     pub(super) fn derived<V2: Stored>(
         &self,
         step: StepId,
         node: Arc<TableNode<K, V2>>,
         getter: impl Fn(Getter<K, V>) -> Getter<K, V2> + 'static,
     ) -> Table<'b, K, V2> {
-        let before = Rc::clone(&self.hooks);
-        let old = Arc::clone(&node);
+        let parent_hooks = Rc::clone(&self.hooks);
+        let node_for_old = Arc::clone(&node);
         let send_old = move |app: &Builder, force: bool| {
-            if old.rows.get().is_some() || (before.send_old)(app, force) {
-                old.send_old();
+            if node_for_old.rows.get().is_some() || (parent_hooks.send_old)(app, force) {
+                node_for_old.send_old();
             }
-            old.sends_old()
+            node_for_old.sends_old()
         };
-        let before = Rc::clone(&self.hooks);
-        let own = Arc::clone(&node);
-        let getter = move |app: &Builder| match own.rows.get() {
+        let parent_hooks = Rc::clone(&self.hooks);
+        let node_for_getter = Arc::clone(&node);
+        let getter = move |app: &Builder| match node_for_getter.rows.get() {
             Some(rows) => rows_getter(*rows),
-            None => getter((before.getter)(app)),
+            None => getter((parent_hooks.getter)(app)),
         };
         Table { windows: self.windows, ..Table::new(self.app, step, node, send_old, getter) }
     }

@@ -52,7 +52,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         &self,
         select: impl Fn(&K, &V) -> (K2, V2) + Send + Sync + 'static,
     ) -> GroupedTable<'b, K2::Inner, V2::Inner> {
-        self.send_old(true);
+        self.require_old_values();
         let topic = self.app.graph().repartition_after::<K2::Inner>("KTABLE", self.step);
         self.node.out.add(Box::new(move |task, key, change, time| {
             let group = |value: &Option<V>| {
@@ -60,8 +60,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 Some((key.into_inner()?, value.into_inner()?))
             };
             let new = group(change.new);
-            let old = task.of_old(|| group(change.old));
-            send(task, topic, new, old, time)
+            let old = task.map_old_value(|| group(change.old));
+            send_to_groups(task, topic, new, old, time)
         }));
         let out = Edge::new();
         let next: Arc<Changes<K2::Inner, V2::Inner>> = Arc::clone(&out);
@@ -78,8 +78,9 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     }
 }
 
-/// Sends a change to the groups of the new and the old value.
-fn send<K: Stored, V: Stored>(
+/// Sends the change of a row to the repartition topic: as one message if its group stays the same, and otherwise as a
+/// removal from the old group followed by an addition to the new one.
+fn send_to_groups<K: Stored, V: Stored>(
     task: &mut Task,
     topic: TopicId,
     new: Option<(K, V)>,
@@ -157,6 +158,8 @@ impl<'b, K: Stored, V: Stored> GroupedTable<'b, K, V> {
         })
     }
 
+    /// Adds the step of the aggregation. For each change it removes the old value from the result of the group, adds
+    /// the new one, and sends the change of the result on.
     fn fold<R: Stored>(&self, fold: Fold<V, R>) -> Table<'b, K, R> {
         let step = self.app.graph().step("KTABLE-AGGREGATE", &[self.step], StepKind::TableChange);
         let node = TableNode::new();

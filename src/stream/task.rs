@@ -1,4 +1,4 @@
-//! A task: the steps of a topology at work on one partition of each of its topics.
+//! A task: the mutable data of a part of the topology for one partition of each of its topics.
 
 use std::any::Any;
 use std::marker::PhantomData;
@@ -13,23 +13,24 @@ use super::state::{LocalState, SharedState, StateLookup};
 use crate::Headers;
 
 pub(super) struct Task {
-    memories: Vec<Option<Box<dyn Remembered>>>,
+    /// The values that steps keep in memory only, by [`MemorySlot`] slot.
+    memories: Vec<Option<Box<dyn TaskLocal>>>,
     /// The states of this task. Those of other parts of the topology are missing.
     states: Vec<Option<SharedState>>,
     /// The clock of each state.
     clocks: Vec<Clock>,
-    /// The clocks at the last [`Task::settle`]. `None` if the task cannot undo anything.
-    settled: Option<Vec<Clock>>,
-    /// For each state, the time that another task had reached for the key of the current record. It is empty unless a
-    /// growth has moved that key.
+    /// The clocks at the last [`Task::commit_record`], for a rollback. `None` if the task does not roll back.
+    committed_clocks: Option<Vec<Clock>>,
+    /// For each state, the stream time that the former task of the current record's key had reached. Empty unless a
+    /// growth of the topic has moved that key to this task.
     pub(super) former_times: Vec<Option<i64>>,
     /// For each state, a stream time before which none of its results is due.
     pub(super) closes_at: Vec<i64>,
-    /// The failures of [`Task::detached`]. The owner of the task takes them away.
+    /// The failures of [`Task::detached`]. The owner of the task drains them.
     pub(super) faults: Vec<Fault>,
-    /// Whether a step holds so much in memory that the owner of the task has to release it.
+    /// Whether a step buffers so much in memory that the owner of the task has to call `Graph::release`.
     pub(super) is_full: bool,
-    /// The records that the steps have sent to topics. The owner of the task takes them away.
+    /// The records that the steps have sent to topics. The owner of the task drains them.
     pub(super) sent: Messages,
     /// How often a step has dropped a record because it came too late. The owner of the task resets this.
     pub(super) late: u64,
@@ -38,33 +39,34 @@ pub(super) struct Task {
     is_rebuilding: bool,
 }
 
-/// The place in a task where a step keeps what it remembers until the application stops.
-pub(super) struct Memory<T>(usize, PhantomData<fn() -> T>);
+/// The slot in each task where a step keeps a value in memory, until the application stops.
+pub(super) struct MemorySlot<T>(usize, PhantomData<fn() -> T>);
 
-/// A value that a step keeps between records, in a [`Memory`] of its task.
-pub(super) trait Remembered: Any + Send {
-    /// Keeps the changes since the last call, or undoes them.
-    fn settle(&mut self, keep: bool) {
-        let _ = keep;
-    }
+/// A value that a step keeps between records, in a [`MemorySlot`] of its task.
+pub(super) trait TaskLocal: Any + Send {
+    /// Makes the changes of the current record final.
+    fn commit_record(&mut self) {}
 
-    /// Called when no message of any task is on its way.
+    /// Rolls back the changes since the last commit or rollback.
+    fn roll_back_record(&mut self) {}
+
+    /// Called when no message of any task is in flight.
     fn all_delivered(&mut self) {}
 }
 
-impl<T> Memory<T> {
+impl<T> MemorySlot<T> {
     pub(super) fn new(index: usize) -> Self {
-        Memory(index, PhantomData)
+        MemorySlot(index, PhantomData)
     }
 }
 
 impl Task {
-    /// `memories` is the number of steps that remember something.
+    /// `memories` is the number of [`MemorySlot`] slots. `states` has `None` for the states of other parts.
     pub(super) fn new(memories: usize, states: Vec<Option<SharedState>>) -> Self {
         Task {
             memories: (0..memories).map(|_| None).collect(),
             clocks: vec![Clock::default(); states.len()],
-            settled: None,
+            committed_clocks: None,
             former_times: Vec::new(),
             closes_at: vec![i64::MIN; states.len()],
             faults: Vec::new(),
@@ -82,51 +84,59 @@ impl Task {
         Task { is_rebuilding: true, ..self }
     }
 
-    /// If this is `true`, steps must have no effects outside of the application.
+    /// Whether old records are processed again. In that case steps must have no effects outside of the application.
     pub(super) fn is_rebuilding(&self) -> bool {
         self.is_rebuilding
     }
 
-    /// Makes this a task that goes on after a failure, and can undo the changes of a record.
+    /// Makes this a task that skips a failed record, and therefore keeps undo logs to roll back its changes.
     pub(super) fn skipping(self) -> Self {
         for state in self.states.iter().flatten() {
-            state.lock().note_changes();
+            state.lock().start_undo_log();
         }
-        Task { settled: Some(self.clocks.clone()), ..self }
+        Task { committed_clocks: Some(self.clocks.clone()), ..self }
     }
 
     pub(super) fn skips(&self) -> bool {
-        self.settled.is_some()
+        self.committed_clocks.is_some()
     }
 
-    /// Keeps all changes of rows, clocks and memories since the last call, or undoes them.
-    pub(super) fn settle(&mut self, keep: bool) -> StepResult {
-        let Some(settled) = &mut self.settled else { return Ok(()) };
-        if keep {
-            settled.copy_from_slice(&self.clocks);
-        } else {
-            self.clocks.copy_from_slice(settled);
-            self.closes_at.fill(i64::MIN);
-        }
+    /// Makes the changes of rows, clocks and memories since the last commit or rollback final, by discarding their undo
+    /// logs. Nothing is written to the store.
+    pub(super) fn commit_record(&mut self) {
+        let Some(committed_clocks) = &mut self.committed_clocks else { return };
+        committed_clocks.copy_from_slice(&self.clocks);
         for memory in self.memories.iter_mut().flatten() {
-            memory.settle(keep);
+            memory.commit_record();
         }
         for state in self.states.iter().flatten() {
-            state.lock().settle(keep)?;
+            state.lock().commit_record();
+        }
+    }
+
+    /// Rolls back the changes of rows, clocks and memories since the last commit or rollback.
+    pub(super) fn roll_back_record(&mut self) -> StepResult {
+        let Some(committed_clocks) = &self.committed_clocks else { return Ok(()) };
+        self.clocks.copy_from_slice(committed_clocks);
+        self.closes_at.fill(i64::MIN);
+        for memory in self.memories.iter_mut().flatten() {
+            memory.roll_back_record();
+        }
+        for state in self.states.iter().flatten() {
+            state.lock().roll_back_record()?;
         }
         Ok(())
     }
 
-    /// See [`Remembered::all_delivered`].
+    /// See [`TaskLocal::all_delivered`].
     pub(super) fn all_delivered(&mut self) {
         for memory in self.memories.iter_mut().flatten() {
             memory.all_delivered();
         }
     }
 
-    pub(super) fn memory<T: Default + Remembered>(&mut self, place: &Memory<T>) -> &mut T {
-        let memory: &mut dyn Any =
-            &mut **self.memories[place.0].get_or_insert_with(|| Box::new(T::default()));
+    pub(super) fn memory<T: Default + TaskLocal>(&mut self, slot: &MemorySlot<T>) -> &mut T {
+        let memory: &mut dyn Any = &mut **self.memories[slot.0].get_or_insert_with(|| Box::new(T::default()));
         memory.downcast_mut().expect("each place has one type")
     }
 
@@ -135,27 +145,27 @@ impl Task {
         &mut self.clocks[state.0]
     }
 
-    /// Returns the time up to which the windows of the current record's key are closed, if they close `wait`
-    /// milliseconds after their end.
+    /// Returns the time up to which the windows of the current record's key are closed, in this task or in the former
+    /// task of the key. Windows close `wait` milliseconds after their end.
     #[inline]
     pub(super) fn closes(&self, state: StateId, wait: i64) -> i64 {
-        let own = self.clocks[state.0].closes;
+        let own = self.clocks[state.0].closed_to;
         self.former_time(state).map_or(own, |former| own.max(former - wait))
     }
 
-    /// Takes the timestamp of a record, and returns [`Task::closes`].
+    /// Advances the stream time of `state` to the timestamp of a record, and returns [`Task::closes`].
     #[inline]
     pub(super) fn advance(&mut self, state: StateId, time: i64, wait: i64) -> StepResult<i64> {
         self.clocks[state.0].advance(time, wait)?;
         Ok(self.closes(state, wait))
     }
 
-    /// Exchanges a state and its clock with `other`. The task must have no changes to settle.
+    /// Exchanges a state and its clock with `other`. The task must have no changes that could still be rolled back.
     pub(super) fn swap_state(&mut self, state: StateId, other: &mut (Option<SharedState>, Clock)) {
         std::mem::swap(&mut self.states[state.0], &mut other.0);
         std::mem::swap(&mut self.clocks[state.0], &mut other.1);
-        if let Some(settled) = &mut self.settled {
-            settled[state.0] = self.clocks[state.0];
+        if let Some(committed_clocks) = &mut self.committed_clocks {
+            committed_clocks[state.0] = self.clocks[state.0];
         }
     }
 
@@ -181,30 +191,32 @@ impl Task {
     /// Calls `work`, and turns a panic in a function of the user into an error.
     #[inline]
     pub(super) fn guard<T>(&mut self, work: impl FnOnce(&mut Task) -> StepResult<T>) -> StepResult<T> {
-        // Each change of a row is whole, so the states can be used after a panic.
+        // A panic cannot leave a row half changed, so the states remain usable.
         catch_unwind(AssertUnwindSafe(|| work(self))).unwrap_or_else(|panic| Err(Fault::panicked(&*panic)))
     }
 
-    /// Calls `send` for a result that follows from earlier records. It does not get the headers of the current record,
-    /// and does not make that record fail: if the record were undone, the result would make the next one fail too.
+    /// Calls `send` for a *detached* result: one that follows from a timer or from earlier records, and not from the
+    /// current one. It does not get the headers of the current record. In a task that skips, its failure goes to
+    /// `faults` and does not fail that record: after a rollback the result would be due again, and fail the next record
+    /// too.
     pub(super) fn detached(&mut self, send: impl FnOnce(&mut Task) -> StepResult) -> StepResult {
         let headers = std::mem::take(&mut self.headers);
         let first = self.sent.len();
         let former_times = std::mem::take(&mut self.former_times);
-        let done = self.guard(send);
+        let result = self.guard(send);
         self.former_times = former_times;
         self.headers = headers;
         self.sent.detach_from(first);
-        match done {
+        match result {
             Err(fault) if self.skips() && fault.is_of_record() => self.faults.push(*fault),
-            done => done?,
+            result => result?,
         }
         Ok(())
     }
 
-    /// Calls a function of the user for the old value of a row. A value for which it panics has not reached the later
-    /// steps, so it is none for them, and must not make the change fail that replaces it.
-    pub(super) fn of_old<T>(&self, function: impl FnOnce() -> Option<T>) -> Option<T> {
+    /// Calls a function of the user for the old value of a row. In a task that skips, a panic gives `None`: that value
+    /// failed when it was new and never reached the later steps, and it must not fail the change that replaces it.
+    pub(super) fn map_old_value<T>(&self, function: impl FnOnce() -> Option<T>) -> Option<T> {
         if self.skips() { catch_unwind(AssertUnwindSafe(function)).ok().flatten() } else { function() }
     }
 

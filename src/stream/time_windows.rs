@@ -57,9 +57,9 @@ where
         let TimeWindows { size, advance, grace } = windows;
         let mut graph = grouped.stream.app.graph();
         if size == 0 {
-            graph.mistake("a window has the length 0".to_owned());
+            graph.record_mistake("a window has the length 0".to_owned());
         } else if advance.is_some_and(|advance| advance == 0 || advance > size) {
-            graph.mistake(format!("a window of {size} ms must begin every 1 to {size} ms"));
+            graph.record_mistake(format!("a window of {size} ms must begin every 1 to {size} ms"));
         }
         let retention = if advance.is_some() { size + grace } else { 2 * size + grace };
         TimeWindowedStream { grouped: grouped.clone(), windows, retention, on_close: false }
@@ -74,7 +74,7 @@ where
                 "the retention of {ms} ms is shorter than the {} ms that windows need",
                 self.retention
             );
-            self.grouped.stream.app.graph().mistake(why);
+            self.grouped.stream.app.graph().record_mistake(why);
         }
         self.retention = ms;
         self
@@ -115,8 +115,9 @@ where
         self.fold(Fold::aggregate(Arc::new(init), add))
     }
 
+    /// Adds the step and the state of the aggregation, for regular or for sliding windows.
     fn fold<R: Stored>(&self, fold: Fold<K, V, R>) -> Table<'b, Windowed<K::Inner>, R> {
-        // Rows at the edge of the retention can still be emitted.
+        // One more millisecond keeps a window until it is emitted, if it closes exactly at the end of the retention.
         let mut retention = self.retention + i64::from(self.on_close);
         let size = self.windows.size;
         if self.windows.advance.is_none() {
@@ -131,7 +132,7 @@ where
             let mut graph = self.grouped.stream.app.graph();
             let step = graph.step("KSTREAM-AGGREGATE", &[self.grouped.stream.step], StepKind::Processor);
             let state = graph.state::<K::Inner, R>(layout, step);
-            // A sliding window can have the record and a later one, which has further windows.
+            // A sliding window can contain the record and a later one, whose own windows reach one more size ahead.
             let length = if self.windows.advance.is_some() { size } else { size.saturating_mul(2) };
             graph.states[state.0].closing = Some(Closing { length, grace: self.windows.grace });
             graph.states[state.0].method = match self.windows.advance {
@@ -146,6 +147,7 @@ where
         }
     }
 
+    /// Connects the aggregator for tumbling or hopping windows to the stream, and returns its table.
     fn regular<R: Stored>(
         &self,
         step: StepId,
@@ -173,11 +175,12 @@ where
             None => Ok(()),
         }));
         let getter = move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, key.start);
-        let held_for = if self.on_close { Some(0) } else { None };
+        let held_for = self.on_close.then_some(0);
         let windows = TableWindows { closes_after: grace, shared: Some((size, retention)), held_for };
         self.table(step, state, node, getter, windows)
     }
 
+    /// Connects the aggregator for sliding windows to the stream, and returns its table.
     fn sliding<R: Stored>(
         &self,
         step: StepId,
@@ -202,7 +205,7 @@ where
         let getter =
             move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.start, 0));
         let closes_after = grace + self.grouped.stream.app.graph().semantics.last_ms();
-        let held_for = if self.on_close { Some(0) } else { None };
+        let held_for = self.on_close.then_some(0);
         self.table(step, state, node, getter, TableWindows { closes_after, shared: None, held_for })
     }
 
@@ -215,6 +218,7 @@ where
         Results { node: Arc::clone(node), fold, size: self.windows.size, on_close: self.on_close, semantics }
     }
 
+    /// Builds the handle of the table with the results.
     fn table<R: Stored>(
         &self,
         step: StepId,
@@ -246,6 +250,8 @@ impl<K: Data, V: Data, R: Stored> RegularAggregator<K, V, R>
 where
     K::Inner: Serde,
 {
+    /// Adds a record to each open window that contains its timestamp, and emits the windows that it closes. The record
+    /// counts as late if even the last of its windows is closed.
     fn add(&self, task: &mut Task, key: &K::Inner, value: &V, time: i64) -> StepResult {
         let size = self.results.size;
         let advance = self.advance;
@@ -269,7 +275,8 @@ where
         self.results.emit_closed(task, rows)
     }
 
-    /// See [`Close`](super::graph::Close).
+    /// Advances the stream time to `now` and emits the windows that close. Returns the stream time at which the next
+    /// one can close. See [`Close`](super::graph::Close).
     fn close(&self, task: &mut Task, now: i64) -> StepResult<i64> {
         let closed = task.clock(self.state).advance(now, self.grace)?;
         let rows = self.take_closed(task, closed)?;
@@ -277,15 +284,16 @@ where
         Ok(now + self.advance - (closed - self.results.size).rem_euclid(self.advance))
     }
 
-    /// Returns the windows that have closed since the last call, if they wait for that.
+    /// Returns the windows that have closed since the last call, and notes them as emitted. Returns none unless results
+    /// are emitted on close.
     fn take_closed(&self, task: &mut Task, closed: i64) -> StepResult<Closed<K::Inner, R>> {
         let clock = task.clock(self.state);
         let size = self.results.size;
-        if !self.results.on_close || closed <= clock.closed {
+        if !self.results.on_close || closed <= clock.emitted_to {
             return Ok(Vec::new());
         }
-        let first = if clock.closed == UNKNOWN { 0 } else { clock.closed - size + 1 };
-        clock.closed = closed;
+        let first = if clock.emitted_to == UNKNOWN { 0 } else { clock.emitted_to - size + 1 };
+        clock.emitted_to = closed;
         // Windows begin at multiples of `advance`, so most of the time none closes.
         if (closed - size).div_euclid(self.advance) * self.advance >= first {
             self.rows.between(task, first, closed - size)

@@ -18,7 +18,7 @@ use crate::HandlerError;
 
 /// The best rows of a window: see [`Table::top`].
 ///
-/// In a topic, each key and each value follows its length, which takes four bytes with the highest first.
+/// In a topic, each key and each value is preceded by its length, as a big-endian number of four bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Ranking<K, V> {
@@ -84,12 +84,12 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         let (size, retention) = self.windows.and_then(|windows| windows.shared).unwrap_or_else(|| {
             let why =
                 "top needs an aggregation in tumbling or hopping windows, which are the same for all keys";
-            self.app.graph().mistake(why.to_owned());
+            self.app.graph().record_mistake(why.to_owned());
             (1, 1)
         });
         let mut graph = self.app.graph();
         if count == 0 {
-            graph.mistake("top keeps 0 rows".to_owned());
+            graph.record_mistake("top keeps 0 rows".to_owned());
         }
         let topic = graph.repartition_after::<()>("KTABLE", self.step);
         self.node.out.add(Box::new(move |task, key, change, time| {
@@ -136,6 +136,7 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
     }
 }
 
+/// The step of [`Table::top`]. `rows` has all rows of each window, and `rankings` the best `count` of them.
 struct Ranker<K, V, F> {
     rows: WindowRows<K, V>,
     rankings: WindowRows<(), Ranking<K, V>>,
@@ -146,20 +147,20 @@ struct Ranker<K, V, F> {
 }
 
 impl<K: Serde, V: Stored, R: Ord, F: Fn(&K, &V) -> R> Ranker<K, V, F> {
-    /// Better rows have smaller places.
-    fn place(&self, key: &K, value: &V) -> (Reverse<R>, Vec<u8>) {
-        // The key only decides between equal ranks. If it is refused, storing the row fails.
+    /// Returns the key by which rows are sorted, the best first.
+    fn sort_key(&self, key: &K, value: &V) -> (Reverse<R>, Vec<u8>) {
+        // The key only breaks ties. If it cannot be encoded, storing the row reports that.
         let bytes = bytes_of(key).unwrap_or_default();
         (Reverse((self.rank)(key, value)), bytes)
     }
 
     fn best(&self, mut rows: Vec<(K, V)>) -> Option<Ranking<K, V>> {
-        rows.sort_by_cached_key(|(key, value)| self.place(key, value));
+        rows.sort_by_cached_key(|(key, value)| self.sort_key(key, value));
         rows.truncate(self.count);
         Some(Ranking { rows }).filter(|ranking| !ranking.rows.is_empty())
     }
 
-    /// Replaces all rankings by those of the rows.
+    /// Recomputes the rankings of all windows from `rows`.
     fn rank_all(&self, task: &mut Task) -> StepResult {
         for (start, (), _, time) in self.rankings.between(task, 0, i64::MAX)? {
             self.rankings.put(task, &(), start, &None, time)?;
@@ -176,6 +177,8 @@ impl<K: Serde, V: Stored, R: Ord, F: Fn(&K, &V) -> R> Ranker<K, V, F> {
         Ok(())
     }
 
+    /// Applies the change of one row, and sends the new ranking of its window on if the row is or was in it. `change`
+    /// has the start of the window as its mark, the key, and the new value.
     fn change(&self, task: &mut Task, change: &Pair<K, V>, time: i64) -> StepResult {
         let Pair { mark: start, first: Some(key), second: new } = change else {
             return Err(Box::new(Fault::Record("the change of a window has no key".to_owned().into())));
@@ -184,29 +187,30 @@ impl<K: Serde, V: Stored, R: Ord, F: Fn(&K, &V) -> R> Ranker<K, V, F> {
             task.count_late();
             return Ok(());
         }
-        let new_place = new.as_ref().map(|new| self.place(key, new));
-        let old_place = self.rows.get(task, key, *start)?.map(|(old, _)| self.place(key, &old));
+        let new_sort_key = new.as_ref().map(|new| self.sort_key(key, new));
+        let old_sort_key = self.rows.get(task, key, *start)?.map(|(old, _)| self.sort_key(key, &old));
         let (old, latest) = self.rankings.get(task, &(), *start)?.unzip();
         self.rows.put(task, key, *start, new, time)?;
 
-        // A ranking that is not full has all rows of its window.
+        // The sort key of the last ranked row. `None` if the ranking is not full, and so has all rows of its window.
         let last = old.as_ref().and_then(|old| old.rows.get(self.count - 1));
-        let last = last.map(|(key, value)| self.place(key, value));
-        let is_ranked = |place: &Option<_>| {
-            place.as_ref().is_some_and(|place| last.as_ref().is_none_or(|last| place <= last))
+        let last = last.map(|(key, value)| self.sort_key(key, value));
+        let is_ranked = |sort_key: &Option<_>| {
+            sort_key.as_ref().is_some_and(|sort_key| last.as_ref().is_none_or(|last| sort_key <= last))
         };
-        if !is_ranked(&old_place) && !is_ranked(&new_place) {
+        if !is_ranked(&old_sort_key) && !is_ranked(&new_sort_key) {
             return Ok(());
         }
         let rows: Vec<(K, V)> = match &old {
-            Some(_) if last.is_some() && !is_ranked(&new_place) => {
+            // The row drops out of a full ranking, so the next best one has to be found among all rows of the window.
+            Some(_) if last.is_some() && !is_ranked(&new_sort_key) => {
                 let all = self.rows.between(task, *start, *start)?;
                 all.into_iter().map(|(_, key, value, _)| (key, value)).collect()
             }
             old => {
                 let mut rows = old.as_ref().map(copied).transpose()?.map_or_else(Vec::new, |old| old.rows);
                 rows.retain(|(key, value)| {
-                    old_place.as_ref().is_none_or(|(_, old)| *old != self.place(key, value).1)
+                    old_sort_key.as_ref().is_none_or(|(_, old)| *old != self.sort_key(key, value).1)
                 });
                 if let Some(new) = new {
                     rows.push((copied(key)?, copied(new)?));

@@ -48,7 +48,7 @@ pub struct Row<K, V> {
 }
 
 impl<K: Stored, V: Stored> View<K, V> {
-    /// Finds a table by its name. `states` returns the states with this index.
+    /// Finds a table by its name. `states` returns the instances of a state in all tasks.
     pub(super) fn find(
         topology: &Topology,
         name: &str,
@@ -86,6 +86,7 @@ impl<K: Stored, V: Stored> View<K, V> {
         self.find_row(key).map_err(|fault| self.error(*fault))
     }
 
+    /// Looks the key up in the states of all tasks, and returns the first value that has not expired.
     fn find_row(&self, key: &K) -> StepResult<Option<V>> {
         let bytes = bytes_of(key)?;
         let Some(row) = self.layout.key_in_state(&bytes) else { return Ok(None) };
@@ -101,6 +102,7 @@ impl<K: Stored, V: Stored> View<K, V> {
         Ok(None)
     }
 
+    /// Whether a row is within the retention of its state. Expired rows can still be stored.
     fn is_visible(&self, row: &[u8], state: &super::state::LocalState) -> bool {
         let Some(retention) = self.layout.retention() else { return true };
         self.layout.key_of_table(row).is_some_and(|(_, time)| time > state.expired(retention))

@@ -43,8 +43,9 @@ where
 /// The start, the key, the result and the timestamp of each window that has closed.
 pub(super) type Closed<K, R> = Vec<(i64, K, R, i64)>;
 
-/// Adds a record to windows, and returns those that `close` finds. It looks first, because the record can make them
-/// expire.
+/// Calls `add`, which adds a record to windows, and `close`, which collects the closed windows, and returns the
+/// latter's result. `close` runs first, because the write of the record can make those windows expire. Kafka Streams
+/// has the opposite order.
 pub(super) fn add_and_close<T>(
     task: &mut Task,
     semantics: Semantics,
@@ -62,8 +63,9 @@ impl<K: Data, V: Data, R: Stored> Results<K, V, R>
 where
     K::Inner: Serde,
 {
-    /// Adds a record to the result of a window. With `is_new`, `before` is not its row, but the result of the records
-    /// that it shares with another window.
+    /// Adds a record to the result of a window, and emits the change unless results wait for the close. `before` is the
+    /// previous result with its timestamp. With `is_new`, it is not the row of this window, but the result of the
+    /// records that it shares with another window.
     #[allow(clippy::too_many_arguments, reason = "they are the record and its window")]
     pub(super) fn update(
         &self,

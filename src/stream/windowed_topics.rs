@@ -1,5 +1,5 @@
-//! Reading topics whose keys are windows. Kafka's bytes for these keys have no size and do not say whether the window
-//! is a session, so the program has to tell.
+//! Reading topics whose keys are windows. Kafka's encoding of these keys has neither the window size nor whether the
+//! window is a session, so the program has to specify both.
 
 use std::sync::Arc;
 
@@ -48,6 +48,8 @@ impl Builder {
         })
     }
 
+    /// Adds a source whose keys are decoded by `window`. `kind` describes the windows, and is stored with the
+    /// application.
     fn read_windows<K: Serde, V: Data>(
         &self,
         topic: &str,
@@ -63,7 +65,7 @@ impl Builder {
             next.send(task, &key, &value, time)
         });
         self.graph().window_sources.push((step, kind));
-        // A topic chooses the partition of a window by other bytes than a repartition does.
+        // The stream counts as rekeyed, because a topic partitions a window by other bytes than a repartition does.
         Stream::new(self, step, out, true)
     }
 }

@@ -37,11 +37,11 @@ impl<K> Windowed<K> {
     }
 }
 
-const TIME: usize = size_of::<i64>();
+const TIME_BYTES: usize = size_of::<i64>();
 
 /// Splits off the time in the last 8 bytes.
 pub(super) fn split_time(bytes: &[u8]) -> Result<(&[u8], i64), HandlerError> {
-    let (rest, time) = bytes.split_last_chunk::<TIME>().ok_or("the key has no window")?;
+    let (rest, time) = bytes.split_last_chunk::<TIME_BYTES>().ok_or("the key has no window")?;
     Ok((rest, i64::from_be_bytes(*time)))
 }
 
@@ -84,7 +84,7 @@ impl<K: Serde> Stored for Windowed<K> {
         Ok(())
     }
 
-    /// The bytes have no end, so it is the greatest time, as in Kafka.
+    /// The encoding in a topic has no end of the window, so the end is `i64::MAX`, as in Kafka.
     fn receive(bytes: &[u8]) -> Result<Self, HandlerError> {
         let (key, start) = split_time(bytes)?;
         Ok(Windowed::new(K::decode(key)?, start, i64::MAX))

@@ -130,9 +130,9 @@ impl AppConfig {
         if self.exactly_once { IsolationLevel::ReadCommitted } else { self.isolation_level }
     }
 
-    /// The policy for a record that cannot be decoded, for which a function of the program panics, or whose result
-    /// a topic refuses. Default [`OnError::Stop`]. If a timer or the result of a closed window fails, there is no
-    /// record for a dead letter, so it is only counted.
+    /// The policy for a record that cannot be decoded, for which a function of the program panics, or whose result a
+    /// topic refuses. Default [`OnError::Stop`]. If a timer or the result of a closed window fails, there is no record
+    /// for a dead letter, so the failure is only counted.
     ///
     /// A record that is skipped or sent to a dead-letter topic changes no table and has no results. For this, tasks
     /// with tables that pass records to each other run on one thread at a time: see [`AppConfig::threads`].
@@ -145,6 +145,7 @@ impl AppConfig {
         self
     }
 
+    /// Whether the application continues after a record has failed.
     pub(super) fn skips(&self) -> bool {
         self.on_error != OnError::Stop
     }

@@ -18,7 +18,7 @@ use crate::time::ClockWatch;
 use crate::workers::{DeadLetters, StopSignal, Stoppable};
 use crate::{Clock, ErrorKind, Offset, Result, Store, Waker};
 
-/// How long a thread that waits for the application sleeps before it looks again.
+/// The polling interval of a thread that waits for the application.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How many records are missing in the results of an application since it was started: see
@@ -48,12 +48,14 @@ pub(super) struct AppContext {
     pub(super) status: Arc<Status>,
 }
 
-/// The keyring and its count of deletions before anything was decrypted. Empty if there is nothing to watch.
+/// The keyring, and the number of its deleted keys before anything was decrypted. Empty if there is no such count to
+/// watch.
 #[derive(Clone, Default)]
 pub(super) struct KeyState(Option<(SharedKeyring, u64)>);
 
 impl KeyState {
-    /// Whether a key was deleted since, so that rows in memory can belong to a forgotten subject.
+    /// Whether a key has been deleted since the count was taken, so that rows in memory can belong to a forgotten
+    /// subject.
     pub(super) fn is_outdated(&self) -> Result<bool> {
         let Some((keyring, known)) = &self.0 else { return Ok(false) };
         Ok(keyring.deletions()? != Some(*known))
@@ -72,12 +74,12 @@ pub(super) struct Status {
 struct StatusInner {
     /// The states, by their index and their partition. `None` while they are restored, and after the end.
     tables: Option<Arc<[Vec<SharedState>]>>,
-    /// The keys with which the tables were read.
+    /// The state of the keyring when the tables were restored.
     keys: KeyState,
-    /// How far the application was when it last had nothing to do and had written all results.
+    /// The positions at which the application last had no input left and had written all results.
     idle: Option<IdlePoint>,
     waker: Option<Waker>,
-    /// Whether it waits for records.
+    /// Whether the main thread waits for records.
     is_asleep: bool,
     dropped: DroppedRecords,
     has_ended: bool,
@@ -90,7 +92,9 @@ struct IdlePoint {
 }
 
 impl Status {
-    /// The states of a table, by partition. Waits while they are restored.
+    /// Returns the instances of a state, by partition. Waits while they are restored. If an encryption key was deleted
+    /// since the last restore, it wakes the application and waits for the next restore, except on the application's own
+    /// threads.
     pub(super) fn states(&self, app: &str, id: StateId) -> Result<Vec<SharedState>> {
         let mut inner = self.inner.lock();
         loop {
@@ -98,7 +102,7 @@ impl Status {
                 Some(tables) => {
                     let states = tables[id.0].clone();
                     let keys = inner.keys.clone();
-                    // The keyring can be the program's code.
+                    // The keyring can run code of the user, so the lock is released.
                     let is_outdated = MutexGuard::unlocked(&mut inner, move || keys.is_outdated())?;
                     if !is_outdated || self.signal.is_own_thread() {
                         return Ok(states);
@@ -130,10 +134,11 @@ impl Status {
         }
     }
 
+    /// Changes the status under its lock, and notifies all waiters.
     fn change<T>(&self, change: impl FnOnce(&mut StatusInner) -> T) -> T {
-        let done = change(&mut self.inner.lock());
+        let result = change(&mut self.inner.lock());
         self.changed.notify_all();
-        done
+        result
     }
 }
 
@@ -170,15 +175,17 @@ impl AppContext {
 
     // ───────── the end
 
-    /// Tells the store whether the application works, because the program may never ask it.
+    /// Reports success or failure to the store's list of failures, because the program may never ask the application.
     pub(super) fn report(&self, result: &Result<()>) {
         self.store.failures().report(Work::Stream, self.name(), result);
     }
 
+    /// Marks the application as ended, and wakes the waiters. During a panic it also reports that and withdraws the
+    /// tables.
     pub(super) fn end(&self) {
         if std::thread::panicking() {
             self.report(&Err(ErrorKind::Panicked { work: "ran this stream application" }.into()));
-            self.hide_tables();
+            self.withdraw_tables();
         }
         self.status.change(|inner| inner.has_ended = true);
     }
@@ -191,19 +198,21 @@ impl AppContext {
 
     // ───────── tables and counts
 
-    /// To be called before anything is decrypted.
-    pub(super) fn note_keys(&self) -> Result<KeyState> {
+    /// Captures the number of deleted encryption keys. Call it before anything is decrypted.
+    pub(super) fn capture_key_state(&self) -> Result<KeyState> {
         let keyring = self.store.keyring();
         let deletions = if self.is_encrypted { keyring.deletions()? } else { None };
         Ok(KeyState(deletions.map(|count| (keyring.clone(), count))))
     }
 
-    pub(super) fn show_tables(&self, tables: Arc<[Vec<SharedState>]>, keys: KeyState) {
+    /// Makes the restored tables available to views.
+    pub(super) fn publish_tables(&self, tables: Arc<[Vec<SharedState>]>, keys: KeyState) {
         self.status.change(|inner| (inner.tables, inner.keys) = (Some(tables), keys));
     }
 
-    pub(super) fn hide_tables(&self) {
-        // The stores of the rows are the program's, so they are dropped without the lock.
+    /// Makes the tables unavailable to views, which wait until they are published again or the application ends.
+    pub(super) fn withdraw_tables(&self) {
+        // The state stores can be code of the user, so they are dropped after the lock is released.
         drop(
             self.status
                 .change(|inner| (inner.tables.take(), inner.idle.take(), std::mem::take(&mut inner.keys))),
@@ -240,16 +249,18 @@ impl AppContext {
         self.status.inner.lock().is_asleep = false;
     }
 
-    /// Waits until all records of the topics have been processed, with everything that followed from them, and the
-    /// timers that were due when this was called.
+    /// Waits until all records of the input topics have been processed, with all their results, and the timers have
+    /// fired that were due at the time of the call. Returns `false` after `timeout`, or if the application has ended
+    /// without an error.
     pub(super) fn wait_caught_up(&self, timeout: Duration) -> Result<bool> {
         let start = Instant::now();
         let called_ms = self.clock.now_ms();
         let mut woken_at: Option<Instant> = None;
         loop {
-            // The application can write to its own input, so the ends must not have moved while it is asked.
+            // The application can write to its own input, so the ends are read again after the check and must not have
+            // moved.
             let ends = self.ends()?;
-            let is_there = |idle: &IdlePoint| {
+            let is_caught_up = |idle: &IdlePoint| {
                 idle.due.is_none_or(|due| due > called_ms)
                     && ends
                         .iter()
@@ -259,14 +270,15 @@ impl AppContext {
             if inner.has_ended {
                 return self.signal().result().map(|()| false);
             }
-            if inner.idle.as_ref().is_some_and(is_there) {
+            if inner.idle.as_ref().is_some_and(is_caught_up) {
                 drop(inner);
                 if self.ends()? == ends {
                     return Ok(true);
                 }
                 inner = self.status.inner.lock();
             }
-            // It may sleep although the wall clock was set, or a position has moved without a record.
+            // Wake the main thread: it does not notice by itself that the wall clock was set, or that a position has
+            // moved without a record.
             if woken_at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL)
                 && std::mem::take(&mut inner.is_asleep)
             {

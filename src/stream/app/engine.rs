@@ -1,7 +1,7 @@
 //! Passes input records through the tasks, and their results to the store.
 //!
-//! Records are processed in rounds. After a round and [`Engine::release`], no message is on its way, so the positions
-//! of the inputs and the states of all tasks belong together and can be committed.
+//! Records are processed in rounds. After a round and [`Engine::release`], no message is in flight, so the positions of
+//! the inputs are consistent with the states of all tasks, and both can be committed.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::thread::Scope;
@@ -26,14 +26,15 @@ use crate::stream::task::Task;
 use crate::workers::{FailureReport, Stoppable};
 use crate::{Error, HandlerError, Result, header};
 
-/// How long records are processed before the application looks at its timers and whether it has to commit.
+/// The time slice for which records are processed before the application checks its timers and whether a commit is due.
 const SLICE: Duration = Duration::from_millis(50);
-/// How many records, and how many bytes of them, are processed in that time at most.
+/// The limits of one time slice or round: the number of records, and the bytes of their values.
 const RECORDS_MAX: usize = 8_192;
 const BYTES_MAX: usize = 8 << 20;
 /// The smallest round has this many records for each thread, so that slow functions still run at the same time.
 const RECORDS_PER_THREAD: usize = 4;
-/// The largest round has this many. A round cannot be interrupted, so this limits the calls after a request to stop.
+/// The largest round has this many records for each thread. A round cannot be interrupted, so this limits the work
+/// after a request to stop.
 const RECORDS_PER_THREAD_MAX: usize = 200;
 
 pub(super) struct Engine<'a> {
@@ -41,17 +42,17 @@ pub(super) struct Engine<'a> {
     routes: &'a Routes<'a>,
     pub(super) router: Router<'a>,
     units: Vec<Unit>,
-    /// `None` while states are rebuilt. Then results are dropped, and failures are not reported again.
+    /// `None` while states are rebuilt. Results are dropped then, and failures are not reported a second time.
     pub(super) outbox: Option<Outbox>,
-    /// The input records of this round, by their numbers.
+    /// The input records of this round. [`Order`] and [`Failure`] refer to them by index.
     origins: Vec<Origin>,
-    /// How many records the next round takes. It follows the time that the last one needed.
+    /// How many records the next round takes. It adapts to the duration of the last round.
     round_size: usize,
     results: Messages,
     failures: Vec<Failure>,
     /// Whether a task asks for a [`release`](Engine::release).
     is_full: bool,
-    /// The units that wait for a thread, and those that other threads have finished.
+    /// Two channels: for the units that wait for a thread, and for those that other threads have finished.
     waiting: (Sender<Unit>, Receiver<Unit>),
     finished: (Sender<std::thread::Result<Unit>>, Receiver<std::thread::Result<Unit>>),
 }
@@ -98,9 +99,10 @@ impl<'a> Engine<'a> {
             let work = move || {
                 context.signal().enter();
                 for mut unit in waiting {
-                    // Panics of the program's functions are caught earlier, so this one would be a bug.
-                    let done = catch_unwind(AssertUnwindSafe(|| unit.run(routes)));
-                    let _ = finished.send(done.map(|()| unit));
+                    // Panics of the user's functions are caught inside `run`, so a panic here is a bug. The main thread
+                    // resumes it.
+                    let outcome = catch_unwind(AssertUnwindSafe(|| unit.run(routes)));
+                    let _ = finished.send(outcome.map(|()| unit));
                 }
             };
             let name = format!("logstead-stream-{number}");
@@ -131,7 +133,7 @@ impl<'a> Engine<'a> {
     }
 
     /// Processes what the tasks have sent outside of a round.
-    pub(super) fn finish_acts(&mut self) -> Result<()> {
+    pub(super) fn process_pending(&mut self) -> Result<()> {
         for unit in &mut self.units {
             unit.act(self.routes, |_| Ok(()));
         }
@@ -159,7 +161,8 @@ impl<'a> Engine<'a> {
         self.outbox.as_ref().is_some_and(Outbox::is_full)
     }
 
-    /// Processes records for a short time. Returns `false` if there were none.
+    /// Processes records for about one time slice. Returns `false` if there were none. With several threads this is one
+    /// round, whose size adapts so that it takes about that long.
     pub(super) fn work(&mut self, inputs: &mut Inputs<'_>) -> Result<bool> {
         let context = self.context;
         let start = context.clock.monotonic();
@@ -169,9 +172,9 @@ impl<'a> Engine<'a> {
         if threads == 1 {
             // With one record in each round, the application can commit or stop after any record.
             let slice = SLICE.min(context.config.get_commit_interval());
-            for done in 0..RECORDS_MAX {
+            for processed in 0..RECORDS_MAX {
                 if self.round(inputs, 1)? == 0 {
-                    return Ok(done > 0);
+                    return Ok(processed > 0);
                 }
                 if context.is_stopping() || elapsed() >= slice || self.needs_commit() {
                     break;
@@ -183,19 +186,23 @@ impl<'a> Engine<'a> {
         let taken = self.round(inputs, size)?;
         if taken > 0 {
             let took = elapsed().max(real_start.elapsed());
-            let in_time = SLICE.as_nanos() * taken as u128 / took.as_nanos().max(1);
+            let fitting_slice = SLICE.as_nanos() * taken as u128 / took.as_nanos().max(1);
             let next = if self.needs_commit() { taken / 2 } else { 2 * taken };
             let most = next.min(threads * RECORDS_PER_THREAD_MAX).min(RECORDS_MAX);
-            self.round_size = usize::try_from(in_time).unwrap_or(usize::MAX).min(most);
+            self.round_size = usize::try_from(fitting_slice).unwrap_or(usize::MAX).min(most);
         }
         Ok(taken > 0)
     }
 
-    /// Processes up to `size` records completely, and returns their number.
+    /// Takes up to `size` input records, routes each to its task, and processes them with all their results. Returns
+    /// their number.
+    ///
+    /// A record that moves rows between tasks, or that needs the processors or the stream time of another task, is a
+    /// barrier: the records before it are finished first.
     fn round(&mut self, inputs: &mut Inputs<'_>, size: usize) -> Result<usize> {
         let mut bytes = 0;
-        let mut done = 0;
-        while done + self.origins.len() < size && bytes < BYTES_MAX {
+        let mut finished = 0;
+        while finished + self.origins.len() < size && bytes < BYTES_MAX {
             let Some(taken) = inputs.next()? else { break };
             let mut input = self.origins.len();
             let message = taken.message;
@@ -206,7 +213,7 @@ impl<'a> Engine<'a> {
                     format!("the timestamp {} is further ahead than AppConfig::max_future_ms", message.time);
                 self.failures.push(Failure {
                     input,
-                    is_of_timer: false,
+                    is_detached: false,
                     fault: Box::new(Fault::Record(why.into())),
                 });
                 continue;
@@ -221,7 +228,7 @@ impl<'a> Engine<'a> {
                 let origin = self.origins.pop();
                 self.finish_round()?;
                 self.origins.extend(origin);
-                done += std::mem::take(&mut input);
+                finished += std::mem::take(&mut input);
             }
             if let Some(from) = route.migrates_from {
                 route = self.migrate(&message, from, route).map_err(failed)?;
@@ -239,15 +246,16 @@ impl<'a> Engine<'a> {
                 self.swap_processors(&message, route.processors_in);
                 self.set_former_times(&message, &[]);
                 self.finish_round()?;
-                done += 1;
+                finished += 1;
             } else if size > 1 {
                 self.units[unit].inbox.push(&message);
             } else if !self.units[unit].run_alone(self.routes, &message) {
+                // The record has left nothing for `finish_round` to do.
                 self.origins.clear();
                 return Ok(1);
             }
         }
-        let taken = done + self.origins.len();
+        let taken = finished + self.origins.len();
         self.finish_round()?;
         if self.is_full {
             self.release()?;
@@ -255,7 +263,8 @@ impl<'a> Engine<'a> {
         Ok(taken)
     }
 
-    /// Moves the rows of a record's key from the task `from` to that of its route, and returns the final route.
+    /// Tries to move the rows of a record's key from the task `from` to the task of `route`. Returns `route` if they
+    /// were moved, and otherwise a route to `from`.
     #[cold]
     fn migrate(&mut self, message: &Message<'_>, from: i32, route: Route) -> StepResult<Route> {
         let plan = self.routes.plan;
@@ -273,7 +282,8 @@ impl<'a> Engine<'a> {
         Ok(self.router.stay_in(part, key, message, from))
     }
 
-    /// Tells the task of a record how far the time has advanced for its key in these former tasks.
+    /// Sets [`Task::former_times`] in the task of `message`: for each state, the greatest stream time that applies to
+    /// the key in one of `former_tasks`. An empty list resets them.
     fn set_former_times(&mut self, message: &Message<'_>, former_tasks: &[FormerTask]) {
         let plan = self.routes.plan;
         let Some(part) = plan.topics[message.topic.0].reader else { return };
@@ -285,26 +295,35 @@ impl<'a> Engine<'a> {
                 let state = &plan.topology.states[id.0];
                 let Some(closing) = state.closing else { continue };
                 // The records of a join expire by the newest one of their own side.
-                let now = if state.layout.has_windows() { task.clock(id).now } else { task.state(id).top };
+                let now = if state.layout.has_windows() {
+                    task.clock(id).now
+                } else {
+                    task.state(id).newest_row_time
+                };
                 times[id.0] = times[id.0].max(former.time_for_key(closing, now));
             }
         }
         self.task(part, message.partition).former_times = times;
     }
 
-    /// Exchanges the processors of a record's task, with their rows and timers, for those of the task `owner`.
+    /// Exchanges the processors of a record's task, with their rows and timers, for those of the task `owner`. A second
+    /// call exchanges them back. Does nothing if `owner` is `None`.
     fn swap_processors(&mut self, message: &Message<'_>, owner: Option<i32>) {
         let Some(owner) = owner else { return };
         let plan = self.routes.plan;
         let Some(part) = plan.topics[message.topic.0].reader else { return };
         for id in plan.parts[part].processors.iter().filter(|id| !plan.parts[part].shared.contains(id)) {
-            let mut held = Default::default();
-            for task in [owner, message.partition, owner] {
-                self.task(part, task).swap_state(*id, &mut held);
-            }
+            // Both tasks cannot be borrowed at once, so the state goes through `in_transit`: out of the owner, into the
+            // record's task in exchange for its own, and that one into the owner.
+            let mut in_transit = Default::default();
+            self.task(part, owner).swap_state(*id, &mut in_transit);
+            self.task(part, message.partition).swap_state(*id, &mut in_transit);
+            self.task(part, owner).swap_state(*id, &mut in_transit);
         }
     }
 
+    /// Runs the stages in order on the queued messages, sends the results to the outbox, and applies the error policy
+    /// to the failures. Returns the error of the first fatal one.
     fn finish_round(&mut self) -> Result<()> {
         for stage in &self.routes.stages {
             self.run_stage(stage);
@@ -318,12 +337,14 @@ impl<'a> Engine<'a> {
             self.check_failures()?;
         }
         if !self.failures.is_empty() {
-            self.give_up()?;
+            self.skip_failed_records()?;
         }
         self.origins.clear();
         Ok(())
     }
 
+    /// Runs the units of a stage that have work, and returns when all are done. This thread runs the first one and
+    /// queues the others for the worker threads. Then it takes queued units itself, or waits for finished ones.
     fn run_stage(&mut self, stage: &[usize]) {
         let mut busy = stage.iter().filter(|index| self.units[**index].has_work());
         let Some(first) = busy.next() else { return };
@@ -349,7 +370,8 @@ impl<'a> Engine<'a> {
         }
     }
 
-    /// Takes away what a unit has produced.
+    /// Drains the output of a unit: its failures, counts and results, and the messages for later units, which go to
+    /// their inboxes.
     fn collect(&mut self, index: usize) {
         let unit = &mut self.units[index];
         self.failures.append(&mut unit.failures);
@@ -375,15 +397,15 @@ impl<'a> Engine<'a> {
         }
     }
 
-    /// Returns the error for the first failure that ends the application.
+    /// Sorts the failures by input record, and returns the error for the first one that ends the application.
     fn check_failures(&mut self) -> Result<()> {
         sort_by_key(&mut self.failures, |failure| failure.input);
         let fatal = self.failures.iter().position(|failure| self.routes.is_fatal(&failure.fault));
         let Some(failure) = fatal.map(|at| self.failures.swap_remove(at)) else { return Ok(()) };
         let plan = self.routes.plan;
-        let origin = if failure.is_of_timer { None } else { self.origins.get(failure.input) };
+        let origin = if failure.is_detached { None } else { self.origins.get(failure.input) };
         let other = "a timer, a result that was held back, or a count of count_by";
-        let place = origin.map_or_else(|| other.to_owned(), |origin| origin.place(plan));
+        let place = origin.map_or_else(|| other.to_owned(), |origin| origin.describe(plan));
         let fault = match *failure.fault {
             Fault::Record(why) => {
                 let why = why.text(self.context.is_encrypted);
@@ -395,23 +417,26 @@ impl<'a> Engine<'a> {
         Err(fault.into_error(plan.name(), Some(place), self.context.is_encrypted))
     }
 
+    /// Sends the results of the round to the outbox, in the order of their input records. Those of failed records are
+    /// dropped. A result that its topic refuses becomes a failure.
     fn send_results(&mut self) -> Result<()> {
         let plan = self.routes.plan;
         let passed_on = [header(PASSED_ON, plan.name())];
         self.results.sort();
-        // `check_failures` has sorted them.
-        let failed = self.failures.iter().filter(|failure| !failure.is_of_timer);
+        // `check_failures` has sorted the failures, which the binary search needs.
+        let failed = self.failures.iter().filter(|failure| !failure.is_detached);
         let failed: Vec<usize> = failed.map(|failure| failure.input).collect();
-        let stays = |message: &Message<'_>| failed.binary_search(&Order::input(message.order)).is_err();
-        for message in self.results.iter().filter(stays) {
+        let has_not_failed =
+            |message: &Message<'_>| failed.binary_search(&Order::input(message.order)).is_err();
+        for message in self.results.iter().filter(has_not_failed) {
             let Some(outbox) = &mut self.outbox else { break };
             let Some(record) = outbox::record(plan, &message, &passed_on) else { continue };
             match outbox.send_result(record) {
                 Err(error) if is_refusal(&error) => {
                     let input = Order::input(message.order);
-                    let is_of_timer = message.is_of_timer;
+                    let is_detached = message.is_detached;
                     let fault = Box::new(Fault::Refused(error));
-                    self.failures.push(Failure { input, is_of_timer, fault });
+                    self.failures.push(Failure { input, is_detached, fault });
                 }
                 sent => sent?,
             }
@@ -421,12 +446,12 @@ impl<'a> Engine<'a> {
     }
 
     /// Counts the failures, and sends the input records that have caused them to the dead-letter topic, each once.
-    fn give_up(&mut self) -> Result<()> {
-        let mut last = None;
-        for Failure { input, is_of_timer, fault } in self.failures.drain(..) {
+    fn skip_failed_records(&mut self) -> Result<()> {
+        let mut last_input = None;
+        for Failure { input, is_detached, fault } in self.failures.drain(..) {
             let Some(outbox) = &mut self.outbox else { break };
-            let origin = if is_of_timer { None } else { self.origins.get(input) };
-            if origin.is_some() && last.replace(input) == Some(input) {
+            let origin = if is_detached { None } else { self.origins.get(input) };
+            if origin.is_some() && last_input.replace(input) == Some(input) {
                 continue;
             }
             self.context.count(|dropped| dropped.failed += 1);

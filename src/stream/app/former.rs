@@ -1,4 +1,4 @@
-//! Keeps the windows of a key closed that had closed before a growth sent the key to another partition.
+//! Keeps the windows of a key closed that had closed before a growth of the topic sent the key to another partition.
 //!
 //! The task of the new partition can be behind the *former task* of the key, whose rows for such a window may have
 //! expired. A late record would then begin the window again, and replace its result with a smaller one.
@@ -21,12 +21,12 @@ use crate::stream::state::KeyHasher;
 use crate::topic::growth::History;
 use crate::{Offset, Result, Topic};
 
-/// The former tasks of the keys of one part, of which an input of windows has grown.
+/// The former tasks of the keys in one part of the topology, in which an input of windows has grown.
 pub(super) struct FormerTasks {
     inputs: Vec<GrownInput>,
-    /// The shortest grace period of its steps.
+    /// The shortest grace period of the part's steps.
     grace: i64,
-    /// No task of the part has a later stream time.
+    /// An upper bound of the stream times of the part's tasks.
     latest: i64,
 }
 
@@ -34,7 +34,7 @@ struct GrownInput {
     id: TopicId,
     topic: Topic,
     history: Arc<History>,
-    /// `None` until a record comes out of order.
+    /// Read on first use.
     keys: Option<KeysBeforeGrowth>,
 }
 
@@ -42,7 +42,7 @@ struct GrownInput {
 #[derive(Default)]
 struct KeysBeforeGrowth {
     hasher: KeyHasher,
-    /// By the hash of the key and its partition.
+    /// The former tasks, by the hash of the key and the former partition.
     times: HashMap<(u64, i32), FormerTask>,
     /// The greatest timestamp of these records.
     latest: i64,
@@ -60,9 +60,10 @@ pub(super) struct FormerTask {
 }
 
 impl FormerTask {
-    /// Returns the stream time that counts for the key in a step, whose time in the former task is `now`.
+    /// Returns the stream time that applies to the key in a step, whose stream time in the former task is `now`. It is
+    /// limited to the time of the partition at the growth, and to the time that closes all windows of the key.
     pub(super) fn time_for_key(&self, closing: Closing, now: i64) -> Option<i64> {
-        // A step that is behind the key has not taken its record, for example because of a filter.
+        // A step whose time is before the key's last record has not seen that record, for example because of a filter.
         let has_taken_key = self.key_time <= now;
         let closes_key_at = self.key_time.saturating_add(closing.reach());
         has_taken_key.then_some(now.min(self.partition_time).min(closes_key_at))
@@ -92,7 +93,8 @@ impl FormerTasks {
         self.inputs.iter().any(|input| input.id == topic)
     }
 
-    /// Whether the topic of a record had reached its timestamp before the growth. Its windows then began before it.
+    /// Whether the topic of a record had reached the record's timestamp before the growth, so that its windows began
+    /// before the growth.
     pub(super) fn is_time_before_growth(&mut self, plan: &Plan, message: &Message<'_>) -> Result<bool> {
         let Some(input) = self.inputs.iter_mut().find(|input| input.id == message.topic) else {
             return Ok(false);
@@ -147,6 +149,7 @@ impl GrownInput {
 }
 
 impl KeysBeforeGrowth {
+    /// Reads the last records of each partition before each growth, and notes the greatest timestamp of each key.
     #[cold]
     fn read(plan: &Plan, id: TopicId, topic: &Topic, history: &History) -> Result<KeysBeforeGrowth> {
         let planned = &plan.topics[id.0];

@@ -1,5 +1,5 @@
-//! Where the partitions of an input ended when it got more of them. The records before that are processed first,
-//! because later records of their keys can be in other partitions.
+//! Finds the end offsets that the partitions of an input had at each *growth*, when the topic got more partitions. The
+//! records before them are processed first, because later records of their keys can be in other partitions.
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,8 @@ use crate::topic::partitioner::murmur2;
 use crate::workers::Stoppable;
 use crate::{Offset, Result, Topic};
 
-/// Returns the ends of all partitions for each growth, the oldest first. `starts` is where each partition is read from.
+/// Returns the end offsets of all partitions at each growth, the oldest first. `starts` has the offsets from which the
+/// partitions are read. The result is empty if the order of the records does not matter: see [`is_ordered_by_time`].
 pub(super) fn ends(
     context: &AppContext,
     id: TopicId,
@@ -20,9 +21,9 @@ pub(super) fn ends(
     starts: &[Offset],
 ) -> Result<VecDeque<Vec<Offset>>> {
     let topology = &context.topology;
-    let mut all = VecDeque::<Vec<Offset>>::new();
-    if goes_by_time(topology, id) {
-        return Ok(all);
+    let mut growths = VecDeque::<Vec<Offset>>::new();
+    if is_ordered_by_time(topology, id) {
+        return Ok(growths);
     }
     let history = topic.history()?;
     let mut starts = starts.to_vec();
@@ -31,16 +32,16 @@ pub(super) fn ends(
         let end = |number| Ok(period.end(number).min(topic.partition(number)?.try_log_end_offset()?));
         let ends: Vec<Offset> = (0..).take(starts.len()).map(end).collect::<Result<_>>()?;
         if period.may_have_grown() && history.producers.is_empty() && is_table(topology, id) {
-            all.extend(ends_at_unrecorded_growth(context, topic, period, &starts, &ends)?);
+            growths.extend(ends_at_unrecorded_growth(context, topic, period, &starts, &ends)?);
         }
         for (start, end) in starts.iter_mut().zip(&ends) {
             *start = (*start).max(*end);
         }
         if period.ends.is_some() {
-            all.push_back(ends);
+            growths.push_back(ends);
         }
     }
-    Ok(all)
+    Ok(growths)
 }
 
 /// Returns where each partition ended at a growth that was not recorded. That is after its last record whose key was
@@ -57,7 +58,7 @@ fn ends_at_unrecorded_growth(
     let mut found = starts.to_vec();
     for (number, (found, end)) in (0..).zip(found.iter_mut().zip(ends)) {
         let partition = topic.partition(number)?;
-        // The application gets the error of a record when it reads it.
+        // A read error ends this scan. The application reports it when it reads that record itself.
         for records in partition.scan(partition.try_log_start_offset()?.max(*found)).map_while(Result::ok) {
             for record in records.iter().filter(|record| record.offset() < *end) {
                 match record.key().map(|key| period.count_for(murmur2(key), number)) {
@@ -74,10 +75,12 @@ fn ends_at_unrecorded_growth(
     Ok(Some(found))
 }
 
+/// Whether records of `topic` reach `step`, directly or through other topics.
 fn reads(topology: &Graph, step: StepId, topic: TopicId) -> bool {
     topology.sources_of(&topology.upstream(step, |_| true)).contains(&topic)
 }
 
+/// Whether records of `topic` reach a table that is read from a topic.
 fn is_table(topology: &Graph, topic: TopicId) -> bool {
     let mut steps = (0..).map(StepId).zip(&topology.steps);
     steps.any(|(id, step)| step.kind == StepKind::TableOfTopic && reads(topology, id, topic))
@@ -85,7 +88,7 @@ fn is_table(topology: &Graph, topic: TopicId) -> bool {
 
 /// Whether the records go to windows or joins of streams, and to no table that depends on their order. Another order
 /// than that of their timestamps would only make some of them late.
-fn goes_by_time(topology: &Graph, topic: TopicId) -> bool {
+fn is_ordered_by_time(topology: &Graph, topic: TopicId) -> bool {
     let states = topology.states.iter().filter(|state| reads(topology, state.step, topic));
     let (timed, others): (Vec<_>, Vec<_>) = states.partition(|state| state.layout.retention().is_some());
     let follows_timed =

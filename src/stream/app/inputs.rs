@@ -1,8 +1,8 @@
 //! Reads all partitions of an application and merges their records into one sequence.
 //!
-//! The next record is the oldest one among the first records of all partitions. So no record gets behind a later one
-//! unless it was behind such a one in its own partition. The choice depends on nothing but the positions, so it is the
-//! same after a restart. A partition is left out only while it has no record to read. After a topic has grown, its
+//! The next record is the oldest one among the first records of all partitions. So a record is processed after a newer
+//! one only if it follows a newer one in its own partition. The choice depends on nothing but the positions, so it is
+//! the same after a restart. A partition is left out only while it has no record to read. After a topic has grown, its
 //! newer records wait until all older ones are taken (`growth`).
 
 use std::cmp::Reverse;
@@ -35,8 +35,8 @@ const POLL_RECORDS: usize = 10_000;
 const AHEAD_BYTES: usize = 8 << 20;
 const PARTITION_BYTES: (usize, usize) = (16 << 10, 256 << 10);
 
-/// How often an application looks whether the older records of a grown topic have ended. No record tells it that a
-/// transaction among them was aborted.
+/// How often an application checks whether the records from before a growth are all read. It has to poll, because no
+/// record arrives when a transaction among them is aborted.
 const GROWTH_CHECK: Duration = Duration::from_millis(50);
 
 /// A partition that the application reads.
@@ -48,27 +48,28 @@ struct Input {
     rank: isize,
     /// See [`Plan::precedence`].
     precedence: usize,
-    /// The records that were read, their offsets, and how many of them were taken.
+    /// The records that were read ahead, their offsets, and how many of them were taken.
     messages: Messages,
     offsets: Vec<Offset>,
     taken: usize,
-    /// The poll that returned them.
+    /// The result of the poll that returned these records.
     polled: Rc<Records>,
-    /// Tells whether the log still has them.
+    /// For checking whether a record was removed from the log since that poll.
     origin: Option<PartitionOrigin>,
-    /// The greatest timestamp that was allowed then.
+    /// The greatest timestamp that `max_future_ms` allowed at the time of that poll.
     latest: i64,
-    /// The offset after what was read. `None` until the consumer has told it.
+    /// The offset after the last record that was read. `None` until the consumer has a position.
     read_to: Option<Offset>,
     /// Records from this offset on are not wanted.
     until: Offset,
-    /// Where the partition ended at the next growth of its topic, and whether its next record waits for that.
+    /// The end offset of the partition at the next growth of its topic, and whether its next record is beyond it and
+    /// waits.
     grows_at: Offset,
     is_waiting: bool,
     committed: Option<Offset>,
 }
 
-/// The next record of an input. Records are processed in the order of these fields.
+/// The next record of an input, as an entry of the merge heap. Records are processed in the order of these fields.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Head {
     rank: isize,
@@ -80,7 +81,7 @@ struct Head {
     index: usize,
 }
 
-/// A record of an input, with all that the error policy needs.
+/// Identifies an input record, so that the error policy can name it or send it as a dead letter.
 pub(super) struct Origin {
     polled: Rc<Records>,
     topic: TopicId,
@@ -95,6 +96,17 @@ pub(super) struct InputRecord<'a> {
     pub(super) is_too_new: bool,
 }
 
+/// The result of [`Inputs::poll`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PollOutcome {
+    /// The consumer has returned records.
+    Records,
+    /// The consumer has returned no records, or a topic has grown.
+    Empty,
+    /// The waker of the consumer has interrupted the poll.
+    Woken,
+}
+
 pub(super) struct Inputs<'a> {
     context: &'a AppContext,
     plan: &'a Plan,
@@ -102,13 +114,14 @@ pub(super) struct Inputs<'a> {
     inputs: Vec<Input>,
     /// Where the partitions of each topic are in `inputs`.
     by_name: HashMap<String, Range<usize>>,
-    /// The inputs of each topic with a growth ahead, and their ends at the growths after that one.
+    /// For each topic with a growth still to pass: its range in `inputs`, and the end offsets at the growths after the
+    /// next.
     growths: Vec<(Range<usize>, VecDeque<Vec<Offset>>)>,
-    /// The first record of each input that has one. The consumer does not read these inputs meanwhile.
+    /// The merge heap: the next record of each input that has one. The consumer is paused for these inputs.
     heads: BinaryHeap<Reverse<Head>>,
     /// The input of the record that was taken last.
     last: Option<usize>,
-    /// Whether a topic has more partitions than the plan. Then no further record is returned.
+    /// Whether a topic has more partitions than the plan. Once it is set, no further record is returned.
     pub(super) have_grown: bool,
 }
 
@@ -154,6 +167,7 @@ pub(super) fn subscribe(context: &AppContext, plan: &Plan, resume: &Resume) -> R
 }
 
 impl<'a> Inputs<'a> {
+    /// Creates an input for each partition of `topics`. `offsets` has the committed offsets.
     fn new<'t>(
         context: &'a AppContext,
         plan: &'a Plan,
@@ -206,7 +220,8 @@ impl<'a> Inputs<'a> {
         consumer: Consumer,
     ) -> Result<Self> {
         let mut inputs = Inputs::new(context, plan, consumer, topics(plan, resume), &resume.offsets);
-        // What is left in a repartition topic is older than what the topics before it will send.
+        // Records that are left in a stored repartition topic are older than those that the steps before it will send.
+        // So it is read first, and before the leftover topics upstream of it.
         for (id, _) in &resume.leftovers {
             let steps: Vec<_> =
                 plan.topology.sinks(*id).flat_map(|sink| plan.topology.upstream(sink, |_| true)).collect();
@@ -223,8 +238,8 @@ impl<'a> Inputs<'a> {
         Ok(inputs)
     }
 
-    /// Reads the records of these topics that the application has processed before. Also returns how many of them
-    /// are gone.
+    /// Opens the `wanted` topics to read again the records that the application has processed before, up to the
+    /// committed offsets. Also returns how many of these offsets have been deleted.
     pub(super) fn again(
         context: &'a AppContext,
         plan: &'a Plan,
@@ -236,18 +251,19 @@ impl<'a> Inputs<'a> {
         let consumer = context.store.consumer_with(config(context, partitions))?;
         let mut this = Inputs::new(context, plan, consumer, topics(), &resume.offsets);
         this.consumer.assign(this.inputs.iter().map(|input| (input.topic.name(), input.number)))?;
-        let mut gone = 0;
+        let mut deleted = 0;
         for input in &mut this.inputs {
             let start = this.consumer.beginning_offsets([(input.topic.name(), input.number)])?[0];
             this.consumer.seek(input.topic.name(), input.number, start)?;
             input.until = input.committed.unwrap_or(0);
-            gone += start.min(input.until).unsigned_abs();
+            deleted += start.min(input.until).unsigned_abs();
         }
         this.find_growths(|_| 0)?;
-        Ok((this, gone))
+        Ok((this, deleted))
     }
 
-    /// `start` returns from where an input is read.
+    /// Finds the growths that lie ahead of the inputs, and sets `grows_at` to the first. `start` returns the offset
+    /// from which an input is read.
     fn find_growths(&mut self, start: fn(&Input) -> Offset) -> Result<()> {
         for (id, topic) in self.plan.inputs() {
             let Some(range) = self.by_name.get(topic.name()).cloned() else { continue };
@@ -264,16 +280,19 @@ impl<'a> Inputs<'a> {
         Ok(())
     }
 
-    /// Lets the records compete that have waited for older ones which are all taken now. Returns whether there were
-    /// any.
+    /// If all partitions of a topic have reached its next growth, moves on to the growth after it, and puts the records
+    /// that have waited on the heap. Returns whether a growth was passed.
     fn pass_growth(&mut self) -> Result<bool> {
         if self.growths.is_empty() || !self.inputs.iter().any(|input| input.is_waiting) {
             return Ok(false);
         }
         self.update_positions()?;
-        let is_there = |input: &Input| input.position().unwrap_or(0) >= input.grows_at.min(input.until);
-        let passed =
-            self.growths.iter().position(|(range, _)| self.inputs[range.clone()].iter().all(is_there));
+        let has_reached_growth =
+            |input: &Input| input.position().unwrap_or(0) >= input.grows_at.min(input.until);
+        let passed = self
+            .growths
+            .iter()
+            .position(|(range, _)| self.inputs[range.clone()].iter().all(has_reached_growth));
         let Some((range, mut later)) = passed.map(|at| self.growths.swap_remove(at)) else {
             return Ok(false);
         };
@@ -281,7 +300,7 @@ impl<'a> Inputs<'a> {
         for (number, index) in range.clone().enumerate() {
             self.inputs[index].grows_at = next.as_ref().map_or(Offset::MAX, |ends| ends[number]);
             if std::mem::take(&mut self.inputs[index].is_waiting) {
-                self.offer(index)?;
+                self.push_head(index)?;
             }
         }
         if next.is_some() {
@@ -317,6 +336,7 @@ impl<'a> Inputs<'a> {
         }))
     }
 
+    /// Removes the next record from the merge. This fast path handles the case that the last input has another record.
     #[inline(always)]
     fn take_oldest(&mut self) -> Result<Option<Head>> {
         match self.last.and_then(|index| self.inputs[index].head(index)) {
@@ -329,11 +349,12 @@ impl<'a> Inputs<'a> {
         }
     }
 
-    /// Removes the oldest record from the heap, after the inputs without a record were read.
+    /// Pops the oldest record from the heap. If the last input has run out of records, or the heap is empty, it polls
+    /// first.
     #[inline(never)]
     fn read_and_take_oldest(&mut self) -> Result<Option<Head>> {
         let ran_out = match self.last.take() {
-            Some(index) => !self.offer(index)?,
+            Some(index) => !self.push_head(index)?,
             None => self.heads.is_empty(),
         };
         if ran_out {
@@ -342,8 +363,9 @@ impl<'a> Inputs<'a> {
         Ok(if self.have_grown { None } else { self.heads.pop().map(|Reverse(head)| head) })
     }
 
-    /// Lets the next record of an input compete with the others. If there is none, the consumer reads on there.
-    fn offer(&mut self, index: usize) -> Result<bool> {
+    /// Puts the next record of an input on the heap, and returns whether it did. A record beyond the next growth waits
+    /// instead. If the input has no record left, its buffers are cleared and the consumer resumes its partition.
+    fn push_head(&mut self, index: usize) -> Result<bool> {
         let input = &mut self.inputs[index];
         let Some(head) = input.head(index) else {
             input.is_waiting = input.taken < input.offsets.len();
@@ -364,12 +386,12 @@ impl<'a> Inputs<'a> {
         Ok(true)
     }
 
-    /// Reads until each partition has a record or is at its end. The last poll finds nothing, so a partition at its
-    /// end has no record that was committed before one of those that were read.
+    /// Polls until each partition has a record on the heap or is at its end. The last poll returns nothing, so a
+    /// partition that is at its end has no record that was committed before one of those that were read.
     fn fill(&mut self) -> Result<()> {
         let mut has_waited = false;
         while !self.have_grown && self.heads.len() < self.inputs.len() {
-            if self.poll(Duration::ZERO)? != Some(false) || self.pass_growth()? {
+            if self.poll(Duration::ZERO)? != PollOutcome::Empty || self.pass_growth()? {
                 continue;
             }
             if self.heads.is_empty() || has_waited || !self.wait_for_syncs()? {
@@ -380,47 +402,49 @@ impl<'a> Inputs<'a> {
         Ok(())
     }
 
-    /// Waits for records that were written to the partitions at their ends, and returns whether there were any. A
-    /// producer's records in several partitions are committed one partition after the other.
+    /// Waits until the high watermark has reached the log end in each partition without a buffered record, and returns
+    /// whether that made records readable. A producer's records in several partitions are committed one partition after
+    /// the other.
     fn wait_for_syncs(&self) -> Result<bool> {
-        let mut are_there = false;
+        let mut has_new_records = false;
         for input in self.inputs.iter().filter(|input| input.offsets.is_empty()) {
             let partition = input.topic.partition(input.number)?;
             let end = partition.try_log_end_offset()?;
             if input.read_to.unwrap_or(0) < end {
-                are_there |= partition.wait_committed(end, None)?;
+                has_new_records |= partition.wait_committed(end, None)?;
             }
         }
-        Ok(are_there)
+        Ok(has_new_records)
     }
 
     /// Waits for records.
     pub(super) fn wait(&mut self, timeout: Duration) -> Result<()> {
         let is_waiting = self.inputs.iter().any(|input| input.is_waiting);
         let timeout = if is_waiting { timeout.min(GROWTH_CHECK) } else { timeout };
-        if self.poll(timeout)? == Some(true) { self.fill() } else { Ok(()) }
+        if self.poll(timeout)? == PollOutcome::Records { self.fill() } else { Ok(()) }
     }
 
-    /// Returns whether records were read, or `None` if the consumer was woken.
-    fn poll(&mut self, timeout: Duration) -> Result<Option<bool>> {
+    /// Polls the consumer once, and buffers the records in their inputs. Each input that got records is paused, and its
+    /// first record goes on the heap. Sets `have_grown`, and buffers nothing, if a topic has got more partitions.
+    fn poll(&mut self, timeout: Duration) -> Result<PollOutcome> {
         let polled = match self.consumer.poll(timeout) {
-            Err(error) if matches!(error.kind(), ErrorKind::Woken) => return Ok(None),
+            Err(error) if matches!(error.kind(), ErrorKind::Woken) => return Ok(PollOutcome::Woken),
             polled => polled?,
         };
         for (id, topic) in self.plan.inputs() {
-            // This fails if the topic was deleted.
+            // The call only checks that the topic has not been deleted.
             topic.partition(0)?;
             self.have_grown |= topic.partitions() != self.plan.topics[id.0].partitions;
         }
         if self.have_grown {
-            return Ok(Some(false));
+            return Ok(PollOutcome::Empty);
         }
         let missed: u64 = self.consumer.take_gaps().iter().map(crate::Gap::count).sum();
         if missed > 0 {
             self.context.count(|dropped| dropped.missed += missed);
         }
         if polled.is_empty() {
-            return Ok(Some(false));
+            return Ok(PollOutcome::Empty);
         }
         let polled = Rc::new(polled);
         let mut filled = Vec::new();
@@ -435,13 +459,14 @@ impl<'a> Inputs<'a> {
             let planned = &self.plan.topics[input.id.0];
             for record in records {
                 input.read_to = Some(record.offset() + 1);
+                // The application has written this record itself, and has already processed it in memory.
                 let is_own = planned.is_passed_on
                     && record.headers().get(PASSED_ON) == Some(self.plan.name().as_bytes());
-                // An erasure ends with such a record, which is no event.
-                let is_mark = record.key().is_none()
+                // An erasure in an event store ends with a record without a key and a value, which is no event.
+                let is_erasure_mark = record.key().is_none()
                     && record.value().is_none()
                     && input.topic.settings().is_event_store();
-                if !is_own && !is_mark && record.offset() < input.until {
+                if !is_own && !is_erasure_mark && record.offset() < input.until {
                     let message = Message::new(input.id, record.key(), record.value(), record.timestamp_ms());
                     input.messages.push(&Message {
                         partition: number,
@@ -467,14 +492,14 @@ impl<'a> Inputs<'a> {
         filled.dedup();
         for index in filled {
             self.consumer.pause(self.inputs[index].topic.name(), self.inputs[index].number)?;
-            self.offer(index)?;
+            self.push_head(index)?;
         }
-        Ok(Some(true))
+        Ok(PollOutcome::Records)
     }
 
     /// Moves the positions past offsets without a record, such as those of the markers of transactions.
     pub(super) fn update_positions(&mut self) -> Result<()> {
-        // After a topic has grown, the consumer can be ahead of what was taken from it.
+        // After a growth, `poll` has discarded records, so the position of the consumer can be too far ahead.
         for input in
             self.inputs.iter_mut().filter(|input| !self.have_grown && input.taken == input.offsets.len())
         {
@@ -509,23 +534,24 @@ impl<'a> Inputs<'a> {
                 offsets.push((input.topic.name(), input.number, position));
             }
         }
-        let done = commit(&mut self.consumer, &offsets)?;
+        let result = commit(&mut self.consumer, &offsets)?;
         for input in &mut self.inputs {
             input.committed = input.position().or(input.committed);
         }
-        Ok(done)
+        Ok(result)
     }
 }
 
 impl Input {
-    /// Returns the place of the next record among those of all inputs. `index` is that of this input.
+    /// Returns the heap entry for the next record. `None` if there is none, or if it is beyond the next growth. `index`
+    /// is that of this input.
     #[inline(always)]
     fn head(&self, index: usize) -> Option<Head> {
         let time = self.messages.time(self.taken)?;
         if self.offsets[self.taken] >= self.grows_at {
             return None;
         }
-        // A record with a wrong time must not make the records behind it wait.
+        // A record with an invalid timestamp is taken first, so that it does not hold up the records behind it.
         let time = if time > self.latest.min(TIME_MAX) { i64::MIN } else { time };
         let offset = self.offsets[self.taken];
         Some(Head { rank: self.rank, time, precedence: self.precedence, topic: self.id, offset, index })
@@ -538,6 +564,7 @@ impl Input {
 }
 
 impl Origin {
+    /// Finds the record in the result of the poll that returned it.
     pub(super) fn record(&self, plan: &Plan) -> Option<RecordRef<'_>> {
         let topic = plan.topology.topic_name(self.topic);
         let own = self
@@ -548,7 +575,7 @@ impl Origin {
     }
 
     /// Describes the record in an error.
-    pub(super) fn place(&self, plan: &Plan) -> String {
+    pub(super) fn describe(&self, plan: &Plan) -> String {
         format!("offset {} of {}-{}", self.offset, plan.topology.topic_name(self.topic), self.partition)
     }
 }

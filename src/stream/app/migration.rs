@@ -1,7 +1,7 @@
 //! Moves all rows of one key to the task of its partition, after a growth has sent the key there.
 //!
-//! So the windows of a key that keeps sending follow the time of its own partition, and its records do not advance the
-//! time of its former one.
+//! After the move, the windows of the key follow the stream time of its own partition, and its records no longer
+//! advance that of its former one.
 //!
 //! A record for windows from before the growth leaves its key in the former task, if the move would lose records:
 //! - The new task is ahead of the record and of the former task, so it may have closed a window that is still open.
@@ -19,7 +19,7 @@ use crate::stream::messages::Message;
 use crate::stream::state::{StateLookup, StoredRow};
 use crate::stream::task::Task;
 
-/// A key that is to change its task. No record may wait for a task.
+/// The move of one key to another task. The inboxes of all units must be empty.
 pub(super) struct Migration<'m> {
     pub(super) routes: &'m Routes<'m>,
     pub(super) units: &'m mut [Unit],
@@ -31,7 +31,8 @@ pub(super) struct Migration<'m> {
 }
 
 impl Migration<'_> {
-    /// Moves the rows for this record, or returns `false` if the key has to stay.
+    /// Moves the rows of the key before `message` is processed. Returns `false`, and moves nothing, if the key has to
+    /// stay for one of the reasons in the module's documentation.
     #[cold]
     pub(super) fn run(mut self, former: &mut FormerTasks, message: &Message<'_>) -> StepResult<bool> {
         let plan = self.routes.plan;
@@ -53,8 +54,8 @@ impl Migration<'_> {
             self.move_rows(id, &rows)?;
         }
         // A failure of the record must not roll the move back.
-        self.task(self.from).settle(true)?;
-        self.task(self.to).settle(true)?;
+        self.task(self.from).commit_record();
+        self.task(self.to).commit_record();
         Ok(true)
     }
 
@@ -63,7 +64,8 @@ impl Migration<'_> {
         &mut self.units[unit].tasks[slot].task
     }
 
-    /// Returns the stream time of a task, apart from the steps whose time all tasks share.
+    /// Returns the stream time of a task: the greatest of its windows and joins, except those whose time all tasks
+    /// share.
     fn time_of(&mut self, number: i32) -> i64 {
         let plan = self.routes.plan;
         let mut time = UNKNOWN;
@@ -76,6 +78,7 @@ impl Migration<'_> {
         time
     }
 
+    /// Returns the rows of the key in one state of the task that it leaves.
     fn rows_of_key(&mut self, id: StateId) -> StepResult<Vec<StoredRow>> {
         let spec = &self.routes.plan.topology.states[id.0];
         let has_windows = self.routes.plan.parts[self.part].has_windows;
@@ -85,6 +88,7 @@ impl Migration<'_> {
         self.task(self.from).state(id).find_rows(spec.layout, prefix, is_of_key)
     }
 
+    /// Moves these rows of one state to the new task. Views are locked out meanwhile.
     fn move_rows(&mut self, id: StateId, rows: &[StoredRow]) -> StepResult {
         let topology = &self.routes.plan.topology;
         let spec = &topology.states[id.0];
@@ -98,12 +102,13 @@ impl Migration<'_> {
             spec.note_move(to, key, RowMove::Arrived)?;
         }
         if spec.shares_time {
-            // Only a task with results to emit notes how far it has emitted. The new task must not emit them again.
+            // A task updates `emitted_to` only when it has results to emit, so the new task can be behind. It must not
+            // emit the moved windows again.
             let emitted = *self.task(self.from).clock(id);
             let to = self.task(self.to);
             let clock = to.clock(id);
-            clock.closes = clock.closes.max(emitted.closes);
-            clock.closed = clock.closed.max(emitted.closed);
+            clock.closed_to = clock.closed_to.max(emitted.closed_to);
+            clock.emitted_to = clock.emitted_to.max(emitted.emitted_to);
             clock.oldest = None;
             to.closes_at.fill(i64::MIN);
         }

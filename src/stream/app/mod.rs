@@ -117,7 +117,7 @@ impl Builder {
         let prepared = PreparedRun::new(&context, plan, stored)?;
         let mut threads = ThreadGroup::new(&context, "RunningApp::join");
         threads.spawn("logstead-stream-0", move |context| {
-            // The name stays taken until the last commit, also if nobody waits for this thread.
+            // The name stays taken until the last commit, even if this thread is never joined.
             let _name = name;
             run::run(context, prepared);
         })?;
@@ -125,6 +125,7 @@ impl Builder {
     }
 }
 
+/// Returns the sender of dead letters, if the error policy has one. Fails if the application reads its topic.
 fn dead_letters(plan: &Plan, group: &Group, config: &AppConfig) -> Result<Option<DeadLetters>> {
     let OnError::DeadLetter(topic) = &config.on_error else { return Ok(None) };
     let reads = |name: &str| plan.inputs().any(|(_, input)| input.name() == name);
@@ -143,7 +144,7 @@ impl NameGuard {
     fn take(store: &Store, name: &str) -> Result<Self> {
         let group = store.group(name);
         let mut running = RUNNING.lock();
-        if running.iter().any(|other| is_same(other, &group)) {
+        if running.iter().any(|other| is_same_group(other, &group)) {
             return Err(ErrorKind::AppRuns { app: name.to_owned() }.into());
         }
         running.push(group.clone());
@@ -151,13 +152,13 @@ impl NameGuard {
     }
 }
 
-fn is_same(one: &Group, other: &Group) -> bool {
+fn is_same_group(one: &Group, other: &Group) -> bool {
     Arc::ptr_eq(&one.groups, &other.groups) && one.id() == other.id()
 }
 
 impl Drop for NameGuard {
     fn drop(&mut self) {
-        RUNNING.lock().retain(|other| !is_same(other, &self.0));
+        RUNNING.lock().retain(|other| !is_same_group(other, &self.0));
     }
 }
 
@@ -272,7 +273,7 @@ impl Drop for RunningApp {
         if self.threads.check_process().is_ok() {
             // The main thread has reported its error.
             let _ = self.threads.stop_and_join();
-            self.context.hide_tables();
+            self.context.withdraw_tables();
         }
     }
 }

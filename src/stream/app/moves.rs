@@ -14,7 +14,8 @@ use crate::stream::state::Layout;
 use crate::topic::partitioner::partition_of;
 use crate::{Offset, Result};
 
-/// Returns [`Fault::Split`] if two tasks have the same row.
+/// Moves the restored rows that are in the wrong task, and aligns the clocks of the tasks. Returns
+/// [`Fault::DuplicateRow`] if two tasks have a row with the same key.
 pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
     let topology = &plan.topology;
     for (index, part) in plan.parts.iter().enumerate() {
@@ -23,7 +24,8 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
         let has_time_for_each_partition =
             part.inputs.iter().any(|id| plan.topics[id.0].has_own_tasks && plan.topics[id.0].is_timed);
         let mut tasks = if part.learns_partitions { recent_keys(plan, part)? } else { KeyTasks::default() };
-        // The first row of a key decides its task, and rows that depend on the stream time should stay.
+        // The first row of a key decides its task. States with windows come first, because their rows depend on the
+        // stream time of their task and should stay there.
         let mut ids = part.states.clone();
         sort_by_key(&mut ids, |id| topology.states[id.0].layout.retention().is_none());
         for id in ids {
@@ -63,7 +65,8 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
     Ok(())
 }
 
-/// A new task begins at the time of the slowest old one, so that it opens no window again that all of these had closed.
+/// Starts the clock of each new task at that of the slowest old task, so that it reopens no window that all old tasks
+/// had closed.
 fn start_clocks(entries: &mut [RestoredState]) {
     let known = entries.iter().filter(|entry| entry.meta.is_some() && entry.clock.now != UNKNOWN);
     if let Some(slowest) = known.map(|entry| entry.clock).min_by_key(|clock| clock.now) {
@@ -73,23 +76,24 @@ fn start_clocks(entries: &mut [RestoredState]) {
     }
 }
 
-/// Of tasks that share a stream time, only those with results to emit have noted which windows it has closed. So
-/// another one would emit the rows again that it has got from them.
+/// Gives all tasks that share a stream time the same marks of closed and emitted windows. Only a task with results to
+/// emit updates its marks, so another task would emit the rows again that were moved to it.
 fn level_clocks(entries: &mut [RestoredState]) {
     let Some(now) = entries.iter().map(|entry| entry.clock.now).max() else { return };
-    // Earlier versions have stored a time for each task. Such clocks are left to catch up.
+    // Earlier versions of this crate stored a separate time for each task. Such clocks are left to catch up.
     if entries.iter().all(|entry| entry.clock.now == now) {
         let latest =
             |of: fn(&Clock) -> i64| entries.iter().map(|entry| of(&entry.clock)).fold(i64::MIN, i64::max);
-        let closes = latest(|clock| clock.closes);
-        let closed = latest(|clock| clock.closed);
+        let closed_to = latest(|clock| clock.closed_to);
+        let emitted_to = latest(|clock| clock.emitted_to);
         for entry in entries.iter_mut() {
-            entry.clock = Clock { closes, closed, oldest: None, ..entry.clock };
+            entry.clock = Clock { closed_to, emitted_to, oldest: None, ..entry.clock };
         }
     }
 }
 
-/// `task_of` gets the key of a row and the task that has it.
+/// Moves each row of one state to the task that `task_of` returns. `task_of` gets the key of the row and its current
+/// task.
 fn move_state(
     entries: &mut [RestoredState],
     layout: Layout,
@@ -106,7 +110,7 @@ fn move_state(
         for (to, key, row) in leaving {
             entries[from].state.lock().replace_row(layout, &key, None)?;
             if entries[to].state.lock().replace_row(layout, &key, Some(&row))? {
-                return Err(Box::new(Fault::Split(entries[to].id)));
+                return Err(Box::new(Fault::DuplicateRow(entries[to].id)));
             }
             if entries[to].clock.now == UNKNOWN {
                 entries[to].clock = Clock { due: entries[to].clock.due, oldest: None, ..entries[from].clock };
@@ -116,7 +120,7 @@ fn move_state(
     Ok(())
 }
 
-/// Returns the partitions of the keys of the latest records.
+/// Reads the latest records of the part's timed inputs, and assigns each of their keys to the task of its partition.
 fn recent_keys(plan: &Plan, part: &SubTopology) -> Result<KeyTasks> {
     let mut tasks = KeyTasks::default();
     let mut buffer = Vec::new();

@@ -16,7 +16,8 @@ pub(super) struct Outbox {
     exactly_once: bool,
     /// The transaction of the next commit. It begins with its first record, and is aborted if it is dropped.
     transaction: Option<Transaction>,
-    /// How many bytes of results a transaction should have, and has. It must fit into each queue that gets them.
+    /// The limit for the bytes of results in one transaction, which must fit into each queue that gets them, and the
+    /// bytes so far.
     bytes_max: Option<u64>,
     bytes: u64,
 }
@@ -35,6 +36,7 @@ impl Outbox {
         self.bytes_max.is_some_and(|max| self.bytes > max)
     }
 
+    /// Returns the open transaction, and begins one if there is none.
     pub(super) fn transaction(&mut self) -> Result<&Transaction> {
         Ok(match &mut self.transaction {
             Some(transaction) => transaction,
@@ -57,12 +59,12 @@ impl Outbox {
         }
     }
 
-    /// Makes the results visible that were sent so far, unless they belong to the transaction.
+    /// Flushes the producer, which makes the results visible that were sent outside of the transaction.
     pub(super) fn flush(&self) -> Result<()> {
         self.producer.flush()
     }
 
-    /// Appends the records of the transaction.
+    /// Appends the records that were sent in the transaction to their logs, without committing it.
     pub(super) fn write(&self) -> Result<()> {
         match &self.transaction {
             Some(transaction) => transaction.append_sent(),
@@ -70,8 +72,8 @@ impl Outbox {
         }
     }
 
-    /// Commits the transaction and these offsets together, after the results outside of it. Returns `false` if there
-    /// was nothing to commit.
+    /// Flushes the results that were sent outside of the transaction, and then commits the transaction and `offsets`
+    /// atomically. Returns `false` if there was nothing to commit.
     pub(super) fn commit(
         &mut self,
         consumer: &mut Consumer,
@@ -94,8 +96,8 @@ impl Outbox {
 }
 
 impl Drop for Outbox {
-    /// The next run writes uncommitted results again. So a failure to write them loses nothing, and is taken
-    /// here: `Store::close` would report it otherwise.
+    /// Aborts the transaction and flushes the producer. The next run writes uncommitted results again, so a failed
+    /// flush loses nothing. Its error is consumed here, because `Store::close` would report it otherwise.
     fn drop(&mut self) {
         self.transaction = None;
         let _ = self.flush();
@@ -116,13 +118,15 @@ pub(super) fn record<'a>(
     record = message.value.map_or(record, |value| record.value(value));
     Some(match message.key {
         _ if !planned.is_passed_on => record,
-        // The producer knows whether the topic has grown since the plan was made.
+        // The producer chooses the partition, because only it knows whether the topic has grown since the plan was
+        // made.
         Some(_) => record.headers(passed_on),
         None => record.partition(message.partition).headers(passed_on),
     })
 }
 
-/// Returns the error with which its topic would refuse a result. So the record that has caused it can still be undone.
+/// Returns the error with which the topic would reject a result. This is checked before the result is sent, while the
+/// input record that caused it can still be rolled back.
 pub(super) fn refusal(plan: &Plan, message: &Message<'_>) -> Option<Error> {
     let topic = plan.topics[message.topic.0].stored.as_ref()?;
     let config = topic.settings();
@@ -130,7 +134,7 @@ pub(super) fn refusal(plan: &Plan, message: &Message<'_>) -> Option<Error> {
     let headers =
         message.headers.iter_bytes().map(|(name, value)| name.len() + length(value) + RECORD_OVERHEAD);
     let bytes = length(message.key) + length(message.value) + headers.sum::<usize>() + plan.name().len();
-    // The exact check copies the record.
+    // The exact check copies the record, so it is skipped for a record that clearly passes.
     if bytes + RECORD_OVERHEAD <= config.largest_batch()
         && config.get_queue_max_bytes().is_none_or(|limit| (bytes as u64) < limit / 2)
         && (message.key.is_some() || !config.cleanup.compact)
@@ -143,7 +147,7 @@ pub(super) fn refusal(plan: &Plan, message: &Message<'_>) -> Option<Error> {
     check_storable(topic, message.partition, &record(plan, message, &passed_on)?).err().filter(is_refusal)
 }
 
-/// Whether a topic does not take this record, but would take others.
+/// Whether the error means that a topic rejects this record, but would accept others.
 pub(super) fn is_refusal(error: &Error) -> bool {
     matches!(
         error.kind(),

@@ -20,7 +20,7 @@ const FORMAT: i64 = 1;
 /// Words in [`StateDescription::meaning`] that say how keys with windows are placed.
 pub(super) const WINDOWS_TOGETHER: &str = "with the windows of a key in one task";
 
-/// The states that an application has stored.
+/// Describes the states that an application has stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Description {
     pub(super) states: Vec<StateDescription>,
@@ -33,41 +33,42 @@ pub(super) struct Description {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct StateDescription {
     pub(super) name: String,
-    /// The meaning of the rows. Rows that were stored with another text cannot be used.
+    /// A text that says how the rows are computed. Rows that were stored with another text cannot be used.
     pub(super) meaning: String,
-    /// The windows and the steps of tables from which the rows follow. Rows that were stored with other ones cannot be
-    /// used. A stored description can lack this.
+    /// The windows and the table steps from which the rows are computed. Rows that were stored with other ones cannot
+    /// be used. `None` if a stored description lacks the field.
     pub(super) inputs: Option<Vec<String>>,
     /// `Stored::encodings` of the keys and values. A stored description can have none.
     pub(super) encodings: Vec<String>,
     pub(super) partitions: u32,
     pub(super) placement: Placement,
-    /// The topics from which the rows follow, each with the number of partitions that have a committed offset.
+    /// The topics from which the rows are computed, each with the number of partitions that have a committed offset.
     pub(super) sources: BTreeMap<String, u32>,
     pub(super) derived: Derived,
-    /// Its keys are JSON, and none has the unsorted hash maps that versions before 0.1.6 wrote.
+    /// Whether the keys are JSON, and none has the unsorted hash maps that versions before 0.1.6 wrote.
     pub(super) has_sorted_keys: bool,
 }
 
-/// Which task has a row.
+/// How the rows of a state are distributed over the tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Placement {
-    /// That of the partition of its records.
+    /// A row is in the task of the partition of its records.
     Partition,
-    /// That of the hash of its key, among this many. See [`StateMetadata::has_strays`] for the exception.
+    /// A row is in the task of its key's hash, among this many tasks. See [`StateMetadata::has_strays`] for the
+    /// exception.
     Hash(u32, Spelling),
-    /// The first one, because all tasks share the state.
+    /// All rows are in the first task, because all tasks share the state.
     Shared,
 }
 
-/// The bytes of a key that are hashed.
+/// Which encoding of a key is hashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Spelling {
-    /// Those of the record.
+    /// The bytes in the record, as the sender wrote them.
     Sender,
-    /// Those that the codec of a typed topic writes for it. Only processors get such keys.
+    /// The bytes that the codec of a typed topic writes for the decoded key. Only processors get such keys.
     Codec,
-    /// Those that states have for it.
+    /// The bytes that states use for the decoded key.
     State,
 }
 
@@ -86,6 +87,7 @@ impl Placement {
         }
     }
 
+    /// Reads the placement from the description of a state. Older descriptions have only the field `by_key`.
     fn decode(state: &Value) -> Option<Placement> {
         let partitions = field(state, "partitions")?;
         let (name, tasks): (String, u32) = match state.get("placement") {
@@ -103,7 +105,7 @@ impl Placement {
 /// The input that is needed to compute the rows of a state again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Derived {
-    /// It cannot be done, for example because a processor of the program is involved.
+    /// The rows cannot be computed again, for example because a processor of the program is involved.
     Never,
     FromAllRecords,
     /// The last record of each key is enough.
@@ -119,13 +121,15 @@ impl Derived {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct StateMetadata {
     pub(super) clock: Clock,
-    pub(super) top: i64,
+    /// See `LocalState::newest_row_time`.
+    pub(super) newest_row_time: i64,
+    /// See `LocalState::sequence`.
     pub(super) sequence: i64,
-    /// Where the changelog ended before the last commit that wrote to it.
+    /// The end offset of the changelog before the last commit that wrote to it.
     pub(super) written: Option<Offset>,
-    /// Where it ended before the last commit that deleted a row.
+    /// The end offset of the changelog before the last commit that wrote a tombstone.
     pub(super) deleted: Option<Offset>,
-    /// Where it began when it had all rows. A stored record can lack this.
+    /// The start offset of the changelog at a time when it had all rows. `None` if a stored record lacks the field.
     pub(super) start: Option<Offset>,
     /// Whether rows of its part can be in other tasks than those of their hashes: see `router`.
     pub(super) has_strays: bool,
@@ -136,8 +140,8 @@ pub(super) struct StateMetadata {
 pub(super) struct Progress {
     pub(super) description: Option<Description>,
     pub(super) metadata: BTreeMap<String, StateMetadata>,
-    /// Whether retention has deleted some of its records.
-    pub(super) is_cut: bool,
+    /// Whether records at the start of the topic have been deleted.
+    pub(super) is_truncated: bool,
 }
 
 pub(super) fn topic_name(app: &str) -> String {
@@ -148,13 +152,14 @@ pub(super) fn metadata_key(state: &str, partition: i32) -> String {
     format!("{state}/{partition}")
 }
 
-/// The settings of this topic and of changelogs. Only the application reads them, so compaction need not keep
-/// the records that delete a key.
+/// Adds the settings of the progress topic and of changelogs. Only the application reads them, so compaction need not
+/// keep tombstones.
 pub(super) fn compacted(config: TopicConfig) -> TopicConfig {
     config.cleanup_policy(CleanupPolicy::COMPACT).delete_retention_ms(0)
 }
 
-/// Takes back a policy by which retention deletes records. Other settings may have been changed by hand.
+/// Restores the cleanup policy if it was changed to one that deletes by retention. Other settings that were changed by
+/// hand stay.
 pub(super) fn keep_compacted(store: &Store, topic: Topic) -> Result<Topic> {
     if topic.config().cleanup.delete {
         store.update_topic(topic.name(), compacted(topic.config()))?;
@@ -171,16 +176,17 @@ pub(super) fn open(store: &Store, app: &str, encrypted: bool) -> Result<Topic> {
     }
 }
 
-/// Returns a handle that reads everything that the application has committed to one of its own partitions.
+/// Returns a `ReadCommitted` handle for a partition of one of the application's own topics, once all of its records are
+/// readable. Fails if an open transaction hides some.
 pub(super) fn committed(store: &Store, app: &str, topic: &Topic, number: i32) -> Result<Partition> {
     let partition = topic.partition(number)?.isolation_level(IsolationLevel::ReadCommitted);
-    let is_settled = || -> Result<bool> {
+    let is_stable = || -> Result<bool> {
         let end = partition.try_log_end_offset()?;
         partition.wait_committed(end, None)?;
         Ok(partition.last_stable_offset()? >= end)
     };
-    // A transaction whose end could not be written would hide later commits. Maintenance writes it.
-    if is_settled()? || store.maintain().and_then(|_| is_settled())? {
+    // A transaction whose marker could not be written would hide later commits. Maintenance writes that marker.
+    if is_stable()? || store.maintain().and_then(|_| is_stable())? {
         return Ok(partition);
     }
     let why = "a transaction there has not ended; Store::transactions lists it".to_owned();
@@ -189,13 +195,15 @@ pub(super) fn committed(store: &Store, app: &str, topic: &Topic, number: i32) ->
 }
 
 impl Progress {
+    /// Reads the progress topic of an application that is not running. The result is empty if there is no such topic.
     pub(super) fn read(store: &Store, app: &str) -> Result<Progress> {
         let Some(topic) = find_topic(store, &topic_name(app))? else { return Ok(Progress::default()) };
         let partition = committed(store, app, &topic, 0)?;
         loop {
             let size = partition.size_bytes();
             let progress = Progress::read_from(&partition, app)?;
-            // Nothing is appended now. A compaction may have removed the deletion of a record that was read before.
+            // Nothing is appended now, so a change of the size means that a compaction ran. It may have removed the
+            // tombstone of a record that was already read, so the topic is read again.
             if partition.size_bytes() == size {
                 return Ok(progress);
             }
@@ -212,8 +220,10 @@ impl Progress {
         self.description.as_ref().is_some_and(|stored| stored.names().any(|other| other == name))
     }
 
+    /// Reads the partition, and decodes the last value of each key.
     fn read_from(partition: &Partition, app: &str) -> Result<Progress> {
-        let mut progress = Progress { is_cut: partition.try_log_start_offset()? > 0, ..Progress::default() };
+        let mut progress =
+            Progress { is_truncated: partition.try_log_start_offset()? > 0, ..Progress::default() };
         let mut last: BTreeMap<Vec<u8>, Option<Vec<u8>>> = BTreeMap::new();
         for records in partition.scan(partition.try_log_start_offset()?) {
             for record in &records? {
@@ -231,6 +241,7 @@ impl Progress {
         Ok(progress)
     }
 
+    /// Decodes one record of the topic into `self`. Returns `None` if its format is unknown.
     fn add(&mut self, key: &str, value: &[u8]) -> Option<()> {
         let value: Value = serde_json::from_slice(value).ok()?;
         if key == DESCRIPTION {
@@ -257,51 +268,16 @@ impl Description {
     }
 
     pub(super) fn encode(&self) -> String {
-        let state = |state: &StateDescription| {
-            let StateDescription {
-                name,
-                meaning,
-                inputs,
-                encodings,
-                partitions,
-                placement,
-                sources,
-                derived,
-                has_sorted_keys,
-            } = state;
-            let derived = Derived::NAMES.iter().find(|(known, _)| known == derived).map(|(_, name)| name);
-            let mut described = json!({
-                "name": name, "meaning": meaning, "inputs": inputs, "encodings": encodings,
-                "partitions": partitions, "sources": sources, "derived": derived,
-                "placement": placement.encode(), "by_key": *placement != Placement::Partition,
-            });
-            if *has_sorted_keys {
-                described["sorted_keys"] = true.into();
-            }
-            described
-        };
-        let states: Vec<Value> = self.states.iter().map(state).collect();
+        let states: Vec<Value> = self.states.iter().map(StateDescription::encode).collect();
         json!({"format": FORMAT, "states": states, "unfinished": self.unfinished, "leftovers": self.leftovers}).to_string()
     }
 
     fn decode(value: &Value) -> Option<Description> {
-        let state = |state: &Value| {
-            Some(StateDescription {
-                name: field(state, "name")?,
-                meaning: field(state, "meaning")?,
-                inputs: field(state, "inputs"),
-                encodings: field(state, "encodings").unwrap_or_default(),
-                partitions: field(state, "partitions")?,
-                placement: Placement::decode(state)?,
-                sources: field(state, "sources")?,
-                derived: Derived::NAMES.iter().find(|(_, name)| state["derived"] == *name)?.0,
-                has_sorted_keys: state["sorted_keys"] == true,
-            })
-        };
         if value["format"] != FORMAT {
             return None;
         }
-        let states = value["states"].as_array()?.iter().map(state).collect::<Option<_>>()?;
+        let states =
+            value["states"].as_array()?.iter().map(StateDescription::decode).collect::<Option<_>>()?;
         Some(Description {
             states,
             unfinished: field(value, "unfinished")?,
@@ -310,14 +286,56 @@ impl Description {
     }
 }
 
-/// More than a batch with one record needs besides its key and its value.
+impl StateDescription {
+    /// Returns the JSON object for this state. `by_key` is the older form of `placement`.
+    fn encode(&self) -> Value {
+        let StateDescription {
+            name,
+            meaning,
+            inputs,
+            encodings,
+            partitions,
+            placement,
+            sources,
+            derived,
+            has_sorted_keys,
+        } = self;
+        let derived = Derived::NAMES.iter().find(|(known, _)| known == derived).map(|(_, name)| name);
+        let mut described = json!({
+            "name": name, "meaning": meaning, "inputs": inputs, "encodings": encodings,
+            "partitions": partitions, "sources": sources, "derived": derived,
+            "placement": placement.encode(), "by_key": *placement != Placement::Partition,
+        });
+        if *has_sorted_keys {
+            described["sorted_keys"] = true.into();
+        }
+        described
+    }
+
+    /// Reads the JSON object of a state. Returns `None` if a required field is missing or invalid.
+    fn decode(state: &Value) -> Option<StateDescription> {
+        Some(StateDescription {
+            name: field(state, "name")?,
+            meaning: field(state, "meaning")?,
+            inputs: field(state, "inputs"),
+            encodings: field(state, "encodings").unwrap_or_default(),
+            partitions: field(state, "partitions")?,
+            placement: Placement::decode(state)?,
+            sources: field(state, "sources")?,
+            derived: Derived::NAMES.iter().find(|(_, name)| state["derived"] == *name)?.0,
+            has_sorted_keys: state["sorted_keys"] == true,
+        })
+    }
+}
+
+/// An upper bound for the bytes that a batch with one record needs besides the key and the value.
 pub(super) const RECORD_OVERHEAD: usize = 256;
 
 impl StateMetadata {
     pub(super) fn encode(&self) -> String {
         let StateMetadata {
-            clock: Clock { now, closes, closed, oldest, due },
-            top,
+            clock: Clock { now, closed_to, emitted_to, oldest, due },
+            newest_row_time,
             sequence,
             written,
             deleted,
@@ -325,8 +343,8 @@ impl StateMetadata {
             has_strays,
         } = self;
         let meta = json!({
-            "now": now, "closes": closes, "closed": closed, "oldest": oldest, "due": due,
-            "top": top, "sequence": sequence, "written": written, "deleted": deleted, "start": start,
+            "now": now, "closes": closed_to, "closed": emitted_to, "oldest": oldest, "due": due,
+            "top": newest_row_time, "sequence": sequence, "written": written, "deleted": deleted, "start": start,
             "strays": has_strays,
         });
         meta.to_string()
@@ -334,12 +352,18 @@ impl StateMetadata {
 
     fn decode(value: &Value) -> Option<StateMetadata> {
         let now = field(value, "now")?;
-        let closed = field(value, "closed")?;
-        // A stored record can lack this.
-        let closes = field(value, "closes").unwrap_or(Clock::default().closes);
+        let emitted_to = field(value, "closed")?;
+        // Older records lack this field.
+        let closed_to = field(value, "closes").unwrap_or(Clock::default().closed_to);
         Some(StateMetadata {
-            clock: Clock { now, closes, closed, oldest: field(value, "oldest")?, due: field(value, "due")? },
-            top: field(value, "top")?,
+            clock: Clock {
+                now,
+                closed_to,
+                emitted_to,
+                oldest: field(value, "oldest")?,
+                due: field(value, "due")?,
+            },
+            newest_row_time: field(value, "top")?,
             sequence: field(value, "sequence")?,
             written: field(value, "written")?,
             deleted: field(value, "deleted")?,

@@ -1,9 +1,9 @@
 //! Fills the new states of an application that has run before. It also computes the encrypted states whose rows are
 //! not stored in a changelog.
 //!
-//! The old records are processed again, with copies of the other states in memory. The input may have lost records, so
-//! the copy of a stored table is then corrected to the stored rows, and passes these changes on. So a state after a
-//! table agrees with that table.
+//! The old records are processed again, with temporary copies of the other states in memory. The input may have lost
+//! records, so the copy of each stored table is then corrected to the stored rows, and these corrections are sent to
+//! the later steps. So a new state is consistent with the stored tables before it.
 
 use std::sync::Arc;
 
@@ -13,16 +13,17 @@ use super::context::AppContext;
 use super::engine::Engine;
 use super::inputs::Inputs;
 use super::plan::Plan;
-use super::resume::{Resume, Start, steps_before};
+use super::resume::{Resume, RowSource, steps_before};
 use super::routes::Routes;
 use super::states::States;
 use super::unit::Unit;
 use crate::stream::fault::StepResult;
 use crate::stream::ids::StateId;
-use crate::stream::state::{Builtin, LocalState, StateLookup};
+use crate::stream::state::{LocalState, StateLookup};
 use crate::workers::Stoppable;
 
-/// Returns `false` if the application is stopped meanwhile, or needs a new plan.
+/// Fills the states that are not restored from a changelog. Returns `false` if the application is stopped meanwhile, or
+/// needs a new plan.
 pub(super) fn fill(
     context: &AppContext,
     plan: &Plan,
@@ -30,17 +31,19 @@ pub(super) fn fill(
     states: &mut States<'_>,
 ) -> StepResult<bool> {
     // A new state must be empty when its input is processed again, so it is computed only after that.
-    let is_kept = |id: StateId| resume.starts[id.0] == Start::Changelog;
+    let is_kept = |id: StateId| resume.starts[id.0] == RowSource::Changelog;
     states.compute_unstored(|state, _| is_kept(state))?;
-    let is_filled = fill_all(Start::Rebuilt, context, plan, resume, states)?
-        && fill_all(Start::Empty, context, plan, resume, states)?;
+    let is_filled = fill_all(RowSource::Rebuilt, context, plan, resume, states)?
+        && fill_all(RowSource::Empty, context, plan, resume, states)?;
     states.compute_unstored(|state, rows| is_filled && !(is_kept(state) && is_kept(rows)))?;
     Ok(is_filled)
 }
 
-/// Fills the states that have this start.
+/// Fills the states whose [`RowSource`] is `start`: replays the old input if they are rebuilt, and then feeds them the
+/// differences between the replayed and the stored tables. Returns `false` if the application is stopped meanwhile, or
+/// needs a new plan.
 fn fill_all(
-    start: Start,
+    start: RowSource,
     context: &AppContext,
     plan: &Plan,
     resume: &Resume,
@@ -50,11 +53,12 @@ fn fill_all(
     let all = (0..resume.starts.len()).map(StateId);
     let is_new = |id: &StateId| resume.starts[id.0] == start;
     let before = Vec::from_iter(all.clone().filter(is_new).flat_map(|id| steps_before(plan, id)));
-    let topics = if start == Start::Rebuilt { topology.sources_of(&before) } else { Vec::new() };
-    // The rows of a step that holds results back are not those that the later steps know.
+    let topics = if start == RowSource::Rebuilt { topology.sources_of(&before) } else { Vec::new() };
+    // The stored tables before the new states. A state that holds results back is left out, because its rows are not
+    // those that the later steps have got.
     let mut tables = Vec::from_iter(all.filter(|id| {
         let state = &topology.states[id.0];
-        resume.starts[id.0] == Start::Changelog && state.close.is_none() && before.contains(&state.step)
+        resume.starts[id.0] == RowSource::Changelog && state.close.is_none() && before.contains(&state.step)
     }));
     tables.sort_by_key(|id| topology.states[id.0].step);
     if topics.is_empty() && tables.is_empty() {
@@ -68,7 +72,7 @@ fn fill_all(
             if is_new(&id) {
                 Arc::clone(&states.entries[id.0][partition.unsigned_abs() as usize].state)
             } else {
-                let copy = LocalState::new(&topology.states[id.0].name, Builtin::in_memory(), false);
+                let copy = LocalState::temporary(&topology.states[id.0].name);
                 let copy = Arc::new(Mutex::new(copy));
                 router.add(part, partition, id, &copy);
                 copy
@@ -76,12 +80,13 @@ fn fill_all(
         });
         task.rebuilding()
     });
-    let (mut inputs, gone) = Inputs::again(context, plan, resume, &topics)?;
-    context.count(|dropped| dropped.missed += gone);
+    let (mut inputs, deleted) = Inputs::again(context, plan, resume, &topics)?;
+    context.count(|dropped| dropped.missed += deleted);
     let mut engine = Engine::new(context, &routes, router, units, None);
     while !topics.is_empty() && !context.is_stopping() && engine.work(&mut inputs)? {}
     engine.release()?;
 
+    // Correct each copy to the stored rows, and send these changes to the later steps.
     for entry in tables.iter().flat_map(|id| &states.entries[id.0]) {
         let state = &topology.states[entry.id.0];
         let number = entry.changelog.number();
@@ -92,7 +97,7 @@ fn fill_all(
             let task = engine.task(entry.part, number);
             task.state(entry.id).restore(state.layout, &change.row, change.new.as_deref())?;
             task.detached(|task| pass_on(task, change))?;
-            engine.finish_acts()?;
+            engine.process_pending()?;
         }
     }
     engine.release()?;

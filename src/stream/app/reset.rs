@@ -9,9 +9,9 @@ use crate::{ErrorKind, Result, Store, Topic};
 /// Deletes the tables, clocks, timers and committed offsets of an application. At its next start it processes its
 /// topics from their oldest records. Results that it has written stay, and are written again.
 ///
-/// This is the way out if a start returns [`ErrorKind::AppChanged`]. The rows in a
-/// [`StateStore`](crate::stream::StateStore) of the program are deleted by the next start. So are the changelogs of an
-/// application that has not stored a description of its tables, because only their names tell whose they are.
+/// Call this if a start returns [`ErrorKind::AppChanged`]. The rows in a [`StateStore`](crate::stream::StateStore) of
+/// the program are deleted by the next start. So are the changelogs of an application that has not stored a description
+/// of its tables, because only their names identify their owner.
 ///
 /// It deletes the consumer group of this name, even if other consumers have used that group.
 ///
@@ -36,7 +36,7 @@ use crate::{ErrorKind, Result, Store, Topic};
 /// the inputs with [`Group::commit_offsets`](crate::Group::commit_offsets) afterwards.
 pub fn reset(store: &Store, name: &str) -> Result<()> {
     let _name = NameGuard::take(store, name)?;
-    // Without offsets, a start refuses all rows that are left.
+    // The offsets are deleted first. If the reset is interrupted, a start then refuses the rows that are left.
     match store.group(name).delete() {
         Err(error) if matches!(error.kind(), ErrorKind::UnknownGroup { .. }) => {}
         deleted => deleted?,
@@ -55,8 +55,8 @@ pub fn reset(store: &Store, name: &str) -> Result<()> {
         }
     }
 
-    // These topics can also belong to the user or to another application. An empty description tells the next start
-    // not to continue with those that it finds to be its own.
+    // Further topics with names that fit this application may belong to the user or to another application, so they
+    // stay. An empty description keeps the next start from adopting those that it takes for its own.
     let roles = [TopicRole::Changelog, TopicRole::Repartition, TopicRole::ForeignKeyJoin];
     let may_be_own = |topic: &Topic| roles.iter().any(|role| role.fits_for(topic.name(), name));
     let others: Vec<Topic> = store.topics().into_iter().filter(may_be_own).collect();

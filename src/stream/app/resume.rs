@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Nothing is changed before every reason to refuse was checked.
-//! - Rows are only deleted if the input still has the records from which they follow.
+//! - Rows are only deleted if the input still has the records from which they can be computed again.
 //! - The stored description names a state only while its changelog is complete. So a start that is interrupted can be
 //!   repeated.
 
@@ -23,9 +23,10 @@ use crate::{Error, ErrorKind, IsolationLevel, Offset, Partition, Result, Store, 
 /// The committed offsets of the application, by topic and partition.
 pub(super) type Offsets = BTreeMap<(String, i32), Offset>;
 
-/// Where a state gets its rows.
+/// Where the rows of a state come from at a start.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Start {
+pub(super) enum RowSource {
+    /// From the changelog of the state.
     Changelog,
     /// From the records that the application has processed before.
     Rebuilt,
@@ -33,9 +34,9 @@ pub(super) enum Start {
     Empty,
 }
 
-/// From where an application continues. The lists are in the order of the states of the topology.
+/// The point from which an application continues. `starts` and `changelogs` are in the order of the topology's states.
 pub(super) struct Resume {
-    pub(super) starts: Vec<Start>,
+    pub(super) starts: Vec<RowSource>,
     pub(super) changelogs: Vec<Topic>,
     /// `None` if the application has never had a state.
     pub(super) progress: Option<Topic>,
@@ -47,6 +48,7 @@ pub(super) struct Resume {
     pub(super) leftovers: Vec<(TopicId, Topic)>,
 }
 
+/// Compares the plan with the stored progress and the committed offsets.
 struct Comparison<'a> {
     plan: &'a Plan,
     store: &'a Store,
@@ -55,20 +57,18 @@ struct Comparison<'a> {
 }
 
 impl Resume {
-    /// Checks that the application can continue, and prepares its internal topics.
+    /// Checks that the application can continue, and prepares its internal topics: deletes the changelogs that cannot
+    /// be used, stores a description of the states that are kept, and creates the missing changelogs.
     pub(super) fn new(plan: &Plan, stored: Progress, store: &Store) -> Result<Resume> {
         let app = plan.name();
         let offsets = store.group(app).committed()?.into_iter();
-        let offsets = offsets.map(|(at, told)| ((at.topic.to_string(), at.partition), told.offset)).collect();
+        let offsets =
+            offsets.map(|(at, committed)| ((at.topic.to_string(), at.partition), committed.offset)).collect();
         let comparison = Comparison { plan, store, offsets, stored };
         let (leftovers, drained) = comparison.leftovers()?;
         let states = (0..plan.topology.states.len()).map(|id| describe(plan, StateId(id), &leftovers));
         let states: Vec<StateDescription> = states.collect();
-        // Otherwise forgetting a subject would delete the row with the same key in a table of plain topics.
-        let is_encrypted = |state: &StateDescription| {
-            let mut topics = plan.topics.iter().filter_map(|topic| topic.stored.as_ref());
-            topics.any(|topic| state.sources.contains_key(topic.name()) && topic.config().get_encrypted())
-        };
+        let is_encrypted = |state: &StateDescription| has_encrypted_source(plan, state);
         for state in &states {
             if is_encrypted(state) {
                 comparison.check_encrypted(state)?;
@@ -88,26 +88,18 @@ impl Resume {
             }
         }
         let is_kept = |state: &StateDescription| kept.iter().any(|kept| kept.name == state.name);
-        let start_of = |state: &StateDescription| {
-            if is_kept(state) {
-                Start::Changelog
-            } else if state.derived != Derived::Never && comparison.has_read(state) {
-                Start::Rebuilt
-            } else {
-                Start::Empty
-            }
-        };
-        let starts = states.iter().map(start_of).collect();
+        let starts = states.iter().map(|state| comparison.row_source(state, is_kept(state))).collect();
 
+        // All checks have passed. From here on the store is changed.
         let not_kept = |states: &[StateDescription]| -> Vec<String> {
             states.iter().filter(|state| !is_kept(state)).map(|state| state.name.clone()).collect()
         };
-        let gone = not_kept(&before);
+        let discarded = not_kept(&before);
         let unfinished = not_kept(&states);
         let interrupted = comparison.stored.description.iter().flat_map(|stored| &stored.unfinished);
-        for name in gone.iter().chain(&unfinished).chain(interrupted) {
+        for name in discarded.iter().chain(&unfinished).chain(interrupted) {
             let Some(changelog) = find_topic(store, &changelog_name(app, name))? else { continue };
-            // An empty topic may have been created for its settings.
+            // An empty topic that fits a new state stays: the user may have created it for its settings.
             let fits = |new: &StateDescription| new.name == *name && new.partitions == changelog.partitions();
             if is_used(&changelog)? || !states.iter().any(fits) {
                 store.delete_topic(changelog.name())?;
@@ -119,18 +111,18 @@ impl Resume {
 
         let Comparison { offsets, stored, .. } = comparison;
         let names: Vec<String> = leftovers.iter().map(|(_, topic)| topic.name().to_owned()).collect();
-        let for_now = Description { states: kept, unfinished, leftovers: names.clone() };
+        let interim = Description { states: kept, unfinished, leftovers: names.clone() };
         let is_needed = !states.is_empty() || stored.description.is_some();
         let progress = if is_needed { Some(progress::open(store, app, plan.is_encrypted())?) } else { None };
         if let Some(topic) = &progress
-            && stored.description.as_ref() != Some(&for_now)
+            && stored.description.as_ref() != Some(&interim)
         {
-            for_now.write(store, topic)?;
+            interim.write(store, topic)?;
         }
         let changelogs = states.iter().map(|state| open_changelog(store, app, state, is_encrypted(state)));
         let changelogs = changelogs.collect::<Result<_>>()?;
         let new = Description { states, unfinished: Vec::new(), leftovers: names };
-        let description = if is_needed && new != for_now { Some(new) } else { None };
+        let description = if is_needed && new != interim { Some(new) } else { None };
         Ok(Resume {
             starts,
             changelogs,
@@ -156,9 +148,20 @@ impl Comparison<'_> {
         ErrorKind::AppChanged { app: self.plan.name().to_owned(), why }.into()
     }
 
-    /// Whether the application has processed records from which the rows of this state follow.
+    /// Whether the application has processed records from which the rows of this state are computed.
     fn has_read(&self, state: &StateDescription) -> bool {
         self.offsets.iter().any(|((topic, _), offset)| *offset > 0 && state.sources.contains_key(topic))
+    }
+
+    /// Decides where a state gets its rows. `is_kept` says whether it continues a stored state.
+    fn row_source(&self, state: &StateDescription, is_kept: bool) -> RowSource {
+        if is_kept {
+            RowSource::Changelog
+        } else if state.derived != Derived::Never && self.has_read(state) {
+            RowSource::Rebuilt
+        } else {
+            RowSource::Empty
+        }
     }
 
     /// Refuses a changelog of another application: the table `b-c` of `a` has the same one as the table `c` of `a-b`.
@@ -182,6 +185,7 @@ impl Comparison<'_> {
         Ok(())
     }
 
+    /// Refuses an existing changelog that is not encrypted, for a state that has to be.
     fn check_encrypted(&self, state: &StateDescription) -> Result<()> {
         let Some(plain) = self.changelog(state)?.filter(|topic| !topic.config().get_encrypted()) else {
             return Ok(());
@@ -191,7 +195,8 @@ impl Comparison<'_> {
         Err(ErrorKind::InvalidTopic { topic: plain.name().to_owned(), why }.into())
     }
 
-    /// Returns the repartition topics that the store has: those with records to process, and the others.
+    /// Returns the repartition topics that exist in the store: those that still have records to process, and the
+    /// drained ones.
     #[allow(clippy::type_complexity, reason = "two lists")]
     fn leftovers(&self) -> Result<(Vec<(TopicId, Topic)>, Vec<Topic>)> {
         let mut unread = Vec::new();
@@ -205,15 +210,15 @@ impl Comparison<'_> {
                 let position = self.offset(&name, number).unwrap_or(0).max(partition.try_log_start_offset()?);
                 has_more |= position < partition.try_log_end_offset()?;
             }
-            let counts =
+            let is_listed =
                 self.stored.description.as_ref().is_none_or(|stored| stored.leftovers.contains(&name));
-            if has_more && counts { unread.push((TopicId(id), topic)) } else { drained.push(topic) }
+            if has_more && is_listed { unread.push((TopicId(id), topic)) } else { drained.push(topic) }
         }
         Ok((unread, drained))
     }
 
-    /// Describes the states of an application that was stored without a description. Its topology is not known, so
-    /// each changelog is taken for what its name says.
+    /// Describes the states of an application that was stored without a description. Its former topology is unknown, so
+    /// each changelog is assumed to belong to the state with its name.
     fn adopt(&self, states: &[StateDescription]) -> Result<Vec<StateDescription>> {
         let mut adopted = Vec::new();
         for state in states {
@@ -248,8 +253,9 @@ impl Comparison<'_> {
         ))
     }
 
-    /// Decides whether the application continues with a stored state. Returns an error if it cannot, and if the
-    /// rows would be lost.
+    /// Decides whether the application continues with the stored state `old`. `states` are the states of the new
+    /// topology, and `before` all stored ones. Returns `false` if `old` can be discarded, because it has no rows or
+    /// they can be computed again, and an error if discarding it would lose rows.
     fn keeps(
         &self,
         old: &StateDescription,
@@ -267,42 +273,45 @@ impl Comparison<'_> {
             return if has_rows { Err(self.offsets_lost(old)) } else { Ok(false) };
         }
 
-        let mut same = states.iter().position(|new| continues(old, new));
+        // Find the state of the new topology that continues `old`, and check that the changelog is complete and
+        // readable.
+        let mut successor = states.iter().position(|new| continues(old, new));
         let mut had_rows = has_rows;
-        let mut is_whole = changelog.is_some();
+        let mut is_complete = changelog.is_some();
         for number in numbers(old.partitions) {
             let meta = self.stored.metadata.get(&metadata_key(name, number));
             let written = meta.and_then(|meta| meta.written);
             had_rows |= written.is_some();
             let Some(topic) = changelog.as_ref().filter(|topic| topic.partitions() >= old.partitions) else {
-                is_whole &= written.is_none();
+                is_complete &= written.is_none();
                 continue;
             };
             let partition = topic.partition(number)?;
-            let state = same.map(|id| &self.plan.topology.states[id]);
+            let state = successor.map(|id| &self.plan.topology.states[id]);
             let Some(state) = state else { continue };
-            is_whole &= !self.is_cut(state, &partition, meta)?;
+            is_complete &= !self.is_truncated(state, &partition, meta)?;
             if has_json_keys(state) && !old.has_sorted_keys && has_respelled_key(state, &partition)? {
-                same = None;
+                successor = None;
             }
             let Some(written) = written else { continue };
-            is_whole &= partition.try_log_end_offset()? > written;
+            is_complete &= partition.try_log_end_offset()? > written;
             if !has_same_types(old, state) && !can_read(state, partition, written) {
-                same = None;
+                successor = None;
             }
         }
-        // A state that follows from misplaced rows is as wrong as these.
-        let has_moved = |id: usize| {
+        // Whether the rows are in the wrong tasks and cannot be moved. That includes a state computed from misplaced
+        // rows.
+        let is_misplaced = |id: usize| {
             let before = steps_before(self.plan, StateId(id));
             let all = &self.plan.topology.states;
             states[id].partitions < old.partitions
-                || states[id].partitions > old.partitions && !is_whole
+                || states[id].partitions > old.partitions && !is_complete
                 || self.plan.misplaced.iter().any(|other| before.contains(&all[other.0].step))
         };
-        match same {
-            Some(id) if is_whole && !has_moved(id) => return Ok(true),
-            // Whoever deletes the changelog of a state that is no longer used gives up its rows.
-            _ if !has_rows && same.is_none_or(has_moved) => return Ok(false),
+        match successor {
+            Some(id) if is_complete && !is_misplaced(id) => return Ok(true),
+            // By deleting the changelog of a state that cannot be continued, the user has given up its rows.
+            _ if !has_rows && successor.is_none_or(is_misplaced) => return Ok(false),
             _ if !had_rows => return Ok(false),
             _ => {}
         }
@@ -318,8 +327,8 @@ impl Comparison<'_> {
             return Ok(false);
         }
         let topic = changelog_name(self.plan.name(), name);
-        Err(self.refusal(match same {
-            Some(_) if is_whole => format!(
+        Err(self.refusal(match successor {
+            Some(_) if is_complete => format!(
                 "the rows of the state {name:?} are not in the tasks that get the records of their keys, and cannot be \
                  computed again from the input; delete the topic {topic:?} to give them up"
             ),
@@ -332,17 +341,23 @@ impl Comparison<'_> {
         }))
     }
 
-    /// Whether retention or a call has deleted the beginning of a changelog, where rows may have been.
-    fn is_cut(&self, state: &StateSpec, changelog: &Partition, meta: Option<&StateMetadata>) -> Result<bool> {
+    /// Whether retention or `delete_records` has removed the beginning of a changelog, so that rows may be lost.
+    fn is_truncated(
+        &self,
+        state: &StateSpec,
+        changelog: &Partition,
+        meta: Option<&StateMetadata>,
+    ) -> Result<bool> {
         let start = changelog.try_log_start_offset()?;
         if let Some(known) = meta.and_then(|meta| meta.start) {
             return Ok(start > known);
         }
-        // Versions of this crate that stored no metadata have left it to retention to remove expired rows.
-        let may_expire = meta.is_none() && !self.stored.is_cut && state.layout.retention().is_some();
+        // Versions of this crate that stored no metadata relied on retention to remove expired rows.
+        let may_expire = meta.is_none() && !self.stored.is_truncated && state.layout.retention().is_some();
         Ok(start > 0 && changelog.topic().config().cleanup.delete && !may_expire)
     }
 
+    /// Whether the input topics still have all records that are needed to compute the rows of a state again.
     fn can_be_derived(&self, state: &StateDescription) -> Result<bool> {
         for source in state.sources.keys() {
             let Some(topic) = find_topic(self.store, source)? else { return Ok(false) };
@@ -359,7 +374,14 @@ impl Comparison<'_> {
     }
 }
 
-/// Whether the rows of `old` are rows of `new`. A state can get records of further topics.
+/// Whether a state is computed from an encrypted topic. Only such a state gets an encrypted changelog: in any other,
+/// forgetting a subject would delete an unrelated row with the same key.
+fn has_encrypted_source(plan: &Plan, state: &StateDescription) -> bool {
+    let mut topics = plan.topics.iter().filter_map(|topic| topic.stored.as_ref());
+    topics.any(|topic| state.sources.contains_key(topic.name()) && topic.config().get_encrypted())
+}
+
+/// Whether the stored rows of `old` are valid rows of `new`. `new` may have additional source topics.
 fn continues(old: &StateDescription, new: &StateDescription) -> bool {
     let fits = |(old, new): (&String, &String)| old == new || old.is_empty() || new.is_empty();
     // Rows that are placed by key can be moved, so their number of tasks is no part of their meaning.
@@ -378,12 +400,12 @@ fn has_same_types(old: &StateDescription, new: &StateSpec) -> bool {
     old.encodings == new.encodings && new.encodings.iter().all(|name| !["", JSON].contains(name))
 }
 
-/// Whether the types of a state can read the first rows of the commit that began at `written`. No later commit has
-/// replaced these. This notices what the names of the encodings do not tell, such as a new field in JSON.
+/// Whether the types of a state can decode the first rows of the last commit, which began at the offset `written`. This
+/// detects changes that the names of the encodings do not show, such as a new field in JSON.
 fn can_read(state: &StateSpec, changelog: Partition, written: Offset) -> bool {
     const ROWS: usize = 100;
     let changelog = changelog.isolation_level(IsolationLevel::ReadCommitted);
-    // A changelog that cannot be read has not changed its types. The error is reported when the rows are restored.
+    // A read error is no evidence of changed types. It is reported when the rows are restored.
     let records = changelog.scan(written).map_while(Result::ok).find(|records| !records.is_empty());
     let rows = records.iter().flatten().filter_map(|record| record.key().zip(record.value()));
     rows.take(ROWS).all(|(key, row)| state.can_read(key, row))
@@ -393,7 +415,7 @@ fn has_json_keys(state: &StateSpec) -> bool {
     state.encodings.first() == Some(&JSON)
 }
 
-/// Whether a changelog has a row that is looked up under other bytes. This reads all of it.
+/// Whether a changelog has a live row whose key is now encoded to other bytes. Reads the whole changelog.
 fn has_respelled_key(state: &StateSpec, changelog: &Partition) -> Result<bool> {
     let changelog = changelog.clone().isolation_level(IsolationLevel::ReadCommitted);
     let mut respelled = BTreeSet::new();
@@ -415,6 +437,8 @@ pub(super) fn steps_before(plan: &Plan, state: StateId) -> Vec<StepId> {
     plan.topology.upstream(plan.topology.states[state.0].step, |topic| plan.topics[topic.0].is_passed_on)
 }
 
+/// Builds the description of a state that is stored, and compared at the next start. `leftovers` are the stored
+/// repartition topics that still have records.
 fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDescription {
     let topology = &plan.topology;
     let steps = steps_before(plan, id);
@@ -444,7 +468,7 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
     let sources =
         sources.filter_map(|topic| Some((topic.stored.as_ref()?.name().to_owned(), topic.partitions)));
     let left: BTreeSet<TopicId> = leftovers.iter().map(|(id, _)| *id).collect();
-    // Some records of these topics were made from other input, and would be counted twice.
+    // Some records of these topics are results of other input, so a replay would count them twice.
     let is_mixed = |id: &TopicId| {
         left.contains(id) || plan.topics[id.0].is_passed_on && plan.topics[id.0].stored.is_some()
     };
@@ -474,8 +498,9 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
     }
 }
 
-/// Describes the steps before a state that its rows must agree with. If a window changed, the rows of the old windows
-/// would stay beside the new ones. If a step after a table changed, a total would subtract values that it never added.
+/// Describes the steps before a state whose change makes its rows invalid. `own` is the step of the state, and `before`
+/// are all steps upstream of it. If a window changed, the rows of the old windows would stay beside the new ones. If a
+/// step after a table changed, a total would subtract values that it never added.
 fn inputs_of(topology: &Graph, own: StepId, before: &[StepId]) -> Vec<String> {
     let kind = |step: StepId| topology.steps[step.0].kind_name();
     let passes_changes = |step: StepId| match topology.steps[step.0].kind {
@@ -498,6 +523,7 @@ fn inputs_of(topology: &Graph, own: StepId, before: &[StepId]) -> Vec<String> {
     inputs
 }
 
+/// Opens the changelog of a state, or creates it. An existing one gets the partitions that it lacks.
 fn open_changelog(store: &Store, app: &str, state: &StateDescription, encrypted: bool) -> Result<Topic> {
     let name = changelog_name(app, &state.name);
     let Some(topic) = find_topic(store, &name)? else {
@@ -507,6 +533,6 @@ fn open_changelog(store: &Store, app: &str, state: &StateDescription, encrypted:
     if topic.partitions() < state.partitions {
         store.update_topic(&name, TopicConfig::default().partitions(state.partitions))?;
     }
-    // Rows leave when their step drops them, never by the wall clock.
+    // Only the step of a state deletes its rows. Retention by the wall clock must not.
     progress::keep_compacted(store, topic)
 }

@@ -1,8 +1,8 @@
 //! Chooses the task of each input record.
 //!
 //! In a part that follows partitions, a key stays in the task that has rows of it, and a key without rows goes to the
-//! task of its partition. Usually both are the task of its hash, and nothing has to be remembered. From the first
-//! record for which that is not so, the part has *stray keys*, and the task of each key is kept in memory.
+//! task of its partition. Usually both are the task of its hash, and no map is needed. From the first record for which
+//! that is not so, the part has *stray keys*, and the task of each key is kept in memory.
 //!
 //! A key that has only rows of plain tables is not *bound* to its task. These rows move to the task of the partition
 //! from which its first record for a window comes. So the layout of a joined table does not decide its stream time.
@@ -12,8 +12,8 @@
 //! The rows of a processor do not name their keys, so a key always has the processors of the task of its hash. If its
 //! record goes to another task, that task borrows them for this record, and no other record is processed meanwhile.
 //!
-//! Invariant: all other rows of a key, and all its records that wait for a task, are in the same task. So the list of
-//! keys can always be read from these, and is not stored.
+//! Invariant: all other rows of a key, and all its records in an inbox, are in the same task. So the map of keys can
+//! always be rebuilt from these, and is not stored.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,25 +27,27 @@ use crate::stream::ids::StateId;
 use crate::stream::messages::Message;
 use crate::stream::state::{KeyHasher, SharedState};
 
-/// A list of keys is read again when it has got as many new keys as there were rows, and this many more. So it loses
-/// the keys whose rows have expired, at a constant cost for each key.
+/// The map of keys is rebuilt when it has got as many new keys as there were rows, and this many more. That evicts the
+/// keys whose rows have expired, at a constant cost for each key.
 const NEW_KEYS_MIN: usize = 50_000;
 
 pub(super) struct Router<'a> {
     plan: &'a Plan,
     parts: Vec<PartKeys>,
-    /// For each part of which an input has grown.
+    /// For each part: the former tasks of its keys, if one of its inputs has grown.
     pub(super) former: Vec<Option<FormerTasks>>,
+    /// The buffer for the key that chooses a task.
     key: Vec<u8>,
 }
 
+/// Which task has which key, in one part of the topology.
 #[derive(Default)]
 struct PartKeys {
-    /// Each with the number of its task.
+    /// The states of the part, except those of processors, each with the number of its task.
     states: Vec<(StateId, i32, SharedState)>,
     has_strays: bool,
     tasks: KeyTasks,
-    /// The size at which `tasks` is read again.
+    /// The size at which `tasks` is rebuilt.
     limit: usize,
 }
 
@@ -58,10 +60,11 @@ pub(super) struct KeyTasks {
 
 struct KeyTask {
     task: i32,
+    /// Whether the key has rows that depend on the stream time of `task`.
     is_bound: bool,
 }
 
-/// Names the task of a record.
+/// The task of a record, and what has to happen before that task can process it.
 pub(super) struct Route {
     pub(super) task: i32,
     /// The task that still has the rows of its key, if that is another one: see [`Router::move_rows`].
@@ -75,7 +78,16 @@ pub(super) struct Route {
 }
 
 impl Route {
-    /// Whether the record needs something of another task, so that no other record can be processed meanwhile.
+    /// Returns a route to `task` that moves no rows. `processor_task` has the processors of the key, if there are any
+    /// to borrow.
+    #[inline]
+    fn to(task: i32, processor_task: Option<i32>) -> Route {
+        let processors_in = processor_task.filter(|owner| *owner != task);
+        Route { task, rows_in: None, migrates_from: None, processors_in, closed_in: Vec::new() }
+    }
+
+    /// Whether the record needs the processors or the stream time of another task, so that no other record can be
+    /// processed meanwhile.
     pub(super) fn needs_other_task(&self) -> bool {
         self.processors_in.is_some() || !self.closed_in.is_empty()
     }
@@ -98,7 +110,7 @@ impl<'a> Router<'a> {
         Router { plan, parts: parts.collect(), former, key: Vec::new() }
     }
 
-    /// Makes records follow the rows of this state of a task.
+    /// Registers a state of a task, so that records follow its rows.
     pub(super) fn add(&mut self, part: usize, task: i32, id: StateId, state: &SharedState) {
         if !self.plan.topology.is_of_processor(id) {
             self.parts[part].states.push((id, task, Arc::clone(state)));
@@ -109,7 +121,8 @@ impl<'a> Router<'a> {
         self.parts[part].has_strays
     }
 
-    /// `message` has the partition from which it was read. The inboxes of `units` have the records that wait.
+    /// Chooses the task of an input record, and notes it as the task of the record's key. `message` has the partition
+    /// from which the record was read. The inboxes of `units` have the records that are routed but not processed yet.
     #[inline]
     pub(super) fn task_of(
         &mut self,
@@ -120,33 +133,31 @@ impl<'a> Router<'a> {
         let topic = &self.plan.topics[message.topic.0];
         let key = topic.task_key(message.key, &mut self.key);
         let hashed = topic.task_of(key, message.partition);
-        let owner = topic.processors_of(key, message.partition);
-        let route_to = |task, rows_in| {
-            let processors_in = owner.filter(|owner| *owner != task);
-            Route { task, rows_in, migrates_from: None, processors_in, closed_in: Vec::new() }
-        };
+        let processor_task = topic.processors_of(key, message.partition);
         let (true, Some(key), Some(part)) = (topic.follows_rows, key, topic.reader) else {
-            return Ok(route_to(hashed, None));
+            return Ok(Route::to(hashed, processor_task));
         };
         let keys = &mut self.parts[part];
         let wanted = if topic.has_own_tasks { message.partition } else { hashed };
         keys.has_strays |= wanted != hashed;
-        let mut route = route_to(hashed, None);
+        let mut route = Route::to(hashed, processor_task);
         if keys.has_strays {
             if keys.tasks.tasks.len() >= keys.limit {
-                keys.read(self.plan, part, units)?;
+                keys.rebuild(self.plan, part, units)?;
             }
             let known = keys.tasks.entry(key, wanted);
+            // A key with only plain rows takes them along to the task of its first record for a window.
             let moves = topic.is_timed && topic.has_own_tasks && !known.is_bound && known.task != wanted;
-            let rows_in = if moves { Some(std::mem::replace(&mut known.task, wanted)) } else { None };
+            let rows_in = moves.then(|| std::mem::replace(&mut known.task, wanted));
             known.is_bound |= topic.is_timed;
-            route = route_to(known.task, rows_in);
+            route = Route { rows_in, ..Route::to(known.task, processor_task) };
+            // A bound key migrates if a growth has sent it to the partition of its hash.
             if known.task != wanted
                 && self.former[part].as_ref().is_some_and(|former| former.has_grown(message.topic))
                 && topic.partition_of(message.key, wanted) == wanted
             {
                 let migrates_from = Some(std::mem::replace(&mut known.task, wanted));
-                route = Route { migrates_from, ..route_to(wanted, None) };
+                route = Route { migrates_from, ..Route::to(wanted, processor_task) };
             }
         }
         if let Some(former) = &mut self.former[part]
@@ -161,12 +172,12 @@ impl<'a> Router<'a> {
     #[cold]
     pub(super) fn stay_in(&mut self, part: usize, key: &[u8], message: &Message<'_>, task: i32) -> Route {
         self.parts[part].tasks.entry(key, task).task = task;
-        let owner = self.plan.topics[message.topic.0].processors_of(Some(key), message.partition);
-        let processors_in = owner.filter(|owner| *owner != task);
-        Route { task, rows_in: None, migrates_from: None, processors_in, closed_in: Vec::new() }
+        let processor_task = self.plan.topics[message.topic.0].processors_of(Some(key), message.partition);
+        Route::to(task, processor_task)
     }
 
-    /// Moves the rows of a record's key from one task to another. No record may wait for a task.
+    /// Moves the rows of a record's key in the plain tables from one task to another. The inboxes of all units must be
+    /// empty.
     #[cold]
     pub(super) fn move_rows(&mut self, message: &Message<'_>, from: i32, to: i32) -> StepResult {
         let topology = &self.plan.topology;
@@ -177,9 +188,9 @@ impl<'a> Router<'a> {
         let states = &self.parts[part].states;
         let has_windows = self.plan.parts[part].has_windows;
         // All tasks have added their states in the same order.
-        let of = |task: i32| states.iter().filter(move |state| state.1 == task);
+        let states_of = |task: i32| states.iter().filter(move |state| state.1 == task);
         let _moving = topology.moving.write();
-        for ((id, _, from), (.., to)) in of(from).zip(of(to)) {
+        for ((id, _, from), (.., to)) in states_of(from).zip(states_of(to)) {
             let spec = &topology.states[id.0];
             if spec.is_plain() && spec.task_key(key, has_windows) == key {
                 from.lock().move_row(key, &mut to.lock())?;
@@ -190,8 +201,9 @@ impl<'a> Router<'a> {
 }
 
 impl PartKeys {
+    /// Rebuilds the map from keys to tasks, from the rows of the states and the records in the inboxes.
     #[cold]
-    fn read(&mut self, plan: &Plan, part: usize, units: &[Unit]) -> StepResult {
+    fn rebuild(&mut self, plan: &Plan, part: usize, units: &[Unit]) -> StepResult {
         let mut tasks = KeyTasks::default();
         let mut rows = 0;
         let mut buffer = Vec::new();

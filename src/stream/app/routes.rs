@@ -9,19 +9,22 @@ use crate::stream::ids::TopicId;
 /// Which unit has which task.
 pub(super) struct Routes<'a> {
     pub(super) plan: &'a Plan,
-    /// For each part and partition, the unit and the place of the task in it.
+    /// For each part and partition: the index of the unit, and the slot of the task in it.
     pub(super) slots: Vec<Vec<(usize, usize)>>,
-    /// The units that can run at the same time. They send only to those of later stages.
+    /// The units, grouped into stages. Those of one stage can run at the same time, and send only to later stages.
     pub(super) stages: Vec<Vec<usize>>,
-    /// Whether a record that cannot be processed is left out.
+    /// Whether a record that fails is skipped, instead of ending the application.
     pub(super) skips: bool,
 }
 
 impl<'a> Routes<'a> {
-    /// Each task is a unit, but tasks share one if they send to each other in a circle, have the same stream time, or
-    /// undo a record together. So do all tasks if there is only one thread.
+    /// Groups the tasks into units, and the units into stages. Each task is a unit of its own, but tasks share one if
+    /// they send to each other in a cycle, share their stream time, or roll a record back together. With one thread,
+    /// all tasks share one unit.
     pub(super) fn new(plan: &'a Plan, threads: usize, skips: bool) -> Self {
         let count = plan.parts.len();
+        // `reaches[from][to]` says whether records get from one part to another. Tasks that must share a unit are
+        // entered as a cycle.
         let mut reaches = vec![vec![threads == 1; count]; count];
         for (from, part) in plan.parts.iter().enumerate() {
             for topic in
@@ -33,12 +36,13 @@ impl<'a> Routes<'a> {
             }
             reaches[from][from] |= !part.shared_clocks.is_empty();
         }
-        let together = if skips { undone_together(plan) } else { Vec::new() };
+        let together = if skips { rolled_back_together(plan) } else { Vec::new() };
         for from in &together {
             for to in &together {
                 reaches[*from][*to] = true;
             }
         }
+        // Compute the transitive closure.
         for via in 0..count {
             let onwards = reaches[via].clone();
             for row in reaches.iter_mut().filter(|row| row[via]) {
@@ -51,16 +55,17 @@ impl<'a> Routes<'a> {
         let mut stages = vec![Vec::new(); count];
         let mut sizes: Vec<usize> = Vec::new();
         for (index, part) in plan.parts.iter().enumerate() {
+            // A part runs after all parts that reach it from outside of its cycle.
             let stage = (0..count).filter(|other| reaches[*other][index] && !reaches[index][*other]).count();
-            let circle = (0..index).find(|other| reaches[*other][index] && reaches[index][*other]);
-            let mut shared = circle.and_then(|other| slots[other].first()).map(|(unit, _)| *unit);
+            let cycle = (0..index).find(|other| reaches[*other][index] && reaches[index][*other]);
+            let mut shared = cycle.and_then(|other| slots[other].first()).map(|(unit, _)| *unit);
             let mut slot = |_| {
                 let unit = shared.unwrap_or_else(|| {
                     stages[stage].push(sizes.len());
                     sizes.push(0);
                     sizes.len() - 1
                 });
-                shared = if reaches[index][index] { Some(unit) } else { None };
+                shared = reaches[index][index].then_some(unit);
                 sizes[unit] += 1;
                 (unit, sizes[unit] - 1)
             };
@@ -70,15 +75,16 @@ impl<'a> Routes<'a> {
         Routes { plan, slots, stages, skips }
     }
 
+    /// Returns the unit and the slot of a task. A partition beyond the tasks of the part wraps around.
     #[inline]
     pub(super) fn slot(&self, part: usize, partition: i32) -> (usize, usize) {
         let slots = &self.slots[part];
         let partition = partition.unsigned_abs() as usize;
-        // A division takes longer than everything else here.
+        // The remainder is computed only if necessary, because a division takes longer than the rest of this function.
         slots.get(partition).copied().unwrap_or_else(|| slots[partition % slots.len()])
     }
 
-    /// The place of the task that reads a partition.
+    /// Returns the unit and the slot of the task that reads a partition of `topic`.
     #[inline]
     pub(super) fn reader(&self, topic: TopicId, partition: i32) -> (usize, usize) {
         self.slot(
@@ -87,7 +93,7 @@ impl<'a> Routes<'a> {
         )
     }
 
-    /// Whether this ends the application.
+    /// Whether a fault ends the application.
     pub(super) fn is_fatal(&self, fault: &Fault) -> bool {
         !self.skips || !fault.is_of_record()
     }
@@ -101,18 +107,20 @@ fn outputs(plan: &Plan, part: &SubTopology) -> impl Iterator<Item = TopicId> {
     })
 }
 
-/// The parts that must finish one input record before any of them begins the next, so that a failure in one of them can
-/// be undone in all.
-fn undone_together(plan: &Plan) -> Vec<usize> {
+/// Returns the parts that must finish one input record before any of them begins the next, so that a failure in one of
+/// them can be rolled back in all.
+fn rolled_back_together(plan: &Plan) -> Vec<usize> {
     // Partial counts belong to no input record.
     let has_counts = |topic: TopicId| plan.topology.releases.iter().any(|release| release.to == topic);
     let has_records = |topic: TopicId| plan.topics[topic.0].is_passed_on && !has_counts(topic);
     let receives = |part: &SubTopology| part.inputs.iter().copied().any(has_records);
     let sends = |part: &SubTopology| outputs(plan, part).any(has_records);
-    let remembers = |part: &SubTopology| !part.states.is_empty() || outputs(plan, part).any(has_counts);
-    let has_to_undo = |part: &SubTopology| remembers(part) && (receives(part) || sends(part));
-    if !plan.parts.iter().any(has_to_undo) {
+    let is_stateful = |part: &SubTopology| !part.states.is_empty() || outputs(plan, part).any(has_counts);
+    let has_to_roll_back = |part: &SubTopology| is_stateful(part) && (receives(part) || sends(part));
+    if !plan.parts.iter().any(has_to_roll_back) {
         return Vec::new();
     }
-    (0..plan.parts.len()).filter(|at| receives(&plan.parts[*at]) || has_to_undo(&plan.parts[*at])).collect()
+    (0..plan.parts.len())
+        .filter(|at| receives(&plan.parts[*at]) || has_to_roll_back(&plan.parts[*at]))
+        .collect()
 }

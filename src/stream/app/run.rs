@@ -17,7 +17,7 @@ use super::outbox::Outbox;
 use super::plan::Plan;
 use super::progress::Progress;
 use super::rebuild;
-use super::resume::{Resume, Start};
+use super::resume::{Resume, RowSource};
 use super::routes::Routes;
 use super::states::States;
 use super::unit::Unit;
@@ -33,8 +33,8 @@ const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of changed rows after which the application commits early, so that the list of changes stays
 /// small.
 const CHANGES_MAX: usize = 250_000;
-/// The pauses before the application starts again after errors that may pass. It ends with the next one, unless it
-/// has committed records in between.
+/// The backoff before each restart after a transient error. One more error ends the application, unless it has
+/// committed records in between.
 const PAUSES: [Duration; 3] =
     [Duration::from_millis(10), Duration::from_millis(50), Duration::from_millis(250)];
 
@@ -49,7 +49,7 @@ pub(super) struct PreparedRun {
 
 impl PreparedRun {
     pub(super) fn new(context: &AppContext, plan: Plan, stored: Progress) -> Result<Self> {
-        let keys = context.note_keys()?;
+        let keys = context.capture_key_state()?;
         if !plan.topology.states.is_empty() && plan.is_encrypted() {
             context.config.storage.check_plain_values()?;
         }
@@ -61,62 +61,64 @@ impl PreparedRun {
     }
 }
 
-/// These values are kept from one run to the next.
+/// The values that are carried over from one run to the next.
 #[derive(Default)]
-struct Committed {
-    /// The counts at the last commit. What was dropped after it is counted again by the next run.
+struct CarriedOver {
+    /// The counts at the last commit. Records that were dropped after it are counted again by the next run.
     dropped: DroppedRecords,
     /// How many runs have failed since records were last committed.
     failures: usize,
-    /// The states that were found to have the same row in two tasks, and were not built again.
+    /// The states that were found to have a row with the same key in two tasks, and have not been rebuilt.
     split: Vec<StateId>,
     /// The processors of a run that has ended because a topic has grown, each with its state and its task.
     processors: Vec<(StateId, usize, Box<dyn Any + Send>)>,
 }
 
-/// Runs the application until it is stopped or fails.
+/// Runs the application until it is stopped or fails. A new run starts from the last commit after a topic has grown, an
+/// encryption key was deleted, a duplicate row was found, or a transient error occurred.
 pub(super) fn run(context: &AppContext, first: PreparedRun) {
     let _ends = EndGuard(context);
     let mut first = Some(first);
-    let mut committed = Committed::default();
+    let mut carried = CarriedOver::default();
     while !context.is_stopping() {
-        let again = || {
-            let stored = Progress::read(&context.store, context.name())?;
-            let plan =
-                Plan::new(&context.topology, stored.description.as_ref(), &committed.split, &context.store)?;
-            PreparedRun::new(context, plan, stored)
-        };
         let prepared = match first.take() {
             Some(prepared) => Ok(prepared),
-            None => again(),
+            None => prepare_again(context, &carried.split),
         };
         let ran = prepared.map_err(Box::from).and_then(|prepared| {
-            context.hide_tables();
-            run_once(context, prepared, &mut committed)
+            context.withdraw_tables();
+            run_once(context, prepared, &mut carried)
         });
         let Err(fault) = ran else { continue };
-        context.hide_tables();
+        context.withdraw_tables();
         if matches!(*fault, Fault::KeyDeleted) {
-            context.count(|dropped| *dropped = committed.dropped);
+            context.count(|dropped| *dropped = carried.dropped);
             continue;
         }
-        if let Fault::Split(state) = *fault
-            && !committed.split.contains(&state)
+        if let Fault::DuplicateRow(state) = *fault
+            && !carried.split.contains(&state)
         {
-            committed.split.push(state);
+            carried.split.push(state);
             continue;
         }
         let error = fault.into_error(context.name(), Some("its state".to_owned()), context.is_encrypted);
         context.report(&Err(error.clone()));
-        match PAUSES.get(committed.failures) {
-            Some(pause) if is_transient(&error) && context.pause(*pause) => committed.failures += 1,
+        match PAUSES.get(carried.failures) {
+            Some(pause) if is_transient(&error) && context.pause(*pause) => carried.failures += 1,
             _ => return context.fail(error),
         }
-        context.count(|dropped| *dropped = committed.dropped);
+        context.count(|dropped| *dropped = carried.dropped);
     }
 }
 
-/// Whether a new run may succeed.
+/// Reads the stored progress and makes a new plan. `split` is that of [`CarriedOver`].
+fn prepare_again(context: &AppContext, split: &[StateId]) -> Result<PreparedRun> {
+    let stored = Progress::read(&context.store, context.name())?;
+    let plan = Plan::new(&context.topology, stored.description.as_ref(), split, &context.store)?;
+    PreparedRun::new(context, plan, stored)
+}
+
+/// Whether a new run may succeed after this error.
 fn is_transient(error: &Error) -> bool {
     use ErrorKind::{NotAssigned, NotOwner, TopicDeleted, TransactionAborted};
     error.is_retriable()
@@ -126,11 +128,12 @@ fn is_transient(error: &Error) -> bool {
         )
 }
 
-/// Runs from the last commit until the application is stopped, or until it needs a new plan.
-fn run_once(context: &AppContext, prepared: PreparedRun, committed: &mut Committed) -> StepResult {
+/// Restores the states of the last commit, builds the tasks, and processes records until the application is stopped or
+/// needs a new plan.
+fn run_once(context: &AppContext, prepared: PreparedRun, carried: &mut CarriedOver) -> StepResult {
     let PreparedRun { plan, resume, consumer, outbox, keys } = prepared;
-    committed.split.retain(|id| resume.starts[id.0] == Start::Changelog);
-    for id in &committed.split {
+    carried.split.retain(|id| resume.starts[id.0] == RowSource::Changelog);
+    for id in &carried.split {
         let changelog = resume.changelogs[id.0].name();
         context.store.failures().warn(format_args!(
 "a processor of the stream application {:?} may not get all records of a key, because several tasks have \
@@ -143,7 +146,7 @@ context.name()
     if !rebuild::fill(context, &plan, &resume, &mut states)? {
         return Ok(());
     }
-    for (id, task, processor) in committed.processors.drain(..) {
+    for (id, task, processor) in carried.processors.drain(..) {
         if let Some(entry) = states.entries[id.0].get(task) {
             entry.state.lock().processor = Some(processor);
         }
@@ -161,13 +164,14 @@ context.name()
             *task.clock(*id) = entry(*id).clock;
         }
         plan.topology.start_timers(&mut task, now);
+        // The timer of a processor runs only in the tasks that have a state of their own for it.
         for id in planned.states.iter().filter(|id| number >= planned.tasks_with(**id)) {
             task.clock(*id).due = None;
         }
         task
     });
     let tables = states.entries.iter().map(|all| all.iter().map(|entry| Arc::clone(&entry.state)).collect());
-    context.show_tables(tables.collect(), keys.clone());
+    context.publish_tables(tables.collect(), keys.clone());
     let inputs = Inputs::resume(context, &plan, &resume, consumer)?;
     std::thread::scope(|scope| {
         let engine = Engine::new(context, &routes, states.router()?, units, Some(outbox));
@@ -178,27 +182,28 @@ context.name()
             engine,
             inputs,
             states,
-            committed,
+            carried,
             keys,
             committed_at,
             started_at: committed_at,
             started_ms: now,
             has_worked: false,
         };
-        let done = run.work();
-        if done.is_err() {
+        let result = run.work();
+        if result.is_err() {
             run.states.abandon();
         }
-        // Tables outlive the run, but a processor is dropped with it unless the next one continues from here.
+        // Views keep the states alive after the run, so the processors are taken out of them. They are carried over to
+        // the next run if this one has ended without an error, and dropped otherwise.
         for (task, entry) in run.states.entries.iter().flat_map(|all| all.iter().enumerate()) {
             let processor = entry.state.lock().processor.take();
             if let Some(processor) = processor
-                && done.is_ok()
+                && result.is_ok()
             {
-                run.committed.processors.push((entry.id, task, processor));
+                run.carried.processors.push((entry.id, task, processor));
             }
         }
-        done.and_then(|()| Ok(run.inputs.consumer.close()?))
+        result.and_then(|()| Ok(run.inputs.consumer.close()?))
     })
 }
 
@@ -207,7 +212,7 @@ struct Run<'a> {
     engine: Engine<'a>,
     inputs: Inputs<'a>,
     states: States<'a>,
-    committed: &'a mut Committed,
+    carried: &'a mut CarriedOver,
     keys: KeyState,
     committed_at: Duration,
     started_at: Duration,
@@ -217,6 +222,8 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
+    /// The main loop: fires timers, processes records, commits when that is due, and sleeps while there is no input.
+    /// Ends with a commit when the application is stopped or an input has grown.
     fn work(&mut self) -> StepResult {
         let context = self.context;
         let has_timers = context.topology.timers.iter().any(|timer| timer.clock == TimerClock::Wall);
@@ -228,7 +235,7 @@ impl Run<'_> {
             let now = context.clock.now_ms();
             let is_due = has_timers && self.next_due().is_some_and(|due| due <= now);
             self.has_worked |= is_due;
-            // Timers that are not due yet notice that the clock was set back.
+            // Timers that are not due yet are called too, so that they notice if the wall clock was set back.
             if is_due || has_timers && now != self.started_ms {
                 self.engine.fire(now)?;
             }
@@ -240,8 +247,8 @@ impl Run<'_> {
                 released_at = time;
             }
             let is_due = time >= self.commit_at() || self.engine.needs_commit();
-            // The results of a transaction need a commit to become visible. Uncommitted work is dropped when a key is
-            // deleted, and cannot be repeated for the records of that key.
+            // The results of a transaction need a commit to become visible. With encrypted input, uncommitted work is
+            // dropped when a key is deleted, and cannot be repeated for the records of that key.
             let commits_when_idle = context.config.exactly_once || context.is_encrypted;
             if is_due || !is_busy && commits_when_idle || self.states.changed() > CHANGES_MAX {
                 self.commit()?;
@@ -253,8 +260,8 @@ impl Run<'_> {
         self.commit()
     }
 
-    /// When the next timer that follows the wall clock is due. As at the first start, an interval that ends with the
-    /// millisecond of the start has not passed yet.
+    /// When the next wall-clock timer is due. A timer that is due in the very millisecond in which the run started
+    /// fires one millisecond later, as at the first start.
     fn next_due(&self) -> Option<i64> {
         self.engine.next_due().map(|due| due.saturating_add(i64::from(due == self.started_ms)))
     }
@@ -284,6 +291,7 @@ impl Run<'_> {
         Ok(())
     }
 
+    /// When the next commit is due, by the monotonic clock.
     fn commit_at(&self) -> Duration {
         let AppContext { store, topology, config, .. } = self.context;
         let interval = store.commit_interval(&topology.name, config.get_commit_interval());
@@ -294,12 +302,14 @@ impl Run<'_> {
         if self.keys.is_outdated()? { Err(Box::new(Fault::KeyDeleted)) } else { Ok(()) }
     }
 
+    /// Commits the changed rows, the clocks and the positions of the inputs together. Fails with [`Fault::KeyDeleted`]
+    /// before that if an encryption key was deleted during this run.
     fn commit(&mut self) -> StepResult {
         self.engine.release()?;
         self.check_keys()?;
         self.states.write(&mut self.engine)?;
         if self.context.is_encrypted {
-            // The rows get their keys when they are written.
+            // The rows are encrypted when they are appended, so the keys are checked again after that.
             if let Some(outbox) = &self.engine.outbox {
                 outbox.write()?;
             }
@@ -309,14 +319,14 @@ impl Run<'_> {
         if self.inputs.commit(|consumer, offsets| outbox.commit(consumer, offsets))? {
             self.committed_at = self.context.clock.monotonic();
         }
-        self.committed.dropped = self.context.dropped();
+        self.carried.dropped = self.context.dropped();
         if std::mem::take(&mut self.has_worked) {
-            self.committed.failures = 0;
+            self.carried.failures = 0;
         }
-        if self.committed.failures == 0 {
+        if self.carried.failures == 0 {
             self.context.report(&Ok(()));
         }
-        self.states.committed()
+        self.states.commit_stores()
     }
 }
 

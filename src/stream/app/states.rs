@@ -10,7 +10,7 @@ use super::engine::Engine;
 use super::former::FormerTasks;
 use super::plan::Plan;
 use super::progress::{self, DESCRIPTION, RECORD_OVERHEAD, StateMetadata, metadata_key};
-use super::resume::{Resume, Start};
+use super::resume::{Resume, RowSource};
 use super::router::Router;
 use super::topics::numbers;
 use crate::cipher::SUBJECT;
@@ -33,12 +33,12 @@ pub(super) struct RestoredState {
     /// The clock with which the task starts.
     pub(super) clock: Clock,
     pub(super) changelog: Partition,
-    /// Where the changelog began when the rows were read from it.
+    /// The start offset of the changelog when the rows were restored from it.
     start: Offset,
     /// The metadata that the last commit has stored.
     pub(super) meta: Option<StateMetadata>,
-    /// Whether the store of the rows has some that it was not told to commit.
-    is_ahead: bool,
+    /// Whether the state store has rows for which [`StateStore::commit`] has not been called yet.
+    has_uncommitted_rows: bool,
 }
 
 pub(super) struct States<'a> {
@@ -49,13 +49,14 @@ pub(super) struct States<'a> {
     pub(super) entries: Vec<Vec<RestoredState>>,
     /// [`StateMetadata::has_strays`] of each part, until the run has its router.
     pub(super) has_strays: Vec<bool>,
-    /// The changes of the first commit in the topic of progress: the description, and the metadata of states that
-    /// are gone.
+    /// The records that the first commit writes to the progress topic: the description, and tombstones for the metadata
+    /// of states that no longer exist.
     first_changes: Vec<(String, Option<String>)>,
 }
 
 impl<'a> States<'a> {
-    /// Returns `None` if the application is stopped meanwhile.
+    /// Opens the state stores of all tasks, and restores their rows from the changelogs. Returns `None` if the
+    /// application is stopped meanwhile.
     pub(super) fn restore(
         context: &'a AppContext,
         plan: &'a Plan,
@@ -73,23 +74,23 @@ impl<'a> States<'a> {
                 let changelog =
                     progress::committed(&context.store, plan.name(), &resume.changelogs[id.0], number)?;
                 let store = open_store(context, name, &changelog, shares)?;
-                let is_kept = resume.starts[id.0] == Start::Changelog;
+                let is_kept = resume.starts[id.0] == RowSource::Changelog;
                 let meta = unused.remove(&metadata_key(name, number));
-                let mut one = RestoredState {
+                let mut restored = RestoredState {
                     id,
                     part,
-                    state: Arc::new(Mutex::new(LocalState::new(name, store, true))),
+                    state: Arc::new(Mutex::new(LocalState::logged(name, store))),
                     clock: Clock::default(),
                     start: changelog.try_log_start_offset()?,
                     changelog,
                     meta: if is_kept { meta } else { None },
-                    is_ahead: true,
+                    has_uncommitted_rows: true,
                 };
-                if !one.restore(context, plan)? {
+                if !restored.restore(context, plan)? {
                     return Ok(None);
                 }
-                has_strays[part] |= one.meta.is_some_and(|meta| meta.has_strays);
-                entries[id.0].push(one);
+                has_strays[part] |= restored.meta.is_some_and(|meta| meta.has_strays);
+                entries[id.0].push(restored);
             }
         }
         let description = resume.description.iter().map(|new| (DESCRIPTION.to_owned(), Some(new.encode())));
@@ -141,8 +142,8 @@ impl<'a> States<'a> {
         self.entries.iter().flatten().map(|entry| entry.state.lock().changed()).sum()
     }
 
-    /// Adds everything that has changed to the transaction of the engine. After an error, and if the commit fails,
-    /// the states cannot be used any more.
+    /// Sends the changed rows to their changelogs and the changed metadata to the progress topic, in the transaction of
+    /// the engine. After an error, and if the commit fails, the states cannot be used any more.
     pub(super) fn write(&mut self, engine: &mut Engine<'_>) -> StepResult {
         let store = &self.context.store;
         let mut changes = std::mem::take(&mut self.first_changes);
@@ -154,14 +155,14 @@ impl<'a> States<'a> {
             let (written, deleted) = match entry.meta {
                 Some(meta) => (meta.written, meta.deleted),
                 // A changelog that was stored without metadata can have rows and deletions anywhere.
-                None => Some(entry.changelog.try_log_end_offset()?)
-                    .filter(|end| *end > 0)
-                    .map(|end| (end - 1, 0))
-                    .unzip(),
+                None => {
+                    let end = entry.changelog.try_log_end_offset()?;
+                    if end > 0 { (Some(end - 1), Some(0)) } else { (None, None) }
+                }
             };
             let mut meta = StateMetadata {
                 clock,
-                top: state.top,
+                newest_row_time: state.newest_row_time,
                 sequence: state.sequence,
                 written,
                 deleted,
@@ -171,13 +172,14 @@ impl<'a> States<'a> {
             if let Some(outbox) = &mut engine.outbox
                 && state.changed() > 0
             {
-                entry.is_ahead = true;
+                entry.has_uncommitted_rows = true;
                 meta.written = Some(entry.changelog.try_log_end_offset()?);
                 let transaction = outbox.transaction()?;
                 let mut largest = 0;
                 let spec = &self.plan.topology.states[entry.id.0];
                 let is_encrypted = topic.config().get_encrypted();
                 state.take_changes(|key, row| {
+                    // An encrypted row that is computed from several subjects is not stored: see `compute_unstored`.
                     let row = if is_encrypted && spec.compute.is_some() { None } else { row };
                     let subject = if is_encrypted {
                         spec.record_key(key).filter(|subject| *subject != key)
@@ -221,20 +223,20 @@ impl<'a> States<'a> {
         Ok(())
     }
 
-    /// Tells the stores of the rows that these are committed.
-    pub(super) fn committed(&mut self) -> StepResult {
-        for entry in self.entries.iter_mut().flatten().filter(|entry| entry.is_ahead) {
+    /// Commits the state stores that have uncommitted rows, after the transaction with these rows has been committed.
+    pub(super) fn commit_stores(&mut self) -> StepResult {
+        for entry in self.entries.iter_mut().flatten().filter(|entry| entry.has_uncommitted_rows) {
             entry.state.lock().commit(entry.changelog.last_stable_offset()?)?;
-            entry.is_ahead = false;
+            entry.has_uncommitted_rows = false;
         }
         Ok(())
     }
 
-    /// Tells the stores that have uncommitted rows that they must not be used again.
+    /// Invalidates the state stores that have uncommitted rows, by committing the position 0.
     pub(super) fn abandon(&self) {
         for entry in self.entries.iter().flatten() {
             let mut state = entry.state.lock();
-            if entry.is_ahead || state.changed() > 0 {
+            if entry.has_uncommitted_rows || state.changed() > 0 {
                 // The application ends with the earlier error. A store that fails here has not committed the rows.
                 let _ = state.commit(0);
             }
@@ -242,7 +244,7 @@ impl<'a> States<'a> {
     }
 }
 
-/// Opens the store for the rows of one state in one task. There are `shares` of them.
+/// Opens the state store of one state in one task. `shares` is the number of such stores in the application.
 fn open_store(
     context: &AppContext,
     name: &str,
@@ -264,16 +266,17 @@ fn open_store(
 }
 
 impl RestoredState {
-    /// Returns `false` if the application is stopped meanwhile.
+    /// Replays the changelog into the state store, and sets the clock. It continues at the position of the store if
+    /// that is safe, and otherwise clears the store first. Returns `false` if the application is stopped meanwhile.
     fn restore(&mut self, context: &AppContext, plan: &Plan) -> StepResult<bool> {
         let layout = plan.topology.states[self.id.0].layout;
         let mut state = self.state.lock();
-        // A store that has missed the deletion of a row cannot catch up once a compaction may have removed it.
-        let after = self.meta.and_then(|meta| meta.deleted).unwrap_or(0);
+        // A store that has missed a tombstone cannot catch up once a compaction may have removed that tombstone.
+        let tombstones_from = self.meta.and_then(|meta| meta.deleted).unwrap_or(0);
         let end = self.changelog.last_stable_offset()?;
         let can_continue = |at: Offset| -> StepResult<bool> {
-            let is_checked = context.config.open_state.is_none();
-            Ok(at <= end && (after < at || is_checked && self.changelog.rewritten_to()? <= at))
+            let is_builtin = context.config.open_state.is_none();
+            Ok(at <= end && (tombstones_from < at || is_builtin && self.changelog.rewritten_to()? <= at))
         };
         let mut position = match state.position()? {
             Some(at) if can_continue(at)? => Some(at),
@@ -295,19 +298,19 @@ impl RestoredState {
                     state.restore(layout, record.key().unwrap_or_default(), record.value())?;
                 }
             }
-            // For the same reason the rows are read again if a compaction ran meanwhile.
+            // A compaction during the replay may have removed a tombstone too. In that case the replay begins again.
             let has_deletions = self.meta.is_none_or(|meta| meta.deleted.is_some());
-            let is_whole = match position.take() {
+            let is_complete = match position.take() {
                 Some(at) => can_continue(at)?,
                 None => !has_deletions || self.changelog.size_bytes() == size,
             };
-            if is_whole {
+            if is_complete {
                 break;
             }
         }
         self.clock = match self.meta {
             Some(meta) => {
-                state.top = meta.top;
+                state.newest_row_time = meta.newest_row_time;
                 state.sequence = meta.sequence;
                 meta.clock
             }

@@ -35,8 +35,8 @@ pub(super) fn is_used(topic: &Topic) -> Result<bool> {
     Ok(false)
 }
 
-/// Calls `visit` with the keys and timestamps of the last records at these offsets of a partition. It ends at a record
-/// that cannot be read.
+/// Calls `visit` with the key and the timestamp of each of the last [`RECENT_RECORDS`] records in a range of offsets. A
+/// read error ends the scan silently.
 pub(super) fn read_last_keys(
     topic: &Topic,
     number: i32,

@@ -5,8 +5,8 @@
 //! in that sequence. A unit begins when all units that send to it have finished, and sorts its messages. So each
 //! task gets the same messages in the same order with any number of threads.
 //!
-//! The messages of one input record follow each other in a unit. If one of them fails and the application goes on, the
-//! unit leaves out the rest and undoes their changes, and the engine drops their results.
+//! The messages of one input record follow each other in a unit. If one of them fails and the application skips the
+//! record, the unit drops the remaining ones and rolls back their changes, and the engine drops their results.
 
 use super::outbox;
 use super::routes::Routes;
@@ -15,8 +15,8 @@ use crate::stream::graph::TimerClock;
 use crate::stream::messages::{Message, Messages};
 use crate::stream::task::Task;
 
-/// The bytes of `Message::order`: the number of the input record, how many messages lie between it and this one,
-/// and for each of them and this one, its place among the messages with the same cause. All are big-endian.
+/// The format of `Message::order`, a sequence of big-endian numbers: the index of the input record, the depth of the
+/// message below it, and for each level its position among the messages with the same cause.
 pub(super) struct Order;
 
 impl Order {
@@ -60,12 +60,12 @@ pub(super) struct UnitTask {
     is_changed: bool,
 }
 
-/// Something that could not be processed.
+/// The failure of a record, a timer or a held-back result.
 pub(super) struct Failure {
     /// The number of the input record that has caused it.
     pub(super) input: usize,
-    /// Whether a timer or a held-back result has failed. The input record is then processed normally.
-    pub(super) is_of_timer: bool,
+    /// Whether a timer or a held-back result has failed. Such a failure does not fail the input record.
+    pub(super) is_detached: bool,
     pub(super) fault: Box<Fault>,
 }
 
@@ -75,7 +75,7 @@ pub(super) struct Unit {
     pub(super) tasks: Vec<UnitTask>,
     /// Messages from the input and from other units.
     pub(super) inbox: Messages,
-    /// Messages from tasks of this unit. They are made in their order.
+    /// Messages between the tasks of this unit. They are produced in their order, so they need no sorting.
     own: Messages,
     /// Messages for other units.
     pub(super) passed_on: Messages,
@@ -89,7 +89,7 @@ pub(super) struct Unit {
     /// The number of the input record that is being processed, and whether it has failed.
     input: usize,
     has_failed: bool,
-    /// The places of the tasks that would have to undo it.
+    /// The slots of the tasks that have processed messages of this input record, and have to commit it or roll it back.
     changed: Vec<usize>,
     /// The buffer for the key that chooses a task.
     key: Vec<u8>,
@@ -116,7 +116,8 @@ impl Unit {
         !self.inbox.is_empty() || !self.own.is_empty()
     }
 
-    /// Processes all messages, or those up to a failure that ends the application.
+    /// Processes the inbox and the messages that arise within the unit, merged by their order. Stops at a failure that
+    /// ends the application.
     pub(super) fn run(&mut self, routes: &Routes<'_>) {
         self.inbox.sort();
         let mut next = 0;
@@ -128,7 +129,7 @@ impl Unit {
             let Some(message) = (if is_own { own } else { other }) else { break };
             let input = Order::input(message.order);
             if input != self.input && !self.changed.is_empty() {
-                self.settle();
+                self.end_input_record();
                 continue;
             }
             self.input = input;
@@ -136,26 +137,26 @@ impl Unit {
             if !self.has_failed {
                 self.order.clear();
                 self.order.extend_from_slice(message.order);
-                let (slot, done) = process(&mut self.tasks, routes, &message);
-                self.finish(routes, slot, done);
+                let (slot, outcome) = process(&mut self.tasks, routes, &message);
+                self.finish(routes, slot, outcome);
             }
         }
-        self.settle();
+        self.end_input_record();
         self.inbox.clear();
         self.own.clear();
     }
 
-    /// Processes the only input record of a round without copying it, and the messages that it causes in this unit.
-    /// Returns whether the engine has anything to collect.
+    /// Processes the only input record of a round without copying it to the inbox, and then the messages that it causes
+    /// in this unit. Returns whether the engine has anything to collect.
     #[inline]
     pub(super) fn run_alone(&mut self, routes: &Routes<'_>, message: &Message<'_>) -> bool {
-        let (slot, done) = process(&mut self.tasks, routes, message);
+        let (slot, outcome) = process(&mut self.tasks, routes, message);
         self.input = 0;
         self.order.clear();
         self.order.extend(Order::of_input(0));
-        self.finish(routes, slot, done);
+        self.finish(routes, slot, outcome);
         if self.own.is_empty() {
-            self.settle()
+            self.end_input_record()
         } else {
             self.run(routes)
         }
@@ -164,24 +165,26 @@ impl Unit {
             || !(self.results.is_empty() && self.passed_on.is_empty() && self.failures.is_empty())
     }
 
-    /// Lets each task act without a record, as timers do. What they send is processed by [`Unit::run`].
+    /// Calls `act` for each task without an input record, for example to fire timers. The messages that this causes are
+    /// processed by the next [`Unit::run`].
     pub(super) fn act(&mut self, routes: &Routes<'_>, act: impl Fn(&mut Task) -> StepResult) {
         self.input = 0;
         for slot in 0..self.tasks.len() {
             let UnitTask { task, number, .. } = &mut self.tasks[slot];
-            let done = act(task).map_err(|fault| (true, fault));
+            let outcome = act(task).map_err(TaskFault::detached);
             self.order.clear();
             self.order.extend(Order::of_input(0).into_iter().chain(number.to_be_bytes()));
-            self.finish(routes, slot, done);
+            self.finish(routes, slot, outcome);
         }
-        self.settle();
+        self.end_input_record();
     }
 
-    /// Does what follows when a task has processed a message or has acted.
+    /// Handles the outcome of a task that has processed a message or has acted: records its failure, routes what it has
+    /// sent, and shares its stream time with the other tasks of its part.
     #[inline(always)]
-    fn finish(&mut self, routes: &Routes<'_>, slot: usize, done: Outcome) {
-        if let Err((is_of_timer, fault)) = done {
-            self.fail(is_of_timer, fault);
+    fn finish(&mut self, routes: &Routes<'_>, slot: usize, outcome: Outcome) {
+        if let Err(fault) = outcome {
+            self.fail(fault);
         }
         let UnitTask { task, part, .. } = &self.tasks[slot];
         let shares_time = !routes.plan.parts[*part].shared_clocks.is_empty();
@@ -193,22 +196,24 @@ impl Unit {
             && !self.has_failed
             && let Err(fault) = self.share_time(routes, slot)
         {
-            self.fail(true, fault);
+            self.fail(TaskFault::detached(fault));
         }
     }
 
     #[cold]
-    fn fail(&mut self, is_of_timer: bool, fault: Box<Fault>) {
-        self.has_failed |= !is_of_timer;
-        self.failures.push(Failure { input: self.input, is_of_timer, fault });
+    fn fail(&mut self, TaskFault { is_detached, fault }: TaskFault) {
+        self.has_failed |= !is_detached;
+        self.failures.push(Failure { input: self.input, is_detached, fault });
     }
 
-    /// Gives all tasks of a part the stream time that one of them has reached.
+    /// Advances all tasks of a part to the stream time that the task in `slot` has reached, and routes the results that
+    /// they emit.
     fn share_time(&mut self, routes: &Routes<'_>, slot: usize) -> StepResult {
         let UnitTask { task, part, .. } = &mut self.tasks[slot];
         task.closes_at.fill(i64::MIN);
         let slots = &routes.slots[*part];
         let clocks = &routes.plan.parts[*part].shared_clocks;
+        // All other tasks have the same time, so one of them is enough for the comparison.
         let (_, first) = slots[0];
         let (_, other) = if first == slot { slots[1] } else { slots[0] };
         // Results that one step emits can advance the time of a later step, in any task.
@@ -222,28 +227,32 @@ impl Unit {
             for (_, slot) in slots {
                 let task = &mut self.tasks[*slot].task;
                 if task.clock(*state).now < now {
-                    let done = routes.plan.topology.catch_up(task, *state, now);
+                    let emitted = routes.plan.topology.catch_up(task, *state, now);
                     self.route(routes, *slot);
-                    has_emitted |= done?;
+                    has_emitted |= emitted?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Ends the work on an input record: keeps its changes, or undoes them if it has failed.
+    /// Ends the current input record in all tasks that it has changed: commits it, or rolls it back if it has failed.
     #[inline]
-    fn settle(&mut self) {
-        let keep = !std::mem::take(&mut self.has_failed);
+    fn end_input_record(&mut self) {
+        let has_failed = std::mem::take(&mut self.has_failed);
         while let Some(slot) = self.changed.pop() {
             self.tasks[slot].is_changed = false;
-            if let Err(fault) = self.tasks[slot].task.settle(keep) {
-                self.fail(true, fault);
+            let task = &mut self.tasks[slot].task;
+            if !has_failed {
+                task.commit_record();
+            } else if let Err(fault) = task.roll_back_record() {
+                self.fail(TaskFault::detached(fault));
             }
         }
     }
 
-    /// Takes away what a task has sent and counted.
+    /// Drains the counts, the faults and the sent messages of a task. Each message gets its order and its partition,
+    /// and goes to `own` or `passed_on` if a task reads it, and to `results` if its topic is in the store.
     #[inline(always)]
     fn route(&mut self, routes: &Routes<'_>, slot: usize) {
         let UnitTask { task, partition: from, is_changed, .. } = &mut self.tasks[slot];
@@ -254,8 +263,8 @@ impl Unit {
                 *is_changed = true;
                 self.changed.push(slot);
             }
-            let failure = |fault| Failure { input: self.input, is_of_timer: true, fault: Box::new(fault) };
-            // They come first, because the last failure tells whether the application ends.
+            let failure = |fault| Failure { input: self.input, is_detached: true, fault: Box::new(fault) };
+            // These failures are inserted at the front, because `run` checks only the last one for being fatal.
             if !task.faults.is_empty() {
                 self.failures.splice(..0, task.faults.drain(..).map(failure));
             }
@@ -283,11 +292,11 @@ impl Unit {
             if topic.stored.is_some() {
                 self.results.push(&message);
                 if routes.skips
-                    && !message.is_of_timer
+                    && !message.is_detached
                     && let Some(error) = outbox::refusal(routes.plan, &message)
                 {
                     let fault = Box::new(Fault::Refused(error));
-                    self.failures.push(Failure { input: self.input, is_of_timer: false, fault });
+                    self.failures.push(Failure { input: self.input, is_detached: false, fault });
                     self.has_failed = true;
                 }
             }
@@ -297,19 +306,35 @@ impl Unit {
     }
 }
 
-/// The error has [`Failure::is_of_timer`] and the fault.
-type Outcome = Result<(), (bool, Box<Fault>)>;
+/// A fault of a task, before it is assigned to an input record.
+struct TaskFault {
+    /// See [`Failure::is_detached`].
+    is_detached: bool,
+    fault: Box<Fault>,
+}
 
-/// Passes a message to its task, and returns the place of the task.
+impl TaskFault {
+    /// Wraps a fault that does not fail the current input record.
+    fn detached(fault: Box<Fault>) -> Self {
+        TaskFault { is_detached: true, fault }
+    }
+}
+
+type Outcome = Result<(), TaskFault>;
+
+/// Passes a message to its task, and fires the stream-time timers that it makes due. Returns the slot of the task and
+/// the outcome.
 #[inline(always)]
 fn process(tasks: &mut [UnitTask], routes: &Routes<'_>, message: &Message<'_>) -> (usize, Outcome) {
     let (_, slot) = routes.reader(message.topic, message.partition);
     let task = &mut tasks[slot].task;
     let topology = &routes.plan.topology;
-    let done = topology.process(task, message).map_err(|fault| (message.is_of_timer, fault));
-    if message.is_of_timer {
+    let outcome = topology
+        .process(task, message)
+        .map_err(|fault| TaskFault { is_detached: message.is_detached, fault });
+    if message.is_detached {
         task.sent.detach_from(0);
     }
-    let fire = |()| topology.fire(task, TimerClock::Stream, message.time).map_err(|fault| (true, fault));
-    (slot, done.and_then(fire))
+    let fire = |()| topology.fire(task, TimerClock::Stream, message.time).map_err(TaskFault::detached);
+    (slot, outcome.and_then(fire))
 }

@@ -38,7 +38,8 @@ impl StateStore for Builtin {
     }
 
     fn commit(&mut self, position: Offset) -> Result<(), HandlerError> {
-        // With 0 the rows are given up. These stores never keep uncommitted rows together with a position.
+        // The position 0 invalidates the rows. These stores need no call for that, because they never keep uncommitted
+        // rows together with a position.
         if position == 0 { Ok(()) } else { Ok(self.0.commit(position)?) }
     }
 }

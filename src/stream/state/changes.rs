@@ -1,4 +1,4 @@
-//! The rows that have changed since the last commit, in front of the store that holds all rows.
+//! A write-back cache of the rows that have changed since the last commit, in front of the store that holds all rows.
 //!
 //! Most applications change the same rows again and again. A hash map finds these faster than a sorted store,
 //! and the store gets each row once for each commit. A scan needs the store, so it first writes the rows there
@@ -14,16 +14,16 @@ use crate::HandlerError;
 
 pub(super) struct Changes {
     store: RefCell<Box<dyn StateStore>>,
-    /// If nobody asks for the changes, they are written to the store at once.
+    /// Whether the changes are collected for a changelog. If not, they are written through to the store.
     is_logged: bool,
     /// In the order of their first change, so that an application does the same in each run of a test.
     rows: Vec<Row>,
-    /// The places in `rows`, by the hashes of the keys.
-    places: HashTable<usize>,
+    /// The indexes into `rows`, by the hashes of the keys.
+    indexes: HashTable<usize>,
     hasher: KeyHasher,
-    /// The place that was found last. Most steps write the row that they have just read.
+    /// The index that was found last. Most steps write the row that they have just read.
     last: Cell<usize>,
-    /// The places of the rows that the store lacks.
+    /// The indexes of the rows that are not written to the store yet.
     unwritten: RefCell<Vec<usize>>,
 }
 
@@ -79,7 +79,7 @@ impl Changes {
             store: RefCell::new(store),
             is_logged,
             rows: Vec::new(),
-            places: HashTable::new(),
+            indexes: HashTable::new(),
             hasher: KeyHasher::default(),
             last: Cell::new(0),
             unwritten: RefCell::default(),
@@ -96,26 +96,26 @@ impl Changes {
         self.rows.len()
     }
 
-    fn place(&self, hash: u64, key: &[u8]) -> Option<usize> {
-        self.places.find(hash, |place| self.rows[*place].key() == key).copied()
+    fn index_of(&self, hash: u64, key: &[u8]) -> Option<usize> {
+        self.indexes.find(hash, |index| self.rows[*index].key() == key).copied()
     }
 
     /// Appends the value of `key` to `value`. Returns `false` if there is no such row.
     pub(super) fn get(&self, key: &[u8], value: &mut Vec<u8>) -> Result<bool, HandlerError> {
-        let Some(place) = self.place(self.hasher.hash(key), key) else {
+        let Some(index) = self.index_of(self.hasher.hash(key), key) else {
             return self.store.borrow().get(key, value);
         };
-        self.last.set(place);
-        Ok(self.rows[place].value().map(|now| value.extend_from_slice(now)).is_some())
+        self.last.set(index);
+        Ok(self.rows[index].value().map(|now| value.extend_from_slice(now)).is_some())
     }
 
     /// Returns the index of a key in `rows`. If the key is missing, adds a row with capacity for `value_len` bytes.
-    fn place_or_add(&mut self, key: &[u8], value_len: usize) -> usize {
+    fn index_or_add(&mut self, key: &[u8], value_len: usize) -> usize {
         let hash = self.hasher.hash(key);
-        self.place(hash, key).unwrap_or_else(|| {
+        self.index_of(hash, key).unwrap_or_else(|| {
             let mut bytes = Vec::with_capacity(key.len() + value_len);
             bytes.extend_from_slice(key);
-            self.places.insert_unique(hash, self.rows.len(), |place| self.rows[*place].hash);
+            self.indexes.insert_unique(hash, self.rows.len(), |index| self.rows[*index].hash);
             self.rows.push(Row {
                 bytes,
                 key_len: key.len(),
@@ -133,13 +133,13 @@ impl Changes {
             return write(self.store(), key, value);
         }
         let is_last = self.rows.get(self.last.get()).is_some_and(|row| row.key() == key);
-        let place =
-            if is_last { self.last.get() } else { self.place_or_add(key, value.map_or(0, <[u8]>::len)) };
-        self.last.set(place);
-        let row = &mut self.rows[place];
+        let index =
+            if is_last { self.last.get() } else { self.index_or_add(key, value.map_or(0, <[u8]>::len)) };
+        self.last.set(index);
+        let row = &mut self.rows[index];
         row.set(value);
         if !row.is_unwritten.replace(true) {
-            self.unwritten.get_mut().push(place);
+            self.unwritten.get_mut().push(index);
         }
         Ok(())
     }
@@ -147,8 +147,8 @@ impl Changes {
     /// Writes or removes a row that is restored, or that can be derived from others. This is no change that
     /// [`take`](Changes::take) returns.
     pub(super) fn set_unlogged(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), HandlerError> {
-        if let Some(place) = self.place(self.hasher.hash(key), key) {
-            self.rows[place].set(value);
+        if let Some(index) = self.index_of(self.hasher.hash(key), key) {
+            self.rows[index].set(value);
         }
         write(self.store(), key, value)
     }
@@ -163,26 +163,27 @@ impl Changes {
         self.store.borrow().scan(from, visit)
     }
 
-    /// Gives the store all changes. After an error, the next call writes all of them again.
+    /// Writes the unwritten rows to the store. After an error, the next call writes all of them again.
     fn write_all(&self) -> Result<(), HandlerError> {
         let mut unwritten = self.unwritten.borrow_mut();
-        for row in unwritten.iter().map(|place| &self.rows[*place]) {
+        for row in unwritten.iter().map(|index| &self.rows[*index]) {
             write(&mut **self.store.borrow_mut(), row.key(), row.value())?;
         }
-        for place in unwritten.drain(..) {
-            self.rows[place].is_unwritten.set(false);
+        for index in unwritten.drain(..) {
+            self.rows[index].is_unwritten.set(false);
         }
         Ok(())
     }
 
-    /// Calls `visit` with each row that has changed since the last call. The store has all changes then.
+    /// Writes all changes to the store, and then drains them: calls `visit` with each row that has changed since the
+    /// last call.
     pub(super) fn take<E>(
         &mut self,
         mut visit: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), E>,
         fault: impl Fn(HandlerError) -> E,
     ) -> Result<(), E> {
         self.write_all().map_err(fault)?;
-        self.places.clear();
+        self.indexes.clear();
         for row in self.rows.drain(..) {
             visit(row.key(), row.value())?;
         }

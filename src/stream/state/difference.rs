@@ -8,7 +8,7 @@ use crate::stream::fault::StepResult;
 use crate::stream::serde::{Stored, bytes_of};
 
 pub(in crate::stream) struct RowChange {
-    /// The key in the table, and in the state.
+    /// The key as the table has it, and (`row`) as the state has it.
     pub(in crate::stream) key: Vec<u8>,
     pub(in crate::stream) row: Vec<u8>,
     /// The bytes of the row, with its timestamp.
@@ -38,8 +38,8 @@ impl RowChange {
 }
 
 impl LocalState {
-    /// Returns the changes after which this state has the values of `target`, in the order of their timestamps. Windows
-    /// that have expired there are left as they are.
+    /// Returns the changes that give this state the values of `target`, in the order of their timestamps. Windows that
+    /// have expired in `target` are left as they are.
     pub(in crate::stream) fn changes_to(
         &self,
         target: &LocalState,

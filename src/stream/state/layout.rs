@@ -10,7 +10,7 @@ pub(in crate::stream) enum Layout {
     Plain,
     /// The start of a window of this size, and the key.
     Windows { size: i64, retention: i64 },
-    /// The key and two times, and a second row with the times first.
+    /// The key and two times. Each row also has an entry in a time index, with the times first.
     Spans { of: SpansOf, retention: i64 },
 }
 
@@ -25,16 +25,16 @@ pub(in crate::stream) enum SpansOf {
     Records,
 }
 
-const TIME: usize = size_of::<i64>();
+const TIME_BYTES: usize = size_of::<i64>();
 /// The start and the end of a window, and whether it is a session: see `Windowed::store`.
-const WINDOW: usize = 2 * TIME + 1;
+const WINDOW_BYTES: usize = 2 * TIME_BYTES + 1;
 
 impl Layout {
     /// Returns the key in the state for a key of the table. `None` if that is not the key of a window.
     pub(in crate::stream) fn key_in_state(self, key: &[u8]) -> Option<Vec<u8>> {
         let window = |key: &[u8]| {
-            let (key, window) = key.split_at_checked(key.len().checked_sub(WINDOW)?)?;
-            let (start, end) = window[..2 * TIME].split_at(TIME);
+            let (key, window) = key.split_at_checked(key.len().checked_sub(WINDOW_BYTES)?)?;
+            let (start, end) = window[..2 * TIME_BYTES].split_at(TIME_BYTES);
             Some((key.to_owned(), start.to_owned(), end.to_owned()))
         };
         Some(match self {
@@ -47,14 +47,14 @@ impl Layout {
                 let (key, start, end) = window(key)?;
                 match of {
                     SpansOf::Sessions => [vec![BY_KEY], key, end, start].concat(),
-                    _ => [vec![BY_KEY], key, start, vec![0; TIME]].concat(),
+                    _ => [vec![BY_KEY], key, start, vec![0; TIME_BYTES]].concat(),
                 }
             }
         })
     }
 
-    /// Returns the key of the table for a key in the state, and the time by which the row expires. `None` for
-    /// rows that belong to another one.
+    /// Returns the key of the table for a key in the state, and the time by which the row expires. `None` for the
+    /// entries of the time index, and for the records of a join.
     pub(in crate::stream) fn key_of_table(self, key: &[u8]) -> Option<(Vec<u8>, i64)> {
         let windowed = |key: &[u8], start: i64, end: i64, session: bool| {
             [key, &start.to_be_bytes(), &end.to_be_bytes(), &[u8::from(session)]].concat()
@@ -82,8 +82,8 @@ impl Layout {
         })
     }
 
-    /// Returns what a state learns from the key of a restored row: the time by which it expires, the number of
-    /// its arrival, and the key of its second row. `None` if no row of this state has such a key.
+    /// Parses the key of a row. Returns the time by which it expires, its sequence number in a join of streams, and the
+    /// key of its entry in the time index. `None` if no row of this layout can have this key.
     pub(in crate::stream) fn times(self, key: &[u8]) -> Option<(i64, i64, Option<Vec<u8>>)> {
         match self {
             Layout::Plain => Some((UNKNOWN, 0, None)),
@@ -103,24 +103,25 @@ impl Layout {
     pub(in crate::stream) fn without_times(self, key: &[u8]) -> Option<&[u8]> {
         match self {
             Layout::Plain => Some(key),
-            Layout::Windows { .. } => key.get(TIME..),
+            Layout::Windows { .. } => key.get(TIME_BYTES..),
             Layout::Spans { .. } => Some(key.strip_prefix(&[BY_KEY])?.split_last_chunk::<TIMES>()?.0),
         }
     }
 
-    /// Returns the common beginning of the first range of rows whose keys, without their times, begin with `prefix`.
+    /// Returns the key prefix of the first range of rows whose keys, without their times, begin with `prefix`.
     pub(super) fn first_range(self, prefix: &[u8]) -> Vec<u8> {
         match self {
             Layout::Plain => prefix.to_owned(),
-            Layout::Windows { .. } => [&[0; TIME], prefix].concat(),
+            Layout::Windows { .. } => [&[0; TIME_BYTES], prefix].concat(),
             Layout::Spans { .. } => [&[BY_KEY], prefix].concat(),
         }
     }
 
-    /// Returns the next such range, given the first row after `range`. Windows have a range for each start.
+    /// Returns the key prefix of the range after `range`, given the first row after it. Only `Windows` has several
+    /// ranges, one for each start.
     pub(super) fn next_range(self, range: &[u8], row_after: &[u8]) -> Option<Vec<u8>> {
         let Layout::Windows { .. } = self else { return None };
-        let (start, prefix) = range.split_first_chunk::<TIME>()?;
+        let (start, prefix) = range.split_first_chunk::<TIME_BYTES>()?;
         let next_start = i64::from_be_bytes(*row_after.first_chunk()?).max(i64::from_be_bytes(*start) + 1);
         Some([&next_start.to_be_bytes(), prefix].concat())
     }

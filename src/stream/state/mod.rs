@@ -19,7 +19,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::clock::UNKNOWN;
-use super::fault::{Fault, Refusal, StepResult, Why};
+use super::fault::{Fault, FaultText, Refusal, StepResult};
 use super::ids::StateId;
 use super::serde::{Stored, bytes_of, store_row};
 use crate::{Error, HandlerError, Offset};
@@ -97,8 +97,8 @@ pub trait StateStore: Send {
         Ok(None)
     }
 
-    /// Called when everything that was written is committed. A store that keeps its rows on a disk makes them
-    /// durable here, together with `position`.
+    /// Called when everything that was written is committed. A store that keeps its rows on a disk makes them durable
+    /// here, together with `position`.
     ///
     /// The position 0 says that the rows must not be used again, for example after a commit has failed.
     ///
@@ -110,18 +110,20 @@ pub trait StateStore: Send {
     }
 }
 
+/// One state of one task: its rows, the changes since the last commit, and the undo log of the current record.
 pub(super) struct LocalState {
     name: Arc<str>,
     rows: Changes,
-    /// The greatest time of a row that was ever written. States with windows forget rows by this clock.
-    pub(super) top: i64,
-    /// The number of the last row of a stream that waits for partners.
+    /// The greatest time of a row that was ever written. In states with windows, rows expire relative to it.
+    pub(super) newest_row_time: i64,
+    /// The number of the last record that a join of streams has stored.
     pub(super) sequence: i64,
     /// The program's processor that has this state. It is created with the first record or call.
     pub(super) processor: Option<Box<dyn Any + Send>>,
+    /// Scratch buffers for the key and the value of the current row.
     key: Vec<u8>,
     value: Vec<u8>,
-    /// `None` if changes are never undone.
+    /// `None` if changes are never rolled back.
     undo: Option<Undo>,
 }
 
@@ -145,11 +147,21 @@ pub(super) trait StateLookup {
 }
 
 impl LocalState {
-    pub(super) fn new(name: &str, store: Box<dyn StateStore>, logged: bool) -> Self {
+    /// Creates a state that collects its changes for a changelog.
+    pub(super) fn logged(name: &str, store: Box<dyn StateStore>) -> Self {
+        LocalState::new(name, store, true)
+    }
+
+    /// Creates a state in memory that has no changelog.
+    pub(super) fn temporary(name: &str) -> Self {
+        LocalState::new(name, Builtin::in_memory(), false)
+    }
+
+    fn new(name: &str, store: Box<dyn StateStore>, logged: bool) -> Self {
         LocalState {
             name: name.into(),
             rows: Changes::new(store, logged),
-            top: UNKNOWN,
+            newest_row_time: UNKNOWN,
             sequence: 0,
             processor: None,
             key: Vec::new(),
@@ -158,36 +170,42 @@ impl LocalState {
         }
     }
 
-    /// From now on, [`LocalState::settle`] can undo changes.
-    pub(super) fn note_changes(&mut self) {
-        self.undo = Some(Undo::new((self.top, self.sequence)));
+    /// Starts an undo log, so that [`LocalState::roll_back_record`] can undo changes.
+    pub(super) fn start_undo_log(&mut self) {
+        self.undo = Some(Undo::new((self.newest_row_time, self.sequence)));
     }
 
-    /// Keeps the changes since the last call, or undoes them.
-    pub(super) fn settle(&mut self, keep: bool) -> StepResult {
-        let Some(undo) = &mut self.undo else { return Ok(()) };
-        if !keep {
-            (self.top, self.sequence) =
-                undo.apply(&mut self.rows).map_err(|error| fault(&self.name, &error))?;
+    /// Makes the changes since the last commit or rollback of a record final, by discarding the undo log.
+    pub(super) fn commit_record(&mut self) {
+        if let Some(undo) = &mut self.undo {
+            undo.clear((self.newest_row_time, self.sequence));
         }
-        undo.clear((self.top, self.sequence));
+    }
+
+    /// Rolls back the changes since the last commit or rollback of a record.
+    pub(super) fn roll_back_record(&mut self) -> StepResult {
+        let Some(undo) = &mut self.undo else { return Ok(()) };
+        (self.newest_row_time, self.sequence) =
+            undo.apply(&mut self.rows).map_err(|error| fault(&self.name, &error))?;
+        undo.clear((self.newest_row_time, self.sequence));
         Ok(())
     }
 
-    /// Returns the value and the timestamp of the row with this key, if it has not expired.
+    /// Returns the value and the timestamp of the row with this stored key.
     pub(super) fn read<V: Stored>(&mut self, key: &[u8]) -> StepResult<Option<(V, i64)>> {
         self.set_key(|out| out.extend(key));
         self.get()
     }
 
-    /// Calls `visit` with the keys of all rows, their values and their timestamps, until it returns `false`.
+    /// Calls `visit` with the key, the value and the timestamp of each row from the key `from` on, until it returns
+    /// `false`.
     pub(super) fn read_all<V: Stored>(
         &self,
         from: &[u8],
         mut visit: impl FnMut(&[u8], V, i64) -> StepResult<bool>,
     ) -> StepResult {
         self.scan_from(from, |key, value| {
-            // The second rows of a state with two times have no value.
+            // The entries of the time index of `Spans` come last, and have no value.
             if value.is_empty() {
                 return Ok(false);
             }
@@ -211,15 +229,16 @@ impl LocalState {
         self.rows.len()
     }
 
-    /// Adds or removes a row as the changelog has it.
+    /// Applies a record of the changelog: adds or removes the row and its entry in the time index, and advances
+    /// `newest_row_time` and `sequence`. This is not logged as a change.
     pub(super) fn restore(&mut self, layout: Layout, key: &[u8], value: Option<&[u8]>) -> StepResult {
-        let Some((top, number, second_row)) = layout.times(key) else {
+        let Some((newest_row_time, number, index_key)) = layout.times(key) else {
             return Err(self.fault(&"its changelog has a record that does not belong to it".into()));
         };
-        self.top = self.top.max(top);
+        self.newest_row_time = self.newest_row_time.max(newest_row_time);
         self.sequence = self.sequence.max(number);
         self.set_unlogged(key, value)?;
-        match second_row {
+        match index_key {
             Some(row) => self.set_unlogged(&row, value.map(|_| &[][..])),
             None => Ok(()),
         }
@@ -228,7 +247,7 @@ impl LocalState {
     /// Calls `visit` with the key and the bytes of each row that the changelog has.
     pub(super) fn for_each_row(&self, mut visit: impl FnMut(&[u8], &[u8])) -> StepResult {
         self.scan_from(&[], |key, row| {
-            // The second rows of a state with two times come last, and have no value.
+            // The entries of the time index of `Spans` come last, and have no value.
             if !row.is_empty() {
                 visit(key, row);
             }
@@ -236,7 +255,8 @@ impl LocalState {
         })
     }
 
-    /// Returns the rows that `is_wanted`, among those whose keys begin with `prefix` if their times are left out.
+    /// Returns the rows for whose keys `is_wanted` returns `true`. It only reads the rows whose keys, without the times
+    /// of the layout, begin with `prefix`.
     pub(super) fn find_rows(
         &self,
         layout: Layout,
@@ -260,38 +280,43 @@ impl LocalState {
         Ok(rows)
     }
 
-    /// Like [`LocalState::restore`], but as a change for the changelog. Returns whether there was such a row.
+    /// Like [`LocalState::restore`], but the change is logged for the changelog. Returns whether the row existed
+    /// before.
     pub(super) fn replace_row(&mut self, layout: Layout, key: &[u8], row: Option<&[u8]>) -> StepResult<bool> {
         self.value.clear();
-        let was_there = self.rows.get(key, &mut self.value).map_err(|error| self.fault(&error))?;
+        let existed = self.rows.get(key, &mut self.value).map_err(|error| self.fault(&error))?;
         self.restore(layout, key, row)?;
-        self.rows.set(key, row).map(|()| was_there).map_err(|error| self.fault(&error))
+        self.rows.set(key, row).map(|()| existed).map_err(|error| self.fault(&error))
     }
 
-    /// Moves the row of a plain table, if it exists, to the state of another task. A failed record does not undo it.
+    /// Moves the row of a plain table, if it exists, to the state of another task. The move is not rolled back if the
+    /// record fails.
     pub(super) fn move_row(&mut self, key: &[u8], to: &mut LocalState) -> StepResult {
         self.value.clear();
         if self.rows.get(key, &mut self.value).map_err(|error| self.fault(&error))? {
             to.replace_row(Layout::Plain, key, Some(&self.value))?;
             self.replace_row(Layout::Plain, key, None)?;
         }
-        self.settle(true).and_then(|()| to.settle(true))
+        self.commit_record();
+        to.commit_record();
+        Ok(())
     }
 
-    /// Learns from the rows how far time had advanced, if that was not stored. Returns the greatest timestamp.
+    /// Derives `newest_row_time` and `sequence` from the rows, for a state that was stored without metadata. Returns
+    /// the greatest timestamp of the rows.
     pub(super) fn adopt(&mut self, layout: Layout) -> StepResult<i64> {
-        let mut top = self.top;
+        let mut newest_row_time = self.newest_row_time;
         let mut sequence = self.sequence;
         let mut latest = UNKNOWN;
         self.scan_from(&[], |key, value| {
             if let (Some((first, number, _)), Ok((time, _))) = (layout.times(key), read_time(value)) {
-                top = top.max(first);
+                newest_row_time = newest_row_time.max(first);
                 sequence = sequence.max(number);
                 latest = latest.max(time);
             }
             Ok(true)
         })?;
-        self.top = top;
+        self.newest_row_time = newest_row_time;
         self.sequence = sequence;
         Ok(latest)
     }
@@ -301,12 +326,12 @@ impl LocalState {
         self.rows.store().clear().map_err(|error| self.fault(&error))
     }
 
-    /// The offset up to which the store has the changelog, if it keeps its rows by itself.
+    /// The offset of the changelog up to which the state store is current, if it persists its rows.
     pub(super) fn position(&mut self) -> StepResult<Option<Offset>> {
         self.rows.store().position().map_err(|error| self.fault(&error))
     }
 
-    /// Tells the store that all its rows are committed, and up to which offset the changelog has them.
+    /// Commits the state store, whose rows are those of the changelog up to the offset `position`.
     pub(super) fn commit(&mut self, position: Offset) -> StepResult {
         self.rows.store().commit(position).map_err(|error| self.fault(&error))
     }
@@ -314,16 +339,16 @@ impl LocalState {
     /// Rows up to this time have expired.
     #[inline]
     pub(super) fn expired(&self, retention: i64) -> i64 {
-        self.top - retention
+        self.newest_row_time - retention
     }
 
-    /// Returns `true` if the rows of the window with this start and end are gone.
+    /// Returns `true` if the rows of the window with this start and end have expired.
     pub(super) fn has_expired(&self, layout: Layout, (start, end): (i64, i64)) -> bool {
         let time = if matches!(layout, Layout::Spans { of: SpansOf::Sessions, .. }) { end } else { start };
         layout.retention().is_some_and(|retention| time <= self.expired(retention))
     }
 
-    /// Calls `write` with the empty buffer for a key.
+    /// Clears the key buffer, and lets `write` fill it.
     fn set_key(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         self.key.clear();
         write(&mut self.key);
@@ -372,6 +397,7 @@ impl LocalState {
         self.scan_from(&self.key, visit)
     }
 
+    /// Calls `visit` with the keys and values from the key `from` on, until it returns `false` or an error.
     fn scan_from(&self, from: &[u8], mut visit: impl FnMut(&[u8], &[u8]) -> StepResult<bool>) -> StepResult {
         let mut failed = Ok(());
         let scanned = self.rows.scan(from, &mut |key, value| {
@@ -398,29 +424,30 @@ impl LocalState {
     }
 }
 
-/// Whether a stored key is looked up under other bytes, so that its row is never found.
+/// Whether a stored key decodes to a key that is now encoded to other bytes, so that lookups never find its row.
 pub(super) fn is_respelled<K: Stored>(key: &[u8]) -> bool {
     let has_other_bytes = |loaded: K| bytes_of(&loaded).is_ok_and(|bytes| bytes != key);
     K::IS_CHECKED && catch_unwind(|| K::load(key).is_ok_and(has_other_bytes)).unwrap_or(false)
 }
 
-/// Whether these are the bytes of a row with these types. A key must also have the bytes under which it is looked up.
+/// Whether `key` and `row` can be decoded as `K` and `V`, and the key is still encoded to the same bytes.
 pub(super) fn is_row<K: Stored, V: Stored>(key: &[u8], row: &[u8]) -> bool {
     let reads = || K::load(key).is_ok() && read_time(row).and_then(|(_, value)| V::load(value)).is_ok();
     // The `decode` of a program may panic for the bytes of another type.
     catch_unwind(reads).unwrap_or(false) && !is_respelled::<K>(key)
 }
 
+/// Converts the error of a state store into a fault.
 #[cold]
 fn fault(state: &str, error: &HandlerError) -> Box<Fault> {
     Box::new(match error.cause::<Error>() {
-        // The application starts again, as it does when a topic has no space.
+        // A full disk restarts the application, as it does when a write to a topic finds no space.
         Some(full) if full.is_full() => Fault::Store(full.clone()),
-        _ => Fault::State { table: state.to_owned(), why: Why::of(None, error) },
+        _ => Fault::State { table: state.to_owned(), why: FaultText::of(None, error) },
     })
 }
 
-/// Writes a time with 7 bits a byte, since rows are small and each has one.
+/// Appends a timestamp as an unsigned varint, because rows are small and each has one.
 #[inline]
 fn write_time(time: i64, out: &mut Vec<u8>) {
     let mut rest = time as u64;
@@ -431,6 +458,7 @@ fn write_time(time: i64, out: &mut Vec<u8>) {
     out.push(rest as u8);
 }
 
+/// Splits the varint timestamp off the front of a row.
 #[inline]
 fn read_time(bytes: &[u8]) -> Result<(i64, &[u8]), HandlerError> {
     let mut time = 0_u64;

@@ -53,8 +53,8 @@ impl<K: Stored, V: Stored> Rows<K, V> {
         state.put(value.as_ref(), time)
     }
 
-    /// Removes all rows whose keys differ from this one at most in the last `length` bytes.
-    pub(in crate::stream) fn remove_similar(
+    /// Removes all rows whose encoded keys differ from that of `key` at most in the last `length` bytes.
+    pub(in crate::stream) fn remove_ignoring_suffix(
         &self,
         task: &impl StateLookup,
         key: &K,
@@ -62,12 +62,12 @@ impl<K: Stored, V: Stored> Rows<K, V> {
     ) -> StepResult {
         let state = &mut *task.state(self.state);
         state.store_key(|out| key.store(out))?;
-        let whole = state.key.len();
-        state.key.truncate(whole - length);
+        let key_len = state.key.len();
+        state.key.truncate(key_len - length);
         let mut similar = Vec::new();
         state.scan(|row, _| {
             let same_start = row.starts_with(&state.key);
-            if same_start && row.len() == whole {
+            if same_start && row.len() == key_len {
                 similar.push(row.to_owned());
             }
             Ok(same_start)
@@ -95,8 +95,9 @@ impl<K: Stored, V: Stored> Rows<K, V> {
         })
     }
 
-    /// Calls `visit` with the stored key, the key and the value of each row, in the order of the stored keys, until it
-    /// returns `false`. Only the stored key finds the row for certain, because the key may be encoded to other bytes.
+    /// Calls `visit` with the stored key, the decoded key and the value of each row, in the order of the stored keys,
+    /// until it returns `false`. Use the stored key to find the row again, because the decoded key may now be encoded
+    /// to other bytes.
     pub(in crate::stream) fn scan(
         &self,
         task: &impl StateLookup,

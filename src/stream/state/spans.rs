@@ -1,8 +1,8 @@
 //! Rows with a key and two times, which are found by key and time, and by time alone.
 //!
-//! Each row is stored twice: under the key with the value, and under the times without one. Sliding windows
-//! use the start and 0, sessions their end and their start, and joins of streams the timestamp of a record and
-//! the order of its arrival.
+//! Each row is stored twice: under the key with the value, and without a value in a *time index*, under the times.
+//! Sliding windows use the start and 0, sessions their end and their start, and joins of streams the timestamp of a
+//! record and the order of its arrival.
 
 use std::marker::PhantomData;
 
@@ -19,8 +19,9 @@ pub(in crate::stream) struct Span(pub(in crate::stream) i64, pub(in crate::strea
 pub(in crate::stream) struct Spans<K, V> {
     state: StateId,
     retention: i64,
-    /// Expired rows stay until all rows of such an interval have expired. Only [`Spans::between`] returns them.
-    removed_by: i64,
+    /// Expired rows are removed in intervals of this length, once all rows of an interval have expired. Until then only
+    /// [`Spans::between`] returns them.
+    removal_interval: i64,
     types: PhantomData<fn(K) -> V>,
 }
 
@@ -30,13 +31,13 @@ pub(super) const TIMES: usize = 2 * size_of::<i64>();
 
 impl<K: Stored, V: Stored> Spans<K, V> {
     pub(in crate::stream) fn new(state: StateId, retention: i64) -> Self {
-        Spans { state, retention, removed_by: 1, types: PhantomData }
+        Spans { state, retention, removal_interval: 1, types: PhantomData }
     }
 
     /// Keeps expired rows for as long as Kafka's segments do.
     pub(in crate::stream) fn in_segments(mut self) -> Self {
         const SEGMENT_MIN: i64 = 60_000;
-        self.removed_by = (self.retention / 2).max(SEGMENT_MIN);
+        self.removal_interval = (self.retention / 2).max(SEGMENT_MIN);
         self
     }
 
@@ -54,6 +55,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         state.get()
     }
 
+    /// Writes or removes a row and its entry in the time index. If it is the newest row, removes those that expire.
     pub(in crate::stream) fn put(
         &self,
         task: &impl StateLookup,
@@ -68,15 +70,16 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         let row = std::mem::take(&mut state.key);
         state.set_unlogged(&row, value.map(|_| &[][..]))?;
         state.key = row;
-        if span.0 > state.top {
-            state.top = span.0;
+        if span.0 > state.newest_row_time {
+            state.newest_row_time = span.0;
             self.expire(state)?;
         }
         Ok(())
     }
 
-    /// Replaces the value of a row that exists. With `None` the row is hidden, and the caller is going to replace or
-    /// remove it. This is faster than [`Spans::put`], because the second row stays. That alone is never returned.
+    /// Replaces the value of a row that exists, and leaves the time index alone, which makes it faster than
+    /// [`Spans::put`]. With `None` the row is hidden, and the caller has to replace or remove it afterwards. Reads skip
+    /// an index entry without a row.
     pub(in crate::stream) fn replace(
         &self,
         task: &impl StateLookup,
@@ -95,19 +98,19 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         task.former_time(self.state).unwrap_or(UNKNOWN)
     }
 
-    /// Returns the first time of the rows that would not have expired in that task.
+    /// Returns the earliest time of a row that would not have expired in the former task of the current record's key.
     pub(in crate::stream) fn kept_by_former_task(&self, task: &impl StateLookup) -> i64 {
         (self.former_time(task) - self.retention + 1).max(0)
     }
 
-    /// Returns the fault that writing this value would have.
+    /// Checks that `value` can be stored, without writing it.
     pub(in crate::stream) fn check(&self, task: &impl StateLookup, value: &V) -> StepResult {
         let buffer = &mut task.state(self.state).value;
         buffer.clear();
         Ok(store_row(value, buffer)?)
     }
 
-    /// Returns the smallest first time of a row from this one on.
+    /// Returns the smallest first time of a row that is at least `first`.
     pub(in crate::stream) fn first_from(
         &self,
         task: &impl StateLookup,
@@ -140,7 +143,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         Ok(number)
     }
 
-    /// Returns the rows of a key whose first time is one of these, in ascending order.
+    /// Returns the unexpired rows of a key whose first time is in `first..=last`, in ascending order.
     pub(in crate::stream) fn of_key(
         &self,
         task: &impl StateLookup,
@@ -151,7 +154,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         let state = &mut *task.state(self.state);
         let first = first.max(state.expired(self.retention) + 1).max(0);
         // Without the newest time as a limit, the scan would go through the rows of longer keys too.
-        let last = last.min(state.top);
+        let last = last.min(state.newest_row_time);
         let mut rows = Vec::new();
         if first > last {
             return Ok(rows);
@@ -173,7 +176,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         Ok(rows)
     }
 
-    /// Returns the rows whose first time is one of these, by their times and then by their keys. With
+    /// Returns the rows whose first time is in `first..=last`, by their times and then by their keys. With
     /// [`Spans::in_segments`], this includes rows that have expired but were not removed yet.
     pub(in crate::stream) fn between(
         &self,
@@ -182,13 +185,13 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         last: i64,
     ) -> StepResult<Vec<(Span, K, V, i64)>> {
         let state = &mut *task.state(self.state);
-        let visible = if self.removed_by == 1 { state.expired(self.retention) + 1 } else { 0 };
-        let found = times(state, first.max(visible).max(0), last)?;
+        let visible = if self.removal_interval == 1 { state.expired(self.retention) + 1 } else { 0 };
+        let found = index_keys(state, first.max(visible).max(0), last)?;
         let mut rows = Vec::with_capacity(found.len());
         for row in found {
             let span = span(&row[1..]);
             let key: K = state.key_of(&row[1 + TIMES..])?;
-            // The key may not be encoded to the same bytes again.
+            // The row is looked up by the stored bytes, because the decoded key may now be encoded to other ones.
             let (times, stored_key) = row[1..].split_at(TIMES);
             state.set_key(|out| out.extend([&[BY_KEY], stored_key, times].into_iter().flatten()));
             if let Some((value, time)) = state.get()? {
@@ -198,12 +201,14 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         Ok(rows)
     }
 
+    /// Removes the expired rows and their entries in the time index, in whole removal intervals.
     fn expire(&self, state: &mut LocalState) -> StepResult {
-        let last = state.expired(self.retention).div_euclid(self.removed_by) * self.removed_by - 1;
+        let last =
+            state.expired(self.retention).div_euclid(self.removal_interval) * self.removal_interval - 1;
         if last < 0 {
             return Ok(());
         }
-        for row in times(state, 0, last)? {
+        for row in index_keys(state, 0, last)? {
             let (times, key) = row[1..].split_at(TIMES);
             state.remove(&[&[BY_KEY], key, times].concat())?;
             state.set_unlogged(&row, None)?;
@@ -212,8 +217,8 @@ impl<K: Stored, V: Stored> Spans<K, V> {
     }
 }
 
-/// The rows without values whose first time is one of these.
-fn times(state: &mut LocalState, first: i64, last: i64) -> StepResult<Vec<Vec<u8>>> {
+/// Returns the keys of the time index whose first time is in `first..=last`.
+fn index_keys(state: &mut LocalState, first: i64, last: i64) -> StepResult<Vec<Vec<u8>>> {
     let mut rows = Vec::new();
     seek_time(state, first);
     state.scan(|row, _| {
@@ -226,7 +231,7 @@ fn times(state: &mut LocalState, first: i64, last: i64) -> StepResult<Vec<Vec<u8
     Ok(rows)
 }
 
-/// Makes the next scan begin at the rows without values that have this first time.
+/// Makes the next scan begin in the time index at the time `first`.
 fn seek_time(state: &mut LocalState, first: i64) {
     state.set_key(|out| {
         out.push(BY_TIME);

@@ -1,4 +1,5 @@
-//! The rows of a state as they were before the current record, so that a record that fails leaves no change.
+//! The undo log of a state: its rows as they were before the current record, so that a failed record can be rolled
+//! back.
 
 use std::ops::Range;
 
@@ -6,7 +7,7 @@ use super::changes::Changes;
 use crate::HandlerError;
 
 pub(super) struct Undo {
-    /// `top` and `sequence` of the state.
+    /// `newest_row_time` and `sequence` of the state.
     counters: (i64, i64),
     bytes: Vec<u8>,
     /// One for each write, in their order.
@@ -41,7 +42,8 @@ impl Undo {
     }
 }
 
-/// Writes or removes a row, after `undo` has got the old one. `is_logged` tells whether the changelog needs the row.
+/// Writes or removes a row, after saving its old value in `undo`. `is_logged` says whether the change goes to the
+/// changelog.
 #[inline]
 pub(super) fn set(
     undo: &mut Option<Undo>,
@@ -54,8 +56,8 @@ pub(super) fn set(
         let start = undo.bytes.len();
         let end = undo.bytes.len() + key.len();
         undo.bytes.extend_from_slice(key);
-        let was_there = rows.get(key, &mut undo.bytes)?;
-        let value = if was_there { Some(end..undo.bytes.len()) } else { None };
+        let existed = rows.get(key, &mut undo.bytes)?;
+        let value = existed.then_some(end..undo.bytes.len());
         undo.rows.push(OldRow { key: start..end, value, is_logged });
     }
     if is_logged { rows.set(key, value) } else { rows.set_unlogged(key, value) }

@@ -11,12 +11,12 @@ use crate::stream::serde::Stored;
 
 pub(in crate::stream) struct WindowRows<K, V> {
     state: StateId,
-    /// Rows are visible as long as their window starts later than this before the newest one.
+    /// A row expires when the newest window starts at least this long after its own.
     retention: i64,
     types: PhantomData<fn(K) -> V>,
 }
 
-const TIME: usize = size_of::<i64>();
+const TIME_BYTES: usize = size_of::<i64>();
 
 impl<K: Stored, V: Stored> WindowRows<K, V> {
     pub(in crate::stream) fn new(state: StateId, retention: i64) -> Self {
@@ -37,11 +37,12 @@ impl<K: Stored, V: Stored> WindowRows<K, V> {
         state.get()
     }
 
-    /// Whether the rows of the window with this start are gone.
+    /// Whether the rows of the window with this start have expired.
     pub(in crate::stream) fn has_expired(&self, task: &impl StateLookup, start: i64) -> bool {
         start <= task.state(self.state).expired(self.retention)
     }
 
+    /// Writes or removes a row. If its window is the newest, removes the rows that expire.
     pub(in crate::stream) fn put(
         &self,
         task: &impl StateLookup,
@@ -53,15 +54,15 @@ impl<K: Stored, V: Stored> WindowRows<K, V> {
         let state = &mut *task.state(self.state);
         set_key(state, key, start)?;
         state.put(value.as_ref(), time)?;
-        if start > state.top {
-            state.top = start;
+        if start > state.newest_row_time {
+            state.newest_row_time = start;
             expire(state, self.retention)?;
         }
         Ok(())
     }
 
-    /// Returns the rows whose windows start at one of these times, by start and key: the start, the key, the
-    /// value and the timestamp.
+    /// Returns the unexpired rows whose windows start in `first..=last`, sorted by start and key. Each has the start,
+    /// the key, the value and the timestamp.
     pub(in crate::stream) fn between(
         &self,
         task: &impl StateLookup,
@@ -93,11 +94,12 @@ fn set_key<K: Stored>(state: &mut LocalState, key: &K, start: i64) -> StepResult
 }
 
 fn split(key: &[u8]) -> (i64, &[u8]) {
-    let (start, key) = key.split_first_chunk::<TIME>().expect("each row begins with the start of its window");
+    let (start, key) =
+        key.split_first_chunk::<TIME_BYTES>().expect("each row begins with the start of its window");
     (i64::from_be_bytes(*start), key)
 }
 
-/// Removes the rows that are no longer visible.
+/// Removes the expired rows.
 fn expire(state: &mut LocalState, retention: i64) -> StepResult {
     let last = state.expired(retention);
     if last < 0 {

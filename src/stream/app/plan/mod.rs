@@ -18,7 +18,7 @@ use crate::topic::partitioner::partition_of;
 use crate::{ErrorKind, Result, Store, TimestampType, Topic};
 use placement::{count_partitions, place, stored_states};
 
-/// The steps that run together, and what they use. There is a task for each of its `partitions`.
+/// A part of the topology: steps that run together, with their inputs and states. It has `partitions` tasks.
 pub(super) struct SubTopology {
     pub(super) steps: Vec<StepId>,
     pub(super) inputs: Vec<TopicId>,
@@ -26,20 +26,21 @@ pub(super) struct SubTopology {
     /// The states whose stream time several tasks share, in the order of their steps.
     pub(super) shared_clocks: Vec<StateId>,
     pub(super) partitions: u32,
-    /// That of all states that are neither `shared` nor `processors`.
+    /// The placement of all states that are in neither `shared` nor `processors`.
     placement: Placement,
     /// The states of the processors that were planned for each task, and their placement unless they become `shared`.
     pub(super) processors: Vec<StateId>,
     processor_placement: Placement,
     /// The states of the processors that all tasks share.
     pub(super) shared: Vec<StateId>,
-    /// The stored states whose rows were placed in another way.
+    /// The stored states whose rows were placed in another way, and have to be moved.
     pub(super) moved: Vec<StateId>,
     /// Whether it has an aggregation in windows, and so all windows of a key in one task.
     pub(super) has_windows: bool,
     /// Whether a key stays in the task that has its rows, which need not be that of its hash.
     pub(super) follows_partitions: bool,
-    /// It does, but an earlier version has put its rows into the tasks of their hashes, whatever their partitions were.
+    /// Whether the part follows partitions, but an earlier version of this crate has put its rows into the tasks of
+    /// their hashes. The partitions of the keys are then learned from recent records.
     pub(super) learns_partitions: bool,
 }
 
@@ -54,12 +55,12 @@ impl SubTopology {
         }
     }
 
-    /// Whether the key of a table's row tells which task gets its records.
+    /// Whether the task of a stored row can be computed from its key, so that the row can be moved there.
     pub(super) fn can_move(&self) -> bool {
         matches!(self.placement, Placement::Hash(1, _) | Placement::Hash(_, Spelling::State))
     }
 
-    /// How many of the tasks use a state of their own.
+    /// The number of tasks that have their own instance of a state.
     pub(super) fn tasks_with(&self, state: StateId) -> u32 {
         match self.placement_of(state) {
             Placement::Partition => self.partitions,
@@ -78,25 +79,26 @@ pub(super) struct PlannedTopic {
     pub(super) reader: Option<usize>,
     /// The number of tasks of that part, if it gets its records by key.
     pub(super) tasks: Option<u32>,
-    /// How many of these have processors, if a record can need those of another task.
+    /// How many of these tasks have processors, if a record can need the processors of another task.
     processor_tasks: Option<u32>,
-    /// Whether the records that the application sends there are passed to that part in memory.
+    /// Whether the records that the application sends to this topic are passed to its reader in memory.
     pub(super) is_passed_on: bool,
-    /// Its keys are windows, and meet those of an aggregation in that part. An aggregation has all windows of a key in
-    /// one task, so the times do not count for the partition.
+    /// Whether its keys are windows that meet those of an aggregation in the reading part. An aggregation has all
+    /// windows of a key in one task, so the times of a window are not hashed.
     pub(super) meets_windows: bool,
-    /// How its keys become the bytes that choose the task, if they can be spelled in other ways.
+    /// The function that normalizes its keys before they are hashed, if they can be encoded in several ways.
     respell: Option<(Respell, Option<Encode>)>,
     /// Whether its records go to the task that has rows of their key.
     pub(super) follows_rows: bool,
-    /// Whether the other records go to the task of their partition.
+    /// Whether a record whose key has no rows yet goes to the task of its partition.
     pub(super) has_own_tasks: bool,
     /// Whether its records can make rows that depend on the stream time of their task, and so have to stay there.
     pub(super) is_timed: bool,
 }
 
 impl PlannedTopic {
-    /// Returns the bytes of a key that choose its task.
+    /// Returns the bytes of a key that choose its task: the normalized key, without the times of a window if
+    /// `meets_windows` is set. `buffer` holds the normalized key.
     #[inline]
     pub(super) fn task_key<'k>(&self, key: Option<&'k [u8]>, buffer: &'k mut Vec<u8>) -> Option<&'k [u8]> {
         let mut key = key?;
@@ -133,13 +135,14 @@ impl PlannedTopic {
         self.tasks.map_or(partition, |tasks| choose(task_key, partition, tasks))
     }
 
-    /// The task with the processors for such a record. `None` if that is always the task of the record.
+    /// The task that has the processors for a record with this key. `None` if that is always the task of the record.
     #[inline]
     pub(super) fn processors_of(&self, task_key: Option<&[u8]>, partition: i32) -> Option<i32> {
         self.processor_tasks.map(|tasks| choose(task_key, partition, tasks))
     }
 }
 
+/// Chooses one of `count` partitions or tasks by the hash of `key`. Without a key it takes `keyless`, modulo `count`.
 #[inline]
 fn choose(key: Option<&[u8]>, keyless: i32, count: u32) -> i32 {
     let chosen = match key {
@@ -159,8 +162,9 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Checks the topics of the user. This changes nothing in the store. `split` are the states that were found to have
-    /// the same row in two tasks.
+    /// Plans the tasks of a topology for the current topics. Fails if a topic of the user is missing, and changes
+    /// nothing in the store. `stored` describes the stored states, and `split` are those that were found to have a row
+    /// with the same key in two tasks.
     pub(super) fn new(
         topology: &Topology,
         stored: Option<&Description>,
@@ -173,7 +177,7 @@ impl Plan {
             return Err(ErrorKind::InvalidTopology { app: topology.name.clone(), why }.into());
         }
         let mut parts: Vec<SubTopology> =
-            topology.parts().into_iter().map(|steps| part(topology, steps)).collect();
+            topology.parts().into_iter().map(|steps| new_part(topology, steps)).collect();
         let mut topics = Vec::new();
         for (id, topic) in topology.topics.iter().enumerate() {
             let id = TopicId(id);
@@ -211,7 +215,7 @@ impl Plan {
     /// Returns a task of a part. `state` returns each of its states.
     pub(super) fn new_task(&self, part: usize, mut state: impl FnMut(StateId) -> SharedState) -> Task {
         let ids = (0..self.topology.states.len()).map(StateId);
-        let states = ids.map(|id| if self.parts[part].states.contains(&id) { Some(state(id)) } else { None });
+        let states = ids.map(|id| self.parts[part].states.contains(&id).then(|| state(id)));
         Task::new(self.topology.memories, states.collect())
     }
 
@@ -230,8 +234,8 @@ impl Plan {
         read.filter_map(|(id, topic)| Some((TopicId(id), topic.stored.as_ref()?)))
     }
 
-    /// The place of each topic among records with the same timestamp. A table gets its records before a stream that is
-    /// joined with it.
+    /// Returns the rank of each topic among records with the same timestamp, the lowest first. A table gets its records
+    /// before a stream that is joined with it.
     pub(super) fn precedence(&self) -> Vec<usize> {
         let topology = &self.topology;
         let sources =
@@ -243,12 +247,12 @@ impl Plan {
             let all = tables.iter().flat_map(|table| streams.iter().map(move |stream| (*table, *stream)));
             pairs.extend(all.filter(|(table, stream)| !(streams.contains(table) && tables.contains(stream))));
         }
-        // The results of one join can be the table of the next one.
-        let mut places = vec![0; self.topics.len()];
+        // The results of one join can be the table of the next one, so the ranks are propagated once for each topic.
+        let mut ranks = vec![0; self.topics.len()];
         for (table, stream) in (0..self.topics.len()).flat_map(|_| &pairs) {
-            places[stream.0] = places[stream.0].max(places[table.0] + 1);
+            ranks[stream.0] = ranks[stream.0].max(ranks[table.0] + 1);
         }
-        places
+        ranks
     }
 
     /// The part that has this state.
@@ -257,7 +261,8 @@ impl Plan {
     }
 }
 
-fn part(topology: &Graph, steps: Vec<StepId>) -> SubTopology {
+/// Creates the plan of a part, without a placement yet.
+fn new_part(topology: &Graph, steps: Vec<StepId>) -> SubTopology {
     let states = topology.states.iter().enumerate();
     let states: Vec<StateId> =
         states.filter(|(_, state)| steps.contains(&state.step)).map(|(id, _)| StateId(id)).collect();
@@ -278,8 +283,8 @@ fn part(topology: &Graph, steps: Vec<StepId>) -> SubTopology {
     }
 }
 
-/// Records have to go through the store if they can come back to the same topic, because that may never end, and if
-/// the topic gives them other timestamps.
+/// Whether the application can pass its own records for a topic on in memory. They have to go through the store if they
+/// can come back to the same topic, because that may never end, and if the topic gives them other timestamps.
 fn can_pass_on(topology: &Graph, topic: TopicId, stored: Option<&Topic>) -> bool {
     let Some(stored) = stored else { return true };
     let is_loop = |sink| topology.sources_of(&topology.upstream(sink, |_| true)).contains(&topic);

@@ -7,8 +7,8 @@
 //! - Records whose key has changed cannot be sent to another task before a processor, because their types need not have
 //!   an encoding. Instead all tasks share that processor.
 //!
-//! Stored rows that were placed in another way are moved (`moves`). The rows of a processor do not tell to which keys
-//! they belong. So they keep their placement, or else they are all moved to a shared processor.
+//! Stored rows that were placed in another way are moved (`moves`). The rows of a processor do not say to which record
+//! keys they belong. So they keep their placement, or else they are all moved to a shared processor.
 
 use std::any::TypeId;
 
@@ -34,6 +34,8 @@ pub(super) struct StoredState {
     had_windows: bool,
 }
 
+/// Returns the states of a part that an earlier run has stored: those in `description`, or without a description those
+/// whose changelog has records.
 pub(super) fn stored_states(
     topology: &Graph,
     part: &SubTopology,
@@ -82,6 +84,7 @@ pub(super) fn place(
             && (topology.states[id.0].has_new_keys || was_shared(*id))
             && !split.contains(id)
     };
+    // `own` are the states that each task has for itself, and `keyed` the steps that need all records of a key.
     let own: Vec<StateId>;
     (part.shared, own) = part.states.iter().copied().partition(is_shared);
     part.processors = own.iter().copied().filter(|id| topology.is_of_processor(*id)).collect();
@@ -89,14 +92,16 @@ pub(super) fn place(
     let keyed = Vec::from_iter(own.iter().map(|id| topology.states[id.0].step).chain(joins));
     let own_stored = || stored.iter().filter(|old| own.contains(&old.id));
 
-    let most = part.inputs.iter().map(|topic| topics[topic.0].partitions).max().unwrap_or(0);
+    let max_partitions = part.inputs.iter().map(|topic| topics[topic.0].partitions).max().unwrap_or(0);
     let stored_tasks = stored.iter().filter_map(|old| old.tasks).max();
-    let stays_by_partition = stored_tasks == Some(most)
+    // States that were stored by partition stay so while the number of partitions is the same and no key is split.
+    let stays_by_partition = stored_tasks == Some(max_partitions)
         && own_stored().any(|old| old.placement == Placement::Partition)
-        && own_stored()
-            .all(|old| !old.has_rows || (old.placement, old.tasks) == (Placement::Partition, Some(most)))
+        && own_stored().all(|old| {
+            !old.has_rows || (old.placement, old.tasks) == (Placement::Partition, Some(max_partitions))
+        })
         && !keyed.iter().any(|step| splits_keys(topology, topics, *step));
-    part.partitions = most;
+    part.partitions = max_partitions;
     if !part.states.is_empty() && !stays_by_partition {
         place_by_key(topology, part, topics, (&own, &keyed), stored_tasks, stored);
     }
@@ -104,6 +109,7 @@ pub(super) fn place(
     let has_spellings =
         topology.source_keys.iter().any(|(step, key)| key.respell.is_some() && part.steps.contains(step));
 
+    // Compare each stored state with its new placement: its rows are in place, have to be moved, or cannot be.
     let mut misplaced = Vec::new();
     for old in stored {
         let step = topology.states[old.id.0].step;
@@ -138,6 +144,9 @@ pub(super) fn place(
     misplaced
 }
 
+/// Plans a part whose records go to their tasks by key: chooses the encoding that is hashed, the number of tasks, and
+/// whether keys follow their partitions.
+///
 /// `own` are the states that each task has for itself, and `keyed` the steps that need all records of a key.
 fn place_by_key(
     topology: &Graph,
@@ -148,8 +157,10 @@ fn place_by_key(
     stored: &[StoredState],
 ) {
     let processors = || stored.iter().filter(|old| part.processors.contains(&old.id));
+    // The rows of a processor cannot be moved by key, so a processor with rows fixes the number of tasks and the
+    // encoding.
     let fixed = processors().filter(|old| old.has_rows).find_map(|old| old.placement.hash());
-    // A processor without rows keeps its fields while its input grows.
+    // A processor without rows keeps its tasks too, so that its fields survive a growth of its input.
     let earlier = fixed.or_else(|| processors().find_map(|old| old.placement.hash()));
     let before = Vec::from_iter(keyed.iter().flat_map(|step| topology.upstream(*step, |_| false)));
     let keys = topology
@@ -169,7 +180,7 @@ fn place_by_key(
         state.map(|state| state.key_type.encode)
     };
 
-    // The bytes of equal keys can differ in these cases, so only one task can have all records of a key.
+    // Equal keys can have different bytes in the following cases, so only a single task gets all records of a key.
     let mut needs_one_task = keyed.iter().any(|step| ignores_keys(topology, *step));
     for &(topic, key) in &keys {
         let meets_others = |step: &StepId| {
@@ -210,20 +221,20 @@ fn place_by_key(
     part.partitions = tasks.max(stored_tasks.unwrap_or(1));
     let mut timed = timed_inputs(topology, own);
     timed.extend(keys.iter().filter(|(_, key)| key.is_window).map(|(topic, _)| *topic));
-    // One partition has no other that could be ahead of it, so its keys can use all tasks.
+    // With one partition, no other one can be ahead in time, so its keys are spread over all tasks by hash.
     let most_timed = timed.iter().map(|topic| topics[topic.0].partitions).max().filter(|most| *most > 1);
     for id in &part.inputs {
         let topic = &mut topics[id.0];
         topic.tasks = Some(tasks);
-        topic.processor_tasks = if lends && tasks > 1 { Some(hashed_tasks) } else { None };
+        topic.processor_tasks = (lends && tasks > 1).then_some(hashed_tasks);
         topic.follows_rows = part.follows_partitions && tasks > 1 && read.contains(id);
         topic.is_timed = timed.contains(id);
         topic.has_own_tasks = topic.follows_rows && Some(topic.partitions) == most_timed;
     }
 }
 
-/// Whether all that reaches the processors of a part belongs to the key of the current input record. Results that were
-/// held back, and records from other tasks, can have any key.
+/// Whether every record that reaches the processors of a part belongs to the key of the current input record. Results
+/// that were held back, and records from other tasks, can have any key.
 fn can_lend_processors(topology: &Graph, part: &SubTopology, topics: &[PlannedTopic]) -> bool {
     let steps = part.processors.iter().map(|id| topology.states[id.0].step);
     let before = Vec::from_iter(steps.flat_map(|step| topology.upstream(step, |_| false)));
@@ -231,19 +242,19 @@ fn can_lend_processors(topology: &Graph, part: &SubTopology, topics: &[PlannedTo
         && !topology.states.iter().any(|state| state.shares_time && before.contains(&state.step))
 }
 
-/// The topics whose records can change those of these states that are no plain tables.
+/// Returns the topics whose records can change one of `states` that is not a plain table.
 fn timed_inputs(topology: &Graph, states: &[StateId]) -> Vec<TopicId> {
     let timed = states.iter().map(|id| &topology.states[id.0]).filter(|state| !state.is_plain());
     let mut seen = Vec::new();
-    let mut open = Vec::from_iter(timed.map(|state| state.step));
-    while let Some(step) = open.pop() {
+    let mut to_visit = Vec::from_iter(timed.map(|state| state.step));
+    while let Some(step) = to_visit.pop() {
         if !seen.contains(&step) {
             seen.push(step);
-            let after = &topology.steps[step.0].after;
-            match after[..] {
+            let parents = &topology.steps[step.0].parents;
+            match parents[..] {
                 // A change of the table causes no result of its join with a stream.
-                [stream, table] if topology.lookups.contains(&(table, stream)) => open.push(stream),
-                _ => open.extend(after),
+                [stream, table] if topology.lookups.contains(&(table, stream)) => to_visit.push(stream),
+                _ => to_visit.extend(parents),
             }
         }
     }
