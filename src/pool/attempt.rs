@@ -1,4 +1,4 @@
-//! Tells a handler how often its record was tried.
+//! The number of the current attempt, which a handler can query.
 
 use std::cell::Cell;
 

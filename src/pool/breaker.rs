@@ -1,10 +1,10 @@
 //! The circuit breaker: it pauses all attempts when every attempt fails.
 //!
 //! Invariants:
-//! - While the breaker is open, no attempt begins. After its pause, one attempt may begin. If that one has not ended
-//!   after the longest pause, another one may, so that a handler which hangs does not stop the pool.
-//! - A retry that fails as the trial says little about other records. So a new record waits only for the first pause
-//!   after it.
+//! - While the breaker is open, no attempt begins. After its pause, one attempt, the *trial*, may begin. If that has
+//!   not ended after the longest pause, another one may, so that a handler which hangs does not stop the pool.
+//! - A retry that fails as the trial says little about other records. So after it, a record that was never tried waits
+//!   only for the initial pause.
 //! - Any success closes it.
 
 use std::time::Duration;
@@ -30,26 +30,33 @@ pub(super) struct CircuitBreaker {
     failures: u32,
     /// No attempt begins before this time. `None` while the breaker is closed.
     open_until: Option<Duration>,
-    /// A new record may begin from this time on, even before `open_until`.
+    /// A record that was never tried may begin from this time on, even before `open_until`.
     new_from: Option<Duration>,
+    /// The length of the current pause. It doubles with each failed trial.
     pause: Duration,
-    trying: bool,
+    has_trial: bool,
 }
 
 impl CircuitBreaker {
     pub(super) fn new() -> Self {
-        CircuitBreaker { failures: 0, open_until: None, new_from: None, pause: Duration::ZERO, trying: false }
+        CircuitBreaker {
+            failures: 0,
+            open_until: None,
+            new_from: None,
+            pause: Duration::ZERO,
+            has_trial: false,
+        }
     }
 
     pub(super) fn view(&self) -> BreakerState {
-        match (self.open_until, self.trying) {
+        match (self.open_until, self.has_trial) {
             (None, _) => BreakerState::Closed,
             (_, false) => BreakerState::Open,
             (_, true) => BreakerState::Trying,
         }
     }
 
-    /// Returns the records for which an attempt may begin now.
+    /// Returns which records may be tried at `now`. `None` while the breaker blocks all attempts.
     pub(super) fn choice(&self, now: Duration) -> Option<Choice> {
         match self.open_until {
             None => Some(Choice::Any),
@@ -64,15 +71,16 @@ impl CircuitBreaker {
         self.open_until.into_iter().chain(self.new_from).filter(|due| now < *due).min()
     }
 
-    /// Marks the beginning of an attempt. Returns `true` if its outcome decides whether the breaker closes.
+    /// Notes the beginning of an attempt. Returns `true` if it is a trial, whose outcome decides whether the breaker
+    /// closes.
     pub(super) fn begin(&mut self, now: Duration, config: &PoolConfig) -> bool {
         let longest = Duration::from_millis(config.breaker_pause_max_ms);
         if self.open_until.is_some() {
             self.open_until = Some(now.saturating_add(longest));
         }
         self.new_from = None;
-        self.trying = self.open_until.is_some();
-        self.trying
+        self.has_trial = self.open_until.is_some();
+        self.has_trial
     }
 
     /// Closes the breaker. A permanent error counts as a success here, because the handler itself works.
@@ -80,21 +88,22 @@ impl CircuitBreaker {
         *self = CircuitBreaker::new();
     }
 
-    /// Lets another trial begin at once, because this one has ended without a result.
+    /// Lets another trial begin at once, because the current one has ended without a result.
     pub(super) fn cancel_trial(&mut self, now: Duration) {
         if self.open_until.is_some() {
             self.open_until = Some(now);
-            self.trying = false;
+            self.has_trial = false;
         }
     }
 
-    /// Counts a failed attempt. `decisive` is what [`CircuitBreaker::begin`] returned for it.
-    pub(super) fn failed(&mut self, decisive: bool, now: Duration, config: &PoolConfig) {
+    /// Counts a failed attempt. Opens the breaker after too many in a row, and doubles its pause if the attempt was the
+    /// trial. `is_trial` is what [`CircuitBreaker::begin`] returned for it.
+    pub(super) fn failed(&mut self, is_trial: bool, now: Duration, config: &PoolConfig) {
         self.failures = self.failures.saturating_add(1);
         let first = Duration::from_millis(config.breaker_pause_ms);
         let longest = Duration::from_millis(config.breaker_pause_max_ms);
         let pause = match self.open_until {
-            Some(_) if decisive => (self.pause * 2).min(longest),
+            Some(_) if is_trial => (self.pause * 2).min(longest),
             // The breaker opened while this attempt was running.
             Some(_) => return,
             None if config.breaker_failures == 0 || self.failures < config.breaker_failures => return,
@@ -102,14 +111,14 @@ impl CircuitBreaker {
         };
         self.pause = pause;
         self.open_until = Some(now + pause);
-        self.trying = false;
+        self.has_trial = false;
     }
 
-    /// Notes that the trial which has just failed was a retry, and will be tried again.
-    pub(super) fn let_new_record_try(&mut self, now: Duration, config: &PoolConfig) {
+    /// Lets a record that was never tried begin after the initial pause. Call it when the trial that has just failed
+    /// was a retry, and will be retried again.
+    pub(super) fn allow_new_record(&mut self, now: Duration, config: &PoolConfig) {
         let is_open = self.open_until.is_some();
-        self.new_from =
-            if is_open { Some(now + Duration::from_millis(config.breaker_pause_ms)) } else { None };
+        self.new_from = is_open.then(|| now + Duration::from_millis(config.breaker_pause_ms));
     }
 }
 

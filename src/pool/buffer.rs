@@ -36,7 +36,7 @@ impl Amount {
     }
 }
 
-/// What one partition may hold: its part of the buffer, or two batches if that is more.
+/// The read-ahead limit of one partition: its part of the buffer, or two batches if that is more.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Share {
     of_buffer: Amount,
@@ -56,12 +56,13 @@ impl Share {
         Share { of_buffer, least }
     }
 
-    /// Returns `true` if a partition that holds this much is paused.
+    /// Returns `true` if a partition that has buffered `held` has to be paused.
     pub(super) fn is_full(&self, held: Amount) -> bool {
         held.reaches(self.of_buffer) && held.reaches(self.least)
     }
 
-    /// Returns `true` if a partition that holds this much is read on. Otherwise it has enough for a batch.
+    /// Returns `true` if a partition that has buffered `held` is low enough to be resumed. One that is not has enough
+    /// records for a batch.
     pub(super) fn is_low(&self, held: Amount) -> bool {
         !(held.is_over_half_of(self.of_buffer) && held.is_over_half_of(self.least))
     }

@@ -62,10 +62,10 @@ pub struct PoolConfig {
     pub(super) has_jobs: bool,
 }
 
-/// How many records a batch has at most, unless the settings say it.
+/// The default for the largest number of records in a batch.
 pub(super) const BATCH_RECORDS: usize = 500;
 
-/// How much a thread takes at once at most.
+/// The limits for the records that a thread takes at once.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BatchLimits {
     pub(super) records: usize,
@@ -239,7 +239,7 @@ impl PoolConfig {
     }
 
     /// How long a record waits for more records while its batch is not full. The time counts from when the pool has
-    /// read it. Default zero: a batch has the records that are there. No batch waits while a
+    /// read it. Default zero: a batch has the records that are buffered. No batch waits while a
     /// [queue](crate::TopicConfig::queue_for) of the pool is more than half full, or has refused a record.
     #[must_use]
     pub fn batch_wait(mut self, wait: Duration) -> Self {
@@ -325,37 +325,28 @@ impl PoolConfig {
         revoke_timeout => revoke_timeout_ms,
     }
 
+    /// Returns an error for the first setting that is out of its range, or that contradicts another one.
     pub(super) fn validate(&self) -> Result<()> {
-        let positive = |name, value: usize| match value {
-            0 => Err(ErrorKind::InvalidConfig { name, value: "0".to_owned(), why: "it must be at least 1" }),
-            _ => Ok(()),
-        };
-        positive("threads", self.threads)?;
-        positive("buffered_records", self.buffered_records)?;
-        positive("buffered_bytes", self.buffered_bytes)?;
-        positive("batch_records", self.batch_records.unwrap_or(1))?;
-        positive("batch_bytes", self.batch_bytes)?;
-        positive("records_per_second", usize::from(self.records_per_second != Some(0)))?;
-        positive("bytes_per_second", usize::from(self.bytes_per_second != Some(0)))?;
+        check_positive("threads", self.threads)?;
+        check_positive("buffered_records", self.buffered_records)?;
+        check_positive("buffered_bytes", self.buffered_bytes)?;
+        check_positive("batch_records", self.batch_records.unwrap_or(1))?;
+        check_positive("batch_bytes", self.batch_bytes)?;
+        check_positive("records_per_second", usize::from(self.records_per_second != Some(0)))?;
+        check_positive("bytes_per_second", usize::from(self.bytes_per_second != Some(0)))?;
         if self.crash_limit == Some(1) {
             let why =
                 "it must be 0 or at least 2, because one crash does not show which record has caused it";
             return Err(ErrorKind::InvalidConfig { name: "crash_limit", value: "1".to_owned(), why }.into());
         }
-        let at_most = |name, value: u64, max: u64, why| {
-            if value > max {
-                Err(ErrorKind::InvalidConfig { name, value: value.to_string(), why })
-            } else {
-                Ok(())
-            }
-        };
         let why = "it must be at most retry.backoff.max.ms";
-        at_most("retry.backoff.ms", self.retry_backoff_ms, self.retry_backoff_max_ms, why)?;
+        check_at_most("retry.backoff.ms", self.retry_backoff_ms, self.retry_backoff_max_ms, why)?;
         let why = "it must be at most breaker_pause_max_ms";
-        at_most("breaker_pause_ms", self.breaker_pause_ms, self.breaker_pause_max_ms, why)?;
+        check_at_most("breaker_pause_ms", self.breaker_pause_ms, self.breaker_pause_max_ms, why)?;
         Ok(())
     }
 
+    /// Like `validate`, and refuses batches.
     pub(super) fn validate_for_single_records(&self) -> Result<()> {
         self.validate()?;
         let Some(records) = self.batch_records.filter(|records| *records > 1) else { return Ok(()) };
@@ -367,10 +358,11 @@ impl PoolConfig {
     pub(super) fn crashes_max(&self) -> Option<u32> {
         const DEFAULT_WITH_DEAD_LETTERS: u32 = 3;
         let has_dead_letters = matches!(self.on_error, OnError::DeadLetter(_));
-        let default = if has_dead_letters { Some(DEFAULT_WITH_DEAD_LETTERS) } else { None };
+        let default = has_dead_letters.then_some(DEFAULT_WITH_DEAD_LETTERS);
         self.crash_limit.or(default).filter(|limit| *limit > 0)
     }
 
+    /// Returns the limits of a batch. They are at most what the rate limits allow in one second.
     pub(super) fn batch_limits(&self) -> BatchLimits {
         let within = |limit: usize, rate: Option<u64>| {
             rate.and_then(|rate| usize::try_from(rate).ok()).map_or(limit, |rate| limit.min(rate))
@@ -381,7 +373,7 @@ impl PoolConfig {
         }
     }
 
-    /// Returns the place of a topic among the preferred ones. All other topics share the place after them.
+    /// Returns the rank of a topic: its index among the preferred topics. All other topics share the rank after them.
     pub(super) fn rank_of(&self, topic: &str) -> usize {
         self.preferred_topics.iter().position(|other| other == topic).unwrap_or(self.preferred_topics.len())
     }
@@ -398,6 +390,17 @@ impl PoolConfig {
         let ms = doubled.min(self.retry_backoff_max_ms as f64) * (1.0 - JITTER + 2.0 * JITTER * random);
         Duration::from_micros((ms * 1e3) as u64)
     }
+}
+
+fn check_positive(name: &'static str, value: usize) -> Result<(), ErrorKind> {
+    match value {
+        0 => Err(ErrorKind::InvalidConfig { name, value: "0".to_owned(), why: "it must be at least 1" }),
+        _ => Ok(()),
+    }
+}
+
+fn check_at_most(name: &'static str, value: u64, max: u64, why: &'static str) -> Result<(), ErrorKind> {
+    if value > max { Err(ErrorKind::InvalidConfig { name, value: value.to_string(), why }) } else { Ok(()) }
 }
 
 #[cfg(test)]

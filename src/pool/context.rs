@@ -1,5 +1,5 @@
-//! The state that the threads of a pool share: the schedule, behind one lock, and the means to wait for each
-//! other.
+//! The state that the threads of a pool share: the schedule, behind one lock, and the condition variables on which they
+//! wait.
 //!
 //! Invariants:
 //! - No code of the user's (handler, clock) runs under the lock, and nothing is sent or committed under it.
@@ -39,9 +39,11 @@ pub(super) struct PoolContext {
     pub(super) dead_letters: Option<DeadLetters>,
     /// Begins the transactions, if the records are processed in transactions.
     pub(super) exactly_once: Option<Producer>,
-    /// Taken to look up offsets and commit them outside of a transaction, so that none moves back.
+    /// Held from choosing offsets until they are committed outside of a transaction, so that no committed offset moves
+    /// back.
     pub(super) committing: Turn,
-    /// Taken while a record is handled that may have caused a crash. All pools of the store share it.
+    /// Held while a *suspect* is handled: a record that the handler had when the process crashed. All pools of the
+    /// store share it, so that a further crash has only one suspect.
     pub(super) suspects: Arc<Turn>,
     /// Wakes the reader's consumer.
     pub(super) waker: Waker,
@@ -56,23 +58,35 @@ pub(super) struct PoolContext {
     moved: Condvar,
 }
 
-/// Work whose failure does not stop the pool.
+/// An activity of the pool whose failure is reported, but does not stop the pool.
 #[derive(Clone, Copy)]
-pub(super) enum Step {
+pub(super) enum Activity {
     Read,
+    /// Looking up encryption keys.
     Keys,
     Commit,
+    /// Reading or storing the list of records that are done after the committed offset.
     DoneRecords,
+    /// Keeping the order of keys that a growth of their topic has moved.
     Growth,
+    /// Skipping damaged records.
     Damage,
     Breaker,
 }
 
+/// Why a pool has not got the records of a [`Gap`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum GapCause {
+    Deleted,
+    Damaged,
+}
+
 struct PoolState {
     scheduler: Scheduler,
+    /// The current attempt of each thread, or of each slot for jobs.
     running: Vec<Option<Attempt>>,
     receivers: Receivers,
-    /// Number of threads that wait for `moved`, and a counter that increases with every change they may wait
+    /// The number of threads that wait on `moved`, and a counter that increases with each change that they may wait
     /// for.
     watchers: usize,
     moves: u64,
@@ -80,12 +94,13 @@ struct PoolState {
     stopping_since: Option<Duration>,
 }
 
+/// An attempt that is running, identified by its first record.
 struct Attempt {
     partition: Option<TopicPartition>,
     offset: Offset,
     since: Duration,
     assignment: u64,
-    /// The assignments and offsets of the other records of a batch that are the first of their queues.
+    /// For a batch with records of further queues: the assignment and the offset of the first record from each of them.
     others: Vec<(u64, Offset)>,
 }
 
@@ -132,8 +147,8 @@ impl PoolContext {
 
     // ───────── for the worker threads
 
-    /// Records the outcome of the last attempt and waits for the next record. Returns `None` when the pool
-    /// stops.
+    /// Records the outcome of the thread's last attempt, and blocks until it can begin the next one. Returns `None`
+    /// when the pool stops.
     pub(super) fn next(&self, thread: usize, mut last: Option<(Task, Outcome)>) -> Option<Task> {
         loop {
             let changes = self.watch.changes();
@@ -174,7 +189,8 @@ impl PoolContext {
         }
     }
 
-    /// Returns whether more than one record may be able to begin now.
+    /// Passes the outcome of an attempt to the scheduler, reports the state of the circuit breaker, and wakes the
+    /// threads that can continue. Returns whether more than one record may be able to begin now.
     fn end_attempt(
         &self,
         state: &mut PoolState,
@@ -190,8 +206,8 @@ impl PoolContext {
             Outcome::Handled(_) | Outcome::Released => None,
         };
         let is_released = matches!(outcome, Outcome::Released);
-        // Otherwise only one record can follow, which this thread takes.
-        let frees_others =
+        // Without one of these reasons, the attempt unblocks at most one record, which this thread takes itself.
+        let unblocks_others =
             failed.is_some() || was_open || self.config.batch_records.is_some() || task.is_suspect;
         if let Err(error) = state.scheduler.end(task, outcome, now) {
             self.set_error(error);
@@ -203,20 +219,21 @@ impl PoolContext {
                 Some(kind) if is_open => Err(Error::with_advice(kind, advice)),
                 _ => Ok(()),
             };
-            self.report_to_store(Step::Breaker, &outcome);
+            self.report_to_store(Activity::Breaker, &outcome);
         }
-        if frees_others {
+        if unblocks_others {
             self.work.notify_all();
         }
         state.moved(&self.moved);
-        frees_others
+        unblocks_others
     }
 
-    /// Returns the job of a thread or a slot, for the records that follow from it.
+    /// Returns the [`Handling`] that marks sent records as results of the job of this thread or slot.
     pub(super) fn handling(self: &Arc<Self>, worker: usize) -> Handling {
         Handling { pool: Arc::clone(self) as Arc<dyn JobSource>, worker, ends_at_stop: false }
     }
 
+    /// Builds the error for a failed attempt, which names the first record of the task.
     pub(super) fn handler_failed(&self, task: &Task, why: String) -> ErrorKind {
         let record = task.first().record.record();
         ErrorKind::HandlerFailed {
@@ -240,6 +257,7 @@ impl PoolContext {
 
     // ───────── for the reader
 
+    /// Calls `work` with the schedule, under the lock.
     pub(super) fn schedule<T>(&self, work: impl FnOnce(&mut Schedule) -> T) -> T {
         work(&mut self.state.lock().scheduler.schedule)
     }
@@ -259,7 +277,7 @@ impl PoolContext {
         answer
     }
 
-    /// To be called after a change of the schedule.
+    /// Wakes all worker threads and receivers of jobs. Call it after a change of the schedule.
     pub(super) fn wake_workers(&self) {
         self.work.notify_all();
         if self.config.has_jobs {
@@ -267,10 +285,10 @@ impl PoolContext {
         }
     }
 
-    /// Remembers an error of a read that can pass by itself, and waits before the next one, unless the pool stops.
-    pub(super) fn pause_after(&self, step: Step, error: &Error) {
-        self.report::<()>(step, &Err(error.clone()));
-        let _unavailable = self.stop_reading();
+    /// Reports a transient error, and then waits for one second, or until the pool stops.
+    pub(super) fn pause_after(&self, activity: Activity, error: &Error) {
+        self.report::<()>(activity, &Err(error.clone()));
+        let _unavailable = self.mark_reader_blocked();
         let deadline = Instant::now() + Duration::from_secs(1);
         let mut state = self.state.lock();
         state.watchers += 1;
@@ -278,8 +296,9 @@ impl PoolContext {
         state.watchers -= 1;
     }
 
-    /// Takes the result of a step, and remembers its error.
-    pub(super) fn report<T>(&self, step: Step, result: &Result<T>) {
+    /// Reports the result of an activity to the store's list of failures, and keeps an error as the pool's last error.
+    /// The loss of a partition is not reported to the store.
+    pub(super) fn report<T>(&self, activity: Activity, result: &Result<T>) {
         if let Err(error) = result {
             let text = error.to_string();
             self.state.lock().scheduler.last_error = Some(text);
@@ -287,66 +306,71 @@ impl PoolContext {
                 return;
             }
         }
-        self.report_to_store(step, result);
+        self.report_to_store(activity, result);
     }
 
-    fn report_to_store<T>(&self, step: Step, result: &Result<T>) {
-        let step = match step {
-            Step::Read => "reading",
-            Step::Keys => "looking up keys",
-            Step::Commit => "committing",
-            Step::DoneRecords => "list of done records",
-            Step::Growth => "order of moved keys",
-            Step::Damage => {
+    /// Sets or clears the entry for an activity in the store's list of failures.
+    fn report_to_store<T>(&self, activity: Activity, result: &Result<T>) {
+        let activity = match activity {
+            Activity::Read => "reading",
+            Activity::Keys => "looking up keys",
+            Activity::Commit => "committing",
+            Activity::DoneRecords => "list of done records",
+            Activity::Growth => "order of moved keys",
+            Activity::Damage => {
                 return self.failures.report_at(
                     Work::Pool,
                     Place::SkippedDamage { group: self.group.id() },
                     result,
                 );
             }
-            Step::Breaker => "circuit breaker",
+            Activity::Breaker => "circuit breaker",
         };
-        self.failures.report(Work::Pool, format_args!("{}: {step}", self.group.id()), result);
+        self.failures.report(Work::Pool, format_args!("{}: {activity}", self.group.id()), result);
     }
 
-    /// Reports the error with which the pool has ended. It stays until another pool of the group starts.
+    /// Clears the failures of the pool's activities, and reports the error with which the pool has ended, if any. That
+    /// stays listed until another pool of the group starts.
     pub(super) fn report_end(&self) {
-        for step in [Step::Read, Step::Keys, Step::Commit, Step::Growth, Step::Breaker] {
-            self.report(step, &Ok(()));
+        for activity in
+            [Activity::Read, Activity::Keys, Activity::Commit, Activity::Growth, Activity::Breaker]
+        {
+            self.report(activity, &Ok(()));
         }
         if let failed @ Err(_) = self.signal.result() {
             self.failures.report(Work::Pool, self.group.id(), &failed);
         }
     }
 
-    /// See [`Schedule::has_use_for`].
-    pub(super) fn has_use_for(&self, name: &TopicPartition, count: u64) -> bool {
+    /// See [`Schedule::wants_sync_for`].
+    pub(super) fn wants_sync_for(&self, name: &TopicPartition, count: u64) -> bool {
         let now = self.clock.monotonic();
         let Scheduler { schedule, breaker, .. } = &mut self.state.lock().scheduler;
-        schedule.has_use_for(name, count, breaker.view() != BreakerState::Closed, now)
+        schedule.wants_sync_for(name, count, breaker.view() != BreakerState::Closed, now)
     }
 
-    /// Reports records that the pool has skipped. Each loss is logged, although they share one failure.
+    /// Reports damaged records that the pool has skipped. All such losses share one entry in the list of failures, so
+    /// each further one is logged separately.
     pub(super) fn report_damage(&self, error: Error) {
         let place = Place::SkippedDamage { group: self.group.id() };
         if self.failures.has(Work::Pool, place) {
             self.failures.warn(format_args!("pool ({place}) has skipped more: {}", error.without_data()));
         }
-        self.report::<()>(Step::Damage, &Err(error));
+        self.report::<()>(Activity::Damage, &Err(error));
     }
 
     /// Counts records that were deleted or damaged before the pool read them.
-    pub(super) fn count_gap(&self, gap: &Gap, is_damage: bool) {
+    pub(super) fn count_gap(&self, gap: &Gap, cause: GapCause) {
         let Scheduler { counts, schedule, .. } = &mut self.state.lock().scheduler;
         let missed = gap.count().saturating_sub(schedule.done_earlier(&gap.partition, &gap.offsets));
         counts.missed += missed;
-        counts.damaged += if is_damage { missed } else { 0 };
+        counts.damaged += if cause == GapCause::Damaged { missed } else { 0 };
     }
 
     /// Stops handing out records of these partitions and waits until none of them is being handled, for at
     /// most `timeout` on the store's clock.
     pub(super) fn drain(&self, partitions: &[TopicPartition], timeout: Option<Duration>) {
-        let _unavailable = self.stop_reading();
+        let _unavailable = self.mark_reader_blocked();
         let mut begun = self.start_of_wait(self.clock.monotonic());
         let leave =
             |schedule: &mut Schedule| partitions.iter().map(|name| schedule.leave(name)).sum::<usize>();
@@ -368,14 +392,15 @@ impl PoolContext {
         }
     }
 
-    /// Returns the time from which a wait for records counts. A stop waits several times, because leaving the group
-    /// revokes the partitions. Its waits share one timeout.
+    /// Returns the time from which the timeout of a drain counts. A stop drains several times, because leaving the
+    /// group revokes the partitions, and these drains share one timeout.
     fn start_of_wait(&self, now: Duration) -> Duration {
         if self.is_stopping() { *self.state.lock().stopping_since.get_or_insert(now) } else { now }
     }
 
     // ───────── for the owner of the pool
 
+    /// Takes a snapshot of the pool's progress. The high watermarks are read after the lock is released.
     pub(super) fn progress(&self) -> PoolProgress {
         let now = self.clock.monotonic();
         let state = self.state.lock();
@@ -416,31 +441,33 @@ impl PoolContext {
             breaker,
             in_hand,
             last_error,
-            ended: if self.is_stopping() { Some(why()) } else { None },
+            ended: self.is_stopping().then(why),
             missing_topics: Vec::new(),
         }
     }
 
+    /// Returns the high watermark of a partition.
     pub(super) fn end_of(&self, name: &TopicPartition) -> Result<Offset> {
         self.group.store().topic(&name.topic)?.partition(name.partition)?.try_high_watermark()
     }
 
     /// Returns a checksum of the id of a topic.
-    pub(super) fn sum_of_topic(&self, name: &TopicPartition) -> Option<u32> {
+    pub(super) fn topic_checksum(&self, name: &TopicPartition) -> Option<u32> {
         Some(crc32c::crc32c(self.group.store().topic(&name.topic).ok()?.id()?.as_bytes()))
     }
 
-    /// Returns `true` if the batch at this offset has this checksum, or if the partition begins after it. A compaction
-    /// changes batches, so after one it is enough that this is the same topic.
+    /// Checks that a list of done records belongs to this log. Returns `true` if the batch at `last.offset` has the
+    /// checksum `last.sum`, or if the log starts after it. A compaction rewrites batches, so after one it is enough
+    /// that the topic is the same.
     pub(super) fn has_batch(&self, name: &TopicPartition, last: &LastDone) -> Result<bool> {
         let partition = self.group.store().topic(&name.topic)?.partition(name.partition)?;
         Ok(last.offset < partition.try_log_start_offset()?
             || partition.get(last.offset)?.is_some_and(|record| record.batch_crc() == last.sum)
-            || partition.was_rewritten()? && last.topic.is_some() && last.topic == self.sum_of_topic(name))
+            || partition.was_rewritten()? && last.topic.is_some() && last.topic == self.topic_checksum(name))
     }
 
-    /// Waits until all records are done that were committed to the assigned partitions when this call first
-    /// saw them.
+    /// Waits until each assigned partition is done up to the high watermark that it had when this call first saw it.
+    /// Returns `false` after `timeout`.
     pub(super) fn wait_caught_up(&self, timeout: Duration) -> Result<bool> {
         let deadline = Instant::now().checked_add(timeout);
         let mut ends: SortedMap<TopicPartition, Offset> = Default::default();
@@ -459,8 +486,8 @@ impl PoolContext {
                     None => *ends.entry(view.name.clone()).or_insert(self.end_of(&view.name)?),
                 };
                 // The pool may not have noticed yet that the topic was deleted and created again.
-                caught_up &=
-                    view.done.is_some_and(|done| done >= end) && view.topic == self.sum_of_topic(&view.name);
+                caught_up &= view.done.is_some_and(|done| done >= end)
+                    && view.topic == self.topic_checksum(&view.name);
             }
             if caught_up {
                 return Ok(true);
@@ -490,7 +517,7 @@ impl Stoppable for PoolContext {
     }
 
     fn wake_all(&self) {
-        // This takes the lock, so no thread is between its look at the signal and its wait.
+        // `change` takes the lock, so no thread is between checking the stop signal and beginning to wait.
         self.change(|_| ());
         self.waker.wake();
         if self.is_stopping() {
@@ -535,6 +562,7 @@ impl PoolState {
             Some(Attempt { partition, offset: first.offset, since: now, assignment, others });
     }
 
+    /// Counts a change of the progress, and wakes the threads that wait on `moved`.
     fn moved(&mut self, moved: &Condvar) {
         self.moves += 1;
         if self.watchers > 0 {

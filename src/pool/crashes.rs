@@ -1,15 +1,16 @@
-//! Finds the record that ends the process, with notes in the metadata of a partition's committed offset.
+//! Finds the record that crashes the process, with notes in the metadata of a partition's committed offset.
 //!
-//! A note says what is true if the process ends now, such as `logstead-attempts 12000 57-60:1 71:2`:
+//! A note is written in advance, and describes the state if the process ends now. In `logstead-attempts 12000 57-60:1
+//! 71:2`:
 //!
-//! 1. The first number is an offset below which all records are that the handler has got. It is written once for many
-//!    records, and removed when the pool stops.
+//! 1. The first number is an upper bound of the offsets that the handler has got. It is written once for many records,
+//!    and removed when the pool stops.
 //! 2. A pool that finds this number *watches* the records below it: it writes their offsets before each call of the
 //!    handler, with the number of their crashes plus one, and removes them afterwards.
 //! 3. Records that have such a number are *suspects*, and are handled alone. So only the first crash can be shared by
 //!    several records, and a number above 1 belongs to one record.
 //!
-//! Notes are not synced. They survive the end of the process, and a power cut is no fault of a record.
+//! Notes are not synced. They survive the end of the process, and a power cut is not the fault of a record.
 
 use std::fmt::Write;
 
@@ -18,7 +19,7 @@ use crate::sorted::sort_by_key;
 
 const PREFIX: &str = "logstead-attempts ";
 
-/// For how many offsets the first number is written in advance.
+/// How far the upper bound in a note is set ahead of the current record.
 const OFFSETS_AHEAD: Offset = 10_000;
 
 /// With this many ranges a note is below the limit for metadata.
@@ -32,39 +33,45 @@ pub(super) struct Suspects {
     pub(super) crashes: u32,
 }
 
-/// What a pool knows about the crashes in one partition.
+impl Suspects {
+    /// Parses `57-60:1` or `71:2`.
+    fn parse(word: &str) -> Option<Suspects> {
+        let (offsets, crashes) = word.split_once(':')?;
+        let (first, last) = offsets.split_once('-').unwrap_or((offsets, offsets));
+        Some(Suspects {
+            first: first.parse().ok()?,
+            last: last.parse().ok()?,
+            crashes: crashes.parse().ok()?,
+        })
+    }
+}
+
+/// The crash history of one partition, from which its note is built.
 #[derive(Debug, Default)]
 pub(super) struct CrashNotes {
-    /// The handler has got no record from this offset on.
+    /// An upper bound of the offsets that the handler has got.
     handed_to: Offset,
     /// The value of `handed_to` at the last commit of a note.
     noted_to: Offset,
+    /// The records below this offset are watched, because the last pool may have crashed on them.
     watched_to: Offset,
     suspects: Vec<Suspects>,
-    /// The watched records that the handler has now, with its thread.
+    /// The watched records that the handler has now, each range with the number of its thread.
     running: Vec<(usize, Suspects)>,
-    /// The group has a note, or may have one.
+    /// Whether the committed offset has a note, or may have one.
     is_written: bool,
 }
 
 impl CrashNotes {
-    /// Reads the note of the last pool. Other metadata counts as no note. `end` returns the end of the partition.
+    /// Parses the note of the last pool. Other metadata counts as no note. `end` returns the end of the partition.
     pub(super) fn read(metadata: &str, end: impl FnOnce() -> Option<Offset>) -> CrashNotes {
-        let range = |word: &str| {
-            let (offsets, crashes) = word.split_once(':')?;
-            let (first, last) = offsets.split_once('-').unwrap_or((offsets, offsets));
-            Some(Suspects {
-                first: first.parse().ok()?,
-                last: last.parse().ok()?,
-                crashes: crashes.parse().ok()?,
-            })
-        };
         let mut words = metadata.strip_prefix(PREFIX).unwrap_or_default().split(' ');
         let Some(handed_to) = words.next().and_then(|word| word.parse::<Offset>().ok()) else {
             return CrashNotes::default();
         };
         let watched_to = end().map_or(handed_to, |end| end.min(handed_to));
-        let suspects = words.filter_map(range).filter(|suspects| suspects.first < watched_to).collect();
+        let suspects =
+            words.filter_map(Suspects::parse).filter(|suspects| suspects.first < watched_to).collect();
         CrashNotes { watched_to, suspects, is_written: true, ..CrashNotes::default() }
     }
 
@@ -83,12 +90,13 @@ impl CrashNotes {
         offset < self.watched_to || offset >= self.noted_to
     }
 
-    /// Call this after the commit of a note. Until then, other threads cannot rely on it.
+    /// Notes that the current note is committed. Before that, other threads cannot rely on its upper bound.
     pub(super) fn set_committed(&mut self) {
         self.noted_to = self.handed_to;
     }
 
-    /// Notes that a thread hands a record with earlier `crashes` to the handler.
+    /// Notes that a thread passes a record to the handler. `crashes` is the number of its earlier crashes. A watched
+    /// record is listed with one more, in case the process crashes now.
     pub(super) fn begin(&mut self, thread: usize, offset: Offset, crashes: u32) {
         self.is_written = true;
         if offset >= self.handed_to {
@@ -115,20 +123,20 @@ impl CrashNotes {
         true
     }
 
-    /// Returns the note for the committed offset `done`. `is_last`: the pool gives the partition back, so it has not
-    /// crashed.
-    pub(super) fn text(&self, done: Offset, is_last: bool) -> String {
-        let to = if is_last { self.watched_to } else { self.watched_to.max(self.handed_to) };
+    /// Returns the note for the committed offset `done`, or an empty string if none is needed. With `is_leaving` the
+    /// pool gives the partition back in order, so the note has only what earlier pools have left.
+    pub(super) fn text(&self, done: Offset, is_leaving: bool) -> String {
+        let to = if is_leaving { self.watched_to } else { self.watched_to.max(self.handed_to) };
         if to <= done {
             return String::new();
         }
         let mut ranges = Vec::from_iter(self.suspects.iter().copied());
-        if !is_last {
+        if !is_leaving {
             ranges.extend(self.running.iter().map(|(_, range)| *range));
         }
         ranges.retain(|range| range.last >= done);
         if ranges.len() > RANGES_MAX {
-            // One range for all records with the fewest crashes only makes more of them run alone.
+            // The ranges with the fewest crashes are merged into one. That only makes more records run alone.
             sort_by_key(&mut ranges, |range| std::cmp::Reverse(range.crashes));
             let join = |a: Suspects, b: Suspects| Suspects {
                 first: a.first.min(b.first),

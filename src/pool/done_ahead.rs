@@ -1,12 +1,13 @@
-//! Tells the next pool which records after the committed offset are done, with a word in the offset's metadata.
+//! Records which records after the committed offset are done, so that the next pool skips them. This *done list* is one
+//! word in the metadata of the offset.
 //!
 //! The word is `logstead-done=<last>,<sum>,<gap>,<length>,<gap>,<length>…`. Each gap is the distance from the end of
 //! the previous range of offsets, or from 0. `<last>` is the greatest offset that is done, and `<sum>` the checksum of
 //! its batch. `;<topic>` can follow, which is a checksum of the topic's id or empty.
 //!
-//! The metadata has as many ranges as fit. If there are more when a partition is given back, the whole word is stored
-//! in a topic, and `logstead-more=<offset>,<checksum>` refers to it. What it says stays true, so later commits keep the
-//! reference for as long as their ranges do not fit.
+//! The metadata has as many ranges as fit. If there are more when a partition is given back, the whole list is stored
+//! in a topic, and `logstead-more=<offset>,<checksum>` refers to it. A done record stays done, so later commits keep
+//! the reference for as long as their ranges do not fit.
 //!
 //! In words of earlier versions, keys can follow as `;<hash>,<offset>`: their records from this offset on are not done.
 //!
@@ -20,47 +21,50 @@ use crate::group::DONE_AHEAD;
 use crate::limits::OFFSET_METADATA_BYTES_MAX;
 use crate::sorted::SortedMap;
 
+/// The done list of one partition.
 #[derive(Debug, Default)]
 pub(super) struct DoneAhead {
-    /// What earlier pools have done, in ascending order.
+    /// The ranges of offsets that earlier pools have done, in ascending order.
     earlier: Vec<Range<Offset>>,
     /// The exceptions from these ranges: the first offset that is not done, by the hash of a key.
     held: SortedMap<u32, Offset>,
-    /// `<last>` and `<sum>`.
+    /// The greatest offset that is done, and the checksum of its batch.
     last: Option<(Offset, u32)>,
+    /// The checksum of the topic's id.
     pub(super) topic: Option<u32>,
-    pub(super) stored: Option<StoredWord>,
+    pub(super) stored: Option<StoredDoneList>,
 }
 
-/// `<last>`, `<sum>` and `<topic>`.
+/// Identifies the log that a done list belongs to: `<last>`, `<sum>` and `<topic>`.
 pub(super) struct LastDone {
     pub(super) offset: Offset,
     pub(super) sum: u32,
     pub(super) topic: Option<u32>,
 }
 
-/// Refers to a word in the topic.
+/// A reference to a done list in the topic of `done_topic`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct StoredWord {
+pub(super) struct StoredDoneList {
     pub(super) offset: Offset,
     pub(super) sum: u32,
 }
 
 const MORE: &str = " logstead-more=";
 
-/// A reference can still be added to metadata of this size.
+/// The limit for metadata to which a reference must still fit.
 const NOTE_BYTES_MAX: usize = OFFSET_METADATA_BYTES_MAX - MORE.len() - 30;
 
-impl StoredWord {
-    pub(super) fn of(metadata: &str) -> Option<StoredWord> {
+impl StoredDoneList {
+    pub(super) fn of(metadata: &str) -> Option<StoredDoneList> {
         let (offset, sum) = metadata.split_once(MORE)?.1.split_once(',')?;
-        Some(StoredWord { offset: offset.parse().ok()?, sum: sum.parse().ok()? })
+        Some(StoredDoneList { offset: offset.parse().ok()?, sum: sum.parse().ok()? })
     }
 }
 
 impl DoneAhead {
-    /// Returns `None` if the metadata has no word that counts. `is_same` checks that it is about this log.
-    pub(super) fn read(metadata: &str, is_same: impl FnOnce(&LastDone) -> bool) -> Option<DoneAhead> {
+    /// Parses the done list in the metadata of an offset. Returns `None` if there is none, if it is malformed, or if
+    /// `is_same_log` finds that it belongs to another log.
+    pub(super) fn read(metadata: &str, is_same_log: impl FnOnce(&LastDone) -> bool) -> Option<DoneAhead> {
         let word = metadata.split(' ').find_map(|word| word.strip_prefix(DONE_AHEAD))?;
         let mut parts = word.split(';');
         let word = parts.next()?;
@@ -81,18 +85,18 @@ impl DoneAhead {
             earlier.push(start..end);
         }
         let sum = u32::try_from(*sum).ok()?;
-        if end - 1 > *last || !is_same(&LastDone { offset: *last, sum, topic }) {
+        if end - 1 > *last || !is_same_log(&LastDone { offset: *last, sum, topic }) {
             return None;
         }
         Some(DoneAhead { earlier, held, last: Some((*last, sum)), topic, stored: None })
     }
 
-    /// Sets `<topic>` for the words that are written.
+    /// Sets `<topic>` for the lists that are written.
     pub(super) fn of_topic(self, topic: Option<u32>) -> DoneAhead {
         DoneAhead { topic, ..self }
     }
 
-    pub(super) fn stored_as(self, stored: StoredWord) -> DoneAhead {
+    pub(super) fn stored_as(self, stored: StoredDoneList) -> DoneAhead {
         DoneAhead { stored: Some(stored), ..self }
     }
 
@@ -119,8 +123,8 @@ impl DoneAhead {
         self.last.is_some_and(|(last, _)| last >= offset)
     }
 
-    /// Adds the word to the metadata of the offset `read.start`, and returns whether all ranges fit. This pool has read
-    /// the offsets in `read`, and `open` has those in ascending order that are not done.
+    /// Appends the done list to the metadata of the offset `read.start`, and returns whether all ranges fit. `read` are
+    /// the offsets that this pool has read, and `open` those of them that are not done, in ascending order.
     pub(super) fn write(
         &self,
         metadata: &mut String,
@@ -128,19 +132,20 @@ impl DoneAhead {
         open: &mut dyn Iterator<Item = Offset>,
     ) -> bool {
         let fits = self.write_up_to(NOTE_BYTES_MAX, metadata, read, open);
-        if !fits && let Some(StoredWord { offset, sum }) = self.stored {
+        if !fits && let Some(StoredDoneList { offset, sum }) = self.stored {
             metadata.push_str(&format!("{MORE}{offset},{sum}"));
         }
         fits
     }
 
-    /// Returns the word with all its ranges.
+    /// Returns the done list with all its ranges.
     pub(super) fn whole(&self, read: Range<Offset>, open: &mut dyn Iterator<Item = Offset>) -> String {
         let mut word = String::new();
         self.write_up_to(usize::MAX, &mut word, read, open);
         word
     }
 
+    /// Like [`DoneAhead::write`] without the reference to a stored list, with as many ranges as fit into `bytes_max`.
     fn write_up_to(
         &self,
         bytes_max: usize,
@@ -155,11 +160,13 @@ impl DoneAhead {
         let separator = if metadata.is_empty() { "" } else { " " };
         metadata.push_str(&format!("{separator}{DONE_AHEAD}{last},{sum}"));
         let open = open.filter(|offset| read.contains(offset));
+        // The ranges of earlier pools that this pool has not read yet are carried over.
         let unread = &self.earlier[self.earlier.partition_point(|range| range.end <= read.end)..];
-        let mut rest = format!(";{}", self.topic.map_or_else(String::new, |sum| sum.to_string()));
+        let mut suffix = format!(";{}", self.topic.map_or_else(String::new, |sum| sum.to_string()));
         if !unread.is_empty() {
-            rest.extend(self.held.iter().map(|(key, first)| format!(";{key},{}", read.end.max(*first))));
+            suffix.extend(self.held.iter().map(|(key, first)| format!(";{key},{}", read.end.max(*first))));
         }
+        // This pool has done the ranges between its open offsets.
         let mut start = read.start;
         let own = open.chain([read.end]).map(|end| std::mem::replace(&mut start, end + 1)..end.min(last + 1));
         let unread = unread.iter().map(|range| range.start.max(read.end)..range.end);
@@ -167,16 +174,16 @@ impl DoneAhead {
         let mut fits = true;
         for range in own.chain(unread).filter(|range| !range.is_empty()) {
             let text = format!(",{},{}", range.start - end, range.end - range.start);
-            if metadata.len() + text.len() + rest.len() > bytes_max {
+            if metadata.len() + text.len() + suffix.len() > bytes_max {
                 fits = false;
                 break;
             }
             metadata.push_str(&text);
             end = range.end;
         }
-        // Without a range, the keys say nothing.
-        if metadata.len() + rest.len() <= bytes_max {
-            metadata.push_str(&rest);
+        // The suffix fits if any range was written. Without a range it has no meaning.
+        if metadata.len() + suffix.len() <= bytes_max {
+            metadata.push_str(&suffix);
         }
         fits
     }
@@ -209,7 +216,7 @@ mod tests {
     fn ranges_that_do_not_fit_count_as_not_done() {
         let (mut ahead, mut metadata) = (DoneAhead::default(), "other".to_owned());
         ahead.finish(9_999, 7);
-        ahead.stored = Some(StoredWord { offset: Offset::MAX, sum: u32::MAX });
+        ahead.stored = Some(StoredDoneList { offset: Offset::MAX, sum: u32::MAX });
         assert!(!ahead.write(&mut metadata, 0..10_000, &mut (0..10_000).step_by(2)));
         assert!(metadata.len() <= OFFSET_METADATA_BYTES_MAX);
         let next = DoneAhead::read(&metadata, |last| last.sum == 7).unwrap();

@@ -1,36 +1,38 @@
-//! The topic for the [words about done records](super::done_ahead) that do not fit into the metadata of an offset. It
-//! is created when the first one is stored, and keeps the last word of each partition and group.
+//! The topic for the [done lists](super::done_ahead) that do not fit into the metadata of an offset. It is created when
+//! the first one is stored, and keeps the last list of each partition and group.
 //!
-//! Invariant: a word is durable before a committed offset refers to it, and counts only through such a reference. So
-//! whatever resets or deletes an offset needs to know nothing of this topic.
+//! Invariant: a list is durable before a committed offset refers to it, and counts only through such a reference. So
+//! code that resets or deletes an offset need not update this topic.
 
-use super::done_ahead::StoredWord;
+use super::done_ahead::StoredDoneList;
 use crate::topic::internal::Purpose;
 use crate::types::TopicRole;
 use crate::{Acks, CleanupPolicy, ErrorKind, Group, Record, Result, TopicConfig, TopicPartition};
 
 const TOPIC: &str = TopicRole::DoneRecords.text();
 
-/// More than a batch takes besides the key and the value of its record.
+/// An upper bound for the bytes that a batch needs besides the key and the value of its record.
 const OVERHEAD_BYTES: usize = 128;
 
 fn key(group: &Group, name: &TopicPartition) -> String {
     format!("{}-{} {}", name.topic, name.partition, group.id())
 }
 
-pub(super) fn store(group: &Group, name: &TopicPartition, word: &str) -> Result<StoredWord> {
+/// Appends the done list of a partition durably, and returns the reference to it.
+pub(super) fn store(group: &Group, name: &TopicPartition, list: &str) -> Result<StoredDoneList> {
     let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
-    // The word belongs to a commit, so it is stored also in a full store and on a full disk.
+    // The list belongs to a commit, so it is stored even in a full store and on a full disk.
     let topic = group.store().open_topic_for_commits(TOPIC, &config)?;
     let key = key(group, name);
-    group.store().accept_batches_of(TOPIC, key.len() + word.len() + OVERHEAD_BYTES)?;
-    let record = Record::to(&topic).key(&key).value(word).for_purpose(Purpose::Commit);
+    group.store().accept_batches_of(TOPIC, key.len() + list.len() + OVERHEAD_BYTES)?;
+    let record = Record::to(&topic).key(&key).value(list).for_purpose(Purpose::Commit);
     let receipt = topic.partition(0)?.append([record], None, Acks::All)?;
-    Ok(StoredWord { offset: receipt.offsets.start, sum: crc32c::crc32c(word.as_bytes()) })
+    Ok(StoredDoneList { offset: receipt.offsets.start, sum: crc32c::crc32c(list.as_bytes()) })
 }
 
-/// Returns `None` if the word was replaced before a crash, or if the offset was copied from another store.
-pub(super) fn load(group: &Group, stored: StoredWord) -> Result<Option<String>> {
+/// Reads the done list that `stored` refers to. Returns `None` if it no longer exists or has another checksum: it was
+/// replaced before a crash, or the offset was copied from another store.
+pub(super) fn load(group: &Group, stored: StoredDoneList) -> Result<Option<String>> {
     let found = match group.store().topic(TOPIC).and_then(|topic| topic.partition(0)?.get(stored.offset)) {
         Err(error)
             if matches!(
@@ -42,10 +44,10 @@ pub(super) fn load(group: &Group, stored: StoredWord) -> Result<Option<String>> 
         }
         found => found?,
     };
-    let word = found.as_ref().and_then(|found| found.record().value());
-    Ok(word
-        .filter(|word| crc32c::crc32c(word) == stored.sum)
-        .map(|word| String::from_utf8_lossy(word).into_owned()))
+    let list = found.as_ref().and_then(|found| found.record().value());
+    Ok(list
+        .filter(|list| crc32c::crc32c(list) == stored.sum)
+        .map(|list| String::from_utf8_lossy(list).into_owned()))
 }
 
 pub(super) fn delete(group: &Group, name: &TopicPartition) -> Result<()> {

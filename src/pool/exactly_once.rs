@@ -3,16 +3,17 @@
 //! Invariants:
 //! - A transaction also commits the next offset of each of its partitions. So the records of a partition must be
 //!   handled one after another.
-//! - The reader commits offsets only in partitions without a record that is open. Otherwise it could move an
-//!   offset back that a transaction has just committed.
-//! - After a commit whose outcome is not known the pool stops. A retry could do the work twice.
+//! - The reader commits offsets only in partitions without an unfinished record. Otherwise it could move an offset back
+//!   that a transaction has just committed.
+//! - After a commit that is in doubt the pool stops. A retry could do the work twice.
 
 use super::context::PoolContext;
 use super::task::Item;
 use crate::workers::HandlerError;
 use crate::{Error, ErrorKind, Producer, Result, Transaction};
 
-/// Runs `work` in a transaction that marks records as processed. `work` returns how many of them that are.
+/// Runs `work` in a transaction, and commits that together with the offsets after the processed records. `work` returns
+/// how many of `items` it has processed, and so does this function.
 pub(super) fn process<E: From<Error>>(
     context: &PoolContext,
     producer: &Producer,
@@ -21,10 +22,10 @@ pub(super) fn process<E: From<Error>>(
 ) -> Result<usize, E> {
     let txn = producer.begin()?;
     let count = work(&txn)?;
-    let last_ones = items[..count].chunk_by(|a, b| a.queue == b.queue).filter_map(<[Item]>::last);
+    let last_of_each_queue = items[..count].chunk_by(|a, b| a.queue == b.queue).filter_map(<[Item]>::last);
     let (member, offsets) = context.schedule(|schedule| {
         let next = |item| (item, schedule.offset_after(item));
-        (schedule.member.clone(), Vec::from_iter(last_ones.map(next)))
+        (schedule.member.clone(), Vec::from_iter(last_of_each_queue.map(next)))
     });
     let offsets = offsets.into_iter().map(|(item, next)| {
         let record = item.record.record();
@@ -40,7 +41,7 @@ pub(super) fn process<E: From<Error>>(
 pub(super) enum FailureKind {
     /// Another member has the partition. Its next owner handles the record.
     Lost,
-    /// It is not known whether the record is processed.
+    /// The transaction is in doubt, so the record may or may not count as processed.
     InDoubt,
     /// There was no space for the transaction. This is no fault of the record, so it is not given up.
     Full,

@@ -1,21 +1,21 @@
 //! The kinds of handlers, and how each is called for the records of a task.
 //!
-//! Invariant: in a transactional pool, a note about crashes is committed only by the thread that has the records of its
+//! Invariant: in a transactional pool, a crash note is committed only by the thread that has the records of its
 //! partition, and before their transaction. So it never moves an offset back.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::attempt;
-use super::context::{PoolContext, Step};
+use super::context::{Activity, PoolContext};
 use super::exactly_once;
 use super::schedule::Schedule;
-use super::task::Task;
+use super::task::{Item, Task};
 use crate::workers::{HandlerError, Stoppable};
 use crate::{OffsetAndMetadata, Producer, RecordRef, TopicPartition, Transaction};
 
 type Handled = Result<(), HandlerError>;
-/// The number of records that the handler has got, if it has succeeded for them.
+/// The number of records that the handler has processed, or its error.
 type Count = Result<usize, HandlerError>;
 type OfRecord = dyn Fn(RecordRef<'_>) -> Handled + Send + Sync;
 type OfBatch = dyn Fn(&[RecordRef<'_>]) -> Handled + Send + Sync;
@@ -31,7 +31,7 @@ pub(super) enum Handler {
 /// A call that has failed.
 pub(super) struct Failed {
     pub(super) error: HandlerError,
-    /// The number of the record for which it has failed, if that is known.
+    /// The index of the record for which the call has failed, if that is known.
     pub(super) record: Option<usize>,
 }
 
@@ -40,7 +40,8 @@ impl Handler {
         if let Handler::Transactional(_, producer) = self { Some(producer) } else { None }
     }
 
-    /// Calls the handler. Returns how many records are done: see [`Outcome::Handled`](super::outcome::Outcome).
+    /// Calls the handler for the records of a task, and turns a panic into an error. Returns how many records are done:
+    /// see [`Outcome::Handled`](super::outcome::Outcome).
     pub(super) fn call(
         &self,
         context: &PoolContext,
@@ -54,7 +55,8 @@ impl Handler {
         })
     }
 
-    /// `current` is the number of the record that the handler has, if it gets one at a time.
+    /// Calls the handler as its kind requires. If it gets one record at a time, `current` is set to the index of that
+    /// record, so that the caller knows which one has failed.
     fn call_for(
         &self,
         context: &PoolContext,
@@ -63,33 +65,10 @@ impl Handler {
         current: &Cell<Option<usize>>,
     ) -> Count {
         let items = &task.items;
-        // The beginning and the commit of a transaction are outside of the notes. A crash there is no fault of a
-        // record.
-        let with_notes = |call: &dyn Fn() -> Count| {
-            if !task.needs_note {
-                return call();
-            }
-            commit_notes(context, |schedule| schedule.note_begin(thread, task));
-            let handled = caught(call);
-            commit_notes(context, |schedule| schedule.note_end(thread, task));
-            handled
-        };
+        // The crash notes cover only the calls of the handler. A crash during the beginning or the commit of a
+        // transaction is not the fault of a record.
         let each = |handler: &dyn Fn(RecordRef<'_>) -> Handled| {
-            with_notes(&|| {
-                let mut count = 0;
-                for item in items {
-                    let is_current = || matches!(item.record.forgotten(&context.keyring), Ok(None));
-                    if count > 0 && (context.is_stopping() || !is_current()) {
-                        break;
-                    }
-                    current.set(Some(count));
-                    attempt::set(item.attempts.saturating_add(1));
-                    handler(item.record.record())?;
-                    count += 1;
-                }
-                current.set(None);
-                Ok(count)
-            })
+            with_crash_notes(context, thread, task, &|| call_for_each(context, items, current, handler))
         };
         match self {
             Handler::Record(handler) => each(handler),
@@ -99,19 +78,54 @@ impl Handler {
             Handler::Batch(handler) => {
                 attempt::set(items.iter().map(|item| item.attempts).max().unwrap_or(0).saturating_add(1));
                 let records = Vec::from_iter(items.iter().map(|item| item.record.record()));
-                with_notes(&|| handler(&records).map(|()| records.len()))
+                with_crash_notes(context, thread, task, &|| handler(&records).map(|()| records.len()))
             }
         }
     }
 }
 
-/// Makes an error of a panic. Unwind safety is the handler's responsibility: after a panic it is called again, for
-/// these records or for others.
+/// Runs `call`. If the task needs a crash note, commits it before the call and withdraws it afterwards.
+fn with_crash_notes(context: &PoolContext, thread: usize, task: &Task, call: &dyn Fn() -> Count) -> Count {
+    if !task.needs_note {
+        return call();
+    }
+    commit_notes(context, |schedule| schedule.note_begin(thread, task));
+    let handled = caught(call);
+    commit_notes(context, |schedule| schedule.note_end(thread, task));
+    handled
+}
+
+/// Calls `handler` for one record after another, with its index in `current`, and returns how many it has processed.
+/// After the first record it ends early if the pool stops, or if the encryption key of the next one may be deleted.
+fn call_for_each(
+    context: &PoolContext,
+    items: &[Item],
+    current: &Cell<Option<usize>>,
+    handler: &dyn Fn(RecordRef<'_>) -> Handled,
+) -> Count {
+    let mut count = 0;
+    for item in items {
+        let has_key = || matches!(item.record.forgotten(&context.keyring), Ok(None));
+        if count > 0 && (context.is_stopping() || !has_key()) {
+            break;
+        }
+        current.set(Some(count));
+        attempt::set(item.attempts.saturating_add(1));
+        handler(item.record.record())?;
+        count += 1;
+    }
+    current.set(None);
+    Ok(count)
+}
+
+/// Runs `call`, and turns a panic into an error. Unwind safety is the handler's responsibility: after a panic it is
+/// called again, for these records or for others.
 fn caught(call: &dyn Fn() -> Count) -> Count {
     catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|payload| Err(HandlerError::panicked(&*payload)))
 }
 
-/// Commits the offsets that `note` returns. Without them a crash is not counted, which is no reason to stop.
+/// Changes the crash notes with `note`, and commits the offsets that it returns, without a sync. A failure is only
+/// reported: it means that a crash would not be counted, which is no reason to stop.
 pub(super) fn commit_notes(
     context: &PoolContext,
     note: impl FnOnce(&mut Schedule) -> Vec<(TopicPartition, OffsetAndMetadata)>,
@@ -123,7 +137,7 @@ pub(super) fn commit_notes(
     if let Some(member) = member
         && !offsets.is_empty()
     {
-        context.report(Step::Commit, &member.commit_async(&offsets));
+        context.report(Activity::Commit, &member.commit_async(&offsets));
         context.schedule(|schedule| {
             for (name, _) in &noted {
                 schedule.note_committed(name);

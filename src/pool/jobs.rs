@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Poll, ready};
 use std::time::{Duration, Instant};
 
-use super::context::{PoolContext, Step};
+use super::context::{Activity, PoolContext};
 use super::handler::commit_notes;
 use super::outcome::{Failure, NextAction, Outcome};
 use super::task::Task;
@@ -85,7 +85,7 @@ pub struct Jobs(Arc<Shared>);
 struct Shared {
     pool: WorkerPool,
     process: Process,
-    /// How often in a row a suspect of a crash was put back, because another pool had one.
+    /// How often in a row a suspect of a crash was put back, because another pool was handling a suspect.
     suspect_checks: AtomicU32,
 }
 
@@ -115,8 +115,8 @@ impl Jobs {
         self.waiter()?.wait(|waiter| self.take(waiter)).await
     }
 
-    /// Returns a job if one can begin now. All records count that were committed before this call, so it can wait a
-    /// moment while the pool reads them. It does not wait for new records, for retries or for other jobs.
+    /// Returns a job if one can begin now. It considers all records that were committed before this call, so it can
+    /// wait a moment while the pool reads them. It does not wait for new records, for retries or for other jobs.
     ///
     /// ```
     /// use logstead::pool::{PoolConfig, Received};
@@ -140,8 +140,8 @@ impl Jobs {
     /// Returns the errors of [`Jobs::recv`].
     pub fn try_recv(&self) -> Result<Received> {
         callback::check_outside("Jobs::try_recv")?;
-        let asked = OnceLock::new();
-        let received = self.waiter()?.block(Duration::MAX, |waiter| self.take_now(waiter, &asked));
+        let read_request = OnceLock::new();
+        let received = self.waiter()?.block(Duration::MAX, |waiter| self.take_now(waiter, &read_request));
         received.unwrap_or(Ok(Received::NoneNow))
     }
 
@@ -150,8 +150,8 @@ impl Jobs {
     /// # Errors
     /// Returns the errors of [`Jobs::recv`].
     pub async fn try_recv_async(&self) -> Result<Received> {
-        let asked = OnceLock::new();
-        self.waiter()?.wait(|waiter| self.take_now(waiter, &asked)).await
+        let read_request = OnceLock::new();
+        self.waiter()?.wait(|waiter| self.take_now(waiter, &read_request)).await
     }
 
     /// Stops the pool for all clones. It waits for the jobs that were received, commits what is done, and leaves the
@@ -211,6 +211,7 @@ impl Jobs {
         }
     }
 
+    /// Polls for the next job. It is `None` once the pool stops. If there is none yet, `waiter` is notified later.
     fn take(&self, waiter: Option<&Arc<Notify>>) -> Poll<Result<Option<Job>>> {
         loop {
             let Some((slot, task)) = ready!(self.context().receive(waiter)) else {
@@ -222,25 +223,28 @@ impl Jobs {
         }
     }
 
-    /// Takes a job, or finds that there is none after the pool has read on. `asked` keeps the number of that request.
-    fn take_now(&self, waiter: Option<&Arc<Notify>>, asked: &OnceLock<u64>) -> Poll<Result<Received>> {
+    /// Polls for a job, and returns `NoneNow` only after the reader has caught up with the logs. `read_request` keeps
+    /// the number of the request to the reader from one poll to the next.
+    fn take_now(&self, waiter: Option<&Arc<Notify>>, read_request: &OnceLock<u64>) -> Poll<Result<Received>> {
         loop {
-            let has_read = asked.get().is_some_and(|number| self.context().has_read(*number));
+            let has_read = read_request.get().is_some_and(|number| self.context().has_read(*number));
             if let Poll::Ready(taken) = self.take(waiter) {
                 return Poll::Ready(taken.map(|job| job.map_or(Received::Stopped, Received::Job)));
             }
             if has_read {
                 return Poll::Ready(Ok(Received::NoneNow));
             }
-            let number = *asked.get_or_init(|| self.context().ask_to_read());
-            // The reader may have answered before this receiver was listed.
+            let number = *read_request.get_or_init(|| self.context().request_read());
+            // The reader may have answered before this receiver was registered as a waiter.
             if !self.context().has_read(number) {
                 return Poll::Pending;
             }
         }
     }
 
-    /// Does what a worker thread does before it calls the handler. Where that would wait, the record is put back.
+    /// Turns a task into a job, with the checks that a worker thread makes before it calls the handler: for removed
+    /// records, deleted encryption keys, and crashes. Returns `None` if the record was given up or put back. It is put
+    /// back wherever a worker thread would block.
     fn prepare(&self, slot: usize, task: Task) -> Option<Job> {
         let context = self.context();
         let checks = &self.0.suspect_checks;
@@ -249,13 +253,13 @@ impl Jobs {
         let task = job.task.as_mut()?;
         let removed = worker::mark_removed(context, task);
         if !matches!(removed, Ok(false)) {
-            context.report(Step::Read, &removed);
+            context.report(Activity::Read, &removed);
             let pause = if removed.is_err() { Duration::from_secs(1) } else { Duration::ZERO };
             context.put_back(slot, job.task.take()?, pause);
             return None;
         }
         let erased = worker::try_erase_forgotten(context, task);
-        context.report(Step::Keys, &erased);
+        context.report(Activity::Keys, &erased);
         if erased.is_err() {
             context.put_back(slot, job.task.take()?, Duration::from_secs(1));
             return None;
@@ -264,6 +268,7 @@ impl Jobs {
             context.give_up_later(slot, job.task.take()?, error);
             return None;
         }
+        // Only one suspect is handled at a time in a store, unless the wait for that takes too long.
         if task.is_suspect {
             job.turn = context.suspects.try_take_owned();
             if job.turn.is_none()
@@ -293,13 +298,14 @@ pub enum Received {
     Stopped,
 }
 
-/// A call that may have to wait for the pool. It allocates only when it does.
+/// A call that may have to wait for the pool. It allocates its `Notify` only when the first poll is pending.
 struct Waiter<'c> {
     context: &'c PoolContext,
     notify: Option<Arc<Notify>>,
 }
 
 impl Waiter<'_> {
+    /// Calls `poll` until it is ready, and blocks in between until it is notified. Returns `None` after `timeout`.
     fn block<T>(mut self, timeout: Duration, poll: impl Fn(Option<&Arc<Notify>>) -> Poll<T>) -> Option<T> {
         let began = Instant::now();
         loop {
@@ -315,6 +321,7 @@ impl Waiter<'_> {
         }
     }
 
+    /// Like [`Waiter::block`], as a future and without a timeout.
     async fn wait<T>(mut self, poll: impl Fn(Option<&Arc<Notify>>) -> Poll<T>) -> T {
         if let Poll::Ready(value) = poll(None) {
             return value;
@@ -346,7 +353,8 @@ pub struct Job {
     /// `None` once it has an outcome.
     task: Option<Task>,
     slot: usize,
-    /// Held for a suspect of a crash.
+    /// If the record is suspected of having crashed the process: the turn that keeps other pools of the store from
+    /// handling a suspect at the same time.
     turn: Option<OwnedTurn>,
     jobs: Jobs,
 }
@@ -362,8 +370,9 @@ impl Job {
         self.task().first().attempts.saturating_add(1)
     }
 
-    /// Like [`Producer::send`], for a record that follows from this job. As a handler does, it may exceed the limit of
-    /// a full [queue](crate::TopicConfig::queue_for) of the group, which cannot drain while its jobs wait for room.
+    /// Like [`Producer::send`], for a record that results from this job. As with a handler, the record may exceed the
+    /// limit of a full [queue](crate::TopicConfig::queue_for) of the group, which could not drain while its jobs wait
+    /// for free space.
     ///
     /// # Errors
     /// Returns the errors of [`Producer::send`].
@@ -384,8 +393,8 @@ impl Job {
     /// Marks the record as done. The pool commits that after [`PoolConfig::commit_interval`], or when it stops. After a
     /// crash before that commit, the record is received again.
     ///
-    /// Behind unfinished records, such a commit has room for several hundred ranges of done records in each partition.
-    /// A crash repeats the others. A queue frees no room behind its first unfinished record.
+    /// Such a commit can list several hundred ranges of done records behind unfinished ones in each partition. A crash
+    /// repeats the records beyond that. A queue frees no space behind its first unfinished record.
     pub fn ack(mut self) {
         self.end(Ending::Done);
     }
@@ -415,6 +424,8 @@ impl Job {
         self.task.as_ref().expect("the calls that end a job consume it")
     }
 
+    /// Reports the outcome of the job to the pool, once. A failure is retried or given up as in a worker thread, except
+    /// that a thread of the pool stores the dead letter.
     fn end(&mut self, ending: Ending) {
         let context = self.jobs.context();
         let slot = self.slot;
@@ -429,7 +440,8 @@ impl Job {
         self.turn = None;
         let error = match ending {
             Ending::Done => return context.end_job(slot, task, Outcome::Handled(1)),
-            // A program that stops cancels its work, which is no fault of the record.
+            // A program that stops cancels its work, which is not the fault of the record. So the job is released
+            // below.
             Ending::Failed(error) if error.is_permanent() || !context.is_stopping() => error,
             Ending::Failed(_) | Ending::Released => return context.end_job(slot, task, Outcome::Released),
         };
@@ -446,7 +458,7 @@ impl Job {
     }
 }
 
-/// What the program says about a job.
+/// The outcome that the program reports for a job.
 enum Ending {
     Done,
     Failed(HandlerError),

@@ -5,7 +5,8 @@
 //! threads or async tasks of your own. See [`guide::worker_pool`](crate::guide::worker_pool).
 
 // The path of a record: `reader` polls it, `schedule` puts it into a queue, and `worker` takes it and calls the
-// handler. Then the record is done, is retried, or is given up. `reader` commits the lowest offset that is not done.
+// handler. The record is then done, retried, or given up (passed to the `OnError` policy). `reader` commits the lowest
+// offset that is not done.
 
 mod attempt;
 mod breaker;
@@ -298,7 +299,7 @@ impl Group {
 /// Dropping a pool stops it as [`WorkerPool::stop`] does, but errors are ignored.
 ///
 /// A dead letter keeps its key, so a dead-letter topic that you compact keeps only the last letter of each key. If the
-/// keyring fails or file descriptors run out, the pool shows that as its last error, and reads again a second later.
+/// keyring fails or file descriptors run out, the pool reports that as its last error, and reads again a second later.
 ///
 /// ```
 /// use std::time::Duration;
@@ -345,14 +346,15 @@ pub struct WorkerPool {
 pub struct StopHandle(Arc<PoolContext>);
 
 impl StopHandle {
-    /// Tells the pool to stop, without waiting for it.
+    /// Signals the pool to stop, without waiting for it.
     pub fn stop(&self) {
         self.0.stop();
     }
 }
 
 impl WorkerPool {
-    /// Without a handler, the program receives the records as jobs.
+    /// Starts the reader thread and the worker threads. Without a `handler`, the program receives the records as jobs,
+    /// and two helper threads replace the workers. `name` identifies the handler in dead letters.
     fn start(
         group: &Group,
         mut consumer: Consumer,
@@ -384,7 +386,7 @@ impl WorkerPool {
         })?;
         let Some(handler) = handler.map(Arc::new) else {
             threads.spawn("logstead-pool-0", PoolContext::wake_receivers_in_time)?;
-            // A dead letter can wait for room, so it has a thread of its own.
+            // Sending a dead letter can block until its topic has free space, so it has a thread of its own.
             let own = Arc::clone(&context);
             threads.spawn("logstead-pool-1", move |_| worker::give_up_jobs(&own))?;
             return Ok(WorkerPool { context, threads, topics });
@@ -427,7 +429,7 @@ impl WorkerPool {
         StopHandle(Arc::clone(&self.context))
     }
 
-    /// Returns how far this pool has come and what it is doing now.
+    /// Returns the progress of this pool in each partition, its counters, and the records that it is handling now.
     ///
     /// [`Group::lag`] returns the lag of the whole group, including partitions that other members read.
     pub fn progress(&self) -> PoolProgress {
@@ -449,7 +451,7 @@ impl WorkerPool {
     }
 }
 
-/// Tells the receivers of jobs that the reader has ended, also if it has panicked.
+/// Notifies the receivers of jobs that the reader has ended, even after a panic.
 struct EndOnDrop<'c>(&'c PoolContext);
 
 impl Drop for EndOnDrop<'_> {

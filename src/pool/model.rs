@@ -45,6 +45,7 @@ fn bytes((partition, offset): Id) -> usize {
     if (partition + offset) % 3 == 0 { 20 } else { RECORD_BYTES_MAX }
 }
 
+/// Writes the records of all partitions, and returns them as a reader gets them.
 fn written() -> Vec<Vec<SharedRecord>> {
     let store = Store::in_memory().unwrap();
     let value = [0; RECORD_BYTES_MAX];
@@ -88,6 +89,7 @@ struct Case {
     restarts: Vec<usize>,
 }
 
+/// Generates random settings, faults and timings.
 fn case() -> impl Strategy<Value = Case> {
     let handler = select(vec![Handler::Record, Handler::Batch, Handler::Transactional, Handler::Jobs]);
     let batches = (2..12_usize, select(vec![2_500, 1 << 20]), select(vec![0, 300]));
@@ -135,14 +137,14 @@ fn case() -> impl Strategy<Value = Case> {
     )
 }
 
-/// What the model knows of a record.
+/// The model's state of one record.
 #[derive(Clone, Default)]
-struct Known {
+struct RecordModel {
     calls: u32,
     is_running: bool,
     is_done: bool,
     not_before: Duration,
-    /// How often the pool has chosen its pause, and when its last pause ends at the latest.
+    /// How often the pool has chosen the backoff for it, and when its last pause ends at the latest.
     backoffs: u32,
     due: Duration,
     /// The records with which it must be tried again.
@@ -154,13 +156,13 @@ struct Run<'a> {
     written: &'a [Vec<SharedRecord>],
     scheduler: Scheduler,
     now: Duration,
-    known: Vec<Vec<Known>>,
+    known: Vec<Vec<RecordModel>>,
     /// How many records the reader has added in each partition, and whether that is paused.
     read: [(usize, bool); PARTITIONS],
     /// When the reader polls next, if it is awake, and the partition whose turn it is.
     poll_at: Option<Duration>,
     turn: usize,
-    /// The end of each attempt, and its place in `calls`.
+    /// For each running attempt: when it ends, its index in `calls`, and its task.
     running: Vec<(Duration, usize, Task)>,
     /// The time, the records and the bytes of each call.
     calls: Vec<(Duration, usize, usize)>,
@@ -193,6 +195,7 @@ impl Run<'_> {
         (0..self.read[partition].0).filter(move |at| !self.known[partition][*at].is_done)
     }
 
+    /// Simulates one poll of the reader, which adds a few records of one partition.
     fn poll(&mut self) {
         let (pause, resume) = self.scheduler.schedule.pauses_and_resumes();
         for (partition, (_, is_paused)) in self.read.iter_mut().enumerate() {
@@ -222,10 +225,11 @@ impl Run<'_> {
         assert!(held <= most, "memory: {held} bytes of partition {partition}, and {most} are allowed");
     }
 
+    /// Asserts that no new record of a more urgent rank than `rank` could begin.
     fn check_priority(&self, rank: usize) {
         for partition in (0..PARTITIONS).filter(|partition| self.rank(*partition) < rank) {
-            let has_room = self.held(partition).all(|at| self.known[partition][at].is_running);
-            for at in 0..if has_room { RECORDS } else { self.read[partition].0 } {
+            let has_no_backlog = self.held(partition).all(|at| self.known[partition][at].is_running);
+            for at in 0..if has_no_backlog { RECORDS } else { self.read[partition].0 } {
                 let known = &self.known[partition][at];
                 let is_new = known.calls == 0 && !known.is_running && !known.is_done && known.batch.is_none();
                 let could_begin = is_new && self.ahead_of((partition, at)).next().is_none();
@@ -237,6 +241,7 @@ impl Run<'_> {
         }
     }
 
+    /// Checks the size, the order and the pauses of a task, and begins its attempt.
     fn begin(&mut self, task: Task) {
         let ids = ids(&task);
         let size = ids.iter().copied().map(bytes).sum();
@@ -272,6 +277,7 @@ impl Run<'_> {
         }
     }
 
+    /// Ends an attempt: calls the simulated handler, updates the model, and passes the outcome to the scheduler.
     fn end(&mut self, call: usize, mut task: Task) {
         let ids = ids(&task);
         let failed = match self.case.handler {
@@ -312,7 +318,7 @@ impl Run<'_> {
         self.scheduler.end(task, outcome, self.now).unwrap();
     }
 
-    /// Returns the partitions that must get done: all that no record holds up which is retried for ever.
+    /// Returns the partitions that must be finished: those that are not blocked by a record which is retried for ever.
     fn must_end(&self) -> Vec<usize> {
         let holds_up = |partition: usize, ((other, _), fault): &(Id, Fault)| {
             let shares_batches =
@@ -339,7 +345,7 @@ impl Run<'_> {
             let ahead =
                 DoneAhead::read(&last.metadata, |last| is_same(last.offset, last.sum)).unwrap_or_default();
             self.scheduler.schedule.assign(&name(partition), Some(last.offset), None);
-            self.scheduler.schedule.leave_out(&name(partition), ahead);
+            self.scheduler.schedule.set_done_ahead(&name(partition), ahead);
             self.read[partition] = (last.offset as usize, false);
         }
         for known in self.known.iter_mut().flatten() {
@@ -349,6 +355,7 @@ impl Run<'_> {
         self.poll_at = Some(self.now);
     }
 
+    /// Runs the simulation until all partitions of [`Run::must_end`] are done.
     fn run(&mut self) {
         let must_end = self.must_end();
         let mut restarts = self.case.restarts.clone();
@@ -389,7 +396,8 @@ impl Run<'_> {
         }
     }
 
-    /// A thread waits no longer than the pause of a retry, or than the rate demands for what the handler has got.
+    /// Asserts that a thread waits no longer than the pause of a retry, or than the rate limit demands for the last
+    /// call.
     fn check_wait(&self, until: Option<Duration>) {
         let config = &self.case.config;
         let Some((until, (began, records, bytes))) = until.zip(self.calls.last()) else { return };
@@ -408,7 +416,8 @@ impl Run<'_> {
         assert!(until <= latest, "rate and pauses: a thread waits until {until:?} instead of {latest:?}");
     }
 
-    /// In any window, the calls before the last one have at most what the rate allows for its length and 20 ms.
+    /// Asserts that in any period, the calls before the last one have at most what the rate allows for that period plus
+    /// 20 ms.
     fn check_rate(&self, rate: Option<u64>, amount: fn(&(Duration, usize, usize)) -> usize) {
         let Some(rate) = rate else { return };
         // The seconds of the rate that the earlier calls have taken, and the most that was left over at one of them.
@@ -435,7 +444,7 @@ proptest! {
                 written,
                 scheduler: Scheduler::new(&case.config, 1),
                 now: Duration::ZERO,
-                known: vec![vec![Known::default(); RECORDS]; PARTITIONS],
+                known: vec![vec![RecordModel::default(); RECORDS]; PARTITIONS],
                 read: Default::default(),
                 poll_at: Some(Duration::ZERO),
                 turn: 0,

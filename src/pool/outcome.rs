@@ -9,7 +9,8 @@ use crate::workers::HandlerError;
 
 /// The outcome of one attempt.
 pub(super) enum Outcome {
-    /// So many records are done. The others were not begun, because the pool stops or the next one was forgotten.
+    /// This many records are done. The others were not begun, for example because the pool stops or the encryption key
+    /// of the next one was deleted.
     Handled(usize),
     Failed(Failure),
     /// The record was given back. That says nothing about the handler, and uses no attempt.
@@ -18,7 +19,8 @@ pub(super) enum Outcome {
 
 pub(super) struct Failure {
     pub(super) text: String,
-    /// The handler has said what to do about the failure, so it works.
+    /// Whether the error is permanent or names its own pause. It then shows that the handler works, and does not count
+    /// for the circuit breaker.
     pub(super) is_expected: bool,
     pub(super) panicked: bool,
     pub(super) next: NextAction,
@@ -37,7 +39,7 @@ pub(super) enum NextAction {
     Retry(Option<Duration>),
     /// The halves of the batch are tried after the pause, to find the records that fail.
     Split(Duration),
-    /// The record with this number has failed in a transaction with others. It is tried alone after the pause.
+    /// The record with this index has failed in a transaction with others. It is tried alone after the pause.
     Isolate(usize, Option<Duration>),
     Skip,
     DeadLettered,
@@ -51,8 +53,8 @@ pub(super) fn tries_again(error: &HandlerError, task: &Task, config: &PoolConfig
 }
 
 impl NextAction {
-    /// Returns how the records are tried again, or `None` if the one record of the task is given up. `record` is the
-    /// number of the one that has failed, if that is known.
+    /// Decides how the records of a failed task are tried again. Returns `None` if it has a single record, which is to
+    /// be given up. `record` is the index of the record that has failed, if that is known.
     pub(super) fn after(
         error: &HandlerError,
         record: Option<usize>,
@@ -65,7 +67,8 @@ impl NextAction {
         Some(match record {
             Some(number) if is_batch && tries_again => NextAction::Isolate(number, pause),
             Some(number) if is_batch => NextAction::Isolate(number, Some(pause.unwrap_or_default())),
-            // The whole batch has had its retries, and each record that fails alone gets its own.
+            // A half of a split batch is split again at once. The whole batch has had its retries, and each record that
+            // fails alone gets its own.
             _ if is_batch && task.first().is_split && pause.is_none() => NextAction::Split(Duration::ZERO),
             _ if tries_again => NextAction::Retry(pause),
             _ if is_batch => NextAction::Split(pause.unwrap_or_default()),

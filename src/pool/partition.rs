@@ -10,7 +10,7 @@ use super::task::Item;
 use crate::topic::internal::ReadOrigin;
 use crate::{Offset, OffsetAndMetadata, TopicPartition};
 
-/// Up to this many records that are done stay in the list of added records in any case.
+/// The list of added records is not purged of done ones while it has fewer entries than this.
 const DONE_KEPT: usize = 1_024;
 
 /// A record that was added to the schedule.
@@ -29,28 +29,31 @@ pub(super) struct PartitionState {
     /// The offset where reading continues after the added records, or where it begins.
     pub(super) position: Option<Offset>,
     pub(super) committed: Option<Offset>,
-    /// Records that were added and are not done.
+    /// The number of records that were added and are not done.
     pub(super) open: usize,
-    /// Those of them that count for the partition's share of the buffer: they are neither being handled nor set aside.
+    /// The open records that count for the partition's share of the buffer: those that are neither being handled nor
+    /// set aside.
     pub(super) buffered: Amount,
     pub(super) in_flight: usize,
     pub(super) paused: bool,
+    /// Whether the partition is being given back, so that no further record of it begins.
     pub(super) leaving: bool,
     /// `None` if the pool does not count crashes.
     pub(super) notes: Option<CrashNotes>,
     pub(super) ahead: DoneAhead,
     pub(super) finished: Finished,
-    /// That of the records that are added next.
+    /// For checking whether the records that are added next have been removed from the log.
     pub(super) origin: Option<ReadOrigin>,
 }
 
-/// How many records this pool has finished.
+/// How many records of a partition this pool has finished. The counts show whether the done list has changed since the
+/// last commit.
 #[derive(Debug, Default)]
 pub(super) struct Finished {
     pub(super) now: u64,
-    /// When offsets were last chosen for a commit.
+    /// The count when offsets were last chosen for a commit.
     pub(super) chosen: u64,
-    /// The same for the last commit that has succeeded.
+    /// The value of `chosen` at the last commit that has succeeded.
     pub(super) committed: u64,
 }
 
@@ -92,7 +95,7 @@ impl PartitionState {
     }
 
     pub(super) fn add(&mut self, item: &Item) {
-        // Otherwise the memory would grow for as long as one record waits.
+        // Purge the done records, or the list would grow for as long as its first record is unfinished.
         if self.added.len() > DONE_KEPT + 2 * self.open {
             self.added.retain(|record| !record.is_done);
         }
@@ -102,6 +105,7 @@ impl PartitionState {
         self.open += 1;
     }
 
+    /// Marks a record as done, and drops the done records at the front of the list.
     pub(super) fn finish(&mut self, item: &Item) {
         let offset = item.offset;
         self.ahead.finish(offset, item.record.batch_crc());
@@ -121,14 +125,13 @@ impl PartitionState {
         }
     }
 
-    /// Returns an offset to commit, with the notes about crashes and about later records that are done.
+    /// Returns an offset to commit, with the crash note and the done list as its metadata.
     pub(super) fn with_note(&self, offset: Offset) -> OffsetAndMetadata {
         OffsetAndMetadata::from(offset).metadata(self.note(offset).0)
     }
 
-    /// Returns the whole word about later records that are done, if the partition is given back and the word is too
-    /// long for the metadata.
-    pub(super) fn word_to_store(&self, offset: Offset) -> Option<String> {
+    /// Returns the whole done list, if the partition is given back and the list is too long for the metadata.
+    pub(super) fn done_list_to_store(&self, offset: Offset) -> Option<String> {
         if !self.leaving {
             return None;
         }
@@ -139,7 +142,7 @@ impl PartitionState {
         Some(self.ahead.whole(self.read_from(offset), &mut self.open_offsets()))
     }
 
-    /// Returns the metadata, and whether it names all records that are done.
+    /// Returns the metadata for a committed offset, and whether its done list is complete.
     fn note(&self, offset: Offset) -> (String, bool) {
         let mut note = self.notes.as_ref().map(|notes| notes.text(offset, self.leaving)).unwrap_or_default();
         let is_whole = self.ahead.write(&mut note, self.read_from(offset), &mut self.open_offsets());

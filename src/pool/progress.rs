@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::breaker::BreakerState;
 use crate::{Offset, TopicPartition};
 
-/// How far a [`WorkerPool`](crate::WorkerPool) has come and what it is doing. `Display` prints it as a table.
+/// The progress of a [`WorkerPool`](crate::WorkerPool), and what it is doing. `Display` prints it as a table.
 ///
 /// A record is done when its handler succeeded, when it was skipped, or when it was stored in the dead-letter
 /// topic.
@@ -44,7 +44,7 @@ pub struct PoolProgress {
     pub missing_topics: Vec<String>,
 }
 
-/// How far a pool has come in one partition.
+/// The progress of a pool in one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PartitionProgress {

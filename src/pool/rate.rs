@@ -1,11 +1,12 @@
-//! The rate limit of a pool. An attempt begins at once, and the next one waits until its records are paid for.
+//! The rate limit of a pool. An attempt begins at once, and delays the next one by the time that its records take at
+//! the allowed rate.
 
 use std::time::Duration;
 
 use super::config::PoolConfig;
 use super::task::{Item, Task};
 
-/// A thread that wakes up this much too late does not lower the rate. Clocks and sleeps are not more exact.
+/// A thread that wakes up at most this late does not lower the rate. Clocks and sleeps are not more exact.
 const LATENESS_MAX: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
@@ -32,7 +33,7 @@ impl RateLimit {
         self.due
     }
 
-    /// Counts an attempt that begins at `now`.
+    /// Charges an attempt that begins at `now`: postpones the next one, and gives the task its number.
     pub(super) fn count(&mut self, task: &mut Task, now: Duration) {
         let Some(time) = self.time_of(&task.items) else { return };
         let begin = self.due.filter(|due| now.saturating_sub(*due) <= LATENESS_MAX).unwrap_or(now);
@@ -41,8 +42,8 @@ impl RateLimit {
         task.number = self.last;
     }
 
-    /// Counts only the first records of an attempt, because the handler has not got the others. If a later attempt has
-    /// begun, their time has passed already.
+    /// Refunds the time for the records of an attempt that the handler has not got. It got the first `handed`. Nothing
+    /// is refunded if a later attempt has begun, because that time has passed already.
     pub(super) fn correct(&mut self, task: &Task, handed: usize) {
         if task.number == self.last
             && handed < task.items.len()
@@ -52,6 +53,7 @@ impl RateLimit {
         }
     }
 
+    /// Returns how long these records take at the stricter of the two rates. `None` if there is no limit.
     fn time_of(&self, items: &[Item]) -> Option<Duration> {
         let time = |amount: usize, rate: u64| {
             let nanos = (amount as u128 * 1_000_000_000).div_ceil(rate.into());

@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::config::OrderBy;
-use super::context::{PoolContext, Step, has_lost_partition, is_topic_gone};
+use super::context::{Activity, GapCause, PoolContext, has_lost_partition, is_topic_gone};
 use super::crashes::CrashNotes;
-use super::done_ahead::{DoneAhead, LastDone, StoredWord};
+use super::done_ahead::{DoneAhead, LastDone, StoredDoneList};
 use super::done_topic;
 use super::schedule::{Commit, Schedule};
 use crate::workers::{Stoppable, commit_pause};
@@ -30,11 +30,11 @@ use crate::{
 /// The shortest pause after a commit that has failed.
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(10);
 
-/// How often the reader looks whether the records of keys that have moved may begin.
+/// How often the reader checks whether the withheld records of moved keys may begin.
 const MOVED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often the reader checks whether a topic with `queue.max.bytes` is full. A full queue accepts no more records,
-/// so the reader must pass on a batch that is not complete.
+/// How often the reader checks whether a topic with `queue.max.bytes` is full. A full queue accepts no more records, so
+/// an incomplete batch must not wait for them.
 const QUEUE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often a reader with uncommitted offsets checks whether a queue or the store is nearly full.
@@ -52,7 +52,7 @@ impl Reader {
     pub(super) fn new(context: &Arc<PoolContext>, mut consumer: Consumer) -> Self {
         consumer.on_rebalance(Listener(Arc::clone(context)));
         let pool = Arc::clone(context);
-        consumer.sync_only_if(Box::new(move |name, count| pool.has_use_for(name, count)));
+        consumer.sync_only_if(Box::new(move |name, count| pool.wants_sync_for(name, count)));
         let committed_at = context.clock.monotonic();
         let mut reader =
             Reader { context: Arc::clone(context), consumer, started_at: committed_at, committed_at };
@@ -60,7 +60,8 @@ impl Reader {
         reader
     }
 
-    /// Makes sure that the pool gets all records that are sent from now on, however late its threads begin.
+    /// Fixes the start positions now, so that the pool gets all records that are sent from now on, however late its
+    /// threads begin.
     pub(super) fn started(mut self) -> Self {
         self.consumer.start_now();
         self
@@ -73,18 +74,17 @@ impl Reader {
             self.context.fail(error);
         }
         let all = self.context.schedule(|schedule| schedule.names());
-        // The thread that stops the pool may have a job itself.
+        // With jobs the wait has a timeout, because the thread that stops the pool may hold a job itself.
         let config = &self.context.config;
-        let timeout =
-            if config.has_jobs { Some(Duration::from_millis(config.revoke_timeout_ms)) } else { None };
+        let timeout = config.has_jobs.then(|| Duration::from_millis(config.revoke_timeout_ms));
         self.context.drain(&all, timeout);
         let committed = match commit(&self.context, &mut self.consumer, None) {
             Err(error) if is_topic_gone(error.kind()) => {
                 let store = self.context.group.store();
-                let mut there = all;
-                there.retain(|name| store.topic(&name.topic).is_ok());
+                let mut existing = all;
+                existing.retain(|name| store.topic(&name.topic).is_ok());
                 // A deleted topic must not prevent the commit for the other topics.
-                commit(&self.context, &mut self.consumer, Some(&there))
+                commit(&self.context, &mut self.consumer, Some(&existing))
             }
             committed => committed,
         };
@@ -94,34 +94,35 @@ impl Reader {
         self.context.report_end();
     }
 
+    /// The poll loop, until the pool stops: pauses and resumes partitions, commits when that is due, and adds the
+    /// polled records to the schedule.
     fn read(&mut self) -> Result<()> {
         while !self.context.is_stopping() {
-            let asked_read = self.context.asked_read();
+            let read_request = self.context.open_read_request();
             let unread = self.context.schedule(|schedule| schedule.unread());
             self.update_positions(unread);
             let check_in = self.release_moved().min(self.release_batches());
             self.pause_and_resume()?;
             let timeout = self.commit_if_due()?.min(check_in);
-            let polled = self.consumer.poll(if asked_read.is_some() { Duration::ZERO } else { timeout });
+            let polled = self.consumer.poll(if read_request.is_some() { Duration::ZERO } else { timeout });
             for gap in &self.consumer.take_gaps() {
-                self.context.count_gap(gap, false);
+                self.context.count_gap(gap, GapCause::Deleted);
             }
             match polled {
                 Ok(records) => {
-                    self.context.report(Step::Read, &Ok(()));
+                    self.context.report(Activity::Read, &Ok(()));
                     self.enqueue(&records)?;
-                    if let Some(number) = asked_read
+                    if let Some(number) = read_request
                         && self.has_read_all()
                     {
                         self.context.end_read(number);
                     }
                 }
                 Err(error) => match error.kind() {
-                    // The consumer rejoins with the next poll. The listener was told which partitions were
-                    // lost.
+                    // The consumer rejoins with the next poll. The listener has been notified of the lost partitions.
                     ErrorKind::Woken | ErrorKind::RemovedFromGroup { .. } => {}
                     ErrorKind::KeyringFailed { .. } | ErrorKind::TooManyOpenFiles { .. } => {
-                        self.context.pause_after(Step::Read, &error)
+                        self.context.pause_after(Activity::Read, &error)
                     }
                     _ => self.skip_damage(error)?,
                 },
@@ -136,7 +137,8 @@ impl Reader {
         self.context.schedule(|schedule| behind.iter().all(|name| schedule.is_paused(name)))
     }
 
-    /// Continues after damaged records, if the settings allow it. Otherwise returns the error.
+    /// Seeks past the damaged records that `error` reports, and counts them, if `skip_damaged` is set. Returns the
+    /// error if it is not, or if the error has no later offset to resume at.
     fn skip_damage(&mut self, error: Error) -> Result<()> {
         if !self.context.config.skips_damaged {
             return Err(error);
@@ -145,14 +147,17 @@ impl Reader {
         let position = self.consumer.position(&name.topic, name.partition).ok();
         let Some(position) = position.filter(|position| *position < next) else { return Err(error) };
         self.consumer.seek(&name.topic, name.partition, next)?;
-        self.context
-            .count_gap(&Gap { partition: name.clone(), offsets: position..next, without_records: 0 }, true);
+        self.context.count_gap(
+            &Gap { partition: name.clone(), offsets: position..next, without_records: 0 },
+            GapCause::Damaged,
+        );
         self.context.report_damage(error);
         self.update_positions(vec![name]);
         Ok(())
     }
 
-    /// Tells the schedule how the topics of these records have grown. Returns `false` if the pool stops first.
+    /// Passes the growth history of the topics of these records to the schedule. Retries after transient errors, and
+    /// returns `false` if the pool stops meanwhile.
     fn note_growths(&self, records: &Records) -> bool {
         let mut topics = Vec::from_iter(records.by_partition().map(|(topic, ..)| topic));
         topics.dedup();
@@ -161,24 +166,25 @@ impl Reader {
                 Ok(history) => self.context.schedule(|schedule| schedule.set_history(topic, history)),
                 Err(_) if self.context.is_stopping() => return false,
                 Err(error) if error.is_transient() => {
-                    self.context.pause_after(Step::Read, &error);
+                    self.context.pause_after(Activity::Read, &error);
                     continue;
                 }
-                // The order within each partition still holds.
-                damaged => self.context.report(Step::Growth, &damaged),
+                // Without the history, only the order within each partition holds.
+                damaged => self.context.report(Activity::Growth, &damaged),
             }
             topics.pop();
         }
         true
     }
 
-    /// Lets records of moved keys begin, if those in their old partitions are done. Returns when to look again.
+    /// Releases the withheld records of moved keys whose earlier records in the old partitions are done. For partitions
+    /// of other members it goes by the committed offsets of the group. Returns the time until the next check.
     fn release_moved(&self) -> Duration {
         let context = &self.context;
         let (mut has_released, topics) = context.schedule(Schedule::release_moved);
         if !topics.is_empty() {
             let lag = context.group.lag_of(topics.iter().map(|topic| &**topic));
-            context.report(Step::Growth, &lag);
+            context.report(Activity::Growth, &lag);
             has_released |= context.schedule(|schedule| {
                 for lag in lag.into_iter().flat_map(|lag| lag.partitions) {
                     let done =
@@ -198,7 +204,8 @@ impl Reader {
         }
     }
 
-    /// Ends `batch_wait` while a queue lacks room, because no more records may come. Returns when to look again.
+    /// Suspends `batch_wait` while a queue of the group is nearly full, because no more records may come. Returns the
+    /// time until the next check.
     fn release_batches(&self) -> Duration {
         let context = &self.context;
         if context.config.batch_wait.is_zero() {
@@ -222,7 +229,7 @@ impl Reader {
         let name = |(topic, partition): (&str, i32)| TopicPartition { topic: topic.into(), partition };
         let names: Vec<TopicPartition> = self.consumer.assignment().map(name).collect();
         // The consumer may have moved on since the committed offsets.
-        assign(&self.context, &self.consumer, &names, false);
+        assign(&self.context, &self.consumer, &names, ReadingStarts::AtPosition);
         for name in &names {
             // An assigned partition can always be resumed.
             let _ = self.consumer.resume(&name.topic, name.partition);
@@ -230,6 +237,7 @@ impl Reader {
         self.update_positions(names);
     }
 
+    /// Adds the records of a poll to the schedule, with the new positions, and wakes the workers.
     fn enqueue(&mut self, records: &Records) -> Result<()> {
         let member = self.consumer.group_metadata()?;
         // The earlier membership is dropped after the lock is released.
@@ -247,7 +255,8 @@ impl Reader {
             last => self.consumer.partitions_with_more(|topic| config.rank_of(topic) < last),
         };
         let origins = self.consumer.take_origins();
-        // All records and the partitions that are behind become known together, so that no urgent record is overtaken.
+        // The records and the partitions with a backlog are published under one lock, so that no urgent record is
+        // overtaken.
         let is_changed = self.context.advance(|schedule| {
             for (name, origin) in origins {
                 schedule.set_origin(&name, origin);
@@ -296,23 +305,24 @@ impl Reader {
         }
     }
 
+    /// Pauses the partitions whose buffers are full, and resumes those whose buffers are low.
     fn pause_and_resume(&mut self) -> Result<()> {
         let (pause, resume) = self.context.schedule(|schedule| schedule.pauses_and_resumes());
         let paused = pause.iter().map(|name| self.consumer.pause(&name.topic, name.partition));
-        let mut answers: Vec<Result<()>> = paused.collect();
-        answers.extend(resume.iter().map(|name| self.consumer.resume(&name.topic, name.partition)));
-        for answer in answers {
-            match answer {
-                // The consumer already knows that the topic was deleted; the listener will be told.
+        let mut results: Vec<Result<()>> = paused.collect();
+        results.extend(resume.iter().map(|name| self.consumer.resume(&name.topic, name.partition)));
+        for result in results {
+            match result {
+                // The consumer has already dropped the partition of a deleted topic, and will notify the listener.
                 Err(error) if matches!(error.kind(), ErrorKind::NotAssigned { .. }) => {}
-                answer => answer?,
+                result => result?,
             }
         }
         Ok(())
     }
 
-    /// Commits if the interval has passed. Returns how long the next poll may wait. Handlers end that wait when there
-    /// is something to commit again.
+    /// Commits if there may be new offsets and the commit interval has passed. Returns how long the next poll may wait.
+    /// A worker interrupts that wait when there is something to commit again.
     fn commit_if_due(&mut self) -> Result<Duration> {
         let interval = self.context.group.commit_interval(self.context.config.commit_interval_ms);
         let interval = commit_pause(interval, self.started_at, self.committed_at);
@@ -340,7 +350,8 @@ impl Reader {
     }
 }
 
-/// Passes on the error of a commit, unless the pool can continue after it. It is reported already.
+/// Ignores the error of a commit if the pool can continue after it: a lost partition or a retriable error. It has been
+/// reported already.
 fn ignore_recoverable(committed: Result<()>) -> Result<()> {
     match committed {
         Err(error) if has_lost_partition(error.kind()) || error.is_retriable() => Ok(()),
@@ -348,37 +359,41 @@ fn ignore_recoverable(committed: Result<()>) -> Result<()> {
     }
 }
 
-/// Commits what is done: of the given partitions, or of all if `only` is `None`. Returns whether there was any.
+/// Commits the offsets of done records: of the given partitions, or of all if `only` is `None`. Done lists that are too
+/// long for the metadata are stored in their topic first. Returns whether there was anything to commit.
 fn commit(context: &PoolContext, consumer: &mut Consumer, only: Option<&[TopicPartition]>) -> Result<bool> {
     let _turn = context.committing.take();
     let which = || match context.exactly_once {
         None => Commit::All,
-        // After an error the outcome of a transaction may not be known.
+        // After an error a transaction may be in doubt.
         Some(_) if context.signal().result().is_err() => Commit::Idle,
         Some(_) => Commit::IdleOrLeft,
     };
     let mut offsets = context.schedule(|schedule| schedule.choose_offsets(which()));
     offsets.retain(|(name, _)| only.is_none_or(|only| only.contains(name)));
     for (name, offset) in &mut offsets {
-        let Some(word) = context.schedule(|schedule| schedule.word_to_store(name, offset.offset)) else {
+        let Some(list) = context.schedule(|schedule| schedule.done_list_to_store(name, offset.offset)) else {
             continue;
         };
-        // Without the word the next pool repeats some records, and without the commit even more.
-        let stored = done_topic::store(&context.group, name, &word);
-        context.report(Step::DoneRecords, &stored);
+        // If the list cannot be stored, the next pool repeats some records. It would repeat even more without the
+        // commit.
+        let stored = done_topic::store(&context.group, name, &list);
+        context.report(Activity::DoneRecords, &stored);
         if let Ok(stored) = stored {
             context.schedule(|schedule| schedule.refer_to(name, stored, offset));
         }
     }
     commit_offsets(context, consumer, &offsets)?;
-    for (name, _) in offsets.iter().filter(|(_, offset)| StoredWord::of(&offset.metadata).is_none()) {
-        if context.schedule(|schedule| schedule.forget_stored_word(name)) {
-            context.report(Step::DoneRecords, &done_topic::delete(&context.group, name));
+    // Delete the stored lists that no offset refers to any more.
+    for (name, _) in offsets.iter().filter(|(_, offset)| StoredDoneList::of(&offset.metadata).is_none()) {
+        if context.schedule(|schedule| schedule.forget_stored_list(name)) {
+            context.report(Activity::DoneRecords, &done_topic::delete(&context.group, name));
         }
     }
     Ok(!offsets.is_empty())
 }
 
+/// Commits these offsets, notes that in the schedule, and wakes the senders that wait for free space in a queue.
 fn commit_offsets(
     context: &PoolContext,
     consumer: &mut Consumer,
@@ -389,7 +404,7 @@ fn commit_offsets(
     }
     let committed = consumer
         .commit_offsets(offsets.iter().map(|(name, offset)| (&*name.topic, name.partition, offset.clone())));
-    context.report(Step::Commit, &committed);
+    context.report(Activity::Commit, &committed);
     committed?;
     context.advance(|schedule| {
         for (name, offset) in offsets {
@@ -400,12 +415,20 @@ fn commit_offsets(
     Ok(())
 }
 
-/// Adds partitions to the schedule, with the notes of their committed offsets. `resumes`: reading begins at these
-/// offsets.
-fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartition], resumes: bool) {
+/// Where reading begins in a partition that is added to the schedule.
+#[derive(Clone, Copy)]
+enum ReadingStarts {
+    /// At the committed offset.
+    AtCommitted,
+    /// At the current position of the consumer, so the committed offset and its done list do not apply.
+    AtPosition,
+}
+
+/// Adds partitions to the schedule, with the crash notes and the done lists of their committed offsets.
+fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartition], start: ReadingStarts) {
     let committed = consumer.committed(partitions.iter().map(|name| (&*name.topic, name.partition)));
     // If the offsets cannot be read, the next poll returns the error, or the pool goes on without their notes.
-    context.report(Step::DoneRecords, &committed);
+    context.report(Activity::DoneRecords, &committed);
     let committed = committed.unwrap_or_default().into_iter().chain(std::iter::repeat(None));
     let starts = Vec::from_iter(partitions.iter().zip(committed).map(|(name, committed)| {
         let notes = if context.config.crashes_max().is_some() {
@@ -414,27 +437,31 @@ fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartiti
         } else {
             None
         };
-        let committed = if resumes { committed } else { None };
+        let committed = match start {
+            ReadingStarts::AtCommitted => committed,
+            ReadingStarts::AtPosition => None,
+        };
         let ahead = committed.as_ref().and_then(|committed| done_ahead(context, name, &committed.metadata));
-        let ahead = ahead.unwrap_or_default().of_topic(context.sum_of_topic(name));
+        let ahead = ahead.unwrap_or_default().of_topic(context.topic_checksum(name));
         (name, committed.map(|committed| committed.offset), notes, ahead)
     }));
     context.change(|schedule| {
         for (name, offset, notes, ahead) in starts {
             schedule.assign(name, offset, notes);
-            schedule.leave_out(name, ahead);
+            schedule.set_done_ahead(name, ahead);
         }
     });
 }
 
-/// Returns the records that earlier pools have done. Those for which this cannot be read are handled again.
+/// Reads the done list that earlier pools have left in `metadata`, or in the topic that it refers to. Records whose
+/// list cannot be read are handled again.
 fn done_ahead(context: &PoolContext, name: &TopicPartition, metadata: &str) -> Option<DoneAhead> {
-    let report = |error| context.report::<()>(Step::DoneRecords, &Err(error));
-    let is_same = |last: &LastDone| context.has_batch(name, last).map_err(report).unwrap_or(false);
-    let first_ranges = DoneAhead::read(metadata, is_same)?;
-    let all = StoredWord::of(metadata).and_then(|stored| {
+    let report = |error| context.report::<()>(Activity::DoneRecords, &Err(error));
+    let is_same_log = |last: &LastDone| context.has_batch(name, last).map_err(report).unwrap_or(false);
+    let first_ranges = DoneAhead::read(metadata, is_same_log)?;
+    let all = StoredDoneList::of(metadata).and_then(|stored| {
         let word = done_topic::load(&context.group, stored).map_err(report).ok()??;
-        Some(DoneAhead::read(&word, is_same)?.stored_as(stored))
+        Some(DoneAhead::read(&word, is_same_log)?.stored_as(stored))
     });
     Some(all.unwrap_or(first_ranges))
 }
@@ -449,8 +476,8 @@ impl RebalanceListener for Listener {
         {
             self.0.fail(super::reads_dead_letters(dead.topic()));
         }
-        assign(&self.0, consumer, partitions, true);
-        // This ends the current poll, so that the reader looks up where reading begins.
+        assign(&self.0, consumer, partitions, ReadingStarts::AtCommitted);
+        // End the current poll, so that the reader looks up where reading begins.
         self.0.waker.wake();
         Ok(())
     }

@@ -33,10 +33,10 @@ pub(super) struct Counts {
     pub(super) damaged: u64,
 }
 
-/// What a thread without records does.
+/// What an idle thread does next.
 pub(super) enum Next {
     Run(Task),
-    /// It waits for a change of the scheduler, and at most until this time.
+    /// It waits for a change of the scheduler, at most until this time.
     Wait(Option<Duration>),
 }
 
@@ -69,7 +69,8 @@ impl Scheduler {
         Next::Run(task)
     }
 
-    /// Ends an attempt. Returns the error with which the pool must stop.
+    /// Applies the outcome of an attempt to the schedule, the counters, the rate limit and the circuit breaker. Returns
+    /// an error if the pool must stop.
     pub(super) fn end(&mut self, task: Task, outcome: Outcome, now: Duration) -> Result<()> {
         match outcome {
             Outcome::Handled(0) if task.items.iter().any(|item| item.removal.is_some()) => {
@@ -98,12 +99,13 @@ impl Scheduler {
         }
     }
 
+    /// Counts a failed attempt, updates the circuit breaker, and carries out `failure.next`.
     fn fail(&mut self, mut task: Task, failure: Failure, now: Duration) -> Result<()> {
         self.rate.correct(&task, task.handed);
         self.counts.failures += 1;
         self.counts.panics += u64::from(failure.panicked);
         self.last_error = Some(failure.text);
-        let is_search = matches!(failure.next, NextAction::Split(_) | NextAction::Isolate(..));
+        let is_narrowing = matches!(failure.next, NextAction::Split(_) | NextAction::Isolate(..));
         let handled = self.counts.handled as u16;
         if task.failures() == 0 {
             for item in &mut task.items {
@@ -114,13 +116,13 @@ impl Scheduler {
         let have_others_succeeded = task.first().handled_before != handled;
         if failure.is_expected {
             self.breaker.succeeded();
-        } else if task.is_trial || !(is_search || have_others_succeeded) {
-            // The search for one bad record fails many times in a row, which is no sign of an outage. Neither are
-            // the retries of a record that was failing while others succeeded.
+        } else if task.is_trial || !(is_narrowing || have_others_succeeded) {
+            // Narrowing a batch down to its bad record fails many times in a row, which is no sign of an outage.
+            // Neither are the retries of a record that was failing while others succeeded.
             self.breaker.failed(task.is_trial, now, &self.config);
         }
         if task.is_trial && task.failures() > 0 && matches!(failure.next, NextAction::Retry(_)) {
-            self.breaker.let_new_record_try(now, &self.config);
+            self.breaker.allow_new_record(now, &self.config);
         }
         let random = self.random();
         if matches!(failure.next, NextAction::Retry(None) | NextAction::Isolate(_, None)) {

@@ -10,31 +10,32 @@ use crate::{Offset, SharedRecord};
 pub(super) struct QueueId {
     pub(super) assignment: u64,
     pub(super) key: u64,
-    /// The place of the topic among the preferred ones.
+    /// The index of the topic among the preferred ones. Lower ranks are more urgent.
     pub(super) rank: usize,
 }
 
-/// The part of ordinary records. They can be taken together with any others of that kind.
+/// The value of [`Item::part`] for ordinary records, which can share a batch with any other ordinary records.
 pub(super) const NO_PART: u64 = 0;
 
 /// A record that is not done.
 #[derive(Debug)]
 pub(super) struct Item {
     pub(super) record: SharedRecord,
-    /// Tells whether the log still has the record.
+    /// For checking whether the log still has the record.
     pub(super) origin: Option<ReadOrigin>,
-    /// Set if it has not. Then the record counts as done, and no handler gets it.
+    /// Set if the record was removed from the log. It then counts as done, and no handler gets it.
     pub(super) removal: Option<Removal>,
     pub(super) offset: Offset,
     pub(super) queue: QueueId,
     /// The size of the key and the value.
     pub(super) bytes: usize,
-    /// The same with the headers.
+    /// The size of the key, the value and the headers.
     pub(super) memory: usize,
-    /// When the pool has read it, if batches wait. For a record of a part, when it may be tried.
+    /// When the pool has read the record, if batches wait. For a record of a part, the earliest time of its next
+    /// attempt.
     pub(super) time: Duration,
-    /// Numbers a half of a batch that was split, or a record that must be handled alone. Only records with the same
-    /// number are taken together.
+    /// Identifies a half of a batch that was split, or a record that must be handled alone. Only records with the same
+    /// number share a batch.
     pub(super) part: u64,
     /// How often the handler was called for it.
     pub(super) attempts: u32,
@@ -45,16 +46,17 @@ pub(super) struct Item {
     /// The pool's count of handled records at the first of these failures, cut to 16 bits. If the count has changed
     /// since, other records have succeeded meanwhile.
     pub(super) handled_before: u16,
-    /// How often the process has ended while the handler had it, since the handler has last returned for it.
+    /// How often the process has crashed while the handler had the record, since the handler has last returned for it.
     pub(super) crashes: u32,
-    /// Its batch is a part of one that was given up.
+    /// Whether its batch is a half of one that was split.
     pub(super) is_split: bool,
-    /// It waits, and counts for `waiting_bytes` instead of the buffer.
+    /// Whether it is *set aside*: it waits for a retry or behind one, and counts for `waiting_bytes` instead of the
+    /// buffer.
     pub(super) is_aside: bool,
 }
 
 impl Item {
-    /// Returns about how much memory it takes as a record that waits, with a queue of its own.
+    /// Returns about how much memory the record takes while it is set aside, including a queue of its own.
     pub(super) fn waiting_bytes(&self) -> usize {
         self.memory + 2 * size_of::<Item>()
     }
@@ -69,11 +71,11 @@ impl Item {
 #[derive(Debug)]
 pub(super) struct Task {
     pub(super) items: Vec<Item>,
-    /// The group must get a note about crashes before the handler is called.
+    /// Whether a crash note must be committed before the handler is called.
     pub(super) needs_note: bool,
-    /// Its one record may have caused a crash, so nothing else is handled at the same time.
+    /// Whether its one record may have crashed the process, so that no other record is handled at the same time.
     pub(super) is_suspect: bool,
-    /// Its outcome decides whether the circuit breaker closes.
+    /// Whether its outcome decides whether the circuit breaker closes.
     pub(super) is_trial: bool,
     /// How many of the records the handler has got in an attempt that has failed.
     pub(super) handed: usize,
@@ -91,7 +93,7 @@ impl Task {
         self.first().failures
     }
 
-    /// Counts a failed call for each record that the handler has got. `record` is the number of the last one, if the
+    /// Counts a failed call for each record that the handler has got. `record` is the index of the last one, if the
     /// handler gets one at a time.
     pub(super) fn count_call(&mut self, record: Option<usize>) {
         self.handed = record.map_or(self.items.len(), |number| number + 1);

@@ -10,7 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::context::{PoolContext, Step, is_topic_gone};
+use super::context::{Activity, PoolContext, is_topic_gone};
 use super::exactly_once::{self, FailureKind};
 use super::handler::{Failed, Handler, commit_notes};
 use super::outcome::{Failure, NextAction, Outcome, tries_again};
@@ -20,15 +20,17 @@ use crate::topic::internal::{Handling, Purpose, Removal};
 use crate::workers::{FailureReport, HandlerError, OnError, Stoppable};
 use crate::{Error, ErrorKind, Result};
 
-/// How long a suspect of a crash waits for that of another pool, whose handler may hang or wait for this pool.
+/// How long a record that is suspected of a crash waits for the suspect of another pool, whose handler may hang or wait
+/// for this pool.
 pub(super) const SUSPECT_WAIT_MAX: Duration = Duration::from_secs(60);
-/// How often it looks meanwhile whether its own pool stops.
+/// How often that wait checks whether the pool stops.
 pub(super) const SUSPECT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The advice after an error that is never retried.
 const AFTER_PERMANENT: &str = "fix the cause and start the pool again. With an OnError a pool skips such records or \
                                sends them to a dead-letter topic";
 
+/// The loop of a worker thread: takes tasks and handles them until the pool stops.
 pub(super) fn run(context: &Arc<PoolContext>, thread: usize, handler: &Handler) {
     context.handling(thread).run_handlers(|| {
         let mut last = None;
@@ -39,7 +41,7 @@ pub(super) fn run(context: &Arc<PoolContext>, thread: usize, handler: &Handler) 
     });
 }
 
-/// Gives up the jobs for which that has to wait for the disk.
+/// The loop of the thread that gives up jobs on behalf of the receivers, because that can wait for the disk.
 pub(super) fn give_up_jobs(context: &Arc<PoolContext>) {
     while let Some((slot, mut task, error)) = context.next_to_give_up() {
         let outcome = guarded(context, &mut task, move |task| {
@@ -49,7 +51,7 @@ pub(super) fn give_up_jobs(context: &Arc<PoolContext>) {
     }
 }
 
-/// Returns an outcome even if the user's error type panics, in `Display` or in `Drop`.
+/// Runs `work`, and returns an outcome even if the user's error type panics in `Display` or in `Drop`.
 pub(super) fn guarded(
     context: &PoolContext,
     task: &mut Task,
@@ -69,12 +71,14 @@ fn stop(context: &PoolContext, task: &Task, payload: Box<dyn Any + Send>) -> Out
     Outcome::Failed(Failure { text: why, is_expected: false, panicked: true, next })
 }
 
+/// Makes one attempt for a task: checks for removed records, deleted encryption keys and earlier crashes, calls the
+/// handler, and decides what follows from a failure.
 fn handle(context: &Arc<PoolContext>, thread: usize, task: &mut Task, handler: &Handler) -> Outcome {
     match mark_removed(context, task) {
         Ok(false) => {}
         Ok(true) => return Outcome::Handled(0),
         Err(error) => {
-            context.pause_after(Step::Read, &error);
+            context.pause_after(Activity::Read, &error);
             return Outcome::Handled(0);
         }
     }
@@ -84,7 +88,7 @@ fn handle(context: &Arc<PoolContext>, thread: usize, task: &mut Task, handler: &
     let (Failed { error, record }, kind) = if let Some(error) = check_crashes(context, thread, task) {
         (Failed { error, record: None }, FailureKind::Failed)
     } else {
-        let _turn = if task.is_suspect { Some(wait_for_other_suspects(context)) } else { None };
+        let _turn = task.is_suspect.then(|| wait_for_other_suspects(context));
         let failed = match handler.call(context, thread, task) {
             Ok(count) => return Outcome::Handled(count),
             Err(failed) => failed,
@@ -104,20 +108,20 @@ fn handle(context: &Arc<PoolContext>, thread: usize, task: &mut Task, handler: &
     Outcome::Failed(Failure::new(&error, next))
 }
 
-/// Returns the error of a record that is given up because it has ended the process too often.
+/// Returns an error if the record has crashed the process as often as `crash_limit` allows, and is to be given up.
 pub(super) fn check_crashes(context: &PoolContext, thread: usize, task: &Task) -> Option<HandlerError> {
     let crashes = task.first().crashes;
     context.config.crashes_max().filter(|limit| crashes >= *limit)?;
     if context.config.on_error == OnError::Stop {
-        // The next pool tries the record again, as after any other failure.
+        // Clear the crashes of the record, so that the next pool tries it again, as after any other failure.
         context.schedule(|schedule| schedule.note_begin(thread, task));
         commit_notes(context, |schedule| schedule.note_end(thread, task));
     }
     Some(HandlerError::crashed(crashes))
 }
 
-/// Marks the records that were removed from their logs since they were read, and returns whether there are any. An
-/// error can pass by itself.
+/// Marks the records that were removed from their logs since they were read, and returns whether there are any. Only
+/// transient errors are returned.
 pub(super) fn mark_removed(context: &PoolContext, task: &mut Task) -> Result<bool> {
     let mut has_removed = false;
     for item in &mut task.items {
@@ -126,9 +130,9 @@ pub(super) fn mark_removed(context: &PoolContext, task: &mut Task) -> Result<boo
             Ok(removal) => removal,
             Err(error) if is_topic_gone(error.kind()) => Some(Removal::Deleted),
             Err(error) if error.is_transient() => return Err(error),
-            // The record was whole when it was read, and a damaged or closed log has not deleted it.
+            // The record was intact when it was read, and a damaged or closed log has not deleted it.
             Err(error) => {
-                context.report::<()>(Step::Read, &Err(error));
+                context.report::<()>(Activity::Read, &Err(error));
                 None
             }
         };
@@ -137,7 +141,7 @@ pub(super) fn mark_removed(context: &PoolContext, task: &mut Task) -> Result<boo
     Ok(has_removed)
 }
 
-/// Takes the values and headers from the records whose keys were deleted since they were read.
+/// Erases the values and headers of the records whose encryption keys were deleted since they were read.
 pub(super) fn try_erase_forgotten(context: &PoolContext, task: &mut Task) -> Result<()> {
     for item in &mut task.items {
         if let Some(erased) = item.record.forgotten(&context.keyring)? {
@@ -153,13 +157,14 @@ fn erase_forgotten(context: &PoolContext, task: &mut Task) -> bool {
         if context.is_stopping() {
             return false;
         }
-        context.pause_after(Step::Keys, &error);
+        context.pause_after(Activity::Keys, &error);
     }
-    context.report(Step::Keys, &Ok(()));
+    context.report(Activity::Keys, &Ok(()));
     true
 }
 
-/// A dead letter would otherwise store the value of a forgotten subject with a new key.
+/// Gives a record up, after erasing it if its encryption key was deleted: a dead letter would store the value of a
+/// forgotten subject under a new key. If the pool stops before the keyring answers, the record stays unfinished.
 fn erase_and_give_up(
     context: &Arc<PoolContext>,
     worker: usize,
@@ -173,17 +178,21 @@ fn erase_and_give_up(
     }
 }
 
-/// Otherwise a slow record of one pool could be blamed for each crash that a record of another pool causes.
+/// Waits until no other pool of the store handles a record that is suspected of a crash. If two ran at once, a slow
+/// record of one pool could be blamed for each crash that the other causes. Returns `None` if the pool stops, or after
+/// [`SUSPECT_WAIT_MAX`].
 fn wait_for_other_suspects(context: &PoolContext) -> Option<TurnGuard<'_>> {
-    let given_up = Instant::now() + SUSPECT_WAIT_MAX;
+    let deadline = Instant::now() + SUSPECT_WAIT_MAX;
     loop {
         let turn = context.suspects.take_until(Instant::now() + SUSPECT_CHECK_INTERVAL);
-        if turn.is_some() || context.is_stopping() || Instant::now() >= given_up {
+        if turn.is_some() || context.is_stopping() || Instant::now() >= deadline {
             return turn;
         }
     }
 }
 
+/// Applies the [`OnError`] policy to a record that is not retried any more: skips it, sends it to the dead-letter
+/// topic, or stops the pool.
 pub(super) fn give_up(
     context: &Arc<PoolContext>,
     worker: usize,
@@ -198,9 +207,8 @@ pub(super) fn give_up(
         },
         // A pool that receives records of its own dead-letter topic is about to stop.
         (OnError::DeadLetter(_), Some(dead)) if dead.topic() != record.topic() => {
-            // The text of the error can quote the value.
-            let forgotten =
-                if record.is_erased() { Some(HandlerError::from("the record was forgotten")) } else { None };
+            // The text of the error can quote the value, so it is replaced for an erased record.
+            let forgotten = record.is_erased().then(|| HandlerError::from("the record was forgotten"));
             let failure = FailureReport { error: forgotten.as_ref().unwrap_or(error), worker };
             let handling = Handling { ends_at_stop: true, ..context.handling(worker) };
             let sent = dead.send_by(record, &failure, &|letter| {
@@ -223,7 +231,7 @@ pub(super) fn give_up(
         }
         _ => {
             let kind = context.handler_failed(task, error.to_string());
-            let advice = if error.is_permanent() { Some(AFTER_PERMANENT) } else { None };
+            let advice = error.is_permanent().then_some(AFTER_PERMANENT);
             NextAction::Stop(Error::with_cause_and_advice(kind, error.inner(), advice))
         }
     }

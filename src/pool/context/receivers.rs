@@ -4,7 +4,8 @@
 //! Invariants:
 //! - A record is taken only by the call that returns it. So a receiver that stops waiting loses none.
 //! - While a record could begin and receivers wait, one of them has been woken. One that stops waiting wakes the next.
-//! - A task that was woken may not be polled. So if the record is still there a moment later, all are woken.
+//! - An async task that was woken may never be polled. So if the record is still ready a moment later, all receivers
+//!   are woken.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -20,12 +21,12 @@ use crate::pool::task::Task;
 use crate::sync::{MutexGuard, Notify};
 use crate::workers::{HandlerError, Stoppable};
 
-/// How long a record is left to the one receiver that was woken for it.
+/// How long a ready record is left to the one receiver that was woken for it, before all are woken.
 const ANSWER_TIME: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 pub(super) struct Receivers {
-    /// The slots that were used and are free again, and the number of all that were used.
+    /// The free slots, and the number of slots that were ever used.
     free: Vec<usize>,
     used: usize,
     waiting: VecDeque<Arc<Notify>>,
@@ -33,19 +34,22 @@ pub(super) struct Receivers {
     due: Option<Duration>,
     /// When all are woken if a record is still ready, in real time.
     answer_due: Option<Instant>,
-    /// How often a receiver has asked the reader to read all that is committed, and up to which number it has done so.
+    /// The number of the last request to the reader to read all committed records, and of the last one that it has
+    /// fulfilled.
     reads_asked: u64,
     reads_done: u64,
-    /// The number of waits during which the reader cannot do that.
+    /// Greater than zero while the reader may be blocked, and cannot fulfil such requests.
     reader_waits: usize,
+    /// No record is handed out before this time: see [`PoolContext::put_back`].
     paused_until: Duration,
     to_give_up: VecDeque<(usize, Task, HandlerError)>,
-    /// The reader has made its last commit.
+    /// Whether the reader has made its last commit.
     has_ended: bool,
 }
 
 impl PoolContext {
-    /// Takes the next record with its slot, or `None` if the pool stops. Otherwise `waiter` is notified later.
+    /// Takes the next record with a free slot for it. Returns `None` if the pool stops. If no record can begin, it
+    /// returns `Pending`, and `waiter` is notified later.
     pub(in crate::pool) fn receive(&self, waiter: Option<&Arc<Notify>>) -> Poll<Option<(usize, Task)>> {
         let now = self.now_or_fail();
         let mut state = self.state.lock();
@@ -80,13 +84,14 @@ impl PoolContext {
         received
     }
 
-    /// Returns whether the pool has ended. Otherwise `waiter` is notified later.
+    /// Returns `Ready` once the pool has ended. Until then, `waiter` is registered for a notification.
     pub(in crate::pool) fn poll_end(&self, waiter: Option<&Arc<Notify>>) -> Poll<()> {
         let receivers = &mut self.state.lock().receivers;
         receivers.add(waiter);
         if receivers.has_ended { Poll::Ready(()) } else { Poll::Pending }
     }
 
+    /// Deregisters a waiter. It may have been woken for a record, so the next waiter is woken if one is ready.
     pub(in crate::pool) fn stop_waiting(&self, waiter: &Arc<Notify>) {
         let mut state = self.state.lock();
         state.receivers.waiting.retain(|other| !Arc::ptr_eq(other, waiter));
@@ -94,14 +99,16 @@ impl PoolContext {
         self.unlock_and_wake(state, count);
     }
 
+    /// Records the outcome of a job, frees its slot, and wakes the receivers that can continue.
     pub(in crate::pool) fn end_job(&self, slot: usize, task: Task, outcome: Outcome) {
         let now = self.now_or_fail();
         let mut state = self.state.lock();
-        // Receivers that found no slot have not asked when the next retry is due.
+        // Receivers that found no free slot have not learned when the next retry is due, so all of them are woken.
         let was_full = state.receivers.free.is_empty() && state.receivers.used == self.config.threads;
         state.receivers.free.push(slot);
-        let frees_others = self.end_attempt(&mut state, slot, task, outcome, now) || was_full;
-        let count = if frees_others { usize::MAX } else { usize::from(state.scheduler.schedule.has_ready()) };
+        let unblocks_others = self.end_attempt(&mut state, slot, task, outcome, now) || was_full;
+        let count =
+            if unblocks_others { usize::MAX } else { usize::from(state.scheduler.schedule.has_ready()) };
         state.scheduler.schedule.needs_reader |= self.is_stopping();
         self.unlock_and_wake(state, count);
     }
@@ -113,7 +120,7 @@ impl PoolContext {
         self.end_job(slot, task, Outcome::Handled(0));
     }
 
-    /// Leaves a record to the thread of the pool, because storing a dead letter waits for the disk.
+    /// Queues a record for the thread that gives records up, because storing a dead letter waits for the disk.
     pub(in crate::pool) fn give_up_later(&self, slot: usize, task: Task, error: HandlerError) {
         self.state.lock().receivers.to_give_up.push_back((slot, task, error));
         self.given_up.notify_all();
@@ -131,7 +138,8 @@ impl PoolContext {
         None
     }
 
-    /// Wakes the receivers whenever their time has come, until the pool has ended.
+    /// The loop of the timer thread for jobs: wakes all receivers when a pause ends, or when a receiver that was woken
+    /// has not taken its record in time. Returns when the pool has ended.
     pub(in crate::pool) fn wake_receivers_in_time(&self) {
         loop {
             let changes = self.watch.changes();
@@ -155,7 +163,7 @@ impl PoolContext {
     // ───────── reading on request
 
     /// Asks the reader to read all records that are committed now. Returns the number for [`PoolContext::has_read`].
-    pub(in crate::pool) fn ask_to_read(&self) -> u64 {
+    pub(in crate::pool) fn request_read(&self) -> u64 {
         let mut state = self.state.lock();
         state.receivers.reads_asked += 1;
         let number = state.receivers.reads_asked;
@@ -164,26 +172,29 @@ impl PoolContext {
         number
     }
 
-    /// Returns true if the reader has done what was asked, or cannot read now. The waiting receivers are woken then.
+    /// Returns true if the reader has fulfilled the request with this number, or is blocked. The waiting receivers are
+    /// woken when either becomes true.
     pub(in crate::pool) fn has_read(&self, number: u64) -> bool {
         let receivers = &self.state.lock().receivers;
         receivers.reads_done >= number || receivers.reader_waits > 0
     }
 
-    /// For the reader: returns the number of the last request, if it is open.
-    pub(in crate::pool) fn asked_read(&self) -> Option<u64> {
+    /// For the reader: returns the number of the last request to read, unless it is fulfilled.
+    pub(in crate::pool) fn open_read_request(&self) -> Option<u64> {
         let receivers = &self.state.lock().receivers;
-        if receivers.reads_done < receivers.reads_asked { Some(receivers.reads_asked) } else { None }
+        (receivers.reads_done < receivers.reads_asked).then_some(receivers.reads_asked)
     }
 
+    /// For the reader: marks the requests up to `number` as fulfilled, and wakes all receivers.
     pub(in crate::pool) fn end_read(&self, number: u64) {
         let mut state = self.state.lock();
         state.receivers.reads_done = number;
         self.unlock_and_wake(state, usize::MAX);
     }
 
-    /// Notes that the reader waits, until the result is dropped. It may wait for the job of the receiver that asks.
-    pub(super) fn stop_reading(&self) -> impl Sized + '_ {
+    /// Marks the reader as blocked until the result is dropped. Receivers must not wait for it meanwhile, because it
+    /// may be waiting for their jobs.
+    pub(super) fn mark_reader_blocked(&self) -> impl Sized + '_ {
         struct Waiting<'c>(&'c PoolContext);
         impl Drop for Waiting<'_> {
             fn drop(&mut self) {
@@ -196,14 +207,15 @@ impl PoolContext {
         Waiting(self)
     }
 
-    /// To be called when the reader has ended.
+    /// Marks the pool as ended and wakes all waiters. Call it when the reader has ended.
     pub(in crate::pool) fn end_receivers(&self) {
         self.state.lock().receivers.has_ended = true;
         self.given_up.notify_all();
         self.wake_workers();
     }
 
-    /// Wakes so many receivers, and the reader if it is needed. That runs code of async runtimes.
+    /// Releases the lock, and then wakes up to `count` receivers, and the reader if it is needed. Waking runs code of
+    /// async runtimes, so it must not happen under the lock.
     pub(super) fn unlock_and_wake(&self, mut state: MutexGuard<'_, PoolState>, count: usize) {
         let needs_reader = std::mem::take(&mut state.scheduler.schedule.needs_reader);
         let count = count.min(state.receivers.waiting.len());
@@ -221,7 +233,8 @@ impl PoolContext {
         }
     }
 
-    /// Reads the clock, which may be the user's. Its panic must not leave a record without an outcome.
+    /// Reads the clock, which may be the user's. A panic in it stops the pool instead of unwinding, which would leave a
+    /// record without an outcome.
     fn now_or_fail(&self) -> Duration {
         catch_unwind(AssertUnwindSafe(|| self.clock.monotonic())).unwrap_or_else(|_| {
             self.fail(ErrorKind::Panicked { work: "read the clock" }.into());

@@ -1,16 +1,16 @@
-//! The topic that says which dead letters were sent back.
+//! The journal: a topic that records which dead letters were sent back.
 //!
-//! Before some records are sent to a partition, an entry names them, the end of that partition, and the producer's next
-//! sequence number there. The next entry says how many of them were stored. If it is missing, the last sequence number
-//! of the named producer tells that. So nothing is sent twice, also not as part of an aborted transaction, which a
-//! worker pool with the default settings would read.
+//! Before records are sent to a partition, an entry names them, the end of that partition, and the producer's next
+//! sequence number there. The next entry says how many of them were stored. If it is missing, that number follows from
+//! the last sequence number of the named producer. So nothing is sent twice, not even as part of an aborted
+//! transaction, which a worker pool with the default settings would read.
 //!
 //! ```text
 //! {"end":40,"partition":1,"records":[[7,1700000000000],[9,1700000000350]],"sequence":0,"topic":"orders"}
 //! {"stored":2}
 //! ```
-//! A record is named by its offset and its timestamp. An entry without `sequence` was written while
-//! nothing else wrote to the store, so the offsets after `end` tell the number.
+//! A record is identified by its offset and its timestamp. An entry without `sequence` was written while nothing else
+//! wrote to the store, so the number follows from the offsets after `end`.
 
 use std::collections::HashSet;
 use std::str::FromStr;
@@ -22,7 +22,8 @@ use crate::{Acks, Error, ErrorKind, Offset, Partition, Producer, Record, Result,
 /// The name of the dead-letter topic is cut to this length, so that the name of its journal is not too long.
 const STEM_BYTES_MAX: usize = 230;
 
-/// Records that are being sent to one partition.
+/// Records that are being sent to one partition, with its end offset and the producer's next sequence number before
+/// that.
 struct Pending {
     origins: Vec<Origin>,
     end: Offset,
@@ -36,6 +37,7 @@ pub(super) struct Journal {
 }
 
 impl Journal {
+    /// Replays the journal of the dead-letter topic `letters`. It is empty if its topic does not exist.
     pub(super) fn read(store: &Store, letters: &str) -> Result<Journal> {
         let mut journal = Journal {
             name: TopicRole::SentBack.name(&format!("{letters:.STEM_BYTES_MAX$}")),
@@ -61,6 +63,8 @@ impl Journal {
         Ok(journal)
     }
 
+    /// Applies one JSON entry: either the intent to send records, or how many of them were stored. Returns `None` if
+    /// the entry is malformed.
     fn apply(&mut self, entry: &str) -> Option<()> {
         if let Some(stored) = number(entry, "stored") {
             self.sent.extend(self.pending.take()?.origins.into_iter().take(stored));
@@ -103,7 +107,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Notes that `producer` sends these records to a partition next.
+    /// Appends the intent entry: `producer` is about to send the records with these `origins` to the partition `to`.
     pub(super) fn begin(
         &mut self,
         store: &Store,
@@ -126,8 +130,9 @@ impl Journal {
         self.append(store, &entry)
     }
 
-    /// Notes how many of the records that were sent last are stored.
-    pub(super) fn settle(&mut self, store: &Store, producer: &Producer) -> Result<()> {
+    /// Resolves the pending intent, if there is one: finds out how many of its records were stored, and appends that
+    /// number.
+    pub(super) fn resolve_pending(&mut self, store: &Store, producer: &Producer) -> Result<()> {
         let Some(pending) = &self.pending else { return Ok(()) };
         let stored = match pending.stored(store, producer) {
             Err(error)
@@ -162,7 +167,7 @@ impl Pending {
     }
 }
 
-/// Returns the text from the value of a field on.
+/// Returns the rest of `entry` from the value of the field `name` on.
 fn field<'e>(entry: &'e str, name: &str) -> Option<&'e str> {
     Some(entry.split_once(&format!("\"{name}\":"))?.1)
 }

@@ -61,7 +61,7 @@ impl DeadLetter {
         self.record.record()
     }
 
-    /// Returns where the record came from, or `None` if it does not say that, and so is no dead letter.
+    /// Returns where the record came from, or `None` if its headers do not say that, so that it is no dead letter.
     pub fn origin(&self) -> Option<&Origin> {
         self.origin.as_ref()
     }

@@ -40,7 +40,7 @@ pub struct DeadLetterTopic {
 }
 
 impl DeadLetterTopic {
-    /// Leaves out the other partitions of the dead-letter topic.
+    /// Restricts the handle to these partitions of the dead-letter topic.
     ///
     /// # Errors
     /// Returns the errors of [`Topic::partition`].
@@ -50,8 +50,8 @@ impl DeadLetterTopic {
         Ok(DeadLetterTopic { partitions: Some(partitions), ..self })
     }
 
-    /// Returns the committed letters that exist now, also those that were sent back. An item is an error if records
-    /// cannot be read, and the others follow.
+    /// Returns the committed letters that exist now, including those that were sent back. If records cannot be read, an
+    /// item is an error, and the remaining letters follow.
     ///
     /// # Errors
     /// Returns an error if it cannot be read which letters were sent back.
@@ -102,7 +102,8 @@ impl DeadLetterTopic {
         Ok(sender.report)
     }
 
-    /// The ends of all partitions are noted first, so that records that fail again are not among the letters.
+    /// Iterates over the letters of all chosen partitions, after the errors of those that cannot be opened. The end of
+    /// each partition is fixed first, so that records that fail again meanwhile are not among the letters.
     fn letters(&self) -> impl Iterator<Item = Result<DeadLetter>> + use<> {
         let partitions = match &self.partitions {
             Some(chosen) => Vec::from_iter(chosen.iter().cloned().map(Ok)),
@@ -145,6 +146,7 @@ impl Letters {
         Ok(Letters { partition, scan, end, ready: Vec::new().into_iter(), origin })
     }
 
+    /// Returns the next letter before `end` that has not been removed from the log since it was read.
     fn take(&mut self) -> Result<Option<DeadLetter>> {
         loop {
             for record in self.ready.by_ref() {
@@ -153,7 +155,7 @@ impl Letters {
                     return Ok(Some(DeadLetter::new(record)));
                 }
             }
-            // If this fails, the scan returns the error, and the earlier origin holds too.
+            // If this fails, the scan below returns the error, and the earlier origin remains valid.
             if let Ok(origin) = self.partition.origin() {
                 self.origin = origin;
             }
@@ -171,6 +173,7 @@ impl Iterator for Letters {
     }
 }
 
+/// Looks up in the journal whether the letter was sent back.
 fn with_state(mut letter: DeadLetter, journal: &Journal) -> DeadLetter {
     letter.is_sent_back = match letter.origin() {
         Some(origin) => journal.state(origin),

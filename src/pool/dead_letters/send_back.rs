@@ -1,4 +1,4 @@
-//! Makes the original records from dead letters, and stores them again.
+//! Rebuilds the original records from dead letters, and appends them to their topics again.
 
 use std::collections::{HashMap, HashSet};
 
@@ -49,6 +49,7 @@ struct Original {
     letter: (i32, Offset),
     origin: Origin,
     topic: Topic,
+    /// The record that has the key and the value: the letter, or the original if the letter lacks a part.
     whole: SharedRecord,
     has_key: bool,
     headers: OwnedHeaders,
@@ -57,6 +58,8 @@ struct Original {
 }
 
 impl Original {
+    /// Rebuilds the record that a letter stands for. If the letter omits a part, the record is read from its own
+    /// partition. Fails if that is impossible, or if its topic would refuse it.
     fn of(letter: &DeadLetter, store: &Store) -> Result<Original> {
         let refuse = |why| Error::from(ErrorKind::InvalidRecord { why });
         let origin = letter.origin().ok_or_else(|| refuse("it does not say from where it came"))?.clone();
@@ -78,7 +81,7 @@ impl Original {
         };
         let record = whole.record();
         // A compacted dead-letter topic gives this key to a record that has none.
-        let place = format!("{}-{}-{}", origin.topic, origin.partition, origin.offset);
+        let placeholder_key = format!("{}-{}-{}", origin.topic, origin.partition, origin.offset);
         let time = origin.timestamp_ms;
         let now = store.clock().now_ms();
         // Retention could delete a record with an old time before it is read.
@@ -88,9 +91,9 @@ impl Original {
         let keeps_time = time >= -1 && config.takes_timestamp(time, || now) && !has_expired;
         let original = Original {
             letter: (letter.record().partition(), letter.record().offset()),
-            has_key: record.key() != Some(place.as_bytes()),
+            has_key: record.key() != Some(placeholder_key.as_bytes()),
             headers,
-            timestamp_ms: if keeps_time { Some(time) } else { None },
+            timestamp_ms: keeps_time.then_some(time),
             origin,
             topic,
             whole,
@@ -110,6 +113,7 @@ impl Original {
     }
 }
 
+/// Collects the records of one call, and sends them in groups under the protection of the journal.
 pub(super) struct Sender<'s> {
     store: &'s Store,
     producer: Producer,
@@ -122,16 +126,17 @@ pub(super) struct Sender<'s> {
 }
 
 impl<'s> Sender<'s> {
-    /// Finds out what an interrupted call has sent.
+    /// Reads the journal, and resolves what an interrupted call has left pending.
     pub(super) fn begin(store: &'s Store, letters: &str) -> Result<Self> {
         let mut journal = Journal::read(store, letters)?;
         let config = ProducerConfig::default().driven().compression(Compression::None);
         let producer = store.producer_with(config.producer_name(journal.name()))?;
-        journal.settle(store, &producer)?;
+        journal.resolve_pending(store, &producer)?;
         let (waiting, taken, report) = Default::default();
         Ok(Sender { store, producer, journal, waiting, waiting_bytes: 0, taken, report })
     }
 
+    /// Queues the record of a letter, unless it was sent back before or is refused. Sends the queue when it is full.
     pub(super) fn add(&mut self, letter: &DeadLetter) -> Result<()> {
         if letter.is_sent_back() == Some(true)
             || letter.origin().is_some_and(|origin| self.taken.contains(origin))
@@ -160,7 +165,7 @@ impl<'s> Sender<'s> {
         }
     }
 
-    /// Sends the records that wait.
+    /// Sends the queued records, one partition at a time, each between an intent and a result in the journal.
     pub(super) fn send(&mut self) -> Result<()> {
         let mut by_partition: SortedMap<(&str, i32), Vec<&Original>> = SortedMap::new();
         for original in &self.waiting {
@@ -183,7 +188,7 @@ impl<'s> Sender<'s> {
                 self.producer.send(original.record())?;
             }
             self.producer.flush()?;
-            self.journal.settle(self.store, &self.producer)?;
+            self.journal.resolve_pending(self.store, &self.producer)?;
             self.report.sent += originals.len() as u64;
         }
         self.waiting.clear();
@@ -193,8 +198,8 @@ impl<'s> Sender<'s> {
     }
 }
 
-/// Removes the records that are not the last ones of their keys in a compacted partition. They would replace a newer
-/// value, or bring a deleted key back.
+/// Moves the records to `refused` that are not the last ones of their keys in a compacted partition. They would replace
+/// a newer value, or bring a deleted key back.
 fn refuse_outdated(to: &Partition, originals: &mut Vec<&Original>, refused: &mut Vec<RefusedLetter>) {
     let lasts = last_offsets(to, originals);
     originals.retain(|original| {
@@ -222,6 +227,7 @@ fn last_offsets<'o>(partition: &Partition, originals: &[&'o Original]) -> Result
     let mut lasts = HashMap::new();
     let first = originals.iter().map(|original| original.origin.offset).min().unwrap_or_default();
     let mut from = first.max(partition.try_log_start_offset()?);
+    // The first pass reads the committed records, and the second one all records from the last stable offset on.
     for level in [IsolationLevel::ReadCommitted, IsolationLevel::ReadUncommitted] {
         partition.wait_committed(partition.try_log_end_offset()?, None)?;
         let stable = partition.last_stable_offset()?;

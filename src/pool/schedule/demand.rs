@@ -1,4 +1,5 @@
-//! Decides whether records that are written and not committed are worth a sync. Otherwise they wait for `flush.ms`.
+//! Decides whether the reader should force a sync to get records that are appended but not yet below the high
+//! watermark. If it does not, they wait for `flush.ms`.
 //!
 //! Invariant: after a refusal, the reader is woken whenever the answer may have changed.
 
@@ -12,9 +13,9 @@ use crate::pool::config::OrderBy;
 pub(super) const FILL_TIME: Duration = Duration::from_millis(100);
 
 impl Schedule {
-    /// Returns whether `count` more records of a partition could begin, or would complete a batch. `is_failing`: the
-    /// circuit breaker is not closed.
-    pub(in crate::pool) fn has_use_for(
+    /// Returns whether a sync for `count` more records of a partition is useful, because they could begin or would
+    /// complete a batch. `is_failing` says that the circuit breaker is not closed.
+    pub(in crate::pool) fn wants_sync_for(
         &mut self,
         name: &TopicPartition,
         count: u64,
@@ -31,16 +32,17 @@ impl Schedule {
             Some(due) if ready.iter().any(|id| by_key || id.assignment == assignment) => {
                 // The other partitions may have as many.
                 due - now <= FILL_TIME
-                    || count.saturating_mul(self.partitions.len() as u64) >= self.batch_room as u64
+                    || count.saturating_mul(self.partitions.len() as u64) >= self.batch_vacancies as u64
             }
             _ => by_key && ready.is_empty(),
         };
-        self.has_refused |= !has_use;
+        self.has_declined_sync |= !has_use;
         has_use
     }
 
-    /// To be called when a thread has found nothing to do, or has taken or finished the last records of their kind.
+    /// Wakes the reader if a sync was declined, so that it asks again. Call it when a thread has found nothing to do,
+    /// or has taken or finished the last buffered records of a rank or a partition.
     pub(in crate::pool) fn want_more(&mut self) {
-        self.needs_reader |= std::mem::take(&mut self.has_refused);
+        self.needs_reader |= std::mem::take(&mut self.has_declined_sync);
     }
 }

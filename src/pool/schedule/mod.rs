@@ -1,8 +1,8 @@
 //! Decides which records a thread takes next and tracks how far each partition is done. It uses no threads, no
 //! clock and no log.
 //!
-//! Each queue has records that must be handled one after another: those of a partition, or those of
-//! a key. A task has the first records of one or more queues of one rank. If it fails, it waits for its retry as it is.
+//! Each queue has records that must be handled one after another: those of a partition, or those of a key. A task has
+//! the first records of one or more queues of one rank. If it fails, its records wait together for the retry.
 //!
 //! Invariants:
 //! - A queue is ready, or its first records are in exactly one task, which runs or waits. Its next records follow when
@@ -37,15 +37,16 @@ pub(super) use take::Choice;
 #[derive(Debug, Default)]
 struct RecordQueue {
     items: VecDeque<Item>,
-    /// The record before these waits for a retry.
+    /// Whether the records before `items` wait for a retry.
     is_held_up: bool,
 }
 
-/// The work of the topics that are preferred equally.
+/// The work of the topics with the same priority.
 #[derive(Debug, Default)]
 struct Rank {
+    /// The queues whose first record can begin.
     ready: VecDeque<QueueId>,
-    /// The tasks that wait for their next attempt, by its time and a number.
+    /// The tasks that wait for their next attempt, by its time and a unique number.
     waiting: BTreeMap<(Duration, u64), Vec<Item>>,
 }
 
@@ -56,34 +57,36 @@ pub(super) struct Schedule {
     share: Share,
     /// The membership of the pool's consumer, with which other threads commit.
     pub(super) member: Option<GroupMetadata>,
+    /// The number of each partition's current assignment. A partition that is assigned again gets a new one.
     assigned: BTreeMap<TopicPartition, u64>,
     partitions: HashMap<u64, PartitionState>,
-    /// The ranks and assignments of preferred partitions that have records which the reader has not added yet.
+    /// The ranks and assignments of preferred partitions with a backlog: records that the reader has not added yet.
     behind: Vec<(usize, u64)>,
-    /// The last number that an assignment, a part or a wait has got.
+    /// The counter that gives assignments, parts and waiting tasks their unique numbers.
     last_number: u64,
     queues: HashMap<QueueId, RecordQueue>,
     moved: MovedKeys,
     /// The most urgent first.
     ranks: Vec<Rank>,
-    /// The last task was a retry, so new records have the next turn.
+    /// Whether the last task was a retry, so that new records have the next turn.
     has_retried: bool,
-    /// When the ready records have waited long enough for more.
+    /// When the incomplete batch of ready records stops waiting for more.
     batch_due: Option<Duration>,
-    /// How many more that batch could have.
-    batch_room: usize,
-    /// Senders need room in a queue of the group, so no batch waits for more records.
+    /// How many more records that batch could take.
+    batch_vacancies: usize,
+    /// Whether a queue of the group is nearly full, so that no batch waits for more records.
     pub(super) has_tight_queue: bool,
-    /// The reader was told not to sync for new records, and has not been woken since.
-    has_refused: bool,
+    /// Whether [`Schedule::wants_sync_for`] has declined a sync, and the reader has not been woken since.
+    has_declined_sync: bool,
     /// The memory of the records that wait and do not count as buffered.
     aside_bytes: usize,
-    /// How many tasks are being handled, and whether that is a suspect.
+    /// How many tasks are being handled, and whether the running one is a suspect of a crash.
     tasks: usize,
     has_suspect: bool,
-    /// There may be offsets to commit. The reader clears this before it commits.
+    /// Whether there may be offsets to commit. The reader clears the flag before it commits.
     pub(super) has_moved: bool,
-    /// The reader must be woken: a partition can be resumed, or `has_moved` was set. Who wakes it clears this.
+    /// Whether the reader must be woken, for example because a partition can be resumed or `has_moved` was set. The
+    /// thread that wakes it clears the flag.
     pub(super) needs_reader: bool,
     /// The buffers of queues and tasks that have ended, kept for reuse.
     spare_queues: Vec<VecDeque<Item>>,
@@ -110,6 +113,7 @@ impl Schedule {
 
     // ───────── partitions
 
+    /// Begins a new assignment of a partition, and drops the state of an earlier one.
     pub(super) fn assign(
         &mut self,
         name: &TopicPartition,
@@ -123,9 +127,10 @@ impl Schedule {
         self.share = Share::new(&self.config, self.partitions.len());
     }
 
-    /// Stops handing out records of a partition. Returns how many of its records are still being handled.
+    /// Stops handing out records of a partition, and drops those that are buffered or wait for a retry. Returns how
+    /// many of its records are still being handled.
     pub(super) fn leave(&mut self, name: &TopicPartition) -> usize {
-        // The reader waits for the handlers now, so they must not wait for it.
+        // The reader is going to wait for the handlers, so they must not wait for it to read a backlog.
         self.behind.clear();
         let Some(&assignment) = self.assigned.get(name) else { return 0 };
         let Some(progress) = self.partitions.get_mut(&assignment) else { return 0 };
@@ -147,9 +152,10 @@ impl Schedule {
         progress.in_flight
     }
 
+    /// Removes a partition from the schedule. Its records that are still being handled no longer move its offset.
     pub(super) fn forget(&mut self, name: &TopicPartition) {
         self.leave(name);
-        // The group may have been reset.
+        // The offsets of the group may have been reset.
         self.moved.done_elsewhere = Default::default();
         if let Some(assignment) = self.assigned.remove(name) {
             self.partitions.remove(&assignment);
@@ -159,15 +165,15 @@ impl Schedule {
 
     // ───────── reading
 
-    /// To be called before records of the partition are added.
+    /// Sets the origin for the records of the partition that are added next.
     pub(super) fn set_origin(&mut self, name: &TopicPartition, origin: ReadOrigin) {
         if let Some(progress) = self.progress(name) {
             progress.origin = Some(origin);
         }
     }
 
-    /// Adds records of one partition, in order. Returns `false`, and adds none, if the partition is not
-    /// assigned.
+    /// Adds records of one partition, in order, to their queues. Skips those that an earlier pool has done, and
+    /// withholds those of moved keys. Returns `false`, and adds none, if the partition is not assigned.
     pub(super) fn add(
         &mut self,
         name: &TopicPartition,
@@ -193,6 +199,7 @@ impl Schedule {
             }
             let id = QueueId { assignment, key, rank };
             let crashes = progress.notes.as_ref().map_or(0, |notes| notes.crashes_of(offset));
+            // A suspect of a crash gets a part number of its own, so that it is handled alone.
             self.last_number += u64::from(crashes > 0);
             let bytes = record.key().map_or(0, <[u8]>::len) + record.value().map_or(0, <[u8]>::len);
             let mut item = Item {
@@ -237,9 +244,9 @@ impl Schedule {
 
     /// Sets the preferred partitions that have more records than were added. Returns `true` if that is a change.
     pub(super) fn set_behind(&mut self, names: &[TopicPartition]) -> bool {
-        let place =
+        let rank_and_assignment =
             |name: &TopicPartition| Some((self.config.rank_of(&name.topic), *self.assigned.get(name)?));
-        let behind = Vec::from_iter(names.iter().filter_map(place));
+        let behind = Vec::from_iter(names.iter().filter_map(rank_and_assignment));
         std::mem::replace(&mut self.behind, behind) != self.behind
     }
 
@@ -261,24 +268,25 @@ impl Schedule {
 
     // ───────── returning records
 
-    /// Marks the first `count` records as done. The others were not begun.
+    /// Ends a task whose first `count` records are done. The others return to the front of their queues.
     pub(super) fn finish(&mut self, mut task: Task, count: usize) {
         if count < task.items.len() {
             let last = count.checked_sub(1).map(|last| task.items[last].queue);
-            self.try_next(task.items.drain(count..), last);
+            self.requeue(task.items.drain(count..), last);
         }
         for items in task.items.chunk_by(|a, b| a.queue == b.queue) {
-            self.next_of(items[0].queue);
+            self.advance_queue(items[0].queue);
             self.mark_done(items);
         }
         self.end(task);
     }
 
-    /// Marks the records as done that their logs no longer have. The others were not begun.
+    /// Ends a task that was not run, because some of its records were removed from their logs. These count as done, and
+    /// the others return to their queues.
     pub(super) fn finish_removed(&mut self, mut task: Task) {
         for items in task.items.chunk_by(|a, b| a.queue == b.queue) {
             if items.iter().all(|item| item.removal.is_some()) {
-                self.next_of(items[0].queue);
+                self.advance_queue(items[0].queue);
             }
             for item in items.iter().filter(|item| item.removal.is_some()) {
                 self.mark_done(std::slice::from_ref(item));
@@ -288,7 +296,7 @@ impl Schedule {
         self.finish(task, 0);
     }
 
-    /// Notes that these records of one queue are done.
+    /// Marks these records of one queue as done in their partition, and asks for a commit.
     fn mark_done(&mut self, items: &[Item]) {
         self.aside_bytes -= items.iter().map(Item::aside_bytes).sum::<usize>();
         let Some(progress) = self.partitions.get_mut(&items[0].queue.assignment) else { return };
@@ -305,7 +313,7 @@ impl Schedule {
         }
     }
 
-    /// Lets the records wait together for another attempt at `due`.
+    /// Ends a failed task. Its records wait together for another attempt at `due`.
     pub(super) fn retry(&mut self, mut task: Task, due: Duration) {
         let mut items = Vec::with_capacity(task.items.len());
         for mut item in task.items.drain(..) {
@@ -316,7 +324,7 @@ impl Schedule {
         self.end(task);
     }
 
-    /// Puts the records back as two parts, which are tried next, from `due` on.
+    /// Ends a failed task, and returns its records to their queues as two halves, which are tried next, from `due` on.
     pub(super) fn split(&mut self, mut task: Task, due: Duration) {
         let half = task.items.len().div_ceil(2);
         for items in task.items.chunks_mut(half) {
@@ -331,7 +339,8 @@ impl Schedule {
         self.finish(task, 0);
     }
 
-    /// Puts the records back to be tried next. The one with this number has failed, and is tried alone from `due` on.
+    /// Ends a failed task, and returns its records to their queues. The one with the index `number` has failed, and is
+    /// tried alone from `due` on.
     pub(super) fn isolate(&mut self, mut task: Task, number: usize, due: Duration) {
         for item in &mut task.items {
             item.part = NO_PART;
@@ -347,8 +356,9 @@ impl Schedule {
         self.finish(task, 0);
     }
 
-    /// Puts records back into their queues, and makes these the first that are ready, apart from `busy`.
-    fn try_next(&mut self, items: impl DoubleEndedIterator<Item = Item>, busy: Option<QueueId>) {
+    /// Returns records to the front of their queues, and puts these queues first among the ready ones. The queue `busy`
+    /// is left out, because the caller makes it ready.
+    fn requeue(&mut self, items: impl DoubleEndedIterator<Item = Item>, busy: Option<QueueId>) {
         for item in items.rev() {
             let id = item.queue;
             let Some((item, queue)) = self.take_back(item).zip(self.queues.get_mut(&id)) else { continue };
@@ -360,7 +370,8 @@ impl Schedule {
         }
     }
 
-    /// Notes that a record is no longer being handled, and is not done. Drops it if its partition was revoked.
+    /// Counts a record as buffered again that is no longer being handled and is not done. Drops it, and returns `None`,
+    /// if its partition was revoked.
     fn take_back(&mut self, item: Item) -> Option<Item> {
         if let Some(progress) = self.partitions.get_mut(&item.queue.assignment) {
             progress.in_flight -= 1;
@@ -373,10 +384,10 @@ impl Schedule {
         None
     }
 
-    /// Lets the first records of queues wait until `due`.
+    /// Makes these records, which are the first of their queues, wait until `due` for their next attempt.
     fn hold(&mut self, mut items: Vec<Item>, due: Duration) {
         let Some(rank) = items.first().map(|item| item.queue.rank) else { return };
-        // In a partition's only queue, reading on would find no record that could be handled.
+        // With one queue for each partition, reading further would find no record that could be handled.
         if self.config.order == OrderBy::Key {
             for of_queue in items.chunk_by_mut(|a, b| a.queue == b.queue) {
                 self.hold_up(of_queue);
@@ -386,7 +397,8 @@ impl Schedule {
         self.ranks[rank].waiting.insert((due, number), items);
     }
 
-    /// Lets the first records of a queue, and those that follow, not count as buffered.
+    /// Sets the waiting records `first` of a queue aside, and those behind them, as far as `waiting_bytes` allows. That
+    /// frees the buffer for other keys.
     fn hold_up(&mut self, first: &mut [Item]) {
         let id = first[0].queue;
         let Some((queue, progress)) = self.queues.get_mut(&id).zip(self.partitions.get_mut(&id.assignment))
@@ -403,13 +415,13 @@ impl Schedule {
         self.needs_reader |= progress.paused && self.share.is_low(progress.buffered);
     }
 
-    /// Continues the queue of records that are done, or removes the queue if it is empty.
-    fn next_of(&mut self, id: QueueId) {
+    /// Makes a queue ready again after its first records are done, or removes it if it is empty.
+    fn advance_queue(&mut self, id: QueueId) {
         let Some(queue) = self.queues.get_mut(&id) else { return };
         queue.is_held_up = false;
         match queue.items.front().map(|next| next.part) {
             Some(NO_PART) => self.ranks[id.rank].ready.push_back(id),
-            // The search for a bad record is finished first.
+            // The halves of a split batch go first, so that the bad record is found soon.
             Some(_) => self.ranks[id.rank].ready.push_front(id),
             None => {
                 if let Some(ended) = self.queues.remove(&id)
@@ -421,6 +433,7 @@ impl Schedule {
         }
     }
 
+    /// Counts a task as ended, and keeps its buffer for reuse.
     fn end(&mut self, mut task: Task) {
         self.tasks -= 1;
         self.has_suspect = false;
@@ -473,7 +486,8 @@ impl Schedule {
     }
 }
 
-/// Lets a record not count as buffered, if there is memory for it besides the `used` bytes.
+/// Sets a record aside, so that it counts for `waiting_bytes` instead of the buffer. `used` has the bytes that are set
+/// aside. Returns `false`, and changes nothing, if the record does not fit.
 fn set_aside(item: &mut Item, progress: &mut PartitionState, used: &mut usize, config: &PoolConfig) -> bool {
     let fits = item.waiting_bytes() <= config.waiting_bytes - *used;
     if fits {
@@ -485,7 +499,7 @@ fn set_aside(item: &mut Item, progress: &mut PartitionState, used: &mut usize, c
     fits
 }
 
-/// Notes of earlier versions in committed offsets have these hashes, so they must not change.
+/// Hashes a key. Done lists of earlier versions contain these hashes, so they must not change.
 fn hash(key: &[u8]) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write(key);

@@ -16,33 +16,39 @@ use crate::{Offset, TopicPartition};
 
 #[derive(Debug, Default)]
 pub(super) struct MovedKeys {
-    /// Of the topics that have grown.
+    /// The growth histories of the topics whose records still have to be checked for moved keys.
     pub(super) histories: SortedMap<Arc<str>, Arc<History>>,
+    /// The records that wait for earlier records of their keys in other partitions, by the queue that they belong to.
     pub(super) withheld: HashMap<QueueId, VecDeque<Item>>,
-    /// How far the group is done in the partitions of other members.
+    /// For partitions of other members: the offset below which the group has done all records.
     pub(super) done_elsewhere: SortedMap<TopicPartition, Offset>,
 }
 
 impl MovedKeys {
-    /// Returns whether a new record must be withheld until [`Schedule::release_moved`] has looked at it.
+    /// Returns whether a new record must be withheld until [`Schedule::release_moved`] has checked it: its key may have
+    /// records in an old partition, or earlier records of its queue are withheld.
     pub(super) fn withholds(&self, history: &History, item: &Item) -> bool {
         self.withheld.contains_key(&item.queue) || history.earlier_ends(item.record.record()).next().is_some()
     }
 }
 
 impl Schedule {
-    /// To be called before records of the topic are added.
+    /// Sets the growth history against which the next records of `topic` are checked. Call it before they are added.
+    ///
+    /// The history is dropped, and records are not checked, if the topic has never grown, or if nothing is withheld and
+    /// all records from before the last growth are done.
     pub(in crate::pool) fn set_history(&mut self, topic: &str, history: Arc<History>) {
-        // From then on no record has to be looked at.
-        let is_passed = |ends: &Vec<Offset>| {
-            (0..).zip(ends).all(|(number, end)| self.done_in(&TopicPartition::new(topic, number)) >= *end)
-        };
-        let last_ends = history.periods.iter().rev().find_map(|period| period.ends.as_ref());
-        if last_ends.is_none_or(|ends| self.moved.withheld.is_empty() && is_passed(ends)) {
+        let last_growth = history.periods.iter().rev().find_map(|period| period.ends.as_ref());
+        if last_growth.is_none_or(|ends| self.moved.withheld.is_empty() && self.is_done_up_to(topic, ends)) {
             self.moved.histories.remove(topic);
         } else {
             self.moved.histories.insert(topic.into(), history);
         }
+    }
+
+    /// Returns whether each partition of `topic` is done up to its offset in `ends`.
+    fn is_done_up_to(&self, topic: &str, ends: &[Offset]) -> bool {
+        (0..).zip(ends).all(|(number, end)| self.done_in(&TopicPartition::new(topic, number)) >= *end)
     }
 
     pub(in crate::pool) fn set_done_elsewhere(&mut self, name: TopicPartition, done: Offset) {
@@ -53,8 +59,8 @@ impl Schedule {
         !self.moved.withheld.is_empty()
     }
 
-    /// Puts the withheld records that need not wait any more into their queues. Returns whether there were any, and the
-    /// topics in which records wait for other members.
+    /// Moves the withheld records that need not wait any more into their queues. Returns whether there were any, and
+    /// the topics in which records still wait for partitions of other members.
     pub(in crate::pool) fn release_moved(&mut self) -> (bool, SortedSet<Arc<str>>) {
         let mut released = Vec::new();
         let mut topics = SortedSet::default();
@@ -97,20 +103,19 @@ impl Schedule {
         let topic = &self.partitions.get(&item.queue.assignment)?.name.topic;
         self.moved.histories.get(topic)?.earlier_ends(item.record.record()).find_map(|(partition, end)| {
             let old = TopicPartition { topic: Arc::clone(topic), partition };
-            let is_key_done = |&assignment: &u64| {
-                let id = QueueId { assignment, ..item.queue };
-                self.partitions.get(&assignment).is_some_and(|progress| progress.position >= Some(end))
-                    && !self.queues.contains_key(&id)
-                    && self
-                        .moved
-                        .withheld
-                        .get(&id)
-                        .and_then(VecDeque::front)
-                        .is_none_or(|next| next.offset >= end)
-            };
+            let is_key_done =
+                |&assignment: &u64| self.is_queue_done_up_to(QueueId { assignment, ..item.queue }, end);
             let is_awaited = self.done_in(&old) < end && !self.assigned.get(&old).is_some_and(is_key_done);
-            if is_awaited { Some(old) } else { None }
+            is_awaited.then_some(old)
         })
+    }
+
+    /// Returns whether the queue of a key is known to have no unfinished record below `end`: its partition is read up
+    /// to there, and no such record is queued or withheld.
+    fn is_queue_done_up_to(&self, id: QueueId, end: Offset) -> bool {
+        self.partitions.get(&id.assignment).is_some_and(|progress| progress.position >= Some(end))
+            && !self.queues.contains_key(&id)
+            && self.moved.withheld.get(&id).and_then(VecDeque::front).is_none_or(|next| next.offset >= end)
     }
 
     /// Returns an offset below which all records of a partition are known to be done.

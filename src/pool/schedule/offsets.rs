@@ -1,10 +1,10 @@
-//! Which offsets a pool commits, with their notes about crashes.
+//! Which offsets a pool commits, with their crash notes and done lists.
 
 use std::ops::Range;
 
 use super::Schedule;
 use crate::pool::crashes::CrashNotes;
-use crate::pool::done_ahead::{DoneAhead, StoredWord};
+use crate::pool::done_ahead::{DoneAhead, StoredDoneList};
 use crate::pool::partition::PartitionState;
 use crate::pool::task::{Item, Task};
 use crate::{Offset, OffsetAndMetadata, TopicPartition};
@@ -15,7 +15,7 @@ pub(in crate::pool) enum Commit {
     All,
     /// Those in which every added record is done.
     Idle,
-    /// Also those that are given back and of which no record is being handled, if they have a note about crashes.
+    /// The idle ones, and those that are being given back, have no record in flight, and have a crash note to withdraw.
     IdleOrLeft,
 }
 
@@ -27,9 +27,8 @@ impl Schedule {
         }
     }
 
-    /// Sets the records that an earlier pool has done after the committed offset. They are left out when they are
-    /// added.
-    pub(in crate::pool) fn leave_out(&mut self, name: &TopicPartition, ahead: DoneAhead) {
+    /// Sets the records that an earlier pool has done after the committed offset. They are skipped when they are added.
+    pub(in crate::pool) fn set_done_ahead(&mut self, name: &TopicPartition, ahead: DoneAhead) {
         if let Some(progress) = self.progress(name) {
             progress.ahead = ahead;
         }
@@ -40,7 +39,8 @@ impl Schedule {
         self.progress(name).map_or(0, |progress| progress.ahead.count_in(offsets))
     }
 
-    /// Returns `true` if no offset of the partition is committed, and none can be committed by a thread with a record.
+    /// Returns `true` if the partition has no committed offset, and no worker thread can commit one. The reader then
+    /// commits its first offset.
     pub(in crate::pool) fn begins(&self, name: &TopicPartition) -> bool {
         let progress = self.assigned.get(name).and_then(|assignment| self.partitions.get(assignment));
         progress.is_some_and(|progress| {
@@ -50,6 +50,7 @@ impl Schedule {
         })
     }
 
+    /// Notes that the offset of a partition has been committed.
     pub(in crate::pool) fn committed(&mut self, name: &TopicPartition, offset: Offset) {
         if let Some(progress) = self.progress(name) {
             progress.committed = Some(offset);
@@ -57,8 +58,8 @@ impl Schedule {
         }
     }
 
-    /// Returns the offsets that are done and not yet committed, and those whose notes change because their partition is
-    /// given back or later records are done.
+    /// Returns the offsets to commit, with their metadata: those that have advanced, and those whose metadata changes
+    /// because the partition is given back or later records are done.
     pub(in crate::pool) fn choose_offsets(
         &mut self,
         which: Commit,
@@ -66,21 +67,7 @@ impl Schedule {
         for progress in self.partitions.values_mut() {
             progress.finished.chosen = progress.finished.now;
         }
-        let done = |progress: &PartitionState| {
-            let ends_note = progress.leaving && progress.notes.as_ref().is_some_and(CrashNotes::is_written);
-            let is_allowed = match which {
-                Commit::All => true,
-                Commit::Idle => progress.open == 0,
-                Commit::IdleOrLeft => progress.open == 0 || ends_note && progress.in_flight == 0,
-            };
-            let done = progress.done()?;
-            let has_finished = progress.finished.now != progress.finished.committed;
-            let has_new_notes =
-                ends_note || (progress.leaving || has_finished) && progress.ahead.has_any_from(done);
-            let is_due = is_allowed && (has_new_notes || progress.committed != Some(done));
-            if is_due { Some((progress.name.clone(), progress.with_note(done))) } else { None }
-        };
-        self.in_order().filter_map(done).collect()
+        self.in_order().filter_map(|progress| offset_to_commit(progress, which)).collect()
     }
 
     /// Returns `true` if records are done whose offsets are not committed.
@@ -95,18 +82,22 @@ impl Schedule {
         self.partitions.get(&assignment).is_some_and(|progress| progress.done() == Some(offset))
     }
 
-    // ───────── long words about done records
+    // ───────── done lists that are too long for the metadata
 
-    /// See [`PartitionState::word_to_store`].
-    pub(in crate::pool) fn word_to_store(&mut self, name: &TopicPartition, offset: Offset) -> Option<String> {
-        self.progress(name)?.word_to_store(offset)
+    /// See [`PartitionState::done_list_to_store`].
+    pub(in crate::pool) fn done_list_to_store(
+        &mut self,
+        name: &TopicPartition,
+        offset: Offset,
+    ) -> Option<String> {
+        self.progress(name)?.done_list_to_store(offset)
     }
 
-    /// Makes an offset that is to be committed refer to a word that was stored.
+    /// Makes an offset that is about to be committed refer to a stored done list.
     pub(in crate::pool) fn refer_to(
         &mut self,
         name: &TopicPartition,
-        stored: StoredWord,
+        stored: StoredDoneList,
         offset: &mut OffsetAndMetadata,
     ) {
         if let Some(progress) = self.progress(name) {
@@ -115,20 +106,21 @@ impl Schedule {
         }
     }
 
-    /// Returns `true` if the partition had a stored word.
-    pub(in crate::pool) fn forget_stored_word(&mut self, name: &TopicPartition) -> bool {
+    /// Drops the reference to a stored done list. Returns `true` if the partition had one.
+    pub(in crate::pool) fn forget_stored_list(&mut self, name: &TopicPartition) -> bool {
         self.progress(name).is_some_and(|progress| progress.ahead.stored.take().is_some())
     }
 
-    // ───────── notes about crashes
+    // ───────── crash notes
 
-    /// Notes that a thread hands records to the handler. Returns the offsets to commit before that.
+    /// Notes that a thread passes records to the handler. Returns the offsets whose crash notes must be committed
+    /// before that.
     pub(in crate::pool) fn note_begin(
         &mut self,
         thread: usize,
         task: &Task,
     ) -> Vec<(TopicPartition, OffsetAndMetadata)> {
-        self.note(task, |notes, item| {
+        self.change_notes(task, |notes, item| {
             notes.begin(thread, item.offset, item.crashes);
             true
         })
@@ -140,7 +132,7 @@ impl Schedule {
         thread: usize,
         task: &Task,
     ) -> Vec<(TopicPartition, OffsetAndMetadata)> {
-        self.note(task, |notes, _| notes.end(thread))
+        self.change_notes(task, |notes, _| notes.end(thread))
     }
 
     /// See [`CrashNotes::set_committed`].
@@ -150,7 +142,9 @@ impl Schedule {
         }
     }
 
-    fn note(
+    /// Applies `change` to the crash notes for each record of a task. Returns the offset to commit, with its new
+    /// metadata, for each partition in which `change` has returned `true`.
+    fn change_notes(
         &mut self,
         task: &Task,
         change: impl Fn(&mut CrashNotes, &Item) -> bool,
@@ -173,4 +167,19 @@ impl Schedule {
         let next = item.offset + 1;
         self.partitions.get(&item.queue.assignment).map_or(next.into(), |progress| progress.with_note(next))
     }
+}
+
+/// Returns the offset of a partition with its metadata, if `which` allows a commit and there is anything new to commit.
+fn offset_to_commit(progress: &PartitionState, which: Commit) -> Option<(TopicPartition, OffsetAndMetadata)> {
+    let ends_note = progress.leaving && progress.notes.as_ref().is_some_and(CrashNotes::is_written);
+    let is_allowed = match which {
+        Commit::All => true,
+        Commit::Idle => progress.open == 0,
+        Commit::IdleOrLeft => progress.open == 0 || ends_note && progress.in_flight == 0,
+    };
+    let done = progress.done()?;
+    let has_finished = progress.finished.now != progress.finished.committed;
+    let has_new_notes = ends_note || (progress.leaving || has_finished) && progress.ahead.has_any_from(done);
+    let is_due = is_allowed && (has_new_notes || progress.committed != Some(done));
+    is_due.then(|| (progress.name.clone(), progress.with_note(done)))
 }

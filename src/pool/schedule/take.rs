@@ -1,7 +1,7 @@
 //! Chooses the next task.
 //!
-//! The most urgent rank that has new records decides which tasks compete: its next batch, and the retry that is due
-//! for the longest time among this and more urgent ranks. If there are both, they take turns.
+//! The most urgent rank that has new records decides which tasks compete: its next batch, and the retry that has been
+//! due longest in this and more urgent ranks. If there are both, they take turns.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use crate::pool::task::{Item, NO_PART, Task};
 /// The ready records of a rank that would be taken together.
 struct Batch {
     count: usize,
-    /// Until when they wait for more.
+    /// Until when the batch waits for more records.
     due: Duration,
 }
 
-/// The records that may be taken. A trial of the circuit breaker prefers new ones, so that a few records which always
-/// fail do not keep it open for the others.
+/// Which records the circuit breaker allows. Its trial prefers records that were never tried, so that a few records
+/// which always fail do not keep it open for the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::pool) enum Choice {
     Any,
@@ -27,7 +27,7 @@ pub(in crate::pool) enum Choice {
 }
 
 impl Schedule {
-    /// Takes the next records that may be handled at `now`.
+    /// Takes the next task that may begin at `now`: a batch of new records, or a retry that is due.
     pub(in crate::pool) fn take(&mut self, now: Duration, choice: Choice) -> Option<Task> {
         self.batch_due = None;
         while !self.has_suspect {
@@ -38,8 +38,9 @@ impl Schedule {
                 self.prefer_newest(rank);
             }
             let mut new = self.batch(rank);
+            // An incomplete batch waits for more records.
             if new.as_ref().is_some_and(|new| now < new.due) && !self.would_be_overtaken(rank, now) {
-                self.batch_room = self.limits.records - new.as_ref().map_or(0, |new| new.count);
+                self.batch_vacancies = self.limits.records - new.as_ref().map_or(0, |new| new.count);
                 self.batch_due = new.take().map(|new| new.due);
             }
             let retry = (0..=rank).filter_map(|rank| Some((self.due_retry(rank, now)?, rank))).min();
@@ -55,6 +56,7 @@ impl Schedule {
             }
             let count = new?.count;
             let first = self.ready_queues(rank).next()?.next()?;
+            // A suspect of a crash waits until all other tasks have ended.
             if first.crashes > 0 && self.tasks > 0 {
                 return None;
             }
@@ -68,19 +70,22 @@ impl Schedule {
                 self.has_retried = false;
                 return Some(self.begin(items));
             }
+            // The records are a part of a failed batch, and their pause has not ended.
             self.hold(items, time);
         }
         None
     }
 
-    /// Returns when to call [`Schedule::take`] again only because time has passed, after it has found no records.
+    /// Returns the next time at which [`Schedule::take`] may find records without any other change, after it has found
+    /// none.
     pub(in crate::pool) fn next_due(&self, now: Duration) -> Option<Duration> {
         let retries = self.ranks.iter().filter_map(|rank| Some(rank.waiting.first_key_value()?.0.0));
         let fill_at = self.batch_due.and_then(|due| due.checked_sub(FILL_TIME));
         retries.chain(self.batch_due).chain(fill_at).filter(|due| now < *due).min()
     }
 
-    /// Makes the last ready queue the first. The others follow the records that have failed, and more often fail too.
+    /// Moves the newest ready queue to the front. The older ones are closer to the records that have failed, and more
+    /// likely to fail too.
     fn prefer_newest(&mut self, rank: usize) {
         // The queues of a part must stay together.
         if self.ready_queues(rank).all(|mut queue| queue.next().is_some_and(|item| item.part == NO_PART)) {
@@ -104,6 +109,7 @@ impl Schedule {
         })
     }
 
+    /// Returns the key of the rank's first waiting task, if it is due.
     fn due_retry(&self, rank: usize, now: Duration) -> Option<(Duration, u64)> {
         self.ranks[rank].waiting.first_key_value().map(|(key, _)| *key).filter(|(due, _)| *due <= now)
     }
@@ -112,6 +118,8 @@ impl Schedule {
         self.ranks[rank].ready.iter().filter_map(|id| Some(self.queues.get(id)?.items.iter()))
     }
 
+    /// Returns the size of the next batch of a rank, and until when it waits for more records. It takes nothing. A
+    /// batch that is full or cannot grow is due at once.
     fn batch(&self, rank: usize) -> Option<Batch> {
         let at_once = |count| Some(Batch { count, due: Duration::ZERO });
         if self.limits.records == 1 {
@@ -144,13 +152,13 @@ impl Schedule {
             }
         }
         // A partition with a full buffer gets no more records.
-        let is_read_on = |assignment| {
+        let is_still_read = |assignment| {
             self.partitions.get(assignment).is_some_and(|progress| self.share.is_low(progress.buffered))
         };
         let waits = can_grow
             && !self.has_tight_queue
             && !self.config.batch_wait.is_zero()
-            && self.ranks[rank].ready.iter().all(|id| is_read_on(&id.assignment));
+            && self.ranks[rank].ready.iter().all(|id| is_still_read(&id.assignment));
         if waits {
             Some(Batch { count, due: oldest.saturating_add(self.config.batch_wait) })
         } else {
@@ -172,6 +180,7 @@ impl Schedule {
         items
     }
 
+    /// Makes a task of these records, and counts them as in flight instead of buffered.
     fn begin(&mut self, items: Vec<Item>) -> Task {
         let mut needs_note = false;
         for items in items.chunk_by(|a, b| a.queue.assignment == b.queue.assignment) {
