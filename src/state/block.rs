@@ -1,12 +1,12 @@
-//! Rows in one piece of memory, sorted by key, each with only the part of its key that differs from the one
-//! before it.
+//! A sorted block of rows with prefix-compressed keys: each row stores only the part of its key that differs from the
+//! key before it.
 //!
 //! A row consists of three numbers (the length of the part that its key shares with the key before it, the
 //! length of the rest, and that of the value), the rest of the key, and the value.
 
 use std::cmp::Ordering;
 
-/// A block is divided when it has more bytes.
+/// A block is split when it has more bytes than this.
 const BYTES_MAX: usize = 1_024;
 /// Blocks grow in steps of this size, because doubling them would waste too much memory.
 const GROWS_BY: usize = 64;
@@ -29,25 +29,25 @@ pub(super) fn head(key: &[u8]) -> Head {
     ((bytes >> 64) as u64, bytes as u64)
 }
 
-/// Where the three parts of a row are.
+/// The position of a row's parts in the block.
 #[derive(Clone, Copy)]
 struct Row {
-    /// How much of the key is that of the row before.
+    /// The length of the prefix that its key shares with the key of the row before.
     shared: usize,
     key_at: usize,
     value_at: usize,
     end: usize,
 }
 
-/// Where a key is, or where it belongs.
+/// The position of a key in a block, or where it would be inserted.
 #[derive(Clone, Copy)]
 pub(super) struct Position {
     at: usize,
-    /// How much of the key is that of the row before.
+    /// The length of the prefix that the key shares with the key of the row before.
     shared: usize,
-    /// How much of the key is that of the row at this place.
+    /// The length of the prefix that the key shares with the key of the row at this position.
     shared_with_next: usize,
-    pub(super) is_there: bool,
+    pub(super) exists: bool,
 }
 
 fn write_length(mut length: usize, out: &mut Vec<u8>) {
@@ -58,8 +58,9 @@ fn write_length(mut length: usize, out: &mut Vec<u8>) {
     out.push(length as u8);
 }
 
+/// Returns the length of the common prefix.
 #[inline]
-fn shared_by(a: &[u8], b: &[u8]) -> usize {
+fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     let mut shared = 0;
     let shorter = a.len().min(b.len());
     while shared < shorter && a[shared] == b[shared] {
@@ -69,7 +70,8 @@ fn shared_by(a: &[u8], b: &[u8]) -> usize {
 }
 
 impl Block {
-    fn length(&self, at: &mut usize) -> usize {
+    /// Reads a varint at `at`, and advances `at` past it.
+    fn read_length(&self, at: &mut usize) -> usize {
         let mut length = 0;
         let mut shift = 0;
         loop {
@@ -83,6 +85,7 @@ impl Block {
         }
     }
 
+    /// Parses the header of the row at `at`.
     #[inline(always)]
     fn row(&self, at: usize) -> Row {
         match self.bytes[at..] {
@@ -97,9 +100,9 @@ impl Block {
     }
 
     fn long_row(&self, mut at: usize) -> Row {
-        let shared = self.length(&mut at);
-        let key = self.length(&mut at);
-        let value = self.length(&mut at);
+        let shared = self.read_length(&mut at);
+        let key = self.read_length(&mut at);
+        let value = self.read_length(&mut at);
         Row { shared, key_at: at, value_at: at + key, end: at + key + value }
     }
 
@@ -112,7 +115,7 @@ impl Block {
         if self.bytes.is_empty() { &[] } else { self.rest_of_key(self.row(0)) }
     }
 
-    /// Returns true if the first key is at most `key`, which begins with `start`.
+    /// Returns true if the first key is at most `key`. `start` is the [`head`] of `key`.
     #[inline]
     pub(super) fn begins_by(&self, start: Head, key: &[u8]) -> bool {
         self.head < start || (self.head == start && self.first_key() <= key)
@@ -122,9 +125,9 @@ impl Block {
         self.bytes.is_empty()
     }
 
-    /// Finds a key without putting the keys of other rows together. `shared` is what the key shares with the
-    /// last row that is smaller. If the next row shares more with that one, it is smaller too, and if it shares
-    /// less, it is greater.
+    /// Finds a key without reconstructing the keys of the rows. `shared` is the length of the prefix that `key` shares
+    /// with the last smaller row. If the next row shares more with that row, it is smaller too, and if it shares less,
+    /// it is greater.
     pub(super) fn find(&self, key: &[u8]) -> Position {
         let mut at = 0;
         let mut shared = 0;
@@ -133,24 +136,24 @@ impl Block {
             match row.shared.cmp(&shared) {
                 Ordering::Greater => {}
                 Ordering::Less => {
-                    return Position { at, shared, shared_with_next: row.shared, is_there: false };
+                    return Position { at, shared, shared_with_next: row.shared, exists: false };
                 }
                 Ordering::Equal => {
                     let rest = self.rest_of_key(row);
                     let wanted = &key[shared..];
-                    let more = shared_by(rest, wanted);
+                    let more = common_prefix_len(rest, wanted);
                     match rest[more..].first().cmp(&wanted[more..].first()) {
                         Ordering::Less => shared += more,
                         order => {
-                            let is_there = order == Ordering::Equal;
-                            return Position { at, shared, shared_with_next: shared + more, is_there };
+                            let exists = order == Ordering::Equal;
+                            return Position { at, shared, shared_with_next: shared + more, exists };
                         }
                     }
                 }
             }
             at = row.end;
         }
-        Position { at, shared, shared_with_next: 0, is_there: false }
+        Position { at, shared, shared_with_next: 0, exists: false }
     }
 
     pub(super) fn value(&self, position: &Position) -> &[u8] {
@@ -158,7 +161,7 @@ impl Block {
         &self.bytes[row.value_at..row.end]
     }
 
-    /// Replaces the bytes from `from` to `to`.
+    /// Replaces the bytes in `from..to`, and keeps the capacity close to the length.
     fn replace(&mut self, from: usize, to: usize, with: &[u8]) {
         let grown = (self.bytes.len() + with.len()).saturating_sub(to - from);
         if grown > self.bytes.capacity() {
@@ -177,7 +180,7 @@ impl Block {
         }
     }
 
-    /// Replaces the value of the row at a place.
+    /// Replaces the value of the row at `position`.
     pub(super) fn set_value(&mut self, position: &Position, value: &[u8]) {
         let row = self.row(position.at);
         if row.end - row.value_at == value.len() {
@@ -188,7 +191,7 @@ impl Block {
         self.replace(position.at, row.end, &new);
     }
 
-    /// Adds a row at the place where its key belongs.
+    /// Inserts a row at the position that [`Block::find`] has returned for its key. `new` is a scratch buffer.
     pub(super) fn insert(&mut self, position: &Position, key: &[u8], value: &[u8], new: &mut Vec<u8>) {
         new.clear();
         write_row(position.shared, &key[position.shared..], value, new);
@@ -206,7 +209,8 @@ impl Block {
         self.replace(position.at, end, new);
     }
 
-    /// Removes the row at a place. `new` is a buffer.
+    /// Removes the row at `position`. The next row takes over the bytes of the key that it shared only with the removed
+    /// one. `new` is a scratch buffer.
     pub(super) fn remove(&mut self, position: &Position, new: &mut Vec<u8>) {
         let row = self.row(position.at);
         let mut end = row.end;
@@ -223,15 +227,15 @@ impl Block {
         self.replace(position.at, end, new);
     }
 
-    /// Calls `visit` with the rows from the key `from` on, until it returns `false`. Returns whether it went to the
-    /// end. `key` is a buffer.
+    /// Calls `visit` with the rows from the key `from` on, until it returns `false`. Returns whether it reached the end
+    /// of the block. `key` is a scratch buffer.
     pub(super) fn scan(
         &self,
         from: &[u8],
         key: &mut Vec<u8>,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> bool {
-        // What the first of these rows shares with the row before it, it also shares with `from`.
+        // The prefix that the first of these rows shares with its predecessor is also a prefix of `from`.
         let mut at = self.find(from).at;
         from.clone_into(key);
         while at < self.bytes.len() {
@@ -249,7 +253,7 @@ impl Block {
     /// Calls `visit` with all rows from the last to the first, until it returns `false`. Returns whether it went to the
     /// start.
     pub(super) fn scan_backward(&self, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> bool {
-        // A key can only be put together from those before it.
+        // A key can only be reconstructed from those before it, so all keys are collected first.
         let mut keys = Vec::new();
         let mut rows = Vec::new();
         let mut at = 0;
@@ -266,7 +270,7 @@ impl Block {
         rows.into_iter().rev().all(|(key, value)| visit(&keys[key], &self.bytes[value]))
     }
 
-    /// Divides the block if it is too large, and returns its second half.
+    /// Splits the block in the middle if it is too large, and returns its second half.
     pub(super) fn split(&mut self) -> Option<Block> {
         if self.bytes.len() <= BYTES_MAX {
             return None;

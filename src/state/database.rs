@@ -1,19 +1,19 @@
 //! The ordered store in a file, on redb.
 //!
-//! Changes collect in memory. If they become too many before the commit, they are written without a sync, and that
+//! Changes are buffered in memory. If the buffer fills up before the commit, they are written without a sync, and that
 //! transaction removes the position. So after a crash the file has the last commit, or no position.
 //!
 //! A file is *clean* while its free pages have nothing but copies of current rows. An interrupted write can leave any
-//! row there. So the file says that it is clean only from its close until before the next write of rows.
+//! row there. So the file is marked as clean only from its close until before the next write of rows.
 //!
-//! redb reaches its file through `storage`, starts no threads, and keeps to its memory.
+//! redb accesses its file through `storage`, starts no threads, and stays within its memory limit.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use redb::{Durability, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition};
 
-use super::file::Claim;
+use super::file::FileLease;
 use super::overlay::Overlay;
 use super::{KeyRange, OrderedStore, Usage, Visit, stamp};
 use crate::storage::Open;
@@ -22,36 +22,38 @@ use crate::{Error, ErrorKind, Offset, Partition, Result};
 const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 const STAMP: TableDefinition<'_, (), &str> = TableDefinition::new("stamp");
 
-/// Stands before the stamp of a clean file.
+/// The prefix of the stamp in a clean file.
 const CLEAN: &str = "clean ";
 
-/// The memory of a change besides its key and value, about.
+/// The approximate memory of a buffered change besides its key and value.
 const CHANGE_BYTES: usize = 112;
 
 /// The least memory of one database among many.
 const MEMORY_MIN: usize = 256 * 1024;
 
 pub(super) struct Database {
-    /// The rows in the file. `None` while they are written, and after that has failed.
+    /// A read snapshot of the rows in the file. `None` while they are written, and after that has failed.
     rows: Option<ReadOnlyTable<&'static [u8], &'static [u8]>>,
     database: Option<redb::Database>,
     changes: Overlay,
     changed_bytes: usize,
-    /// The limit of the cache, and also that of the changes.
+    /// Half of the database's memory. It is the limit of redb's cache, and also that of the buffered changes.
     half_bytes: usize,
     /// The position in the file.
     position: Option<Offset>,
-    /// The stamp in the file, and whether [`CLEAN`] stands before it.
+    /// The stamp in the file, and whether it has the prefix [`CLEAN`].
     stamp: Option<(String, bool)>,
     is_clean: bool,
     is_damaged: Cell<bool>,
     usage: Usage,
-    claim: Claim,
+    lease: FileLease,
 }
 
 impl Database {
+    /// Opens the database of a partition. If the file is missing or damaged, or its stamp does not match the topic, it
+    /// begins an empty one.
     pub(super) fn open(partition: &Partition, memory_bytes: usize, usage: Usage) -> Result<Database> {
-        let mut new = Database {
+        let mut database = Database {
             rows: None,
             database: None,
             changes: Overlay::default(),
@@ -62,27 +64,27 @@ impl Database {
             is_clean: false,
             is_damaged: Cell::new(false),
             usage,
-            claim: Claim::take(partition, usage.patience)?,
+            lease: FileLease::take(partition, usage.patience)?,
         };
-        match new.open_file(Open::Write).and_then(|()| new.read_stamp()) {
+        match database.open_file(Open::Write).and_then(|()| database.read_stamp()) {
             Ok(Some(stamp)) => {
-                new.is_clean = stamp.starts_with(CLEAN);
+                database.is_clean = stamp.starts_with(CLEAN);
                 let stamp = stamp.trim_start_matches(CLEAN);
-                new.position = stamp::check(partition, usage.generation.unwrap_or(0), stamp)?;
-                new.stamp = Some((stamp.to_owned(), new.is_clean));
+                database.position = stamp::check(partition, usage.generation.unwrap_or(0), stamp)?;
+                database.stamp = Some((stamp.to_owned(), database.is_clean));
             }
-            // A new file would need more space.
+            // A full disk is no reason to discard the file: a new one would need more space.
             Err(error) if error.is_full() => return Err(error),
             Ok(None) | Err(_) => {}
         }
-        if new.position.is_none() {
-            new.clear()?;
+        if database.position.is_none() {
+            database.clear()?;
         }
-        Ok(new)
+        Ok(database)
     }
 
     fn open_file(&mut self, how: Open) -> Result<()> {
-        let backend = self.claim.open(how)?;
+        let backend = self.lease.open(how)?;
         let mut builder = redb::Builder::new();
         builder.set_cache_size(self.half_bytes).set_check_integrity_on_open(true);
         self.database = Some(self.guarded(|| Ok(builder.create_with_backend(backend)?))?);
@@ -110,22 +112,24 @@ impl Database {
         self.rows.as_ref().ok_or(redb::Error::DatabaseClosed)
     }
 
-    /// Calls the database. It can panic if its file was damaged after it was opened.
+    /// Calls redb, and converts its errors and panics. It can panic if its file was damaged after it was opened. Any
+    /// failure but a full disk marks the database as damaged.
     fn guarded<T>(&self, call: impl FnOnce() -> Result<T, redb::Error>) -> Result<T> {
         let why = match catch_unwind(AssertUnwindSafe(call)) {
-            Ok(Ok(done)) => return Ok(done),
+            Ok(Ok(value)) => return Ok(value),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "it cannot be read".to_owned(),
         };
         let why = format!("{why}; this database is built again when it is opened");
-        let damaged = || Error::from(ErrorKind::BadFile { file: self.claim.path.clone(), why });
-        let error = self.claim.failure().unwrap_or_else(damaged);
+        let damaged = || Error::from(ErrorKind::BadFile { file: self.lease.path.clone(), why });
+        let error = self.lease.failure().unwrap_or_else(damaged);
         self.is_damaged.set(!error.is_full());
         Err(error)
     }
 
-    /// Stores whether the file is clean, unless it says so already. This writes no rows.
-    fn mark(&mut self, is_clean: bool) -> Result<()> {
+    /// Adds the prefix [`CLEAN`] to the stamp in the file, or removes it. Does nothing if there is no stamp, or if it
+    /// is marked so already. Writes no rows.
+    fn set_clean_mark(&mut self, is_clean: bool) -> Result<()> {
         let Some((stamp, _)) = self.stamp.take_if(|(_, is_marked)| *is_marked != is_clean) else {
             return Ok(());
         };
@@ -137,12 +141,13 @@ impl Database {
         })
     }
 
-    /// Writes the changes, and replaces the stamp.
+    /// Writes the buffered changes and replaces the stamp, in one transaction. `None` removes the stamp. The file stops
+    /// being clean if a row is deleted or replaced.
     fn write(&mut self, stamp: Option<&str>, durability: Durability) -> Result<()> {
         // An open snapshot would keep the old pages from being used again.
         self.rows = None;
         self.position = None;
-        self.mark(false)?;
+        self.set_clean_mark(false)?;
         self.stamp = None;
         let mut is_clean = std::mem::take(&mut self.is_clean);
         self.guarded(|| {
@@ -177,6 +182,7 @@ impl Database {
         let _ = catch_unwind(AssertUnwindSafe(|| drop(open)));
     }
 
+    /// Scans the rows in the file, without the buffered changes.
     fn scan_file(&self, range: KeyRange<'_>, visit: &mut Visit<'_>) -> Result<()> {
         let mut rows = self.guarded(|| Ok(self.rows()?.range(range.bounds())?))?;
         let mut key = Vec::new();
@@ -210,7 +216,8 @@ impl OrderedStore for Database {
     fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
         let bytes = |value: Option<&[u8]>| key.len() + value.map_or(0, <[u8]>::len) + CHANGE_BYTES;
         let old = self.changes.0.insert(key.to_owned(), value.map(<[u8]>::to_vec));
-        // The topic still has the old value, and is compacted when the database is built again.
+        // A value that is replaced in the buffer makes the database unclean too: the topic still has it, and is
+        // compacted when the database is rebuilt.
         self.is_clean &= old.as_ref().is_none_or(|old| old.is_none() || old.as_deref() == value);
         self.changed_bytes = self.changed_bytes + bytes(value) - old.map_or(0, |old| bytes(old.as_deref()));
         if self.changed_bytes > self.half_bytes { self.write(None, Durability::None) } else { Ok(()) }
@@ -220,12 +227,12 @@ impl OrderedStore for Database {
         self.changes.scan(range, |visit| self.scan_file(range, visit), visit)
     }
 
-    /// Begins a new file, so that no free page has an old value.
+    /// Replaces the file by a new one, so that no free page has an old value.
     fn clear(&mut self) -> Result<()> {
         self.close();
         self.stamp = None;
         self.is_clean = self.usage.generation.is_some();
-        self.claim.remove()?;
+        self.lease.remove()?;
         self.is_damaged.set(false);
         self.changes = Overlay::default();
         self.open_file(Open::New)?;
@@ -257,10 +264,10 @@ impl OrderedStore for Database {
         let stamp = if self.usage.is_temporary {
             None
         } else {
-            stamp::write(&self.claim.partition, self.usage.generation.unwrap_or(0), position)?
+            stamp::write(&self.lease.partition, self.usage.generation.unwrap_or(0), position)?
         };
         self.write(stamp.as_deref(), Durability::Immediate)?;
-        self.position = if stamp.is_some() { Some(position) } else { None };
+        self.position = stamp.is_some().then_some(position);
         Ok(())
     }
 }
@@ -268,14 +275,14 @@ impl OrderedStore for Database {
 impl Drop for Database {
     fn drop(&mut self) {
         if self.is_clean && !self.is_damaged.get() {
-            // Without the mark the file is as good as before, but the next erasure builds it again.
-            let _ = self.mark(true);
+            // If the mark cannot be written, the file stays valid, but the next erasure rebuilds it.
+            let _ = self.set_clean_mark(true);
             self.is_damaged.set(false);
         }
         self.close();
         if self.is_damaged.get() || self.usage.is_temporary {
             // If this fails, the next open checks the file.
-            let _ = self.claim.remove();
+            let _ = self.lease.remove();
         }
     }
 }

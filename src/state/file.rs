@@ -1,4 +1,4 @@
-//! The file of a database. It is reached through `storage`, like every other file, and has one user at a time.
+//! The file of a database. It is accessed through `storage`, like every other file, and has one user at a time.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,15 +16,15 @@ use crate::{Error, ErrorKind, Partition, Result};
 const FILE_NAME: &str = "logstead-state";
 
 /// The identity of the topic, and the partition, of each file that is in use.
-static CLAIMED: Mutex<Vec<(usize, i32)>> = Mutex::new(Vec::new());
+static LEASED: Mutex<Vec<(usize, i32)>> = Mutex::new(Vec::new());
 static RELEASED: Condvar = Condvar::new();
 
-/// The right to use the file of a partition. The lock of the store keeps other processes out.
-pub(super) struct Claim {
+/// The exclusive right to use the file of a partition in this process. The lock of the store keeps other processes out.
+pub(super) struct FileLease {
     pub(super) partition: Partition,
     pub(super) path: PathBuf,
     dir: PartitionDirectory,
-    /// The first error of the disk. The database reports later ones without their reason.
+    /// The first I/O error. It is kept because redb reports later failures without their cause.
     failure: Arc<Mutex<Option<Error>>>,
 }
 
@@ -37,29 +37,30 @@ fn id(partition: &Partition) -> (usize, i32) {
 pub(crate) fn remove_unused(partition: &Partition) -> Result<()> {
     let dir = partition.directory()?;
     dir.check_writable()?;
-    // While this is locked, nobody begins to use the file.
-    let claimed = CLAIMED.lock();
-    if claimed.contains(&id(partition)) {
+    // The lock is held during the removal, so that no thread begins to use the file.
+    let leased = LEASED.lock();
+    if leased.contains(&id(partition)) {
         return Ok(());
     }
     let removed = remove_if_there(dir.storage.as_ref(), &dir.path.join(FILE_NAME));
-    drop(claimed);
+    drop(leased);
     removed.and_then(|_| dir.storage.sync_dir(&dir.path))
 }
 
-impl Claim {
-    pub(super) fn take(partition: &Partition, patience: Duration) -> Result<Claim> {
+impl FileLease {
+    /// Takes the lease on the file of a partition. Waits up to `patience` for its current user, and then fails.
+    pub(super) fn take(partition: &Partition, patience: Duration) -> Result<FileLease> {
         let topic = partition.topic();
         let dir = partition.directory()?;
         let path = dir.path.join(FILE_NAME);
-        let mut claimed = CLAIMED.lock();
-        RELEASED.wait_while_for(&mut claimed, |claimed| claimed.contains(&id(partition)), patience);
-        if claimed.contains(&id(partition)) {
+        let mut leased = LEASED.lock();
+        RELEASED.wait_while_for(&mut leased, |leased| leased.contains(&id(partition)), patience);
+        if leased.contains(&id(partition)) {
             let why = "its database is in use by another handle; clone that handle, or drop it first";
             return Err(ErrorKind::InvalidTopic { topic: topic.name().to_owned(), why }.into());
         }
-        claimed.push(id(partition));
-        Ok(Claim { partition: partition.clone(), path, dir, failure: Arc::default() })
+        leased.push(id(partition));
+        Ok(FileLease { partition: partition.clone(), path, dir, failure: Arc::default() })
     }
 
     pub(super) fn open(&self, how: Open) -> Result<Backend> {
@@ -79,9 +80,9 @@ impl Claim {
     }
 }
 
-impl Drop for Claim {
+impl Drop for FileLease {
     fn drop(&mut self) {
-        CLAIMED.lock().retain(|claimed| *claimed != id(&self.partition));
+        LEASED.lock().retain(|leased| *leased != id(&self.partition));
         RELEASED.notify_all();
     }
 }
@@ -94,6 +95,7 @@ pub(super) struct Backend {
 }
 
 impl Backend {
+    /// Converts an error for redb, and keeps the first one for [`FileLease::failure()`].
     fn report<T>(&self, result: Result<T>) -> Result<T, BackendError> {
         result.map_err(|error| {
             self.failure.lock().get_or_insert_with(|| error.clone());
@@ -101,6 +103,7 @@ impl Backend {
         })
     }
 
+    /// Runs a change of the file, if the partition is still writable.
     fn change(&self, change: impl FnOnce() -> Result<()>) -> Result<(), BackendError> {
         self.report(self.dir.check_writable().and_then(|()| change()))
     }

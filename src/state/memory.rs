@@ -8,38 +8,38 @@ use crate::Result;
 
 /// Holds the rows in memory.
 ///
-/// The rows are in small blocks that need little more memory than the rows themselves. The blocks are in
-/// groups, because moving the rest of one long list for each new block would take too long.
+/// The rows are in small blocks that need little more memory than the rows themselves. The blocks are in groups,
+/// because inserting a block into one long list would take too long.
 pub(crate) struct MemoryStore {
-    /// No group and no block is empty, except the first ones.
+    /// No group is empty, and no block, except the only block of an empty store.
     groups: Vec<Vec<Block>>,
-    /// A buffer for rows.
-    new: Vec<u8>,
-    /// Where the last key was found or missed. Most steps write the row that they have just read.
-    last: RefCell<Last>,
+    /// A scratch buffer for encoded rows.
+    scratch: Vec<u8>,
+    /// The result of the last lookup. Most steps write the row that they have just read.
+    last: RefCell<LastLookup>,
 }
 
 #[derive(Default)]
-struct Last {
+struct LastLookup {
     key: Vec<u8>,
     /// `None` after a change that moved rows.
-    found: Option<Place>,
+    found: Option<KeyLocation>,
 }
 
-/// Where a key is, or would be.
-struct Place {
+/// Where a key is in the store, or would be inserted.
+struct KeyLocation {
     group: usize,
     /// The index of the block in the group.
     at: usize,
     position: Position,
 }
 
-/// The number of blocks at which a group is divided.
+/// A group is split when it has more blocks than this.
 const GROUP_MAX: usize = 512;
 
 impl Default for MemoryStore {
     fn default() -> Self {
-        MemoryStore { groups: vec![vec![Block::default()]], new: Vec::new(), last: RefCell::default() }
+        MemoryStore { groups: vec![vec![Block::default()]], scratch: Vec::new(), last: RefCell::default() }
     }
 }
 
@@ -52,20 +52,21 @@ impl MemoryStore {
         (group, block)
     }
 
+    /// Inserts or replaces a row, and splits its block and its group if they get too large.
     fn put(&mut self, key: &[u8], value: &[u8]) {
         let last = self.last.get_mut();
-        let Place { group, at, position } = match last.found.take() {
+        let KeyLocation { group, at, position } = match last.found.take() {
             Some(found) if last.key == key => found,
             _ => {
                 let (group, at) = self.find(key);
-                Place { group, at, position: self.groups[group][at].find(key) }
+                KeyLocation { group, at, position: self.groups[group][at].find(key) }
             }
         };
         let block = &mut self.groups[group][at];
-        if position.is_there {
+        if position.exists {
             block.set_value(&position, value);
         } else {
-            block.insert(&position, key, value, &mut self.new);
+            block.insert(&position, key, value, &mut self.scratch);
         }
         if let Some(second) = block.split() {
             let blocks = &mut self.groups[group];
@@ -77,15 +78,16 @@ impl MemoryStore {
         }
     }
 
+    /// Removes a row. An empty block or group is removed too, unless it is the only one.
     fn delete(&mut self, key: &[u8]) {
         self.last.get_mut().found = None;
         let (group, at) = self.find(key);
         let block = &mut self.groups[group][at];
         let position = block.find(key);
-        if !position.is_there {
+        if !position.exists {
             return;
         }
-        block.remove(&position, &mut self.new);
+        block.remove(&position, &mut self.scratch);
         if block.is_empty() {
             if self.groups[group].len() > 1 {
                 self.groups[group].remove(at);
@@ -125,14 +127,14 @@ impl OrderedStore for MemoryStore {
         let (group, at) = self.find(key);
         let block = &self.groups[group][at];
         let position = block.find(key);
-        if position.is_there {
+        if position.exists {
             value.extend_from_slice(block.value(&position));
         }
         let last = &mut *self.last.borrow_mut();
         last.key.clear();
         last.key.extend_from_slice(key);
-        last.found = Some(Place { group, at, position });
-        Ok(position.is_there)
+        last.found = Some(KeyLocation { group, at, position });
+        Ok(position.exists)
     }
 
     fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<()> {

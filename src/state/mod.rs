@@ -1,6 +1,7 @@
 //! Where views and stream applications keep their rows: in memory, or in a database.
 //!
-//! The rows are always in a topic too, and that topic is the truth. See [`guide::views`](crate::guide::views).
+//! The rows are always in a topic too, and that topic is the source of truth. See
+//! [`guide::views`](crate::guide::views).
 
 // Invariants:
 // - A database stores its position in the same transaction as its rows.
@@ -51,9 +52,9 @@ impl StateStorage {
     /// changes back to memory. It is checked when it is opened, and not again. Backups leave it out, and a read-only
     /// store keeps the rows in memory. That of an encrypted view has keys and offsets, but no values.
     ///
-    /// After `Events::erase`, the next read builds a new file without a trace of old rows. Only an open database is
-    /// kept in which no row was deleted or replaced, and that no crash has interrupted. On a full disk, a read that
-    /// needs to build or commit it returns `ErrorKind::Full`. The handles of a view share its database.
+    /// After `Events::erase`, the next read builds a new file without a trace of old rows. An open database is kept
+    /// only if no row in it was deleted or replaced, and no crash has interrupted it. On a full disk, a read that needs
+    /// to build or commit it returns `ErrorKind::Full`. The handles of a view share its database.
     #[cfg(feature = "database")]
     pub fn database(memory_bytes: usize) -> Self {
         StateStorage { database_bytes: Some(memory_bytes.max(1 << 20)), allows_plain_values: false }
@@ -99,7 +100,7 @@ impl StateStorage {
     }
 }
 
-/// How its owner uses a database.
+/// The settings with which a view or an application opens a database.
 #[derive(Clone, Copy)]
 #[cfg_attr(not(feature = "database"), allow(dead_code))]
 pub(crate) struct Usage {
@@ -109,7 +110,7 @@ pub(crate) struct Usage {
     pub(crate) generation: Option<u64>,
     /// Whether the file is deleted when the database is closed.
     pub(crate) is_temporary: bool,
-    /// How long to wait for an earlier user of the file.
+    /// How long to wait until an earlier user has closed the file.
     pub(crate) patience: Duration,
 }
 
@@ -144,14 +145,14 @@ pub(crate) trait OrderedStore: Send {
         None
     }
 
-    /// Commits the rows, and takes them into another generation. Returns `false` and stays in its generation if the
-    /// store can have traces of rows that were deleted or replaced.
+    /// Commits the rows under a new `generation`. Returns `false`, and keeps the old generation, if the store can have
+    /// traces of rows that were deleted or replaced.
     #[cfg(feature = "events")]
     fn renew(&mut self, _position: Offset, _generation: u64) -> Result<bool> {
         Ok(true)
     }
 
-    /// Stores the rows together with the offset up to which they follow their topic.
+    /// Persists the rows together with the offset of their topic up to which they are current.
     fn commit(&mut self, _position: Offset) -> Result<()> {
         Ok(())
     }

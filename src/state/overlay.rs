@@ -1,4 +1,4 @@
-//! Changes in memory that hide the rows of a store.
+//! Changes in memory that shadow the rows of a store.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,7 +11,7 @@ use crate::Result;
 pub(crate) struct Overlay(pub(crate) BTreeMap<Vec<u8>, Option<Vec<u8>>>);
 
 impl<'a> KeyRange<'a> {
-    /// The end is never before the start, because the maps refuse that.
+    /// Returns the bounds of the range. The end is never before the start, because the maps refuse that.
     pub(super) fn bounds(&self) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {
         let end = self.to.map_or(Bound::Unbounded, |to| Bound::Excluded(to.max(self.from)));
         (Bound::Included(self.from), end)
@@ -19,7 +19,8 @@ impl<'a> KeyRange<'a> {
 }
 
 impl Overlay {
-    /// Calls `visit` with the rows of a range: those that `scan_below` finds in it, with these changes.
+    /// Calls `visit` with the rows of a range, until it returns `false`. It merges these changes into the rows that
+    /// `scan_below` finds in the underlying store: a change replaces or hides the row with its key.
     pub(crate) fn scan(
         &self,
         range: KeyRange<'_>,
@@ -31,9 +32,10 @@ impl Overlay {
         let mut changes = std::iter::from_fn(next).peekable();
         let mut wants_more = true;
         scan_below(&mut |key, value| {
-            let is_due = |changed: &[u8]| if range.is_backward { changed >= key } else { changed <= key };
+            let is_reached = |changed: &[u8]| if range.is_backward { changed >= key } else { changed <= key };
             let mut is_hidden = false;
-            while wants_more && let Some((changed, new)) = changes.next_if(|(changed, _)| is_due(changed)) {
+            while wants_more && let Some((changed, new)) = changes.next_if(|(changed, _)| is_reached(changed))
+            {
                 is_hidden = changed == key;
                 wants_more = new.as_ref().is_none_or(|new| visit(changed, new));
             }

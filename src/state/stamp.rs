@@ -1,13 +1,14 @@
-//! The position that a database stores, with what is needed to check it against the topic.
+//! The *stamp* of a database: its position in the topic, with the data to check that the topic still has the same
+//! records up to there.
 //!
-//! The first line describes the last record before the position. A compaction can remove that record. Then the second
-//! line counts, which is written only when that record is durable, so that no power cut gives its offset to another
-//! one. It describes the records before it, and those that the compaction has left must match.
+//! The first line identifies the last record before the position. A compaction can remove that record. In that case the
+//! second line is used, which has the checksums of the records just before it: those that the compaction has left must
+//! match. It is written only when the last record is durable, so that no power cut gives its offset to another one.
 
 use crate::sync::callback;
 use crate::{IsolationLevel, Offset, Partition, RecordRef, Result};
 
-/// Changes with the form in which rows are stored.
+/// The version of the format in which rows are stored.
 const FORMAT: u32 = 1;
 
 /// How many offsets before the position are searched for a record. Markers of transactions are no records.
@@ -16,13 +17,13 @@ const SEARCHED: Offset = 64;
 /// How many offsets the second line describes.
 const NEIGHBOURS: Offset = 4;
 
-/// Describes the first part of a partition: `<position> <offset of the last record> <its checksum> <owner>`. Returns
-/// `None` if no record is near the position.
+/// Returns the stamp for `position`, or `None` if no record is near it. Syncs the partition up to the last record, if
+/// this thread may wait.
 pub(super) fn write(partition: &Partition, generation: u64, position: Offset) -> Result<Option<String>> {
     let first = (position - SEARCHED).max(partition.try_log_start_offset()?);
     for last in (first..position).rev() {
         let Some(line) = describe(partition, generation, position, last)? else { continue };
-        // A view can be dropped in a function that must not wait.
+        // A view can be dropped in a callback that must not wait for a sync. The stamp then has no second line.
         if callback::check_outside("View::drop").is_err() {
             return Ok(Some(line));
         }
@@ -32,7 +33,7 @@ pub(super) fn write(partition: &Partition, generation: u64, position: Offset) ->
     Ok(None)
 }
 
-/// Returns the position of a stamp, if the partition still has the records before it.
+/// Returns the position of a stamp, or `None` if the stamp is malformed or does not match the partition.
 pub(super) fn check(partition: &Partition, generation: u64, stamp: &str) -> Result<Option<Offset>> {
     let (stamp, before) = match stamp.split_once('\n') {
         Some((first, second)) => (first, Some(second)),
@@ -57,7 +58,7 @@ pub(super) fn check(partition: &Partition, generation: u64, stamp: &str) -> Resu
         }
         (None, None) => false,
     };
-    Ok(if is_valid { Some(position) } else { None })
+    Ok(is_valid.then_some(position))
 }
 
 /// Returns the offsets and checksums of the records just before `last`.
@@ -74,6 +75,8 @@ fn neighbours(partition: &Partition, last: Offset) -> Result<Vec<String>> {
     Ok(found)
 }
 
+/// Returns the first line of a stamp: `<position> <last> <checksum of that record> <its producer id> <owner>`. `None`
+/// if there is no record at the offset `last`.
 fn describe(
     partition: &Partition,
     generation: u64,
@@ -95,7 +98,7 @@ fn checksum(record: &RecordRef<'_>) -> u32 {
     [record.key(), record.value()].into_iter().flatten().fold(sum, crc32c::crc32c_append)
 }
 
-/// Returns the end of the first line.
+/// Returns the end of the first line: the format, the topic's id, the partition and the generation.
 fn owner(partition: &Partition, generation: u64) -> String {
     let topic = partition.topic().id().unwrap_or_default();
     let number = partition.number();
