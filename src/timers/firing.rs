@@ -20,39 +20,49 @@ use crate::{Error, ErrorKind, Record, Result, Transaction};
 const TIMERS_MAX: usize = 1_000;
 const BYTES_MAX: usize = 8 << 20;
 
-/// The pause after an error. For failed timers it grows by a millisecond for each of them, so that many cost little.
+/// The pause after an error. Before failed timers are retried, it grows by a millisecond for each of them, so that many
+/// failing timers cause little load.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
 
+/// Whether a call of [`SharedTimers::fire`] includes the timers that have failed before.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FailedTimers {
+    Retry,
+    Skip,
+}
+
 impl SharedTimers {
-    /// Fires what is due, unless there was an error just before. Returns how long until there is more to do.
+    /// Fires the due timers, unless firing is paused after an error. Includes the failed ones if their retry is due.
+    /// Returns the time until the next call is needed, or `None` if there is no such time.
     pub(super) fn fire_on_schedule(&self, stop: &dyn Fn() -> bool) -> Result<Option<Duration>> {
         let now = self.clock.monotonic();
         let mut state = self.state();
         if now < state.resume_at {
             return Ok(Some(state.resume_at - now));
         }
-        let retries = state.retry_at.take_if(|at| *at <= now).is_some();
+        let is_retry_due = state.retry_at.take_if(|at| *at <= now).is_some();
         drop(state);
         let began_ms = self.now_ms();
-        self.fire(retries, stop)?;
+        self.fire(if is_retry_due { FailedTimers::Retry } else { FailedTimers::Skip }, stop)?;
         let now = self.clock.monotonic();
         let now_ms = self.now_ms();
         let state = self.state();
         let until_due = state.index.next_due_ms().map(|due_ms| {
+            // A timer that was due and is still there is held, or waits for records that are not read yet.
             let is_held = due_ms <= began_ms;
             if is_held { CHECK_INTERVAL } else { time::between(now_ms, due_ms) }
         });
-        let until_reading = if state.index.has_unread() { Some(RETRY_PAUSE) } else { None };
+        let until_reading = state.index.has_unread().then_some(RETRY_PAUSE);
         let until_retry = state.retry_at.map(|at| at.saturating_sub(now));
         Ok([until_due, until_reading, until_retry].into_iter().flatten().min())
     }
 
-    /// Fires what is due, and returns how many timers that were. With `retries` that includes the failed ones. `stop`
-    /// is asked between rounds.
-    pub(super) fn fire(&self, retries: bool, stop: &dyn Fn() -> bool) -> Result<usize> {
+    /// Fires the due timers, and returns how many it has fired. Schedules the next retry of failed ones, and reports
+    /// the outcome to the store. `stop` is checked between rounds.
+    pub(super) fn fire(&self, failed: FailedTimers, stop: &dyn Fn() -> bool) -> Result<usize> {
         let _turn = self.firing.take();
-        if retries {
+        if failed == FailedTimers::Retry {
             self.state().index.retry_failed();
         }
         let fired = self.fire_in_rounds(stop);
@@ -77,6 +87,8 @@ impl SharedTimers {
         fired
     }
 
+    /// Fires rounds of due timers until none is left, and returns their number. After a full disk a round is a
+    /// sixteenth as large, and each further round doubles that again.
     fn fire_in_rounds(&self, stop: &dyn Fn() -> bool) -> Result<usize> {
         let mut fired = 0;
         let mut has_synced = false;
@@ -85,29 +97,30 @@ impl SharedTimers {
             self.catch_up()?;
             let limit = self.state().round_limit.unwrap_or(TIMERS_MAX);
             let due = self.state().index.begin_firing(now_ms, limit);
-            let mut is_cut = due.is_cut;
+            let mut has_more = due.has_more;
             if !due.entries.is_empty() {
                 let mut round = FiringRound::begin(self, now_ms);
-                let is_whole = round.fire(&due.entries);
-                self.state().round_limit = Some(match &is_whole {
+                let is_complete = round.fire(&due.entries);
+                self.state().round_limit = Some(match &is_complete {
                     Err(error) if error.is_full() => due.entries.len().div_ceil(16),
                     _ => TIMERS_MAX.min(2 * limit),
                 });
-                is_cut |= !is_whole?;
+                has_more |= !is_complete?;
                 fired += round.fired;
             }
             if due.has_held && !has_synced {
                 has_synced = true;
-                // The index reads only what is synced, and nobody else is in a hurry to sync a marker.
+                // The index reads only up to the high watermark, and no other thread forces the sync of a transaction
+                // marker.
                 self.partition.wait_committed(self.partition.try_log_end_offset()?, None)?;
-            } else if !is_cut {
+            } else if !has_more {
                 break;
             }
         }
         Ok(fired)
     }
 
-    /// Returns `true` if other timers would fail in the same way.
+    /// Returns `true` if the error is not specific to some timers, so that all others would fail in the same way.
     fn concerns_all(&self, error: &Error) -> bool {
         let is_own = |topic: &str| topic == self.topic.name() || topic == crate::txn::STATE_TOPIC;
         match error.kind() {
@@ -129,12 +142,12 @@ impl Attachment for SharedTimers {
     }
 }
 
-/// The firing of the timers that the index has chosen. Writers of their ids wait until this is dropped.
+/// One round of firing, for the timers that the index has chosen. Writers of their ids wait until it is dropped.
 struct FiringRound<'s> {
     shared: &'s SharedTimers,
     now_ms: i64,
     fired: usize,
-    /// The timers of a transaction whose outcome is not known. They are held until the log tells it.
+    /// The timers of a transaction that is in doubt. They stay held until the index has read what was written.
     in_doubt: Vec<IdHash>,
 }
 
@@ -144,13 +157,14 @@ impl<'s> FiringRound<'s> {
         FiringRound { shared, now_ms, fired: 0, in_doubt: Vec::new() }
     }
 
-    /// Returns `false` if some timers are left, because the records are large.
+    /// Reads the records of these timers, and fires them in one transaction for each destination. Returns `false` if
+    /// the byte limit of a round has left some of them out.
     fn fire(&mut self, entries: &[Entry]) -> Result<bool> {
         let mut by_topic: SortedMap<String, Vec<(Entry, Timer)>> = SortedMap::new();
         let mut entries = entries.iter().copied();
         let mut bytes = 0;
-        // The records of a transaction that does not fit would be aborted, and take the room of the next one.
-        let bytes_max = (self.shared.room() / 4).clamp(1, BYTES_MAX);
+        // A transaction that does not fit is aborted, and its records would use up the free space for the next one.
+        let bytes_max = (self.shared.free_space() / 4).clamp(1, BYTES_MAX);
         while bytes < bytes_max
             && let Some(entry) = entries.next()
         {
@@ -178,6 +192,8 @@ impl<'s> FiringRound<'s> {
         Ok(entries.next().is_none())
     }
 
+    /// Sends the records of these timers and their tombstones in one transaction. A timer whose record is refused is
+    /// marked as failed, and the others go on.
     fn fire_together(&mut self, timers: &[(Entry, Timer)]) -> Result<()> {
         let txn = self.shared.producer.as_ref().map_err(Error::clone)?.begin()?;
         let mut sent = Vec::new();
@@ -213,14 +229,15 @@ impl<'s> FiringRound<'s> {
     fn send(&self, txn: &Transaction, timer: &Timer) -> Result<()> {
         let mut record = timer.record();
         let topic = destination(&self.shared.store, &record)?;
-        // The producer places a record with a key, so that it does not count as placed by its sender after a growth.
+        // A record with a key is left to the producer's partitioner, so that it does not count as placed by its sender
+        // after a growth.
         if record.key.is_none() {
             record = record.partition(partition_of(&topic, timer.id(), &record));
         }
         txn.send(record.timestamp_ms(record.timestamp_ms.unwrap_or(self.now_ms))).map(drop)
     }
 
-    /// Sets timers aside for a later attempt. Returns the error if it concerns all timers.
+    /// Marks timers as failed, for a later attempt. If the error concerns all timers, returns it instead.
     fn fail(&self, entries: &[Entry], error: Error) -> Result<()> {
         if self.shared.concerns_all(&error) {
             return Err(error);
@@ -237,6 +254,7 @@ impl<'s> FiringRound<'s> {
 impl Drop for FiringRound<'_> {
     fn drop(&mut self) {
         self.shared.change(|state| {
+            // Timers in doubt do not fire again until the index has read to the current end of the log.
             state.index.hold(&self.in_doubt);
             state.index.release(&self.in_doubt);
             state.index.end_firing();

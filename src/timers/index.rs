@@ -1,11 +1,12 @@
-//! Knows which timers exist and which of them may fire. It uses no threads, no clock and no log.
+//! The index of the waiting timers, which decides which of them may fire. It uses no threads, no clock and no log.
 //!
 //! Invariants:
-//! - The queues have what the committed records below `position` say, without the timers that have fired since.
+//! - The queues reflect the committed records below `position`, without the timers that have fired since.
 //! - An id is *held* from before a record with it is written until the index has read past that record. A held timer
 //!   does not fire, because it may be cancelled or replaced. Later timers wait for it.
-//! - A timer fires only when all records are read that were written before its time. They may have an earlier timer.
-//! - Nothing is written with the id of a timer while it fires. Otherwise its tombstone could delete a newer timer.
+//! - A timer fires only when all records have been read that were written before its time, because they may set an
+//!   earlier timer.
+//! - Nothing is written with the id of a timer while it fires, because its tombstone could delete the newer timer.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -19,23 +20,24 @@ pub(super) struct Index {
     failed: TimerQueue,
     /// Failed timers that are being tried again.
     retrying: TimerQueue,
-    /// The log that is read. A partition gets a new one when it is recovered.
+    /// Identifies the instance of the log that is read. A partition gets a new one when it is recovered.
     pub(super) instance: Option<u64>,
-    /// Changes when another process compacts the log, which can remove tombstones that were not read yet.
+    /// The number of compactions by a writer in another process. They can remove tombstones that were not read yet.
     pub(super) compactions: u64,
+    /// The offset of the next record to read.
     pub(super) position: Offset,
     /// The end of the log when reading began. No timer fires before it is reached.
     loads_to: Offset,
     /// The last records that could not be read, and the offset after them.
     pub(super) damage: Option<(Offset, Error)>,
-    /// How often each id is held.
+    /// The number of holds on each id.
     held: HashMap<IdHash, u32>,
-    /// Held ids whose records are written.
+    /// Held ids whose records are written, up to an end offset that is not known yet.
     written: Vec<IdHash>,
-    /// Held ids whose records are below an offset.
+    /// Held ids whose records are written, grouped by the end offset that the index must reach to release them.
     unread: VecDeque<(Offset, Vec<IdHash>)>,
-    /// A time, and the offset below which all records are that were written before it. Records that are written later
-    /// do not move it, so timers also fire while there is always an open transaction.
+    /// The barrier that firing waits for: a time, and the end offset of the records that were written before it. Later
+    /// records do not move it, so timers fire even if there is always an open transaction.
     awaited: Option<(i64, Offset)>,
     firing: HashSet<IdHash>,
 }
@@ -44,16 +46,16 @@ pub(super) struct Index {
 #[derive(Default)]
 pub(super) struct DueTimers {
     pub(super) entries: Vec<Entry>,
-    /// There may be more of them.
-    pub(super) is_cut: bool,
-    /// A due timer was left out because records are not read yet.
+    /// Whether more timers may be due.
+    pub(super) has_more: bool,
+    /// Whether a due timer was left out, or may have been, because records are not read yet.
     pub(super) has_held: bool,
 }
 
 impl Index {
     // ───────── reading the log
 
-    /// Forgets all timers, to read another log from `start` to `end`.
+    /// Clears all timers, to read another instance of the log from `start` to `end`.
     pub(super) fn restart(&mut self, instance: u64, start: Offset, end: Offset) {
         self.waiting = Default::default();
         self.failed = Default::default();
@@ -66,7 +68,8 @@ impl Index {
         self.written.extend(self.unread.drain(..).flat_map(|(_, ids)| ids));
     }
 
-    /// Notes the current end of the log, below which all written records are.
+    /// Notes the current end of the log. The ids whose records are written are released once the index has read up to
+    /// it.
     pub(super) fn note_end(&mut self, end: Offset) {
         if !self.written.is_empty() {
             self.unread.push_back((end, std::mem::take(&mut self.written)));
@@ -74,7 +77,7 @@ impl Index {
         self.advance(self.position);
     }
 
-    /// Notes that all records below `position` were applied.
+    /// Notes that all records below `position` were applied, and releases the holds that have waited for that.
     pub(super) fn advance(&mut self, position: Offset) {
         self.position = position;
         while self.unread.front().is_some_and(|(end, _)| *end <= position) {
@@ -129,7 +132,8 @@ impl Index {
         self.waiting.entries().first().map(|entry| entry.due_ms)
     }
 
-    /// Returns the damage if it could hide a record that has cancelled the timer at this offset.
+    /// Returns the error of damaged records after `offset`. They could hide the cancellation of the timer at that
+    /// offset.
     pub(super) fn damage_after(&self, offset: Offset) -> Option<Error> {
         self.damage.as_ref().filter(|(end, _)| offset < *end).map(|(_, error)| error.clone())
     }
@@ -142,7 +146,7 @@ impl Index {
         }
     }
 
-    /// Notes that nothing more is written for a call of [`Index::hold`].
+    /// Notes that the records for a call of [`Index::hold`] are written. The hold ends once the index has read them.
     pub(super) fn release(&mut self, ids: &[IdHash]) {
         self.written.extend(ids);
     }
@@ -153,20 +157,21 @@ impl Index {
         !self.firing.is_empty() && ids.iter().any(|id| self.firing.contains(id))
     }
 
-    /// Lets the failed timers be tried once more, unless that is under way.
+    /// Makes the failed timers eligible for one more attempt, unless an earlier retry is still under way.
     pub(super) fn retry_failed(&mut self) {
         if self.retrying.is_empty() {
             std::mem::swap(&mut self.failed, &mut self.retrying);
         }
     }
 
-    /// Chooses up to `count` due timers and as many of those that are tried again, in the order in which they fire.
-    /// `now_ms` must be from before the last call of [`Index::note_end`].
+    /// Chooses up to `count` due timers and up to `count` that are retried, in the order in which they fire, and marks
+    /// them as firing. It stops at a held timer. `now_ms` must have been read before the last call of
+    /// [`Index::note_end`].
     pub(super) fn begin_firing(&mut self, now_ms: i64, count: usize) -> DueTimers {
         let Some(until_ms) = self.known_until(now_ms) else {
             return DueTimers { has_held: true, ..DueTimers::default() };
         };
-        let mut due = DueTimers { is_cut: until_ms < now_ms, ..DueTimers::default() };
+        let mut due = DueTimers { has_more: until_ms < now_ms, ..DueTimers::default() };
         for queue in [&self.waiting, &self.retrying] {
             let before = due.entries.len();
             let is_free = |entry: &Entry| {
@@ -177,14 +182,15 @@ impl Index {
             due.entries.extend(
                 queue.in_order().take_while(|entry| entry.due_ms <= until_ms).take_while(is_free).take(count),
             );
-            due.is_cut |= due.entries.len() - before == count;
+            due.has_more |= due.entries.len() - before == count;
         }
         due.entries.sort_unstable();
         self.firing.extend(due.entries.iter().map(|entry| entry.id));
         due
     }
 
-    /// Returns the latest time before which all written records are read, or `None` if they have to be waited for.
+    /// Returns a time such that all records written before it have been read. Timers up to that time may fire. `None`
+    /// if such records are still unread.
     fn known_until(&mut self, now_ms: i64) -> Option<i64> {
         if self.position < self.loads_to {
             return None;
@@ -206,7 +212,7 @@ impl Index {
         !self.unread.is_empty()
     }
 
-    /// Removes a timer, unless it was replaced.
+    /// Removes a timer, unless it was replaced. Returns whether it was removed.
     pub(super) fn remove(&mut self, entry: Entry) -> bool {
         let is_current = self.get(entry.id).is_some_and(|current| current.offset == entry.offset);
         if is_current {

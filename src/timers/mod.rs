@@ -23,6 +23,7 @@ use crate::sync::{Arc, callback};
 use crate::types::TopicRole;
 use crate::{Acks, CleanupPolicy, Error, ErrorKind, Offset, Record, Result, Store, TopicConfig, Transaction};
 pub use due::DueTime;
+use firing::FailedTimers;
 use shared::{Hold, SharedTimers};
 use thread::FiringThread;
 use timer::Change;
@@ -73,7 +74,8 @@ impl Store {
         match self.topic(&name) {
             Ok(topic) => check_has_timers(&topic)?,
             Err(error) if self.is_read_only() => return Err(error),
-            // Tombstones are small, so those of large timers would never be worth a compaction.
+            // Tombstones are small, so those of large timers would never reach the dirty ratio that triggers a
+            // compaction.
             Err(_) if !config.is_set("max.compaction.lag.ms") => {
                 let lag_ms = config.min_compaction_lag_ms.max(COMPACTION_LAG_MS);
                 config = config.max_compaction_lag_ms(lag_ms);
@@ -142,7 +144,7 @@ fn check_has_timers(topic: &crate::Topic) -> Result<()> {
 ///
 /// With `max_store_bytes`, setting a timer fails with `ErrorKind::StoreFull` if less than a sixteenth of the limit
 /// would stay free, and on a nearly full disk with `ErrorKind::Full`. If other records take that space, the timers wait
-/// for room. They can still be cancelled.
+/// for free space. They can still be cancelled.
 ///
 /// If records in the topic of [timers](crate::guide::timers) are damaged, the timers in these records are lost. Timers
 /// that were set before them count as failing, because the damaged records may have cancelled or fired them. Set these
@@ -167,7 +169,7 @@ pub struct Timers {
     _store: Store,
 }
 
-/// What [`Timers::status`] returns.
+/// The result of [`Timers::status`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct TimersStatus {
@@ -179,7 +181,7 @@ pub struct TimersStatus {
     pub fired: u64,
     /// When the next timer is due that is not failing, in milliseconds since 1970.
     pub next_due_ms: Option<i64>,
-    /// The last error of firing, also if firing has succeeded since.
+    /// The last error of firing, even if firing has succeeded since.
     pub last_error: Option<Error>,
     /// The error for records of the topic that cannot be read. Timers among them are lost. Timers that were set before
     /// them do not fire, because these records may have deleted them.
@@ -200,8 +202,8 @@ impl Timers {
     pub fn send_at(&self, id: &str, due: impl Into<DueTime>, record: Record<'_>) -> Result<()> {
         let shared = self.writable("Timers::send_at")?;
         let change = Change::set(&shared.store, &shared.topic, id, due.into(), record)?;
-        shared.check_room(std::slice::from_ref(&change))?;
-        let _hold = Hold::begin(shared, vec![shared.hash(id.as_bytes())], false);
+        shared.check_free_space(std::slice::from_ref(&change))?;
+        let _hold = Hold::for_append(shared, vec![shared.hash(id.as_bytes())]);
         self.append(&change)
     }
 
@@ -222,13 +224,13 @@ impl Timers {
     pub fn cancel(&self, id: &str) -> Result<bool> {
         let shared = self.writable("Timers::cancel")?;
         let hash = shared.hash(id.as_bytes());
-        let _hold = Hold::begin(shared, vec![hash], false);
+        let _hold = Hold::for_append(shared, vec![hash]);
         shared.catch_up_fully()?;
         let (entry, is_damaged) = {
             let index = &shared.state().index;
             (index.get(hash), index.damage.is_some())
         };
-        // The index does not know when the key of a timer is deleted.
+        // The index still has a timer whose encryption key was deleted.
         let is_forgotten =
             |offset| shared.topic.settings().get_encrypted() && matches!(shared.read(offset), Ok(None));
         let was_waiting = entry.is_some_and(|entry| !is_forgotten(entry.offset));
@@ -277,20 +279,21 @@ impl Timers {
         }
     }
 
-    /// Returns the timers that are waiting now, in the order in which they fire. Their records are read one by one. An
-    /// item is an error if records cannot be read, and the others follow.
+    /// Returns the timers that are waiting now, in the order in which they fire. Their records are read one by one. If
+    /// records cannot be read, an item is an error, and the remaining timers follow.
     ///
     /// # Errors
     /// Returns the errors of [`Timers::status`].
     pub fn list(&self) -> Result<impl Iterator<Item = Result<Timer>> + use<>> {
         self.shared.catch_up_fully()?;
-        let (mut places, damage) = {
+        let (mut due_and_offsets, damage) = {
             let index = &self.shared.state().index;
             (Vec::from_iter(index.entries().map(|entry| (entry.due_ms, entry.offset))), index.damage.clone())
         };
-        sort(&mut places);
+        sort(&mut due_and_offsets);
         let timers = self.clone();
-        let readable = places.into_iter().filter_map(move |(_, offset)| timers.read(offset).transpose());
+        let readable =
+            due_and_offsets.into_iter().filter_map(move |(_, offset)| timers.read(offset).transpose());
         Ok(damage.map(|(_, error)| Err(error)).into_iter().chain(readable))
     }
 
@@ -341,9 +344,11 @@ impl Timers {
     pub fn fire_due(&self) -> Result<usize> {
         let shared = self.writable("Timers::fire_due")?;
         shared.catch_up_fully()?;
-        shared.fire(true, &|| false)
+        shared.fire(FailedTimers::Retry, &|| false)
     }
 
+    /// Returns the shared state for a call that writes. Fails in a callback, in a forked process, and in a read-only
+    /// store.
     fn writable(&self, call: &'static str) -> Result<&Arc<SharedTimers>> {
         callback::check_outside(call)?;
         self.shared.topic.check_process()?;
@@ -357,7 +362,7 @@ impl Timers {
         self.shared.partition.append([change.record(&self.shared.topic)], None, Acks::All).map(drop)
     }
 
-    /// Reads a timer, and finds out whether it could fire.
+    /// Reads the timer at `offset`, and sets its `problem` if it could not fire now.
     fn read(&self, offset: Offset) -> Result<Option<Timer>> {
         let Some(mut timer) = self.shared.read(offset)? else { return Ok(None) };
         let damage = self.shared.state().index.damage_after(offset);
@@ -365,10 +370,12 @@ impl Timers {
         Ok(Some(timer))
     }
 
+    /// Returns the error with which sending the record of a timer would fail now.
     fn check(&self, timer: &Timer) -> Result<()> {
         let mut record = timer.record();
         let topic = timer::destination(&self.shared.store, &record)?;
         let partition = timer::partition_of(&topic, timer.id(), &record);
+        // The timestamp of a timer that is not due is not checked, because the topic judges it at the time of firing.
         record.timestamp_ms.take_if(|_| timer.due_ms() > self.shared.now_ms());
         check_storable(&topic, partition, &record)?;
         topic.partition(partition)?.check_not_failed()

@@ -3,7 +3,7 @@
 //! It is a binary heap with a hash table that points into it. A million timers take 32 bytes each in the heap and 8 in
 //! the table. The standard collections would need more than twice as much.
 //!
-//! Invariant: `table[heap[n].slot] == n`, and no empty slot lies between the first slot of an id and its actual one.
+//! Invariant: `table[heap[n].slot] == n`, and no empty slot lies between the home slot of an id and its actual one.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -53,7 +53,8 @@ impl TimerQueue {
         &self.heap
     }
 
-    /// Returns the timers from the earliest on. The cost depends only on how many are taken.
+    /// Returns the timers from the earliest on, by a best-first walk of the heap. The cost depends only on how many are
+    /// taken.
     pub(super) fn in_order(&self) -> impl Iterator<Item = Entry> {
         let candidate = |at: usize| Some(Reverse((*self.heap.get(at)?, at)));
         let mut candidates = BinaryHeap::from_iter(candidate(0));
@@ -85,6 +86,7 @@ impl TimerQueue {
         self.sift(self.heap.len() - 1, entry);
     }
 
+    /// Removes the timer with this id, and shrinks the table if it is mostly empty.
     pub(super) fn remove(&mut self, id: IdHash) -> Option<Entry> {
         let at = self.position(id)?;
         let removed = self.heap[at];
@@ -121,7 +123,8 @@ impl TimerQueue {
         slot
     }
 
-    /// Empties a slot, and moves later ids back that would not be found any more.
+    /// Empties the slot `hole` by backward-shift deletion: later ids move back if the hole would hide them from a
+    /// probe.
     fn free(&mut self, mut hole: usize) {
         let mask = self.table.len() - 1;
         let mut slot = (hole + 1) & mask;
@@ -137,6 +140,7 @@ impl TimerQueue {
         self.table[hole] = EMPTY;
     }
 
+    /// Rebuilds the hash table with this many slots.
     fn resize(&mut self, slots: usize) {
         self.table = vec![EMPTY; slots];
         for (at, entry) in self.heap.iter_mut().enumerate() {
@@ -148,7 +152,7 @@ impl TimerQueue {
         }
     }
 
-    /// Replaces the timer at `at` by `entry`, and moves that up or down to its place.
+    /// Replaces the timer at `at` by `entry`, and sifts that up or down until the heap is in order.
     fn sift(&mut self, mut at: usize, entry: Entry) {
         while at > 0 && entry < self.heap[(at - 1) / 2] {
             self.place(at, self.heap[(at - 1) / 2]);

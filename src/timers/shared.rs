@@ -20,7 +20,7 @@ use crate::{
     Store, Topic,
 };
 
-/// The longest wait for the marker of a transaction, whose sync wakes nobody here.
+/// The polling interval while waiting for the marker of a transaction, because its sync sends no notification here.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long a call waits for a transaction that is open and that this program is not committing.
@@ -33,15 +33,15 @@ pub(super) struct SharedTimers {
     /// Begins the transactions that fire timers. The error is that of a read-only store.
     pub(super) producer: Result<Producer>,
     pub(super) clock: Arc<dyn Clock>,
-    /// One thread fires at a time, so that the records are in order.
+    /// Only one thread fires at a time, so that the records are sent in order.
     pub(super) firing: Turn,
     hasher: SipHasher13,
-    state: Mutex<State>,
+    state: Mutex<TimersState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct TimersState {
     pub(super) index: Index,
     /// How many transactions with records for the topic are being committed.
     pub(super) committing: usize,
@@ -53,8 +53,17 @@ pub(super) struct State {
     pub(super) retry_at: Option<Duration>,
     /// When firing continues after an error that concerns all timers.
     pub(super) resume_at: Duration,
-    /// How many timers fire together at most. After a full disk these are few, which need little space.
+    /// The limit for the timers of one round. It is small after a full disk, so that a round needs little space.
     pub(super) round_limit: Option<usize>,
+}
+
+/// How far [`SharedTimers::read_to`] has come.
+enum ReadProgress {
+    Complete,
+    /// An open transaction hides the next records.
+    Blocked,
+    /// The index belongs to a newer instance of the log.
+    LogReplaced,
 }
 
 impl SharedTimers {
@@ -81,7 +90,8 @@ impl SharedTimers {
 
     // ───────── time
 
-    /// Returns the wall-clock time. That of the store's `SystemClock` is up to 4 ms old, so it is not used here.
+    /// Returns the wall-clock time. The store's `SystemClock` is up to 4 ms behind, so the time of the system replaces
+    /// it.
     pub(super) fn now_ms(&self) -> i64 {
         if self.store.has_system_clock()
             && let Ok(since) = SystemTime::now().duration_since(UNIX_EPOCH)
@@ -92,6 +102,7 @@ impl SharedTimers {
         self.clock.now_ms()
     }
 
+    /// Returns the time that is at least `delay` from now.
     pub(super) fn after(&self, delay: Duration) -> DueTime {
         // A part of the current millisecond has passed, and must not count for the delay.
         let passed = Duration::from_millis((self.store.has_system_clock() && !delay.is_zero()).into());
@@ -100,26 +111,26 @@ impl SharedTimers {
 
     // ───────── a store with a size limit
 
-    /// Refuses changes that set timers and would leave less than a sixteenth of a size limit. Firing and
-    /// cancelling need room before they can free any.
-    pub(super) fn check_room(&self, changes: &[Change]) -> Result<()> {
+    /// Refuses changes that set timers and would leave less than a sixteenth of a size limit free. Firing and
+    /// cancelling write records, so they need free space before they can release any.
+    pub(super) fn check_free_space(&self, changes: &[Change]) -> Result<()> {
         let bytes: usize = changes.iter().filter_map(Change::timer_bytes).sum();
         if bytes == 0 { Ok(()) } else { self.topic.check_room(bytes as u64, 16) }
     }
 
-    /// Returns how many bytes the store can still take.
-    pub(super) fn room(&self) -> usize {
+    /// Returns the free space of the store in bytes, or `usize::MAX` if it has no limit.
+    pub(super) fn free_space(&self) -> usize {
         self.topic.room().and_then(|room| room.try_into().ok()).unwrap_or(usize::MAX)
     }
 
     // ───────── the state
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, TimersState> {
         self.state.lock()
     }
 
     /// Changes the state, and wakes the threads that wait for that.
-    pub(super) fn change(&self, work: impl FnOnce(&mut State)) {
+    pub(super) fn change(&self, work: impl FnOnce(&mut TimersState)) {
         let mut state = self.state.lock();
         work(&mut state);
         state.changes += 1;
@@ -139,7 +150,8 @@ impl SharedTimers {
 
     // ───────── reading the topic
 
-    /// Applies the committed records that are new. Returns `false` if some are behind an open transaction.
+    /// Applies the new committed records to the index, which starts over if the log was reopened, or compacted by
+    /// another process. Returns `false` if an open transaction hides some records.
     pub(super) fn catch_up(&self) -> Result<bool> {
         loop {
             let log = self.partition.opened()?;
@@ -150,34 +162,38 @@ impl SharedTimers {
                 state.index.compactions = compactions;
                 state.index.restart(log.instance(), log.log_start(), end);
             }
-            // If the log is in use after its end was read, nothing was written to a newer one before.
+            // If this instance of the log is still in use after its end was read, no record has gone to a newer
+            // instance, so all written records are below that end.
             let written_to = log.log_end();
             if log.is_in_use() {
                 state.index.note_end(written_to);
             }
             drop(state);
-            if let Some(is_complete) = self.read_to(&log, end)? {
-                return Ok(is_complete);
+            match self.read_to(&log, end)? {
+                ReadProgress::Complete => return Ok(true),
+                ReadProgress::Blocked => return Ok(false),
+                ReadProgress::LogReplaced => {}
             }
         }
     }
 
-    /// Returns whether `end` was reached, or `None` if the index belongs to a newer log.
-    fn read_to(&self, log: &OpenedPartition, end: Offset) -> Result<Option<bool>> {
+    /// Applies the records of `log` to the index, from its position up to `end`. The state is unlocked during each
+    /// read.
+    fn read_to(&self, log: &OpenedPartition, end: Offset) -> Result<ReadProgress> {
         loop {
             let position = {
                 let index = &self.state.lock().index;
                 if index.instance != Some(log.instance()) {
-                    return Ok(None);
+                    return Ok(ReadProgress::LogReplaced);
                 }
                 index.position
             };
             if position >= end {
-                return Ok(Some(true));
+                return Ok(ReadProgress::Complete);
             }
             let mut cursor = Cursor::at(position);
             let Some(found) = log.advance(&mut cursor, IsolationLevel::ReadCommitted)? else {
-                return Ok(Some(false));
+                return Ok(ReadProgress::Blocked);
             };
             let index = &mut self.state.lock().index;
             // Another thread may have read the same records.
@@ -192,6 +208,7 @@ impl SharedTimers {
         }
     }
 
+    /// Sets a timer for each record with a value, and deletes one for each tombstone.
     fn apply(&self, index: &mut Index, records: &Records) {
         for record in records {
             let id = self.hash(record.key().unwrap_or_default());
@@ -205,8 +222,9 @@ impl SharedTimers {
         }
     }
 
-    /// Like [`SharedTimers::catch_up`], but waits for open transactions. So it includes every change whose call has
-    /// returned, or returns an error.
+    /// Like [`SharedTimers::catch_up`], but waits for open transactions, so that the index includes every change whose
+    /// call has returned. Fails if a transaction that this program is not committing stays open for
+    /// [`OPEN_TRANSACTION_WAIT`].
     pub(super) fn catch_up_fully(&self) -> Result<()> {
         let end = self.partition.try_high_watermark()?;
         let mut stuck_since = None;
@@ -261,8 +279,18 @@ pub(super) struct Hold {
 }
 
 impl Hold {
-    /// Waits until none of the timers is firing.
-    pub(super) fn begin(shared: &Arc<SharedTimers>, ids: Vec<IdHash>, in_transaction: bool) -> Hold {
+    /// Holds the ids for an append outside of a transaction.
+    pub(super) fn for_append(shared: &Arc<SharedTimers>, ids: Vec<IdHash>) -> Hold {
+        Hold::begin(shared, ids, false)
+    }
+
+    /// Holds the ids for the commit of a transaction, which counts in [`TimersState::committing`] meanwhile.
+    pub(super) fn for_commit(shared: &Arc<SharedTimers>, ids: Vec<IdHash>) -> Hold {
+        Hold::begin(shared, ids, true)
+    }
+
+    /// Holds the ids, and waits until none of their timers is firing.
+    fn begin(shared: &Arc<SharedTimers>, ids: Vec<IdHash>, in_transaction: bool) -> Hold {
         let mut state = shared.state.lock();
         state.index.hold(&ids);
         state.committing += usize::from(in_transaction);

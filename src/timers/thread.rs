@@ -13,10 +13,10 @@ use crate::{ErrorKind, Result};
 
 /// Dropping it stops the thread after its current transaction.
 pub(super) struct FiringThread {
-    _thread: ThreadGroup<Context>,
+    _thread: ThreadGroup<FiringContext>,
 }
 
-struct Context {
+struct FiringContext {
     shared: Arc<SharedTimers>,
     signal: StopSignal,
     watch: ClockWatch,
@@ -25,17 +25,18 @@ struct Context {
 impl FiringThread {
     pub(super) fn start(shared: &Arc<SharedTimers>) -> Result<FiringThread> {
         let (signal, watch) = Default::default();
-        let context = Arc::new(Context { shared: Arc::clone(shared), signal, watch });
+        let context = Arc::new(FiringContext { shared: Arc::clone(shared), signal, watch });
         context.watch.start(&*shared.clock, &context, Stoppable::wake_all);
         let mut thread = ThreadGroup::new(&context, "dropping Timers");
-        crate::sys::with_signals_blocked(|| thread.spawn("logstead-timers", Context::run))?;
+        crate::sys::with_signals_blocked(|| thread.spawn("logstead-timers", FiringContext::run))?;
         Ok(FiringThread { _thread: thread })
     }
 }
 
 impl Attachment for FiringThread {}
 
-impl Context {
+impl FiringContext {
+    /// The loop of the thread: fires the due timers, and sleeps until the next one is due or the timers change.
     fn run(&self) {
         let shared = &self.shared;
         let longest = self.watch.sleep_time(WALL_CLOCK_SLEEP);
@@ -48,14 +49,15 @@ impl Context {
             let fire = AssertUnwindSafe(|| shared.fire_on_schedule(&|| self.is_stopping()));
             let next = catch_unwind(fire).unwrap_or_else(|_| {
                 shared.state().last_error = Some(ErrorKind::Panicked { work: "fired timers" }.into());
-                // The panic has ended a round, which counts as a change.
+                // The unwinding has ended a round, which counts as a change and would end the wait below at once. So
+                // the pause is made here.
                 shared.wait_for_change(
                     shared.changes(),
                     if self.is_stopping() { Duration::ZERO } else { RETRY_PAUSE },
                 );
                 Ok(Some(Duration::ZERO))
             });
-            // `Timers::status` has the error.
+            // An error is not handled here. `Timers::status` returns it.
             shared.wait_for_change(
                 seen,
                 next.unwrap_or(Some(RETRY_PAUSE)).map_or(longest, |next| next.min(longest)),
@@ -64,7 +66,7 @@ impl Context {
     }
 }
 
-impl Stoppable for Context {
+impl Stoppable for FiringContext {
     fn signal(&self) -> &StopSignal {
         &self.signal
     }

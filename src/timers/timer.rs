@@ -34,11 +34,12 @@ pub struct Timer {
 }
 
 impl Timer {
-    /// Returns an error if another program has written the record.
+    /// Decodes a record of the timers' topic. Fails if it is no valid timer, for example because another program has
+    /// written it.
     pub(super) fn decode(stored: SharedRecord) -> Result<Timer> {
         let record = stored.record();
         let headers = record.headers();
-        let wrong = |name: &str| {
+        let invalid = |name: &str| {
             let id = String::from_utf8_lossy(record.key().unwrap_or_default());
             Error::from(ErrorKind::Undecodable {
                 topic: record.topic().to_owned(),
@@ -47,12 +48,12 @@ impl Timer {
                 why: format!("the timer {id:?} has no valid {name}"),
             })
         };
-        let partition = headers.get(PARTITION).map(|text| parse(text).ok_or_else(|| wrong(PARTITION)));
-        let timestamp_ms = headers.get(TIMESTAMP).map(|text| parse(text).ok_or_else(|| wrong(TIMESTAMP)));
+        let partition = headers.get(PARTITION).map(|text| parse(text).ok_or_else(|| invalid(PARTITION)));
+        let timestamp_ms = headers.get(TIMESTAMP).map(|text| parse(text).ok_or_else(|| invalid(TIMESTAMP)));
         Ok(Timer {
-            id: record.key().and_then(parse).ok_or_else(|| wrong("key"))?,
-            due_ms: due_ms(&record).ok_or_else(|| wrong(DUE))?,
-            topic: headers.get(TOPIC).and_then(parse).ok_or_else(|| wrong(TOPIC))?,
+            id: record.key().and_then(parse).ok_or_else(|| invalid("key"))?,
+            due_ms: due_ms(&record).ok_or_else(|| invalid(DUE))?,
+            topic: headers.get(TOPIC).and_then(parse).ok_or_else(|| invalid(TOPIC))?,
             partition: partition.transpose()?,
             timestamp_ms: timestamp_ms.transpose()?,
             headers: OwnedHeaders::without(headers, PREFIX),
@@ -159,7 +160,8 @@ impl Change {
         Change { id: id.to_owned(), value: None, headers: OwnedHeaders::default() }
     }
 
-    /// Checks that the record could be sent, and that `timers`, the topic of the timers, can store it.
+    /// Builds the change that sets a timer. Checks that the destination would accept the record, and that `timers`, the
+    /// topic of the timers, can store it. If the timer is too large for that topic, its limit is raised.
     pub(super) fn set(
         store: &Store,
         timers: &Topic,
@@ -177,7 +179,7 @@ impl Change {
                        Store::timers_with and TopicConfig::encrypted";
             return Err(ErrorKind::InvalidTopic { topic: to.name().to_owned(), why }.into());
         }
-        // The topic judges the timestamp by the time at which it gets the record.
+        // The timestamp is not checked now, because the destination judges it at the time of firing.
         let mut timeless = record;
         timeless.timestamp_ms = None;
         check_storable(&to, partition_of(&to, id, &record), &timeless)?;
@@ -190,6 +192,7 @@ impl Change {
         Ok(change)
     }
 
+    /// Encodes a timer: the value of `record`, and its headers followed by those with the prefix `__timer.`.
     fn encode(id: &str, due: DueTime, topic: &str, record: &Record<'_>) -> Result<Change> {
         let given = record.all_headers();
         let more = given.more.iter().map(|header| (header.key.as_bytes(), header.value));
@@ -207,7 +210,7 @@ impl Change {
             (KEY, record.key),
             (PARTITION, partition.as_ref().map(String::as_bytes)),
             (TIMESTAMP, timestamp.as_ref().map(String::as_bytes)),
-            (NO_VALUE, if record.value.is_none() { Some(b"true".as_slice()) } else { None }),
+            (NO_VALUE, record.value.is_none().then_some(b"true".as_slice())),
         ];
         for (name, value) in own {
             if value.is_some() {

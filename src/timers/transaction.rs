@@ -47,6 +47,7 @@ impl TransactionTimers<'_> {
         self.add(Change::cancel(id))
     }
 
+    /// Adds a change to those that the transaction sends when it is committed.
     fn add(&self, change: Change) -> Result<()> {
         let shared = self.shared;
         let make =
@@ -66,19 +67,20 @@ impl fmt::Debug for TransactionTimers<'_> {
     }
 }
 
+/// The changes of one transaction to the timers of one name.
 struct Changes {
     shared: Arc<SharedTimers>,
     changes: Mutex<Vec<Change>>,
-    /// Lasts from the beginning of the commit until the transaction is dropped.
+    /// Held from the beginning of the commit until the transaction is dropped.
     hold: Mutex<Option<Hold>>,
 }
 
 impl Deferred for Changes {
     fn send(&self, producer: &Producer) -> Result<()> {
         let changes = std::mem::take(&mut *self.changes.lock());
-        self.shared.check_room(&changes)?;
+        self.shared.check_free_space(&changes)?;
         let ids = changes.iter().map(|change| self.shared.hash(change.id.as_bytes())).collect();
-        let hold = Hold::begin(&self.shared, ids, true);
+        let hold = Hold::for_commit(&self.shared, ids);
         *self.hold.lock() = Some(hold);
         for change in &changes {
             producer.send(change.record(&self.shared.topic))?;
