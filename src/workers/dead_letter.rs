@@ -33,7 +33,7 @@ pub(crate) struct FailureReport<'a> {
 }
 
 impl DeadLetters {
-    /// `reads` says from which topics the records come.
+    /// Opens the dead-letter topic. `reads` returns whether the pool or application reads the topic with a given name.
     ///
     /// # Errors
     /// Returns an error if the topic does not exist, or if it has to be encrypted and is not.
@@ -69,7 +69,7 @@ impl DeadLetters {
         self.topic.name()
     }
 
-    /// Sends the record in the transaction, or waits until it is committed.
+    /// Sends the letter for a record in `transaction`. Without one, it waits until the letter is committed.
     #[cfg(feature = "stream")]
     pub(crate) fn send(
         &self,
@@ -88,8 +88,9 @@ impl DeadLetters {
         self.producer.send(letter)?.wait().map(drop)
     }
 
-    /// Makes the letter, and has `send` write it. If the topic rejects the letter, this leaves out what does not fit,
-    /// names it in a header, and calls `send` again. The pool must not stop at a record that can never fit.
+    /// Builds the letter for a record, and passes it to `send`. If the topic rejects it, the letter is reduced or
+    /// adapted and sent again, because a record that can never fit must not stop the pool. A header names the parts
+    /// that are left out.
     pub(crate) fn send_by(
         &self,
         record: RecordRef<'_>,
@@ -100,31 +101,38 @@ impl DeadLetters {
         if let Ok(source) = self.store.topic(record.topic()) {
             self.check_encryption(&source)?;
         }
-        let mut form = RecordForm { parts: Parts::All, own_time: record.timestamp_ms() >= 0, own_key: true };
+        let mut form = LetterForm {
+            parts: LetterParts::All,
+            keeps_timestamp: record.timestamp_ms() >= 0,
+            may_lack_key: true,
+        };
         loop {
             let Err(error) = self.send_as(record, failed, form, send) else { return Ok(()) };
             form = match (error.kind(), form.parts) {
-                (ErrorKind::RecordTooLarge { .. }, Parts::All) => {
-                    RecordForm { parts: Parts::NoValue, ..form }
+                (ErrorKind::RecordTooLarge { .. }, LetterParts::All) => {
+                    LetterForm { parts: LetterParts::NoValue, ..form }
                 }
-                (ErrorKind::RecordTooLarge { .. }, Parts::NoValue) => {
-                    RecordForm { parts: Parts::Origin, ..form }
+                (ErrorKind::RecordTooLarge { .. }, LetterParts::NoValue) => {
+                    LetterForm { parts: LetterParts::Origin, ..form }
                 }
-                (ErrorKind::InvalidTimestamp { .. }, _) if form.own_time => {
-                    RecordForm { own_time: false, ..form }
+                (ErrorKind::InvalidTimestamp { .. }, _) if form.keeps_timestamp => {
+                    LetterForm { keeps_timestamp: false, ..form }
                 }
                 // A compacted topic accepts only records with a key.
-                (ErrorKind::InvalidRecord { .. }, _) if form.own_key => RecordForm { own_key: false, ..form },
+                (ErrorKind::InvalidRecord { .. }, _) if form.may_lack_key => {
+                    LetterForm { may_lack_key: false, ..form }
+                }
                 _ => return Err(error),
             };
         }
     }
 
+    /// Builds the letter in one form, with the headers that describe the failure, and passes it to `send`.
     fn send_as(
         &self,
         record: RecordRef<'_>,
         failed: &FailureReport<'_>,
-        form: RecordForm,
+        form: LetterForm,
         send: &SendRecord<'_>,
     ) -> Result<()> {
         let partition = record.partition().to_string();
@@ -150,36 +158,37 @@ impl DeadLetters {
         ];
         // These come last, as in Connect: a lookup by name returns the last header of that name.
         let mut headers: Vec<Header<'_>> = origin.to_vec();
-        if form.parts != Parts::Origin {
+        if form.parts != LetterParts::Origin {
             headers.extend(context);
         }
-        let has_room =
-            record.headers().len() + headers.len() + usize::from(form.parts != Parts::All) <= HEADERS_MAX;
-        let omitted = match (form.parts, has_room) {
-            (Parts::All, true) => None,
-            (Parts::All, false) => Some("headers"),
-            (Parts::NoValue, true) => Some("value"),
-            (Parts::NoValue, false) => Some("value, headers"),
-            (Parts::Origin, _) => Some("key, value, headers"),
+        let own_headers_fit =
+            record.headers().len() + headers.len() + usize::from(form.parts != LetterParts::All)
+                <= HEADERS_MAX;
+        let omitted = match (form.parts, own_headers_fit) {
+            (LetterParts::All, true) => None,
+            (LetterParts::All, false) => Some("headers"),
+            (LetterParts::NoValue, true) => Some("value"),
+            (LetterParts::NoValue, false) => Some("value, headers"),
+            (LetterParts::Origin, _) => Some("key, value, headers"),
         };
         headers.extend(omitted.map(|what| header("__connect.errors.omitted", what)));
         let mut dead = Record::to(&self.topic).headers(&headers);
-        if form.parts != Parts::Origin && has_room {
+        if form.parts != LetterParts::Origin && own_headers_fit {
             dead = dead.copied_headers(record.headers());
         }
         let name = format!("{}-{partition}-{offset}", record.topic());
-        if form.parts != Parts::Origin
+        if form.parts != LetterParts::Origin
             && let Some(key) = record.key()
         {
             dead = dead.key(key);
-        } else if !form.own_key {
+        } else if !form.may_lack_key {
             dead = dead.key(name.as_bytes());
         }
         if let Some(value) = record.value() {
             // A record without a value would be a tombstone in a compacted topic.
-            dead = dead.value(if form.parts == Parts::All { value } else { b"" });
+            dead = dead.value(if form.parts == LetterParts::All { value } else { b"" });
         }
-        if form.own_time {
+        if form.keeps_timestamp {
             dead = dead.timestamp_ms(record.timestamp_ms());
         }
         send(dead)
@@ -190,19 +199,20 @@ type SendRecord<'a> = dyn Fn(Record<'_>) -> Result<()> + 'a;
 
 /// Which parts of a record are sent to the dead-letter topic.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Parts {
+enum LetterParts {
     All,
     NoValue,
-    /// Only the headers that tell where the original record is.
+    /// Only the headers that locate the original record.
     Origin,
 }
 
+/// How a letter is adapted to what the dead-letter topic accepts.
 #[derive(Clone, Copy)]
-struct RecordForm {
-    parts: Parts,
-    own_time: bool,
-    /// If `false`, a record without a key gets its topic, partition and offset as its key.
-    own_key: bool,
+struct LetterForm {
+    parts: LetterParts,
+    keeps_timestamp: bool,
+    /// If `false`, a letter that would have no key gets the topic, partition and offset of its record as its key.
+    may_lack_key: bool,
 }
 
 fn truncate(message: &str) -> String {

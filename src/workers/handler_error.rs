@@ -49,7 +49,7 @@ impl HandlerError {
         self.wait
     }
 
-    /// The error for a record that is given up without a call of the handler.
+    /// Creates the error for a record that is given up because it has crashed the process this often.
     pub(crate) fn crashed(crashes: u32) -> Self {
         let error = format!("the process ended {crashes} times while the handler had this record").into();
         HandlerError { error, kind: "crash", permanent: true, wait: None }
@@ -60,6 +60,7 @@ impl HandlerError {
         self.permanent
     }
 
+    /// Creates the error for a panic with this payload.
     pub(crate) fn panicked(payload: &(dyn Any + Send)) -> Self {
         let text = payload.downcast_ref::<&str>().copied();
         let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));

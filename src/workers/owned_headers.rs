@@ -2,7 +2,7 @@
 
 use crate::Headers;
 
-/// Unlike a list of [`Header`](crate::Header)s, these can have names that are not UTF-8.
+/// An owned copy of encoded headers. Unlike a list of [`Header`](crate::Header)s, it can have names that are not UTF-8.
 #[derive(Clone, Default)]
 pub(crate) struct OwnedHeaders(Vec<u8>);
 

@@ -1,8 +1,8 @@
 //! Threads that start, stop and end together.
 //!
 //! Invariants:
-//! - When one thread ends for any reason, a panic included, all others are told to stop. So none of them waits for
-//!   a thread that is gone.
+//! - When one thread ends for any reason, a panic included, all others are signalled to stop. So none of them waits for
+//!   a thread that has ended.
 //! - The first error is the result of the group.
 
 use std::cell::Cell;
@@ -40,7 +40,7 @@ impl StopSignal {
         }
     }
 
-    /// Returns the place of the first error, which outlives the threads.
+    /// Returns the shared cell for the first error, which outlives the threads.
     pub(crate) fn error(&self) -> Arc<OnceLock<Error>> {
         Arc::clone(&self.error)
     }
@@ -60,10 +60,10 @@ impl StopSignal {
 pub(crate) trait Stoppable: Send + Sync + 'static {
     fn signal(&self) -> &StopSignal;
 
-    /// Ends the waits of all threads, so that they look at the signal.
+    /// Wakes all waiting threads, so that they check the signal.
     fn wake_all(&self);
 
-    /// Tells the threads to stop, without waiting for them.
+    /// Signals the threads to stop, without waiting for them.
     fn stop(&self) {
         self.signal().stopping.store(true, Ordering::Release);
         self.wake_all();
@@ -84,7 +84,7 @@ pub(crate) trait Stoppable: Send + Sync + 'static {
 pub(crate) struct ThreadGroup<C: Stoppable> {
     context: Arc<C>,
     threads: Vec<JoinHandle<()>>,
-    /// The public method that waits for the threads, for errors.
+    /// The name of the public method that joins the threads, for error messages.
     join_call: &'static str,
     /// The process that has the threads. The child of a `fork()` has only their handles.
     process: Process,
@@ -112,8 +112,8 @@ impl<C: Stoppable> ThreadGroup<C> {
         Ok(())
     }
 
-    /// Waits until all threads have ended, and returns the first error. If one of them has panicked, this does too.
-    /// A thread of the group gets an error instead of waiting for itself.
+    /// Waits until all threads have ended, and returns the first error. If one of them has panicked, the panic is
+    /// resumed here. A thread of the group gets an error instead of waiting for itself.
     pub(crate) fn join(&mut self) -> Result<()> {
         self.check_process()?;
         let threads = std::mem::take(&mut self.threads);
@@ -136,7 +136,8 @@ impl<C: Stoppable> ThreadGroup<C> {
         self.join()
     }
 
-    /// Returns an error in a forked process. It must neither join nor detach the threads, nor take their locks.
+    /// Returns an error in a forked process, and leaks the handles there: it must neither join nor detach the threads,
+    /// nor take their locks.
     pub(crate) fn check_process(&mut self) -> Result<()> {
         if self.process.is_current() {
             return Ok(());
