@@ -37,6 +37,7 @@ impl BatchHeader {
         Ok(header)
     }
 
+    /// Checks that the fields of a header of format 2 are in range and consistent with each other.
     #[inline]
     fn check(&self) -> Result<(), Invalid> {
         let field = |name, why| Err(Invalid::Field { name, why });
@@ -93,8 +94,8 @@ pub(crate) fn decompress(header: &BatchHeader, batch: &[u8]) -> Result<Vec<u8>, 
 
 /// Returns the first position at or after `from` where a whole batch with a valid header and checksum starts.
 ///
-/// A record's value may contain bytes that look like a batch. So a caller that continues at this position must compare
-/// the offsets there with what it knows.
+/// A record's value may contain bytes that look like a batch. So a caller that continues at this position must check
+/// that the batch has the offsets that it expects.
 #[cfg(any(test, feature = "testing"))]
 pub(crate) fn find_batch(bytes: &[u8], from: usize) -> Option<usize> {
     let mut from = from;
@@ -109,21 +110,22 @@ pub(crate) fn find_batch(bytes: &[u8], from: usize) -> Option<usize> {
 
 /// Returns the first position at or after `from` where a valid header starts. The rest of the batch may be missing.
 ///
-/// Messages of formats 0 and 1 are found only if `legacy` is set. Batches larger than [`SEARCHED_BATCH_BYTES_MAX`] are
-/// skipped.
-pub(crate) fn find_header(bytes: &[u8], from: usize, legacy: bool) -> Option<(usize, BatchHeader)> {
+/// Messages of formats 0 and 1 are found only if `include_legacy` is set. Batches larger than
+/// [`SEARCHED_BATCH_BYTES_MAX`] are skipped.
+pub(crate) fn find_header(bytes: &[u8], from: usize, include_legacy: bool) -> Option<(usize, BatchHeader)> {
     let mut position = from;
     loop {
+        // Skip to the next position whose magic byte is plausible.
         position += match bytes.get(position.checked_add(at::MAGIC)?..)? {
-            // Writers always store 2 here. If the higher values that readers accept counted too, text would
-            // pass.
-            candidates if !legacy => candidates.iter().position(|&b| b == at::MAGIC_V2 as u8)?,
-            _ => bytes.get(position..)?.windows(at::MAGIC + 1).position(may_be_any)?,
+            // Writers always store the magic byte 2. Readers also accept higher values, but with those, ordinary text
+            // would pass for a header.
+            candidates if !include_legacy => candidates.iter().position(|&b| b == at::MAGIC_V2 as u8)?,
+            _ => bytes.get(position..)?.windows(at::MAGIC + 1).position(may_start_any_format)?,
         };
         let candidate = &bytes[position..];
-        // The high byte of the attributes is unused and always 0.
-        let old = candidate.get(at::MAGIC).is_some_and(|&b| b < at::MAGIC_V2 as u8);
-        if (old || candidate.get(at::ATTRIBUTES) == Some(&0))
+        // In format 2, the high byte of the attributes is unused and always 0.
+        let is_legacy = candidate.get(at::MAGIC).is_some_and(|&b| b < at::MAGIC_V2 as u8);
+        if (is_legacy || candidate.get(at::ATTRIBUTES) == Some(&0))
             && let Ok(header) = BatchHeader::parse(candidate)
             && header.size() <= SEARCHED_BATCH_BYTES_MAX
         {
@@ -135,7 +137,7 @@ pub(crate) fn find_header(bytes: &[u8], from: usize, legacy: bool) -> Option<(us
 
 /// Returns true if a batch of any format may start here: the format is 0 to 2 and the length is not 0.
 #[inline]
-fn may_be_any(bytes: &[u8]) -> bool {
+fn may_start_any_format(bytes: &[u8]) -> bool {
     bytes[at::MAGIC] <= at::MAGIC_V2 as u8 && bytes[at::LENGTH..at::UNCOUNTED] != [0; 4]
 }
 

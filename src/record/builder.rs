@@ -26,7 +26,8 @@ pub(crate) struct BatchFields {
     pub(crate) base_sequence: i32,
     pub(crate) transactional: bool,
     pub(crate) control: bool,
-    /// Is stored in place of the base timestamp, so it must be set before the first record is added.
+    /// Kafka stores the delete horizon in place of the base timestamp, so it must be set before the first record is
+    /// added.
     pub(crate) delete_horizon: Option<i64>,
     /// Turns the batch into a `LogAppendTime` batch with this timestamp.
     pub(crate) append_time: Option<i64>,
@@ -50,7 +51,7 @@ impl Default for BatchFields {
 }
 
 impl BatchFields {
-    /// Returns the fields of a stored batch, for one that replaces it.
+    /// Returns the fields of a stored batch, to be set on the rewritten batch that replaces it.
     pub(crate) fn of(header: &BatchHeader) -> Self {
         let is_append_time = header.timestamp_type() == TimestampType::LogAppendTime;
         BatchFields {
@@ -66,7 +67,7 @@ impl BatchFields {
     }
 }
 
-/// The headers of a new record: first those copied from a stored record, byte for byte, then others.
+/// The headers of a new record: first the `copied` ones of a stored record, byte for byte, then `more`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct HeadersIn<'a> {
     pub(crate) copied: Headers<'a>,
@@ -95,14 +96,14 @@ impl HeadersIn<'_> {
 /// Collects the records of one batch. The buffer is reused for the next batch.
 #[derive(Debug)]
 pub(crate) struct BatchBuilder {
-    /// The header and the records, up to `end`. The bytes after `end` are spare room: fields are written over them,
-    /// without growing the vector for each field.
+    /// The header and the records, up to `end`. The bytes after `end` are initialized spare space, so that fields can
+    /// be written without growing the vector for each one.
     buffer: Vec<u8>,
     /// The end of the last record. It is 0 before the first record, so an idle builder needs no buffer.
     end: usize,
     capacity: usize,
     count: i32,
-    /// How many records have a key, apart from those that the default partitioner has placed.
+    /// The number of records that have a key and whose partition was not chosen by the default partitioner's hash.
     chosen_keys: u32,
     last_offset_delta: i32,
     base_timestamp: i64,
@@ -110,15 +111,16 @@ pub(crate) struct BatchBuilder {
     fields: BatchFields,
 }
 
-/// What [`BatchBuilder::push_filled`] fills in.
+/// The part of a record that holds the bytes which the callback of [`BatchBuilder::push_filled`] writes.
 #[cfg(feature = "encryption")]
 #[derive(Clone, Copy)]
 pub(crate) enum Fill<'h> {
-    /// They are the value. The record has no headers but this one.
+    /// The bytes are the value. The record's only header is the given name and value, if any.
     Value(Option<(&'static str, &'h [u8])>),
-    /// They are the value of a header with this name. The record has no value, and no other headers but this one.
+    /// The bytes are the value of a header with this name. The record's value is null. The given name and value, if
+    /// any, are its only other header.
     Header(&'static str, Option<(&'static str, &'h [u8])>),
-    /// They are the value and the headers, as [`RawRecord::write_behind_key`] writes them.
+    /// The bytes are the encoded value and headers, as [`RawRecord::write_behind_key`] writes them.
     ValueAndHeaders,
 }
 
@@ -183,7 +185,7 @@ impl BatchBuilder {
             return Err(Invalid::Field { name: "headers", why: "it can have at most 1000 headers" });
         }
         let payload = payload_size(key, value, &headers);
-        let mut writer = self.begin(offset_delta, timestamp, payload)?;
+        let mut writer = self.begin_record(offset_delta, timestamp, payload)?;
         write_nullable(&mut writer, key);
         write_nullable(&mut writer, value);
         if headers.is_empty() {
@@ -193,7 +195,7 @@ impl BatchBuilder {
         }
         let len = writer.len();
         self.chosen_keys += u32::from(key.is_some());
-        Ok(self.count_in(len, offset_delta, timestamp))
+        Ok(self.finish_record(len, offset_delta, timestamp))
     }
 
     /// Notes that the default partitioner has placed the last record, by the hash of its key.
@@ -202,10 +204,15 @@ impl BatchBuilder {
         self.chosen_keys -= 1;
     }
 
-    /// Checks a record whose other fields take `payload` bytes, makes room for it, and writes its length, attributes
-    /// and deltas. The caller writes the other fields with the returned writer.
+    /// Starts a record whose key, value and headers take `payload` bytes: validates it, grows the buffer if needed, and
+    /// writes its length, attributes and deltas. The caller writes the payload with the returned writer.
     #[inline(always)]
-    fn begin(&mut self, offset_delta: i32, timestamp: i64, payload: usize) -> Result<Writer<'_>, Invalid> {
+    fn begin_record(
+        &mut self,
+        offset_delta: i32,
+        timestamp: i64,
+        payload: usize,
+    ) -> Result<Writer<'_>, Invalid> {
         if offset_delta <= self.last_offset_delta {
             return Err(Invalid::Field { name: "offset", why: "it must be larger than the previous one" });
         }
@@ -220,12 +227,12 @@ impl BatchBuilder {
             return Err(oversize(self.bytes() + payload));
         }
         if self.count == 0 {
-            self.open(timestamp);
+            self.begin_batch(timestamp);
         }
         let delta = timestamp.wrapping_sub(self.base_timestamp);
-        let room = RECORD_OVERHEAD + payload + Writer::OVERSHOOT;
-        if self.buffer.len() - self.end < room {
-            self.grow(room);
+        let needed = RECORD_OVERHEAD + payload + Writer::OVERSHOOT;
+        if self.buffer.len() - self.end < needed {
+            self.grow(needed);
         }
         let mut writer = Writer::new(&mut self.buffer[self.end..]);
         writer.prefix(payload, delta, offset_delta);
@@ -234,7 +241,7 @@ impl BatchBuilder {
 
     /// Updates the builder after a record of `len` bytes was written, and returns the record's index.
     #[inline(always)]
-    fn count_in(&mut self, len: usize, offset_delta: i32, timestamp: i64) -> u32 {
+    fn finish_record(&mut self, len: usize, offset_delta: i32, timestamp: i64) -> u32 {
         self.end += len;
         let index = self.count as u32;
         self.count += 1;
@@ -250,39 +257,43 @@ impl BatchBuilder {
             .saturating_add(nullable_size(record.value))
             .saturating_add(len_size(count as usize))
             .saturating_add(headers.len());
-        let mut writer = self.begin(record.offset_delta, timestamp, payload)?;
+        let mut writer = self.begin_record(record.offset_delta, timestamp, payload)?;
         write_nullable(&mut writer, record.key);
         write_nullable(&mut writer, record.value);
         writer.varint(count as i32);
         writer.bytes(headers);
         let len = writer.len();
         self.chosen_keys += u32::from(record.key.is_some());
-        Ok(self.count_in(len, record.offset_delta, timestamp))
+        Ok(self.finish_record(len, record.offset_delta, timestamp))
     }
 
-    /// Adds a record in which `fill` writes `len` bytes. If it fails, the record is not added.
+    /// Adds a record of which the callback `fill` writes `len` bytes directly into the buffer. `target` says which part
+    /// of the record these bytes are. If `fill` fails, the record is not added.
     #[cfg(feature = "encryption")]
     #[inline]
     pub(crate) fn push_filled<E: From<Invalid>>(
         &mut self,
         (offset_delta, timestamp, key): (i32, i64, Option<&[u8]>),
-        what: Fill<'_>,
+        target: Fill<'_>,
         len: usize,
         fill: impl FnOnce(&mut [u8]) -> Result<(), E>,
     ) -> Result<(), E> {
-        let (around, header) = match what {
+        // The framing is what surrounds the filled bytes: length fields, the header count, and header names.
+        let (framing_bytes, header) = match target {
             Fill::Value(header) => (len_size(len) + 1, header),
             Fill::Header(name, header) => (2 + nullable_size(Some(name.as_bytes())) + len_size(len), header),
             Fill::ValueAndHeaders => (0, None),
         };
         let header = header.map(|(name, value)| [Some(name.as_bytes()), Some(value)]);
-        let around = around + header.map_or(0, |[name, value]| nullable_size(name) + nullable_size(value));
-        let payload = nullable_size(key).saturating_add(around).saturating_add(len);
-        let mut writer = self.begin(offset_delta, timestamp, payload)?;
+        let framing_bytes =
+            framing_bytes + header.map_or(0, |[name, value]| nullable_size(name) + nullable_size(value));
+        let payload = nullable_size(key).saturating_add(framing_bytes).saturating_add(len);
+        let mut writer = self.begin_record(offset_delta, timestamp, payload)?;
         write_nullable(&mut writer, key);
-        match what {
+        match target {
             Fill::Value(_) => writer.varint(len as i32),
             Fill::Header(name, _) => {
+                // A null value, the header count, then the name and the value length of the filled header.
                 writer.varint(-1);
                 writer.varint(1 + i32::from(header.is_some()));
                 write_nullable(&mut writer, Some(name.as_bytes()));
@@ -290,8 +301,8 @@ impl BatchBuilder {
             }
             Fill::ValueAndHeaders => {}
         }
-        fill(writer.room(len))?;
-        if matches!(what, Fill::Value(_)) {
+        fill(writer.next_bytes(len))?;
+        if matches!(target, Fill::Value(_)) {
             writer.varint(header.is_some().into());
         }
         if let Some(header) = header {
@@ -300,11 +311,11 @@ impl BatchBuilder {
             }
         }
         let len = writer.len();
-        self.count_in(len, offset_delta, timestamp);
+        self.finish_record(len, offset_delta, timestamp);
         Ok(())
     }
 
-    /// Returns the buffer, and where the records lie in it.
+    /// Returns the buffer and the range of its records section.
     #[cfg(feature = "encryption")]
     pub(crate) fn into_records(self) -> (Vec<u8>, Range<usize>) {
         let end = self.end.max(BATCH_HEADER_BYTES.min(self.buffer.len()));
@@ -326,17 +337,18 @@ impl BatchBuilder {
         self.push(timestamp, Some(&key), Some(&value), &[])
     }
 
+    /// Prepares the builder for its first record: sets the base timestamp and allocates the buffer.
     #[inline(never)]
-    fn open(&mut self, timestamp: i64) {
+    fn begin_batch(&mut self, timestamp: i64) {
         self.base_timestamp = self.fields.delete_horizon.unwrap_or(timestamp);
         self.end = BATCH_HEADER_BYTES;
         self.grow(self.capacity.saturating_add(SLACK).saturating_sub(BATCH_HEADER_BYTES));
     }
 
-    /// Makes room for `room` more bytes. If the buffer must grow, its size at least doubles.
+    /// Ensures that `additional` initialized bytes follow `end`. If the buffer must grow, its size at least doubles.
     #[inline(never)]
-    fn grow(&mut self, room: usize) {
-        let len = self.end.saturating_add(room);
+    fn grow(&mut self, additional: usize) {
+        let len = self.end.saturating_add(additional);
         if len > self.buffer.capacity() {
             self.buffer.reserve(len - self.buffer.len());
         }
@@ -423,6 +435,8 @@ impl BatchBuilder {
         Ok(Sealed::new(bytes, header, has_chosen_keys))
     }
 
+    /// Validates the fields and returns the header of the batch. [`seal`](Self::seal) adds the codec, the length and
+    /// the checksum.
     fn header(&self) -> Result<BatchHeader, Invalid> {
         let fields = &self.fields;
         let refuse = |name, why| Err(Invalid::Field { name, why });
@@ -481,6 +495,7 @@ fn payload_size(key: Option<&[u8]>, value: Option<&[u8]>, headers: &HeadersIn<'_
     fields.saturating_add(headers)
 }
 
+/// Returns the encoded size of the header count and of all headers.
 #[inline(never)]
 fn headers_size(headers: &HeadersIn<'_>) -> usize {
     let copied = len_size(headers.len()).saturating_add(headers.copied.stored().0.len());

@@ -15,7 +15,7 @@ pub(crate) enum Malformed {
     Text,
     /// A text is longer than Kafka allows.
     Long,
-    /// A field that must be there is null.
+    /// A required field is null.
     Null,
     /// An unknown version.
     Version(i16),
@@ -38,8 +38,8 @@ pub(crate) const TEXT_BYTES_MAX: usize = i16::MAX as usize;
 
 type Result<T> = std::result::Result<T, Malformed>;
 
-/// Returns the partition of an internal topic that stores what belongs to this name (a group or a transactional id),
-/// from Java's hash of the name.
+/// Returns the partition of an internal topic for a group id or a transactional id. As in Kafka, it is Java's
+/// `String.hashCode` of the name, modulo the number of partitions.
 pub(crate) fn partition_of(name: &str, partitions: u32) -> i32 {
     let hash = name.encode_utf16().fold(0_i32, |hash, unit| hash.wrapping_mul(31).wrapping_add(unit.into()));
     // As in Kafka's `Utils.abs`, `i32::MIN` becomes 0.
@@ -72,7 +72,7 @@ impl Writer {
         self.i32(i32::try_from(count).unwrap_or(i32::MAX));
     }
 
-    /// Callers have checked that the text is not too long for its length field.
+    /// Writes a nullable string after its 2-byte length. The caller must have checked it against [`TEXT_BYTES_MAX`].
     pub(crate) fn string(&mut self, text: Option<&str>) {
         let Some(text) = text else { return self.i16(-1) };
         debug_assert!(text.len() <= TEXT_BYTES_MAX);
@@ -98,7 +98,8 @@ impl<'b> Reader<'b> {
         Reader { rest: Input(bytes), flexible: false }
     }
 
-    /// Reads the version, which must be at most `newest`. Those from `flexible_from` on are flexible.
+    /// Reads the version, which must be at most `newest`. If it is at least `flexible_from`, the fields that follow are
+    /// read in the flexible encoding.
     pub(crate) fn version(&mut self, newest: i16, flexible_from: i16) -> Result<i16> {
         let version = self.number::<i16>()?;
         if !(0..=newest).contains(&version) {
@@ -116,7 +117,8 @@ impl<'b> Reader<'b> {
         self.rest.number().ok_or(Malformed::Short)
     }
 
-    fn unsigned(&mut self) -> Result<u32> {
+    /// Reads an unsigned varint of at most 32 bits.
+    fn unsigned_varint(&mut self) -> Result<u32> {
         let mut value = 0_u32;
         for shift in (0..32).step_by(7) {
             let byte: u8 = self.number()?;
@@ -128,13 +130,13 @@ impl<'b> Reader<'b> {
         Err(Malformed::Short)
     }
 
-    /// Reads a length, or `None` for null. It is a variable-length integer, or has 4 bytes if `wide` and 2
-    /// bytes otherwise.
-    fn len(&mut self, wide: bool) -> Result<Option<usize>> {
+    /// Reads a length, or `None` for null. Flexible versions store the length plus 1 as a varint, and 0 for null. Other
+    /// versions store it as the integer type `T`, and -1 for null.
+    fn len<T: Number + Into<i32>>(&mut self) -> Result<Option<usize>> {
         if self.flexible {
-            return Ok(self.unsigned()?.checked_sub(1).map(|len| len as usize));
+            return Ok(self.unsigned_varint()?.checked_sub(1).map(|len| len as usize));
         }
-        let len = if wide { self.number::<i32>()? } else { self.number::<i16>()?.into() };
+        let len: i32 = self.number::<T>()?.into();
         match len {
             -1 => Ok(None),
             len => usize::try_from(len).map(Some).map_err(|_| Malformed::Short),
@@ -142,7 +144,7 @@ impl<'b> Reader<'b> {
     }
 
     pub(crate) fn nullable_string(&mut self) -> Result<Option<String>> {
-        let Some(len) = self.len(false)? else { return Ok(None) };
+        let Some(len) = self.len::<i16>()? else { return Ok(None) };
         if len > TEXT_BYTES_MAX {
             return Err(Malformed::Long);
         }
@@ -155,7 +157,7 @@ impl<'b> Reader<'b> {
     }
 
     pub(crate) fn bytes(&mut self) -> Result<Vec<u8>> {
-        let len = self.len(true)?.ok_or(Malformed::Null)?;
+        let len = self.len::<i32>()?.ok_or(Malformed::Null)?;
         Ok(self.take(len)?.to_vec())
     }
 
@@ -166,14 +168,16 @@ impl<'b> Reader<'b> {
     }
 
     pub(crate) fn nullable_count(&mut self) -> Result<Option<usize>> {
-        self.len(true)
+        self.len::<i32>()
     }
 
+    /// Skips the tagged fields that end a structure in flexible versions: a count, then a tag, a length and the data of
+    /// each.
     pub(crate) fn tags(&mut self) -> Result<()> {
         if self.flexible {
-            for _ in 0..self.unsigned()? {
-                self.unsigned()?;
-                let len = self.unsigned()?;
+            for _ in 0..self.unsigned_varint()? {
+                self.unsigned_varint()?;
+                let len = self.unsigned_varint()?;
                 self.take(len as usize)?;
             }
         }

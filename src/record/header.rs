@@ -1,4 +1,4 @@
-//! The header of a batch: its fields, and what they say.
+//! The header of a batch: its fields, and the values derived from them.
 
 use super::checksum::crc32c;
 use super::layout as at;
@@ -96,7 +96,7 @@ impl BatchHeader {
     /// Returns the time after which compaction may remove the batch's tombstones and markers, if it was set.
     #[inline]
     pub(crate) fn delete_horizon(&self) -> Option<i64> {
-        if self.attributes & at::DELETE_HORIZON != 0 { Some(self.base_timestamp) } else { None }
+        (self.attributes & at::DELETE_HORIZON != 0).then_some(self.base_timestamp)
     }
 
     /// Returns the sequence number of the last record that the batch was written with, or -1 if it has none.
@@ -131,7 +131,8 @@ impl BatchHeader {
         at::put(into, at::COUNT, self.count.to_be_bytes());
     }
 
-    /// Writes the header to the start of `batch`, computes the checksum of the result and stores it in both.
+    /// Writes the header to the start of `batch`, computes the checksum of the batch, and stores it in `self` and in
+    /// `batch`.
     pub(super) fn finish(&mut self, batch: &mut [u8]) {
         self.write(batch);
         self.crc = crc32c(&batch[at::CHECKSUMMED..]);

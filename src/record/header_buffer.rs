@@ -4,7 +4,7 @@ use super::record::Headers;
 use super::varint::{Writer, len_size, nullable_size, write_nullable};
 
 impl<'a> Headers<'a> {
-    /// Returns the headers that [`Headers::append_to`] has written. No bytes are no headers.
+    /// Returns the headers that [`Headers::append_to`] has written. An empty slice means no headers.
     #[inline]
     pub(crate) fn from_appended(bytes: &'a [u8]) -> Self {
         if bytes.is_empty() { Headers::default() } else { Headers { stored: bytes } }
@@ -18,7 +18,8 @@ impl<'a> Headers<'a> {
         }
     }
 
-    /// Writes these names and values to `buffer`, and returns them as headers.
+    /// Encodes the names and values that `all` yields into `buffer`, and returns them as headers. `all` is called three
+    /// times: to count, to measure and to write them.
     pub(crate) fn collect<'h, I>(buffer: &'a mut Vec<u8>, all: impl Fn() -> I) -> Self
     where
         I: Iterator<Item = (&'h [u8], Option<&'h [u8]>)>,

@@ -1,6 +1,6 @@
 //! Reads fields from the front of bytes that come from outside.
 
-/// The bytes that were not read yet. Each method returns `None` if they are too few.
+/// The bytes that were not read yet. Each method returns `None` if too few bytes remain.
 #[derive(Debug)]
 pub(crate) struct Input<'b>(pub(crate) &'b [u8]);
 

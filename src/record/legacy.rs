@@ -34,19 +34,19 @@ const _: () = {
     // An empty message must be at least as long as the longest fields that it can become: the attributes, the
     // number of headers, four 32-bit varints (the lengths of the record, its key and its value, and the
     // offset), and the timestamp, which takes one byte in format 0.
-    assert!(size_of_fields(0) - at::UNCOUNTED == at::LEGACY_LENGTH_MIN as usize);
-    assert!(3 + 4 * varint::MAX_32 <= size_of_fields(0));
-    assert!(2 + 4 * varint::MAX_32 + varint::MAX_64 <= size_of_fields(1));
+    assert!(empty_message_size(0) - at::UNCOUNTED == at::LEGACY_LENGTH_MIN as usize);
+    assert!(3 + 4 * varint::MAX_32 <= empty_message_size(0));
+    assert!(2 + 4 * varint::MAX_32 + varint::MAX_64 <= empty_message_size(1));
 };
 
 /// Returns the position of the key's length.
-const fn key_length(magic: i8) -> usize {
+const fn key_length_position(magic: i8) -> usize {
     if magic == 0 { TIMESTAMP } else { TIMESTAMP + size_of::<i64>() }
 }
 
 /// Returns the size of a message whose key and value are null.
-const fn size_of_fields(magic: i8) -> usize {
-    key_length(magic) + 2 * size_of::<i32>()
+const fn empty_message_size(magic: i8) -> usize {
+    key_length_position(magic) + 2 * size_of::<i32>()
 }
 
 fn get<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
@@ -57,10 +57,10 @@ fn get<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
 /// Returns `None` if the field does not end at or before `end`.
 fn field(length: i32, from: usize, end: usize) -> Option<Option<Range<usize>>> {
     if length == -1 {
-        return if from <= end { Some(None) } else { None };
+        return (from <= end).then_some(None);
     }
     let to = from.checked_add(usize::try_from(length).ok()?)?;
-    if to <= end { Some(Some(from..to)) } else { None }
+    (to <= end).then_some(Some(from..to))
 }
 
 /// Parses the header of a message of format 0 or 1. `bytes` may end after the header.
@@ -73,14 +73,14 @@ pub(super) fn parse(bytes: &[u8]) -> Result<BatchHeader, Invalid> {
     let (Some(offset), Some(length), Some(crc), Some([magic, attributes])) =
         (get(bytes, at::BASE_OFFSET), get(bytes, at::LENGTH), get(bytes, CRC), get(bytes, at::MAGIC))
     else {
-        return Err(short(size_of_fields(0)));
+        return Err(short(empty_message_size(0)));
     };
     let offset = i64::from_be_bytes(offset);
     let length = i32::from_be_bytes(length);
     let magic = magic as i8;
-    let fields = size_of_fields(magic);
+    let min_size = empty_message_size(magic);
     let size = usize::try_from(length).map_or(0, |length| length + at::UNCOUNTED);
-    if size < fields || size > BATCH_BYTES_MAX {
+    if size < min_size || size > BATCH_BYTES_MAX {
         return Err(Invalid::Length(length));
     }
     if !(0..i64::MAX).contains(&offset) {
@@ -90,22 +90,22 @@ pub(super) fn parse(bytes: &[u8]) -> Result<BatchHeader, Invalid> {
     if codec > Compression::Lz4.id() {
         return Err(Invalid::Codec(codec));
     }
-    let Some(key_len) = get(bytes, key_length(magic)) else { return Err(short(fields)) };
+    let Some(key_len) = get(bytes, key_length_position(magic)) else { return Err(short(min_size)) };
     // Key and value fill the message exactly. The value's length may lie beyond the end of `bytes`.
-    let key = field(i32::from_be_bytes(key_len), key_length(magic) + 4, size - 4);
+    let key = field(i32::from_be_bytes(key_len), key_length_position(magic) + 4, size - 4);
     let Some(key) = key else { return wrong("key", "it is longer than its message") };
-    let value_length = key.map_or(key_length(magic) + 4, |key| key.end);
-    if let Some(value_len) = get(bytes, value_length) {
-        let value = field(i32::from_be_bytes(value_len), value_length + 4, size);
-        if value.is_none_or(|value| value.map_or(value_length + 4, |value| value.end) != size) {
+    let value_length_position = key.map_or(key_length_position(magic) + 4, |key| key.end);
+    if let Some(value_len) = get(bytes, value_length_position) {
+        let value = field(i32::from_be_bytes(value_len), value_length_position + 4, size);
+        if value.is_none_or(|value| value.map_or(value_length_position + 4, |value| value.end) != size) {
             return wrong("value", "it is longer than its message");
         }
     }
-    let (timestamp, kind) = match magic {
+    let (timestamp, timestamp_type_bit) = match magic {
         0 => (at::NONE.into(), 0),
         _ => match get(bytes, TIMESTAMP) {
             Some(timestamp) => (i64::from_be_bytes(timestamp), i16::from(attributes) & at::LOG_APPEND_TIME),
-            None => return Err(short(fields)),
+            None => return Err(short(min_size)),
         },
     };
     Ok(BatchHeader {
@@ -114,7 +114,7 @@ pub(super) fn parse(bytes: &[u8]) -> Result<BatchHeader, Invalid> {
         leader_epoch: at::NONE.into(),
         magic,
         crc: u32::from_be_bytes(crc),
-        attributes: i16::from(codec) | kind,
+        attributes: i16::from(codec) | timestamp_type_bit,
         last_offset_delta: 0,
         base_timestamp: timestamp,
         max_timestamp: timestamp,
@@ -137,15 +137,16 @@ pub(super) fn parse_short(bytes: &[u8], need: usize) -> Result<BatchHeader, Inva
     }
 }
 
-/// Parses the header of a batch that has its offset and length, but zeros from its format on. A crash can leave such a
-/// batch. Kafka's tools show it as a damaged message of format 0 with an empty key and an empty value.
+/// Parses the header of a batch that has its offset and length, but only zeros from its magic byte on. A crash can
+/// leave such a batch. Kafka's tools show it as a damaged message of format 0 with an empty key and an empty value.
 #[cfg(feature = "cli")]
 pub(crate) fn parse_zeroed(bytes: &[u8]) -> Option<BatchHeader> {
-    let mut empty: [u8; size_of_fields(0)] = get(bytes, 0)?;
+    let mut empty: [u8; empty_message_size(0)] = get(bytes, 0)?;
     let batch_length = i32::from_be_bytes(get(bytes, at::LENGTH)?);
     if batch_length < at::LEGACY_LENGTH_MIN || empty[at::MAGIC..].iter().any(|byte| *byte != 0) {
         return None;
     }
+    // Parse it as the shortest valid message, then restore the stored length.
     at::put(&mut empty, at::LENGTH, at::LEGACY_LENGTH_MIN.to_be_bytes());
     Some(BatchHeader { batch_length, ..parse(&empty).ok()? })
         .filter(|header| header.size() <= BATCH_BYTES_MAX)
@@ -177,14 +178,16 @@ struct Message {
 }
 
 impl Message {
-    fn at(run: &[u8], start: usize) -> Result<Message, Invalid> {
-        let message = run.get(start..).unwrap_or_default();
+    /// Parses the message that begins at `start` in `messages`, and locates its key and value.
+    fn at(messages: &[u8], start: usize) -> Result<Message, Invalid> {
+        let message = messages.get(start..).unwrap_or_default();
         let header = parse(message)?;
         let end = header.size();
         if end > message.len() {
             return Err(Invalid::Short { have: message.len(), need: end });
         }
-        let mut from = key_length(header.magic);
+        let mut from = key_length_position(header.magic);
+        // Reads the next length-prefixed field, and returns its range in `messages`.
         let mut next = |name| {
             let field = get(message, from).and_then(|len| field(i32::from_be_bytes(len), from + 4, end));
             let field = field.ok_or(Invalid::Field { name, why: "it is longer than its message" })?;
@@ -204,7 +207,7 @@ impl Message {
 pub(crate) fn unpack(header: &BatchHeader, batch: &[u8]) -> Result<(BatchHeader, Vec<u8>), Invalid> {
     let batch = whole(batch, header)?;
     let wrapped = header.compression() != Compression::None;
-    let mut run = if wrapped {
+    let mut messages = if wrapped {
         let value = Message::at(batch, 0)?.value.and_then(|value| batch.get(value));
         let Some(value) = value else {
             return Err(Invalid::Field { name: "value", why: "a compressed set needs a value" });
@@ -215,19 +218,20 @@ pub(crate) fn unpack(header: &BatchHeader, batch: &[u8]) -> Result<(BatchHeader,
     } else {
         batch.to_vec()
     };
-    let header = check_sequence(header, &run, wrapped)?;
-    convert(&header, &mut run, wrapped)?;
-    Ok((header, run))
+    let header = check_sequence(header, &messages, wrapped)?;
+    convert(&header, &mut messages, wrapped)?;
+    Ok((header, messages))
 }
 
-/// Checks a sequence of messages and returns the header of the batch that they form.
-fn check_sequence(outer: &BatchHeader, run: &[u8], wrapped: bool) -> Result<BatchHeader, Invalid> {
+/// Checks a sequence of messages and returns the header of the batch that they form. `outer` is the header of their
+/// wrapper if `wrapped` is set, and otherwise that of the only message.
+fn check_sequence(outer: &BatchHeader, messages: &[u8], wrapped: bool) -> Result<BatchHeader, Invalid> {
     let mut start = 0;
     let mut count = 0;
     let mut first: Option<BatchHeader> = None;
     let mut last = -1;
-    while start < run.len() {
-        let message = Message::at(run, start)?;
+    while start < messages.len() {
+        let message = Message::at(messages, start)?;
         let invalid = |why| Invalid::Record { index: count, why };
         if wrapped {
             if message.header.magic != outer.magic {
@@ -236,7 +240,7 @@ fn check_sequence(outer: &BatchHeader, run: &[u8], wrapped: bool) -> Result<Batc
             if message.header.compression() != Compression::None {
                 return Err(invalid("it is a compressed set inside a compressed set"));
             }
-            message.header.check_crc(checksum(run.get(start..message.end).unwrap_or_default()))?;
+            message.header.check_crc(checksum(messages.get(start..message.end).unwrap_or_default()))?;
         }
         if message.header.base_offset <= last {
             return Err(invalid("its offset is not larger than the previous one"));
@@ -248,9 +252,11 @@ fn check_sequence(outer: &BatchHeader, run: &[u8], wrapped: bool) -> Result<Batc
     }
     let wrong = |why| Invalid::Field { name: "offset", why };
     let Some(first) = first else { return Err(Invalid::Count { declared: 1, found: 0 }) };
-    let behind = outer.base_offset.checked_sub(last).filter(|behind| *behind >= 0);
-    let behind = behind.ok_or(wrong("a record of the compressed set has a larger offset"))?;
-    let base = if is_relative(outer, wrapped) { first.base_offset + behind } else { first.base_offset };
+    // The wrapper has the absolute offset of its last message. Its distance to that message's inner offset converts
+    // relative offsets to absolute ones.
+    let offset_shift = outer.base_offset.checked_sub(last).filter(|offset_shift| *offset_shift >= 0);
+    let offset_shift = offset_shift.ok_or(wrong("a record of the compressed set has a larger offset"))?;
+    let base = if is_relative(outer, wrapped) { first.base_offset + offset_shift } else { first.base_offset };
     let span = i32::try_from(outer.base_offset - base);
     Ok(BatchHeader {
         base_offset: base,
@@ -269,15 +275,15 @@ fn is_relative(outer: &BatchHeader, wrapped: bool) -> bool {
 
 /// Converts a sequence of messages that passed `check_sequence` into the records of a batch with this header,
 /// in place.
-fn convert(header: &BatchHeader, run: &mut Vec<u8>, wrapped: bool) -> Result<(), Invalid> {
-    let mut from = 0;
-    let mut to = 0;
+fn convert(header: &BatchHeader, messages: &mut Vec<u8>, wrapped: bool) -> Result<(), Invalid> {
+    let mut read_at = 0;
+    let mut write_at = 0;
     let mut base = if is_relative(header, wrapped) { None } else { Some(header.base_offset) };
-    while from < run.len() {
-        let Message { header: message, key, value, end } = Message::at(run, from)?;
+    while read_at < messages.len() {
+        let Message { header: message, key, value, end } = Message::at(messages, read_at)?;
         let base = *base.get_or_insert(message.base_offset);
         let delta = i32::try_from(message.base_offset - base).unwrap_or(i32::MAX);
-        let age = match header.attributes & at::LOG_APPEND_TIME {
+        let timestamp_delta = match header.attributes & at::LOG_APPEND_TIME {
             0 => message.base_timestamp.wrapping_sub(header.base_timestamp),
             _ => 0,
         };
@@ -285,37 +291,44 @@ fn convert(header: &BatchHeader, run: &mut Vec<u8>, wrapped: bool) -> Result<(),
         let len = |field: &Option<Range<usize>>| field.as_ref().map_or(-1, |f| f.len() as i32);
         let key_len = len(&key);
         let value_len = len(&value);
-        let bytes = key_len.max(0) as usize + value_len.max(0) as usize + 1;
+        // The 1 is the byte of the header count.
+        let data_bytes = key_len.max(0) as usize + value_len.max(0) as usize + 1;
         let mut head = [0; 2 * varint::WINDOW];
         let mut head_writer = Writer::new(&mut head);
-        head_writer.prefix(varint::len_32(key_len) + varint::len_32(value_len) + bytes, age, delta);
+        head_writer.prefix(
+            varint::len_32(key_len) + varint::len_32(value_len) + data_bytes,
+            timestamp_delta,
+            delta,
+        );
         head_writer.varint(key_len);
         let head_len = head_writer.len();
-        put(run, &mut to, &head[..head_len]);
-        move_field(run, &mut to, key);
+        put(messages, &mut write_at, &head[..head_len]);
+        move_field(messages, &mut write_at, key);
         let mut head_writer = Writer::new(&mut head);
         head_writer.varint(value_len);
         let head_len = head_writer.len();
-        put(run, &mut to, &head[..head_len]);
-        move_field(run, &mut to, value);
+        put(messages, &mut write_at, &head[..head_len]);
+        move_field(messages, &mut write_at, value);
         // The number of headers: messages have none.
-        put(run, &mut to, &[0]);
-        debug_assert!(to <= end, "a record is longer than its message");
-        from = end;
+        put(messages, &mut write_at, &[0]);
+        debug_assert!(write_at <= end, "a record is longer than its message");
+        read_at = end;
     }
-    run.truncate(to);
+    messages.truncate(write_at);
     Ok(())
 }
 
-fn put(run: &mut [u8], to: &mut usize, bytes: &[u8]) {
-    run[*to..*to + bytes.len()].copy_from_slice(bytes);
-    *to += bytes.len();
+/// Writes `bytes` at `write_at` and advances that position.
+fn put(messages: &mut [u8], write_at: &mut usize, bytes: &[u8]) {
+    messages[*write_at..*write_at + bytes.len()].copy_from_slice(bytes);
+    *write_at += bytes.len();
 }
 
-fn move_field(run: &mut [u8], to: &mut usize, field: Option<Range<usize>>) {
+/// Moves the bytes of `field`, unless it is null, to `write_at` and advances that position.
+fn move_field(messages: &mut [u8], write_at: &mut usize, field: Option<Range<usize>>) {
     if let Some(field) = field {
         let len = field.len();
-        run.copy_within(field, *to);
-        *to += len;
+        messages.copy_within(field, *write_at);
+        *write_at += len;
     }
 }

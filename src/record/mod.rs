@@ -8,8 +8,8 @@
 //!   ([`unpack`] for formats 0 and 1), then [`check_records`]. After that, [`RecordIter`] yields exactly as many
 //!   records as the header declares.
 //! - Every batch that a [`BatchBuilder`] seals passes these checks.
-//! - The checksum does not cover the base offset and the leader epoch, so a sealed batch can get its place in the log
-//!   without another checksum.
+//! - The checksum does not cover the base offset and the leader epoch, so the log can assign both to a sealed batch
+//!   without computing the checksum again.
 //! - Neither adding nor reading a record allocates memory.
 //! - Only `layout` knows the positions of the header fields; only `checksum` names a CRC implementation.
 
@@ -117,7 +117,7 @@ pub(crate) enum Invalid {
     Field { name: &'static str, why: &'static str },
 }
 
-/// Converts the reason why a record or batch given by a caller cannot be stored.
+/// Converts the reason why a caller's record or batch cannot be stored into a public error.
 impl From<Invalid> for Error {
     fn from(invalid: Invalid) -> Self {
         match invalid {

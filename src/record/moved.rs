@@ -5,7 +5,7 @@ use super::header::BatchHeader;
 use super::layout as at;
 
 /// A bit that is never set in the producer ids of a Kafka cluster, because a cluster counts them from 0.
-const FROM_ELSEWHERE: i64 = 1 << 62;
+const FOREIGN_PRODUCER_BIT: i64 = 1 << 62;
 
 /// Prepares a batch with a valid checksum for the log of another cluster. Records, offsets, timestamps and sequence
 /// numbers stay the same, and transaction markers still belong to the same records.
@@ -21,10 +21,10 @@ pub(crate) fn move_to_another_cluster(batch: &mut [u8], header: &BatchHeader) {
         return;
     }
     at::put(batch, at::LEADER_EPOCH, 0_i32.to_be_bytes());
-    if header.producer_id < 0 || header.producer_id & FROM_ELSEWHERE != 0 {
+    if header.producer_id < 0 || header.producer_id & FOREIGN_PRODUCER_BIT != 0 {
         return;
     }
-    at::put(batch, at::PRODUCER_ID, (header.producer_id | FROM_ELSEWHERE).to_be_bytes());
+    at::put(batch, at::PRODUCER_ID, (header.producer_id | FOREIGN_PRODUCER_BIT).to_be_bytes());
     let crc = crc32c(batch.get(at::CHECKSUMMED..).unwrap_or_default());
     at::put(batch, at::CRC, crc.to_be_bytes());
 }

@@ -24,9 +24,9 @@ impl<'a> RawRecord<'a> {
     /// Splits one record off the front of `section`. Its headers are neither decoded nor checked here.
     #[inline(always)]
     pub(super) fn take(section: &mut &'a [u8]) -> Result<Self, Why> {
-        match RawRecord::take_usual(section) {
+        match RawRecord::take_fast(section) {
             Some(record) => Ok(record),
-            None => RawRecord::take_any(section),
+            None => RawRecord::take_slow(section),
         }
     }
 
@@ -36,7 +36,8 @@ impl<'a> RawRecord<'a> {
         nullable_size(self.value) + self.headers.stored.len()
     }
 
-    /// Writes the value and the headers in this form. `into` must be at least 8 bytes longer.
+    /// Writes the value and the headers, encoded as they follow the key in a stored record. `into` must be at least 8
+    /// bytes longer than [`RawRecord::size_behind_key`].
     #[cfg(feature = "encryption")]
     pub(crate) fn write_behind_key(&self, into: &mut [u8]) {
         let mut writer = varint::Writer::new(into);
@@ -44,10 +45,13 @@ impl<'a> RawRecord<'a> {
         writer.bytes(self.headers.stored);
     }
 
-    /// Does the same for a correct record whose first fields are as short as in most records. Returns `None` for any
-    /// other.
+    /// The fast path of [`RawRecord::take`]: decodes the leading varints from two 64-bit loads.
+    ///
+    /// It handles a valid record whose length, offset delta and key length take at most two bytes each, and whose
+    /// timestamp delta takes at most four. For any other record, or if fewer than 16 bytes remain, it returns `None`
+    /// and leaves `section` unchanged.
     #[inline(always)]
-    fn take_usual(section: &mut &'a [u8]) -> Option<Self> {
+    fn take_fast(section: &mut &'a [u8]) -> Option<Self> {
         let start = section.first_chunk::<16>()?;
         let word = |at: usize| Some(u64::from_le_bytes(*start.get(at..)?.first_chunk()?));
         let (len, len_bytes) = varint::short_in(word(0)?)?;
@@ -57,6 +61,7 @@ impl<'a> RawRecord<'a> {
         let fields = fields >> (8 * timestamp_bytes);
         let (offset, offset_bytes) = varint::short_in(fields)?;
         let (key_len, key_len_bytes) = varint::short_in(fields >> (8 * offset_bytes))?;
+        // The varints are still zigzag-encoded, so an odd length is negative, and an even one is twice its value.
         if len & 1 != 0 {
             return None;
         }
@@ -74,8 +79,9 @@ impl<'a> RawRecord<'a> {
         })
     }
 
+    /// The slow path of [`RawRecord::take`]: accepts varints of any valid length, and says why a record is invalid.
     #[inline(never)]
-    fn take_any(section: &mut &'a [u8]) -> Result<Self, Why> {
+    fn take_slow(section: &mut &'a [u8]) -> Result<Self, Why> {
         let padded;
         let window = match section.first_chunk::<{ varint::WINDOW }>() {
             Some(window) => window,
@@ -103,6 +109,7 @@ impl<'a> RawRecord<'a> {
     }
 }
 
+/// Copies the end of a section that is shorter than a window into one that is padded with zeros.
 #[inline(never)]
 fn pad(section: &[u8]) -> varint::Window {
     let mut window = [0; varint::WINDOW];
@@ -123,7 +130,7 @@ fn nullable<'a>(bytes: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
 #[inline(always)]
 fn field<'a>(bytes: &mut &'a [u8], len: i32) -> Option<Option<&'a [u8]>> {
     if len < 0 {
-        return if len == -1 { Some(None) } else { None };
+        return (len == -1).then_some(None);
     }
     let (field, rest) = bytes.split_at_checked(len as usize)?;
     *bytes = rest;
@@ -139,7 +146,7 @@ const NOT_TEXT: &str = "\u{fffd}";
 /// any other: [`Headers::iter`] returns `"\u{fffd}"` as its name, and [`Headers::iter_bytes`] returns the stored bytes.
 #[derive(Clone, Copy)]
 pub struct Headers<'a> {
-    /// Their number, and then the headers.
+    /// The encoded form: the header count as a varint, followed by the headers.
     pub(super) stored: &'a [u8],
 }
 
@@ -174,7 +181,7 @@ impl<'a> Headers<'a> {
     #[inline]
     pub fn iter_bytes(&self) -> impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + use<'a> {
         let mut rest = self.iter();
-        std::iter::from_fn(move || rest.take_one())
+        std::iter::from_fn(move || rest.next_raw())
     }
 
     /// Returns how many bytes the headers take.
@@ -200,18 +207,19 @@ impl<'a> Headers<'a> {
         self.iter_bytes().filter(|(name, _)| *name == key.as_bytes()).last()?.1
     }
 
-    /// Returns true if there are none and nothing else follows.
+    /// Returns true if the encoded form is exactly a header count of 0.
     #[inline(always)]
     pub(super) fn are_absent(&self) -> bool {
         *self.stored == [0]
     }
 
-    /// Checks that the bytes are exactly as many well-formed headers as they should be.
+    /// Checks that the bytes hold exactly as many well-formed headers as their count declares.
     #[inline(always)]
     pub(crate) fn check(&self) -> Result<(), Why> {
         if self.are_absent() { Ok(()) } else { self.check_each() }
     }
 
+    /// The slow path of [`Headers::check`]: decodes every header.
     #[inline(never)]
     fn check_each(&self) -> Result<(), Why> {
         let (mut bytes, count) = self.split()?;
@@ -269,8 +277,9 @@ pub struct HeaderIter<'a> {
 }
 
 impl<'a> HeaderIter<'a> {
+    /// Returns the next header with its name as bytes. A malformed header ends the iteration.
     #[inline]
-    fn take_one(&mut self) -> Option<(&'a [u8], Option<&'a [u8]>)> {
+    fn next_raw(&mut self) -> Option<(&'a [u8], Option<&'a [u8]>)> {
         self.left = self.left.checked_sub(1)?;
         let header = take_header(&mut self.bytes).ok();
         if header.is_none() {
@@ -285,7 +294,7 @@ impl<'a> Iterator for HeaderIter<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<Header<'a>> {
-        let (key, value) = self.take_one()?;
+        let (key, value) = self.next_raw()?;
         Some(Header { key: std::str::from_utf8(key).unwrap_or(NOT_TEXT), value })
     }
 

@@ -6,14 +6,14 @@ use super::layout as at;
 /// A finished batch. Only its offset and leader epoch are still missing; the checksum does not cover them.
 #[derive(Debug)]
 pub(crate) struct Sealed {
-    /// May be longer than the batch. The rest is kept, so that the next user of the buffer need not fill it with zeros
-    /// again.
+    /// The buffer, which may be longer than the batch. It is not truncated, so that its next user need not fill it with
+    /// zeros again.
     bytes: Vec<u8>,
     header: BatchHeader,
-    /// The size limit of its topic when its records were accepted, or 0. A limit that was lowered since does not refuse
-    /// them.
+    /// The topic's size limit at the time when the records were accepted, or 0. If the limit has been lowered since,
+    /// the batch is still appended.
     pub(crate) accepted_bytes: usize,
-    /// It has a record with a key whose partition the default partitioner has not chosen.
+    /// Whether the batch has a keyed record whose partition was not chosen by the default partitioner.
     pub(crate) has_chosen_keys: bool,
 }
 
@@ -43,7 +43,7 @@ impl Sealed {
         at::put(&mut self.bytes, at::LEADER_EPOCH, leader_epoch.to_be_bytes());
     }
 
-    /// Sets the position and the timestamp of the batch in the log that already holds the same records.
+    /// For a duplicate: sets the offset, the leader epoch and the timestamp to those of the original batch in the log.
     pub(crate) fn place_duplicate(&mut self, base_offset: i64, leader_epoch: i32, timestamp: i64) {
         self.place(base_offset, leader_epoch);
         self.header.max_timestamp = timestamp;

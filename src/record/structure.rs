@@ -26,14 +26,15 @@ pub(crate) fn check_records(header: &BatchHeader, section: &[u8]) -> Result<(), 
         }
         last = record.offset_delta;
         found += 1;
-        // Often the next records have the same size, and then most likely the same layout.
+        // Fast path: if the next record starts with the same two bytes, it probably has the same size and layout. A run
+        // of such records is validated with bit masks, without decoding them.
         if before.first_chunk::<2>() == rest.first_chunk()
             && let Some(layout) = Layout::of(&before[..before.len() - rest.len()], &record)
         {
-            let (alike, last_alike) = layout.count(rest, header.count - found, last);
-            rest = &rest[alike as usize * layout.size..];
-            last = last_alike;
-            found += alike;
+            let (matching, last_matching) = layout.count_matching(rest, header.count - found, last);
+            rest = &rest[matching as usize * layout.size..];
+            last = last_matching;
+            found += matching;
         }
     }
     // The deltas increase, so it is enough to check the last one against the range.
@@ -51,23 +52,24 @@ fn invalid(index: i32, why: &'static str) -> Invalid {
     Invalid::Record { index: index as u32, why }
 }
 
-/// The positions of the fields in a correct record without headers. Another record with the same positions is correct
-/// too if its offset is, and can be recognized without decoding it.
+/// The positions of the fields in a valid record without headers. Another record with the same positions is valid too
+/// if its offset delta increases, and can be recognized without decoding it.
 #[derive(Clone, Copy)]
 struct Layout {
     size: usize,
-    /// The first 8 bytes, as far as they must be the same: all bits of the lengths, and of the timestamp and the offset
-    /// those that tell their sizes.
+    /// The bits of the first 8 bytes that must be equal: the record length, the key length, the continuation bits of
+    /// the timestamp delta and the offset delta, and the sign of the offset delta.
     start: Masked<u64>,
     /// The length of the value, and where it is stored.
     value: Masked<u32>,
     value_at: usize,
-    /// The number of bits before the offset in `start`, and whether it has two bytes.
+    /// The bit position of the offset delta in the first 8 bytes.
     offset_at: usize,
+    /// Whether the offset delta takes two bytes rather than one.
     is_offset_long: bool,
 }
 
-/// Some of the bits of a number.
+/// A bit pattern: a number matches if `number & mask == bits`.
 #[derive(Clone, Copy)]
 struct Masked<T> {
     bits: T,
@@ -75,24 +77,29 @@ struct Masked<T> {
 }
 
 impl Layout {
-    /// Returns the layout of a correct `record`. Returns `None` if it has headers or long fields before its key.
+    /// Returns the layout of a valid `record`. Returns `None` if it has headers, or if the fields before its key take
+    /// more than 8 bytes or more than 2 bytes each.
     #[inline(never)]
     fn of(record: &[u8], decoded: &RawRecord<'_>) -> Option<Layout> {
-        /// The bits of a varint's bytes that tell where it ends.
-        const ENDS: u64 = 0x8080_8080_8080_8080;
+        /// The continuation bit of each byte of a varint.
+        const CONTINUATION_BITS: u64 = 0x8080_8080_8080_8080;
         let word = u64::from_le_bytes(*record.first_chunk()?);
-        let field = |at: usize| Some(varint::short_in(word.checked_shr(8 * at as u32)?)?.1);
-        let bits = |from: usize, to: usize| u64::MAX >> (64 - 8 * (to - from)) << (8 * from);
-        let timestamp = field(0)? + 1;
-        let offset = timestamp + field(timestamp)?;
-        let key_len = offset + field(offset)?;
-        let key = key_len + field(key_len)?;
-        if key > size_of::<u64>() || !decoded.headers.are_absent() {
+        let varint_len_at = |at: usize| Some(varint::short_in(word.checked_shr(8 * at as u32)?)?.1);
+        let byte_mask = |from: usize, to: usize| u64::MAX >> (64 - 8 * (to - from)) << (8 * from);
+        // The byte position of each field. The attributes byte lies between the length and the timestamp delta.
+        let timestamp_at = varint_len_at(0)? + 1;
+        let offset_at = timestamp_at + varint_len_at(timestamp_at)?;
+        let key_len_at = offset_at + varint_len_at(offset_at)?;
+        let key_at = key_len_at + varint_len_at(key_len_at)?;
+        if key_at > size_of::<u64>() || !decoded.headers.are_absent() {
             return None;
         }
-        let sign = 1 << (8 * offset);
-        let mask = bits(0, timestamp - 1) | bits(timestamp, key_len) & ENDS | sign | bits(key_len, key);
-        let value_at = key + decoded.key.map_or(0, <[u8]>::len);
+        let sign = 1 << (8 * offset_at);
+        let mask = byte_mask(0, timestamp_at - 1)
+            | byte_mask(timestamp_at, key_len_at) & CONTINUATION_BITS
+            | sign
+            | byte_mask(key_len_at, key_at);
+        let value_at = key_at + decoded.key.map_or(0, <[u8]>::len);
         let value = u32::from_le_bytes(*record.get(value_at..)?.first_chunk()?);
         let (_, value_len) = varint::medium_in(value.into())?;
         let value_mask = u32::MAX >> (32 - 8 * value_len);
@@ -101,16 +108,16 @@ impl Layout {
             start: Masked { bits: word & mask, mask },
             value: Masked { bits: value & value_mask, mask: value_mask },
             value_at,
-            offset_at: 8 * offset,
-            is_offset_long: key_len - offset == 2,
+            offset_at: 8 * offset_at,
+            is_offset_long: key_len_at - offset_at == 2,
         })
     }
 
-    /// Returns how many of the first records in `section`, but at most `max`, have this layout and increasing offsets
-    /// above `last`, and the offset of the last of them.
+    /// Counts the leading records of `section`, at most `max`, that have this layout and increasing offset deltas above
+    /// `last`. Returns the count and the offset delta of the last one counted.
     #[inline(never)]
-    fn count(self, section: &[u8], max: i32, last: i32) -> (i32, i32) {
-        // Offsets are compared as they are stored, which is twice their value.
+    fn count_matching(self, section: &[u8], max: i32, last: i32) -> (i32, i32) {
+        // Offset deltas are compared in their zigzag encoding, which is twice their value.
         let mut count = 0;
         let mut last = last as u32 * 2;
         for record in section.chunks_exact(self.size).take(max as usize) {
@@ -124,6 +131,7 @@ impl Layout {
             let stored = (start >> self.offset_at) as u32;
             let offset =
                 if self.is_offset_long { stored & 0x7f | stored >> 1 & 0x3f80 } else { stored & 0x7f };
+            // The last byte of a record without headers is the header count 0.
             if start & self.start.mask != self.start.bits
                 || value & self.value.mask != self.value.bits
                 || record.last() != Some(&0)

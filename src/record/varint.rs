@@ -49,6 +49,7 @@ pub(super) fn read_32(bytes: &mut &[u8]) -> Option<i32> {
     Some(unzigzag_32(u))
 }
 
+/// Reads a varint of at most `max` bytes, one byte at a time, without zigzag decoding.
 #[inline(never)]
 fn read_slow(bytes: &mut &[u8], max: usize) -> Option<u64> {
     let mut u = 0;
@@ -62,8 +63,8 @@ fn read_slow(bytes: &mut &[u8], max: usize) -> Option<u64> {
     None
 }
 
-/// Reads a varint of one or two bytes from the start of `word`, which holds bytes in little-endian order. Returns the
-/// stored value, in which the sign is the lowest bit, and the size.
+/// Reads a varint of one or two bytes from the start of `word`, which holds bytes in little-endian order. Returns its
+/// value, still zigzag-encoded, and its size. Returns `None` for a longer varint.
 #[inline(always)]
 pub(super) fn short_in(word: u64) -> Option<(u64, usize)> {
     if word & 0x80 == 0 {
@@ -79,8 +80,10 @@ pub(super) fn short_in(word: u64) -> Option<(u64, usize)> {
 #[inline(always)]
 pub(super) fn medium_in(word: u64) -> Option<(u64, usize)> {
     short_in(word).or_else(|| {
+        // `high` has the 7-bit groups of the third and fourth byte, and `low` those of the first two.
         let high = word >> 2 & 0x1f_c000 | word >> 3 & 0xfe0_0000;
         let low = word & 0x7f | word >> 1 & 0x3f80;
+        // The continuation bits of the third and fourth byte give the size.
         match word & 0x8080_0000 {
             0x8000_0000 | 0 => Some((low | high & 0x1f_c000, 3)),
             0x80_0000 => Some((low | high, 4)),
@@ -97,8 +100,8 @@ pub(super) const WINDOW: usize = 32;
 
 const _: () = assert!(3 * MAX_32 + MAX_64 < WINDOW && WINDOW.is_power_of_two());
 
-/// Reads the varint at `at`, which must be at most 26, and advances `at`. The padding is not recognized: the caller
-/// must check that the fields end inside the record.
+/// Reads the varint at `at`, which must be at most 26, and advances `at`. The varint may extend into the padding, so
+/// the caller must check that the fields end inside the record.
 #[inline(always)]
 pub(super) fn window_32(window: &Window, at: &mut usize) -> Option<i32> {
     Some(unzigzag_32(window_varint(window, at, MAX_32)? as u32))
@@ -110,6 +113,7 @@ pub(super) fn window_64(window: &Window, at: &mut usize) -> Option<i64> {
     Some(unzigzag_64(window_varint(window, at, MAX_64)?))
 }
 
+/// Reads the varint of at most `max` bytes at `at`, without zigzag decoding, and advances `at`.
 #[inline(always)]
 fn window_varint(window: &Window, at: &mut usize, max: usize) -> Option<u64> {
     // The remainder keeps the index in range, so the compiler removes the bounds checks.
@@ -180,6 +184,7 @@ impl<'a> Writer<'a> {
     pub(super) fn prefix(&mut self, payload: usize, timestamp_delta: i64, offset_delta: i32) {
         let timestamp = zigzag_64(timestamp_delta);
         let offset = u64::from(zigzag_32(offset_delta));
+        // True if both deltas and the zigzag-encoded record length, at most `payload + 5`, are below 2^14.
         if timestamp | offset | (payload as u64 + 5) << 1 < 1 << 14 {
             // Each field takes one or two bytes, so they are combined in a register and stored at once.
             let ((timestamp, timestamp_len), (offset, offset_len)) = (short(timestamp), short(offset));
@@ -199,6 +204,7 @@ impl<'a> Writer<'a> {
         }
     }
 
+    /// Writes `u` as a varint, without zigzag encoding.
     #[inline(always)]
     fn write(&mut self, u: u64) {
         if u < 1 << 14 {
@@ -223,12 +229,12 @@ impl<'a> Writer<'a> {
 
     #[inline(always)]
     pub(super) fn bytes(&mut self, bytes: &[u8]) {
-        self.room(bytes.len()).copy_from_slice(bytes);
+        self.next_bytes(bytes.len()).copy_from_slice(bytes);
     }
 
     /// Returns the next `len` bytes, which the caller has to write.
     #[inline(always)]
-    pub(super) fn room(&mut self, len: usize) -> &mut [u8] {
+    pub(super) fn next_bytes(&mut self, len: usize) -> &mut [u8] {
         let start = self.at;
         self.at += len;
         &mut self.into[start..self.at]

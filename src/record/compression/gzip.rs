@@ -27,15 +27,16 @@ pub(super) fn size(packed: &[u8]) -> Option<u64> {
     packed.last_chunk::<4>().map(|size| u32::from_le_bytes(*size).into())
 }
 
+/// Decompresses all members in `packed` into `out`, up to its limit.
 pub(super) fn decompress(packed: &[u8], out: &mut Output) -> Result<(), Invalid> {
     let invalid = |_| Invalid::Decompress("gzip");
     let mut decoder = MultiGzDecoder::new(packed);
     while out.bytes.len() < out.limit {
-        if out.fill(out.step, |room| decoder.read(room).map_err(invalid))? == 0 {
+        if out.fill(out.step, |buffer| decoder.read(buffer).map_err(invalid))? == 0 {
             return Ok(());
         }
     }
-    // The limit is reached. That is fine if nothing follows.
+    // The output has reached its limit exactly. That is an error only if the decoder has more bytes.
     match decoder.read(&mut [0]).map_err(invalid)? {
         0 => Ok(()),
         _ => Err(out.too_large()),

@@ -26,8 +26,9 @@ const CONTENT_SIZE: u8 = 0x08;
 const FORBIDDEN: u8 = 0x03;
 
 static TABLES: Pool<CompressTable> = Pool::new();
-static ROOMS: Pool<Vec<u8>> = Pool::new();
+static SCRATCH_BUFFERS: Pool<Vec<u8>> = Pool::new();
 
+/// Appends `plain` to `out` as one LZ4 frame. A block that compression does not shrink is stored uncompressed.
 pub(super) fn compress(plain: &[u8], out: &mut Vec<u8>) -> Result<(), Invalid> {
     let mut table = TABLES.take().unwrap_or_default();
     out.extend_from_slice(&HEADER);
@@ -66,14 +67,14 @@ pub(super) fn decompress(packed: &[u8], header_checked: bool, out: &mut Output) 
         return Err(INVALID);
     }
     loop {
-        let (word, after) = rest.split_first_chunk::<4>().ok_or(INVALID)?;
-        let word = u32::from_le_bytes(*word);
-        if word == 0 {
+        let (block_header, after) = rest.split_first_chunk::<4>().ok_or(INVALID)?;
+        let block_header = u32::from_le_bytes(*block_header);
+        if block_header == 0 {
             // A checksum of the content may follow. Kafka ignores it too, because the checksum of the batch covers
             // these bytes.
             return Ok(());
         }
-        let (block, after) = after.split_at_checked((word & !STORED) as usize).ok_or(INVALID)?;
+        let (block, after) = after.split_at_checked((block_header & !STORED) as usize).ok_or(INVALID)?;
         rest = after;
         if flags & BLOCK_CHECKSUM != 0 {
             let (checksum, after) = rest.split_first_chunk::<4>().ok_or(INVALID)?;
@@ -85,29 +86,30 @@ pub(super) fn decompress(packed: &[u8], header_checked: bool, out: &mut Output) 
         if block.len() > block_max {
             return Err(INVALID);
         }
-        if word & STORED != 0 {
+        if block_header & STORED != 0 {
             out.copy(block)?;
             continue;
         }
         let at_most = block_max.min(block.len() * RATIO_MAX);
         if at_most <= BLOCK {
             // A block does not declare its decompressed size, so it is decompressed into a reused buffer and then
-            // copied. Otherwise each batch would allocate and zero room for the largest possible block, and hold it as
-            // long as its records.
-            let mut room = ROOMS.take().unwrap_or_else(|| vec![0; BLOCK]);
+            // copied. Decompressing into `out` would allocate and zero the largest possible block for each batch, and
+            // keep that memory as long as the records.
+            let mut buffer = SCRATCH_BUFFERS.take().unwrap_or_else(|| vec![0; BLOCK]);
             let used =
-                decompress_into(block, room.get_mut(..at_most).ok_or(INVALID)?).map_err(|_| INVALID)?;
-            out.copy(room.get(..used).ok_or(INVALID)?)?;
-            ROOMS.give_back(room);
+                decompress_into(block, buffer.get_mut(..at_most).ok_or(INVALID)?).map_err(|_| INVALID)?;
+            out.copy(buffer.get(..used).ok_or(INVALID)?)?;
+            SCRATCH_BUFFERS.give_back(buffer);
             continue;
         }
+        // The limit may shorten the buffer below `at_most`. A failure then counts as output that is too large.
         let at_limit = out.limit - out.bytes.len() < at_most;
         let error = if at_limit { out.too_large() } else { INVALID };
-        out.fill(at_most, |room| decompress_into(block, room).map_err(|_| error))?;
+        out.fill(at_most, |buffer| decompress_into(block, buffer).map_err(|_| error))?;
     }
 }
 
-/// Returns the largest block size that a frame may use.
+/// Decodes the block size byte of a frame descriptor into the largest decompressed size of a block.
 fn block_max(size: u8) -> Option<usize> {
     match size {
         0x40 => Some(64 * 1024),
@@ -132,13 +134,14 @@ pub(super) fn size_at_most(packed: &[u8]) -> Option<u64> {
     let mut rest = frame.get(descriptor_len(flags) + 1..)?;
     let mut sum = 0_u64;
     loop {
-        let (word, after) = rest.split_first_chunk::<4>()?;
-        let word = u32::from_le_bytes(*word);
-        if word == 0 {
+        let (block_header, after) = rest.split_first_chunk::<4>()?;
+        let block_header = u32::from_le_bytes(*block_header);
+        if block_header == 0 {
             return Some(sum);
         }
-        let len = (word & !STORED) as usize;
-        let unpacked = if word & STORED == 0 { block_max.min(len.saturating_mul(RATIO_MAX)) } else { len };
+        let len = (block_header & !STORED) as usize;
+        let unpacked =
+            if block_header & STORED == 0 { block_max.min(len.saturating_mul(RATIO_MAX)) } else { len };
         sum += unpacked as u64;
         rest = after.get(len..)?.get(if flags & BLOCK_CHECKSUM == 0 { 0 } else { 4 }..)?;
     }

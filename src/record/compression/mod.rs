@@ -55,6 +55,7 @@ pub(super) fn decompress_framed(
 ) -> Result<Vec<u8>, Invalid> {
     // This argument is unused in a build without LZ4.
     let _ = lz4_header_checked;
+    // The output grows in steps of four times the compressed size.
     let step = packed.len().saturating_mul(4).clamp(Output::STEP_MIN, Output::STEP_MAX);
     let mut out = Output { bytes: Vec::new(), limit, step };
     let done = match codec {
@@ -102,7 +103,7 @@ fn size_at_most(codec: Compression, packed: &[u8]) -> Option<u64> {
 struct Output {
     bytes: Vec<u8>,
     limit: usize,
-    /// How many bytes to make room for at a time, for codecs that do not work in blocks.
+    /// The number of bytes by which the output grows at a time, for codecs that do not work in blocks.
     step: usize,
 }
 
@@ -111,12 +112,13 @@ impl Output {
     const STEP_MIN: usize = 512;
     const STEP_MAX: usize = 64 * 1024;
 
-    /// The size that is needed is 0 here; [`decompress_framed`] replaces it.
+    /// Returns the error for output beyond the limit. `needed` is 0 here; [`decompress_framed`] fills it in.
     fn too_large(&self) -> Invalid {
         Invalid::TooLarge { needed: 0, limit: self.limit }
     }
 
-    /// Makes room for `more` bytes. If the vector must grow, its capacity at least doubles, up to the limit.
+    /// Ensures capacity for `more` bytes, or fails if they would exceed the limit. If the vector must grow, its
+    /// capacity at least doubles, up to the limit.
     fn reserve(&mut self, more: usize) -> Result<(), Invalid> {
         let len = self.bytes.len();
         if more > self.limit - len {
@@ -134,18 +136,18 @@ impl Output {
         Ok(())
     }
 
-    /// Passes a zeroed slice of `at_most` bytes, or fewer at the limit, to `write`, which returns how many of them it
-    /// used.
+    /// Appends the bytes that `write` produces, and returns their number. `write` gets a zeroed slice of `at_most`
+    /// bytes, or fewer near the limit, and returns how many it has written.
     fn fill(
         &mut self,
         at_most: usize,
         write: impl FnOnce(&mut [u8]) -> Result<usize, Invalid>,
     ) -> Result<usize, Invalid> {
         let len = self.bytes.len();
-        let room = at_most.min(self.limit - len);
-        self.reserve(room)?;
-        self.bytes.resize(len + room, 0);
-        let used = write(&mut self.bytes[len..])?.min(room);
+        let available = at_most.min(self.limit - len);
+        self.reserve(available)?;
+        self.bytes.resize(len + available, 0);
+        let used = write(&mut self.bytes[len..])?.min(available);
         self.bytes.truncate(len + used);
         Ok(used)
     }
@@ -168,10 +170,10 @@ impl<T> Pool<T> {
         self.0.lock().pop()
     }
 
-    fn give_back(&self, env: T) {
+    fn give_back(&self, context: T) {
         let mut kept = self.0.lock();
         if kept.len() < Self::KEPT {
-            kept.push(env);
+            kept.push(context);
         }
     }
 }

@@ -15,6 +15,7 @@ const INVALID: Invalid = Invalid::Decompress("snappy");
 
 static ENCODERS: Pool<Encoder> = Pool::new();
 
+/// Appends `plain` to `out` as one xerial stream: the header, then each compressed block after its length.
 pub(super) fn compress(plain: &[u8], out: &mut Vec<u8>) -> Result<(), Invalid> {
     let mut encoder = ENCODERS.take().unwrap_or_else(Encoder::new);
     out.extend_from_slice(&HEADER);
@@ -31,9 +32,10 @@ pub(super) fn compress(plain: &[u8], out: &mut Vec<u8>) -> Result<(), Invalid> {
     Ok(())
 }
 
+/// Decompresses xerial streams into `out`. Input without xerial's header is read as one raw Snappy block.
 pub(super) fn decompress(packed: &[u8], out: &mut Output) -> Result<(), Invalid> {
     if packed.len() < HEADER.len() || !packed.starts_with(&MAGIC) {
-        return block(packed, out);
+        return decompress_block(packed, out);
     }
     let mut rest = packed;
     while !rest.is_empty() {
@@ -52,7 +54,7 @@ pub(super) fn decompress(packed: &[u8], out: &mut Output) -> Result<(), Invalid>
         let (len, blocks) = rest.split_first_chunk::<4>().ok_or(INVALID)?;
         let len = u32::from_be_bytes(*len) as usize;
         let (packed, blocks) = blocks.split_at_checked(len).ok_or(INVALID)?;
-        block(packed, out)?;
+        decompress_block(packed, out)?;
         rest = blocks;
     }
     Ok(())
@@ -79,12 +81,14 @@ pub(super) fn size(packed: &[u8]) -> Option<u64> {
     Some(size)
 }
 
-fn block(packed: &[u8], out: &mut Output) -> Result<(), Invalid> {
+/// Decompresses one raw Snappy block into `out`. A declared size that the block cannot reach is refused before memory
+/// is allocated.
+fn decompress_block(packed: &[u8], out: &mut Output) -> Result<(), Invalid> {
     let len = decompress_len(packed).map_err(|_| INVALID)?;
     if len > packed.len().saturating_mul(RATIO_MAX) {
         return Err(INVALID);
     }
     out.reserve(len)?;
-    out.fill(len, |room| Decoder::new().decompress(packed, room).map_err(|_| INVALID))?;
+    out.fill(len, |buffer| Decoder::new().decompress(packed, buffer).map_err(|_| INVALID))?;
     Ok(())
 }

@@ -30,8 +30,9 @@ const SKIPPABLE: u32 = 0x184d_2a50;
 
 static COMPRESSORS: Pool<Compressor<'static>> = Pool::new();
 static DECOMPRESSORS: Pool<DCtx<'static>> = Pool::new();
-static ROOMS: Pool<Vec<u8>> = Pool::new();
+static SCRATCH_BUFFERS: Pool<Vec<u8>> = Pool::new();
 
+/// Appends `plain` to `out` as one frame, with a window of at most 8 MiB.
 pub(super) fn compress(level: Option<i32>, plain: &[u8], out: &mut Vec<u8>) -> Result<(), Invalid> {
     let level = level.unwrap_or(LEVEL);
     if !zstd::compression_level_range().contains(&level) {
@@ -57,37 +58,44 @@ pub(super) fn compress(level: Option<i32>, plain: &[u8], out: &mut Vec<u8>) -> R
     Ok(())
 }
 
+/// Decompresses all frames in `packed` into `out`, which must be empty.
 pub(super) fn decompress(packed: &[u8], out: &mut Output) -> Result<(), Invalid> {
-    let most = usize::try_from(size_at_most(packed).ok_or(INVALID)?).unwrap_or(usize::MAX);
-    let mut env = match DECOMPRESSORS.take() {
-        Some(env) => env,
+    let size_bound = usize::try_from(size_at_most(packed).ok_or(INVALID)?).unwrap_or(usize::MAX);
+    let mut context = match DECOMPRESSORS.take() {
+        Some(context) => context,
         None => DCtx::try_create().ok_or(INVALID)?,
     };
-    let done = if most <= BLOCK {
+    let done = if size_bound <= BLOCK {
         // A block does not declare its decompressed size, so it is decompressed into a reused buffer and then copied.
-        let mut room = ROOMS.take().unwrap_or_else(|| Vec::with_capacity(BLOCK));
-        let done = env.decompress(&mut room, packed).map_err(|_| INVALID).and_then(|_| out.copy(&room));
-        ROOMS.give_back(room);
+        let mut buffer = SCRATCH_BUFFERS.take().unwrap_or_else(|| Vec::with_capacity(BLOCK));
+        let done =
+            context.decompress(&mut buffer, packed).map_err(|_| INVALID).and_then(|_| out.copy(&buffer));
+        SCRATCH_BUFFERS.give_back(buffer);
         done
     } else {
-        fill(&mut env, packed, most, out)
+        decompress_large(&mut context, packed, size_bound, out)
     };
-    DECOMPRESSORS.give_back(env);
+    DECOMPRESSORS.give_back(context);
     done
 }
 
-/// Decompresses frames of several blocks, whose decompressed size is at most `most`. Memory grows with the real size:
-/// when the buffer was too small, the next attempt uses one four times as large.
-fn fill(env: &mut DCtx<'static>, packed: &[u8], most: usize, out: &mut Output) -> Result<(), Invalid> {
-    let most_here = most.min(out.limit);
-    let mut room = packed.len().saturating_mul(RATIO).max(BLOCK);
+/// Decompresses frames of several blocks, whose decompressed size is at most `size_bound`. Memory grows with the real
+/// size: if the buffer was too small, the next attempt uses one four times as large.
+fn decompress_large(
+    context: &mut DCtx<'static>,
+    packed: &[u8],
+    size_bound: usize,
+    out: &mut Output,
+) -> Result<(), Invalid> {
+    let capacity_max = size_bound.min(out.limit);
+    let mut capacity = packed.len().saturating_mul(RATIO).max(BLOCK);
     loop {
-        room = room.min(most_here);
-        out.bytes = Vec::with_capacity(room);
-        match env.decompress(&mut out.bytes, packed) {
+        capacity = capacity.min(capacity_max);
+        out.bytes = Vec::with_capacity(capacity);
+        match context.decompress(&mut out.bytes, packed) {
             Ok(_) => break,
-            Err(TOO_SMALL) if room < most_here => room = room.saturating_mul(4),
-            Err(TOO_SMALL) if most_here < most => return Err(out.too_large()),
+            Err(TOO_SMALL) if capacity < capacity_max => capacity = capacity.saturating_mul(4),
+            Err(TOO_SMALL) if capacity_max < size_bound => return Err(out.too_large()),
             Err(_) => return Err(INVALID),
         }
     }
@@ -114,14 +122,16 @@ pub(super) fn size_at_most(packed: &[u8]) -> Option<u64> {
         }
         let (&descriptor, after) = after.split_first()?;
         // A frame with a single segment has no window byte, but always a content size.
-        let single = descriptor & 0x20 != 0;
-        let content_size = match descriptor >> 6 {
-            0 => usize::from(single),
+        let is_single_segment = descriptor & 0x20 != 0;
+        let content_size_bytes = match descriptor >> 6 {
+            0 => usize::from(is_single_segment),
             log => 1 << log,
         };
-        let dictionary = [0, 1, 2, 4][usize::from(descriptor & 3)];
-        rest = after.get(usize::from(!single) + dictionary + content_size..)?;
+        let dictionary_id_bytes = [0, 1, 2, 4][usize::from(descriptor & 3)];
+        rest = after.get(usize::from(!is_single_segment) + dictionary_id_bytes + content_size_bytes..)?;
         loop {
+            // A block header has 3 bytes: bit 0 marks the last block, bits 1 and 2 are the type, and the rest is the
+            // size.
             let (&[a, b, c], after) = rest.split_first_chunk::<3>()?;
             let block = u32::from_le_bytes([a, b, c, 0]);
             let len = (block >> 3) as usize;
