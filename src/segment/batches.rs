@@ -1,10 +1,10 @@
-//! Finds the batches of a segment that are in their place, and the damage between them.
+//! Scans a segment for valid batches, and reports the damage between them.
 //!
-//! Kafka's checksum does not cover the first fields of a batch, such as its base offset. If offsets have no
-//! gaps, a batch is in its place when it follows the previous batch. After damage there is no previous batch,
-//! so something else must confirm the base offset: the next batch, the known end of the segment, or the
-//! header of the damaged batch. A batch with a damaged base offset counts as part of the damage, so that it
-//! does not hide the batches after it.
+//! Kafka's checksum does not cover the first fields of a batch, such as its base offset. A batch is *intact* if its
+//! checksum is right, and *in sequence* if its base offset is right too. If offsets have no gaps, a batch is in
+//! sequence when it follows the previous batch. After damage there is no previous batch, so something else must confirm
+//! the base offset: the next batch, the known end of the segment, or the header of the damaged batch. A batch with a
+//! damaged base offset counts as part of the damage, so that it does not hide the batches after it.
 //!
 //! All code that skips damage uses this module: reads, searches, recovery, verification, and rebuilding
 //! indexes.
@@ -14,7 +14,7 @@ use crate::error::Result;
 use crate::record::{BatchHeader, Invalid};
 use crate::types::Offset;
 
-/// Returns true if a batch that begins with these bytes was written at this position.
+/// A lookup in a segment's digest: returns true if a batch that begins with these bytes was written at this position.
 pub(crate) type BatchCheck<'f> = Box<dyn Fn(u64, &[u8]) -> bool + 'f>;
 
 /// What is known about the offsets of a segment without reading its batches.
@@ -36,7 +36,7 @@ pub(crate) enum Found {
         position: u64,
         header: BatchHeader,
     },
-    /// No batch at `position` is known to be in its place. The next call continues after the damage.
+    /// No valid batch begins at `position`. The next call continues after the damage.
     Damage {
         position: u64,
         why: Invalid,
@@ -45,42 +45,60 @@ pub(crate) enum Found {
     End,
 }
 
-/// A scan that returns the batches that are whole and in their place.
+/// A scan that returns the batches that are intact and in sequence.
 pub(crate) struct Batches<'f> {
     scan: Scan<'f>,
     range: Range,
-    knows: Option<BatchCheck<'f>>,
+    digest_check: Option<BatchCheck<'f>>,
     /// The offset after the last batch that was found.
     next_offset: Offset,
-    /// Whether there is no damage after that batch.
-    follows: bool,
+    /// Whether the next batch directly follows that batch. After damage, `next_offset` is only a lower bound.
+    is_next_offset_exact: bool,
     /// Damage that the next call must skip.
     damage: Option<Damage>,
-    /// The position and the base offset of the next batch, according to the header of the damaged one.
-    told: Option<(u64, Offset)>,
+    /// The position and the base offset of the next batch, as predicted by the header of the damaged batch.
+    predicted_next: Option<(u64, Offset)>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Damage {
     position: u64,
-    /// The length of the batch at this position, if it is whole but not in its place.
-    whole: Option<u64>,
+    /// The length of the batch at this position, if it is intact but out of sequence.
+    intact_len: Option<u64>,
+}
+
+/// What [`Batches::probe`] finds at a position.
+enum Probe {
+    /// A batch that is intact and in sequence.
+    Valid,
+    /// A batch of `len` bytes whose checksum is right, but whose other fields are not.
+    OutOfSequence { len: u64 },
+    /// No intact batch.
+    NoBatch,
 }
 
 impl<'f> Batches<'f> {
-    /// Scans the part that `scan` covers. `next_offset` is the offset of the first batch; if `follows` is
-    /// false, it is only a lower bound.
+    /// Scans the range that `scan` covers. `next_offset` is the offset of the first batch, or only a lower bound if
+    /// `is_next_offset_exact` is false.
     pub(crate) fn new(
         scan: Scan<'f>,
         range: Range,
-        knows: Option<BatchCheck<'f>>,
+        digest_check: Option<BatchCheck<'f>>,
         next_offset: Offset,
-        follows: bool,
+        is_next_offset_exact: bool,
     ) -> Self {
-        Batches { scan, range, knows, next_offset, follows, damage: None, told: None }
+        Batches {
+            scan,
+            range,
+            digest_check,
+            next_offset,
+            is_next_offset_exact,
+            damage: None,
+            predicted_next: None,
+        }
     }
 
-    /// Accepts no batches with offsets of the next segment.
+    /// Treats batches that reach `next_base`, the base offset of the next segment, as damage.
     pub(crate) fn below(mut self, next_base: Option<Offset>) -> Self {
         self.range.next_base = next_base;
         self
@@ -97,7 +115,7 @@ impl<'f> Batches<'f> {
 
     /// Returns the offset that the next batch must have, or `None` if there is damage before it.
     pub(crate) fn expected(&self) -> Option<Offset> {
-        if self.follows && self.damage.is_none() { Some(self.next_offset) } else { None }
+        (self.is_next_offset_exact && self.damage.is_none()).then_some(self.next_offset)
     }
 
     /// Returns the bytes of the batch that was found last.
@@ -108,27 +126,27 @@ impl<'f> Batches<'f> {
     /// Returns the next batch or the next damage. Checksums are verified.
     pub(crate) fn next(&mut self) -> Result<Found> {
         self.resume()?;
-        let (position, why, whole) = match self.scan.next(true)? {
+        let (position, why, intact_len) = match self.scan.next(true)? {
             Step::End => return Ok(Found::End),
             Step::Bad { position, why } => (position, why, None),
-            Step::Batch { position, header } => match self.place(position, &header)? {
+            Step::Batch { position, header } => match self.check_sequence(position, &header)? {
                 Ok(()) => {
                     self.next_offset = header.next_offset();
-                    self.follows = true;
+                    self.is_next_offset_exact = true;
                     return Ok(Found::Batch { position, header });
                 }
                 Err(why) => (position, why, Some(header.size() as u64)),
             },
         };
         self.scan.move_to(position);
-        self.damage = Some(Damage { position, whole });
+        self.damage = Some(Damage { position, intact_len });
         Ok(Found::Damage { position, why })
     }
 
-    /// Skips the damage that was found last. Returns `false` if no batch in its place follows.
+    /// Skips the damage that was reported last, if any. Returns `false` if no valid batch follows it.
     pub(crate) fn resume(&mut self) -> Result<bool> {
         if let Some(damage) = self.damage.take()
-            && !self.pass(damage)?
+            && !self.skip_damage(damage)?
         {
             self.scan.end_here();
             return Ok(false);
@@ -136,71 +154,79 @@ impl<'f> Batches<'f> {
         Ok(true)
     }
 
-    /// Skips damage and moves to the next batch in its place. Returns `false` if there is none.
-    fn pass(&mut self, damage: Damage) -> Result<bool> {
-        self.told = self.told_by(damage.position)?;
-        self.follows = false;
-        if let Some((position, next_offset)) = self.told {
+    /// Moves the scan past `damage` to the next valid batch. Returns `false` if there is none.
+    fn skip_damage(&mut self, damage: Damage) -> Result<bool> {
+        self.predicted_next = self.predict_next_batch(damage.position)?;
+        self.is_next_offset_exact = false;
+        if let Some((position, next_offset)) = self.predicted_next {
             // Often only records are damaged, and the header still leads to the next batch. This is tried
             // first, because the records may contain bytes that look like batches.
             if self.range.end == Some(next_offset) && self.scan.ends_at(position)? {
                 return Ok(false);
             }
-            if self.is_in_place(position)? {
-                let next = self.skipped_by_length(damage.position, position, next_offset)?;
+            if self.is_valid_batch_at(position)? {
+                let next = self.find_batch_skipped_by_length(damage.position, position, next_offset)?;
                 self.scan.move_to(next.unwrap_or(position));
                 return Ok(true);
             }
         }
-        let (mut from, offsets) = match damage.whole {
+        // Search byte by byte. An intact batch that is out of sequence is skipped as a whole.
+        let (mut from, offsets) = match damage.intact_len {
             Some(len) => (damage.position + len, self.scan.offsets()),
             None => (damage.position + 1, self.scan.offsets_behind(damage.position)?),
         };
         while let Some(position) = self.scan.seek(from, &offsets)? {
-            match self.try_at(position)? {
-                Some((_, true)) => return Ok(true),
+            match self.probe(position)? {
+                Probe::Valid => return Ok(true),
                 // Everything inside this batch is part of the damage.
-                Some((len, false)) => from = position + len,
-                None => from = position + 1,
+                Probe::OutOfSequence { len } => from = position + len,
+                Probe::NoBatch => from = position + 1,
             }
         }
         Ok(false)
     }
 
-    /// Searches between the positions `damage` and `told` for an intact batch with the base offset `next_offset`, and
-    /// returns its position. Such a batch exists if the length field at `damage` is too large.
-    fn skipped_by_length(&mut self, damage: u64, told: u64, next_offset: Offset) -> Result<Option<u64>> {
-        if self.scan.base_at(told)? == Some(next_offset) {
+    /// Searches between the positions `damage` and `predicted_position` for a valid batch with the base offset
+    /// `next_offset`, and returns its position. Such a batch exists if the length field at `damage` is too large.
+    fn find_batch_skipped_by_length(
+        &mut self,
+        damage: u64,
+        predicted_position: u64,
+        next_offset: Offset,
+    ) -> Result<Option<u64>> {
+        if self.scan.base_at(predicted_position)? == Some(next_offset) {
             return Ok(None);
         }
         let offsets = self.scan.offsets();
         let Some(first) = self.scan.seek(damage + 1, &offsets)? else { return Ok(None) };
-        let is_next =
-            first < told && self.scan.base_at(first)? == Some(next_offset) && self.is_in_place(first)?;
-        Ok(if is_next { Some(first) } else { None })
+        let is_next = first < predicted_position
+            && self.scan.base_at(first)? == Some(next_offset)
+            && self.is_valid_batch_at(first)?;
+        Ok(is_next.then_some(first))
     }
 
-    fn is_in_place(&mut self, position: u64) -> Result<bool> {
-        Ok(self.try_at(position)?.is_some_and(|(_, in_place)| in_place))
+    fn is_valid_batch_at(&mut self, position: u64) -> Result<bool> {
+        Ok(matches!(self.probe(position)?, Probe::Valid))
     }
 
-    /// Moves to `position` and checks the batch there. Returns its length and whether it is in its place, or
-    /// `None` if there is no whole batch.
-    fn try_at(&mut self, position: u64) -> Result<Option<(u64, bool)>> {
+    /// Checks the batch at `position`, and leaves the scan at that position.
+    fn probe(&mut self, position: u64) -> Result<Probe> {
         self.scan.move_to(position);
         let found = match self.scan.next(true)? {
-            Step::Batch { header, .. } => {
-                Some((header.size() as u64, self.place(position, &header)?.is_ok()))
-            }
-            Step::End | Step::Bad { .. } => None,
+            Step::Batch { header, .. } => match self.check_sequence(position, &header)? {
+                Ok(()) => Probe::Valid,
+                Err(_) => Probe::OutOfSequence { len: header.size() as u64 },
+            },
+            Step::End | Step::Bad { .. } => Probe::NoBatch,
         };
         self.scan.move_to(position);
         Ok(found)
     }
 
-    /// Returns what a damaged header says about the next batch, if its own offset is known.
-    fn told_by(&mut self, damage: u64) -> Result<Option<(u64, Offset)>> {
-        if !self.follows || !self.range.contiguous {
+    /// Returns the position and the base offset that the next batch has according to the header at `damage`. Returns
+    /// `None` if that header is invalid, or if the base offset of the damaged batch is not known.
+    fn predict_next_batch(&mut self, damage: u64) -> Result<Option<(u64, Offset)>> {
+        if !self.is_next_offset_exact || !self.range.contiguous {
             return Ok(None);
         }
         let header = self.scan.header_at(damage)?;
@@ -210,18 +236,19 @@ impl<'f> Batches<'f> {
         }))
     }
 
-    /// Checks the fields of a whole batch that its checksum does not cover.
-    fn place(&mut self, position: u64, header: &BatchHeader) -> Result<Result<(), Invalid>> {
-        if let Some(knows) = &self.knows
-            && !knows(position, self.scan.batch(position, header)?)
+    /// Checks the fields of an intact batch that its checksum does not cover, mainly the base offset. The outer error
+    /// is an I/O error; the inner one says why the batch is rejected.
+    fn check_sequence(&mut self, position: u64, header: &BatchHeader) -> Result<Result<(), Invalid>> {
+        if let Some(digest_check) = &self.digest_check
+            && !digest_check(position, self.scan.batch(position, header)?)
         {
-            return Ok(Err(NOT_KNOWN));
+            return Ok(Err(NOT_IN_DIGEST));
         }
         let wrong = |why| Ok(Err(Invalid::Field { name: "base offset", why }));
         if header.base_offset < self.next_offset {
             return wrong("it is smaller than that of the previous batch");
         }
-        if self.range.contiguous && self.follows && header.base_offset != self.next_offset {
+        if self.range.contiguous && self.is_next_offset_exact && header.base_offset != self.next_offset {
             return wrong("it does not follow the previous batch");
         }
         if header.last_offset() - self.range.base > Offset::from(i32::MAX) {
@@ -230,38 +257,39 @@ impl<'f> Batches<'f> {
         if self.range.next_base.is_some_and(|next| header.last_offset() >= next) {
             return wrong("it belongs to the next segment");
         }
-        if self.knows.is_none() && !self.is_confirmed(position, header)? {
+        if self.digest_check.is_none() && !self.is_confirmed(position, header)? {
             return wrong("it does not match the batches and index entries around it");
         }
         Ok(Ok(()))
     }
 
-    /// Returns true if something near a batch confirms its base offset.
+    /// Returns true if the neighbours of a batch confirm its base offset. Without gaps, one of these is enough: the
+    /// previous batch, the header of the damaged batch before it, the next batch, or the known end of the segment.
     fn is_confirmed(&mut self, position: u64, header: &BatchHeader) -> Result<bool> {
-        let behind = position + header.size() as u64;
+        let batch_end = position + header.size() as u64;
         let next = header.next_offset();
         if !self.range.contiguous {
-            // Offsets may have gaps, but the next whole batch never has a lower offset.
+            // Offsets may have gaps, so the base offset is refuted only if an intact batch follows with a lower offset.
             let goes_back =
-                self.scan.base_at(behind)?.is_some_and(|base| (self.next_offset..next).contains(&base));
-            return Ok(!(goes_back && self.is_whole(behind)?));
+                self.scan.base_at(batch_end)?.is_some_and(|base| (self.next_offset..next).contains(&base));
+            return Ok(!(goes_back && self.is_intact(batch_end)?));
         }
-        Ok(self.follows
-            || self.told == Some((position, header.base_offset))
-            || self.scan.base_at(behind)? == Some(next)
-            || (self.range.end == Some(next) && self.scan.ends_at(behind)?))
+        Ok(self.is_next_offset_exact
+            || self.predicted_next == Some((position, header.base_offset))
+            || self.scan.base_at(batch_end)? == Some(next)
+            || (self.range.end == Some(next) && self.scan.ends_at(batch_end)?))
     }
 
-    /// Returns true if a whole batch begins at `position`. The scan does not move.
-    fn is_whole(&mut self, position: u64) -> Result<bool> {
-        let back = self.scan.position();
+    /// Returns true if a batch with a valid checksum begins at `position`. The scan does not move.
+    fn is_intact(&mut self, position: u64) -> Result<bool> {
+        let saved_position = self.scan.position();
         self.scan.move_to(position);
-        let is_whole = matches!(self.scan.next(true)?, Step::Batch { .. });
-        self.scan.move_to(back);
-        Ok(is_whole)
+        let is_intact = matches!(self.scan.next(true)?, Step::Batch { .. });
+        self.scan.move_to(saved_position);
+        Ok(is_intact)
     }
 }
 
-/// Why a batch is rejected that is not the one that was written at this position.
-pub(super) const NOT_KNOWN: Invalid =
+/// The error for a batch that does not match the segment's digest.
+pub(super) const NOT_IN_DIGEST: Invalid =
     Invalid::Field { name: "header", why: "it differs from the segment's checksum file" };

@@ -1,7 +1,8 @@
 //! Provides what a copy of a segment needs: a check of its bytes, its digest, and indexes for the part that is copied.
 //!
 //! Invariants:
-//! - Indexes are made from the log, never from files that have the segment's name, which may be another's by now.
+//! - Indexes are built from the `.log`, never read from files with the segment's name, because those may belong to a
+//!   replacement of the segment by now.
 //! - They contain nothing after the end of the copy, and their last time entry is the record with the largest timestamp
 //!   before it, as if the segment had been closed there.
 
@@ -27,7 +28,8 @@ pub(crate) struct SegmentCheck {
 }
 
 impl Segment {
-    /// Checks that these bytes are whole batches in their places, and that they end at the offset `end`.
+    /// Checks that the range `bytes` of the `.log` holds only valid batches, and that no records are missing before the
+    /// offset `end`. Builds the indexes of these batches on the way.
     pub(crate) fn check(&self, bytes: Range<u64>, end: Offset) -> Result<SegmentCheck> {
         let mut index = IndexDraft::new(self.base, self.config);
         let mut damage = None;
@@ -37,7 +39,8 @@ impl Segment {
             let file = self.file(Open::Read)?.as_ref();
             let mut pass = ReadOnce::begin(file, bytes.clone());
             if bytes.start > 0 && self.is_contiguous() {
-                // The end confirms this offset.
+                // The range starts inside the segment, so trust the base offset of its first batch. If that is wrong,
+                // the offsets do not match `end`.
                 let first = self.scan(file, bytes.start, bytes.end).header_at(bytes.start)?;
                 next = first.map_or(next, |first| first.base_offset);
             }
@@ -70,7 +73,7 @@ impl Segment {
         Ok(SegmentCheck { index: index.end(), damage, has_markers })
     }
 
-    /// Returns true if the first `len` bytes of a copy of this segment contain a batch that is not whole.
+    /// Returns true if the first `len` bytes of a copy of this segment contain a batch that is incomplete or corrupt.
     pub(crate) fn is_damaged_in(&self, copy: &dyn File, len: u64) -> Result<bool> {
         let mut scan = self.scan(copy, 0, len);
         loop {
@@ -87,30 +90,31 @@ impl Segment {
         Ok(self.digest()?.map(|digest| digest.bytes()))
     }
 
-    /// Returns the indexes of the first `position` bytes, which end at offset `end`. This reads all of them, unless
-    /// the segment is still growing.
+    /// Returns the indexes of the first `position` bytes, which end at offset `end`. For an active segment, a copy of
+    /// the index in memory is truncated. For any other segment, all these bytes are read.
     pub(crate) fn index_below(&self, position: u64, end: Offset) -> Result<IndexBytes> {
-        let room = self.config.segment_index_bytes;
+        let index_bytes_max = self.config.segment_index_bytes;
         let growing = match &*self.index.entries.read() {
             Index::Growing(growing) if position > 0 => Some((
-                OffsetIndex::from_bytes(self.base, growing.offsets.bytes().to_vec(), room),
-                TimeIndex::from_bytes(self.base, growing.times.bytes().to_vec(), room),
+                OffsetIndex::from_bytes(self.base, growing.offsets.bytes().to_vec(), index_bytes_max),
+                TimeIndex::from_bytes(self.base, growing.times.bytes().to_vec(), index_bytes_max),
             )),
             _ => None,
         };
         let Some((mut offsets, mut times)) = growing else { return Ok(self.check(0..position, end)?.index) };
         offsets.truncate_to(end);
         times.truncate_to(end);
-        // There is an entry every few kilobytes, so only the batches after the last one must be read.
+        // The last time entry must have the largest timestamp. The index covers the batches up to its last entry, so
+        // only the rest must be read.
         let from = offsets.last().map_or(0, |last| u64::from(last.position));
         let mut scan = self.scan(self.file(Open::Read)?.as_ref(), from, position);
-        let mut youngest = (-1, self.base);
+        let mut max_time_entry = (-1, self.base);
         while let Step::Batch { header, .. } = scan.next(false)? {
-            if header.max_timestamp > youngest.0 {
-                youngest = (header.max_timestamp, header.last_offset());
+            if header.max_timestamp > max_time_entry.0 {
+                max_time_entry = (header.max_timestamp, header.last_offset());
             }
         }
-        times.append_last(youngest.0, youngest.1);
+        times.append_last(max_time_entry.0, max_time_entry.1);
         Ok(IndexBytes { offsets: offsets.bytes().to_vec(), times: times.bytes().to_vec() })
     }
 }

@@ -1,26 +1,27 @@
 //! The `seg-<base>.sum` file: checksums of the batch headers in a compacted segment.
 //!
-//! Kafka's checksum does not cover the first fields of a batch (base offset, length, leader epoch, format).
-//! If offsets have no gaps, the neighbouring batches show what these fields must be. In a compacted segment
-//! only this file does. It stores the position of each batch and the CRC-32 of its first 21 bytes, which are
-//! those fields and Kafka's checksum of the rest. So a batch that matches is whole and in its place.
+//! Kafka's checksum does not cover the first fields of a batch (base offset, length, leader epoch, format). If offsets
+//! have no gaps, the neighbouring batches determine these fields. In a compacted segment only this file, the *digest*,
+//! does. It stores the position of each batch and the CRC-32 of its first 21 bytes, which are those fields and Kafka's
+//! checksum of the rest. So an intact batch that matches the digest is also at its right offset.
 //!
 //! The file is big-endian: 8 bytes of magic, the base (8), then for each batch its position (4) and checksum
 //! (4) in increasing order, then the length of the `.log` (8), the number of batches (4), and the CRC-32 of
 //! all of it (4).
 //!
-//! An erasure rewrites only some segments. Those before them get a file of this name with another magic, the base and a
-//! CRC-32. It says that their offsets still have no gaps.
+//! An erasure rewrites only some segments. The segments before those get a marker file of the same name, with another
+//! magic, the base and a CRC-32. The marker says that their offsets still have no gaps.
 //!
 //! Invariants:
 //! - The digest is written and synced with its segment, and replaced together with it.
-//! - It is used only if it is whole. Otherwise the segment is read without it, like one that a broker has compacted. If
-//!   it names another length than that of the `.log`, and no broker has used the store, the `.log` is damaged.
+//! - A digest is used only if it is valid. Without one, the segment is read like one that a broker has compacted. If
+//!   the digest records another length than that of the `.log`, and no broker has used the store, the `.log` is
+//!   damaged.
 
 use std::ops::Range;
 use std::path::Path;
 
-use super::batches::NOT_KNOWN;
+use super::batches::NOT_IN_DIGEST;
 use super::{Fault, Segment, name};
 use crate::error::Result;
 use crate::limits::{BATCH_HEADER_BYTES, SEGMENT_BYTES_MAX};
@@ -42,11 +43,12 @@ const _: () = assert!(SUMMED_BYTES < BATCH_HEADER_BYTES);
 /// How many bytes of a new digest are collected in memory before they are written.
 const BUFFER_BYTES: usize = 64 * 1024;
 
-/// Returns what a digest stores for a batch.
+/// Returns the checksum that a digest stores for a batch.
 pub(crate) fn sum_of(batch: &[u8]) -> u32 {
     crc32fast::hash(batch.get(..SUMMED_BYTES).unwrap_or(batch))
 }
 
+/// A digest that is being written, together with its segment.
 #[derive(Debug)]
 pub(crate) struct DigestDraft {
     file: Arc<dyn File>,
@@ -64,6 +66,7 @@ impl DigestDraft {
         DigestDraft { file, written: 0, buffer, sum: crc32fast::Hasher::new(), count: 0 }
     }
 
+    /// Adds the entry for the batch at `position`.
     pub(crate) fn note(&mut self, position: u64, batch: &[u8]) -> Result<()> {
         // Positions in a segment fit in 31 bits.
         self.buffer.extend_from_slice(&u32::try_from(position).unwrap_or(u32::MAX).to_be_bytes());
@@ -80,7 +83,7 @@ impl DigestDraft {
         Ok(())
     }
 
-    /// Writes the rest, for a `.log` of this length, and syncs the file.
+    /// Writes the trailer for a `.log` of `log_bytes` bytes, and syncs the file.
     pub(crate) fn end(mut self, log_bytes: u64) -> Result<()> {
         self.buffer.extend_from_slice(&log_bytes.to_be_bytes());
         self.buffer.extend_from_slice(&self.count.to_be_bytes());
@@ -109,15 +112,15 @@ impl Digest {
     }
 
     /// Returns true if a batch that begins with these bytes was written at `position`.
-    pub(super) fn knows(&self, position: u64, batch: &[u8]) -> bool {
+    pub(super) fn contains(&self, position: u64, batch: &[u8]) -> bool {
         let entries = self.entries();
         let position = u32::try_from(position).unwrap_or(u32::MAX);
-        let at = |entry: &[u8; ENTRY_BYTES]| {
+        let position_of = |entry: &[u8; ENTRY_BYTES]| {
             let [p0, p1, p2, p3, ..] = *entry;
             u32::from_be_bytes([p0, p1, p2, p3])
         };
-        let found = entries.partition_point(|entry| at(entry) < position);
-        let entry = entries.get(found).filter(|entry| at(entry) == position);
+        let found = entries.partition_point(|entry| position_of(entry) < position);
+        let entry = entries.get(found).filter(|entry| position_of(entry) == position);
         entry.is_some_and(|[_, _, _, _, s @ ..]| u32::from_be_bytes(*s) == sum_of(batch))
     }
 }
@@ -131,6 +134,7 @@ pub(crate) enum Digested {
     Compacted(u64),
 }
 
+/// Returns the content of the marker file for a segment whose offsets have no gaps.
 fn without_gaps(base: Offset) -> Vec<u8> {
     let head = [*b"lsnogaps", base.to_be_bytes()].concat();
     [&head[..], &crc32fast::hash(&head).to_be_bytes()].concat()
@@ -139,7 +143,9 @@ fn without_gaps(base: Offset) -> Vec<u8> {
 impl Digested {
     /// The length of the file for a segment without gaps. Every digest is longer.
     pub(crate) const WITHOUT_GAPS_BYTES: usize = HEAD_BYTES + size_of::<u32>();
-    /// Returns `None` if the file is missing or damaged. If it agrees with `log_bytes`, only its end is read.
+    /// Reads the digest or marker file of the segment at `base`. Returns `None` if it is missing or damaged. If the
+    /// length that it records equals `log_bytes`, only its trailer is read; any other length is believed only if the
+    /// whole digest is valid.
     pub(crate) fn read(
         storage: &dyn Storage,
         dir: &Path,
@@ -158,14 +164,16 @@ impl Digested {
         if position == 0 {
             return Ok(if end[..] == without_gaps(base) { Some(Digested::WithoutGaps) } else { None });
         }
-        let told = end.last_chunk::<TAIL_BYTES>().and_then(|tail| tail.first_chunk());
-        let told = told.map_or(u64::MAX, |told| u64::from_be_bytes(*told));
-        let is_valid = told == log_bytes
-            || told <= SEGMENT_BYTES_MAX && load(storage, &path, base, told, false)?.is_some();
-        Ok(if is_valid { Some(Digested::Compacted(told)) } else { None })
+        let recorded_len = end.last_chunk::<TAIL_BYTES>().and_then(|tail| tail.first_chunk());
+        let recorded_len = recorded_len.map_or(u64::MAX, |recorded_len| u64::from_be_bytes(*recorded_len));
+        let is_valid = recorded_len == log_bytes
+            || recorded_len <= SEGMENT_BYTES_MAX
+                && load(storage, &path, base, recorded_len, false)?.is_some();
+        Ok(if is_valid { Some(Digested::Compacted(recorded_len)) } else { None })
     }
 
-    /// Writes that the offsets from `base` to the next segment have no gaps. The caller syncs the directory.
+    /// Writes the marker which says that the offsets from `base` to the next segment have no gaps, unless a valid
+    /// digest or marker exists. The caller syncs the directory.
     pub(crate) fn write_without_gaps(storage: &dyn Storage, dir: &Path, base: Offset) -> Result<()> {
         if Digested::read(storage, dir, base, 0)?.is_some() {
             return Ok(());
@@ -175,14 +183,15 @@ impl Digested {
 }
 
 /// Returns true if `bytes` are a valid digest for a `.log` with this base and length.
-pub(crate) fn is_whole(bytes: &[u8], base: Offset, log_bytes: u64) -> bool {
+pub(crate) fn is_valid_digest(bytes: &[u8], base: Offset, log_bytes: u64) -> bool {
     let Some((body, sum)) = bytes.split_last_chunk::<4>() else { return false };
     let Some((rest, count)) = body.split_last_chunk::<4>() else { return false };
     let Some((rest, len)) = rest.split_last_chunk::<8>() else { return false };
-    let entries = rest.len().checked_sub(HEAD_BYTES);
+    // What is left is the head (magic and base offset) and the entries.
+    let entries_bytes = rest.len().checked_sub(HEAD_BYTES);
     rest.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk()) == Some(&base.to_be_bytes())
         && u64::from_be_bytes(*len) == log_bytes
-        && entries
+        && entries_bytes
             == usize::try_from(u32::from_be_bytes(*count)).ok().and_then(|n| n.checked_mul(ENTRY_BYTES))
         && u32::from_be_bytes(*sum) == crc32fast::hash(body)
 }
@@ -196,11 +205,11 @@ pub(crate) fn reader(
     log_bytes: u64,
 ) -> Result<Option<impl Fn(u64, &[u8]) -> bool + use<>>> {
     let digest = load(storage, &dir.join(name::digest(base)), base, log_bytes, false)?;
-    Ok(digest.map(|digest| move |position, batch: &[u8]| digest.knows(position, batch)))
+    Ok(digest.map(|digest| move |position, batch: &[u8]| digest.contains(position, batch)))
 }
 
-/// Returns the checksum and the bytes of each batch, or nothing if there is no valid digest for a `.log` of this
-/// length.
+/// Returns the checksum and the byte range of each batch in the digest. The list is empty if there is no valid digest
+/// for a `.log` of this length.
 pub(crate) fn entries(
     storage: &dyn Storage,
     dir: &Path,
@@ -209,17 +218,21 @@ pub(crate) fn entries(
 ) -> Result<Vec<(u32, Range<u64>)>> {
     let digest = load(storage, &dir.join(name::digest(base)), base, log_bytes, false)?;
     let entries = digest.as_ref().map(Digest::entries).unwrap_or_default();
+    // An entry has the position in its high 32 bits and the checksum in its low 32 bits. A batch ends where the next
+    // one begins.
     let entries = entries.iter().map(|entry| u64::from_be_bytes(*entry));
     let ends = entries.clone().skip(1).map(|next| next >> 32).chain([log_bytes]);
     Ok(entries.zip(ends).map(|(entry, end)| (entry as u32, entry >> 32..end.max(entry >> 32))).collect())
 }
 
+/// Reads the digest at `path`, through a map if `may_map` is set. Returns `None` if it is missing, or not valid for a
+/// `.log` with this base and length.
 fn load(
     storage: &dyn Storage,
     path: &Path,
     base: Offset,
     log_bytes: u64,
-    maps: bool,
+    may_map: bool,
 ) -> Result<Option<Digest>> {
     let file = match storage.open(path, Open::Read) {
         Ok(file) => file,
@@ -228,13 +241,13 @@ fn load(
     };
     let len = file.len()?;
     // No batch is shorter than a header, so a digest of this segment cannot be longer than this.
-    let most = log_bytes / BATCH_HEADER_BYTES as u64 * ENTRY_BYTES as u64;
+    let len_max = log_bytes / BATCH_HEADER_BYTES as u64 * ENTRY_BYTES as u64;
     // Messages of the old formats are shorter than that, but have at least 26 bytes.
-    let most = most.saturating_mul(3) + (HEAD_BYTES + TAIL_BYTES + ENTRY_BYTES) as u64;
-    if len > most {
+    let len_max = len_max.saturating_mul(3) + (HEAD_BYTES + TAIL_BYTES + ENTRY_BYTES) as u64;
+    if len > len_max {
         return Ok(None);
     }
-    let map = if maps && len > 0 { file.map(len, len)? } else { None };
+    let map = if may_map && len > 0 { file.map(len, len)? } else { None };
     let region = match map {
         Some(map) => {
             map.publish(len);
@@ -251,14 +264,14 @@ fn load(
             Region::heap(bytes)
         }
     };
-    if !is_whole(region.bytes(), base, log_bytes) {
+    if !is_valid_digest(region.bytes(), base, log_bytes) {
         return Ok(None);
     }
     Ok(Some(Digest { region }))
 }
 
 impl Segment {
-    /// Returns the digest if there is a valid one. It is read only once.
+    /// Returns the digest if the segment is sealed, may have gaps, and has a valid one. The file is read only once.
     pub(super) fn digest(&self) -> Result<Option<&Digest>> {
         if self.is_contiguous() || !self.is_sealed() {
             return Ok(None);
@@ -272,8 +285,8 @@ impl Segment {
         Ok(self.compacted.digest.get_or_init(|| digest.map(Box::new)).as_deref())
     }
 
-    /// Returns whether it is noticed if no batch begins at a position. In a segment that was never compacted,
-    /// positions stay valid.
+    /// Returns true if a position that was stored for a batch can be trusted or verified. In a segment that was never
+    /// compacted, positions stay valid. In a compacted one, the digest detects a stale position.
     pub(crate) fn can_check_positions(&self) -> bool {
         self.is_contiguous() || matches!(self.digest(), Ok(Some(_)))
     }
@@ -285,29 +298,36 @@ impl Segment {
             return Ok(());
         }
         match self.digest()? {
-            Some(digest) if !digest.knows(position, batch) => Err(Fault::Bytes { position, why: NOT_KNOWN }),
+            Some(digest) if !digest.contains(position, batch) => {
+                Err(Fault::Bytes { position, why: NOT_IN_DIGEST })
+            }
             _ => Ok(()),
         }
     }
 
     /// Like [`Segment::check_digest`], for a header that was parsed.
     pub(super) fn check_header(&self, position: u64, header: &BatchHeader) -> Result<(), Fault> {
-        if self.knows(position, header)? { Ok(()) } else { Err(Fault::Bytes { position, why: NOT_KNOWN }) }
+        if self.matches_digest(position, header)? {
+            Ok(())
+        } else {
+            Err(Fault::Bytes { position, why: NOT_IN_DIGEST })
+        }
     }
 
-    /// Returns true if the digest contains a batch with this header, or if there is no digest.
-    pub(super) fn knows(&self, position: u64, header: &BatchHeader) -> Result<bool> {
+    /// Returns true if the digest contains a batch with this header at `position`, or if there is no digest.
+    pub(super) fn matches_digest(&self, position: u64, header: &BatchHeader) -> Result<bool> {
         if self.is_contiguous() {
             return Ok(true);
         }
         let Some(digest) = self.digest()? else { return Ok(true) };
         let mut bytes = [0; BATCH_HEADER_BYTES];
+        // The parsed header of an old message cannot be written back to its stored bytes, so read those.
         if header.is_legacy() {
             let batch = self.read(position, SUMMED_BYTES as u64)?;
-            return Ok(digest.knows(position, batch.bytes()));
+            return Ok(digest.contains(position, batch.bytes()));
         }
         header.write(&mut bytes);
-        Ok(digest.knows(position, &bytes))
+        Ok(digest.contains(position, &bytes))
     }
 }
 
@@ -352,14 +372,14 @@ mod tests {
         assert!(reader(&disk, &dir, 41, 122).unwrap().is_none());
         let path = dir.join(name::digest(40));
         let good = disk.read_file(&path).unwrap();
-        assert!(!is_whole(&good, 41, 122));
+        assert!(!is_valid_digest(&good, 41, 122));
         for bit in 0..good.len() * 8 {
             let mut flipped = good.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(!is_whole(&flipped, 40, 122), "bit {bit}");
+            assert!(!is_valid_digest(&flipped, 40, 122), "bit {bit}");
         }
         for len in 0..good.len() {
-            assert!(!is_whole(&good[..len], 40, 122), "{len} bytes");
+            assert!(!is_valid_digest(&good[..len], 40, 122), "{len} bytes");
         }
     }
 }

@@ -4,8 +4,7 @@
 //! Invariants:
 //! - Time entries are synced before the offset entries that belong to them are written. So after a crash the
 //!   offset index never covers more than the time index.
-//! - When a segment is opened for writing, index entries that the log does not confirm are removed from the
-//!   files.
+//! - When a segment is opened for writing, index entries that do not match the log are removed from the files.
 //! - A file that has not changed since it was synced, in this run or before a clean stop, is not synced again.
 //! - An index that was built from a damaged log is marked as incomplete.
 
@@ -13,14 +12,15 @@ use super::batches::Found;
 use super::offset_index::{self, OffsetIndex};
 use super::scan::Step;
 use super::time_index::{self, TimeIndex};
-use super::{Fault, NOT_ASKED, Segment, SegmentConfig, name};
+use super::{Fault, Segment, SegmentConfig, UNKNOWN_TIME, name};
 use crate::error::Result;
 use crate::record::BatchHeader;
 use crate::storage::{self, File, Open, Region};
 use crate::sync::{Arc, Ordering};
 use crate::types::Offset;
 
-/// Writing the index takes a sync. So a bulk load, which syncs much at once, writes it only once in this many syncs.
+/// Writing the index takes a sync. So a bulk load, whose syncs cover many bytes each, writes the index only once in
+/// this many syncs.
 const SYNCS_PER_INDEX_WRITE: u64 = 3;
 
 /// However large its syncs are, a bulk load writes the index after this many bytes of records.
@@ -34,7 +34,7 @@ pub(super) enum Index {
     NotLoaded,
 }
 
-/// The indexes of a segment that is being written, and what decides when the next entry is added.
+/// The indexes of a segment that is being written, and the counters that decide when the next entry is added.
 #[derive(Debug)]
 pub(super) struct GrowingIndex {
     pub(super) offsets: OffsetIndex,
@@ -46,9 +46,10 @@ pub(super) struct GrowingIndex {
     pub(super) first_timestamp: Option<i64>,
     /// The number of bytes of each index that are already in the files.
     pub(super) flushed: PerFile<usize>,
-    /// The same when each file was last synced.
+    /// The number of bytes that each file had when it was last synced, or `None` if the file may have unsynced changes.
     synced: PerFile<Option<usize>>,
-    /// The only time entry of a small segment, which a clean stop has written. It stays until the index is written.
+    /// The only entry in the `.timeindex` of a small segment, written by a clean stop. It stays in the file until the
+    /// index is next written.
     closing_entry: Option<[u8; time_index::ENTRY_BYTES]>,
 }
 
@@ -75,7 +76,8 @@ impl GrowingIndex {
         }
     }
 
-    /// Counts a batch and, after enough bytes, adds index entries, like Kafka's `LogSegment.append`.
+    /// Accounts for the batch at `position`, and adds index entries once `interval_bytes` have passed since the last
+    /// ones, like Kafka's `LogSegment.append`.
     pub(super) fn note(&mut self, position: u64, header: &BatchHeader) {
         self.first_timestamp.get_or_insert(header.max_timestamp);
         if header.max_timestamp > self.max_timestamp {
@@ -91,7 +93,7 @@ impl GrowingIndex {
         self.bytes_since_entry += header.size() as u64;
     }
 
-    /// Returns for each file whether it has all entries durably.
+    /// Returns for each file whether all entries are durable in it.
     fn is_synced(&self) -> PerFile<bool> {
         let offsets = self.offsets.bytes();
         let times = self.times.bytes();
@@ -149,6 +151,7 @@ impl Fill {
 }
 
 impl Index {
+    /// Returns the free slots and the timestamps of a growing index. Any other index never counts as full.
     pub(super) fn fill(&self) -> Fill {
         match self {
             Index::Growing(growing) => Fill {
@@ -172,8 +175,8 @@ impl Segment {
         self.index.entries.read().fill()
     }
 
-    /// Changes the index settings of an active segment. With the old ones, its index files could become
-    /// larger than a broker with the new settings accepts.
+    /// Changes the index settings of an active segment. With the old settings, its index files could become larger than
+    /// a broker with the new settings accepts.
     pub(crate) fn set_index_settings(&self, interval_bytes: u64, index_bytes_max: u64) {
         if let Index::Growing(growing) = &mut *self.index.entries.write() {
             growing.interval_bytes = interval_bytes;
@@ -194,7 +197,7 @@ impl Segment {
         }
     }
 
-    /// Removes the index of a sealed segment from memory. It is loaded again when it is needed.
+    /// Evicts the indexes of a sealed segment from memory. They are loaded again when they are needed.
     pub(crate) fn forget_index(&self) {
         if self.is_sealed() {
             *self.index.entries.write() = Index::NotLoaded;
@@ -202,7 +205,7 @@ impl Segment {
         }
     }
 
-    /// Writes the index of a sealed segment to its files and removes it from memory.
+    /// Writes the index of a sealed segment to its files, and evicts it from memory if that succeeds.
     pub(crate) fn close_index(&self) {
         if self.settle_index() {
             *self.index.entries.write() = Index::NotLoaded;
@@ -213,16 +216,16 @@ impl Segment {
     /// content are only synced.
     pub(crate) fn close_recovered_index(&self) {
         self.end_index();
-        if self.sync_equal_index().unwrap_or(false) {
+        if self.sync_index_if_unchanged().unwrap_or(false) {
             *self.index.entries.write() = Index::NotLoaded;
         } else {
             self.close_index();
         }
     }
 
-    /// Syncs the index files if they have the same content as the index in memory. Returns `false` if they
-    /// must be written.
-    fn sync_equal_index(&self) -> Result<bool> {
+    /// Syncs the index files if their content equals the index in memory. Returns `false` if they differ and must be
+    /// written.
+    fn sync_index_if_unchanged(&self) -> Result<bool> {
         let index = self.index.entries.read();
         let Index::Growing(growing) = &*index else { return Ok(false) };
         let files = [
@@ -239,8 +242,8 @@ impl Segment {
         Ok(true)
     }
 
-    /// Makes the index files complete and durable, including the last time entry. If that fails, they are
-    /// removed: a missing index is rebuilt, but an incomplete one would be trusted.
+    /// Makes the index files complete and durable, including the last time entry, and returns true. If that fails,
+    /// removes them and returns false: a missing index is rebuilt, but an incomplete one would be trusted.
     pub(crate) fn settle_index(&self) -> bool {
         self.end_index();
         let is_written = self.sync_index().is_ok();
@@ -259,7 +262,7 @@ impl Segment {
                 growing.synced = PerFile::default();
                 growing.closing_entry = None;
             }
-            // A map would keep the space of its file.
+            // Drop the maps of the files, which would keep their disk space allocated.
             other => *other = Index::NotLoaded,
         }
         for name in [name::offset_index(self.base), name::time_index(self.base)] {
@@ -275,13 +278,15 @@ impl Segment {
         !is_missing() || self.repair_index().is_ok() && !is_missing()
     }
 
-    /// Returns true if the index files of the active segment should be written, after a sync of `synced_bytes`. A
-    /// recovery reads the records that these files lack, and `interval_bytes` of them are tolerated.
+    /// Returns true if the index files of the active segment should be written, after a sync that covered
+    /// `synced_bytes`. Recovery must scan the records that these files do not cover. Up to `interval_bytes` of such
+    /// records are tolerated, or more in a bulk load.
     pub(crate) fn is_index_due(&self, interval_bytes: u64, synced_bytes: u64) -> bool {
         let bulk_bytes = synced_bytes.saturating_mul(SYNCS_PER_INDEX_WRITE).min(UNINDEXED_BYTES_MAX);
         let tolerated_bytes = interval_bytes.max(bulk_bytes);
         let written = self.written();
         let is_too_far = |position: u64| written.saturating_sub(position) >= tolerated_bytes;
+        // Check the cached position first, which needs no lock.
         if self.is_sealed() || !is_too_far(self.index.flushed_to.load(Ordering::Relaxed)) {
             return false;
         }
@@ -290,7 +295,7 @@ impl Segment {
         is_too_far(flushed_to)
     }
 
-    /// Returns the position in the first entry of the offset index that is only in memory.
+    /// Returns the `.log` position of the first offset entry that is not in the file yet.
     fn first_unflushed_position(&self) -> Option<u64> {
         let Index::Growing(growing) = &*self.index.entries.read() else { return None };
         let flushed_entries = growing.flushed.offsets / offset_index::ENTRY_BYTES;
@@ -298,7 +303,8 @@ impl Segment {
         Some(u64::from(entry.position))
     }
 
-    /// Writes the index entries that are only in memory to the files.
+    /// Writes the index entries that are only in memory to the files. The time index is synced before the offset index
+    /// is written (the first invariant of this module). The offset index is not synced.
     pub(crate) fn flush_index(&self) -> Result<()> {
         let (offsets, times, flushed, is_synced) = match &*self.index.entries.read() {
             Index::Growing(growing) => (
@@ -325,7 +331,7 @@ impl Segment {
         Ok(())
     }
 
-    /// Completes the time index of a sealed segment in its file, without a sync.
+    /// Appends the unwritten entries of a sealed segment's time index to its file, without a sync.
     pub(crate) fn write_time_index(&self) -> Result<()> {
         let (times, at) = match &*self.index.entries.read() {
             Index::Growing(growing) if !growing.is_synced().times => (
@@ -348,13 +354,14 @@ impl Segment {
         self.flush_index()?;
         self.sync_offset_index()?;
         if self.index.lacks_files.load(Ordering::Acquire) {
-            // The files were removed and have been created again, so their names are new.
+            // The files were removed and have been created again, so their directory entries must be synced too.
             self.storage.sync_dir(&self.dir)?;
             self.index.lacks_files.store(false, Ordering::Release);
         }
         Ok(())
     }
 
+    /// Syncs the `.index` file, unless all its entries are durable.
     fn sync_offset_index(&self) -> Result<()> {
         if matches!(&*self.index.entries.read(), Index::Growing(growing) if growing.is_synced().offsets) {
             return Ok(());
@@ -367,11 +374,14 @@ impl Segment {
         Ok(())
     }
 
+    /// Writes `bytes` at position `at` of the index file `name`, and returns the file without syncing it. A write at
+    /// position 0 replaces the whole content.
     pub(super) fn write_index(&self, name: &str, bytes: &[u8], at: usize) -> Result<Arc<dyn File>> {
         let path = self.dir.join(name);
-        // If nothing was written yet, the file can only be left over from an earlier segment with this base.
+        // Before the first write, an existing file can only hold stale entries, so it is truncated.
         let file = match at {
-            // Each run of a small log replaces its one entry. Emptying the file would free its block each time.
+            // The only time entry of a small log is replaced in each run. Overwrite it, because truncating would free
+            // the file's block each time.
             0 if bytes.len() == time_index::ENTRY_BYTES => match self.storage.open(&path, Open::Write) {
                 Ok(file) if file.len()? <= bytes.len() as u64 => file,
                 _ => self.storage.open(&path, Open::Truncate)?,
@@ -385,8 +395,8 @@ impl Segment {
         Ok(file)
     }
 
-    /// Returns the largest timestamp of the segment, or -1 if no record has one. In a damaged segment it is
-    /// not known, so the result is `i64::MAX`.
+    /// Returns the largest timestamp of the segment, or -1 if no record has one. Returns `i64::MAX` for a damaged
+    /// segment, because its largest timestamp is unknown.
     pub(crate) fn max_timestamp(&self) -> Result<i64, Fault> {
         if self.index.damaged.load(Ordering::Acquire) {
             return Ok(i64::MAX);
@@ -394,9 +404,11 @@ impl Segment {
         if let Index::Growing(growing) = &*self.index.entries.read() {
             return Ok(growing.max_timestamp);
         }
+        // In a sealed segment it is the last time entry. If that is missing or does not match the log, rebuild the
+        // index.
         let last = self.with_index(|_, times| time_index::last(times, self.base))?;
         match last {
-            Some(last) if self.entry_holds(last)? => Ok(last.timestamp),
+            Some(last) if self.time_entry_matches_log(last)? => Ok(last.timestamp),
             None if self.visible() == 0 => Ok(-1),
             _ => {
                 self.rebuild_index()?;
@@ -410,33 +422,33 @@ impl Segment {
         }
     }
 
-    /// Like [`Segment::max_timestamp`], for repeated calls: the result for a closed segment is remembered,
-    /// and its index does not stay in memory.
+    /// Like [`Segment::max_timestamp`], for repeated calls: caches the result for a sealed segment, and evicts the
+    /// index again if this call had to load it.
     pub(crate) fn youngest(&self) -> Result<i64, Fault> {
-        let known = self.age.youngest.load(Ordering::Relaxed);
-        if known != NOT_ASKED {
-            return Ok(known);
+        let cached = self.age.youngest.load(Ordering::Relaxed);
+        if cached != UNKNOWN_TIME {
+            return Ok(cached);
         }
-        let is_loaded = self.has_index_in_memory();
+        let was_loaded = self.has_index_in_memory();
         let youngest = self.max_timestamp()?;
         if self.is_sealed() && !self.index.damaged.load(Ordering::Acquire) {
             self.age.youngest.store(youngest, Ordering::Relaxed);
         }
-        if !is_loaded {
+        if !was_loaded {
             self.forget_index();
         }
         Ok(youngest)
     }
 
-    /// Notes that the last record was found where it should be.
+    /// Records that no records are missing at the end of the closed segment.
     pub(crate) fn set_complete(&self) {
         self.age.complete.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the largest timestamp if it is known and no records are missing. Never reads from the disk.
+    /// Returns the cached largest timestamp, if there is one and no records are missing. Never reads from the disk.
     pub(crate) fn known_youngest(&self) -> Option<i64> {
         let youngest = self.age.youngest.load(Ordering::Relaxed);
-        if youngest != NOT_ASKED && self.age.complete.load(Ordering::Relaxed) { Some(youngest) } else { None }
+        (youngest != UNKNOWN_TIME && self.age.complete.load(Ordering::Relaxed)).then_some(youngest)
     }
 
     pub(crate) fn has_index_in_memory(&self) -> bool {
@@ -448,7 +460,8 @@ impl Segment {
         self.index.damaged.load(Ordering::Acquire)
     }
 
-    /// Returns where a search for `timestamp` can start: earlier batches have smaller timestamps.
+    /// Returns the offset at which a search for `timestamp` can start: earlier batches have smaller timestamps. Without
+    /// a usable time entry, that is the base offset.
     pub(crate) fn offset_before(&self, timestamp: i64) -> Result<Offset, Fault> {
         if self.index.damaged.load(Ordering::Acquire) {
             return Ok(self.base);
@@ -456,9 +469,10 @@ impl Segment {
         let hint = self.with_index(|_, times| time_index::lookup(times, self.base, timestamp))?;
         match hint {
             None => Ok(self.base),
-            Some(entry) if self.entry_holds(entry)? => Ok(entry.offset),
-            // This index is still being written, so it is not rebuilt.
+            Some(entry) if self.time_entry_matches_log(entry)? => Ok(entry.offset),
+            // The entry does not match the log, but the index of an active segment cannot be rebuilt.
             Some(_) if !self.is_sealed() => Ok(self.base),
+            // The entry does not match the log: rebuild the index and look again.
             Some(_) => {
                 self.rebuild_index()?;
                 if self.index.damaged.load(Ordering::Acquire) {
@@ -471,30 +485,33 @@ impl Segment {
     }
 
     /// Returns true if a batch ends at the entry's offset and has the entry's timestamp.
-    pub(super) fn entry_holds(&self, entry: time_index::TimestampOffset) -> Result<bool, Fault> {
+    pub(super) fn time_entry_matches_log(&self, entry: time_index::TimestampOffset) -> Result<bool, Fault> {
         Ok(self.find(entry.offset)?.is_some_and(|found| {
             found.header.last_offset() == entry.offset && found.header.max_timestamp == entry.timestamp
         }))
     }
 
-    pub(super) fn with_index<T>(&self, ask: impl Fn(&[u8], &[u8]) -> T) -> Result<T, Fault> {
-        if let Some(answer) = self.with_loaded_index(&ask) {
+    /// Calls `query` with the bytes of the offset index and of the time index, which are loaded first if necessary. If
+    /// another thread evicts them right after loading, `query` gets empty indexes.
+    pub(super) fn with_index<T>(&self, query: impl Fn(&[u8], &[u8]) -> T) -> Result<T, Fault> {
+        if let Some(answer) = self.with_loaded_index(&query) {
             return Ok(answer);
         }
         self.load_index()?;
-        Ok(self.with_loaded_index(&ask).unwrap_or_else(|| ask(&[], &[])))
+        Ok(self.with_loaded_index(&query).unwrap_or_else(|| query(&[], &[])))
     }
 
     /// Like [`Segment::with_index`], but returns `None` if the index is not in memory.
-    pub(super) fn with_loaded_index<T>(&self, ask: impl Fn(&[u8], &[u8]) -> T) -> Option<T> {
+    pub(super) fn with_loaded_index<T>(&self, query: impl Fn(&[u8], &[u8]) -> T) -> Option<T> {
         match &*self.index.entries.read() {
-            Index::Growing(growing) => Some(ask(growing.offsets.bytes(), growing.times.bytes())),
-            Index::Sealed { offsets, times } => Some(ask(offsets.bytes(), times.bytes())),
+            Index::Growing(growing) => Some(query(growing.offsets.bytes(), growing.times.bytes())),
+            Index::Sealed { offsets, times } => Some(query(offsets.bytes(), times.bytes())),
             Index::NotLoaded => None,
         }
     }
 
-    /// Loads the index files of a sealed segment. If they cannot be right, the index is rebuilt.
+    /// Loads the index files of a sealed segment. If they are missing or fail the sanity checks, the index is rebuilt
+    /// in memory.
     pub(super) fn load_index(&self) -> Result<(), Fault> {
         let offsets = self.index_region(&name::offset_index(self.base))?;
         let times = self.index_region(&name::time_index(self.base))?;
@@ -502,7 +519,7 @@ impl Segment {
             (Some(offsets), Some(times))
                 if offset_index::is_sane(offsets.bytes(), self.visible())
                     && time_index::is_sane(times.bytes(), self.base)
-                    && self.times_reach_the_end(offsets.bytes(), times.bytes())? =>
+                    && self.time_index_covers_tail(offsets.bytes(), times.bytes())? =>
             {
                 *self.index.entries.write() = Index::Sealed { offsets, times };
                 Ok(())
@@ -511,6 +528,7 @@ impl Segment {
         }
     }
 
+    /// Maps or reads the whole index file `name`. Returns `None` if it does not exist.
     pub(super) fn index_region(&self, name: &str) -> Result<Option<Region>> {
         let file = match self.storage.open(&self.dir.join(name), Open::Read) {
             Ok(file) => file,
@@ -534,7 +552,7 @@ impl Segment {
 
     /// Rebuilds the index of a sealed segment in memory from its batches, skipping damage.
     pub(super) fn rebuild_index(&self) -> Result<(), Fault> {
-        let growing = self.made_anew()?;
+        let growing = self.build_index_from_log()?;
         *self.index.entries.write() = Index::Sealed {
             offsets: Region::heap(growing.offsets.bytes().to_vec()),
             times: Region::heap(growing.times.bytes().to_vec()),
@@ -550,24 +568,26 @@ impl Segment {
         if let (Some(offsets), Some(times)) = (offsets, times)
             && offset_index::is_sane(offsets.bytes(), self.visible())
             && time_index::is_sane(times.bytes(), self.base)
-            && self.times_reach_the_end(offsets.bytes(), times.bytes())?
+            && self.time_index_covers_tail(offsets.bytes(), times.bytes())?
         {
             return Ok(());
         }
         self.renew_index()
     }
 
-    /// Builds the indexes of a closed segment from its batches, and makes their files durable.
+    /// Rebuilds the indexes of a closed segment from its batches, and makes their files durable. If the segment is
+    /// damaged, the files are left alone.
     pub(crate) fn renew_index(&self) -> Result<()> {
-        let growing = self.made_anew()?;
-        // An incomplete index is not written, because the files cannot say that it is incomplete.
+        let growing = self.build_index_from_log()?;
+        // The index of a damaged segment is incomplete, and the file format has no way to mark that.
         if !self.index.damaged.load(Ordering::Acquire) {
             *self.index.entries.write() = Index::Growing(growing);
-            if self.sync_equal_index().unwrap_or(false) {
+            if self.sync_index_if_unchanged().unwrap_or(false) {
                 self.index.lacks_files.store(false, Ordering::Release);
                 self.forget_index();
             } else {
-                // A reader in another process may have maps of the old files.
+                // Unlink the old files instead of overwriting them, because a reader in another process may have mapped
+                // them.
                 self.remove_index_files();
                 self.close_index();
                 self.storage.sync_dir(&self.dir)?;
@@ -576,7 +596,9 @@ impl Segment {
         Ok(())
     }
 
-    pub(super) fn made_anew(&self) -> Result<GrowingIndex> {
+    /// Scans the visible batches and returns their indexes, with the last time entry. Marks the segment as damaged if
+    /// the scan has to skip damage.
+    pub(super) fn build_index_from_log(&self) -> Result<GrowingIndex> {
         let file = self.file(Open::Read)?;
         let mut growing = GrowingIndex::new(self.base, &self.config);
         // Checksums are verified, because a wrong length would hide batches from all later searches.
@@ -592,37 +614,41 @@ impl Segment {
         Ok(growing)
     }
 
-    /// Returns true if no batch after the last offset entry has a larger timestamp than the last time entry.
-    /// Otherwise the time index was cut, and a search would miss these batches.
-    pub(super) fn times_reach_the_end(&self, offsets: &[u8], times: &[u8]) -> Result<bool> {
-        let youngest = time_index::last(times, self.base).map_or(-1, |last| last.timestamp);
+    /// Returns true if no batch after the last offset entry has a larger timestamp than the last time entry. If one
+    /// has, the time index was truncated, and a search by time would miss that batch.
+    pub(super) fn time_index_covers_tail(&self, offsets: &[u8], times: &[u8]) -> Result<bool> {
+        let last_indexed_timestamp = time_index::last(times, self.base).map_or(-1, |last| last.timestamp);
         let from = offset_index::last(offsets, self.base).map_or(0, |last| u64::from(last.position));
         let mut scan = self.scan(self.file(Open::Read)?.as_ref(), from, self.visible());
         loop {
             match scan.next(false)? {
-                Step::Batch { header, .. } if header.max_timestamp <= youngest => {}
+                Step::Batch { header, .. } if header.max_timestamp <= last_indexed_timestamp => {}
                 Step::End => return Ok(true),
                 Step::Batch { .. } | Step::Bad { .. } => return Ok(false),
             }
         }
     }
 
-    /// Loads the index files of a segment that grows again after a restart. Entries below the offset `proven`
-    /// are kept if the log confirms the last one of each index; the rest is removed from the files. Returns
-    /// the position and the offset from which the caller must add batches with [`Segment::note`].
+    /// Loads the index files of the active segment after a restart. Entries below the offset `proven` are kept if the
+    /// last one of each index matches the log; the rest is removed from the files, unless `read_only` is set. `len` is
+    /// the length of the `.log`, and `is_clean_stop` says whether the last run closed it cleanly.
+    ///
+    /// Returns the position and the offset from which the caller must add batches with [`Segment::note`].
     pub(crate) fn resume_index(
         &self,
         proven: Offset,
         len: u64,
-        clean: bool,
+        is_clean_stop: bool,
         read_only: bool,
     ) -> Result<(u64, Offset)> {
-        let read = |name: String| match storage::read_small(self.storage.as_ref(), &self.dir.join(name)) {
+        let read_index = |name: String| match storage::read_small(self.storage.as_ref(), &self.dir.join(name))
+        {
             Err(error) if error.is_unreadable() => Ok(None),
             bytes => bytes,
         };
-        let offsets = read(name::offset_index(self.base))?;
-        let times = read(name::time_index(self.base))?;
+        let offsets = read_index(name::offset_index(self.base))?;
+        let times = read_index(name::time_index(self.base))?;
+        // Create the files that are missing or unreadable.
         if !read_only {
             for (name, found) in
                 [(name::offset_index(self.base), &offsets), (name::time_index(self.base), &times)]
@@ -634,13 +660,16 @@ impl Segment {
         }
         let offsets_len = offsets.as_ref().map_or(0, Vec::len);
         let times_len = times.as_ref().map_or(0, Vec::len);
-        let is_durable = clean && offsets.is_some() && times.is_some();
+        let is_durable = is_clean_stop && offsets.is_some() && times.is_some();
+        // A clean stop leaves a small segment with no offset entry and one time entry.
         let closing_entry = match times.as_deref() {
             Some(times) if is_durable && offsets_len == 0 => times.try_into().ok(),
             _ => None,
         };
         let resumed = match (offsets, times) {
-            (Some(offsets), Some(times)) => self.confirmed(&offsets, &times, proven, len, clean)?,
+            (Some(offsets), Some(times)) => {
+                self.verified_index_prefix(&offsets, &times, proven, len, is_clean_stop)?
+            }
             // If one file is missing, the other one alone is not enough.
             _ => None,
         };
@@ -650,13 +679,13 @@ impl Segment {
             PerFile { offsets: growing.offsets.bytes().len(), times: growing.times.bytes().len() };
         if is_durable {
             growing.synced.offsets = Some(growing.flushed.offsets);
-            growing.synced.times = if closing_entry.is_none() { Some(growing.flushed.times) } else { None };
+            growing.synced.times = closing_entry.is_none().then_some(growing.flushed.times);
             growing.closing_entry = closing_entry;
         }
-        // Without offset entries, no recovery uses the time index.
+        // Such a single time entry may stay in the file: without offset entries, recovery ignores the time index.
         let has_only_one_time = offsets_len == 0 && times_len == time_index::ENTRY_BYTES;
         if !read_only && !has_only_one_time {
-            // This order preserves the first invariant of this module.
+            // Truncate the offset index first, so that it never covers more than the time index.
             self.cut_index(&name::offset_index(self.base), offsets_len, growing.flushed.offsets)?;
             self.cut_index(&name::time_index(self.base), times_len, growing.flushed.times)?;
         }
@@ -664,6 +693,7 @@ impl Segment {
         Ok(resume)
     }
 
+    /// Durably truncates the index file `name` from `len` to `to` bytes, if it is longer.
     pub(super) fn cut_index(&self, name: &str, len: usize, to: usize) -> Result<()> {
         if len <= to {
             return Ok(());
@@ -671,15 +701,16 @@ impl Segment {
         storage::cut(self.storage.as_ref(), &self.dir.join(name), to as u64)
     }
 
-    /// Returns the part of the indexes that the log confirms, and the position and offset where it ends.
-    /// Returns `None` if it confirms nothing.
-    pub(super) fn confirmed(
+    /// Returns the entries of the index files below the offset `proven` as a growing index, and the position and offset
+    /// after the last indexed batch. Only the last entry of each index is compared with the `.log`, which has `len`
+    /// bytes. Returns `None` if there is no offset entry or a comparison fails.
+    pub(super) fn verified_index_prefix(
         &self,
         offsets: &[u8],
         times: &[u8],
         proven: Offset,
         len: u64,
-        clean: bool,
+        is_clean_stop: bool,
     ) -> Result<Option<(GrowingIndex, (u64, Offset))>> {
         let index_bytes_max = self.config.segment_index_bytes;
         // An index that a broker has preallocated ends in zeros after a crash, so the entries end where they
@@ -696,25 +727,29 @@ impl Segment {
                 Step::Batch { header, .. } if header.last_offset() == last.offset => header,
                 Step::Batch { .. } | Step::Bad { .. } | Step::End => return Ok(None),
             };
-        // The last time entry of a closed log may come after the last offset entry.
-        times.truncate_to(if clean { proven } else { last.offset + 1 });
+        // After a clean stop, the last time entry may come after the last offset entry. After a crash such entries are
+        // dropped.
+        times.truncate_to(if is_clean_stop { proven } else { last.offset + 1 });
         let mut growing = GrowingIndex::new(self.base, &self.config);
-        growing.first_timestamp = self.header_if(0, len)?.map(|first| first.max_timestamp);
-        if let Some(youngest) = times.last() {
-            growing.max_timestamp = youngest.timestamp;
-            growing.max_timestamp_offset = youngest.offset;
-            let from = offset_index::lookup(offsets.bytes(), self.base, youngest.offset);
+        growing.first_timestamp = self.valid_header_at(0, len)?.map(|first| first.max_timestamp);
+        // Walk to the batch that the last time entry names, and check its offset and timestamp.
+        if let Some(last_time) = times.last() {
+            growing.max_timestamp = last_time.timestamp;
+            growing.max_timestamp_offset = last_time.offset;
+            let from = offset_index::lookup(offsets.bytes(), self.base, last_time.offset);
             let mut position = from.map_or(0, |entry| u64::from(entry.position));
-            let mut at = self.header_if(position, len)?;
-            while let Some(header) = at.filter(|header| header.last_offset() < youngest.offset) {
+            let mut candidate = self.valid_header_at(position, len)?;
+            while let Some(header) = candidate.filter(|header| header.last_offset() < last_time.offset) {
                 position += header.size() as u64;
-                at = self.header_if(position, len)?;
+                candidate = self.valid_header_at(position, len)?;
             }
-            if at.is_none_or(|h| (h.last_offset(), h.max_timestamp) != (youngest.offset, youngest.timestamp))
+            if candidate
+                .is_none_or(|h| (h.last_offset(), h.max_timestamp) != (last_time.offset, last_time.timestamp))
             {
                 return Ok(None);
             }
         }
+        // The time index must cover the batch of the last offset entry.
         if header.max_timestamp > growing.max_timestamp {
             return Ok(None);
         }
@@ -725,7 +760,7 @@ impl Segment {
     }
 
     /// Returns the header at `position`, or `None` if there is no valid one.
-    pub(super) fn header_if(&self, position: u64, len: u64) -> Result<Option<BatchHeader>> {
+    pub(super) fn valid_header_at(&self, position: u64, len: u64) -> Result<Option<BatchHeader>> {
         if position >= len {
             return Ok(None);
         }
@@ -736,12 +771,12 @@ impl Segment {
         }
     }
 
-    /// Notes that the index was built without some of the batches.
+    /// Records that the index was built without some of the batches, because they are damaged.
     pub(crate) fn set_damaged(&self) {
         self.index.damaged.store(true, Ordering::Release);
     }
 
-    /// Counts a batch that recovery has found.
+    /// Adds a batch that recovery has found to the growing index.
     pub(crate) fn note(&self, position: u64, header: &BatchHeader) {
         self.ends_before(header.next_offset());
         if let Index::Growing(growing) = &mut *self.index.entries.write() {

@@ -2,8 +2,8 @@
 //!
 //! Invariants:
 //! - Offsets of a segment are at or above its base, and at most 2^31 - 1 above it; positions are below 2^31.
-//! - Readers see only bytes below [`Segment::visible`]. It never decreases, the bytes below it never change,
-//!   and the file is not cut below it.
+//! - Readers see only bytes below [`Segment::visible`]. That end never decreases, the bytes below it never change, and
+//!   the file is not truncated below it.
 //! - An index is only a hint: its entries are compared with the batches that they point to, and a wrong index
 //!   is rebuilt from the log.
 //! - The index files of a sealed segment are exact: there are no zeros at their end, and the last time entry
@@ -59,11 +59,11 @@ pub(crate) struct SegmentConfig {
     pub(crate) followed: bool,
     pub(crate) index_interval_bytes: u64,
     pub(crate) segment_index_bytes: u64,
-    /// Only this process cuts the files, so they may be mapped.
+    /// No other process truncates the files, so they may be mapped.
     pub(crate) maps: bool,
 }
 
-/// What has written a segment.
+/// The writer of a segment, which determines whether its offsets can have gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     /// The appends of this crate, so its offsets have no gaps.
@@ -85,7 +85,7 @@ impl SegmentConfig {
     }
 }
 
-/// Why a read failed: an error of the disk, or invalid bytes.
+/// Why a read failed: an I/O error, or invalid bytes at a position.
 #[derive(Debug)]
 pub(crate) enum Fault {
     Disk(Error),
@@ -98,16 +98,14 @@ impl From<Error> for Fault {
     }
 }
 
-/// The result of looking up an offset in an index.
+/// The result of looking up an offset in the offset index.
 #[derive(Debug)]
-enum Hint {
+enum IndexHint {
+    /// The index has no entry at or before the offset.
     Nothing,
-    /// A batch that begins at or before the offset. The log confirms it.
-    Batch {
-        position: u64,
-        header: BatchHeader,
-    },
-    /// An entry that the log does not confirm.
+    /// A batch that begins at or before the offset. Its header in the `.log` matches the entry.
+    Batch { position: u64, header: BatchHeader },
+    /// The entry does not match the `.log`.
     Wrong,
 }
 
@@ -123,12 +121,12 @@ pub(crate) struct FoundBatch {
 pub(crate) const END_IS_MISSING: Invalid =
     Invalid::Field { name: "length", why: "records at the end of the file, or the next file, are missing" };
 
-/// A search begins where the last one has ended if it is for one of this many offsets from there. About as many small
-/// batches lie between two entries of the index.
+/// A search starts at the batch that the previous search found if its target is fewer than this many offsets after that
+/// batch's base offset. About as many small batches lie between two index entries.
 const NEAR_OFFSETS: Offset = 64;
 
-/// The value of [`Age::youngest`] until it is needed. No record has this timestamp.
-const NOT_ASKED: i64 = i64::MIN;
+/// The value of [`Age::youngest`] and [`Age::began_ms`] until they are known. No record has this timestamp.
+const UNKNOWN_TIME: i64 = i64::MIN;
 
 #[derive(Debug)]
 pub(crate) struct Segment {
@@ -136,8 +134,8 @@ pub(crate) struct Segment {
     dir: Arc<Path>,
     storage: Arc<dyn Storage>,
     config: SegmentConfig,
-    /// The name of the `.log` if it has a temporary one, during an exchange of segments.
-    stand_in: Option<Box<Path>>,
+    /// The temporary path of the `.log` during a swap of segments.
+    temporary_path: Option<Box<Path>>,
     log: OnceLock<Arc<dyn File>>,
     map: LogMap,
     requests: OnceLock<Box<Requests>>,
@@ -148,7 +146,7 @@ pub(crate) struct Segment {
     age: Age,
     sealed: AtomicBool,
     ahead: Preallocation,
-    /// Whether the name of the file is durable.
+    /// Whether the directory entry of the `.log` is durable.
     entry_synced: AtomicBool,
     /// Whether the last [`Segment::check_name`] has failed. Appends call it once a second.
     has_lost_name: AtomicBool,
@@ -160,14 +158,15 @@ pub(crate) struct Segment {
 #[derive(Debug)]
 struct IndexState {
     entries: RwLock<Index>,
-    /// The files of the growing index lack no entry before this position. With it, most syncs need not lock `entries`.
+    /// A position before which the files of the growing index lack no entry. Most syncs check only this, and need not
+    /// lock `entries`.
     flushed_to: AtomicU64,
     /// Whether the index files were removed, because they could not be written.
     lacks_files: AtomicBool,
     /// Set if the index was built from a damaged log. It lacks the timestamps of the damaged part.
     damaged: AtomicBool,
-    /// The batch at which the last search in the active segment has ended: its first offset relative to the base, and
-    /// its position, with 32 bits each.
+    /// The batch that the last search in the active segment found: its base offset relative to the segment's in the
+    /// high 32 bits, and its position in the low 32 bits.
     last_found: AtomicU64,
 }
 
@@ -175,24 +174,24 @@ struct IndexState {
 #[derive(Debug)]
 struct AbortedState {
     entries: RwLock<Aborted>,
-    /// Whether some are not in the index file yet.
+    /// Whether some entries are not yet durable in the `.txnindex` file.
     is_due: AtomicBool,
     /// The entries for the markers from this offset on are known to agree with the log.
     compared_from: AtomicI64,
     findings: RwLock<Option<Arc<Findings>>>,
 }
 
-/// What shows a loss in a closed segment whose offsets may have gaps.
+/// The state that detects lost records in a closed segment whose offsets may have gaps.
 #[derive(Debug)]
 struct Compacted {
     digest: OnceLock<Option<Box<Digest>>>,
-    /// The length with which a compaction has written the file, if it has another one now.
+    /// The length that a compaction gave the `.log`, if the file has a different length now.
     len: Option<u32>,
     /// See [`Segment::lost_from`]. -1 if nothing is lost.
     lost_from: AtomicI64,
 }
 
-/// How far the `.log` reaches.
+/// The end positions of the `.log`: written, visible to readers, and durable.
 #[derive(Debug, Default)]
 struct Ends {
     /// The number of bytes written to the file. Only the holder of the append lock changes it.
@@ -210,11 +209,11 @@ struct Ends {
 
 #[derive(Debug)]
 struct Age {
-    /// When the first batch was written, by the wall clock, or [`NOT_ASKED`].
+    /// When the first batch was written, by the wall clock, or [`UNKNOWN_TIME`].
     began_ms: AtomicI64,
-    /// The largest timestamp, once it was needed and can no longer change.
+    /// The largest timestamp, cached on first use once the segment is sealed, or [`UNKNOWN_TIME`].
     youngest: AtomicI64,
-    /// Set if the segment is closed and its last record was found where it should be.
+    /// Set once a read has confirmed that no records are missing at the end of the closed segment.
     complete: AtomicBool,
 }
 
@@ -225,8 +224,8 @@ impl Drop for Segment {
 }
 
 impl Segment {
-    /// Creates the files of a new segment. The indexes are created too, so that all names become durable
-    /// together, and a broker finds them after a clean stop. The names are not synced yet: see
+    /// Creates the files of a new segment. The index files are created too, so that all directory entries become
+    /// durable together, and a broker finds them after a clean stop. The directory is not synced yet: see
     /// [`Segment::sync`].
     pub(crate) fn create(
         storage: &Arc<dyn Storage>,
@@ -264,7 +263,7 @@ impl Segment {
             dir: Arc::clone(dir),
             storage: Arc::clone(storage),
             config,
-            stand_in: None,
+            temporary_path: None,
             log: OnceLock::new(),
             map: LogMap::default(),
             requests: OnceLock::new(),
@@ -283,7 +282,7 @@ impl Segment {
             },
             compacted: Compacted { digest: OnceLock::new(), len: None, lost_from: AtomicI64::new(-1) },
             ends: Ends { next_offset: AtomicI64::new(-1), ..Ends::default() },
-            age: Age { began_ms: NOT_ASKED.into(), youngest: NOT_ASKED.into(), complete: false.into() },
+            age: Age { began_ms: UNKNOWN_TIME.into(), youngest: UNKNOWN_TIME.into(), complete: false.into() },
             sealed: AtomicBool::new(false),
             ahead: Preallocation::default(),
             entry_synced: AtomicBool::new(true),
@@ -297,40 +296,43 @@ impl Segment {
     }
 
     pub(crate) fn path(&self) -> PathBuf {
-        match &self.stand_in {
+        match &self.temporary_path {
             Some(path) => path.to_path_buf(),
             None => self.dir.join(name::log(self.base)),
         }
     }
 
-    /// Returns the path of another file of the segment. During an exchange it can have a temporary name, and
-    /// the regular one can belong to the segment that this one replaces.
+    /// Returns the current path of the segment's file `name`, such as its digest. During a swap the file can have a
+    /// temporary suffix, while the regular name still belongs to the segment that is being replaced.
     fn current_path(&self, name: String) -> PathBuf {
-        // In the order in which the file is renamed.
-        let suffixes = self.stand_in.iter().flat_map(|_| [".cleaned", ".swap"]);
+        // Try the suffixes in the order in which the swap renames the file.
+        let suffixes = self.temporary_path.iter().flat_map(|_| [".cleaned", ".swap"]);
         let mut paths = suffixes.map(|suffix| self.dir.join(format!("{name}{suffix}")));
         paths.find(|path| self.storage.open(path, Open::Read).is_ok()).unwrap_or_else(|| self.dir.join(&name))
     }
 
-    /// Reads the `.log` from another name, which it has during an exchange of segments.
+    /// Makes the segment read its `.log` from this temporary path, which the file has during a swap of segments.
     pub(crate) fn standing_in(mut self, log: Option<PathBuf>) -> Self {
-        self.stand_in = log.map(PathBuf::into_boxed_path);
+        self.temporary_path = log.map(PathBuf::into_boxed_path);
         self
     }
 
-    /// Says that a compaction has written the file with this other length. Only the batches of that file count.
+    /// Records the length that a compaction gave the `.log`, if the file has a different length now. The digest for
+    /// that length decides which batches are valid.
     pub(crate) fn compacted_to(mut self, len: Option<u64>) -> Self {
         self.compacted.len = len.and_then(|len| u32::try_from(len).ok());
         self
     }
 
-    /// In a segment whose offsets may have gaps: returns an offset from which records before the next segment are lost.
+    /// For a segment whose offsets may have gaps: returns the offset from which records are known to be lost, up to the
+    /// next segment.
     pub(crate) fn lost_from(&self) -> Option<Offset> {
         Some(self.compacted.lost_from.load(Ordering::Acquire)).filter(|from| *from >= 0)
     }
 
-    /// Returns the base for [`Digested::write_without_gaps`] if this segment is in the compacted part of a log: its
-    /// own if it has no gaps, or that of a lost segment after it.
+    /// For a segment in the compacted part of a log: returns the base offset that needs a "no gaps" marker file
+    /// ([`Digested::write_without_gaps`]). That is the segment's own base if it has no gaps, or else the base of a lost
+    /// segment that followed it.
     pub(crate) fn base_to_note(&self) -> Option<Offset> {
         if self.is_contiguous() { Some(self.base) } else { self.lost_from().filter(|from| *from > self.base) }
     }
@@ -367,7 +369,7 @@ impl Segment {
         self.sealed.load(Ordering::Acquire)
     }
 
-    /// Returns true if the file has become longer than this segment knows.
+    /// Returns true if the file on disk is longer than [`Segment::written`].
     pub(crate) fn is_outgrown(&self) -> Result<bool> {
         Ok(self.file(Open::Read)?.len()? > self.written())
     }
@@ -376,7 +378,7 @@ impl Segment {
         self.config.maps
     }
 
-    /// Returns true if written data or the name of the file is not synced yet.
+    /// Returns true if written data, the file's directory entry or a truncation is not synced yet.
     pub(crate) fn is_dirty(&self) -> bool {
         self.ends.synced.load(Ordering::Acquire) < self.written()
             || !self.entry_synced.load(Ordering::Acquire)
@@ -396,6 +398,7 @@ impl Segment {
         self.ends.synced.load(Ordering::Acquire).max(self.ends.journaled.load(Ordering::Acquire))
     }
 
+    /// Records that the bytes below `end` are durable in the journal.
     pub(crate) fn set_journaled(&self, end: u64) {
         self.ends.journaled.fetch_max(end, Ordering::AcqRel);
     }
@@ -408,11 +411,12 @@ impl Segment {
         self.show(end);
     }
 
+    /// Records the offset after the segment's last batch.
     pub(crate) fn ends_before(&self, next_offset: Offset) {
         self.ends.next_offset.store(next_offset, Ordering::Release);
     }
 
-    /// Lets readers see the bytes below `end`.
+    /// Publishes the bytes below `end` to readers. The visible end never decreases.
     pub(crate) fn show(&self, end: u64) {
         self.ends.visible.fetch_max(end, Ordering::AcqRel);
     }
@@ -424,9 +428,11 @@ impl Segment {
         }
         let file = match self.storage.open(&self.path(), how) {
             Ok(file) => file,
-            // A deletion opens the file before it removes the name.
+            // A concurrent deletion opens the file for this segment before it unlinks it, so the handle may exist by
+            // now.
             Err(error) => return self.log.get().ok_or(error),
         };
+        // A sealed segment never changes its length, so the writer's process must have swapped the file.
         if self.config.followed && self.is_sealed() && file.len()? != self.written() {
             let why = "it was replaced by another file".to_owned();
             return Err(ErrorKind::BadFile { file: self.path(), why }.into());
@@ -434,8 +440,8 @@ impl Segment {
         Ok(self.log.get_or_init(|| file))
     }
 
-    /// Opens the `.log`, and loads the indexes and the digest. A thread that holds this segment can then read
-    /// it even after its files were removed or replaced. The disk space is freed when the last one drops it.
+    /// Opens the `.log`, and loads the indexes and the digest. A thread that holds this segment can then read it even
+    /// after its files were removed or replaced. The disk space is freed when the last reference is dropped.
     pub(crate) fn hold_files(&self) -> Result<()> {
         self.file(Open::Read)?;
         self.digest()?;
@@ -459,15 +465,15 @@ impl Segment {
 
     /// Returns when the first batch was written, if this is known.
     pub(crate) fn began_ms(&self) -> Option<i64> {
-        Some(self.age.began_ms.load(Ordering::Relaxed)).filter(|ms| *ms != NOT_ASKED)
+        Some(self.age.began_ms.load(Ordering::Relaxed)).filter(|ms| *ms != UNKNOWN_TIME)
     }
 
     pub(crate) fn set_began(&self, ms: i64) {
         self.age.began_ms.store(ms, Ordering::Relaxed);
     }
 
-    /// Counts written batches: adds them to the indexes, then raises the written length. Returns how full the
-    /// indexes are.
+    /// Registers batches that were written at `position`: adds them to the indexes, then advances the written length.
+    /// Returns how full the indexes are. Readers see the batches only after [`Segment::show`].
     pub(crate) fn publish<'h>(
         &self,
         position: u64,
@@ -486,7 +492,7 @@ impl Segment {
         index.fill()
     }
 
-    /// Makes the name of the file durable.
+    /// Makes the directory entry of the `.log` durable.
     pub(crate) fn sync_name(&self) -> Result<()> {
         if !self.entry_synced.load(Ordering::Acquire) {
             self.storage.sync_dir(&self.dir)?;
@@ -509,27 +515,30 @@ impl Segment {
         self.file(Open::Read)?.modified_ms()
     }
 
-    /// Cuts off bytes that are no records. The time of the file stays, because it stands for that of the last record.
+    /// Calls `cut` to truncate trailing bytes that are not records, and then restores the file's modification time,
+    /// which stands for the time of the last append.
     pub(crate) fn cut_keeping_time(&self, cut: impl FnOnce(&dyn File) -> Result<()>) -> Result<()> {
         let modified_ms = self.file(Open::Write)?.modified_ms()?;
         cut(self.file(Open::Write)?.as_ref())?;
-        // On Windows, writes through a handle no longer change the time once it was set through that handle. If this
-        // fails, records are only kept longer.
+        // Use a temporary handle: on Windows, once the time was set through a handle, writes through it no longer
+        // update the time. If this fails, retention only keeps the records longer.
         let _ =
             self.storage.open(&self.path(), Open::Write).and_then(|file| file.set_modified_ms(modified_ms));
         Ok(())
     }
 
-    /// Makes everything durable that was written before the call: first the name, then the content.
+    /// Makes everything durable that was written before the call: first the directory entry, then the content.
     pub(crate) fn sync(&self) -> Result<()> {
         self.sync_to(self.written())
     }
 
-    /// Like [`Segment::sync`], but later bytes do not count as synced, because they may still change.
+    /// Like [`Segment::sync`], but only the first `written` bytes are recorded as synced, because later ones may still
+    /// change.
     pub(crate) fn sync_to(&self, written: u64) -> Result<()> {
         self.sync_name()?;
         match self.flush_aborted(true) {
-            // Commits and deletions go on, also on a full disk. The next sync tries again.
+            // A transient failure to write the `.txnindex` must not block commits and deletions, for example on a full
+            // disk. The next sync tries again.
             Err(error) if error.is_transient() && !self.is_sealed() => {}
             flushed => flushed?,
         }
@@ -554,12 +563,14 @@ impl Segment {
         let visible = self.visible();
         let map = self.map(visible)?;
         let map = map.as_ref();
+        // Choose where to start: near the previous search, at an index entry for the very batch, or at the last index
+        // entry before the offset. If that entry is wrong in a sealed segment, rebuild the index.
         let hint = match self.near_last_found(map, offset, visible) {
             Some(hint) => hint,
-            None => match self.indexed(map, offset, visible)? {
-                Some(landing) => return Ok(Some(landing)),
+            None => match self.find_indexed_batch(map, offset, visible)? {
+                Some(found) => return Ok(Some(found)),
                 None => match self.hint(map, offset, visible)? {
-                    Hint::Wrong if self.is_sealed() => {
+                    IndexHint::Wrong if self.is_sealed() => {
                         self.rebuild_index()?;
                         self.hint(map, offset, visible)?
                     }
@@ -569,13 +580,15 @@ impl Segment {
         };
         let (mut position, mut expected_base) = match hint {
             // The header of a wrapper (old message formats) does not contain its first offset.
-            Hint::Batch { position, header } if header.is_legacy() => (position, None),
-            Hint::Batch { position, header } => (position, Some(header.base_offset)),
-            Hint::Nothing | Hint::Wrong => (0, Some(self.base)),
+            IndexHint::Batch { position, header } if header.is_legacy() => (position, None),
+            IndexHint::Batch { position, header } => (position, Some(header.base_offset)),
+            IndexHint::Nothing | IndexHint::Wrong => (0, Some(self.base)),
         };
+        // Walk the batch headers from there.
         while position < visible {
             let header = self.header_at(map, position, visible)?;
             if header.last_offset() >= offset {
+                // Remember the batch as the starting point of the next search.
                 if expected_base == Some(header.base_offset) && !self.is_sealed() {
                     let relative = header.base_offset.abs_diff(self.base);
                     self.index.last_found.store(relative << 32 | position, Ordering::Relaxed);
@@ -600,8 +613,8 @@ impl Segment {
             return Ok(written);
         }
         let mut position = match self.hint(None, offset, written)? {
-            Hint::Batch { position, .. } => position.max(visible),
-            Hint::Nothing | Hint::Wrong => visible,
+            IndexHint::Batch { position, .. } => position.max(visible),
+            IndexHint::Nothing | IndexHint::Wrong => visible,
         };
         while position < written {
             let header = self.header_at(None, position, written)?;
@@ -613,9 +626,9 @@ impl Segment {
         Ok(position)
     }
 
-    /// Returns the batch of the last search if `offset` is in it or shortly after it, and if the log confirms it. So a
-    /// reader at the end of a log does not pass all batches since the last entry of the index again and again.
-    fn near_last_found(&self, map: Option<&Arc<Map>>, offset: Offset, visible: u64) -> Option<Hint> {
+    /// Returns the batch that the previous search found, if `offset` is in it or shortly after it and its header still
+    /// matches. So a reader at the end of a log does not walk all batches since the last index entry for each read.
+    fn near_last_found(&self, map: Option<&Arc<Map>>, offset: Offset, visible: u64) -> Option<IndexHint> {
         let found = self.index.last_found.load(Ordering::Relaxed);
         let first = self.base.checked_add_unsigned(found >> 32)?;
         let position = found & u64::from(u32::MAX);
@@ -625,11 +638,11 @@ impl Segment {
             return None;
         }
         let header = self.header_at(map, position, visible).ok()?;
-        if header.base_offset == first { Some(Hint::Batch { position, header }) } else { None }
+        (header.base_offset == first).then_some(IndexHint::Batch { position, header })
     }
 
-    /// Returns the batch that contains `offset` if it has an index entry, which is the case for large batches.
-    fn indexed(
+    /// Returns the batch that contains `offset` if that batch has its own index entry, as large batches do.
+    fn find_indexed_batch(
         &self,
         map: Option<&Arc<Map>>,
         offset: Offset,
@@ -653,7 +666,7 @@ impl Segment {
 
     /// Returns the batch at `position`, where a previous read ended, if it starts with `offset`.
     pub(crate) fn find_at(&self, position: u64, offset: Offset) -> Result<Option<FoundBatch>> {
-        Ok(self.batch_at(position)?.filter(|landing| landing.header.base_offset == offset))
+        Ok(self.batch_at(position)?.filter(|found| found.header.base_offset == offset))
     }
 
     /// Returns the batch at `position`, where a batch must begin. Returns `None` if its header is damaged, or if it
@@ -678,12 +691,12 @@ impl Segment {
     pub(crate) fn find_behind_damage(&self, offset: Offset) -> Result<Option<FoundBatch>, Fault> {
         let visible = self.visible();
         let map = self.map(visible)?;
-        let (start, base, follows) = match self.hint(map.as_ref(), offset, visible)? {
-            Hint::Batch { position, header } => (position, header.base_offset, !header.is_legacy()),
-            Hint::Nothing | Hint::Wrong => (0, self.base, true),
+        let (start, base, is_next_offset_exact) = match self.hint(map.as_ref(), offset, visible)? {
+            IndexHint::Batch { position, header } => (position, header.base_offset, !header.is_legacy()),
+            IndexHint::Nothing | IndexHint::Wrong => (0, self.base, true),
         };
         let file = self.file(Open::Read)?;
-        let mut batches = self.batches(file.as_ref(), start..visible, base, follows)?;
+        let mut batches = self.batches(file.as_ref(), start..visible, base, is_next_offset_exact)?;
         loop {
             let expected_base = batches.expected();
             match batches.next()? {
@@ -697,28 +710,29 @@ impl Segment {
         }
     }
 
-    /// Looks the offset up in the index, and compares the entry with the log.
-    fn hint(&self, map: Option<&Arc<Map>>, offset: Offset, visible: u64) -> Result<Hint, Fault> {
+    /// Looks up the last index entry at or before `offset`, and checks it against the batch header in the `.log`.
+    fn hint(&self, map: Option<&Arc<Map>>, offset: Offset, visible: u64) -> Result<IndexHint, Fault> {
         let Some(entry) = self.with_index(|offsets, _| offset_index::lookup(offsets, self.base, offset))?
         else {
-            return Ok(Hint::Nothing);
+            return Ok(IndexHint::Nothing);
         };
         let position = u64::from(entry.position);
         if position >= visible {
-            return Ok(Hint::Wrong);
+            return Ok(IndexHint::Wrong);
         }
         Ok(match self.header_at(map, position, visible) {
-            Ok(header) if header.last_offset() == entry.offset => Hint::Batch { position, header },
+            Ok(header) if header.last_offset() == entry.offset => IndexHint::Batch { position, header },
             Err(Fault::Disk(error)) => return Err(error.into()),
-            Ok(_) | Err(Fault::Bytes { .. }) => Hint::Wrong,
+            Ok(_) | Err(Fault::Bytes { .. }) => IndexHint::Wrong,
         })
     }
 
-    /// Returns the header at `position`, which is below `end`, from the map if there is one.
+    /// Reads and validates the batch header at `position`, from `map` if there is one. The batch must end at or before
+    /// `end`, and match the digest if there is one. The checksum of a batch of format 2 is not verified.
     fn header_at(&self, map: Option<&Arc<Map>>, position: u64, end: u64) -> Result<BatchHeader, Fault> {
-        let have = end - position;
+        let available = end - position;
         let fault = |why| Fault::Bytes { position, why };
-        let header_bytes = have.min(BATCH_HEADER_BYTES as u64);
+        let header_bytes = available.min(BATCH_HEADER_BYTES as u64);
         let header = match map.and_then(|map| map.slice(position..position + header_bytes)) {
             Some(bytes) => BatchHeader::parse(bytes).map_err(fault)?,
             None => {
@@ -728,8 +742,8 @@ impl Segment {
                 BatchHeader::parse(bytes.get(..read).unwrap_or_default()).map_err(fault)?
             }
         };
-        if header.size() as u64 > have {
-            let have = usize::try_from(have).unwrap_or(usize::MAX);
+        if header.size() as u64 > available {
+            let have = usize::try_from(available).unwrap_or(usize::MAX);
             return Err(fault(Invalid::Short { have, need: header.size() }));
         }
         if header.is_legacy() {
@@ -750,8 +764,8 @@ impl Segment {
         checked.map_err(|why| Fault::Bytes { position, why })
     }
 
-    /// Returns the header with its base offset, which the header of a wrapper (old message formats) does not
-    /// contain. If the batch cannot be unpacked, the header is returned as it is, and reading the batch will
+    /// Returns the header with its true base offset, which the header of a compressed wrapper (old message formats)
+    /// does not contain. If the batch cannot be unpacked, the header is returned unchanged, and reading the batch will
     /// report the reason.
     fn with_base(&self, position: u64, header: BatchHeader) -> Result<BatchHeader> {
         if !header.is_legacy() {
@@ -761,25 +775,25 @@ impl Segment {
         Ok(unpack(&header, batch.bytes()).map_or(header, |(header, _)| header))
     }
 
-    /// Scans the batches of `file`, the `.log`, that are whole and in their place. `next_offset` is the
-    /// offset of the first one; if `follows` is false, it is only a lower bound.
+    /// Scans the range `bytes` of `file`, the `.log`, for batches with a valid checksum and a plausible base offset.
+    /// `next_offset` is the offset of the first batch, or only a lower bound if `is_next_offset_exact` is false.
     pub(crate) fn batches<'s>(
         &'s self,
         file: &'s dyn File,
         bytes: std::ops::Range<u64>,
         next_offset: Offset,
-        follows: bool,
+        is_next_offset_exact: bool,
     ) -> Result<Batches<'s>> {
         let end = Some(self.ends.next_offset.load(Ordering::Acquire)).filter(|end| *end >= 0);
         let range = OffsetRange { base: self.base, contiguous: self.is_contiguous(), next_base: None, end };
         let digest = self.digest()?;
-        let knows = digest
-            .map(|digest| -> BatchCheck<'s> { Box::new(|position, batch| digest.knows(position, batch)) });
+        let digest_check = digest
+            .map(|digest| -> BatchCheck<'s> { Box::new(|position, batch| digest.contains(position, batch)) });
         let scan = self.scan(file, bytes.start, bytes.end);
-        Ok(Batches::new(scan, range, knows, next_offset, follows))
+        Ok(Batches::new(scan, range, digest_check, next_offset, is_next_offset_exact))
     }
 
-    /// Scans the batches of `file`, the `.log`, without comparing their offsets.
+    /// Scans the batches of `file`, the `.log`, without checking the order of their offsets.
     pub(crate) fn scan<'f>(&self, file: &'f dyn File, position: u64, end: u64) -> Scan<'f> {
         let scan = Scan::new(file, position, end);
         if self.config.origin == Origin::Broker { scan.of_broker(self.base) } else { scan }
@@ -791,7 +805,7 @@ impl Segment {
         let mut batches = self.batches(file.as_ref(), position..self.visible(), self.base, false)?;
         loop {
             match batches.next()? {
-                // This batch is whole, but the caller has found it to be damaged.
+                // The scan accepts this batch, but the caller has found it to be damaged, so skip it.
                 Found::Batch { position: at, .. } if at == position => {}
                 Found::Batch { position, header } => {
                     return Ok(Some((position, self.with_base(position, header)?.base_offset)));
@@ -803,7 +817,7 @@ impl Segment {
     }
 }
 
-/// A failed write. `cut_back` is true if the file has its old length again.
+/// A failed write. `cut_back` is true if the write was rolled back, so that the file has its old length.
 #[derive(Debug)]
 pub(crate) struct WriteFailed {
     pub(crate) error: Error,

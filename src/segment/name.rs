@@ -20,7 +20,7 @@ pub(crate) enum SegmentFile {
 }
 
 impl SegmentFile {
-    /// Returns `None` for names that logs ignore, as Kafka's `LogLoader` does.
+    /// Classifies a file name. Returns `None` for names that logs ignore, as Kafka's `LogLoader` does.
     pub(crate) fn parse(name: &str) -> Option<SegmentFile> {
         if name.starts_with(DIGEST_PREFIX)
             && let Some((base, _, suffix)) = split_suffix(name)
@@ -53,7 +53,7 @@ impl SegmentFile {
 
 const DIGEST_PREFIX: &str = "seg-";
 
-/// Offsets in names have twenty digits, so a file such as `2024.log` belongs to somebody else.
+/// Offsets in names have twenty digits, so a file such as `2024.log` is not a segment.
 fn is_offset(digits: &str) -> bool {
     digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit())
 }
@@ -117,13 +117,13 @@ pub(crate) fn txn_index(base: Offset) -> String {
     format!("{base:020}.txnindex")
 }
 
-/// Returns the name for the state of the producers below an offset.
+/// Returns the name of the snapshot of the producers' state at `offset`.
 pub(crate) fn snapshot(offset: Offset) -> String {
     format!("{offset:020}.snapshot")
 }
 
-/// Returns the name for bytes that recovery sets aside. A broker ignores this name, but it would refuse a
-/// sub-directory.
+/// Returns the name of the file in which recovery saves bytes that it truncates. It is a plain file, because a broker
+/// ignores an unknown file but refuses a sub-directory.
 pub(crate) fn quarantine(base: Offset, position: u64) -> String {
     format!("{QUARANTINE_PREFIX}{base:020}-{position}")
 }

@@ -41,7 +41,8 @@ impl OffsetIndex {
         self.entries_max = usize::try_from(index_bytes_max).unwrap_or(usize::MAX) / ENTRY_BYTES;
     }
 
-    /// Adds an entry. Returns `false` if the index is full or the offset is not larger than the last one.
+    /// Adds an entry. Returns `false` if the index is full, or if the offset is out of range or not larger than the
+    /// last one.
     pub(crate) fn append(&mut self, offset: Offset, position: u32) -> bool {
         let Ok(relative) = u32::try_from(offset - self.base) else { return false };
         if self.slots_free() == 0
@@ -80,15 +81,16 @@ pub(crate) fn is_sane(bytes: &[u8], log_bytes: u64) -> bool {
     sane_prefix(bytes, log_bytes).len() == bytes.len()
 }
 
-/// Returns the entries before the first one that cannot be right.
+/// Returns the longest prefix whose offsets and positions increase strictly and lie inside a `.log` of `log_bytes`
+/// bytes.
 pub(crate) fn sane_prefix(bytes: &[u8], log_bytes: u64) -> &[u8] {
     // The first batch of a segment has no entry, so a valid position is never 0.
-    let mut before = OffsetPosition { offset: -1, position: 0 };
+    let mut previous = OffsetPosition { offset: -1, position: 0 };
     let good = entries(bytes).iter().take_while(|entry| {
-        let now = decode(entry, 0);
-        let rising = now.offset > before.offset && now.position > before.position;
-        before = now;
-        rising && now.offset <= Offset::from(i32::MAX) && u64::from(now.position) < log_bytes
+        let current = decode(entry, 0);
+        let rising = current.offset > previous.offset && current.position > previous.position;
+        previous = current;
+        rising && current.offset <= Offset::from(i32::MAX) && u64::from(current.position) < log_bytes
     });
     bytes.get(..good.count() * ENTRY_BYTES).unwrap_or_default()
 }
@@ -106,8 +108,8 @@ pub(crate) fn lookup_end(bytes: &[u8], base: Offset, target: Offset) -> Option<O
     entries.get(count_below(entries, target.saturating_sub(base))).map(|entry| decode(entry, base))
 }
 
-/// Returns the positions of the first entry at or after `target`, and of the entries before and after it, in the order
-/// of the file. The start and the `end` of the file stand for those that do not exist.
+/// Returns three `.log` positions: that of the first entry at or after `target`, between those of its two neighbours. A
+/// missing previous entry gives 0, and other missing entries give `end`.
 pub(crate) fn lookup_around(bytes: &[u8], base: Offset, target: Offset, end: u64) -> [u64; 3] {
     let entries = entries(bytes);
     let at = count_below(entries, target.saturating_sub(base));
@@ -116,47 +118,47 @@ pub(crate) fn lookup_around(bytes: &[u8], base: Offset, target: Offset, end: u64
     [at.checked_sub(1).map_or(0, position), position(at), position(at + 1)]
 }
 
-/// Like [`lookup_end`], with an estimate of how far the record at `target` lies behind the header of its batch. It is
-/// good if the batch begins where the one before it in the index ends, and if its records have similar sizes.
+/// Like [`lookup_end`], but also estimates how many bytes after the header of its batch the record at `target` starts.
+/// The estimate is good if each batch has an index entry and its records have similar sizes.
 pub(crate) fn lookup_near(bytes: &[u8], base: Offset, target: Offset) -> Option<(OffsetPosition, usize)> {
     let entries = entries(bytes);
     let at = count_below(entries, target.saturating_sub(base));
     let entry = decode(entries.get(at)?, base);
-    let before =
+    let previous_offset =
         at.checked_sub(1).and_then(|at| entries.get(at)).map_or(base - 1, |e| decode(e, base).offset);
     let end = entries.get(at + 1).map_or(entry.position, |next| decode(next, base).position);
     let bytes = u64::from(end.saturating_sub(entry.position)).saturating_sub(BATCH_HEADER_BYTES as u64);
-    let records = (entry.offset - before) as u64;
-    let skipped = (target - before - 1) as u64;
-    let ahead = (bytes * skipped).checked_div(records).unwrap_or(0);
-    Some((entry, usize::try_from(ahead).unwrap_or(0)))
+    let records = (entry.offset - previous_offset) as u64;
+    let skipped = (target - previous_offset - 1) as u64;
+    let estimate = (bytes * skipped).checked_div(records).unwrap_or(0);
+    Some((entry, usize::try_from(estimate).unwrap_or(0)))
 }
 
-/// Returns how many entries have an offset below this one, which is counted from the base.
+/// Returns how many entries have an offset below `offset`, which is relative to the base.
 ///
-/// Offsets grow steadily in most logs, so the search begins where the entry would be if they did. It moves away from
-/// there in steps that double, so it never takes much longer than a binary search.
+/// Offsets grow steadily in most logs, so the search starts at an interpolated guess. It gallops from there in steps
+/// that double, and ends with a binary search, so it never takes much longer than a binary search alone.
 fn count_below(entries: &[[u8; ENTRY_BYTES]], offset: Offset) -> usize {
-    let at = |index: usize| entries.get(index).map_or(Offset::MAX, |entry| decode(entry, 0).offset);
+    let offset_at = |index: usize| entries.get(index).map_or(Offset::MAX, |entry| decode(entry, 0).offset);
     let Some(last) = entries.len().checked_sub(1) else { return 0 };
-    if offset > at(last) {
+    if offset > offset_at(last) {
         return entries.len();
     }
     // Neither factor has more than 32 bits.
-    let guess = offset.max(0) as u64 * last as u64 / (at(last) as u64).max(1);
+    let guess = offset.max(0) as u64 * last as u64 / (offset_at(last) as u64).max(1);
     let guess = usize::try_from(guess).unwrap_or(last).min(last);
     let mut step = 1;
     // All entries before the range are below the offset, and none after it.
-    let range = if at(guess) < offset {
+    let range = if offset_at(guess) < offset {
         let mut low = guess + 1;
-        while low + step < last && at(low + step) < offset {
+        while low + step < last && offset_at(low + step) < offset {
             low += step + 1;
             step *= 2;
         }
         low..last.min(low + step)
     } else {
         let mut high = guess;
-        while high >= step && at(high - step) >= offset {
+        while high >= step && offset_at(high - step) >= offset {
             high -= step;
             step *= 2;
         }

@@ -1,7 +1,8 @@
-//! Requests the batch of a single record from the device, before it is touched in the map.
+//! Read-ahead for point reads: requests the batch of a single record from the device before it is accessed through the
+//! map.
 //!
-//! The first touch of a page that is not in memory makes the system read hundreds of KiB around it. That is right for a
-//! scan, and wasted for one record. Everything here is a hint: errors are left to the read that follows.
+//! A page fault makes the system read hundreds of KiB around the page. That is right for a scan, and wasted for one
+//! record. Everything here is a hint: errors are left to the read that follows.
 
 use std::ops::Range;
 
@@ -13,32 +14,32 @@ use crate::types::Offset;
 
 const PAGE_BYTES: u64 = 4_096;
 
-/// Between index entries that are closer than this, there can be several batches.
+/// If two index entries are closer than this, several batches can lie between them.
 const SMALL_BATCHES_BYTES: u64 = 8 << 10;
 
-/// The default of `batch.size`. So much is requested if the size of a batch is not known.
+/// The default of `batch.size`. This many bytes are requested if the size of a batch is not known.
 const BATCH_BYTES: u64 = 16 << 10;
 
-/// For a larger batch, the reading ahead of the system is as good.
+/// The largest request. For a larger batch, the system's own read-ahead is as good.
 const REQUEST_BYTES_MAX: u64 = 1 << 20;
 
-/// A read this close to the one before is taken for a part of a scan.
+/// A read this close to the previous one is assumed to be part of a scan.
 const NEAR_BYTES: u64 = 64 << 10;
 
-/// The last bytes that this process has written to the active segment are taken to be in memory.
+/// This many of the last bytes that this process has written to the active segment are assumed to be in the page cache.
 const RECENT_BYTES: u64 = 16 << 20;
 
-/// What was requested of a segment. A request costs a system call, so it is not repeated.
+/// The read-ahead requests that were made for a segment. A request costs a system call, so it is not repeated.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
-    /// A bit for each page in which a request has begun.
+    /// A bit for each page in which a request has started.
     begun: Table<AtomicU64>,
-    /// Where the last request has begun, or 0.
+    /// The start of the last request, or 0.
     last: AtomicU64,
 }
 
 impl Segment {
-    /// Prepares a read of the record at this offset.
+    /// Requests the bytes that a read of the record at `offset` will need.
     pub(crate) fn will_read_offset(&self, offset: Offset) {
         if !self.config.maps {
             return;
@@ -46,6 +47,8 @@ impl Segment {
         let end = self.visible();
         let around = |offsets: &[u8], _: &[u8]| offset_index::lookup_around(offsets, self.base, offset, end);
         let Ok([before, here, after]) = self.with_index(around) else { return };
+        // If batches are small, the record can be anywhere between the neighbouring index entries. If they are large,
+        // it is usually in the batch at `here`, and only otherwise in an unindexed batch before it.
         if here == end || here.saturating_sub(before) <= SMALL_BATCHES_BYTES {
             self.request_once(before..after);
         } else if self.request_once(here..after)
@@ -55,7 +58,7 @@ impl Segment {
         }
     }
 
-    /// Prepares a read of the batch at this position.
+    /// Requests the batch at `position`: first a default size, then the rest once its header gives the length.
     pub(crate) fn will_read_position(&self, position: u64) {
         if self.config.maps
             && self.request_once(position..position + BATCH_BYTES)
@@ -65,7 +68,8 @@ impl Segment {
         }
     }
 
-    /// Returns `false` if the bytes were not requested, because they are probably in memory or part of a scan.
+    /// Requests read-ahead of `bytes` and returns true, unless they are probably in the page cache (recently written,
+    /// or requested before) or the read seems to be part of a scan.
     fn request_once(&self, bytes: Range<u64>) -> bool {
         let is_recent = !self.is_sealed() && self.visible().saturating_sub(bytes.start) <= RECENT_BYTES;
         if is_recent && self.is_written_here(bytes.start) {
@@ -81,13 +85,14 @@ impl Segment {
         }
         word.fetch_or(bit, Ordering::Relaxed);
         let last = requests.last.swap(bytes.start, Ordering::Relaxed);
-        let is_alone = last == 0 || last.abs_diff(bytes.start) > NEAR_BYTES;
-        if is_alone {
+        let is_random_read = last == 0 || last.abs_diff(bytes.start) > NEAR_BYTES;
+        if is_random_read {
             self.request(bytes);
         }
-        is_alone
+        is_random_read
     }
 
+    /// Asks the system to read `bytes`, limited to the visible end and to [`REQUEST_BYTES_MAX`].
     fn request(&self, bytes: Range<u64>) {
         let bytes = bytes.start..bytes.end.min(self.visible()).min(bytes.start + REQUEST_BYTES_MAX);
         if !bytes.is_empty()

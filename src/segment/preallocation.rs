@@ -1,17 +1,17 @@
-//! Zeros that the active segment's file holds after its data.
+//! Preallocation: zeros that the active segment's file holds after its data.
 //!
-//! A sync of a file that has grown also commits the file system's journal, which takes as long as the sync
-//! itself or longer. So a segment that is synced often, with little new data each time, writes zeros ahead of
-//! its data, and the appends that follow write over them. They are written and not only reserved: the first
-//! write into a reserved block changes metadata, too.
+//! A sync of a file that has grown also commits the file system's journal, which takes as long as the sync itself or
+//! longer. So a segment that is synced often, with little new data each time, writes zeros ahead of its data, and later
+//! appends overwrite them. The zeros are really written, not only allocated, because the first write into an allocated
+//! block changes metadata too.
 //!
-//! A broker would not remove zeros below the recovery point. So if the offset file has the end of the segment, the
-//! shortened file and its indexes are synced before the next segment is created.
+//! A broker would not remove zeros below the recovery point. So if the recovery point checkpoint is at the end of the
+//! segment, the truncated file and its indexes are synced before the next segment is created.
 //!
 //! Invariants:
-//! - Readers see nothing of the zeros: they stop at [`Segment::visible`]. A walk over a file takes zeros up to its end
-//!   for the end of the data (`segment::scan`).
-//! - The zeros are cut off before the segment is sealed and before the log is closed, and the next sync covers that.
+//! - Readers never see the zeros: they stop at [`Segment::visible`]. A scan treats zeros that reach to the end of the
+//!   file as the end of the data (`segment::scan`).
+//! - The zeros are truncated before the segment is sealed and before the log is closed, and the next sync covers that.
 //! - An append that does not fit on a full disk together with new zeros is written without them.
 
 use std::ops::Range;
@@ -32,27 +32,27 @@ const BLOCK_BYTES: u64 = 4096;
 /// A sync that covers no more than this is small.
 const SMALL_SYNC_BYTES: u64 = 16 * 1024;
 
-/// After this many small syncs without a larger one the segment writes ahead.
+/// After this many small syncs in a row, the segment starts to preallocate.
 const SMALL_SYNCS: u32 = 3;
 
-/// A constant array would be stored in the file of every program.
+/// Allocated on first use, because a constant array would enlarge every executable.
 static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; (AHEAD_BYTES_MAX + BLOCK_BYTES) as usize]);
 
 #[derive(Debug, Default)]
 pub(super) struct Preallocation {
-    /// Where the file ends, zeros included, if that is after the data.
+    /// The length of the file including the zeros. It is at most the end of the data if there are none.
     file_end: AtomicU64,
     /// How many small syncs there were since the last larger one.
     small_syncs: AtomicU32,
-    /// How often the file was truncated. Until that is synced, a crash can bring back what was cut off, and in a sealed
-    /// segment recovery would take that for the end of the log.
+    /// How often the file was truncated. Until a truncation is synced, a crash can bring the bytes back, and in a
+    /// sealed segment recovery would mistake them for the end of the log.
     cuts: AtomicU64,
     /// How many of the `cuts` are synced.
     synced_cuts: AtomicU64,
 }
 
 impl Preallocation {
-    /// Notes how much new data a sync has covered, and how many truncations came before it.
+    /// Records a sync that covered `bytes` of new data and the first `cuts` truncations.
     pub(super) fn record_sync(&self, bytes: u64, cuts: u64) {
         self.synced_cuts.fetch_max(cuts, Ordering::AcqRel);
         if bytes <= SMALL_SYNC_BYTES {
@@ -70,10 +70,12 @@ impl Preallocation {
         self.cuts.load(Ordering::Acquire)
     }
 
-    /// Returns the zeros to write after an append that ends at `end`. They reach to the end of a block, and
-    /// beyond that for about a quarter of the data that is there: a small file does not grow by much.
+    /// Returns the zeros to write after an append of the range `start..end`. There are none unless recent syncs were
+    /// small and the append passes the zeros that the file already has. They take about a quarter of the file's length,
+    /// so that a small file does not grow by much, and are rounded up to a block.
     ///
-    /// They end a little before the size at which the segment is closed, so that usually none have to be cut off.
+    /// They end a little before `roll_bytes`, the size at which the segment is closed, so that usually none have to be
+    /// truncated.
     fn zeros(&self, Range { start, end }: Range<u64>, roll_bytes: u64) -> &'static [u8] {
         let is_wanted = self.small_syncs.load(Ordering::Relaxed) >= SMALL_SYNCS;
         if !is_wanted || end <= self.file_end.load(Ordering::Relaxed) {
@@ -87,9 +89,9 @@ impl Preallocation {
 }
 
 impl Segment {
-    /// Writes batches after the last one, in one operation. They are not a part of the segment before
-    /// [`Segment::publish`]. After an error the file gets its old length again. If that fails too, the caller
-    /// must stop using the segment.
+    /// Appends batches to the file in one operation, with preallocated zeros if they are due, and returns the position.
+    /// The batches are not part of the segment before [`Segment::publish`]. After an error the file is truncated to its
+    /// old length. If that fails too, the caller must stop using the segment.
     pub(crate) fn write(&self, parts: &[&[u8]], roll_bytes: u64) -> Result<u64, WriteFailed> {
         let position = self.written();
         let file = self.file(Open::Write).map_err(|error| WriteFailed { error, cut_back: true })?;
@@ -116,25 +118,28 @@ impl Segment {
         match result {
             Ok(()) => Ok(position),
             Err(error) => {
-                // Without a descriptor nothing was written, and neither if the file has not grown.
-                let begun = !matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. })
+                // No rollback is needed if the file could not be opened, or if it has not grown.
+                let needs_rollback = !matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. })
                     && !file.len().is_ok_and(|len| len == position);
-                let cut_back = !begun || self.cut_file(file.as_ref(), position).is_ok();
+                let cut_back = !needs_rollback || self.cut_file(file.as_ref(), position).is_ok();
                 Err(WriteFailed { error, cut_back })
             }
         }
     }
 
-    /// Like [`Segment::write`], for zeros that keep the place of a batch. Usually the file has them already.
+    /// Like [`Segment::write`], for `len` zeros as the placeholder of a batch. Nothing is written if the preallocated
+    /// zeros already cover them.
     pub(crate) fn write_zeros(&self, len: usize, roll_bytes: u64) -> Result<u64, WriteFailed> {
         let position = self.written();
         if position + len as u64 <= self.ahead.file_end.load(Ordering::Relaxed) {
             return Ok(position);
         }
+        // Force preallocation, so that the next placeholders need no write.
         self.ahead.small_syncs.fetch_max(SMALL_SYNCS, Ordering::Relaxed);
         self.write(&[&vec![0; len]], roll_bytes)
     }
 
+    /// Truncates the file to `end`, and counts the truncation as unsynced.
     fn cut_file(&self, file: &dyn File, end: u64) -> Result<()> {
         file.set_len(end)?;
         self.ahead.cuts.fetch_add(1, Ordering::AcqRel);

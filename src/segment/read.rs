@@ -1,18 +1,18 @@
 //! Reads the bytes of a segment: as parts of a memory map if one is available, otherwise as copies on the
 //! heap.
 //!
-//! The first read of a batch verifies its checksum and its place in the log. It also checks the structure of the
-//! records, unless this process has written them. A segment remembers each batch of at least 1 KiB that was
-//! read from a memory map. As long as the segment is open, later reads only check the place of such a batch. If a file
-//! is not mapped, every read checks everything.
+//! The first read of a batch verifies its checksum and its offsets. It also checks the structure of the records, unless
+//! this process has written them. A segment remembers each batch of at least 1 KiB that was verified in a memory map.
+//! As long as the segment is open, later reads only check the offsets of such a batch. If a file is not mapped, every
+//! read checks everything.
 //!
 //! A batch that `Partition::get` has searched gets a table in memory, with 4 bytes for each KiB. An entry says where
 //! the first record of that KiB starts, and whether its records all have the same size. If they do, the position of a
 //! record is computed.
 //!
 //! Invariants:
-//! - A map is read only below [`Segment::visible`]. Those bytes are in the file, and this process does not change
-//!   them any more. A file that a writer in another process may still cut is not mapped.
+//! - A map is read only below [`Segment::visible`]. Those bytes are in the file, and this process does not change them
+//!   any more. A file that a writer in another process may still truncate is not mapped.
 //! - A recovery in the same process does not change a mapped file. It continues with a copy (`log::recovery`).
 
 use super::{Segment, offset_index};
@@ -25,7 +25,7 @@ use crate::sync::{Arc, AtomicBool, AtomicU32, AtomicU64, OnceLock, Ordering, Ran
 use crate::types::Offset;
 
 /// The smallest map of a growing file.
-const ROOM_MIN: u64 = 1 << 20;
+const MAP_BYTES_MIN: u64 = 1 << 20;
 
 /// The map of a segment's `.log`, and which of its batches were checked.
 #[derive(Debug)]
@@ -34,13 +34,13 @@ pub(super) struct LogMap {
     checked: OnceLock<Box<CheckedBatches>>,
     starts: OnceLock<Box<RecordStarts>>,
     /// Set if no map is available or the map must not be read any more.
-    none: AtomicBool,
+    is_disabled: AtomicBool,
 }
 
 impl Default for LogMap {
     fn default() -> Self {
         let map = RwLock::ranked(Rank::SegmentMap, None);
-        LogMap { map, checked: OnceLock::new(), starts: OnceLock::new(), none: AtomicBool::new(false) }
+        LogMap { map, checked: OnceLock::new(), starts: OnceLock::new(), is_disabled: AtomicBool::new(false) }
     }
 }
 
@@ -53,7 +53,7 @@ impl LogMap {
     }
 }
 
-/// Counts a map as pinned if it has a user besides the caller.
+/// Counts a map that the segment gives up as pinned memory, if a reader still holds it.
 fn orphan(map: &Arc<Map>, pins: &Arc<Pins>) {
     // If the last reader drops the map after this check, the map is freed by the caller and no longer counts.
     if Arc::strong_count(map) > 1 {
@@ -61,7 +61,7 @@ fn orphan(map: &Arc<Map>, pins: &Arc<Pins>) {
     }
 }
 
-/// Values for the parts of a file, by number. They are in groups that are created on demand: the first group
+/// A sparse array that can grow without a lock. Its values are in groups that are allocated on demand: the first group
 /// has 16 values, and each other group has as many as all groups before it.
 #[derive(Debug)]
 pub(super) struct Table<T>([OnceLock<Box<[T]>>; GROUPS]);
@@ -79,7 +79,7 @@ impl<T> Default for Table<T> {
 
 impl<T: Default> Table<T> {
     /// Returns the group of a value, the size of that group, and the index of the value in it.
-    fn place(number: usize) -> (usize, usize, usize) {
+    fn locate(number: usize) -> (usize, usize, usize) {
         match (number / FIRST_GROUP).checked_ilog2() {
             None => (0, FIRST_GROUP, number),
             Some(log) => (log as usize + 1, FIRST_GROUP << log, number - (FIRST_GROUP << log)),
@@ -87,19 +87,18 @@ impl<T: Default> Table<T> {
     }
 
     fn get(&self, number: usize) -> Option<&T> {
-        let (group, _, at) = Self::place(number);
+        let (group, _, at) = Self::locate(number);
         self.0.get(group)?.get()?.get(at)
     }
 
     pub(super) fn get_or_create(&self, number: usize) -> Option<&T> {
-        let (group, len, at) = Self::place(number);
+        let (group, len, at) = Self::locate(number);
         self.0.get(group)?.get_or_init(|| (0..len).map(|_| T::default()).collect()).get(at)
     }
 }
 
-/// The batches that were read from the map and found correct. There is one bit for each KiB of the file, for
-/// the batch that starts there and has at least 1 KiB; there is at most one. Smaller batches are checked on
-/// every read, which costs little.
+/// The batches that were verified in the map. There is one bit for each KiB of the file, for the batch of at least 1
+/// KiB that starts there; there is at most one. Smaller batches are verified on every read, which costs little.
 type CheckedBatches = Table<AtomicU64>;
 
 const KIB: usize = 1024;
@@ -107,25 +106,28 @@ const KIB: usize = 1024;
 /// How many bytes the CPU loads from memory at once.
 const CACHE_LINE: usize = 64;
 
+/// Returns the number of the KiB of the file that contains `position`.
 fn kib(position: u64) -> usize {
     usize::try_from(position / KIB as u64).unwrap_or(usize::MAX)
 }
 
-/// Where records start in batches that were searched: for each KiB of the file that lies inside one batch,
-/// the first record that starts there. A value is one more than 1024 times the number of the record in its
-/// batch plus its position in the KiB, and may have the bit [`EVEN`]; 0 is unknown. So a search reads about 1 KiB
-/// of a batch, whatever its size, and only the record if all of them there have the same size.
+/// An index of record positions for the batches that point reads have searched. It has an entry for each KiB of the
+/// file that lies completely inside one batch, which describes the first record that starts in that KiB.
+///
+/// An entry is `1 + 1024 * (number of the record in its batch) + (its position in the KiB)`, and may have the flag
+/// [`UNIFORM_SIZE`]. 0 means not indexed yet. So a search reads about 1 KiB of a batch, whatever its size, and only the
+/// record itself if the flag is set.
 type RecordStarts = Table<AtomicU32>;
 
-/// No record starts in this KiB.
-const NONE: u32 = u32::MAX;
+/// The entry of a KiB in which no record starts.
+const NO_RECORD_START: u32 = u32::MAX;
 
-/// The records from this one up to the first one of the next KiB have the same size. In the last KiB of a batch, these
-/// are all up to the end of the batch.
-const EVEN: u32 = 1 << 31;
+/// The flag of an entry whose records, up to the first one of the next KiB, all have the same size. In the last KiB of
+/// a batch, it covers the records up to the end of the batch.
+const UNIFORM_SIZE: u32 = 1 << 31;
 
-/// From this record of a batch on, the places of records are not kept.
-const NUMBER_MAX: u32 = (EVEN - 1) / KIB as u32;
+/// Records with this or a higher number in their batch are not indexed, because it does not fit into an entry.
+const NUMBER_MAX: u32 = (UNIFORM_SIZE - 1) / KIB as u32;
 
 /// A record of a batch: its number, and where it starts in the records section.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -143,8 +145,8 @@ pub(crate) struct CheckedBatch {
 }
 
 impl Segment {
-    /// Returns whether the batch of `len` bytes at `position` was read from the map before and found correct.
-    /// The bytes of the map do not change while the segment is open.
+    /// Returns whether the batch of `len` bytes at `position` was already verified in the map. The bytes of the map do
+    /// not change while the segment is open.
     pub(crate) fn was_checked(&self, position: u64, len: usize) -> bool {
         if len < KIB {
             return false;
@@ -154,7 +156,7 @@ impl Segment {
         word.is_some_and(|word| word.load(Ordering::Relaxed) >> (kib % 64) & 1 == 1)
     }
 
-    /// Notes that the batch of `len` bytes at `position` was read from the map and found correct.
+    /// Records that the batch of `len` bytes at `position` was verified in the map.
     pub(crate) fn set_checked(&self, position: u64, len: usize) {
         let kib = kib(position);
         if len >= KIB
@@ -164,8 +166,8 @@ impl Segment {
         }
     }
 
-    /// Returns a record at or before the one with this number, from which the search for it starts. `section`
-    /// holds the `count` records of a correct batch, which start at `position` in the map.
+    /// Returns the start of record `number` of a batch, or of an earlier record from which a search can step to it.
+    /// `section` holds the `count` records of a verified batch, and starts at `position` in the map.
     pub(crate) fn record_before(
         &self,
         position: u64,
@@ -176,19 +178,20 @@ impl Segment {
         record_before(self.map.starts.get_or_init(Box::default), position, section, count, number)
     }
 
-    /// Returns the batch that contains `offset` if it was read from the map before and found correct, is not
-    /// compressed, and has no gaps between its offsets. Such a batch is found with one look into the index, and
-    /// only its place has to be checked again. `None` says nothing about other batches.
+    /// The fast path of a point read. Returns the batch that contains `offset` if it was already verified in the map,
+    /// is not compressed, and has no gaps between its offsets. Such a batch takes one index lookup, and only its
+    /// offsets are checked again. After `None`, the caller must take the general path.
     ///
-    /// Most of the time goes into waiting for memory, so everything that is needed is requested first, at once.
+    /// Most of the time goes into cache misses, so the header, the estimated record and its entry in [`RecordStarts`]
+    /// are prefetched together.
     pub(crate) fn find_checked(&self, offset: Offset) -> Option<CheckedBatch> {
         let near = |offsets: &[u8], _: &[u8]| offset_index::lookup_near(offsets, self.base, offset);
-        let (entry, ahead) = self.with_loaded_index(near)??;
+        let (entry, estimated_distance) = self.with_loaded_index(near)??;
         let position = u64::from(entry.position);
         let visible = self.visible();
         let map = self.map(visible).ok()??;
         let bytes = map.slice(position..visible)?;
-        let record = BATCH_HEADER_BYTES + ahead;
+        let record = BATCH_HEADER_BYTES + estimated_distance;
         for at in [record, 0, record + CACHE_LINE] {
             if let Some(byte) = bytes.get(at) {
                 prefetch(byte);
@@ -199,7 +202,7 @@ impl Segment {
         {
             prefetch(start);
         }
-        // A batch that was not read yet may not be in memory. See `point_read`.
+        // Do not touch a batch that was never read: it may not be in the page cache. See `point_read`.
         if !self.was_checked(position, KIB) {
             return None;
         }
@@ -208,12 +211,12 @@ impl Segment {
             && !header.is_control()
             && header.is_full()
             && header.compression() == Compression::None;
-        let is_here =
+        let contains_offset =
             header.last_offset() == entry.offset && (self.base..=offset).contains(&header.base_offset);
         if !is_plain
-            || !is_here
+            || !contains_offset
             || !self.was_checked(position, header.size())
-            || !self.knows(position, &header).ok()?
+            || !self.matches_digest(position, &header).ok()?
         {
             return None;
         }
@@ -241,11 +244,11 @@ impl Segment {
         Ok(Region::pinned(bytes, &self.pins))
     }
 
-    /// Returns the map, if there is one, with the bytes below `end` published. `end` must not be above the
-    /// visible end.
+    /// Returns the map of the `.log`, with the bytes below `end` published, or `None` if the file must be read without
+    /// a map. `end` must not be above the visible end.
     pub(super) fn map(&self, end: u64) -> Result<Option<Arc<Map>>> {
         let may_be_cut = self.config.followed && !self.is_sealed();
-        if end == 0 || !self.config.maps || may_be_cut || self.map.none.load(Ordering::Relaxed) {
+        if end == 0 || !self.config.maps || may_be_cut || self.map.is_disabled.load(Ordering::Relaxed) {
             return Ok(None);
         }
         if let Some(map) = self.map.map.read().as_ref().filter(|map| map.len() >= end) {
@@ -255,9 +258,12 @@ impl Segment {
         self.make_map(end)
     }
 
+    /// The slow path of [`Segment::map`]: maps the file, replacing a map that is shorter than `end`. If the file cannot
+    /// be mapped, maps are disabled for this segment.
     #[cold]
     fn make_map(&self, end: u64) -> Result<Option<Arc<Map>>> {
-        // Windows cuts no mapped file, not even above the bytes that are read.
+        // Windows cannot truncate a mapped file, not even above the mapped bytes. So do not map one that may still be
+        // truncated.
         if self.storage.has_windows_rules() && (!self.is_sealed() || self.visible() < self.written()) {
             return Ok(None);
         }
@@ -268,21 +274,21 @@ impl Segment {
             map.publish(end);
             return Ok(Some(Arc::clone(map)));
         }
-        // This is checked with the lock held: `unmap` removes any map that was created earlier.
-        if self.map.none.load(Ordering::Relaxed) {
+        // Check the flag again under the lock: `unmap` sets it first, and then drops any map that was created before.
+        if self.map.is_disabled.load(Ordering::Relaxed) {
             return Ok(None);
         }
         let len = if self.is_sealed() {
             self.written().max(end)
         } else {
             // The map doubles each time, so a growing file needs few of them.
-            end.saturating_mul(2).max(ROOM_MIN)
+            end.saturating_mul(2).max(MAP_BYTES_MIN)
         };
-        // The file may have been cut already.
+        // The file may have been truncated. Accessing the missing part of a map would kill the process.
         let map = if file.len()? < end { None } else { file.map(end, len)? };
         match &map {
             Some(map) => map.publish(end),
-            None => self.map.none.store(true, Ordering::Relaxed),
+            None => self.map.is_disabled.store(true, Ordering::Relaxed),
         }
         if let Some(old) = std::mem::replace(&mut *mapped, map.clone()) {
             orphan(&old, &self.pins);
@@ -290,14 +296,14 @@ impl Segment {
         Ok(map)
     }
 
-    /// Stops using the map if the file was cut after it was mapped. Reading a missing part of a map would
-    /// kill the process; reads from the file report it as damage.
+    /// Disables the map if the file was truncated after it was mapped. Accessing a missing part of a map would kill the
+    /// process, whereas reads from the file report it as damage.
     pub(crate) fn notice_cut(&self) {
         let published = self.map.map.read().as_ref().map(|map| map.published());
         if let Some(published) = published
             && self.file(Open::Read).and_then(|file| file.len()).is_ok_and(|len| len < published)
         {
-            self.map.none.store(true, Ordering::Relaxed);
+            self.map.is_disabled.store(true, Ordering::Relaxed);
         }
     }
 
@@ -308,14 +314,15 @@ impl Segment {
         self.forget_index();
     }
 
-    /// Does the same for the `.log` alone.
+    /// Drops the map of the `.log` and creates no new one. Unlike [`Segment::unmap`], it keeps the indexes.
     pub(crate) fn unmap_log(&self) {
-        self.map.none.store(true, Ordering::Relaxed);
+        self.map.is_disabled.store(true, Ordering::Relaxed);
         self.map.release(&self.pins);
     }
 }
 
-/// See [`Segment::record_before`].
+/// Implements [`Segment::record_before`] by a binary search in `starts`, which is filled for the batch on first use.
+/// Returns the first record of the batch if no later start is known.
 fn record_before(
     starts: &RecordStarts,
     position: u64,
@@ -324,19 +331,23 @@ fn record_before(
     number: u32,
 ) -> RecordStart {
     let (first, end) = kibs_inside(position, section);
-    let value = |kib: usize| starts.get(kib).map_or(0, |start| start.load(Ordering::Relaxed));
+    let entry = |kib: usize| starts.get(kib).map_or(0, |start| start.load(Ordering::Relaxed));
+    // Decodes the entry of a KiB. Gives `None` if no record is known to start there.
     let start_in = |kib: usize| {
-        let start = Some(value(kib)).filter(|value| *value != NONE)?.checked_rem(EVEN)?.checked_sub(1)?;
+        let start = Some(entry(kib))
+            .filter(|entry| *entry != NO_RECORD_START)?
+            .checked_rem(UNIFORM_SIZE)?
+            .checked_sub(1)?;
         let at = kib * KIB + start as usize % KIB;
         Some(RecordStart { number: start / KIB as u32, position: at - position as usize })
     };
     if first >= end || number >= NUMBER_MAX {
         return RecordStart::default();
     }
-    if value(first) == 0 {
-        record_starts(starts, position, section);
+    if entry(first) == 0 {
+        index_record_starts(starts, position, section);
     }
-    // The numbers rise. A KiB in which no record starts can only make the search start earlier.
+    // Record numbers increase. A KiB in which no record starts counts as "not after", and is skipped backwards below.
     let mut low = first;
     let mut high = end;
     while low < high {
@@ -356,8 +367,9 @@ fn record_before(
     } else {
         Some(RecordStart { number: count, position: section.len() })
     };
+    // If the records of this KiB have the same size, compute the exact position.
     match next {
-        Some(next) if value(kib) & EVEN != 0 && (start.number..next.number).contains(&number) => {
+        Some(next) if entry(kib) & UNIFORM_SIZE != 0 && (start.number..next.number).contains(&number) => {
             let size = (next.position - start.position) / (next.number - start.number) as usize;
             RecordStart { number, position: start.position + (number - start.number) as usize * size }
         }
@@ -365,15 +377,16 @@ fn record_before(
     }
 }
 
-/// Returns the numbers of the first KiB that lies inside the section, and of the one after the last.
+/// Returns the number of the first KiB that lies completely inside the section, and the number after the last one.
 fn kibs_inside(position: u64, section: &[u8]) -> (usize, usize) {
     (kib(position + KIB as u64 - 1), kib(position + section.len() as u64))
 }
 
-/// Fills in where the records of a section start.
+/// Walks the records of `section`, which starts at `position` in the file, and fills in the entries of `starts` for the
+/// KiB inside it.
 #[cold]
-fn record_starts(starts: &RecordStarts, position: u64, section: &[u8]) {
-    let (mut next, end) = kibs_inside(position, section);
+fn index_record_starts(starts: &RecordStarts, position: u64, section: &[u8]) {
+    let (mut next_kib, end) = kibs_inside(position, section);
     let set = |kib, start| {
         if let Some(value) = starts.get_or_create(kib) {
             value.store(start, Ordering::Relaxed);
@@ -381,34 +394,35 @@ fn record_starts(starts: &RecordStarts, position: u64, section: &[u8]) {
     };
     let mut records = RecordIter::new(section);
     let mut number = 0;
-    // The last start that was found, and the size of the records from there on, if it is the same for all.
-    let mut last: Option<(usize, u32)> = None;
-    let mut size = None;
-    let even = |size: Option<usize>| if size.is_some() { EVEN } else { 0 };
+    // The entry of the current KiB is stored only when the next one begins, because its flag depends on all of its
+    // records. `uniform_size` is their size as long as it is the same for all.
+    let mut pending: Option<(usize, u32)> = None;
+    let mut uniform_size = None;
+    let uniform_flag = |uniform_size: Option<usize>| if uniform_size.is_some() { UNIFORM_SIZE } else { 0 };
     while !records.rest().is_empty() && number < NUMBER_MAX {
         let start = position + (section.len() - records.rest().len()) as u64;
-        let is_first = next < end && kib(start) >= next;
-        if is_first {
-            for kib in next..kib(start).min(end) {
-                set(kib, NONE);
+        let is_first_in_kib = next_kib < end && kib(start) >= next_kib;
+        if is_first_in_kib {
+            for kib in next_kib..kib(start).min(end) {
+                set(kib, NO_RECORD_START);
             }
-            next = kib(start) + 1;
+            next_kib = kib(start) + 1;
         }
         let before = records.rest().len();
         records.step_over(1);
-        let this = before - records.rest().len();
-        if is_first && kib(start) < end {
-            if let Some((kib, value)) = last {
-                set(kib, value | even(size));
+        let record_size = before - records.rest().len();
+        if is_first_in_kib && kib(start) < end {
+            if let Some((kib, value)) = pending {
+                set(kib, value | uniform_flag(uniform_size));
             }
-            last = Some((kib(start), number * KIB as u32 + (start % KIB as u64) as u32 + 1));
-            size = Some(this);
+            pending = Some((kib(start), number * KIB as u32 + (start % KIB as u64) as u32 + 1));
+            uniform_size = Some(record_size);
         }
-        size = size.filter(|size| *size == this);
+        uniform_size = uniform_size.filter(|uniform_size| *uniform_size == record_size);
         number += 1;
     }
-    if let Some((kib, value)) = last {
-        set(kib, value | even(size));
+    if let Some((kib, value)) = pending {
+        set(kib, value | uniform_flag(uniform_size));
     }
 }
 

@@ -11,7 +11,7 @@ use crate::types::Offset;
 
 const WINDOW_BYTES: usize = 256 * 1024;
 
-/// How many bytes are requested from the device at a time, and at least this far ahead.
+/// How many bytes a read-ahead requests at a time. The requests stay at least this far ahead of the scan.
 const AHEAD_BYTES: u64 = 32 << 20;
 
 /// The number of offsets that a segment can have, counted from its base.
@@ -44,8 +44,8 @@ pub(crate) struct Scan<'f> {
     offsets: Range<Offset>,
     window: MappedVec<u8>,
     window_at: u64,
-    /// The end of the range that was requested from the device in advance. `None` if nothing is requested.
-    asked: Option<u64>,
+    /// The end of the range for which read-ahead was requested. `None` if read-ahead is off.
+    read_ahead_end: Option<u64>,
 }
 
 impl<'f> Scan<'f> {
@@ -59,7 +59,7 @@ impl<'f> Scan<'f> {
             offsets: 0..Offset::MAX,
             window: MappedVec::new(),
             window_at: 0,
-            asked: None,
+            read_ahead_end: None,
         }
     }
 
@@ -71,16 +71,16 @@ impl<'f> Scan<'f> {
     /// Requests data from the device before it is needed. This is for scans up to the end of files that are
     /// not cached.
     pub(crate) fn reading_ahead(self) -> Self {
-        Scan { asked: Some(self.position), ..self }
+        Scan { read_ahead_end: Some(self.position), ..self }
     }
 
     pub(crate) fn position(&self) -> u64 {
         self.position
     }
 
-    /// Returns the next batch. If `checked` is true, its checksum is verified; otherwise only its header is
-    /// read. A message of an old format is always verified.
-    pub(crate) fn next(&mut self, checked: bool) -> Result<Step> {
+    /// Returns the next batch, and advances if it is valid. Without `verify_checksum` only its header is read, except
+    /// for a message of an old format, which is always verified.
+    pub(crate) fn next(&mut self, verify_checksum: bool) -> Result<Step> {
         let position = self.position;
         if self.ends_at(position)? {
             return Ok(Step::End);
@@ -97,7 +97,7 @@ impl<'f> Scan<'f> {
         if header.is_legacy() && !self.legacy {
             return bad(Invalid::Magic(header.magic));
         }
-        if checked || header.is_legacy() {
+        if verify_checksum || header.is_legacy() {
             let batch = self.bytes(position, header.size())?;
             if let Err(why) = verify_crc(batch, &header) {
                 return bad(why);
@@ -112,21 +112,21 @@ impl<'f> Scan<'f> {
         self.bytes(position, header.size())
     }
 
-    /// Returns true if the data ends at `position`: only zeros follow, or nothing. The length of the file does not
-    /// tell where a segment ends, because zeros may be written ahead of the data.
+    /// Returns true if the data ends at `position`: only zeros follow, or nothing. The end of the scan is then set to
+    /// `position`. The length of the file does not say where a segment ends, because of preallocated zeros.
     pub(super) fn ends_at(&mut self, position: u64) -> Result<bool> {
-        const PIECE_BYTES: usize = 4096;
+        const CHUNK_BYTES: usize = 4096;
         let mut at = position;
         while at < self.end {
-            // The header of a batch is not all zeros, so one look is enough in most cases.
-            let piece = self.bytes(at, if at == position { BATCH_HEADER_BYTES } else { PIECE_BYTES })?;
-            if piece.iter().any(|byte| *byte != 0) {
+            // The header of a batch is not all zeros, so the first small read is enough in most cases.
+            let chunk = self.bytes(at, if at == position { BATCH_HEADER_BYTES } else { CHUNK_BYTES })?;
+            if chunk.iter().any(|byte| *byte != 0) {
                 return Ok(false);
             }
-            if piece.is_empty() {
+            if chunk.is_empty() {
                 break;
             }
-            at += piece.len() as u64;
+            at += chunk.len() as u64;
         }
         self.end = self.end.min(position);
         Ok(true)
@@ -150,10 +150,10 @@ impl<'f> Scan<'f> {
     /// scan. Returns `None` if the file ends there.
     pub(super) fn base_at(&self, position: u64) -> Result<Option<Offset>> {
         let at = position.checked_sub(self.window_at).and_then(|at| usize::try_from(at).ok());
-        let seen = at.and_then(|at| self.window.get(at..)).and_then(|bytes| bytes.first_chunk());
+        let buffered = at.and_then(|at| self.window.get(at..)).and_then(|bytes| bytes.first_chunk());
         let mut field = [0; size_of::<Offset>()];
-        match seen {
-            Some(seen) => field = *seen,
+        match buffered {
+            Some(buffered) => field = *buffered,
             None if self.file.read_at(&mut field, position)? < field.len() => return Ok(None),
             None => {}
         }
@@ -169,13 +169,14 @@ impl<'f> Scan<'f> {
     /// Moves to the first position at or after `from` where a whole batch with a valid checksum begins whose
     /// last offset is in `offsets`.
     pub(super) fn seek(&mut self, mut from: u64, offsets: &Range<Offset>) -> Result<Option<u64>> {
-        // So a header that begins in this part of the window is completely in the window.
-        const PIECE_BYTES: usize = WINDOW_BYTES - BATCH_HEADER_BYTES;
+        // Consecutive windows overlap by a header, so that a header which begins within the stride lies completely in
+        // the window.
+        const STRIDE_BYTES: usize = WINDOW_BYTES - BATCH_HEADER_BYTES;
         let legacy = self.legacy;
         while from < self.end {
             let mut at = 0;
             while let Some((found, header)) = find_header(self.bytes(from, WINDOW_BYTES)?, at, legacy)
-                .filter(|(found, _)| *found < PIECE_BYTES)
+                .filter(|(found, _)| *found < STRIDE_BYTES)
             {
                 let position = from + found as u64;
                 if offsets.contains(&header.last_offset())
@@ -187,7 +188,7 @@ impl<'f> Scan<'f> {
                 }
                 at = found + 1;
             }
-            from += PIECE_BYTES as u64;
+            from += STRIDE_BYTES as u64;
         }
         Ok(None)
     }
@@ -196,9 +197,9 @@ impl<'f> Scan<'f> {
         self.offsets.clone()
     }
 
-    /// Returns the offsets that batches after the damaged one at `position` can have. A damaged wrapper (old
-    /// message formats) may contain messages in plain form. They are not batches of the log, and are
-    /// recognized by their offsets, which are not larger than that of the wrapper.
+    /// Returns the offsets that batches after the damaged one at `position` can have. A damaged wrapper (old message
+    /// formats) may contain messages that its codec stored uncompressed. Those are not batches of the log, and are
+    /// excluded by their offsets, which are not larger than that of the wrapper.
     pub(super) fn offsets_behind(&mut self, position: u64) -> Result<Range<Offset>> {
         let legacy = self.legacy;
         let offsets = self.offsets.clone();
@@ -209,15 +210,18 @@ impl<'f> Scan<'f> {
         })
     }
 
-    /// Returns `len` bytes at `position`, or fewer at the end.
+    /// Returns `len` bytes at `position`, or fewer at the end of the scan. Refills the window if it does not hold them.
     fn bytes(&mut self, position: u64, len: usize) -> Result<&[u8]> {
-        let len = have_len(self.end, position).min(len);
+        let len = bytes_left(self.end, position).min(len);
         let inside =
             position >= self.window_at && position + len as u64 <= self.window_at + self.window.len() as u64;
         if !inside {
             let want = usize::try_from(self.end - position).unwrap_or(usize::MAX).min(len.max(WINDOW_BYTES));
-            if let Some(next) = self.asked.and_then(|asked| to_ask(asked, position, self.end)) {
-                self.asked = Some(next.end);
+            if let Some(next) = self
+                .read_ahead_end
+                .and_then(|read_ahead_end| next_read_ahead(read_ahead_end, position, self.end))
+            {
+                self.read_ahead_end = Some(next.end);
                 self.file.read_ahead(next);
             }
             self.window.resize(want, 0);
@@ -231,16 +235,17 @@ impl<'f> Scan<'f> {
     }
 }
 
-/// Returns the range to request from the device before `position` is read. Everything before `asked` was
-/// already requested, and the file ends at `end`.
-fn to_ask(asked: u64, position: u64, end: u64) -> Option<Range<u64>> {
-    let far = asked >= position.saturating_add(AHEAD_BYTES);
-    let start = asked.max(position);
+/// Returns the next range to read ahead when the scan is at `position`, or `None` if none is due. Everything before
+/// `read_ahead_end` was already requested, and the scan ends at `end`.
+fn next_read_ahead(read_ahead_end: u64, position: u64, end: u64) -> Option<Range<u64>> {
+    let is_far_enough_ahead = read_ahead_end >= position.saturating_add(AHEAD_BYTES);
+    let start = read_ahead_end.max(position);
     let next = start..start.saturating_add(AHEAD_BYTES).min(end);
-    if far || next.is_empty() { None } else { Some(next) }
+    if is_far_enough_ahead || next.is_empty() { None } else { Some(next) }
 }
 
-fn have_len(end: u64, from: u64) -> usize {
+/// Returns the number of bytes from `from` to `end`, but at most the size of the largest batch.
+fn bytes_left(end: u64, from: u64) -> usize {
     usize::try_from(end.saturating_sub(from))
         .unwrap_or(usize::MAX)
         .min(WINDOW_BYTES.max(crate::limits::BATCH_BYTES_MAX))
@@ -255,7 +260,7 @@ mod tests {
         let (end, step) = (3 * AHEAD_BYTES + 17, WINDOW_BYTES as u64);
         let (mut asked, mut ranges) = (step, Vec::new());
         for position in (step..end).step_by(WINDOW_BYTES) {
-            if let Some(next) = to_ask(asked, position, end) {
+            if let Some(next) = next_read_ahead(asked, position, end) {
                 asked = next.end;
                 ranges.push(next);
             }
@@ -264,8 +269,8 @@ mod tests {
         assert!(ranges.iter().zip(ranges.iter().skip(1)).all(|(a, b)| a.end == b.start), "{ranges:?}");
         assert_eq!((ranges.first().map(|r| r.start), ranges.last().map(|r| r.end)), (Some(step), Some(end)));
         assert!(ranges.len() <= 4, "{ranges:?}");
-        assert_eq!(to_ask(0, end - 1, end), Some(end - 1..end), "behind a jump only what is left");
-        assert_eq!(to_ask(end, end, end), None);
-        assert_eq!(to_ask(0, u64::MAX, u64::MAX), None);
+        assert_eq!(next_read_ahead(0, end - 1, end), Some(end - 1..end), "behind a jump only what is left");
+        assert_eq!(next_read_ahead(end, end, end), None);
+        assert_eq!(next_read_ahead(0, u64::MAX, u64::MAX), None);
     }
 }

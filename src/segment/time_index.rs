@@ -80,13 +80,14 @@ pub(crate) fn is_sane(bytes: &[u8], base: Offset) -> bool {
     sane_prefix(bytes, base).len() == bytes.len()
 }
 
+/// Returns the longest prefix whose timestamps increase strictly, and whose offsets never decrease and are in range.
 pub(crate) fn sane_prefix(bytes: &[u8], base: Offset) -> &[u8] {
-    let mut before = TimestampOffset { timestamp: -1, offset: base };
+    let mut previous = TimestampOffset { timestamp: -1, offset: base };
     let good = entries(bytes).iter().take_while(|entry| {
-        let now = decode(entry, base);
-        let rising = now.timestamp > before.timestamp && now.offset >= before.offset;
-        before = now;
-        rising && now.offset - base <= Offset::from(i32::MAX)
+        let current = decode(entry, base);
+        let rising = current.timestamp > previous.timestamp && current.offset >= previous.offset;
+        previous = current;
+        rising && current.offset - base <= Offset::from(i32::MAX)
     });
     bytes.get(..good.count() * ENTRY_BYTES).unwrap_or_default()
 }

@@ -6,7 +6,7 @@
 //! - The offsets of the markers increase. If there is no file, there are no aborted transactions.
 //! - Entries that are only in memory are written and synced before any bytes of a sealed segment count as synced,
 //!   and before a clean stop. After a crash, recovery and a broker rebuild those of the active segment.
-//! - The file is only cut together with a sync.
+//! - The file is only truncated together with a sync.
 //! - The file has no checksum. Readers use only entries that were compared with the log (`log::producers::aborted`).
 
 use std::ops::Range;
@@ -65,14 +65,15 @@ pub(crate) fn encoded(entries: &[AbortedTxn]) -> Vec<u8> {
     entries.iter().flat_map(AbortedTxn::encode).collect()
 }
 
-/// Returns the entries before the first one that cannot be right in a segment with this base.
+/// Returns the longest prefix of entries that are plausible in a segment with this base: their fields are in range, and
+/// the offsets of their markers increase.
 pub(crate) fn sane_prefix(bytes: &[u8], base: Offset) -> &[u8] {
-    // A marker follows a record, so an entry of zeros is wrong in the first segment, too.
-    let mut before = base.saturating_sub(1).max(0);
+    // A marker follows a record, so its offset is never 0. That rejects an entry of zeros in the first segment too.
+    let mut previous_marker = base.saturating_sub(1).max(0);
     let good = bytes.as_chunks::<ENTRY_BYTES>().0.iter().take_while(|bytes| {
         let entry = AbortedTxn::decode(bytes);
-        let rising = entry.last_offset > before;
-        before = entry.last_offset;
+        let rising = entry.last_offset > previous_marker;
+        previous_marker = entry.last_offset;
         rising
             && bytes.starts_with(&VERSION.to_be_bytes())
             && entry.producer_id >= 0
@@ -89,10 +90,10 @@ fn is_sane(bytes: &[u8], base: Offset) -> bool {
 /// The aborted transactions of a segment.
 #[derive(Debug)]
 pub(super) enum Aborted {
-    /// They are in the file and were not read yet.
+    /// The entries are in the file, and not in memory.
     InFile,
-    /// The encoded entries, and how many of their bytes are in the file. `None` means that the file is wrong.
-    /// `is_sane` says that all entries can be right.
+    /// The entries are in memory. `in_file` is how many of their `bytes` the file holds, or `None` if it must be
+    /// rewritten. `is_sane` says that all entries pass [`sane_prefix`].
     Known { bytes: Vec<u8>, in_file: Option<usize>, is_sane: bool },
 }
 
@@ -107,7 +108,7 @@ impl Aborted {
     }
 }
 
-/// Records of a transaction whose marker may have been in a damaged part of the log.
+/// Records of a transaction that is in doubt, because its marker may have been in a damaged part of the log.
 #[derive(Clone, Debug)]
 pub(crate) struct Doubt {
     pub(crate) producer_id: i64,
@@ -118,7 +119,7 @@ pub(crate) struct Doubt {
     pub(crate) position: u64,
 }
 
-/// What the batches of a segment say about its transactions, besides the entries.
+/// What a scan of the segment's batches has found out about its transactions, besides the aborted ones.
 #[derive(Debug)]
 pub(crate) struct Findings {
     /// The first offsets, producers and epochs of the transactions that are open at its end, if they are known.
@@ -126,12 +127,12 @@ pub(crate) struct Findings {
     pub(crate) doubts: Vec<Doubt>,
 }
 
-/// The largest file of a closed segment that is kept in memory although no reader has searched it.
+/// The largest `.txnindex` of a sealed segment that is cached although no reader has searched it.
 const KEPT_BYTES_MAX: usize = 4_096;
 
 impl Segment {
-    /// Returns the transactions that were aborted in this segment, in the order of their markers.
-    /// The first entry that cannot be right ends the list.
+    /// Returns the transactions that were aborted in this segment, in the order of their markers. The first implausible
+    /// entry ends the list, and an unreadable file gives an empty one.
     pub(crate) fn aborted(&self) -> Result<Vec<AbortedTxn>> {
         match self.with_aborted(|bytes| entries(sane_prefix(bytes, self.base)).collect()) {
             Err(error) if error.is_corrupt() || error.is_unreadable() => Ok(Vec::new()),
@@ -139,7 +140,7 @@ impl Segment {
         }
     }
 
-    /// Notes that the entries for the markers from this offset on agree with the log.
+    /// Records that the entries for the markers from the offset `from` on were compared with the log and agree.
     pub(crate) fn set_compared(&self, from: Offset, findings: Option<Findings>) {
         *self.aborted.findings.write() = findings.map(Arc::new);
         self.aborted.compared_from.fetch_min(from, Ordering::AcqRel);
@@ -149,12 +150,12 @@ impl Segment {
         self.aborted.compared_from.load(Ordering::Acquire)
     }
 
-    /// Returns true if the entries are right for a reader of the offsets from this one on.
+    /// Returns true if the entries that a reader of the offsets from `offset` on needs were compared with the log.
     pub(crate) fn is_compared_from(&self, offset: Offset) -> bool {
         self.compared_from() <= offset.max(self.base)
     }
 
-    /// Returns true if, besides that, there are no findings.
+    /// Returns true if [`Segment::is_compared_from`] holds, and that comparison has left no [`Findings`].
     pub(crate) fn has_no_findings_from(&self, offset: Offset) -> bool {
         self.is_compared_from(offset) && self.aborted.findings.read().is_none()
     }
@@ -163,9 +164,11 @@ impl Segment {
         self.aborted.findings.read().clone()
     }
 
-    /// Adds the transactions that overlap the offsets `from..upper` to `into`, like Kafka's
-    /// `TransactionIndex.collectAbortedTxns`. Returns `true` if no later segment has any, and `None` if the
-    /// file cannot be right.
+    /// Adds the aborted transactions that overlap the offsets `from..upper` to `into`, like Kafka's
+    /// `TransactionIndex.collectAbortedTxns`.
+    ///
+    /// Returns `Some(true)` if the search is complete, `Some(false)` if later segments must be searched too, and `None`
+    /// if the file has implausible entries.
     pub(crate) fn collect_aborted(
         &self,
         from: Offset,
@@ -182,6 +185,7 @@ impl Segment {
                 if entry.first_offset < upper {
                     into.push(entry);
                 }
+                // All transactions that began before `upper` had ended when this marker was written.
                 if entry.last_stable_offset >= upper {
                     return Some(true);
                 }
@@ -195,27 +199,28 @@ impl Segment {
         !matches!(&*self.aborted.entries.read(), Aborted::Known { bytes, .. } if bytes.is_empty())
     }
 
-    fn with_aborted<T>(&self, ask: impl FnOnce(&[u8]) -> T) -> Result<T> {
-        self.with_entries(KEPT_BYTES_MAX, |bytes, _| ask(bytes))
+    fn with_aborted<T>(&self, query: impl FnOnce(&[u8]) -> T) -> Result<T> {
+        self.with_entries(KEPT_BYTES_MAX, |bytes, _| query(bytes))
     }
 
-    /// Calls `ask` with the entries, and whether all of them can be right. Those of a closed segment stay in memory if
-    /// they have up to `kept_max` bytes.
-    fn with_entries<T>(&self, kept_max: usize, ask: impl FnOnce(&[u8], bool) -> T) -> Result<T> {
+    /// Calls `query` with the encoded entries and with whether all are plausible. Reads the file if they are not in
+    /// memory, and caches them unless the segment is sealed and they have more than `cached_bytes_max` bytes.
+    fn with_entries<T>(&self, cached_bytes_max: usize, query: impl FnOnce(&[u8], bool) -> T) -> Result<T> {
         if let Aborted::Known { bytes, is_sane, .. } = &*self.aborted.entries.read() {
-            return Ok(ask(bytes, *is_sane));
+            return Ok(query(bytes, *is_sane));
         }
-        // The file is never mapped, because a repair may cut it.
+        // The file is never mapped, because a repair may truncate it.
         let file = read_small(self.storage.as_ref(), &self.current_path(name::txn_index(self.base)))?;
         let bytes = file.unwrap_or_default();
         let mut aborted = self.aborted.entries.write();
+        // Another thread may have loaded the entries meanwhile.
         if let Aborted::Known { bytes, is_sane, .. } = &*aborted {
-            return Ok(ask(bytes, *is_sane));
+            return Ok(query(bytes, *is_sane));
         }
         let is_sane = is_sane(&bytes, self.base);
-        let answer = ask(&bytes, is_sane);
-        if !self.is_sealed() || bytes.len() <= kept_max {
-            let in_file = if bytes.len().is_multiple_of(ENTRY_BYTES) { Some(bytes.len()) } else { None };
+        let answer = query(&bytes, is_sane);
+        if !self.is_sealed() || bytes.len() <= cached_bytes_max {
+            let in_file = bytes.len().is_multiple_of(ENTRY_BYTES).then_some(bytes.len());
             self.aborted.is_due.store(in_file.is_none(), Ordering::Release);
             *aborted = Aborted::Known { bytes, in_file, is_sane };
         }
@@ -232,8 +237,8 @@ impl Segment {
         Ok(())
     }
 
-    /// Removes the entries from memory if the file has all of them. They stay if another process can remove that file,
-    /// which would then say that nothing was aborted.
+    /// Evicts the entries from memory if the file has all of them. They stay if another process writes the segment: it
+    /// can remove the file, and a missing file means that nothing was aborted.
     pub(super) fn forget_aborted(&self) {
         if self.config.followed {
             return;
@@ -246,7 +251,8 @@ impl Segment {
 
     /// Loads the entries into memory, which [`Segment::add_aborted`] requires. `end` is the end of the log.
     pub(crate) fn load_aborted(&self, end: Offset) -> Result<()> {
-        // New entries must not follow wrong ones. Those that are missing then are found when they are needed.
+        // Drop implausible entries and those beyond the end of the log, so that new ones do not follow them. Entries
+        // that are missing afterwards are recovered from the log when a reader needs them.
         let mut kept = self.aborted()?;
         kept.retain(|txn| txn.last_offset < end);
         let len = kept.len() * ENTRY_BYTES;
@@ -257,6 +263,7 @@ impl Segment {
         Ok(())
     }
 
+    /// Appends an entry in memory. [`Segment::flush_aborted`] writes it to the file.
     pub(crate) fn add_aborted(&self, txn: &AbortedTxn) {
         if let Aborted::Known { bytes, is_sane: were_sane, .. } = &mut *self.aborted.entries.write() {
             let last = (bytes.len() / ENTRY_BYTES).saturating_sub(1) * ENTRY_BYTES;
@@ -266,12 +273,13 @@ impl Segment {
         }
     }
 
-    /// Replaces the entries by those that were found in the log.
+    /// Replaces the entries in memory by those that were found in the log. If the file holds a prefix of them, the next
+    /// flush appends the rest; otherwise it rewrites the file.
     pub(crate) fn set_aborted(&self, found: &[AbortedTxn]) -> Result<()> {
         let bytes = encoded(found);
         let in_file = match read_small(self.storage.as_ref(), &self.dir.join(name::txn_index(self.base))) {
             Ok(None) if bytes.is_empty() => Some(0),
-            Ok(Some(there)) if bytes.starts_with(&there) => Some(there.len()),
+            Ok(Some(file_bytes)) if bytes.starts_with(&file_bytes) => Some(file_bytes.len()),
             Err(error) if !error.is_unreadable() && !error.is_corrupt() => return Err(error),
             _ => None,
         };
@@ -280,15 +288,15 @@ impl Segment {
         Ok(())
     }
 
-    /// Makes the file right and durable after a recovery. Entries that it shows may be only in the page cache, and
-    /// after a failed sync another sync would not save them. So the file is replaced.
+    /// Makes the file correct and durable after a recovery. The entries that were read from it may be only in the page
+    /// cache, and after a failed sync another sync would not save them. So the file is replaced.
     pub(crate) fn rewrite_aborted(&self) -> Result<()> {
         let bytes = self.with_aborted(<[u8]>::to_vec)?;
         if !bytes.is_empty() {
             let in_file =
                 match replace(self.storage.as_ref(), &self.dir.join(name::txn_index(self.base)), &bytes) {
                     Ok(()) => Some(bytes.len()),
-                    // Without space for a second file, this one is emptied and written again.
+                    // There is no space for a second file, so the flush below truncates and rewrites this one.
                     Err(error) if error.is_full() => None,
                     Err(error) => return Err(error),
                 };
@@ -298,20 +306,21 @@ impl Segment {
         self.flush_aborted(true)
     }
 
-    /// Writes entries that are only in memory to the file. If `sync` is false, a crash may lose them.
+    /// Writes the entries that are only in memory to the file. With `sync` they become durable. Without it, the write
+    /// is only a hint that a crash may lose, and the entries stay due for the next call.
     pub(crate) fn flush_aborted(&self, sync: bool) -> Result<()> {
         if !self.aborted.is_due.load(Ordering::Acquire) {
             return Ok(());
         }
-        let (bytes, at) = match &*self.aborted.entries.read() {
+        let (bytes, flushed_len) = match &*self.aborted.entries.read() {
             Aborted::Known { bytes, in_file, .. } if *in_file != Some(bytes.len()) => {
                 (bytes.get(in_file.unwrap_or(0)..).unwrap_or_default().to_vec(), *in_file)
             }
             _ => return Ok(()),
         };
         let path = self.dir.join(name::txn_index(self.base));
-        let from = at.unwrap_or(0);
-        let file = match (sync, at) {
+        let from = flushed_len.unwrap_or(0);
+        let file = match (sync, flushed_len) {
             // The file has no valid entries, so its content is removed. The sync below makes that durable.
             (true, None | Some(0)) => self.storage.open(&path, Open::Truncate)?,
             // A wrong file is only corrected together with a sync.
@@ -326,15 +335,17 @@ impl Segment {
         if sync {
             file.write_at(&bytes, from as u64)?;
             file.sync_data()?;
+            // The file may be new.
             if from == 0 {
                 self.storage.sync_dir(&self.dir)?;
             }
         } else {
             file.write_hint(&bytes, from as u64)?;
         }
+        // Record the progress, unless another thread has flushed or replaced the entries meanwhile.
         if let Aborted::Known { bytes: known, in_file, .. } = &mut *self.aborted.entries.write()
             && sync
-            && *in_file == at
+            && *in_file == flushed_len
         {
             *in_file = Some(from + bytes.len());
             self.aborted.is_due.store(known.len() != from + bytes.len(), Ordering::Release);
