@@ -15,9 +15,10 @@ pub(crate) fn replace(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Resul
     storage.sync_dir(parent(path))
 }
 
-/// Like [`replace`], but a crash can bring the old content back until the caller has synced the directory.
+/// Like [`replace`], but does not sync the directory. Until the caller has done so, a crash can bring back the old
+/// content.
 pub(crate) fn replace_name(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Result<()> {
-    let tmp = beside(path, ".tmp");
+    let tmp = with_suffix(path, ".tmp");
     let written = (|| {
         let file = storage.open(&tmp, Open::Truncate)?;
         file.write_at(bytes, 0)?;
@@ -33,8 +34,8 @@ pub(crate) fn replace_name(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> 
     Ok(())
 }
 
-/// Writes a small file that is not used until the caller has synced its directory. A crash before that may
-/// leave a part of it; afterwards it is durable.
+/// Writes and syncs a small file, but not its directory. Until the caller has synced the directory, a crash may leave a
+/// partial file, so it must not be relied on before.
 pub(crate) fn write_new(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Result<()> {
     let file = storage.open(path, Open::Truncate)?;
     file.write_at(bytes, 0)?;
@@ -62,8 +63,8 @@ pub(crate) fn read_small(storage: &dyn Storage, path: &Path) -> Result<Option<Ve
     Ok(Some(bytes))
 }
 
-/// Syncs a file whose content a later run takes as it finds it. If the device refuses the changes, they are
-/// dropped from the cache too. The cache would go on showing them, and no later sync would write them.
+/// Syncs a file whose content a later run trusts without checking. If the sync fails, the file is evicted from the page
+/// cache. Reads would otherwise keep returning the changes, although no later sync would write them.
 pub(crate) fn sync_or_forget(file: &dyn File) -> Result<()> {
     let synced = file.sync_data();
     if synced.is_err() {
@@ -81,22 +82,23 @@ pub(crate) fn remove_if_there(storage: &dyn Storage, path: &Path) -> Result<bool
     }
 }
 
-/// Copies the bytes in `range` to the same position in another file. It is an error if some are missing.
+/// Copies the bytes in `range` to the same position in another file, without filling the page cache with the source.
+/// Fails if `from` ends too early; `path` names it in that error.
 pub(crate) fn copy_range(from: &dyn File, to: &dyn File, range: Range<u64>, path: &Path) -> Result<()> {
-    const PIECE_BYTES: u64 = 128 << 10;
+    const CHUNK_BYTES: u64 = 128 << 10;
     let mut at = range.start;
-    let mut piece =
-        MappedVec::filled(0, usize::try_from(PIECE_BYTES.min(range.end.saturating_sub(at))).unwrap_or(0));
+    let mut chunk =
+        MappedVec::filled(0, usize::try_from(CHUNK_BYTES.min(range.end.saturating_sub(at))).unwrap_or(0));
     let mut pass = super::ReadOnce::begin(from, range.clone());
     while at < range.end {
         pass.reach(at);
-        let want = usize::try_from(range.end - at).unwrap_or(usize::MAX).min(piece.len());
-        let piece = piece.get_mut(..want).unwrap_or_default();
-        let read = from.read_at(piece, at)?;
+        let want = usize::try_from(range.end - at).unwrap_or(usize::MAX).min(chunk.len());
+        let chunk = chunk.get_mut(..want).unwrap_or_default();
+        let read = from.read_at(chunk, at)?;
         if read < want {
             return Err(Error::io(path, "copy", &std::io::ErrorKind::UnexpectedEof.into()));
         }
-        to.write_at(piece, at)?;
+        to.write_at(chunk, at)?;
         at += read as u64;
     }
     Ok(())
@@ -104,27 +106,28 @@ pub(crate) fn copy_range(from: &dyn File, to: &dyn File, range: Range<u64>, path
 
 /// Returns the CRC-32 of the first `len` bytes of a file, or `None` if it is shorter.
 pub(crate) fn sum_of(file: &dyn File, len: u64) -> Result<Option<u32>> {
-    const PIECE_BYTES: u64 = 256 * 1024;
+    const CHUNK_BYTES: u64 = 256 * 1024;
     let mut sum = crc32fast::Hasher::new();
-    let mut piece = Buffer::zeroed(PIECE_BYTES as usize);
-    for at in (0..len).step_by(piece.len()) {
-        let (piece, _) = piece.split_at_mut((len - at).min(PIECE_BYTES) as usize);
-        if file.read_at(piece, at)? < piece.len() {
+    let mut chunk = Buffer::zeroed(CHUNK_BYTES as usize);
+    for at in (0..len).step_by(chunk.len()) {
+        let (chunk, _) = chunk.split_at_mut((len - at).min(CHUNK_BYTES) as usize);
+        if file.read_at(chunk, at)? < chunk.len() {
             return Ok(None);
         }
-        sum.update(piece);
+        sum.update(chunk);
     }
     Ok(Some(sum.finalize()))
 }
 
-/// Replaces `path` by a copy of its first `len` bytes, durably. Other names and maps of the old file keep it.
+/// Durably replaces `path` by a copy of its first `len` bytes. Other hard links and maps keep the old file.
 pub(crate) fn detach(storage: &dyn Storage, path: &Path, len: u64) -> Result<()> {
     // If a crash leaves this copy behind, the next start removes it because of this suffix.
-    let copy = beside(path, ".cleaned");
+    let copy = with_suffix(path, ".cleaned");
     let from = storage.open(path, Open::Read)?;
     let to = storage.open(&copy, Open::Truncate)?;
     copy_range(from.as_ref(), to.as_ref(), 0..len, path)?;
-    // By this time recovery decides whether the machine has restarted since the file was written.
+    // Keep the modification time: recovery uses it to decide whether the machine has restarted since the file was
+    // written.
     to.set_modified_ms(from.modified_ms()?)?;
     to.sync_data()?;
     drop((from, to));
@@ -132,7 +135,8 @@ pub(crate) fn detach(storage: &dyn Storage, path: &Path, len: u64) -> Result<()>
     storage.sync_dir(parent(path))
 }
 
-/// Cuts a file durably. Windows refuses that while any process has a map of it; then a copy takes its place.
+/// Truncates a file durably. Windows refuses that while any process has mapped the file; it is then replaced by a
+/// shorter copy.
 pub(crate) fn cut(storage: &dyn Storage, path: &Path, len: u64) -> Result<()> {
     let file = storage.open(path, Open::Write)?;
     match file.set_len(len) {
@@ -141,7 +145,7 @@ pub(crate) fn cut(storage: &dyn Storage, path: &Path, len: u64) -> Result<()> {
     }
 }
 
-fn beside(path: &Path, suffix: &str) -> PathBuf {
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = OsString::from(path);
     name.push(suffix);
     name.into()

@@ -1,8 +1,8 @@
 //! A large buffer whose memory goes back to the operating system when it is dropped.
 //!
 //! It is for work that needs much memory for a short time: compactions, and the rounds of archives. An allocator would
-//! keep the freed memory for each thread that has done such work. That of glibc would also keep more for all other
-//! threads, because it adapts its limits to the largest block.
+//! keep the freed memory in the arena of each thread that has done such work. The allocator of glibc would also keep
+//! more for all other threads, because it adapts its thresholds to the largest freed block.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::LazyLock;

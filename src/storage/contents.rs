@@ -1,4 +1,4 @@
-//! Bytes that are put together for a reader, and are read with the code that reads files.
+//! Read-only bytes that are assembled for a reader, and look like a [`File`] to the code that reads them.
 
 use std::fmt;
 use std::path::Path;

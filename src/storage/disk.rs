@@ -64,10 +64,11 @@ struct DiskFile {
     hint_time: HintTime,
 }
 
-/// When a hint has last set the time of its file, on Windows.
+/// The time at which a hint write last updated the modification time of its file. Only Windows needs it.
 ///
-/// Readers tell by that time whether a hint is from before the last start of the machine. Windows may keep the old time
-/// until the file is closed. And once a handle has set the time, its writes no longer change it.
+/// Readers use the modification time to decide whether a hint was written before the last start of the machine. Windows
+/// may not update it until the file is closed, and once a handle has set the time, its writes no longer change it. So
+/// hint writes set it explicitly.
 #[derive(Debug)]
 struct HintTime(AtomicI64);
 
@@ -76,7 +77,7 @@ impl HintTime {
         HintTime(AtomicI64::new(i64::MIN))
     }
 
-    /// Calls `set` unless that has succeeded within a second of this time of the wall clock.
+    /// Calls `set`, unless it has succeeded less than a second before or after `now_ms`.
     fn keep_current(&self, now_ms: i64, set: impl FnOnce() -> Result<()>) -> Result<()> {
         if now_ms.abs_diff(self.0.load(Ordering::Relaxed)) >= 1_000 {
             set()?;
@@ -133,7 +134,7 @@ impl Storage for RawDisk {
                 let entry = entry.map_err(err)?;
                 let Ok(name) = entry.file_name().into_string() else { continue };
                 let kind = entry.file_type().map_err(err)?;
-                // A deleted file that is still open may refuse all questions.
+                // Do not stat a file in the trash: on Windows that can fail for a deleted file that is still open.
                 if !kind.is_file() || trash::is_trash(&name) {
                     let is_dir = kind.is_dir() || kind.is_symlink() && entry.path().is_dir();
                     let kind = if is_dir { EntryKind::Directory } else { EntryKind::Other };
@@ -161,7 +162,7 @@ impl Storage for RawDisk {
     fn create_dir(&self, dir: &Path) -> Result<()> {
         self.check_locks(&absolute(dir)?)?;
         let make = || sys::fs::create_dir(dir);
-        // Repeats if another process removes the directory before it is checked.
+        // The loop repeats if another process removes the directory between its creation and the check.
         loop {
             let made = match make() {
                 Err(error) if error.kind() == io::ErrorKind::NotFound && parent(dir) != dir => {
@@ -171,6 +172,7 @@ impl Storage for RawDisk {
                 made => made,
             };
             let checked = match made {
+                // A new directory gets the owner and mode of the store. An existing path must be a directory.
                 Ok(()) => self.pool.access.give_dir(&absolute(dir)?),
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => check_dir(dir),
                 Err(error) => return Err(Error::io(dir, "create directory", &error)),
@@ -237,7 +239,7 @@ impl Storage for RawDisk {
         self.check_locks(&absolute(dir)?)?;
         let remove = |dir: &Path| uninterrupted(|| std::fs::remove_dir(dir));
         let removed = if dir.is_symlink() && dir.is_dir() {
-            // The target is removed too, unless it is a mount point.
+            // Remove the target of the link too. That fails if it is a mount point, and is ignored.
             let _ = std::fs::canonicalize(dir).map(|target| remove(&target));
             uninterrupted(|| sys::fs::remove_link_to_dir(dir))
         } else {
@@ -250,11 +252,12 @@ impl Storage for RawDisk {
         self.check_locks(&absolute(dir)?)?;
         let open = || sys::fs::open_dir(dir).map_err(|error| Error::io(dir, "open directory", &error));
         let handle = self.pool.with_spare(|| patiently(open))?;
-        let is_impossible = |error: &io::Error| {
+        let is_unsupported = |error: &io::Error| {
             error.raw_os_error().is_some_and(|code| sys::code::NO_DIRECTORY_SYNC.contains(&code))
         };
+        // A backup may be on a file server that cannot sync directories, which is tolerated there.
         match sys::fs::sync_once(&handle, true) {
-            Err(error) if is_impossible(&error) && self.pool.access.copies.is_near(dir) => Ok(()),
+            Err(error) if is_unsupported(&error) && self.pool.access.copies.is_near(dir) => Ok(()),
             synced => synced.map_err(|error| sync_error(dir, "sync directory", &error)),
         }
     }
@@ -292,6 +295,7 @@ impl Storage for RawDisk {
     }
 
     fn has_restarted_since(&self, written_ms: i64) -> bool {
+        // Compare with the wall-clock time of the last boot.
         let running_ms = i64::try_from(sys::since_boot().as_millis()).unwrap_or(i64::MAX);
         written_ms <= sys::now_ms().saturating_sub(running_ms)
     }
@@ -305,7 +309,7 @@ impl Storage for RawDisk {
     }
 
     fn settle_free_bytes(&self, dir: &Path) {
-        // After an error the free space is reported a little later.
+        // An error only means that the free space is reported a little later.
         let _ = sys::fs::settle_free_bytes(dir);
     }
 
@@ -341,6 +345,8 @@ impl RawDisk {
 }
 
 impl DiskFile {
+    /// Calls `f` with the descriptor, which is reopened if necessary, and converts its error. `op` names the operation
+    /// in that error.
     #[inline]
     fn with<R>(&self, op: &'static str, f: impl FnOnce(&StdFile) -> io::Result<R>) -> Result<R> {
         self.slot.with(&self.pool, |file| f(file).map_err(|error| self.error(op, &error)))
@@ -358,6 +364,7 @@ impl DiskFile {
         })
     }
 
+    /// Converts the error of the operation `op` on this file.
     #[cold]
     fn error(&self, op: &'static str, error: &io::Error) -> Error {
         if self.slot.is_writable() && sys::fs::is_not_writable(error) {
@@ -369,6 +376,7 @@ impl DiskFile {
         Error::io(&self.slot.path(), op, error)
     }
 
+    /// Returns the published end of the file's map, or 0 if it has none.
     fn published(&self) -> u64 {
         self.map.get().and_then(|map| map.lock().upgrade()).map_or(0, |map| map.published())
     }
@@ -385,7 +393,7 @@ impl File for DiskFile {
 
     fn stay_open(&self) -> Result<()> {
         self.slot.pin();
-        // It may have been closed just before.
+        // The descriptor may have been closed just before it was pinned. Any call reopens it.
         self.len().map(drop)
     }
 
@@ -414,7 +422,7 @@ impl File for DiskFile {
 
     fn write_at(&self, bytes: &[u8], position: u64) -> Result<()> {
         debug_assert!(position >= self.published(), "a write below the published end of a map");
-        self.with_write("write", |file| write_whole(file, bytes, position))
+        self.with_write("write", |file| write_fully(file, bytes, position))
     }
 
     fn write_hint(&self, bytes: &[u8], position: u64) -> Result<()> {
@@ -424,7 +432,7 @@ impl File for DiskFile {
             self.hint_time.keep_current(sys::now_ms(), set)?;
         }
         // This does not count as an unsynced write, so the descriptor may be closed before a sync.
-        self.with("write", |file| write_whole(file, bytes, position))
+        self.with("write", |file| write_fully(file, bytes, position))
     }
 
     fn map_hint(&self, len: usize) -> Option<HintMap> {
@@ -452,20 +460,24 @@ impl File for DiskFile {
     fn sync_data(&self) -> Result<()> {
         let slot = &self.slot;
         self.pool.writer.check_locks(|| slot.path())?;
-        let names = slot.with(&self.pool, |file| {
+        let link_count = slot.with(&self.pool, |file| {
+            // Read before the sync: writes that finish during it may not be covered.
             let covered = slot.writes();
-            let second = || {
+            // Windows syncs through a second, writable handle. If none can be opened, a writable file can use its own.
+            let sync_handle = || {
                 sys::fs::handle_for_sync(file, slot.id())
                     .map_err(|error| Error::io(&slot.path(), "open", &error))
             };
-            let second = if slot.is_writable() { second().unwrap_or(None) } else { patiently(second)? };
-            sys::fs::sync_once(second.as_ref().unwrap_or(file), false)
+            let sync_handle =
+                if slot.is_writable() { sync_handle().unwrap_or(None) } else { patiently(sync_handle)? };
+            sys::fs::sync_once(sync_handle.as_ref().unwrap_or(file), false)
                 .map_err(|error| sync_error(&slot.path(), "sync", &error))?;
             slot.record_sync(covered);
-            Ok(sys::fs::size_and_names(file).map_or(1, |(_, names)| names))
+            Ok(sys::fs::size_and_names(file).map_or(1, |(_, link_count)| link_count))
         })?;
-        // Without a name, the content is gone once the file is closed.
-        if names == 0 { self.check_name() } else { Ok(()) }
+        // A file without links loses its content when it is closed. That is an error unless this process has removed
+        // it.
+        if link_count == 0 { self.check_name() } else { Ok(()) }
     }
 
     fn drop_cache(&self) -> Result<()> {
@@ -500,21 +512,22 @@ impl File for DiskFile {
         self.with("set time", |file| file.set_modified(time.ok_or(io::ErrorKind::InvalidInput)?))
     }
 
-    fn map(&self, there: u64, len: u64) -> Result<Option<Arc<Map>>> {
+    fn map(&self, min_file_len: u64, len: u64) -> Result<Option<Arc<Map>>> {
         let Some(permit) = MapPermit::take(&self.pool.maps, MAPS_MAX, self.slot.id(), len) else {
             return Ok(None);
         };
-        let found = self.len()?;
-        if found < there {
+        let file_len = self.len()?;
+        if file_len < min_file_len {
             // Reading the missing part of the map would kill the process with SIGBUS.
             let why = format!(
-                "it has {found} bytes instead of {there}, because another program truncated it; \
+                "it has {file_len} bytes instead of {min_file_len}, because another program truncated it; \
                  restore the file"
             );
             return Err(Error::bad_file(&self.slot.path(), why));
         }
-        // A map cannot be longer than its file there. A shorter one would keep recovery from cutting off the rest.
-        if sys::HAS_WINDOWS_RULES && len != found {
+        // On Windows a map cannot be longer than its file, and a shorter map would keep recovery from truncating the
+        // rest.
+        if sys::HAS_WINDOWS_RULES && len != file_len {
             return Ok(None);
         }
         let Some(map) = self.with("map", |file| Ok(Map::new(file, permit)))? else { return Ok(None) };
@@ -528,7 +541,8 @@ impl File for DiskFile {
     }
 }
 
-fn write_whole(file: &StdFile, mut bytes: &[u8], mut position: u64) -> io::Result<()> {
+/// Writes all of `bytes` at `position`, continuing after short writes and interruptions.
+fn write_fully(file: &StdFile, mut bytes: &[u8], mut position: u64) -> io::Result<()> {
     while !bytes.is_empty() {
         match sys::fs::write_at(file, bytes, position) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
@@ -543,7 +557,7 @@ fn write_whole(file: &StdFile, mut bytes: &[u8], mut position: u64) -> io::Resul
     Ok(())
 }
 
-/// Writes all parts, in as many calls as necessary.
+/// Writes all `parts` at `position` with the vectored call `write`, continuing after short writes and interruptions.
 fn write_parts(
     mut parts: &[&[u8]],
     mut position: u64,
@@ -552,6 +566,7 @@ fn write_parts(
     // The number of bytes of the first part that are already written.
     let mut skip = 0;
     loop {
+        // Drop the parts that are empty or complete.
         while parts.first().is_some_and(|part| part.len() == skip) {
             parts = &parts[1..];
             skip = 0;
@@ -570,6 +585,7 @@ fn write_parts(
             Err(error) => return Err(error),
         };
         position += wrote as u64;
+        // Advance `parts` and `skip` by the bytes that were written.
         while let Some(part) = parts.first() {
             let rest = part.len() - skip;
             if wrote < rest {

@@ -1,5 +1,5 @@
-//! A disk on which files are renamed, removed and created only in memory. A dry run uses it to take the steps of the
-//! real run, and to read their result.
+//! An overlay on a disk, in which files are renamed, removed and created only in memory. A dry run executes the steps
+//! of the real run on it, and reads their result.
 //!
 //! Invariant: nothing is changed on the disk below. A change that this does not support returns an error.
 
@@ -23,7 +23,7 @@ impl DryRun {
     }
 
     fn set(&self, path: &Path, file: Option<Arc<dyn File>>) {
-        // Closing a file takes locks of the disk.
+        // Drop the previous file after the lock is released, because closing a file takes locks of the disk.
         let before = self.changed.lock().insert(path.to_owned(), file);
         drop(before);
     }
@@ -34,6 +34,7 @@ fn refuse<T>(path: &Path) -> Result<T> {
 }
 
 impl Storage for DryRun {
+    /// Returns the listing of the disk below, with the changes of the overlay applied.
     fn list(&self, dir: &Path) -> Result<Vec<Entry>> {
         let mut entries = self.disk.list(dir)?;
         let changed = self.changed.lock().clone();

@@ -1,4 +1,5 @@
-//! Writes a short hint to the beginning of many files, with a fixed number of system calls where that is possible.
+//! Writes a *hint*, a few bytes that need not be durable, to the beginning of many files. Where the system allows it,
+//! this takes a fixed number of system calls: see [`Scatter`].
 #![allow(clippy::disallowed_types, reason = "only storage uses the file system")]
 
 use std::path::Path;
@@ -8,7 +9,7 @@ use memmap2::{MmapOptions, MmapRaw};
 use super::mmap::MapPermit;
 use crate::sys::Scatter;
 
-/// The beginning of a file, as a target for a [`HintWriter`].
+/// A writable map of the beginning of a file, as a target for a [`HintWriter`].
 #[derive(Debug)]
 pub(crate) struct HintMap {
     raw: MmapRaw,
@@ -16,6 +17,8 @@ pub(crate) struct HintMap {
 }
 
 impl HintMap {
+    /// Maps the first `len` bytes of `file`. Returns `None` if its file system does not support writes by a
+    /// [`Scatter`], or if the map fails.
     pub(super) fn new(file: &std::fs::File, len: usize, permit: MapPermit) -> Option<HintMap> {
         if !Scatter::works_for(file) {
             return None;
@@ -25,13 +28,19 @@ impl HintMap {
     }
 }
 
-/// It has three descriptors from its first use on.
+/// Writes hints through [`HintMap`]s.
 #[derive(Debug, Default)]
-pub(crate) struct HintWriter(Option<Scatter>);
+pub(crate) struct HintWriter {
+    /// Holds three descriptors. It is created on first use, and again after a failed write.
+    scatter: Option<Scatter>,
+}
 
 impl HintWriter {
-    /// Writes files of the store in `root`. Returns false if the caller has to write each of them, because this has
-    /// failed, or because a reader in another process waits for reports of writes.
+    /// Writes each hint to the beginning of its map. The maps belong to files of the store in `root`.
+    ///
+    /// Returns false if the caller must also write each file with an ordinary write. That is the case if the write
+    /// through the maps has failed, or if a reader in another process relies on inotify, which does not report such
+    /// writes.
     pub(crate) fn write<'m, const N: usize>(
         &mut self,
         root: &Path,
@@ -41,8 +50,9 @@ impl HintWriter {
         if maps.is_empty() {
             return false;
         }
-        let scatter = self.0.take().or_else(|| Scatter::new(root));
-        self.0 = scatter.and_then(|scatter| scatter.write(&maps, &bytes));
-        self.0.as_ref().is_some_and(|scatter| !scatter.is_watched())
+        let Some(scatter) = self.scatter.take().or_else(|| Scatter::new(root)) else { return false };
+        // A failed write consumes the `Scatter`, because its pipe may still hold bytes.
+        self.scatter = scatter.write(&maps, &bytes);
+        self.scatter.as_ref().is_some_and(|scatter| !scatter.is_watched())
     }
 }

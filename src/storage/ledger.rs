@@ -11,8 +11,8 @@
 //! A checksum covers all bytes before its line, including earlier checksums.
 //!
 //! Invariants:
-//! - A change is one line. After a crash it is there as a whole or not at all: an incomplete change at the
-//!   end of the file is ignored. If any earlier byte is wrong, the whole file counts as damaged.
+//! - A change is one line, and is atomic: after a crash, an incomplete change at the end of the file is ignored. If any
+//!   earlier byte is wrong, the whole file counts as damaged.
 //! - After a failed change, the file is replaced as a whole before anything is added to it.
 
 use std::path::Path;
@@ -22,22 +22,22 @@ use crate::error::{Error, Result, unless_lost};
 use crate::limits::SMALL_FILE_BYTES_MAX;
 
 /// Files up to this length are always replaced as a whole, because older versions can read only such files.
-const WHOLE_BYTES: u64 = 64 * 1024;
+const ALWAYS_REPLACED_BYTES: u64 = 64 * 1024;
 
 /// The start of each checksum line.
 const SUM: &str = "crc32 ";
 
-/// The state of such a file. The default is for one that was neither read nor written yet.
+/// The state that is needed to append to such a file. The default is for a file that was neither read nor written yet.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
-    /// If it is `None`, nothing can be added, and the next change must replace the file.
-    end: Option<End>,
+    /// The end of the file. If it is `None`, nothing can be appended, and the next change must replace the file.
+    end: Option<FileEnd>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct End {
+struct FileEnd {
     /// The length of the file after its last replacement. `len` is its current length.
-    whole: u64,
+    replaced_len: u64,
     len: u64,
     /// The checksum of the whole file.
     sum: u32,
@@ -54,15 +54,16 @@ impl Ledger {
         Ok(Some(text))
     }
 
-    /// Makes the changes at the end of a file with this length durable, which a killed writer may not have synced.
-    /// A change that the device has refused is gone afterwards.
+    /// Syncs the appended changes of a file of `len` bytes, which a killed writer may not have synced. Then evicts the
+    /// file from the page cache, so that later reads do not see a change that the device has refused.
     pub(crate) fn sync_changes(storage: &dyn Storage, path: &Path, len: u64) -> Result<()> {
-        if len <= WHOLE_BYTES {
+        if len <= ALWAYS_REPLACED_BYTES {
             return Ok(());
         }
         let mut ledger = Ledger::default();
         // The next read reports a damaged file.
         let is_read = unless_lost(ledger.read(storage, path))?.flatten().is_some();
+        // Nothing needs a sync if the file is missing or damaged, or has no bytes after its last replacement.
         if !is_read || ledger.end.is_some() && !ledger.has_changes() {
             return Ok(());
         }
@@ -77,17 +78,19 @@ impl Ledger {
         let sum = end_with_sum(&mut lines, 0);
         replace(storage, path, lines.as_bytes())?;
         let len = lines.len() as u64;
-        self.end = Some(End { whole: len, len, sum });
+        self.end = Some(FileEnd { replaced_len: len, len, sum });
         Ok(())
     }
 
-    /// Adds a line durably. Returns `false`, and does nothing, if the file must be replaced instead.
+    /// Appends a line durably. Returns `false`, without changing the file, if the caller must replace it instead.
     pub(crate) fn add(&mut self, storage: &dyn Storage, path: &Path, mut line: String) -> Result<bool> {
         let Some(end) = self.end.take() else { return Ok(false) };
         let sum = end_with_sum(&mut line, end.sum);
         let len = end.len + line.len() as u64;
-        // A file is replaced when its length has doubled, so the total cost stays proportional.
-        if end.whole <= WHOLE_BYTES || len > (2 * end.whole).min(SMALL_FILE_BYTES_MAX) {
+        // Small files are always replaced. A large one is replaced when its length has doubled, so that the amortized
+        // cost of a change stays constant.
+        if end.replaced_len <= ALWAYS_REPLACED_BYTES || len > (2 * end.replaced_len).min(SMALL_FILE_BYTES_MAX)
+        {
             return Ok(false);
         }
         // If the file cannot be opened for writing, it can still be replaced.
@@ -96,19 +99,19 @@ impl Ledger {
             return Ok(false);
         }
         if let Err(error) = file.write_at(line.as_bytes(), end.len) {
-            // Removes what was written of the line. If the disk is full, the old content stays valid.
+            // Roll back the partial line, so that the old content stays valid, for example on a full disk.
             file.set_len(end.len)?;
             file.sync_data()?;
             return Err(error);
         }
         sync_or_forget(file.as_ref())?;
-        self.end = Some(End { len, sum, ..end });
+        self.end = Some(FileEnd { len, sum, ..end });
         Ok(true)
     }
 
     /// Returns true if changes were added since the last replacement. Older versions cannot read such a file.
     pub(crate) fn has_changes(&self) -> bool {
-        self.end.is_some_and(|end| end.len > end.whole)
+        self.end.is_some_and(|end| end.len > end.replaced_len)
     }
 }
 
@@ -127,34 +130,36 @@ fn add_to_sum(sum: u32, bytes: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Returns the lines without the checksums, and the end of the file if all of it is valid.
-fn parse(bytes: &[u8]) -> Result<(String, Option<End>), &'static str> {
+/// Verifies the checksums, and returns the text without its checksum lines. Also returns the end of the file, unless an
+/// interrupted change follows the valid part. The file consists of blocks that each end in a checksum line: first the
+/// last replacement, then one block for each change.
+fn parse(bytes: &[u8]) -> Result<(String, Option<FileEnd>), &'static str> {
     const WRONG: &str = "its checksum is wrong";
     let mut text = String::new();
-    let mut end = End { whole: 0, len: 0, sum: 0 };
-    let mut begin = 0;
+    let mut end = FileEnd { replaced_len: 0, len: 0, sum: 0 };
+    let mut block_start = 0;
     let mut at = 0;
     for line in bytes.split_inclusive(|byte| *byte == b'\n') {
-        let lines = bytes.get(begin..at).unwrap_or_default();
+        let lines = bytes.get(block_start..at).unwrap_or_default();
         at += line.len();
-        let Some(told) = sum_in(line) else { continue };
+        let Some(stored_sum) = sum_in(line) else { continue };
         let sum = add_to_sum(end.sum, lines);
-        if told != sum {
-            // Nothing can follow an interrupted change.
+        if stored_sum != sum {
+            // Only the last block can be an interrupted change. A wrong checksum before it is damage.
             if at < bytes.len() {
                 return Err(WRONG);
             }
             break;
         }
         text.push_str(std::str::from_utf8(lines).map_err(|_| "it is not UTF-8")?);
-        let whole = if begin == 0 { at as u64 } else { end.whole };
-        end = End { whole, len: at as u64, sum: add_to_sum(sum, line) };
-        begin = at;
+        let replaced_len = if block_start == 0 { at as u64 } else { end.replaced_len };
+        end = FileEnd { replaced_len, len: at as u64, sum: add_to_sum(sum, line) };
+        block_start = at;
     }
-    if begin == 0 {
+    if block_start == 0 {
         return Err(WRONG);
     }
-    let end = if begin == bytes.len() { Some(end) } else { None };
+    let end = (block_start == bytes.len()).then_some(end);
     Ok((text, end))
 }
 

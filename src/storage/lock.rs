@@ -28,16 +28,15 @@ const ATTEMPTS: usize = 10;
 
 /// How long to wait, in milliseconds, for another store that has locked a new lock file. It releases the file
 /// when it finds that the directory is in use.
-const PATIENCE_MS: u32 = 100;
+const RELOCK_WAIT_MS: u32 = 100;
 
 type FileId = (u64, u64);
 
-/// The holder of each lock, and its note.
+/// For each locked file or directory: the process that holds the lock, and its note.
 type Held = HashMap<FileId, (Process, &'static str)>;
 
-/// The lock files and directories that this process has locked, with its process id. A forked process has a
-/// copy of the map but no locks, and recognizes this by the id. The mutex is held whenever a lock file is
-/// opened or closed.
+/// The lock files and directories that this process has locked, each with the process id. A forked process inherits the
+/// map but not the locks, and recognizes this by the id. The mutex is held whenever a lock file is opened or closed.
 fn held() -> &'static Mutex<Held> {
     static HELD: OnceLock<Mutex<Held>> = OnceLock::new();
     HELD.get_or_init(|| Mutex::ranked(Rank::LockFiles, HashMap::new()))
@@ -128,6 +127,7 @@ impl DirLock {
     pub(super) fn check(&self) -> Result<(), Lost> {
         match info_of_name(&self.path) {
             Ok(info) if info.id == self.id() => Ok(()),
+            // An error other than "not found" does not prove that the lock is lost.
             Err(error) if error.kind() != io::ErrorKind::NotFound => Ok(()),
             _ => self.restore(),
         }
@@ -137,20 +137,22 @@ impl DirLock {
         (self.id.0.load(Ordering::Acquire), self.id.1.load(Ordering::Acquire))
     }
 
+    /// Creates and locks the lock file again, after it was removed or replaced. Fails only if the directory has moved,
+    /// or if another program keeps the new lock file locked. Other errors are left to the next check.
     #[cold]
     fn restore(&self) -> Result<(), Lost> {
         let mut held = held().lock();
         if info_of_name(&self.path).is_ok_and(|info| info.id == self.id()) {
-            // Another thread has restored it since this one has looked.
+            // Another thread has restored it while this one waited for the mutex.
             return Ok(());
         }
-        for _ in 0..PATIENCE_MS {
+        for _ in 0..RELOCK_WAIT_MS {
             match info_of_target(self.dir()) {
                 Ok(info) if info.id == self.root => {}
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Ok(()),
                 _ => return Err(Lost::Moved),
             }
-            match take_file(&self.path, &held) {
+            match open_and_lock(&self.path, &held) {
                 Ok(new) => {
                     let access = self.access.get();
                     let _ = access.map(|access| access.give(&self.path, &new.file, false));
@@ -164,7 +166,7 @@ impl DirLock {
                     held.remove(&old.id);
                     return Ok(());
                 }
-                // Either another store, which will soon release the lock, or a program that keeps it.
+                // The holder is either another store, which will soon release the file, or a program that keeps it.
                 Err(error) if matches!(error.kind(), ErrorKind::Locked { .. }) => {
                     std::thread::sleep(Duration::from_millis(1));
                 }
@@ -176,7 +178,7 @@ impl DirLock {
     }
 }
 
-/// Takes the lock whose file is `path`. Returns an error that names the holder if it is taken. Does not wait.
+/// Locks the lock file `path` and its directory, without waiting. If either is taken, the error names the holder.
 pub(super) fn lock(path: &Path) -> Result<DirLock> {
     let mut held = held().lock();
     let root = parent(path);
@@ -185,9 +187,10 @@ pub(super) fn lock(path: &Path) -> Result<DirLock> {
         return Err(locked(path, &format!("this process{}", held[&root].1)));
     }
     let is_new = info_of_name(path).is_err();
-    let file = take_file(path, &held)?;
-    let claims = claim(path).inspect_err(|_| {
-        // The file belongs to the account of this process, so the owner of the store might be unable to open it.
+    let file = open_and_lock(path, &held)?;
+    let claims = lock_directories(path).inspect_err(|_| {
+        // Remove a lock file that this call has created. It belongs to the account of this process, so the owner of the
+        // store might be unable to open it.
         if is_new {
             let _ = std::fs::remove_file(path);
         }
@@ -204,7 +207,7 @@ pub(super) fn lock(path: &Path) -> Result<DirLock> {
 /// or replaced, its holder still has the lock on the directory.
 pub(super) fn may_be_locked(path: &Path) -> bool {
     let held = held().lock();
-    let is_unknown = |error: io::Error| error.kind() != io::ErrorKind::NotFound;
+    let is_inconclusive = |error: io::Error| error.kind() != io::ErrorKind::NotFound;
     // Closing another descriptor of a file could release the lock that this process holds.
     let is_file_locked = |info: FileInfo| {
         if !info.is_file || is_held(&held, info.id) {
@@ -213,18 +216,18 @@ pub(super) fn may_be_locked(path: &Path) -> bool {
             sys::fs::open(path, OpenMode::Read).and_then(|file| sys::lock::is_locked(&file))
         }
     };
-    info_of_target(parent(path)).map_or_else(is_unknown, |root| is_held(&held, root.id))
-        || info_of_name(path).and_then(is_file_locked).unwrap_or_else(is_unknown)
+    info_of_target(parent(path)).map_or_else(is_inconclusive, |root| is_held(&held, root.id))
+        || info_of_name(path).and_then(is_file_locked).unwrap_or_else(is_inconclusive)
         || Claim::is_taken_by_store(parent(path))
 }
 
-/// Locks the directory itself, and its partitions that are elsewhere, behind symbolic links. A copy of the
-/// directory contains the same links and would write to the same files.
-fn claim(path: &Path) -> Result<Vec<Claim>> {
+/// Locks the directory of the lock file `path` itself, and the partitions that symbolic links in it lead to. A copy of
+/// the directory contains the same links and would write to the same files.
+fn lock_directories(path: &Path) -> Result<Vec<Claim>> {
     let root = parent(path);
-    let removed =
+    let store_holder =
         "another store whose lock file was removed or replaced, or that has a partition in this directory";
-    let mut claims = Vec::from_iter(Claim::take(root, DirUse::Store).map_err(in_use(path, removed))?);
+    let mut claims = Vec::from_iter(Claim::take(root, DirUse::Store).map_err(in_use(path, store_holder))?);
     let failed = |error| Error::io(root, "list", &error);
     for entry in read_dir(root).map_err(failed)? {
         let entry = entry.map_err(failed)?;
@@ -232,29 +235,34 @@ fn claim(path: &Path) -> Result<Vec<Claim>> {
         if !entry.file_type().map_err(failed)?.is_symlink() || !link.is_dir() {
             continue;
         }
-        let linked = "another store or partition with a symbolic link to the same directory (replace the link \
+        let link_holder = "another store or partition with a symbolic link to the same directory (replace the link \
                       by a copy of the directory)";
-        claims.extend(Claim::take(&link, DirUse::Linked).map_err(in_use(&link, linked))?);
+        claims.extend(Claim::take(&link, DirUse::Linked).map_err(in_use(&link, link_holder))?);
         let target = canonicalize(&link).map_err(|error| Error::io(&link, "resolve", &error))?;
-        let around = parent(&target);
-        if !info_of_target(around)
-            .is_ok_and(|around| info_of_target(root).is_ok_and(|root| root.id == around.id))
+        // Also lock the directory that contains the target, so that it cannot be the root of another store.
+        let target_parent = parent(&target);
+        if !info_of_target(target_parent)
+            .is_ok_and(|target_parent| info_of_target(root).is_ok_and(|root| root.id == target_parent.id))
         {
-            let inside = "the store that contains it (replace the link by a copy of the partition)";
-            claims.extend(Claim::take(around, DirUse::HoldsLinked).map_err(in_use(&link, inside))?);
+            let parent_holder = "the store that contains it (replace the link by a copy of the partition)";
+            claims.extend(
+                Claim::take(target_parent, DirUse::HoldsLinked).map_err(in_use(&link, parent_holder))?,
+            );
         }
     }
     Ok(claims)
 }
 
-/// Opens the lock file, creating it if necessary, and locks it.
-fn take_file(path: &Path, held: &Held) -> Result<LockFile> {
+/// Opens the lock file, creating it if necessary, locks it, and writes the holder's name into it. Starts again if
+/// another process unlinks or replaces the file meanwhile.
+fn open_and_lock(path: &Path, held: &Held) -> Result<LockFile> {
     for _ in 0..ATTEMPTS {
+        // Check before opening: closing a second descriptor could release a lock of this process.
         match info_of_name(path) {
             Ok(info) => {
-                check(path, &info)?;
+                check_regular_file(path, &info)?;
                 if is_held(held, info.id) {
-                    return Err(locked(path, &shared_by(&info, "this process")));
+                    return Err(locked(path, &describe_holder(&info, "this process")));
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -272,15 +280,16 @@ fn take_file(path: &Path, held: &Held) -> Result<LockFile> {
         if info.links == 0 {
             continue;
         }
-        check(path, &info)?;
-        take(path, &file, &info)?;
+        check_regular_file(path, &info)?;
+        try_lock(path, &file, &info)?;
+        // The lock counts only if the path still leads to the locked file.
         match info_of_name(path) {
             Ok(now) if now.id == id => {}
             _ => continue,
         }
         let mut taken = LockFile { file, id };
         if info.links > 1 {
-            taken = replace(path, &taken)?;
+            taken = unshare_lock_file(path, &taken)?;
         }
         // The content only names the holder, so errors are ignored: a store must open on a full disk.
         // Emptying the file first would make ext4 write it to the device when it is closed.
@@ -292,9 +301,9 @@ fn take_file(path: &Path, held: &Held) -> Result<LockFile> {
     Err(locked(path, "a process that replaces it again and again"))
 }
 
-/// Gives a directory its own lock file if it shares one with another directory, as copies made of hard links
-/// do.
-fn replace(path: &Path, shared: &LockFile) -> Result<LockFile> {
+/// Replaces a lock file that is hard-linked with that of another directory, as in a copy made by `cp -al`, by a new
+/// one. The new file is locked before it gets the name, and `shared` is released afterwards.
+fn unshare_lock_file(path: &Path, shared: &LockFile) -> Result<LockFile> {
     let tmp = path.with_extension("lock.tmp");
     let failed = |op| move |error| Error::io(path, op, &error);
     match std::fs::remove_file(&tmp) {
@@ -303,10 +312,11 @@ fn replace(path: &Path, shared: &LockFile) -> Result<LockFile> {
     }
     let file = open(&tmp, OpenMode::CreateNew)?;
     let info = info_of(&file).map_err(|error| Error::io(&tmp, "stat", &error))?;
-    take(path, &file, &info)?;
+    try_lock(path, &file, &info)?;
     let mut renamed = std::fs::rename(&tmp, path);
     if sys::HAS_WINDOWS_RULES && renamed.is_err() {
-        // The file is open, so it can only be moved. If another store creates a new one in between, this one fails.
+        // Windows cannot replace the open file, but can move it away. If another store creates a new lock file in
+        // between, this call fails.
         let old = trash::name_in(parent(path));
         renamed = std::fs::rename(path, &old).and_then(|()| std::fs::rename(&tmp, path));
         let _ = std::fs::remove_file(old);
@@ -320,21 +330,25 @@ fn open(path: &Path, mode: OpenMode) -> Result<File> {
     sys::fs::open(path, mode).map_err(|error| Error::io(path, "open", &error))
 }
 
-fn take(path: &Path, file: &File, info: &FileInfo) -> Result<()> {
+/// Locks an open lock file without waiting. If it is taken, the error names the holder.
+fn try_lock(path: &Path, file: &File, info: &FileInfo) -> Result<()> {
     let holder = match sys::lock::try_lock(file).map_err(|error| Error::io(path, "lock", &error))? {
         Locking::Taken => return Ok(()),
         Locking::Refused => read_holder(file),
         Locking::RefusedByOtherProgram => None,
     };
-    Err(locked(path, &shared_by(info, holder.as_deref().unwrap_or("another process (a Kafka broker?)"))))
+    Err(locked(
+        path,
+        &describe_holder(info, holder.as_deref().unwrap_or("another process (a Kafka broker?)")),
+    ))
 }
 
-fn check(path: &Path, info: &FileInfo) -> Result<()> {
+fn check_regular_file(path: &Path, info: &FileInfo) -> Result<()> {
     if info.is_file { Ok(()) } else { Err(Error::bad_file(path, "it is not a regular file")) }
 }
 
 /// Describes the holder of a lock file. With several names, any of their directories may be in use.
-fn shared_by(info: &FileInfo, holder: &str) -> String {
+fn describe_holder(info: &FileInfo, holder: &str) -> String {
     if info.links < 2 {
         return holder.to_owned();
     }
@@ -350,6 +364,7 @@ fn holder_line(note: &str) -> String {
     format!("pid {} ({}){note}\n", std::process::id(), name.to_string_lossy())
 }
 
+/// Returns the holder's name from the first line of a lock file, if that is printable text.
 fn read_holder(file: &File) -> Option<String> {
     let mut bytes = [0; 256];
     let read = sys::fs::read_at(file, &mut bytes, 0).ok()?;

@@ -13,15 +13,15 @@ use crate::sys;
 
 /// A mapped file. The map may be longer than the file: only the bytes below the published end exist.
 ///
-/// Whoever publishes must follow two rules: bytes below the published end are in the file and never change
-/// again, and the file is never cut below that end while the map exists.
+/// A caller of [`Map::publish`] must follow two rules: bytes below the published end are in the file and never change
+/// again, and the file is never truncated below that end while the map exists.
 #[derive(Debug)]
 pub(crate) struct Map {
     raw: MmapRaw,
     published: AtomicU64,
     /// Set when the log no longer uses the map and only readers keep it alive.
     orphan: OnceLock<Pin>,
-    /// The maps of the simulated disk need none.
+    /// `None` for the maps of the simulated disk.
     _permit: Option<MapPermit>,
 }
 
@@ -47,8 +47,8 @@ pub(super) fn is_mapped(file: FileId) -> bool {
     MAPPED.lock().files.contains_key(&file)
 }
 
-/// The permission to create one map. Their number is limited for each disk, and their size for the process. It is
-/// returned when it is dropped.
+/// The permission to create one map. The number of maps is limited for each disk, and their total size for the process.
+/// Dropping the permit returns it.
 #[derive(Debug)]
 pub(super) struct MapPermit {
     live: Arc<AtomicUsize>,
@@ -57,15 +57,16 @@ pub(super) struct MapPermit {
 }
 
 impl MapPermit {
-    /// Takes a permit for a map of `bytes` of `file`, unless `cap` of them are taken or the size is too much.
+    /// Takes a permit for a map of `bytes` of `file`. `live` counts the permits of the disk. Returns `None` if it has
+    /// reached `cap`, or if the process has too many mapped files or too little address space.
     pub(super) fn take(live: &Arc<AtomicUsize>, cap: usize, file: FileId, bytes: u64) -> Option<Self> {
         let mut mapped = MAPPED.lock();
         if mapped.files.len() >= MAPPED_FILES_MAX {
             return None;
         }
         let total = mapped.bytes.checked_add(bytes).filter(|total| sys::may_map(*total))?;
-        let one_more = |count| if count < cap { Some(count + 1) } else { None };
-        live.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
+        let increment_below_cap = |count| if count < cap { Some(count + 1) } else { None };
+        live.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment_below_cap).ok()?;
         mapped.bytes = total;
         *mapped.files.entry(file).or_default() += 1;
         Some(MapPermit { live: Arc::clone(live), file, bytes })

@@ -9,7 +9,7 @@
 //!   removed is durable after `sync_dir` of its directory. The simulated disk can lose everything else in a
 //!   crash.
 //! - A failed `sync_data` or `sync_dir` is reported once and never retried here.
-//! - Bytes below the published end of a map never change, and the file is never cut below it; see [`Map`].
+//! - Bytes below the published end of a map never change, and the file is never truncated below it; see [`Map`].
 //! - An open file stays usable when its name is changed or removed. On Windows [`Tolerant`] makes that possible.
 //! - In a process that was forked from the one that opened the disk, every change is refused, and no lock is
 //!   released.
@@ -127,8 +127,8 @@ pub(crate) enum Open {
 /// The lock file in the directory of a store, with the same name as a broker's.
 pub(crate) const LOCK_FILE: &str = ".lock";
 
-/// A disk. It is used as a trait object; hot paths call it at most once per batch. Only hints and resources that a
-/// disk may lack have defaults, so no implementation can skip a check by accident.
+/// A file system. It is used as a trait object; hot paths call it at most once per batch. Only methods for hints and
+/// optional features have defaults, so no implementation can skip a check by accident.
 pub(crate) trait Storage: fmt::Debug + Send + Sync {
     /// Returns all names in a directory, in no particular order.
     fn list(&self, dir: &Path) -> Result<Vec<Entry>>;
@@ -136,25 +136,23 @@ pub(crate) trait Storage: fmt::Debug + Send + Sync {
     fn create_dir(&self, dir: &Path) -> Result<()>;
     /// Opens a regular file; symbolic links are refused.
     ///
-    /// If the file has several names and is opened for writing, the real disk first gives this name a copy of
-    /// its own, which takes time. The simulated disk returns an error instead, so that tests find code that
-    /// relies on the copy.
+    /// If the file has several hard links and is opened for writing, the real disk first replaces this link by a copy,
+    /// which takes time. The simulated disk returns an error instead, so that tests find code that relies on the copy.
     fn open(&self, path: &Path, how: Open) -> Result<Arc<dyn File>>;
-    /// Renames a file or directory. A file that already has the new name is replaced. A directory of a
-    /// container's image cannot be renamed, nor one with open files on Windows, so its files are moved one by one; a
-    /// crash can interrupt that.
+    /// Renames a file or directory. A file that already has the new name is replaced. A directory in a container's
+    /// image, or one with open files on Windows, cannot be renamed, so its files are moved one by one; a crash can
+    /// interrupt that.
     fn rename(&self, from: &Path, to: &Path) -> Result<()>;
-    /// Gives a file a second name, which must be free. Returns `false`, without having done anything, if this
-    /// is not possible: the names are on different file systems, the file system has no hard links, or the
-    /// file has too many.
+    /// Creates the hard link `to`, which must not exist. Returns `false`, without having done anything, if that is not
+    /// possible: the paths are on different file systems, the file system has no hard links, or the file has too many.
     fn hard_link(&self, from: &Path, to: &Path) -> Result<bool>;
     /// Returns the absolute path without symbolic links and dots. The path must exist.
     fn canonical(&self, path: &Path) -> Result<PathBuf>;
     fn remove_file(&self, path: &Path) -> Result<()>;
     /// Removes an empty directory, or a symbolic link to one.
     fn remove_dir(&self, dir: &Path) -> Result<()>;
-    /// Frees the space of removed files that were still mapped then, and are not any more. Returns their size. Only
-    /// Windows needs this.
+    /// Deletes removed files whose deletion was deferred because they were still mapped, and returns the bytes freed.
+    /// Only Windows needs this.
     fn empty_trash(&self) -> u64 {
         0
     }
@@ -163,24 +161,25 @@ pub(crate) trait Storage: fmt::Debug + Send + Sync {
     /// Takes the exclusive lock of a directory, whose lock file is `path`. It is released when the guard is
     /// dropped.
     fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>>;
-    /// Gives new files below a directory the owner and the mode of its files, as its lock would. A disk without owners
-    /// has nothing to do.
+    /// Makes new files below `dir` get the owner and the mode of its existing files, as [`Storage::lock`] does, but
+    /// without locking it. A disk without owners has nothing to do.
     fn follow_access(&self, _dir: &Path) -> Result<()> {
         Ok(())
     }
-    /// Returns false only if it is certain that nobody has this lock now. Takes no lock.
+    /// Returns false only if it is certain that no process holds this lock now. Takes no lock.
     fn may_be_locked(&self, path: &Path) -> bool;
     /// Returns true if the machine may have restarted since `written_ms` (milliseconds since 1970). Only then
     /// can data that was written but not synced be missing: the death of a process loses nothing that the
     /// operating system already has.
     fn has_restarted_since(&self, written_ms: i64) -> bool;
-    /// Returns true if a mapped file cannot be cut, and if names such as `aux.log` are those of devices.
+    /// Returns true if a mapped file cannot be truncated, and if names such as `aux.log` are those of devices.
     fn has_windows_rules(&self) -> bool;
     /// Returns the user and the group that own the files of a locked directory, if this process cannot create
     /// files for them.
     fn foreign_owner(&self, dir: &Path) -> Result<Option<(u32, u32)>>;
-    /// Says that a directory gets a backup, or a store that is made of one. A process of root gives new files there the
-    /// owner of their directory. And it may be on a file server that cannot sync directories.
+    /// Registers `dir` as the target of a backup or a restore. In a process of root, new files there get the owner of
+    /// their directory. A file system there that cannot sync directories is tolerated, as file servers may be used for
+    /// backups.
     fn use_for_copy(&self, _dir: &Path) {}
     /// Returns an error in a process that was forked from the one that opened the disk. Such a process has
     /// neither the lock of the directory nor the other threads, so it must not write. Calls that write, and
@@ -188,7 +187,7 @@ pub(crate) trait Storage: fmt::Debug + Send + Sync {
     fn check_process(&self) -> Result<()>;
     /// Returns how many bytes this process can still write to the file system of a directory, if that is known.
     fn free_bytes(&self, dir: &Path) -> Option<u64>;
-    /// Waits until [`Storage::free_bytes`] includes the files that were removed. That can sync the whole file system.
+    /// Waits until [`Storage::free_bytes`] includes the space of removed files. This can sync the whole file system.
     fn settle_free_bytes(&self, _dir: &Path) {}
     /// Returns how many files can still be created there, if the file system limits that.
     fn free_inodes(&self, _dir: &Path) -> Option<u64> {
@@ -210,7 +209,7 @@ pub(crate) trait Storage: fmt::Debug + Send + Sync {
 
 /// Holds the lock of a directory until it is dropped.
 pub(crate) trait LockGuard: fmt::Debug + Send + Sync {
-    /// Sets a text that follows the name of the holder in the [`ErrorKind::Locked`] that others get.
+    /// Sets a text that is appended to the holder's name in the [`ErrorKind::Locked`] that other openers get.
     fn note(&self, note: &'static str);
 }
 
@@ -218,15 +217,15 @@ pub(crate) trait File: fmt::Debug + Send + Sync {
     fn len(&self) -> Result<u64>;
     /// Returns the device and the inode, as in [`Entry::file`].
     fn id(&self) -> (u64, u64);
-    /// Keeps the descriptor open as long as this exists. Without this it may be closed and opened again, which
-    /// fails after another process has removed the name.
+    /// Keeps the descriptor open as long as this handle exists. By default the pool may close and reopen it, and
+    /// reopening fails after another process has unlinked the file.
     fn stay_open(&self) -> Result<()> {
         Ok(())
     }
     /// Returns an error if another program has removed the file's name, or given it to another file. The content
     /// would then be gone once the file is closed.
     fn check_name(&self) -> Result<()>;
-    /// Returns `true` if the file has no name any more. This is faster than [`File::check_name`].
+    /// Returns `true` if the file has no hard link any more. This is faster than [`File::check_name`].
     fn is_unlinked(&self) -> Result<bool>;
     /// Reads from `position` until `into` is full or the file ends. Returns the number of bytes read.
     fn read_at(&self, into: &mut [u8], position: u64) -> Result<usize>;
@@ -245,7 +244,7 @@ pub(crate) trait File: fmt::Debug + Send + Sync {
     fn map_hint(&self, _len: usize) -> Option<HintMap> {
         None
     }
-    /// Cuts the file, or extends it with zeros.
+    /// Truncates the file, or extends it with zeros.
     fn set_len(&self, len: u64) -> Result<()>;
     /// Makes the content and the length durable (`fdatasync`).
     fn sync_data(&self) -> Result<()>;
@@ -257,10 +256,10 @@ pub(crate) trait File: fmt::Debug + Send + Sync {
     fn uncached(&self, _range: Range<u64>) -> Vec<Range<u64>> {
         Vec::new()
     }
-    /// Tells the operating system that these bytes are not needed in its cache. This is a hint, too.
+    /// Tells the operating system that it may evict these bytes from its cache. This is a hint, so errors are ignored.
     fn release(&self, _range: Range<u64>) {}
-    /// Lets the operating system send a range, and returns how many bytes it has sent. The caller writes the rest, and
-    /// so gets the error if there is one.
+    /// Sends a range with `sendfile`, and returns how many bytes were sent. Errors are not reported: the caller writes
+    /// the rest itself, and gets the error then.
     fn send(&self, _range: Range<u64>, _to: &dyn SendTarget) -> u64 {
         0
     }
@@ -268,17 +267,18 @@ pub(crate) trait File: fmt::Debug + Send + Sync {
     fn modified_ms(&self) -> Result<i64>;
     /// Sets the time of the last write, in milliseconds since 1970.
     fn set_modified_ms(&self, ms: i64) -> Result<()>;
-    /// Maps `len` bytes for reading. The file has at least `there` bytes and may grow into the others. Returns an
-    /// error if the file is shorter than `there`, because then another program has cut it. Returns `None` if maps
-    /// are not available (on the simulated disk, or if too many maps or too little address space are left): use
-    /// `read_at` then. Windows maps only whole files.
-    fn map(&self, there: u64, len: u64) -> Result<Option<Arc<Map>>>;
+    /// Maps `len` bytes for reading. The file must have at least `min_file_len` bytes, and may grow into the rest of
+    /// the map. Returns an error if it is shorter, because then another program has truncated it.
+    ///
+    /// Returns `None` if maps are not available (on the simulated disk, or if too many maps or too little address space
+    /// are left): use `read_at` then. Windows maps only whole files.
+    fn map(&self, min_file_len: u64, len: u64) -> Result<Option<Arc<Map>>>;
     /// Returns whether this process has a map of the file, created through any handle of any store.
     fn is_mapped(&self) -> bool;
 }
 
-/// Returns true if Windows takes a file or directory with this name for a device. It looks at the part before the first
-/// dot.
+/// Returns true if Windows treats a file or directory with this name as a device. Only the part before the first dot
+/// counts.
 pub(crate) fn is_device_name(name: &str) -> bool {
     let stem = name.split('.').next().unwrap_or_default().to_ascii_lowercase();
     matches!(

@@ -4,9 +4,9 @@
 //! Disks that have no limit of their own share one within the process. When the process runs out of
 //! descriptors, all its disks close some.
 //!
-//! A thread that holds a slot never locks the pool, so a slow call on one file delays only threads that open,
-//! rename or remove that file's name. The pool's lock also protects names: it is held during renames and
-//! removals, so that no descriptor is reopened by a name that is changing.
+//! A thread that holds a slot never locks the pool, so a slow call on one file delays only threads that open, rename or
+//! remove that file. The pool's lock also protects paths: it is held during renames and removals, so that no descriptor
+//! is reopened by a path that is changing.
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "only storage uses the file system")]
 
 use std::collections::HashMap;
@@ -23,7 +23,7 @@ use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, Ordering, Rank
 use crate::sys::access::AccessRules;
 use crate::sys::{self, OpenMode, uninterrupted};
 
-/// What remains of an open file while its descriptor is closed.
+/// The state of an open file handle, which outlives its descriptor when the pool evicts that.
 #[derive(Debug)]
 pub(super) struct Slot {
     /// Read-locked while the descriptor is in use, so that it cannot be closed.
@@ -35,7 +35,7 @@ pub(super) struct Slot {
     /// two differ, the file has unsynced data.
     written: AtomicU64,
     synced: AtomicU64,
-    /// Set if the name is removed or about to be: a closed descriptor could not be reopened.
+    /// Set if the descriptor must not be evicted, because the file is or may be unlinked and could not be reopened.
     pinned: AtomicBool,
     /// The value of [`Pool::tick`] at the last use.
     used: AtomicU64,
@@ -74,9 +74,9 @@ impl Slot {
         self.synced.fetch_max(covered, Ordering::AcqRel);
     }
 
-    /// Checks that a reopened file is still the one of this slot. Returns the number of its names.
+    /// Checks that a reopened file is still the one of this slot. Returns its number of hard links.
     fn check(&self, path: &Path, file: &File) -> Result<u64> {
-        match check(path, file, false)? {
+        match check_file(path, file, false)? {
             (id, links) if id == self.id => Ok(links),
             _ => Err(Error::bad_file(path, "it was replaced by another file while it was in use")),
         }
@@ -109,10 +109,11 @@ impl Slot {
 
 #[derive(Debug)]
 pub(super) struct Pool {
-    /// The limit. If `shares` is set, it is divided among all pools that have it set.
+    /// The limit on open descriptors. If `shares` is set, it is divided among all pools that share.
     cap: usize,
     shares: bool,
-    /// The number of opens. It is the clock for `Slot::used`, so most uses write no shared memory.
+    /// The number of opens. It is the clock of the LRU order (`Slot::used`). It advances only on an open, so most uses
+    /// write no shared memory.
     tick: AtomicU64,
     descriptors: Mutex<Descriptors>,
     pub(super) writer: Writer,
@@ -146,6 +147,8 @@ impl Drop for Pool {
 }
 
 impl Pool {
+    /// Creates a pool with a limit of `cap` descriptors, and registers it in [`POOLS`]. If `shares` is set, that limit
+    /// is divided among all such pools.
     pub(super) fn new(cap: usize, shares: bool) -> Arc<Pool> {
         SHARING.fetch_add(usize::from(shares), Ordering::Relaxed);
         let tick = AtomicU64::new(1);
@@ -170,7 +173,7 @@ impl Pool {
 
     /// Closes up to half of the descriptors of all pools, because the process has none left. The caller holds
     /// `descriptors` of this pool, so pools that are locked are skipped instead of waited for.
-    fn make_room(&self, descriptors: &mut Descriptors) {
+    fn evict_from_all_pools(&self, descriptors: &mut Descriptors) {
         descriptors.close_half();
         let pools: Vec<Arc<Pool>> = POOLS.lock().iter().filter_map(Weak::upgrade).collect();
         for other in pools.iter().filter(|other| !std::ptr::eq(Arc::as_ptr(other), self)) {
@@ -180,13 +183,13 @@ impl Pool {
         }
     }
 
-    /// Opens a file for a new handle.
+    /// Opens a file for a new handle, and registers its slot. A file that may be new gets the store's owner and mode.
     pub(super) fn open(&self, path: PathBuf, mode: OpenMode) -> Result<Arc<Slot>> {
         let writable = mode != OpenMode::Read;
         let mut descriptors = self.descriptors.lock();
         let (file, id) = loop {
             let file = self.open_file(&mut descriptors, &path, mode)?;
-            match check(&path, &file, writable) {
+            match check_file(&path, &file, writable) {
                 // Another process replaced or removed the file after it was opened, so the name is looked up
                 // again.
                 Err(_) if sys::fs::info_of(&file).is_ok_and(|info| info.links == 0) => {}
@@ -217,31 +220,33 @@ impl Pool {
     pub(super) fn forget(&self, slot: &Arc<Slot>) {
         let mut descriptors = self.descriptors.lock();
         descriptors.open.remove(&address(slot));
-        descriptors.unname(slot);
+        descriptors.remove_path_entry(slot);
     }
 
     fn next_tick(&self) -> u64 {
         self.tick.fetch_add(1, Ordering::Relaxed) + 1
     }
 
+    /// Reopens the evicted descriptor of a slot, unless another thread has done so, and returns it read-locked.
     #[cold]
     fn reopen<'a>(&self, slot: &'a Arc<Slot>) -> Result<impl Deref<Target = Option<File>> + use<'a>> {
         let mut descriptors = self.descriptors.lock();
         if slot.file.read().is_none() {
-            self.restore(&mut descriptors, slot)?;
+            self.reopen_descriptor(&mut descriptors, slot)?;
         }
         // `descriptors` is still locked, so the descriptor cannot be closed in between.
         Ok(slot.file.read())
     }
 
     /// Reopens the descriptor of a slot. Returns an error if the name leads to another file by now.
-    fn restore(&self, descriptors: &mut Descriptors, slot: &Arc<Slot>) -> Result<()> {
+    fn reopen_descriptor(&self, descriptors: &mut Descriptors, slot: &Arc<Slot>) -> Result<()> {
         let path = slot.path();
         let mode = if slot.writable { OpenMode::Write } else { OpenMode::Read };
         let mut file = patiently(|| self.open_file(descriptors, &path, mode))?;
         let links = slot.check(&path, &file)?;
         if slot.writable && links > 1 {
-            // The file got a second name after it was opened. From now on it can only be read and synced.
+            // The file got a second hard link after it was opened, so it is shared with another directory. From now on
+            // it is only read and synced.
             file = self.open_file(descriptors, &path, OpenMode::Read)?;
             slot.check(&path, &file)?;
         }
@@ -251,28 +256,30 @@ impl Pool {
         Ok(())
     }
 
+    /// Opens a descriptor. Evicts others first if the pool is at its limit, and again if the process has run out of
+    /// descriptors.
     fn open_file(&self, descriptors: &mut Descriptors, path: &Path, mode: OpenMode) -> Result<File> {
         let cap = self.cap();
         if descriptors.open.len() >= cap {
-            // Closes several at a time, because finding the least recently used ones is slow.
+            // Evict several at a time, because finding the least recently used ones is slow.
             let over = descriptors.open.len() + 1 - cap;
             descriptors.close(over + cap / 16);
         }
         match open_raw(path, mode) {
             Err(error) if matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. }) => {
-                self.make_room(descriptors);
+                self.evict_from_all_pools(descriptors);
                 open_raw(path, mode)
             }
             opened => opened,
         }
     }
 
-    /// Calls `call`, which needs a descriptor for a short time. If the process has none left, closes some and
-    /// tries once more.
+    /// Calls `call`, which needs a descriptor for a short time. If the process has none left, evicts some and tries
+    /// once more.
     pub(super) fn with_spare<R>(&self, call: impl Fn() -> Result<R>) -> Result<R> {
         match call() {
             Err(error) if matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. }) => {
-                self.make_room(&mut self.descriptors.lock());
+                self.evict_from_all_pools(&mut self.descriptors.lock());
                 call()
             }
             result => result,
@@ -285,15 +292,17 @@ impl Pool {
         if from == to {
             return rename_raw(&from, &to);
         }
+        // Handles of the file that is replaced must stay usable.
         let replaced = self.pin(&mut descriptors, &to)?;
         if let Err(error) = rename_raw(&from, &to) {
             unpin(&replaced);
             return Err(error);
         }
         descriptors.by_path.remove(to.as_path());
-        let from_on =
+        // In the sorted map, the paths below `from` directly follow it.
+        let sorted_from =
             descriptors.by_path.range::<Path, _>((Bound::Included(from.as_path()), Bound::Unbounded));
-        let below = from_on.take_while(|(path, _)| path.starts_with(&from));
+        let below = sorted_from.take_while(|(path, _)| path.starts_with(&from));
         let moved: Vec<Arc<Path>> = below.map(|(path, _)| Arc::clone(path)).collect();
         for old in moved {
             let Some(slots) = descriptors.by_path.remove(&old) else { continue };
@@ -321,7 +330,8 @@ impl Pool {
         Ok(())
     }
 
-    /// Opens the descriptors of all handles of a name that is about to disappear, and keeps them open.
+    /// Reopens the descriptors of all handles of `path`, which is about to be unlinked, and pins them. Returns their
+    /// slots.
     fn pin(&self, descriptors: &mut Descriptors, path: &Path) -> Result<Vec<Arc<Slot>>> {
         let slots = descriptors.by_path.get(path).cloned().unwrap_or_default();
         for (i, slot) in slots.iter().enumerate() {
@@ -329,8 +339,8 @@ impl Pool {
             if slot.file.read().is_some() {
                 continue;
             }
-            match self.restore(descriptors, slot) {
-                // The handle was already unusable, which is no reason to refuse.
+            match self.reopen_descriptor(descriptors, slot) {
+                // The handle was already unusable, which is no reason to refuse the removal or rename.
                 Err(error) if error.is_not_found() || error.is_corrupt() => {}
                 Err(error) => {
                     unpin(&slots[..=i]);
@@ -344,8 +354,9 @@ impl Pool {
 
     /// Returns an error if another program has removed or replaced the name of a file that is in use.
     pub(super) fn check_name(&self, slot: &Slot) -> Result<()> {
-        // This process does not change any name while this is locked.
+        // Holding this lock excludes renames and removals by this process.
         let _descriptors = self.descriptors.lock();
+        // A pinned file is expected to lose its name.
         if slot.pinned.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -374,8 +385,8 @@ fn unpin(slots: &[Arc<Slot>]) {
 }
 
 impl Descriptors {
-    /// Closes up to `n` descriptors, the least recently used first. It skips those that are in use, have
-    /// unsynced data, or have lost their name.
+    /// Evicts up to `n` descriptors, the least recently used first. Skips those that are in use, have unsynced data, or
+    /// are pinned.
     fn close(&mut self, n: usize) {
         let idle = self.open.values().filter(|slot| !slot.is_dirty() && !slot.pinned.load(Ordering::Acquire));
         let mut idle: Vec<(u64, Arc<Slot>)> =
@@ -401,7 +412,8 @@ impl Descriptors {
         self.close(self.open.len().div_ceil(2));
     }
 
-    fn unname(&mut self, slot: &Arc<Slot>) {
+    /// Removes a slot from `by_path`.
+    fn remove_path_entry(&mut self, slot: &Arc<Slot>) {
         let path = slot.path.lock();
         if let Some(slots) = self.by_path.get_mut(&*path) {
             slots.retain(|other| !Arc::ptr_eq(other, slot));
@@ -423,10 +435,10 @@ fn rename_raw(from: &Path, to: &Path) -> Result<()> {
     uninterrupted(|| std::fs::rename(from, to)).map_err(|error| Error::io(from, "rename", &error))
 }
 
-/// Returns the device and inode of a file, and the number of its names. Returns an error if it is not a
-/// regular file, if it was removed, or if it was opened for writing and has several names: writing would
-/// change the file of another directory.
-fn check(path: &Path, file: &File, writable: bool) -> Result<((u64, u64), u64)> {
+/// Returns the device and inode of a file, and its number of hard links. Returns an error if it is not a regular file,
+/// if it was unlinked, or if it is `writable` and has several links: writing would change the file of another
+/// directory.
+fn check_file(path: &Path, file: &File, writable: bool) -> Result<((u64, u64), u64)> {
     let info = sys::fs::info_of(file).map_err(|error| Error::io(path, "stat", &error))?;
     if !info.is_file {
         return Err(Error::bad_file(path, "it is not a regular file"));

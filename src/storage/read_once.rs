@@ -1,16 +1,16 @@
-//! Keeps a pass over a whole file from pushing other data out of the cache of the operating system.
+//! Keeps a sequential pass over a whole file from evicting other data from the page cache.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::File;
 
-/// Pages are released in steps of this size. The system keeps a group of pages that is released only in part, and such
-/// a group has up to 2 MiB.
+/// Pages are released in steps of this size. The system keeps a group of pages (a large folio) that is released only in
+/// part, and such a group has up to 2 MiB.
 const STEP_BYTES: u64 = 2 << 20;
 
-/// A pass over a file. The pages that were not in the cache when it began are released behind it, and the rest of them
-/// when it is dropped. Those that a reader has mapped meanwhile stay.
+/// A sequential pass over a file. The pages that were not cached when it began are evicted once the pass has left them
+/// behind, or when it is dropped. Pages that a reader has mapped meanwhile stay.
 pub(crate) struct ReadOnce<'f> {
     file: &'f dyn File,
     /// The parts that were not in the cache and are not released yet.
@@ -27,7 +27,7 @@ impl<'f> ReadOnce<'f> {
         !self.uncached.is_empty()
     }
 
-    /// Notes that the bytes before `position` are not needed any more.
+    /// Advances the pass to `position`, and evicts the pages before it that the pass has brought into the cache.
     pub(crate) fn reach(&mut self, position: u64) {
         let end = position - position % STEP_BYTES;
         while let Some(first) = self.uncached.front_mut().filter(|first| first.start < end) {

@@ -9,8 +9,8 @@ use crate::sys;
 /// The pauses begin with 1 ms and double, so this many take about a second.
 pub(super) const PAUSES: u32 = 10;
 
-/// Returns true if a call may have failed because the file is open or mapped. Windows gives the same answer for some of
-/// these cases as for missing rights.
+/// Returns true if a call may have failed because another program has the file open, so that a retry can help. Windows
+/// reports some of these cases as missing rights.
 pub(super) fn may_be_in_use(error: &Error) -> bool {
     match error.kind() {
         ErrorKind::Io { kind: PermissionDenied, op, .. } => !matches!(*op, "list" | "open directory"),
@@ -18,12 +18,12 @@ pub(super) fn may_be_in_use(error: &Error) -> bool {
     }
 }
 
-/// Returns true if a file could not be cut because it is mapped. Maps last long, so waiting does not help.
+/// Returns true if a file could not be truncated because it is mapped. Maps last long, so waiting does not help.
 pub(super) fn is_mapped(error: &Error) -> bool {
     error.is_in_use() && matches!(error.kind(), ErrorKind::Io { op: "set length", .. })
 }
 
-/// Repeats `call` as long as its file is in use, after each of at most `pauses` pauses.
+/// Retries `call` while its file is in use, at most `pauses` times, with exponential backoff.
 pub(super) fn while_in_use<R>(
     pauses: u32,
     pause: impl Fn(Duration),
@@ -38,7 +38,8 @@ pub(super) fn while_in_use<R>(
     call()
 }
 
-/// Like [`while_in_use`], for the real disk when it opens a handle for itself.
+/// Like [`while_in_use`], with real sleeps and only on Windows. The real disk uses it for handles that it opens
+/// internally.
 #[inline]
 pub(super) fn patiently<R>(call: impl FnMut() -> Result<R>) -> Result<R> {
     while_in_use(if sys::HAS_WINDOWS_RULES { PAUSES } else { 0 }, std::thread::sleep, call)

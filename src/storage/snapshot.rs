@@ -12,23 +12,23 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::sorted::SortedMap;
 use crate::sync::Arc;
 
-/// How the content of a file is kept.
+/// How a snapshot gets at the content of a file.
 #[derive(Clone, Debug)]
 pub(crate) enum Kept {
-    /// It was read.
+    /// The content was read into memory.
     Bytes(Arc<[u8]>),
-    /// It is open, and can be read even if its name is removed.
+    /// The file is open, and can be read even if it is unlinked.
     Open(Arc<dyn File>),
-    /// It is opened when it is needed. If another file has its name by then, that is an error.
+    /// The file is opened when it is needed. It is an error if it was replaced or removed by then.
     Named,
-    /// Like `Named`, but then it counts as missing.
+    /// Like `Named`, but a file that was replaced or removed counts as missing.
     Spare,
 }
 
 #[derive(Debug)]
 pub(crate) struct SnapshotFile {
     pub(crate) entry: Entry,
-    /// The name under which the file can be found. It may differ from that in `entry`.
+    /// The name of the file on the disk. It may differ from the name in `entry`, under which the snapshot lists it.
     pub(crate) name: String,
     pub(crate) kept: Kept,
 }
@@ -56,6 +56,7 @@ impl SnapshotStorage {
         self.files.get(name).ok_or_else(|| gone(path))
     }
 
+    /// Returns an error for a path in the frozen directory, which must not be changed.
     fn check_outside(&self, path: &Path) -> Result<()> {
         if path.starts_with(&self.dir) {
             return Err(ErrorKind::ReadOnly { path: path.to_owned() }.into());
@@ -78,6 +79,7 @@ impl Storage for SnapshotStorage {
         }
     }
 
+    /// Opens a file of the frozen directory as it was at the snapshot, for reading only. Other paths go to the disk.
     fn open(&self, path: &Path, how: Open) -> Result<Arc<dyn File>> {
         let Some(name) = self.name(path) else { return self.disk.open(path, how) };
         if how != Open::Read {
@@ -96,9 +98,11 @@ impl Storage for SnapshotStorage {
                 _ => return Err(Error::bad_file(path, "another process has replaced it")),
             },
         };
-        Ok(Arc::new(PinnedFile::Part(file, found.entry.len)))
+        Ok(Arc::new(PinnedFile::Prefix(file, found.entry.len)))
     }
 
+    /// Links a file of the frozen directory to a path outside of it. If the writer has replaced the file since the
+    /// snapshot, the link is removed again and the file counts as missing.
     fn hard_link(&self, from: &Path, to: &Path) -> Result<bool> {
         self.check_outside(to)?;
         let Some(name) = self.name(from) else { return self.disk.hard_link(from, to) };
@@ -139,7 +143,7 @@ impl Storage for SnapshotStorage {
         self.disk.lock(path)
     }
 
-    /// The writer can come and go while the snapshot is used.
+    /// The writer's process can start and stop while the snapshot is used.
     fn may_be_locked(&self, _: &Path) -> bool {
         true
     }
@@ -164,14 +168,14 @@ enum PinnedFile {
     /// The content, and the time of the last write.
     Bytes(Arc<[u8]>, i64),
     /// The first bytes of a file that may have grown.
-    Part(Arc<dyn File>, u64),
+    Prefix(Arc<dyn File>, u64),
 }
 
 impl Contents for PinnedFile {
     fn size(&self) -> u64 {
         match self {
             PinnedFile::Bytes(bytes, _) => bytes.len() as u64,
-            PinnedFile::Part(_, len) => *len,
+            PinnedFile::Prefix(_, len) => *len,
         }
     }
 
@@ -185,18 +189,18 @@ impl Contents for PinnedFile {
                 into.copy_from_slice(bytes.get(at..).and_then(|bytes| bytes.get(..len)).unwrap_or_default());
                 Ok(len)
             }
-            PinnedFile::Part(file, _) => file.read_at(into, position),
+            PinnedFile::Prefix(file, _) => file.read_at(into, position),
         }
     }
 
     fn source(&self) -> Option<&dyn File> {
-        if let PinnedFile::Part(file, _) = self { Some(file.as_ref()) } else { None }
+        if let PinnedFile::Prefix(file, _) = self { Some(file.as_ref()) } else { None }
     }
 
     fn written_ms(&self) -> Result<i64> {
         match self {
             PinnedFile::Bytes(_, modified_ms) => Ok(*modified_ms),
-            PinnedFile::Part(file, _) => file.modified_ms(),
+            PinnedFile::Prefix(file, _) => file.modified_ms(),
         }
     }
 }

@@ -1,15 +1,15 @@
-//! Lets files be removed, replaced and moved while they are in use, which Windows refuses. This stands above the real
-//! disk and the simulated one, so the crash tests run the same code as Windows does.
+//! Lets files be removed, replaced and moved while they are in use, which Windows refuses. This layer wraps both the
+//! real disk and the simulated one, so the crash tests run the same code as Windows does.
 //!
 //! - A call that another program blocks is repeated for about a second. A sync never is.
-//! - A removed file is first renamed, which is always allowed, to a name in the locked directory that listings leave
-//!   out. So its name and its directory are free at once. If it is mapped, it is deleted later.
-//! - A file that is in use is replaced in two steps: it gets a second, known name, and then its successor gets the
-//!   first. While the first name is missing, the file counts as still having it. So readers, and the next open after a
-//!   crash, find the old or the new file.
+//! - A removed file is first renamed, which is always allowed, to a *trash* name in the locked directory, which
+//!   listings omit. So its name and its directory are free at once. If it is mapped, it is deleted later.
+//! - A file that is in use is replaced in two steps: it is renamed to a backup name (`trash::replaced`), and then the
+//!   new file gets its name. While that name is missing, the backup stands in for it. So readers, and the next open
+//!   after a crash, find the old or the new file.
 //! - A directory that cannot be renamed is moved file by file. A crash can interrupt that.
 //!
-//! On other systems the calls pass through. What a crash on Windows has left is understood there too.
+//! On other systems the calls pass through. The leftovers of a crash on Windows are handled there too.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,12 +20,13 @@ use super::{Entry, EntryKind, File, LockGuard, Open, Storage, Watch, detach, for
 use crate::error::{Error, ErrorKind, Result};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank, Weak};
 
-/// How often a rename over a file waits before it takes two steps. Readers have small files open only for a moment.
+/// How often a rename over a file is retried before it falls back to two steps. Readers have small files open only for
+/// a moment.
 const PAUSES_BEFORE_TWO_STEPS: u32 = 3;
 
-/// A disk that makes each call once, as its system does.
+/// A disk that makes each call once, without the retries and workarounds of [`Tolerant`].
 pub(crate) trait RawStorage: Storage {
-    /// Returns the kind and the length of what has this name. A symbolic link is not followed.
+    /// Returns the kind and the length of the entry at `path`, if there is one. A symbolic link is not followed.
     fn look_up(&self, path: &Path) -> Result<Option<(EntryKind, u64)>>;
     /// Returns true if a file has several names (`cp -al` creates such copies), and must be replaced by a copy before
     /// it is written to.
@@ -41,9 +42,9 @@ pub(crate) struct Tolerant<S: RawStorage> {
     pub(super) raw: S,
     /// Whether a missing file may be in the middle of a replacement.
     may_be_replacing: AtomicBool,
-    /// Held during the steps of a replacement, and while an interrupted one is ended.
+    /// Held during the steps of a replacement, and while an interrupted one is finished.
     replacing: Mutex<()>,
-    /// The directories whose locks are held. Only there is it allowed to clean up after others.
+    /// The directories whose locks are held. Only in these may the leftovers of other processes be removed.
     locked: Mutex<Vec<Weak<Path>>>,
     /// Removed files that could not be deleted yet.
     trash: Mutex<Vec<PathBuf>>,
@@ -84,12 +85,12 @@ impl<S: RawStorage> Tolerant<S> {
         }
     }
 
-    fn repeated<R>(&self, pauses: u32, call: impl FnMut() -> Result<R>) -> Result<R> {
+    fn with_retries<R>(&self, pauses: u32, call: impl FnMut() -> Result<R>) -> Result<R> {
         while_in_use(if self.raw.has_windows_rules() { pauses } else { 0 }, |time| self.raw.pause(time), call)
     }
 
     fn patiently<R>(&self, call: impl FnMut() -> Result<R>) -> Result<R> {
-        self.repeated(PAUSES, call)
+        self.with_retries(PAUSES, call)
     }
 
     fn kind(&self, path: &Path) -> Result<Option<EntryKind>> {
@@ -100,7 +101,7 @@ impl<S: RawStorage> Tolerant<S> {
         self.locked.lock().iter().filter_map(Weak::upgrade).find(|dir| path.starts_with(dir))
     }
 
-    /// Removes a regular file, which may be in use.
+    /// Removes a regular file, which may be in use. With the rules of Windows, it is moved to the trash first.
     fn discard(&self, path: &Path) -> Result<()> {
         if !self.raw.has_windows_rules() {
             return self.raw.remove_file(path);
@@ -110,20 +111,21 @@ impl<S: RawStorage> Tolerant<S> {
             self.patiently(|| self.raw.rename(path, &to)).map(|()| to)
         };
         let moved = match move_to(self.locked_dir_of(path).as_deref().unwrap_or(parent(path))) {
-            // A link leads to a partition on another disk.
+            // The file is in a partition on another disk, behind a symbolic link.
             Err(error) if crosses_devices(&error) => move_to(parent(path)),
             moved => moved,
         };
         match moved {
             Ok(moved) => self.delete(moved),
-            // The new name may need space.
+            // On a full disk there may be no space for the new directory entry.
             Err(error) if error.is_full() => return self.patiently(|| self.raw.remove_file(path)),
             Err(error) => return Err(error),
         };
         Ok(())
     }
 
-    /// Deletes a file in the trash now or later. Returns true if it was deleted now.
+    /// Tries to delete a file in the trash, and queues it for `empty_trash` if that fails. Returns true if it was
+    /// deleted now.
     fn delete(&self, path: PathBuf) -> bool {
         match self.raw.remove_file(&path) {
             Ok(()) => return true,
@@ -137,42 +139,46 @@ impl<S: RawStorage> Tolerant<S> {
         false
     }
 
-    /// Replaces a file that is in use.
+    /// Replaces the file `to`, which is in use, by `from`: moves the old file to its backup name, renames the new one,
+    /// and removes the backup.
     #[cold]
     fn replace_in_two_steps(&self, from: &Path, to: &Path) -> Result<()> {
         let _replacing = self.replacing.lock();
         let old = trash::replaced(to);
         self.patiently(|| self.raw.rename(to, &old))?;
         if let Err(error) = self.patiently(|| self.raw.rename(from, to)) {
-            // If this fails too, the old file counts under the name that it has now.
+            // Roll back. If that fails too, the backup stands in for the file.
             let _ = self.raw.rename(&old, to);
             return Err(error);
         }
-        // The file is replaced, so only a failed sync is the caller's concern. Whatever changes the name next ends
-        // this replacement first.
+        // The file is replaced, so only a failed sync is the caller's concern. After any other error, the next change
+        // of this name removes the backup first.
         match self.end_replacement(to) {
             Err(error) if matches!(error.kind(), ErrorKind::Io { op: "sync directory", .. }) => Err(error),
             _ => Ok(()),
         }
     }
 
-    /// Removes the old file of a replacement, or gives it its name back if it has no successor.
+    /// Ends a two-step replacement of `path`, if its backup exists: removes the backup if the new file has the name,
+    /// and otherwise renames it back.
     fn end_replacement(&self, path: &Path) -> Result<()> {
         let old = trash::replaced(path);
         match (self.kind(&old)?, self.kind(path)?) {
             (None, _) => return Ok(()),
             (Some(_), None) => self.patiently(|| self.raw.rename(&old, path))?,
             (Some(_), Some(_)) => {
+                // The new name must be durable before the backup is removed.
                 self.raw.sync_dir(parent(path))?;
                 self.discard(&old)?;
             }
         }
-        // If the old file came back after a crash, it would count once its successor is removed.
+        // If the backup came back after a crash, it would stand in for the file once that is removed.
         self.raw.sync_dir(parent(path))
     }
 
-    /// Ends an interrupted replacement of a file whose name is about to be changed or written to.
-    fn settle(&self, path: &Path) -> Result<()> {
+    /// Finishes or rolls back an interrupted replacement of `path`. Called before that name is changed or its file is
+    /// written to.
+    fn finish_interrupted_replacement(&self, path: &Path) -> Result<()> {
         // The lookup also fails if the name is too long for the suffix.
         if self.may_be_replacing.load(Ordering::Acquire)
             && self.raw.look_up(&trash::replaced(path)).is_ok_and(|found| found.is_some())
@@ -183,7 +189,8 @@ impl<S: RawStorage> Tolerant<S> {
         Ok(())
     }
 
-    /// Moves a directory that has open files, or that belongs to the image of a container.
+    /// Moves a directory entry by entry, because it has open files or belongs to the image of a container, and cannot
+    /// be renamed.
     #[cold]
     fn move_files(&self, from: &Path, to: &Path) -> Result<()> {
         if to.starts_with(from) || self.kind(to)?.is_some() {
@@ -197,22 +204,23 @@ impl<S: RawStorage> Tolerant<S> {
         self.remove_dir(from)
     }
 
-    /// Leaves the trash out of a listing, and shows files that are being replaced under their own names.
+    /// Removes the trash from a listing, and lists the backups of replacements under their original names unless those
+    /// exist. If this process holds the lock of the directory, it also deletes the trash and ends the replacements.
     #[cold]
     fn without_leftovers(&self, dir: &Path, mut entries: Vec<Entry>) -> Result<Vec<Entry>> {
-        let is_own = self.locked_dir_of(dir).is_some();
+        let holds_lock = self.locked_dir_of(dir).is_some();
         let replaced: Vec<Entry> =
             entries.extract_if(.., |entry| trash::name_before(&entry.name).is_some()).collect();
         for entry in entries.extract_if(.., |entry| trash::is_trash(&entry.name)) {
-            if is_own {
+            if holds_lock {
                 self.delete(dir.join(entry.name));
             }
         }
         for old in replaced {
             self.may_be_replacing.store(true, Ordering::Release);
             let name = trash::name_before(&old.name).unwrap_or_default().to_owned();
-            if is_own {
-                self.settle(&dir.join(&name))?;
+            if holds_lock {
+                self.finish_interrupted_replacement(&dir.join(&name))?;
             }
             if entries.iter().all(|entry| entry.name != name) {
                 entries.push(Entry { name, ..old });
@@ -237,20 +245,23 @@ impl<S: RawStorage> Storage for Tolerant<S> {
 
     fn open(&self, path: &Path, how: Open) -> Result<Arc<dyn File>> {
         if how != Open::Read {
-            self.settle(path)?;
+            self.finish_interrupted_replacement(path)?;
         }
         let open = || self.patiently(|| self.raw.open(path, how));
         match (how, open()) {
             (Open::Read, Err(error))
                 if error.is_not_found() && self.may_be_replacing.load(Ordering::Acquire) =>
             {
-                // If the old file is missing too, its successor may have got the name in between.
+                // A replacement may be under way, so open the backup. If that is missing too, the new file has got the
+                // name meanwhile.
                 self.raw.open(&trash::replaced(path), how).or_else(|_| open())
             }
+            // The file is mapped or hard-linked, so it cannot be emptied in place. Remove it and create a new one.
             (Open::Truncate, Err(error)) if is_mapped(&error) || self.raw.needs_own_copy(path) => {
                 self.discard(path)?;
                 open()
             }
+            // The file is hard-linked, so write to a copy.
             (Open::Write, Err(_)) if self.raw.needs_own_copy(path) => {
                 let len = self.open(path, Open::Read)?.len()?;
                 detach(self, path, len)?;
@@ -261,10 +272,11 @@ impl<S: RawStorage> Storage for Tolerant<S> {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        self.settle(from)?;
-        self.settle(to)?;
+        self.finish_interrupted_replacement(from)?;
+        self.finish_interrupted_replacement(to)?;
         let rename = || self.raw.rename(from, to);
-        let Err(error) = self.repeated(PAUSES_BEFORE_TWO_STEPS, rename) else { return Ok(()) };
+        let Err(error) = self.with_retries(PAUSES_BEFORE_TWO_STEPS, rename) else { return Ok(()) };
+        // The plain rename has failed. Fall back if a file is in use, or if the rename would cross devices.
         let is_in_use = self.raw.has_windows_rules() && may_be_in_use(&error);
         if !is_in_use && !crosses_devices(&error) {
             return Err(error);
@@ -280,12 +292,12 @@ impl<S: RawStorage> Storage for Tolerant<S> {
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> Result<bool> {
-        self.settle(to)?;
+        self.finish_interrupted_replacement(to)?;
         self.patiently(|| self.raw.hard_link(from, to))
     }
 
     fn remove_file(&self, path: &Path) -> Result<()> {
-        self.settle(path)?;
+        self.finish_interrupted_replacement(path)?;
         if self.raw.has_windows_rules() && self.kind(path)? == Some(EntryKind::File) {
             self.discard(path)
         } else {

@@ -9,7 +9,7 @@ const REPLACED_SUFFIX: &str = ".logstead-replaced";
 
 /// Returns an unused name in `dir` for a removed file.
 pub(super) fn name_in(dir: &Path) -> PathBuf {
-    // Each instance has other random keys.
+    // Each `RandomState` has different random keys, which makes the name unique.
     dir.join(format!("{TRASH_PREFIX}{:016x}", RandomState::new().hash_one(std::process::id())))
 }
 
@@ -17,14 +17,14 @@ pub(super) fn is_trash(name: &str) -> bool {
     name.starts_with(TRASH_PREFIX)
 }
 
-/// Returns the name that a file has while another one takes its place.
+/// Returns the backup name that the file at `path` has during its replacement.
 pub(super) fn replaced(path: &Path) -> PathBuf {
     let mut name = OsString::from(path);
     name.push(REPLACED_SUFFIX);
     name.into()
 }
 
-/// Returns the name that a file had before it got this one from [`replaced`].
+/// The inverse of [`replaced`]: returns the original name if `name` is a backup name.
 pub(super) fn name_before(name: &str) -> Option<&str> {
     name.strip_suffix(REPLACED_SUFFIX)
 }

@@ -17,9 +17,9 @@ use crate::sys::Notifier;
 /// The result of [`Watch::wait`].
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Changes {
-    /// These directories changed, named by the numbers that [`Watch::watch`] returned. The flag is true if
-    /// names have changed, and false if only bytes have. The list is empty if the wait ended without a
-    /// change.
+    /// These directories changed, identified by the numbers that [`Watch::watch`] returned. The flag is true if
+    /// directory entries have changed, and false if only the content of files has. The list is empty if the wait ended
+    /// without a change.
     In(Vec<(i32, bool)>),
     /// Any directory may have changed, because the system has dropped reports.
     Anywhere,
@@ -40,11 +40,12 @@ pub(crate) trait Watch: fmt::Debug + Send + Sync {
     fn reports_all(&self, _dir: &Path) -> bool {
         false
     }
-    /// Asks the writer of this store to change files only in ways that are reported.
+    /// Asks the process that writes the store in `root` to use ordinary writes, because writes through maps are not
+    /// reported.
     fn ask_for_reports(&self, _root: &Path) {}
-    /// Says that the result of the last wait was handled.
+    /// Records that the caller has handled the result of the last wait.
     fn set_handled(&self) {}
-    /// Returns false if each change before this call was returned by a wait, and handled.
+    /// Returns false only if every change before this call was returned by a wait and has been handled.
     fn has_reports(&self) -> bool {
         true
     }

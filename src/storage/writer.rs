@@ -2,9 +2,9 @@
 //!
 //! - A process that was forked from the one that opened the disk has a copy of it, and must not change
 //!   anything.
-//! - When its lock file was removed, a directory may have been locked by another program. It may also have
-//!   been moved. Writes to files do not check this, because it costs system calls. Syncs check it, because
-//!   the data is acknowledged after them, and so do all changes of names.
+//! - A directory whose lock file was removed may have been locked by another program, and a directory may have been
+//!   moved. Writes to files do not check for this, because it costs system calls. Syncs do, because data is
+//!   acknowledged after them, and so do all changes of directory entries.
 
 use std::path::{Path, PathBuf};
 
@@ -22,7 +22,7 @@ const MOVED: &str = "the directory was moved, deleted or replaced while it was o
 #[derive(Debug)]
 struct ForkMark {
     page: Option<WipedPage>,
-    /// The process that created the mark. If there is no such page, its id is compared.
+    /// The process that created the mark. Its id is compared if the system offers no `page`.
     process: Process,
 }
 
@@ -39,9 +39,9 @@ pub(super) struct Writer {
     mark: ForkMark,
     locks: RwLock<Vec<Weak<DirLock>>>,
     /// The directory of the store, which is the first one that was locked.
-    own: OnceLock<PathBuf>,
-    /// Set when another program has locked the store's directory.
-    is_over: AtomicBool,
+    store_dir: OnceLock<PathBuf>,
+    /// Set for good when another program has locked the store's directory.
+    is_fenced: AtomicBool,
 }
 
 impl Writer {
@@ -49,21 +49,21 @@ impl Writer {
         Writer {
             mark: ForkMark { page: WipedPage::new(), process: Process::current() },
             locks: RwLock::ranked(Rank::DirLocks, Vec::new()),
-            own: OnceLock::new(),
-            is_over: AtomicBool::new(false),
+            store_dir: OnceLock::new(),
+            is_fenced: AtomicBool::new(false),
         }
     }
 
     /// Registers a locked directory, to be checked until its lock is released.
     pub(super) fn keep(&self, lock: &Arc<DirLock>) {
-        self.own.get_or_init(|| lock.dir().to_owned());
+        self.store_dir.get_or_init(|| lock.dir().to_owned());
         let mut locks = self.locks.write();
         locks.retain(|lock| lock.strong_count() > 0);
         locks.push(Arc::downgrade(lock));
     }
 
-    /// Stops checking the lock file at `path`. Called before the store removes or renames a file, so that it is not
-    /// created again.
+    /// Stops checking the lock whose file is `path`, if there is one. Called before the store removes or renames any
+    /// file, so that the check does not recreate a lock file that was removed on purpose.
     pub(super) fn leave(&self, path: &Path) {
         if path.ends_with(super::LOCK_FILE) {
             self.locks.write().retain(|lock| lock.upgrade().is_some_and(|lock| lock.path() != path));
@@ -80,11 +80,11 @@ impl Writer {
     #[inline]
     pub(super) fn check(&self, path: impl Fn() -> Arc<Path>) -> Result<()> {
         self.check_process()?;
-        if self.is_over.load(Ordering::Acquire) { Err(lost(&path(), TAKEN)) } else { Ok(()) }
+        if self.is_fenced.load(Ordering::Acquire) { Err(lost(&path(), TAKEN)) } else { Ok(()) }
     }
 
-    /// Like `check`, but also checks the locks. Called before a sync, after which data is acknowledged, and
-    /// before a name is created, changed or removed.
+    /// Like `check`, but also fails if `path` is in a directory whose lock was lost. Called before a sync, after which
+    /// data is acknowledged, and before a name is created, changed or removed.
     pub(super) fn check_locks(&self, path: impl Fn() -> Arc<Path>) -> Result<()> {
         self.check(&path)?;
         for lock in self.locks.read().iter().filter_map(Weak::upgrade) {
@@ -92,8 +92,8 @@ impl Writer {
                 Ok(()) => continue,
                 Err(Lost::Moved) => MOVED,
                 Err(Lost::Taken) => {
-                    if self.own.get().is_some_and(|own| own == lock.dir()) {
-                        self.is_over.store(true, Ordering::Release);
+                    if self.store_dir.get().is_some_and(|store_dir| store_dir == lock.dir()) {
+                        self.is_fenced.store(true, Ordering::Release);
                     }
                     TAKEN
                 }

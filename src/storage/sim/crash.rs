@@ -26,7 +26,7 @@ pub struct CrashPoint {
     pub(super) state: DiskState,
 }
 
-/// What happens to one unsynced operation. All but the first two are for writes only.
+/// What a power cut does to one unsynced operation. All but the first two are for writes only.
 #[derive(Clone, Copy, Debug)]
 enum CrashEffect {
     Keep,
@@ -41,23 +41,25 @@ enum CrashEffect {
     Garbage(u64),
 }
 
-/// Assigns a fate to each unsynced operation. Operations are numbered from the oldest.
+/// Assigns a [`CrashEffect`] to each unsynced operation. Operations are numbered from the oldest.
 #[derive(Clone, Copy, Debug)]
-enum Plan {
+enum CrashPlan {
+    /// The operations whose bits are set are kept.
     Mask(u64),
+    /// This many of the oldest operations are kept.
     Prefix(usize),
+    /// Only this operation is lost.
     AllBut(usize),
-    /// Earlier operations are kept, this one has the given fate, and later ones are all kept or all lost.
-    One {
-        unit: usize,
-        fate: CrashEffect,
-        later: bool,
-    },
+    /// Earlier operations are kept, the one with the number `unit` has the given effect, and later ones are all kept or
+    /// all lost.
+    One { unit: usize, effect: CrashEffect, keeps_later: bool },
+    /// Each effect is chosen at random, with this seed.
     Random(u64),
 }
 
+/// A pending operation of a file or directory. `seq` is its number among all operations of the disk.
 #[derive(Clone, Copy)]
-struct Unit {
+struct UnsyncedOp {
     seq: u64,
     node: Child,
     /// Its index in the pending operations of its file or directory.
@@ -80,13 +82,13 @@ impl CrashPoint {
     /// lost everything that was not synced, and the second one has kept all of it. If few operations are
     /// unsynced, every subset of them is included; otherwise `seed` selects some.
     pub fn states(&self, limit: usize, seed: u64) -> impl Iterator<Item = SimDisk> {
-        let units = self.units();
-        let mut plans = self.plans(&units, seed).into_iter();
+        let unsynced_ops = self.unsynced_ops();
+        let mut plans = self.plans(&unsynced_ops, seed).into_iter();
         let mut seen = HashSet::new();
         let mut yielded = 0;
         std::iter::from_fn(move || {
             while yielded < limit {
-                let state = self.realize(&units, plans.next()?);
+                let state = self.apply_plan(&unsynced_ops, plans.next()?);
                 if seen.insert(self.hash(&state)) {
                     yielded += 1;
                     return Some(SimDisk::of(state, mix(seed ^ self.op, yielded as u64)));
@@ -98,30 +100,31 @@ impl CrashPoint {
 
     /// Returns one of the states, chosen by `seed`.
     pub(super) fn any(&self, seed: u64) -> SimDisk {
-        let units = self.units();
+        let unsynced_ops = self.unsynced_ops();
         let plan = match mix(seed, 0) % 8 {
-            0 => Plan::Prefix(0),
-            1 => Plan::Prefix(units.len()),
-            2 | 3 => Plan::Prefix(mix(seed, 1) as usize % (units.len() + 1)),
-            _ => Plan::Random(seed),
+            0 => CrashPlan::Prefix(0),
+            1 => CrashPlan::Prefix(unsynced_ops.len()),
+            2 | 3 => CrashPlan::Prefix(mix(seed, 1) as usize % (unsynced_ops.len() + 1)),
+            _ => CrashPlan::Random(seed),
         };
-        SimDisk::of(self.realize(&units, plan), mix(seed, 2))
+        SimDisk::of(self.apply_plan(&unsynced_ops, plan), mix(seed, 2))
     }
 
-    /// Returns all unsynced operations that can make a difference, oldest first.
-    fn units(&self) -> Vec<Unit> {
-        let mut named = SortedSet::new();
+    /// Returns all unsynced operations that can make a difference, oldest first. Those of a file that can have no name
+    /// after a crash are left out.
+    fn unsynced_ops(&self) -> Vec<UnsyncedOp> {
+        let mut reachable = SortedSet::new();
         for dir in self.state.dirs.values() {
-            named.extend(dir.durable.values().copied());
-            named.extend(dir.pending.iter().filter_map(|(_, op)| match op {
+            reachable.extend(dir.durable.values().copied());
+            reachable.extend(dir.pending.iter().filter_map(|(_, op)| match op {
                 NameOp::Link { child, .. } | NameOp::Rename { child, .. } => Some(*child),
                 NameOp::Unlink { .. } => None,
             }));
         }
-        let mut units = Vec::new();
+        let mut unsynced_ops = Vec::new();
         for (id, dir) in &self.state.dirs {
             let node = Child::Dir(*id);
-            units.extend(dir.pending.iter().enumerate().map(|(index, (seq, _))| Unit {
+            unsynced_ops.extend(dir.pending.iter().enumerate().map(|(index, (seq, _))| UnsyncedOp {
                 seq: *seq,
                 node,
                 index,
@@ -129,19 +132,20 @@ impl CrashPoint {
         }
         for (id, file) in &self.state.files {
             let node = Child::File(*id);
-            if named.contains(&node) {
-                units.extend(file.pending.iter().enumerate().map(|(index, (seq, _))| Unit {
+            if reachable.contains(&node) {
+                unsynced_ops.extend(file.pending.iter().enumerate().map(|(index, (seq, _))| UnsyncedOp {
                     seq: *seq,
                     node,
                     index,
                 }));
             }
         }
-        sort_by_key(&mut units, |unit| (unit.seq, unit.index));
-        units
+        sort_by_key(&mut unsynced_ops, |unit| (unit.seq, unit.index));
+        unsynced_ops
     }
 
-    fn write_of(&self, unit: &Unit) -> Option<(u64, usize)> {
+    /// Returns the position and the length if the operation is a write of at least one byte.
+    fn write_range(&self, unit: &UnsyncedOp) -> Option<(u64, usize)> {
         let Child::File(id) = unit.node else { return None };
         match &self.state.files.get(&id)?.pending.get(unit.index)?.1 {
             FileOp::Write { position, bytes } if !bytes.is_empty() => Some((*position, bytes.len())),
@@ -149,36 +153,38 @@ impl CrashPoint {
         }
     }
 
-    fn plans(&self, units: &[Unit], seed: u64) -> Vec<Plan> {
-        let n = units.len();
-        let mut plans = vec![Plan::Prefix(0), Plan::Prefix(n)];
+    /// Returns the plans to try: first "lose all" and "keep all", then in random order subsets of the operations, each
+    /// way to tear or corrupt each write, and random plans.
+    fn plans(&self, unsynced_ops: &[UnsyncedOp], seed: u64) -> Vec<CrashPlan> {
+        let n = unsynced_ops.len();
+        let mut plans = vec![CrashPlan::Prefix(0), CrashPlan::Prefix(n)];
         if n <= EXHAUSTIVE_MAX {
-            plans.extend((0..1u64 << n).map(Plan::Mask));
+            plans.extend((0..1u64 << n).map(CrashPlan::Mask));
         } else {
-            plans.extend((1..n).map(Plan::Prefix));
-            plans.extend((0..n).map(Plan::AllBut));
+            plans.extend((1..n).map(CrashPlan::Prefix));
+            plans.extend((0..n).map(CrashPlan::AllBut));
         }
-        for (unit, op) in units.iter().enumerate() {
-            let Some((position, len)) = self.write_of(op) else { continue };
+        for (unit, op) in unsynced_ops.iter().enumerate() {
+            let Some((position, len)) = self.write_range(op) else { continue };
             let salt = mix(seed, unit as u64);
-            let mut fates = vec![
+            let mut effects = vec![
                 CrashEffect::Zeros,
                 CrashEffect::Garbage(salt),
                 CrashEffect::Garbage(salt ^ 1),
                 CrashEffect::Sectors(salt),
             ];
-            for cut in cuts(position, len) {
-                fates.extend([CrashEffect::Head(cut), CrashEffect::Tail(cut)]);
+            for cut in tear_positions(position, len) {
+                effects.extend([CrashEffect::Head(cut), CrashEffect::Tail(cut)]);
             }
-            for fate in fates {
-                plans.push(Plan::One { unit, fate, later: false });
+            for effect in effects {
+                plans.push(CrashPlan::One { unit, effect, keeps_later: false });
                 if unit + 1 < n {
-                    plans.push(Plan::One { unit, fate, later: true });
+                    plans.push(CrashPlan::One { unit, effect, keeps_later: true });
                 }
             }
         }
         if n > 1 {
-            plans.extend((0..RANDOM_PLANS).map(|i| Plan::Random(mix(seed, i))));
+            plans.extend((0..RANDOM_PLANS).map(|i| CrashPlan::Random(mix(seed, i))));
         }
         // The plans are shuffled, so that a limited number of them includes all kinds.
         for i in (3..plans.len()).rev() {
@@ -188,29 +194,30 @@ impl CrashPoint {
         plans
     }
 
-    fn fate(&self, units: &[Unit], i: usize, plan: Plan) -> CrashEffect {
+    /// Returns the effect that `plan` assigns to operation `i`.
+    fn effect(&self, unsynced_ops: &[UnsyncedOp], i: usize, plan: CrashPlan) -> CrashEffect {
         let keep = |keep| if keep { CrashEffect::Keep } else { CrashEffect::Lose };
         match plan {
-            Plan::Mask(mask) => keep(mask >> i & 1 == 1),
-            Plan::Prefix(n) => keep(i < n),
-            Plan::AllBut(out) => keep(i != out),
-            Plan::One { unit, fate, .. } if i == unit => fate,
-            Plan::One { unit, later, .. } => keep(later || i < unit),
-            Plan::Random(seed) => {
-                let dice = mix(seed, i as u64);
-                match (dice % 16, self.write_of(&units[i])) {
+            CrashPlan::Mask(mask) => keep(mask >> i & 1 == 1),
+            CrashPlan::Prefix(n) => keep(i < n),
+            CrashPlan::AllBut(out) => keep(i != out),
+            CrashPlan::One { unit, effect, .. } if i == unit => effect,
+            CrashPlan::One { unit, keeps_later, .. } => keep(keeps_later || i < unit),
+            CrashPlan::Random(seed) => {
+                let random = mix(seed, i as u64);
+                match (random % 16, self.write_range(&unsynced_ops[i])) {
                     (0..7, _) => CrashEffect::Keep,
                     (10, Some(_)) => CrashEffect::Zeros,
-                    (11, Some(_)) => CrashEffect::Garbage(dice),
-                    (12, Some(_)) => CrashEffect::Sectors(dice),
-                    (dice, Some((position, len))) if dice > 12 => {
-                        let mut cuts = cuts(position, len);
-                        match cuts.len() {
+                    (11, Some(_)) => CrashEffect::Garbage(random),
+                    (12, Some(_)) => CrashEffect::Sectors(random),
+                    (random, Some((position, len))) if random > 12 => {
+                        let mut tear_positions = tear_positions(position, len);
+                        match tear_positions.len() {
                             0 => CrashEffect::Lose,
-                            n if dice % 2 == 0 => {
-                                CrashEffect::Head(cuts.swap_remove(mix(seed, !0) as usize % n))
+                            n if random % 2 == 0 => {
+                                CrashEffect::Head(tear_positions.swap_remove(mix(seed, !0) as usize % n))
                             }
-                            n => CrashEffect::Tail(cuts.swap_remove(mix(seed, !0) as usize % n)),
+                            n => CrashEffect::Tail(tear_positions.swap_remove(mix(seed, !0) as usize % n)),
                         }
                     }
                     _ => CrashEffect::Lose,
@@ -219,29 +226,31 @@ impl CrashPoint {
         }
     }
 
-    /// Returns the disk that is left if every operation has the fate that the plan assigns to it.
-    fn realize(&self, units: &[Unit], plan: Plan) -> DiskState {
-        let mut fates: SortedMap<Child, Vec<CrashEffect>> = SortedMap::new();
-        for (i, unit) in units.iter().enumerate() {
-            let list = fates.entry(unit.node).or_default();
+    /// Returns the disk that is left if every operation has the effect that the plan assigns to it.
+    fn apply_plan(&self, unsynced_ops: &[UnsyncedOp], plan: CrashPlan) -> DiskState {
+        let mut effects: SortedMap<Child, Vec<CrashEffect>> = SortedMap::new();
+        for (i, unit) in unsynced_ops.iter().enumerate() {
+            let list = effects.entry(unit.node).or_default();
             if list.len() <= unit.index {
                 list.resize(unit.index + 1, CrashEffect::Lose);
             }
-            list[unit.index] = self.fate(units, i, plan);
+            list[unit.index] = self.effect(unsynced_ops, i, plan);
         }
+        // Rebuild the tree from the root, so that files and directories that have lost their names disappear.
         let mut files = SortedMap::new();
         let mut dirs = SortedMap::new();
         let mut todo = vec![ROOT];
         while let Some(id) = todo.pop() {
             let Some(dir) = self.state.dirs.get(&id) else { continue };
-            let names = names_left(dir, fates.get(&Child::Dir(id)).map_or(&[], Vec::as_slice));
+            let names = names_after_crash(dir, effects.get(&Child::Dir(id)).map_or(&[], Vec::as_slice));
             for child in names.values() {
                 match child {
                     Child::Dir(id) => todo.push(*id),
                     Child::File(id) => {
                         let Some(file) = self.state.files.get(id) else { continue };
-                        let fates = fates.get(child).map_or(&[][..], Vec::as_slice);
-                        let left = files.entry(*id).or_insert_with(|| Arc::new(file_left(file, fates)));
+                        let effects = effects.get(child).map_or(&[][..], Vec::as_slice);
+                        let left =
+                            files.entry(*id).or_insert_with(|| Arc::new(file_after_crash(file, effects)));
                         Arc::make_mut(left).links += 1;
                     }
                 }
@@ -251,7 +260,8 @@ impl CrashPoint {
         self.state.after_power_cut(files, dirs)
     }
 
-    /// Identifies a state of this point. Only differences from the durable content are hashed.
+    /// Hashes a state that a crash at this point has left, to recognize duplicates. Of the files, only the differences
+    /// from the durable content are hashed.
     fn hash(&self, state: &DiskState) -> u64 {
         let mut hasher = DefaultHasher::new();
         for (id, dir) in &state.dirs {
@@ -273,35 +283,39 @@ impl CrashPoint {
 #[cfg(any(test, feature = "testing"))]
 impl fmt::Debug for CrashPoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CrashPoint").field("op", &self.op).field("unsynced", &self.units().len()).finish()
+        f.debug_struct("CrashPoint")
+            .field("op", &self.op)
+            .field("unsynced", &self.unsynced_ops().len())
+            .finish()
     }
 }
 
 /// Returns the names after a crash. If a change of a name is lost, later changes of the same name are lost
 /// too, because file systems journal the changes of a name in order.
-fn names_left(dir: &DirNode, fates: &[CrashEffect]) -> Names {
+fn names_after_crash(dir: &DirNode, effects: &[CrashEffect]) -> Names {
     let mut names = dir.durable.clone();
-    let mut broken = HashSet::new();
+    let mut lost_names = HashSet::new();
     for (i, (_, op)) in dir.pending.iter().enumerate() {
-        let kept =
-            matches!(fates.get(i), Some(CrashEffect::Keep)) && !op.names().any(|name| broken.contains(name));
+        let kept = matches!(effects.get(i), Some(CrashEffect::Keep))
+            && !op.names().any(|name| lost_names.contains(name));
         if kept {
             op.apply(&mut names);
         } else {
-            broken.extend(op.names().cloned());
+            lost_names.extend(op.names().cloned());
         }
     }
     names
 }
 
-fn file_left(file: &FileNode, fates: &[CrashEffect]) -> FileNode {
+/// Returns a file after a crash: its durable content, with each pending operation applied according to its effect.
+fn file_after_crash(file: &FileNode, effects: &[CrashEffect]) -> FileNode {
     let mut image = file.durable.clone();
     for (i, (_, op)) in file.pending.iter().enumerate() {
-        let fate = fates.get(i).copied().unwrap_or(CrashEffect::Lose);
-        match (op, fate) {
+        let effect = effects.get(i).copied().unwrap_or(CrashEffect::Lose);
+        match (op, effect) {
             (_, CrashEffect::Lose) => {}
             (FileOp::SetLen(len), _) => image.set_len(*len),
-            (FileOp::Write { position, bytes }, fate) => match fate {
+            (FileOp::Write { position, bytes }, effect) => match effect {
                 CrashEffect::Keep | CrashEffect::Lose => image.write(bytes, *position),
                 CrashEffect::Head(n) => image.write(&bytes[..n], *position),
                 CrashEffect::Tail(n) => {
@@ -323,6 +337,7 @@ fn file_left(file: &FileNode, fates: &[CrashEffect]) -> FileNode {
             },
         }
     }
+    // Pages that a failed sync has lost never reach the device.
     for page in file.lost.keys() {
         image.take_page(*page, &file.durable);
     }
@@ -345,7 +360,7 @@ fn garbage(file: &FileNode, len: usize, seed: u64) -> Vec<u8> {
 
 /// Returns some positions where a write may be torn: page borders, and sector borders in its first and last
 /// page.
-fn cuts(position: u64, len: usize) -> Vec<usize> {
+fn tear_positions(position: u64, len: usize) -> Vec<usize> {
     const PAGE_BYTES: u64 = PAGE as u64;
     let end = position + len as u64;
     let first = position / PAGE_BYTES;
@@ -354,8 +369,9 @@ fn cuts(position: u64, len: usize) -> Vec<usize> {
     let pages = (first + 1..=last).step_by(step as usize).map(|page| page * PAGE_BYTES);
     let sectors =
         [first, last].into_iter().flat_map(|page| (1..8).map(move |i| page * PAGE_BYTES + i * SECTOR));
-    let cuts: SortedSet<u64> = pages.chain(sectors).filter(|cut| position < *cut && *cut < end).collect();
-    cuts.into_iter().map(|cut| (cut - position) as usize).collect()
+    let tear_positions: SortedSet<u64> =
+        pages.chain(sectors).filter(|cut| position < *cut && *cut < end).collect();
+    tear_positions.into_iter().map(|cut| (cut - position) as usize).collect()
 }
 
 /// Returns a pseudo-random number that depends on two others (splitmix64).

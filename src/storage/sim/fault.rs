@@ -1,4 +1,4 @@
-//! Errors on request, and the number of calls of each operation.
+//! Fault injection, and the number of calls of each operation.
 
 use std::io;
 
@@ -132,9 +132,10 @@ impl Faults {
         self.0.clear();
     }
 
-    /// Counts an operation, and returns the failure if it is to fail.
+    /// Counts an operation against the planned faults, and returns the fault that is due now, if any. A fault that is
+    /// not sticky is then removed.
     pub(super) fn strike(&mut self, op: FaultOp) -> Option<DueFault> {
-        let mut struck = None;
+        let mut due = None;
         self.0.retain_mut(|fault| {
             if fault.op != op && fault.op != FaultOp::Any {
                 return true;
@@ -143,9 +144,9 @@ impl Faults {
                 fault.after -= 1;
                 return true;
             }
-            struck = Some(DueFault { kind: fault.kind, written: fault.written });
+            due = Some(DueFault { kind: fault.kind, written: fault.written });
             fault.sticky
         });
-        struck
+        due
     }
 }

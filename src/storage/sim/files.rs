@@ -26,7 +26,7 @@ impl RawStorage for SimDisk {
         }))
     }
 
-    /// A scanner counts attempts, not time.
+    /// Does not sleep: the simulated virus scanner counts attempts, not time.
     fn pause(&self, _time: Duration) {}
 }
 
@@ -151,11 +151,11 @@ impl Storage for SimDisk {
     }
 
     fn remove_file(&self, path: &Path) -> Result<()> {
-        lock_for(&self.0, FaultOp::Remove).remove(path, false)
+        lock_for(&self.0, FaultOp::Remove).remove(path, EntryKind::File)
     }
 
     fn remove_dir(&self, dir: &Path) -> Result<()> {
-        lock_for(&self.0, FaultOp::Remove).remove(dir, true)
+        lock_for(&self.0, FaultOp::Remove).remove(dir, EntryKind::Directory)
     }
 
     fn sync_dir(&self, dir: &Path) -> Result<()> {
@@ -221,6 +221,7 @@ impl Drop for SimFile {
 }
 
 impl SimFile {
+    /// Returns `end` if this handle may make the file that long. `None` stands for an overflow.
     fn check(&self, op: &'static str, end: Option<u64>) -> Result<u64> {
         match end {
             _ if !self.writable => Err(fail(&self.path, op, io::ErrorKind::PermissionDenied)),
@@ -263,12 +264,14 @@ impl File for SimFile {
         let total: usize = parts.iter().map(|part| part.len()).sum();
         let end = self.check("write", position.checked_add(total as u64))?;
         let mut inner = lock_for(&self.disk, FaultOp::Write);
-        let struck = inner.begin(FaultOp::Write);
-        let mut allowed = struck.as_ref().map_or(total, |struck| struck.written.min(total));
+        let fault = inner.begin(FaultOp::Write);
+        // An injected fault or a full disk makes the write short: only `allowed` bytes are written before it fails.
+        let mut allowed = fault.as_ref().map_or(total, |fault| fault.written.min(total));
         let len = inner.image(self.id).map_or(0, Image::len);
-        let room = inner.room(len, end).saturating_sub(position);
-        allowed = allowed.min(usize::try_from(room).unwrap_or(usize::MAX));
+        let space = inner.len_that_fits(len, end).saturating_sub(position);
+        allowed = allowed.min(usize::try_from(space).unwrap_or(usize::MAX));
         inner.counts.bytes_written += allowed as u64;
+        // A disk that simulates crashes records the write as pending. Any other writes the parts in place.
         if inner.state.can_crash {
             let mut bytes = parts.concat();
             bytes.truncate(allowed);
@@ -288,8 +291,8 @@ impl File for SimFile {
                 left -= part.len();
             }
         }
-        match struck {
-            Some(struck) => Err(Error::io(&self.path, "write", &struck.kind.error())),
+        match fault {
+            Some(fault) => Err(Error::io(&self.path, "write", &fault.kind.error())),
             None if allowed < total => Err(Error::io(&self.path, "write", &FaultKind::NoSpace.error())),
             None => Ok(()),
         }
@@ -298,30 +301,31 @@ impl File for SimFile {
     fn set_len(&self, len: u64) -> Result<()> {
         self.check("set length", Some(len))?;
         let mut inner = lock_for(&self.disk, FaultOp::SetLen);
-        let now = inner.image(self.id).map_or(0, Image::len);
-        if len < now {
+        let old_len = inner.image(self.id).map_or(0, Image::len);
+        if len < old_len {
             inner.uses.check_unmapped(self.id, &self.path, "set length")?;
         }
         inner.begin_or_fail(FaultOp::SetLen, &self.path, "set length")?;
-        if inner.room(now, len) < len {
+        if inner.len_that_fits(old_len, len) < len {
             return Err(Error::io(&self.path, "set length", &FaultKind::NoSpace.error()));
         }
         inner.change(self.id, FileOp::SetLen(len));
         Ok(())
     }
 
+    /// Makes the pending changes durable. An injected fault loses them instead, as a failed sync does on Linux.
     fn sync_data(&self) -> Result<()> {
         let time = self.disk.lock().sync_time;
         if !time.is_zero() {
             std::thread::sleep(time);
         }
         let mut inner = lock_for(&self.disk, FaultOp::SyncData);
-        let struck = inner.begin(FaultOp::SyncData);
+        let fault = inner.begin(FaultOp::SyncData);
         let seq = inner.ops;
         let can_crash = inner.state.can_crash;
         if can_crash {
             let file = inner.state.file(self.id);
-            match &struck {
+            match &fault {
                 None => file.sync(),
                 Some(_) => {
                     file.fail_sync(seq);
@@ -330,10 +334,10 @@ impl File for SimFile {
             }
         }
         drop(inner);
-        match struck {
+        match fault {
             None if self.is_unlinked()? => self.check_name(),
             None => Ok(()),
-            Some(struck) => Err(sync_error(&self.path, "sync", &struck.kind.error())),
+            Some(fault) => Err(sync_error(&self.path, "sync", &fault.kind.error())),
         }
     }
 
@@ -359,7 +363,7 @@ impl File for SimFile {
         Ok(())
     }
 
-    /// Only the rules of Windows need maps. There they cover whole files that do not change, so a copy will do.
+    /// Maps exist only with the rules of Windows. There they cover whole files that do not change, so a copy is enough.
     fn map(&self, _there: u64, len: u64) -> Result<Option<Arc<Map>>> {
         let mut inner = self.disk.lock();
         if !inner.state.has_windows_rules {

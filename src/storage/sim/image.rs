@@ -21,6 +21,7 @@ impl Image {
         self.len
     }
 
+    /// Reads from `position` and returns the number of bytes read. Holes read as zeros.
     pub(super) fn read(&self, into: &mut [u8], position: u64) -> usize {
         let n = into.len().min(usize::try_from(self.len.saturating_sub(position)).unwrap_or(usize::MAX));
         for (page, at, range) in spans(position, n) {
@@ -32,6 +33,7 @@ impl Image {
         n
     }
 
+    /// Writes at `position`, extending the file if necessary. Shared pages are copied first.
     pub(super) fn write(&mut self, bytes: &[u8], position: u64) {
         if bytes.is_empty() {
             return;
@@ -48,6 +50,7 @@ impl Image {
         }
     }
 
+    /// Truncates or extends the file. A truncation zeroes the rest of the last page.
     pub(super) fn set_len(&mut self, len: u64) {
         if len < self.len {
             let pages = Arc::make_mut(&mut self.pages);
@@ -65,9 +68,9 @@ impl Image {
     pub(super) fn take_page(&mut self, page: u64, from: &Image) {
         let mut bytes = from.page(page).map_or([0; PAGE], |page| **page);
         let start = page * PAGE as u64;
-        let room = self.len.saturating_sub(start).min(PAGE as u64) as usize;
-        bytes[room..].fill(0);
-        self.write(&bytes[..room], start);
+        let valid_bytes = self.len.saturating_sub(start).min(PAGE as u64) as usize;
+        bytes[valid_bytes..].fill(0);
+        self.write(&bytes[..valid_bytes], start);
     }
 
     pub(super) fn to_vec(&self) -> Vec<u8> {
@@ -99,7 +102,8 @@ impl Image {
     }
 }
 
-/// Splits a range at page borders: the page, the position in it, and the part of the buffer.
+/// Splits `len` bytes at `position` at page borders. Each item has the number of the page, the position in that page,
+/// and the matching range of the caller's buffer.
 fn spans(position: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
     let mut done = 0;
     std::iter::from_fn(move || {

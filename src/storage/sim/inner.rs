@@ -12,7 +12,7 @@ use super::limits::Limits;
 use super::state::{Child, DiskState, FileOp, NameOp, ROOT, fail, parts};
 use super::windows::Uses;
 use crate::error::{Error, Result};
-use crate::storage::{parent, sync_error};
+use crate::storage::{EntryKind, parent, sync_error};
 use crate::sync::{Arc, Mutex, MutexGuard};
 use crate::time::{Clock, SystemClock};
 
@@ -51,7 +51,8 @@ pub(super) fn lock_for(disk: &Mutex<SimInner>, op: FaultOp) -> MutexGuard<'_, Si
 }
 
 impl SimInner {
-    /// Starts an operation: numbers it, records the state before it, and returns a planned failure.
+    /// Starts an operation, and returns the injected fault if one is due. An operation that changes or syncs something
+    /// gets a number, and the state before it is recorded as a crash point if recording is on.
     pub(super) fn begin(&mut self, op: FaultOp) -> Option<DueFault> {
         if !matches!(op, FaultOp::Read | FaultOp::Open) {
             if let Some(points) = &mut self.points {
@@ -66,10 +67,12 @@ impl SimInner {
     pub(super) fn begin_or_fail(&mut self, op: FaultOp, path: &Path, what: &'static str) -> Result<()> {
         match self.begin(op) {
             None => Ok(()),
-            Some(struck) => Err(Error::io(path, what, &struck.kind.error())),
+            Some(fault) => Err(Error::io(path, what, &fault.kind.error())),
         }
     }
 
+    /// Returns the time for modified files: the time that a test has set, else a logical clock on a disk that simulates
+    /// crashes, else the system's time.
     pub(super) fn now_ms(&self) -> i64 {
         match self.time_ms {
             Some(ms) => ms,
@@ -92,6 +95,7 @@ impl SimInner {
         }
     }
 
+    /// Returns the path and the id of every file.
     pub(super) fn walk(&self) -> Vec<(PathBuf, u64)> {
         let mut files = Vec::new();
         let mut todo = vec![(String::new(), ROOT)];
@@ -135,18 +139,18 @@ impl SimInner {
         file.apply(op);
     }
 
-    /// Returns how long a file of `len` bytes can become if it is to grow to `end`.
-    pub(super) fn room(&self, len: u64, end: u64) -> u64 {
+    /// Returns the length, at most `end`, to which a file of `len` bytes can grow with the free space.
+    pub(super) fn len_that_fits(&self, len: u64, end: u64) -> u64 {
         match self.limits.free_bytes(&self.state) {
             Some(free) if end > len => end.min(self.limits.space_of(len) + free),
             _ => end,
         }
     }
 
-    /// Returns an error if there is no inode for a new file, or no `bytes` for it.
+    /// Returns an error if the disk has no inode or fewer than `bytes` free for a new file or directory.
     fn check_space_for_new(&self, path: &Path, bytes: u64) -> Result<()> {
         let lacks_inode = self.limits.free_inodes(&self.state) == Some(0);
-        if lacks_inode || self.room(0, bytes) < bytes {
+        if lacks_inode || self.len_that_fits(0, bytes) < bytes {
             return Err(Error::io(path, "create", &FaultKind::NoSpace.error()));
         }
         Ok(())
@@ -154,8 +158,8 @@ impl SimInner {
 
     pub(super) fn sync_dir(&mut self, dir: &Path) -> Result<()> {
         let id = self.state.find_dir(dir, "sync directory")?;
-        if let Some(struck) = self.begin(FaultOp::SyncDir) {
-            return Err(sync_error(dir, "sync directory", &struck.kind.error()));
+        if let Some(fault) = self.begin(FaultOp::SyncDir) {
+            return Err(sync_error(dir, "sync directory", &fault.kind.error()));
         }
         if self.state.can_crash {
             self.state.dir(id).sync();
@@ -163,6 +167,7 @@ impl SimInner {
         Ok(())
     }
 
+    /// Creates a directory and its missing parents.
     pub(super) fn create_dir(&mut self, dir: &Path) -> Result<()> {
         match self.state.find(dir, "create directory") {
             Ok(Some(Child::Dir(_))) => return Ok(()),
@@ -180,6 +185,7 @@ impl SimInner {
         Ok(())
     }
 
+    /// Renames a file or directory with the semantics of POSIX, and the restrictions of Windows if they are simulated.
     pub(super) fn rename(&mut self, from: &Path, to: &Path) -> Result<()> {
         const OP: &str = "rename";
         if self.state.has_windows_rules {
@@ -224,6 +230,7 @@ impl SimInner {
         Ok(())
     }
 
+    /// Creates the hard link `to`. Returns false if this disk has no hard links.
     pub(super) fn hard_link(&mut self, from: &Path, to: &Path) -> Result<bool> {
         const OP: &str = "link";
         if !self.hard_links {
@@ -240,7 +247,9 @@ impl SimInner {
         Ok(true)
     }
 
-    pub(super) fn remove(&mut self, path: &Path, want_dir: bool) -> Result<()> {
+    /// Removes `path`, which must be of the `expected` kind: a file, or an empty directory. With the rules of Windows,
+    /// an open file keeps its last name until it is closed.
+    pub(super) fn remove(&mut self, path: &Path, expected: EntryKind) -> Result<()> {
         const OP: &str = "remove";
         if let Ok(Some(Child::File(id))) = self.state.find(path, OP) {
             self.uses.check_change(id, path, OP)?;
@@ -248,6 +257,7 @@ impl SimInner {
         }
         self.begin_or_fail(FaultOp::Remove, path, OP)?;
         let child = self.state.find(path, OP)?.ok_or_else(|| fail(path, OP, io::ErrorKind::NotFound))?;
+        let want_dir = expected == EntryKind::Directory;
         match child {
             Child::File(_) if want_dir => return Err(fail(path, OP, io::ErrorKind::NotADirectory)),
             Child::Dir(_) if !want_dir => return Err(fail(path, OP, io::ErrorKind::IsADirectory)),
@@ -274,17 +284,18 @@ impl SimInner {
         Ok(())
     }
 
-    /// Closes a handle of a file.
+    /// Closes a handle of a file. With the rules of Windows, closing the last one completes a deferred deletion, or
+    /// lets the virus scanner hold one in four written files for 1 to 5 attempts.
     pub(super) fn close(&mut self, id: u64, was_writable: bool) {
         let file = self.state.file(id);
         file.handles -= 1;
         if file.handles == 0 && self.state.has_windows_rules {
-            let dice = mix(self.seed, self.ops);
+            let random = mix(self.seed, self.ops);
             if let Some(path) = self.uses.deleted.remove(&id) {
-                // Its directory cannot have been renamed.
+                // The path is still valid, because a directory with an open file cannot be renamed.
                 let _ = self.unlink(&path, Child::File(id));
-            } else if was_writable && dice.is_multiple_of(4) {
-                self.uses.scan(id, 1 + (dice / 4 % 5) as u32);
+            } else if was_writable && random.is_multiple_of(4) {
+                self.uses.scan(id, 1 + (random / 4 % 5) as u32);
             }
         }
         self.state.release(id);

@@ -6,7 +6,7 @@ use super::state::{Child, DiskState, FileNode, ROOT};
 pub(super) struct Limits {
     pub(super) bytes: Option<u64>,
     pub(super) inodes: Option<u64>,
-    /// Without it a file takes exactly its length, and a directory nothing.
+    /// The block size. If it is `None`, a file takes exactly its length, and a directory nothing.
     pub(super) block_bytes: Option<u64>,
 }
 

@@ -79,8 +79,8 @@ impl SimDisk {
     }
 
     /// Like [`SimDisk::new`], with the rules of Windows. Files that are open or mapped cannot be deleted or replaced,
-    /// nor their directories renamed, and mapped files cannot be cut. A scanner holds some files for a moment after
-    /// they were written. The disks that a crash leaves have the same rules.
+    /// nor their directories renamed, and mapped files cannot be truncated. A simulated virus scanner holds some files
+    /// for a moment after they were written. The disks that a crash leaves have the same rules.
     pub fn windows(seed: u64) -> SimDisk {
         let mut state = DiskState::new(true);
         state.has_windows_rules = true;
@@ -105,7 +105,7 @@ impl SimDisk {
 
     /// Starts to record the state before every operation, discarding earlier records, or stops recording.
     pub fn record_states(&self, on: bool) {
-        self.0.lock().points = if on { Some(Vec::new()) } else { None };
+        self.0.lock().points = on.then(Vec::new);
     }
 
     /// Returns the states before each operation since [`record_states`](Self::record_states), and the current
@@ -169,8 +169,8 @@ impl SimDisk {
         self.0.lock().limits.bytes = bytes;
     }
 
-    /// Lets each file take whole blocks of this size, and each directory one, as on a real file system. That counts for
-    /// [`set_capacity`](Self::set_capacity).
+    /// Makes each file take whole blocks of this size, and each directory one block, as on a real file system. These
+    /// blocks count for [`set_capacity`](Self::set_capacity).
     pub fn set_block_size(&self, bytes: u64) {
         self.0.lock().limits.block_bytes = Some(bytes.max(1));
     }
@@ -251,7 +251,7 @@ impl SimDisk {
         let mut inner = self.0.lock();
         let id = inner.find_file(path.as_ref(), "remove")?;
         inner.lost_files.push(id);
-        inner.remove(path.as_ref(), false)
+        inner.remove(path.as_ref(), super::EntryKind::File)
     }
 
     /// Returns the paths of all files, sorted.
@@ -278,29 +278,30 @@ impl SimDisk {
         let names = parts(path, "plant")?;
         let (name, dirs) =
             names.split_last().ok_or_else(|| fail(path, "plant", io::ErrorKind::InvalidInput))?;
-        let mut at = ROOT;
+        // Walk down the directories, creating and syncing those that are missing.
+        let mut dir_id = ROOT;
         for dir in dirs {
-            at = match state.dir(at).now.get(*dir) {
+            dir_id = match state.dir(dir_id).now.get(*dir) {
                 Some(Child::Dir(id)) => *id,
                 Some(Child::File(_)) => return Err(fail(path, "plant", io::ErrorKind::NotADirectory)),
                 None => {
                     let id = state.new_dir();
-                    state.change(at, 0, NameOp::Link { name: (*dir).into(), child: Child::Dir(id) });
-                    state.dir(at).sync();
+                    state.change(dir_id, 0, NameOp::Link { name: (*dir).into(), child: Child::Dir(id) });
+                    state.dir(dir_id).sync();
                     id
                 }
             };
         }
-        let id = match state.dir(at).now.get(*name) {
+        let id = match state.dir(dir_id).now.get(*name) {
             Some(Child::File(id)) => *id,
             Some(Child::Dir(_)) => return Err(fail(path, "plant", io::ErrorKind::IsADirectory)),
             None => {
                 let id = state.new_file();
-                state.change(at, 0, NameOp::Link { name: (*name).into(), child: Child::File(id) });
+                state.change(dir_id, 0, NameOp::Link { name: (*name).into(), child: Child::File(id) });
                 id
             }
         };
-        state.dir(at).sync();
+        state.dir(dir_id).sync();
         let can_crash = state.can_crash;
         let file = state.file(id);
         file.now.set_len(0);

@@ -42,8 +42,8 @@ pub(super) struct FileNode {
     pub(super) durable: Image,
     /// The changes since the last sync, each with the number of its operation.
     pub(super) pending: Vec<(u64, FileOp)>,
-    /// The pages that a failed sync has lost, each with its first lost byte. No later sync makes them
-    /// durable, unless the cache is dropped or the file is cut to that byte or below.
+    /// The pages that a failed sync has lost, each with its first lost byte. No later sync makes them durable, unless
+    /// the cache is dropped or the file is truncated to that byte or below.
     pub(super) lost: SortedMap<u64, u64>,
     /// Whether reads fail.
     pub(super) unreadable: bool,
@@ -86,6 +86,7 @@ impl FileNode {
         }
     }
 
+    /// Makes the current content durable, except for the pages that a failed sync has lost.
     pub(super) fn sync(&mut self) {
         let before = std::mem::replace(&mut self.durable, self.now.clone());
         for page in self.lost.keys() {
@@ -108,13 +109,15 @@ impl FileNode {
                 *lost = first.min(*lost);
             }
         }
+        // The writes are no longer pending, but the length can still become durable.
         self.pending.retain(|(_, op)| matches!(op, FileOp::SetLen(_)));
         if self.now.len() != self.durable.len() {
             self.pending.push((seq, FileOp::SetLen(self.now.len())));
         }
     }
 
-    /// Reads clean pages from the device again. Pages written since the last sync stay.
+    /// Simulates eviction from the page cache: lost pages show their durable content again, unless they were written
+    /// since the last sync.
     pub(super) fn drop_cache(&mut self) {
         let dirty = |page: u64| {
             self.pending.iter().any(|(_, op)| match op {
@@ -248,6 +251,8 @@ impl DiskState {
         Ok((self.find_dir(dir, op)?, name))
     }
 
+    /// Applies a change to the names of `dir`. A disk that simulates crashes also records it as pending operation
+    /// number `seq`.
     pub(super) fn change(&mut self, dir: u64, seq: u64, op: NameOp) {
         let can_crash = self.can_crash;
         let node = self.dir(dir);
@@ -257,7 +262,8 @@ impl DiskState {
         }
     }
 
-    /// Notes that a file or directory has lost a name, and frees it if nothing can restore it.
+    /// Records that a file or directory has lost a name, and frees it if neither a handle nor a crash can bring it
+    /// back.
     pub(super) fn unlinked(&mut self, child: Child) {
         match child {
             Child::File(id) => {

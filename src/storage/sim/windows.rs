@@ -1,10 +1,10 @@
 //! The rules of Windows for files that are in use, as strict as on a file system without POSIX semantics.
 //!
-//! - A mapped file cannot be deleted, cut or replaced.
+//! - A mapped file cannot be deleted, truncated or replaced.
 //! - An open file cannot be replaced. If it is deleted, it keeps its name until it is closed, and cannot be opened.
 //!   Other names of the same file are not affected.
 //! - A directory cannot be renamed while a file below it is open or mapped.
-//! - A scanner holds some of the files that were just written. They can then only be read, for a few attempts.
+//! - A virus scanner holds some of the files that were just written. They can then only be read, for a few attempts.
 
 use std::collections::HashMap;
 use std::io;
@@ -15,11 +15,11 @@ use crate::error::Result;
 use crate::storage::Map;
 use crate::sync::{Arc, Weak};
 
-/// What the programs on a machine do with its files. A crash ends all of it.
+/// The maps, virus scans and deferred deletions of the disk's files. A crash ends all of them.
 #[derive(Default)]
 pub(super) struct Uses {
     maps: HashMap<u64, Vec<Weak<Map>>>,
-    /// How many more attempts a scanner makes fail.
+    /// For each file that the virus scanner holds: how many more attempts to change it fail.
     scanned: HashMap<u64, u32>,
     /// The names of the files that are deleted when they are closed.
     pub(super) deleted: HashMap<u64, PathBuf>,
@@ -48,7 +48,8 @@ impl Uses {
         Ok(())
     }
 
-    /// Returns an error if a file can neither be written nor lose its name now.
+    /// Returns an error if a file can neither be written, renamed nor removed now. Each refusal uses up one attempt of
+    /// the virus scanner.
     pub(super) fn check_change(&mut self, file: u64, path: &Path, op: &'static str) -> Result<()> {
         self.check_open(file, path, op)?;
         match self.scanned.get_mut(&file).filter(|attempts| **attempts > 0) {
@@ -62,6 +63,8 @@ impl Uses {
         if self.is_mapped(file) { Err(fail(path, op, io::ErrorKind::ResourceBusy)) } else { Ok(()) }
     }
 
+    /// Returns an error if Windows would refuse the rename: the directory has a file in use, the target is in use, or
+    /// the virus scanner holds one of the files.
     pub(super) fn check_rename(&mut self, state: &DiskState, from: &Path, to: &Path) -> Result<()> {
         const OP: &str = "rename";
         let (Some(moved), replaced) = (state.find(from, OP)?, state.find(to, OP)?) else { return Ok(()) };
@@ -77,6 +80,7 @@ impl Uses {
         if is_refused { Err(fail(from, OP, io::ErrorKind::PermissionDenied)) } else { Ok(()) }
     }
 
+    /// Returns true if the file, or any file below the directory, is open or mapped.
     fn is_used(&self, state: &DiskState, child: Child) -> bool {
         match child {
             Child::File(id) => {
