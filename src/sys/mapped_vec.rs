@@ -75,7 +75,7 @@ impl<T: Copy> MappedVec<T> {
         }
     }
 
-    /// Raises the capacity to at least `len`.
+    /// Raises the capacity to at least `len`. If the vector must grow, its capacity at least doubles.
     pub(crate) fn make_room(&mut self, len: usize) {
         if len > self.capacity() {
             let mut larger = MappedVec::with_capacity(len.max(2 * self.capacity()));
@@ -84,7 +84,7 @@ impl<T: Copy> MappedVec<T> {
         }
     }
 
-    /// Adds as many of the items as fit.
+    /// Appends as many of the items as fit into the capacity.
     fn extend_to_capacity(&mut self, added: impl Iterator<Item = T>) {
         let added = added.take(self.capacity() - self.len());
         match &mut self.0 {

@@ -1,4 +1,4 @@
-//! What only Linux and Android offer. On other systems these types have no values.
+//! Stand-ins for what only Linux and Android offer. These types have no values, so their methods are never called.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,10 +1,11 @@
 //! The calls that differ between operating systems. No other module names a system.
 //!
 //! `unix` and `windows` offer the same items: clocks and error codes, [`fs`] for files, [`lock`] for their locks, and
-//! [`access`] for owners and modes. They contain single calls. What is built of them is in `storage`, for all systems.
+//! [`access`] for owners and modes. They wrap single system calls. The logic on top of them is in `storage`, for all
+//! systems.
 //!
-//! The process belongs to the program. `host` reads its limits, and the functions here say which part of them the
-//! library takes.
+//! The resources of the process belong to the program. `host` reads their limits, and the functions here say which
+//! share of them the library uses.
 //!
 //! With `--cfg logstead_portable`, Linux makes only the calls that macOS and iOS have too, so that tests can run them.
 
@@ -40,7 +41,7 @@ use std::path::{Path, PathBuf};
 use crate::sorted::SortedSet;
 use crate::sync::RwLock;
 
-/// Whether the system refuses to delete, replace or cut files that are in use, and reserves names for devices.
+/// Whether the system refuses to delete, replace or truncate files that are in use, and reserves names for devices.
 pub(crate) const HAS_WINDOWS_RULES: bool = cfg!(windows);
 
 /// How much address space the maps of a process may take. A program has 2 or 3 GiB with 32 bits, and not much more on
@@ -66,7 +67,8 @@ struct MemoryLimits {
     address_space: Option<u64>,
 }
 
-/// Returns true if the maps of a process may have this size together. A locked map would keep a whole file in memory.
+/// Returns true if the maps of the process may have a total size of `bytes`. After `mlockall` nothing may be mapped,
+/// because a locked map would keep a whole file in memory.
 pub(crate) fn may_map(bytes: u64) -> bool {
     MAPPED_BYTES_MAX.is_none_or(|max| bytes <= max)
         && system::host::memory_limits().address_space.is_none_or(|limit| bytes <= limit / 8)
@@ -154,7 +156,7 @@ impl DirUse {
     }
 }
 
-/// The directories that get a backup, or a store that is made of one.
+/// The target directories of backups and restores.
 #[derive(Debug, Default)]
 pub(crate) struct Copies(RwLock<SortedSet<PathBuf>>);
 
@@ -163,7 +165,7 @@ impl Copies {
         self.0.write().insert(dir.to_owned());
     }
 
-    /// Returns true if the path is in one of them, or leads to one.
+    /// Returns true if `path` is inside one of these directories, or is an ancestor of one.
     pub(crate) fn is_near(&self, path: &Path) -> bool {
         self.0.read().iter().any(|dir| path.starts_with(dir) || dir.starts_with(path))
     }

@@ -63,7 +63,7 @@ mod linux {
 
     use super::SendTarget;
 
-    /// How much of a file is mapped at once to look at its pages.
+    /// How much of a file is mapped at once for `mincore`.
     const LOOK_BYTES: u64 = 64 << 20;
 
     /// Returns the pages of a range that are not in the cache, in ascending order. Linux reports none to a process
@@ -84,6 +84,7 @@ mod linux {
             if unsafe { libc::mincore(map.as_mut_ptr().cast(), map.len(), flags.as_mut_ptr()) } != 0 {
                 return Err(io::Error::last_os_error());
             }
+            // Bit 0 says that the page is cached. Merge adjacent uncached pages into ranges.
             for (at, _) in (start..).step_by(page as usize).zip(&flags).filter(|(_, flag)| **flag & 1 == 0) {
                 match found.last_mut() {
                     Some(last) if last.end == at => last.end += page,
@@ -94,8 +95,8 @@ mod linux {
         Ok(found)
     }
 
-    /// Returns true if this thread may have a seccomp filter. The usual one of systemd ends the process at `mincore`,
-    /// and a process cannot ask which calls its filter allows.
+    /// Returns true if this thread may have a seccomp filter. The usual filter of systemd kills the process at
+    /// `mincore`, and a process cannot ask which calls its filter allows.
     fn has_call_filter() -> bool {
         const UNUSED: libc::c_ulong = 0;
         // SAFETY: this request only returns a number.
@@ -125,7 +126,8 @@ mod linux {
         at - range.start
     }
 
-    /// A Rust program ignores the signal from its start. A library in another program cannot rely on that.
+    /// Returns true if the process ignores SIGPIPE. A Rust program does from its start, but a library in another
+    /// program cannot rely on that.
     fn is_sigpipe_ignored() -> bool {
         // SAFETY: zero is valid for all fields. Without a new action, the call only writes the current one to them.
         unsafe {

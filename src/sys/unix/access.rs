@@ -4,8 +4,8 @@
 //! stays readable for the account that it belongs to, whoever opens it. A new store is readable only for the
 //! account of the process, unless a mode is set.
 //!
-//! Where there are no files to go by, a process of root goes by the directory: that of a new store if it exists, and
-//! for a backup or a restore also the one in which it is created.
+//! If a directory has no files yet, a process of root takes the owner from a directory: that of a new store if it
+//! exists, and for a backup or a restore also its parent.
 
 use std::fs::{File, Metadata};
 use std::os::unix::fs::MetadataExt;
@@ -24,7 +24,7 @@ use crate::sys::{Copies, OpenMode, uninterrupted};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Access {
     owner: Option<(u32, u32)>,
-    /// It opens nothing to the group that `acl` does not.
+    /// It grants the group no right that `acl` does not.
     mode: u32,
     acl: Option<Acl>,
 }
@@ -48,6 +48,8 @@ impl AccessRules {
         mode.map(|mode| self.mode.get_or_init(|| mode));
     }
 
+    /// Returns the owner and mode for a new file at `path`: those of the most recently registered directory that
+    /// contains it, else those of the store, else the defaults.
     fn of(&self, path: &Path) -> Access {
         let place = {
             let places = self.places.read();
@@ -64,6 +66,7 @@ impl AccessRules {
         })
     }
 
+    /// Gives a new file the owner and mode that apply at its path.
     pub(crate) fn give(&self, path: &Path, file: &File) -> Result<()> {
         self.of(path).give(path, file, false)
     }
@@ -72,8 +75,8 @@ impl AccessRules {
         self.of(dir).give(dir, &open_dir(dir)?, false)
     }
 
-    /// Determines the owner and mode of the files in a directory that was just locked. If this is the store's
-    /// own directory and a mode was set for the store, all its files get that mode.
+    /// Determines and registers the owner and mode for new files in a directory that was just locked. If this is the
+    /// store's own directory and a mode was set for the store, its existing files get that mode too.
     pub(crate) fn learn(&self, dir: &Path) -> Result<Access> {
         let files = files_of(dir)?;
         let is_own = self.places.read().iter().all(|(place, _)| place == dir);
@@ -96,7 +99,8 @@ impl AccessRules {
         Ok(access)
     }
 
-    /// Takes over the owner and mode of the files in a directory that another process may have locked.
+    /// Registers the owner and mode of the files in `dir` for new files there, without changing anything. Another
+    /// process may have locked the directory.
     pub(crate) fn follow(&self, dir: &Path) -> Result<()> {
         let access = most_common(&files_of(dir)?)?;
         let mut places = self.places.write();
@@ -108,7 +112,8 @@ impl AccessRules {
     /// Returns the user and group that own a directory's files, if this process cannot create files for them.
     pub(crate) fn foreign_owner(&self, dir: &Path) -> Result<Option<(u32, u32)>> {
         let Some((uid, gid)) = self.of(&dir.join("file")).owner else { return Ok(None) };
-        // Permissions depend on capabilities, user namespaces and file servers, so this is tried.
+        // Whether `fchown` is allowed depends on capabilities, user namespaces and file servers, so try it on a
+        // temporary file.
         let path = dir.join("logstead-owner.tmp");
         let failed = |error| Error::io(&path, "create", &error);
         let file = super::fs::open(&path, OpenMode::Create).map_err(failed)?;
@@ -129,8 +134,8 @@ impl AccessRules {
 }
 
 impl Access {
-    /// Sets the owner and mode of a file or directory. If the process has no permission to set the owner, or,
-    /// unless `strict` is set, the mode, they stay as they are.
+    /// Sets the owner, the ACL and the mode of a file or directory. A missing permission to set the owner is ignored. A
+    /// missing permission to set the mode is an error only if `strict` is set.
     pub(crate) fn give(&self, path: &Path, file: &File, strict: bool) -> Result<()> {
         let failed = |op, errno: Errno| Error::io(path, op, &errno.into());
         let meta = file.metadata().map_err(|error| Error::io(path, "stat", &error))?;
@@ -146,12 +151,13 @@ impl Access {
             }
         }
         if let Some(acl) = &self.acl {
-            // The owner of the store must be able to use the files that the other accounts of the list make.
+            // If the file could not be given to the store's owner, add that user to the ACL, so that it can still use
+            // the file.
             let owner = self
                 .owner
                 .map(|(uid, _)| uid)
                 .filter(|uid| file.metadata().is_ok_and(|now| now.uid() != *uid));
-            // A copy can be on a file system without such lists. It then gets only the mode.
+            // The ACL sets the mode too. A backup can be on a file system without ACLs, and then gets only the mode.
             if acl.give(file, meta.is_dir(), owner).is_ok() {
                 return Ok(());
             }
@@ -166,7 +172,8 @@ impl Access {
         }
     }
 
-    /// Sets the mode of all partitions of a store, and then of the files directly in its root.
+    /// Sets the mode of all partition directories of a store and of their files, and then of `files`, which are
+    /// directly in its root.
     fn spread(&self, root: &Path, files: &[(PathBuf, Metadata)]) -> Result<()> {
         let mode_only = Access { owner: None, ..self.clone() };
         let failed = |error| Error::io(root, "list", &error);
@@ -197,8 +204,8 @@ impl Access {
         }
     }
 
-    /// Lets everyone who may read the files also list and search the store's own directory, which another
-    /// account may have created.
+    /// Adds the rights of this mode to the store's own directory, which another account may have created. So each
+    /// account that may read the files can also list and search it.
     fn widen(&self, dir: &Path) -> Result<()> {
         let file = open_dir(dir)?;
         let now = file.metadata().map_err(|error| Error::io(dir, "stat", &error))?.mode() & 0o777;
@@ -206,7 +213,8 @@ impl Access {
     }
 }
 
-/// Returns the user and the group of a directory if this process is root's, and the directory is not.
+/// Returns the user and the group of a directory if this process runs as root and the directory belongs to another
+/// user.
 fn owner_for_root(dir: &Path) -> Option<(u32, u32)> {
     if !rustix::process::geteuid().is_root() {
         return None;
@@ -241,13 +249,14 @@ fn files_of(dir: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
     Ok(files)
 }
 
-/// Returns the most common owner and mode. Other accounts may have written some of the files.
+/// Returns the most common combination of owner, mode and ACL among `files`, some of which other accounts may have
+/// written.
 fn most_common(files: &[(PathBuf, Metadata)]) -> Result<Option<Access>> {
     let mut counts = SortedMap::new();
     for (path, meta) in files {
         // The owner must be able to write the files, and none of them is executable.
         let mode = meta.mode() & 0o666 | PRIVATE.mode;
-        // Without group bits a list grants no rights.
+        // Without group bits an ACL grants no rights, so it is not read.
         let acl = match if mode & 0o070 == 0 { Ok(None) } else { Acl::of(path) } {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             acl => acl.map_err(|error| Error::io(path, "read the ACL of", &error))?,

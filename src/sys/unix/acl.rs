@@ -1,7 +1,7 @@
 //! The access control lists of Linux, which give single accounts rights to a file: see acl(5).
 //!
-//! If a file has one, the group bits of its mode are the most that such an account may do, and not the rights of the
-//! group. So that mode must not be given to another file without the list.
+//! If a file has an ACL, the group bits of its mode are the ACL's mask, and not the rights of the group. So that mode
+//! must not be given to another file without the ACL.
 
 use std::fs::File;
 use std::io;
@@ -23,11 +23,12 @@ struct Entry {
     rights: u16,
 }
 
-/// In this list the owner may read and write, and no account may execute.
+/// An ACL, normalized so that the owner may read and write, and no account may execute.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Acl(Vec<Entry>);
 
 impl Acl {
+    /// Reads the ACL of a file. Returns `None` if it has none.
     pub(super) fn of(path: &Path) -> io::Result<Option<Acl>> {
         let Some(bytes) = attribute::get(path)? else { return Ok(None) };
         let (entries, _) = bytes.strip_prefix(&VERSION).ok_or(io::ErrorKind::InvalidData)?.as_chunks::<8>();
@@ -39,13 +40,14 @@ impl Acl {
         Ok(Some(Acl(entries.collect())))
     }
 
-    /// Returns the mode of a file with this list, less the rights that its group does not have.
+    /// Returns `mode` with its group bits reduced to the rights that this ACL gives the owning group.
     pub(super) fn narrow(&self, mode: u32) -> u32 {
         let group = self.0.iter().find(|entry| entry.tag == GROUP).map_or(0, |entry| entry.rights);
         mode & (0o707 | u32::from(group) << 3)
     }
 
-    /// Gives a file this list, which also sets its mode. The user `also` may read and write it too.
+    /// Gives a file this ACL, which also sets its mode. If `also` is given, that user gets an additional entry to read
+    /// and write.
     pub(super) fn give(&self, file: &File, is_dir: bool, also: Option<u32>) -> io::Result<()> {
         let mut entries = self.0.clone();
         if let Some(id) = also {
@@ -55,7 +57,7 @@ impl Acl {
         }
         let mut bytes = VERSION.to_vec();
         for Entry { tag, id, rights } in entries {
-            // Whoever may read a directory may search it.
+            // An account that may read a directory may also search it.
             let rights = if is_dir { rights | rights >> 2 } else { rights };
             bytes.extend([tag.to_le_bytes(), rights.to_le_bytes()].as_flattened());
             bytes.extend(id.to_le_bytes());

@@ -30,13 +30,13 @@ pub fn info_of(file: &File) -> io::Result<FileInfo> {
     Ok(info(&file.metadata()?))
 }
 
-/// Describes what a path leads to, through symbolic links.
+/// Describes the file or directory at `path`, following symbolic links.
 #[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
 pub fn info_of_target(path: &Path) -> io::Result<FileInfo> {
     Ok(info(&std::fs::metadata(path)?))
 }
 
-/// Describes what has this name, which may be a symbolic link.
+/// Describes the entry at `path`, without following a symbolic link.
 pub(crate) fn info_of_name(path: &Path) -> io::Result<FileInfo> {
     Ok(info(&std::fs::symlink_metadata(path)?))
 }
@@ -47,7 +47,7 @@ pub fn info_of_entry(entry: &DirEntry) -> io::Result<FileInfo> {
     Ok(info(&entry.metadata()?))
 }
 
-/// Opens a file. A new one is private.
+/// Opens a file without following a symbolic link. A new file is accessible only to its owner.
 pub(crate) fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
     let flags = match mode {
         OpenMode::Read => OFlags::RDONLY,
@@ -56,6 +56,7 @@ pub(crate) fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
         OpenMode::CreateNew => OFlags::RDWR | OFlags::CREATE | OFlags::EXCL,
     };
     let flags = flags | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY;
+    // Refresh the cached `RLIMIT_FSIZE`, which writes are checked against.
     if mode != OpenMode::Read {
         host::read_file_size_limit();
     }
@@ -65,7 +66,7 @@ pub(crate) fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
 /// Returns the reason if [`open`] has failed because the name is not that of a regular file.
 pub(crate) fn wrong_kind(error: &io::Error) -> Option<&'static str> {
     match Errno::from_io_error(error)? {
-        // FreeBSD returns the second one.
+        // FreeBSD returns `EMLINK` for a symbolic link.
         Errno::LOOP | Errno::MLINK => Some("it is a symbolic link"),
         Errno::ISDIR | Errno::NXIO => Some("it is not a regular file"),
         _ => None,
@@ -88,7 +89,7 @@ pub(crate) fn read_dir(dir: &Path) -> io::Result<ReadDir> {
     std::fs::read_dir(dir)
 }
 
-/// Cuts a file, or extends it with zeros.
+/// Truncates a file, or extends it with zeros. Only an extension is checked against `RLIMIT_FSIZE`.
 pub(crate) fn set_len(file: &File, len: u64) -> io::Result<()> {
     match check_file_size(len) {
         Err(error) if len > size_and_names(file)?.0 => Err(error),
@@ -117,7 +118,7 @@ pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
     uninterrupted(|| rustix::fs::mkdir(dir, Mode::RWXU))
 }
 
-/// Returns another handle of the file if it is better to sync that one. Here every descriptor will do.
+/// Returns a second handle of the file if a sync should use one. On Unix any descriptor can sync.
 #[inline]
 pub(crate) fn handle_for_sync(_file: &File, _id: (u64, u64)) -> io::Result<Option<File>> {
     Ok(None)

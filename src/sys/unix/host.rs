@@ -28,6 +28,7 @@ pub(in crate::sys) fn locks_new_maps() -> bool {
     // This fails if the process may lock nothing more.
     let Ok(mut page) = memmap2::MmapMut::map_anon(1) else { return true };
     let flags = rustix::mm::MsyncFlags::ASYNC | rustix::mm::MsyncFlags::INVALIDATE;
+    // `msync` with `MS_INVALIDATE` fails with `EBUSY` for locked pages.
     // SAFETY: the range is the map that was created above, whose content is never used.
     unsafe { rustix::mm::msync(page.as_mut_ptr().cast(), page.len(), flags) == Err(Errno::BUSY) }
 }
@@ -42,7 +43,7 @@ pub(super) fn read_file_size_limit() -> u64 {
     max
 }
 
-/// Returns an error if the process may not write up to `end`. The system would end it with SIGXFSZ.
+/// Returns an error if `RLIMIT_FSIZE` forbids a write up to `end`. The system would kill the process with SIGXFSZ.
 #[inline]
 pub(super) fn check_file_size(end: u64) -> io::Result<()> {
     if end > FILE_BYTES_MAX.load(Ordering::Relaxed) && end > read_file_size_limit() {
@@ -54,8 +55,9 @@ pub(super) fn check_file_size(end: u64) -> io::Result<()> {
 /// The first descriptor after standard input, output and error.
 const FIRST_OWN: i32 = 3;
 
-/// Opens `/dev/null` for each standard stream that is closed. Otherwise the next file would get its descriptor, and
-/// what the program prints would overwrite that file. Moving the descriptor afterwards is too late for other threads.
+/// Opens `/dev/null` for each standard stream that is closed. Without that, the next file would get the stream's
+/// descriptor, and what the program prints would overwrite that file. Moving the descriptor afterwards is too late for
+/// other threads.
 pub(super) fn fill_standard_descriptors() {
     let mut all = [0, 1, 2].map(|fd| libc::pollfd { fd, events: 0, revents: 0 });
     // SAFETY: the pointer and the count are those of `all`. The call reports closed descriptors, and does not wait.

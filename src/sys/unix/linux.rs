@@ -32,9 +32,9 @@ pub(super) const SINCE_BOOT: ClockId = ClockId::Boottime;
 /// Whether `flock` and record locks ignore each other.
 pub(super) const HAS_SEPARATE_FLOCK: bool = true;
 
-/// Takes a shared record lock, the only kind that a directory can have, and then looks for those of other processes.
-/// Each use has a byte of its own, which need not exist. This does not conflict with `flock DIR PROGRAM`. Returns false
-/// if the file system has no such locks.
+/// Locks a directory for one use: takes a shared record lock, the only kind that a directory can have, and then checks
+/// for conflicting locks of other processes. Each use has a byte of its own, which need not exist. This does not
+/// conflict with `flock DIR PROGRAM`. Returns false if the file system has no such locks.
 pub(super) fn lock_dir(dir: &File, use_: DirUse) -> Result<bool, DirInUse> {
     if record_lock::set(dir, Kind::Shared, (use_ as u8, 1)).is_err() {
         return Ok(false);
@@ -53,9 +53,9 @@ pub(crate) fn sync_once(file: &File, metadata: bool) -> io::Result<()> {
     Ok(if metadata { rustix::fs::fsync(file) } else { rustix::fs::fdatasync(file) }?)
 }
 
-/// Returns the size of a file and the number of its names, and asks the system for nothing else. If a program asks for
-/// the times of a file, Linux (since version 6.13) updates them exactly with the next write, and syncing that write
-/// takes a third longer.
+/// Returns the size of a file and its number of hard links, without asking for its times. If a program asks for the
+/// times of a file, Linux (since version 6.13) updates them exactly with the next write, and syncing that write takes a
+/// third longer.
 pub(crate) fn size_and_names(file: &File) -> io::Result<(u64, u64)> {
     // Android before version 11 kills an app that makes this call.
     if cfg!(target_os = "linux")
@@ -90,7 +90,7 @@ pub(super) fn unusable_bytes(dir: &Path) -> u64 {
     if is_btrfs && has_mixed_groups(dir).unwrap_or(false) { MIXED_BYTES } else { 0 }
 }
 
-/// The directory must be on Btrfs.
+/// Returns true if the file system was made with `--mixed`. The directory must be on Btrfs.
 fn has_mixed_groups(dir: &Path) -> io::Result<bool> {
     /// `btrfs_ioctl_feature_flags`
     type Features = [u64; 3];
@@ -147,10 +147,11 @@ static NOTIFIERS: AtomicUsize = AtomicUsize::new(0);
 pub(crate) struct Notifier {
     events: OwnedFd,
     wakes: OwnedFd,
-    /// Directories whose change was read, but not yet the event that ends their watch, and whether names
-    /// changed. Before that event, adding a watch would only return the old one, which is about to end.
+    /// The watches that have reported their change but not yet `IN_IGNORED`, which ends a one-shot watch, and whether
+    /// directory entries changed. Before that event, adding a watch would only return the old one, which is about to
+    /// end.
     ending: Mutex<HashMap<i32, bool>>,
-    /// Reports may have been read that the caller of `wait` has not handled yet.
+    /// Set from the time when `wait` reads events until its caller has handled them.
     is_reporting: std::sync::atomic::AtomicBool,
     /// The directory of the store, with the lock of [`Scatter::ask_for_reports`].
     root: Mutex<Option<File>>,
@@ -178,6 +179,8 @@ impl Notifier {
         })
     }
 
+    /// Reads all queued events. Returns each watch that has ended, and whether directory entries changed (rather than
+    /// only the content of a file). Returns `None` if the queue has overflowed.
     fn drain(&self) -> Option<Vec<(i32, bool)>> {
         let mut changed = Vec::new();
         let mut ending = self.ending.lock();
@@ -200,13 +203,13 @@ impl Notifier {
         Some(changed)
     }
 
-    /// Requests one report of the next change in a directory, and returns the number under which it comes.
+    /// Requests one report of the next change in a directory, and returns the watch descriptor that identifies it.
     pub(crate) fn watch(&self, dir: &Path) -> Option<i32> {
         self.watch_for(dir, WatchFlags::MODIFY | WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE)
     }
 
-    /// For each watch of writes, the kernel visits all names that it has cached in the directory, also those that do
-    /// not exist any more. For renames it does not.
+    /// Like [`Notifier::watch`], but only for files that are renamed into the directory. That is cheaper: for each
+    /// watch of writes, the kernel visits all cached entries of the directory, also those of removed files.
     pub(crate) fn watch_renames(&self, dir: &Path) -> Option<i32> {
         self.watch_for(dir, WatchFlags::MOVED_TO)
     }
@@ -217,7 +220,8 @@ impl Notifier {
         inotify::add_watch(&self.events, dir, changes | always).ok()
     }
 
-    /// Returns the directories that have changed, and whether their names have. `None` says that reports were lost.
+    /// Waits for changes, for [`Notifier::wake`] or for the timeout. Returns the watches that have fired, and whether
+    /// directory entries changed. Returns `None` if reports were lost.
     pub(crate) fn wait(&self, timeout: Option<Duration>) -> Option<Vec<(i32, bool)>> {
         // A timeout that is too long for the system means no timeout.
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
@@ -229,6 +233,7 @@ impl Notifier {
         self.drain()
     }
 
+    /// Tells the writer of the store in `root`, by a lock on that directory, that this process relies on inotify.
     pub(crate) fn ask_for_reports(&self, root: &Path) {
         if let Some(locked) = Scatter::ask_for_reports(root) {
             *self.root.lock() = Some(locked);
@@ -239,13 +244,15 @@ impl Notifier {
         self.is_reporting.store(false, Ordering::SeqCst);
     }
 
+    /// Returns true if events are queued, or were read and not handled yet.
     pub(crate) fn has_reports(&self) -> bool {
-        // In this order, because a report first leaves the queue and is then handled.
+        // Check the queue first, because an event leaves the queue before it is handled.
         let queued = poll(&mut [PollFd::new(&self.events, PollFlags::IN)], Some(&Timespec::default()));
         queued != Ok(0) || self.is_reporting.load(Ordering::SeqCst)
     }
 
-    /// Returns true for ext4, XFS, Btrfs, F2FS, ZFS and tmpfs. Others can be changed without this kernel seeing it.
+    /// Returns true for ext4, XFS, Btrfs, F2FS, ZFS and tmpfs. Other file systems, such as those of servers, can change
+    /// without this kernel seeing it.
     pub(crate) fn reports_all(dir: &Path) -> bool {
         const LOCAL: [u32; 6] = [0xEF53, XFS, BTRFS, 0xF2F5_2010, 0x2FC1_2FC1, 0x0102_1994];
         kind_of_file_system(dir).is_ok_and(|kind| LOCAL.contains(&kind))

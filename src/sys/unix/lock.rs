@@ -34,6 +34,7 @@ pub(crate) fn try_lock(file: &File) -> io::Result<Locking> {
         Err(error) if !matches!(Errno::from_io_error(&error), Some(Errno::AGAIN | Errno::ACCESS)) => {
             Err(error)
         }
+        // The `flock` was free, so the holder of the record lock is not a store.
         Err(_) if HAS_SEPARATE_FLOCK => Ok(Locking::RefusedByOtherProgram),
         Err(_) => Ok(Locking::Refused),
     }
@@ -52,8 +53,8 @@ pub(crate) fn is_locked(file: &File) -> io::Result<bool> {
     record_lock::is_locked(file, 0)
 }
 
-/// Reserves a directory for one use. If two processes ask at the same moment, both may be refused; usually the lock
-/// file, which they lock first, has already decided between them. Other machines do not see it.
+/// A lock on a directory itself, for one use. If two processes ask at the same moment, both may be refused; usually the
+/// lock file, which they lock first, has already decided between them. Other machines do not see this lock.
 #[derive(Debug)]
 pub(crate) struct Claim(File);
 
@@ -66,7 +67,7 @@ impl Claim {
         Ok(if is_taken { Some(claim) } else { None })
     }
 
-    /// Returns true if a store has reserved this directory as its root. It does not disturb that store.
+    /// Returns true if a store has locked this directory as its root. It does not disturb that store.
     pub(crate) fn is_taken_by_store(dir: &Path) -> bool {
         // Where directories are locked with `flock`, this call reports those locks too.
         super::fs::open_dir(dir)

@@ -20,7 +20,7 @@ pub(super) const SINCE_BOOT: ClockId = ClockId::Monotonic;
 /// Whether `flock` and record locks ignore each other.
 pub(super) const HAS_SEPARATE_FLOCK: bool = false;
 
-/// Returns false if the file system has no such locks.
+/// Locks a directory for one use with `flock`. Returns false if the file system has no such locks.
 pub(super) fn lock_dir(dir: &File, use_: DirUse) -> Result<bool, DirInUse> {
     let operation = match use_ {
         DirUse::Store | DirUse::Linked => FlockOperation::NonBlockingLockExclusive,
@@ -52,8 +52,8 @@ fn full_sync(_file: &File) -> rustix::io::Result<()> {
     Err(Errno::NOTSUP)
 }
 
-/// Makes the plain sync if the file system lacks the full one, as those of servers do. After any other error a second
-/// call may report success for data that the first one lost.
+/// Falls back to the `plain` sync if the file system does not support the `full` one, as those of servers do not. Any
+/// other error is returned, because a second call may report success for data that the first one lost.
 fn or_if_unsupported(
     full: rustix::io::Result<()>,
     plain: impl FnOnce() -> rustix::io::Result<()>,

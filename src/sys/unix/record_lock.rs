@@ -56,6 +56,7 @@ pub(super) fn is_locked(file: &File, byte: u8) -> io::Result<bool> {
     Ok(answer.l_type != libc::F_UNLCK as libc::c_short)
 }
 
+/// Builds the `flock` structure for a lock of this kind on these bytes.
 fn request(kind: Kind, (start, len): Bytes) -> Request {
     // SAFETY: all fields are integers, for which zero is valid. Their number differs between systems.
     let mut request: Request = unsafe { std::mem::zeroed() };

@@ -6,8 +6,8 @@
 //! The process never touches these maps itself. So a file that was truncated, or a full or failing disk, gives an error
 //! and no `SIGBUS`.
 //!
-//! inotify does not report such changes. A reader that relies on reports locks a byte of the store's directory, and the
-//! writer looks for that lock after the change.
+//! inotify does not report such changes. A reader that relies on inotify locks a byte of the store's directory, and the
+//! writer checks for that lock after the change.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -48,7 +48,8 @@ impl Scatter {
         Some(Scatter { from: own(from)?, to: own(to)?, root })
     }
 
-    /// Writes to the beginning of each map. After a failure the pipe may keep bytes, so it is not returned.
+    /// Writes `bytes[i]` to the beginning of `maps[i]`, and returns `self` for the next use. Returns `None` after a
+    /// failure, because the pipe may then still hold bytes.
     pub(crate) fn write<const N: usize>(self, maps: &[&MmapRaw], bytes: &[[u8; N]]) -> Option<Scatter> {
         for (maps, bytes) in maps.chunks(PIPE_BYTES / N).zip(bytes.chunks(PIPE_BYTES / N)) {
             let target =
@@ -64,13 +65,14 @@ impl Scatter {
         Some(self)
     }
 
-    /// Returns false if it is certain that no reader relies on reports.
+    /// Returns false only if it is certain that no reader relies on inotify.
     pub(crate) fn is_watched(&self) -> bool {
         std::sync::atomic::fence(std::sync::atomic::Ordering::SeqCst);
         record_lock::is_locked(&self.root, WATCHED_BYTE).unwrap_or(true)
     }
 
-    /// Makes [`Scatter::is_watched`] true for a store until the result is dropped. It keeps no process waiting.
+    /// Makes [`Scatter::is_watched`] true for a store until the result is dropped. The lock is shared, so it blocks no
+    /// process.
     pub(crate) fn ask_for_reports(root: &Path) -> Option<File> {
         open_dir(root).ok().filter(|root| record_lock::set(root, Kind::Shared, (WATCHED_BYTE, 1)).is_ok())
     }

@@ -84,18 +84,18 @@ pub fn info_of(file: &File) -> io::Result<FileInfo> {
     })
 }
 
-/// Uses a handle without any rights, which conflicts with no other one.
+/// Describes `path` through a handle without any access rights, which conflicts with no other handle.
 fn info_at(path: &Path, flags: u32) -> io::Result<FileInfo> {
     info_of(&File::options().access_mode(0).custom_flags(ANY_KIND | flags).open(path)?)
 }
 
-/// Describes what a path leads to, through symbolic links.
+/// Describes the file or directory at `path`, following symbolic links.
 #[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
 pub fn info_of_target(path: &Path) -> io::Result<FileInfo> {
     info_at(path, 0)
 }
 
-/// Describes what has this name, which may be a symbolic link.
+/// Describes the entry at `path`, without following a symbolic link.
 pub(crate) fn info_of_name(path: &Path) -> io::Result<FileInfo> {
     info_at(path, NO_FOLLOW)
 }
@@ -107,7 +107,7 @@ pub fn info_of_entry(entry: &DirEntry) -> io::Result<FileInfo> {
     info_of_name(&entry.path())
 }
 
-/// Cuts a file, or extends it with zeros.
+/// Truncates a file, or extends it with zeros.
 pub(crate) fn set_len(file: &File, len: u64) -> io::Result<()> {
     file.set_len(len)
 }
@@ -141,6 +141,7 @@ pub(crate) fn size_and_names(file: &File) -> io::Result<(u64, u64)> {
     Ok((found.EndOfFile.cast_unsigned(), found.NumberOfLinks.into()))
 }
 
+/// Opens a file without following a symbolic link.
 pub(crate) fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
     let mut options = File::options();
     options.read(true).write(mode != OpenMode::Read);
@@ -182,8 +183,8 @@ pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
         .map_err(|error| if dir.is_dir() { io::ErrorKind::AlreadyExists.into() } else { error })
 }
 
-/// Returns another handle of the file for a sync. Only a handle that may write can sync, and the calls on one handle
-/// run one after the other, so reads and writes would wait.
+/// Opens a second, writable handle of the file for a sync. Only a writable handle can sync, and the calls on one handle
+/// are serialized, so a sync on the first one would block reads and writes.
 pub(crate) fn handle_for_sync(file: &File, id: (u64, u64)) -> io::Result<Option<File>> {
     let sharing = FILE_SHARE_READ | FILE_SHARE_WRITE | FILE_SHARE_DELETE;
     // SAFETY: the handle is open, and the other arguments are numbers.
@@ -221,7 +222,8 @@ pub(crate) fn write_at(file: &File, bytes: &[u8], position: u64) -> io::Result<u
     file.seek_write(bytes, position)
 }
 
-/// Writes the first parts. Windows gathers buffers only for files without a cache, so small ones are copied.
+/// Writes a prefix of `parts`, and returns its length. Windows has vectored writes only for unbuffered files, so small
+/// parts are joined in a copy.
 pub(crate) fn write_parts_at(file: &File, parts: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
     let mut total = 0;
     let fits = |part: &&IoSlice<'_>| {

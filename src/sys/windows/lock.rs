@@ -1,7 +1,7 @@
 //! The locks on a lock file and on a directory.
 //!
-//! A broker locks all bytes of its lock file. Nobody else can read locked bytes, so a store locks two bytes far behind
-//! the name of the holder.
+//! A broker locks all bytes of its lock file. Other processes cannot read locked bytes, so a store locks only two bytes
+//! far after the name of the holder.
 
 use std::fs::File;
 use std::io;
@@ -18,17 +18,17 @@ use windows_sys::Win32::System::Threading::{CreateEventW, OpenEventW};
 
 use crate::sys::{DirInUse, DirUse, Locking};
 
-/// Whoever locks this byte has the directory.
+/// The process that locks this byte owns the directory.
 const OWNER_BYTE: u32 = 1 << 30;
 
-/// The owner locks this byte too. Windows can only tell whether a byte is locked by locking it, and readers do that
-/// with this one, so that they never look like an owner.
+/// The owner locks this byte too. On Windows the only way to test a lock is to take it, and readers test this byte, so
+/// that they are never mistaken for an owner.
 const PROBED_BYTE: u32 = OWNER_BYTE + 1;
 
 /// How long an owner waits for readers to release that byte, in milliseconds.
 const PATIENCE_MS: u32 = 1_000;
 
-/// Returns false if another handle has locked the byte.
+/// Locks one byte without waiting. Returns false if another handle has locked it.
 fn lock_byte(file: &File, byte: u32, flags: u32) -> io::Result<bool> {
     let mut place = OVERLAPPED::default();
     place.Anonymous.Anonymous.Offset = byte;
@@ -54,6 +54,7 @@ pub(crate) fn try_lock(file: &File) -> io::Result<Locking> {
     if !lock_byte(file, OWNER_BYTE, LOCKFILE_EXCLUSIVE_LOCK)? {
         return Ok(Locking::Refused);
     }
+    // A reader that tests the lock holds this byte only for a moment.
     for _ in 0..PATIENCE_MS {
         if lock_byte(file, PROBED_BYTE, LOCKFILE_EXCLUSIVE_LOCK)? {
             return Ok(Locking::Taken);
@@ -79,15 +80,16 @@ pub(crate) fn is_locked(file: &File) -> io::Result<bool> {
     Ok(!is_free)
 }
 
-/// Reserves a directory for one use, on this machine. Directories cannot be locked, so it is an event object whose name
-/// has the id of the directory. The object exists as long as a process has it open.
+/// A lock on a directory for one use, on this machine. Windows cannot lock directories, so it is an event object whose
+/// name contains the id of the directory. The object exists as long as a process has it open.
 #[derive(Debug)]
 pub(crate) struct Claim {
     _event: OwnedHandle,
 }
 
 impl Claim {
-    /// Returns `None` if such objects are not available.
+    /// Creates the event object for this use of `dir`, and fails if the object of a conflicting use exists. Returns
+    /// `None` if such objects are not available.
     pub(crate) fn take(dir: &Path, use_: DirUse) -> Result<Option<Claim>, DirInUse> {
         let Ok(info) = super::fs::info_of_target(dir) else { return Ok(None) };
         let name = |use_: DirUse| event_name(info.id, use_ as u8);
@@ -107,7 +109,7 @@ impl Claim {
         }
     }
 
-    /// Returns true if a store has reserved this directory as its root. It does not disturb that store.
+    /// Returns true if a store has locked this directory as its root. It does not disturb that store.
     pub(crate) fn is_taken_by_store(dir: &Path) -> bool {
         super::fs::info_of_target(dir).is_ok_and(|info| {
             exists(&event_name(info.id, DirUse::Store as u8)) && !exists(&event_name(info.id, NO_USE))
