@@ -1,11 +1,11 @@
 //! The threads that do the maintenance of all stores of a process.
 //!
-//! `logstead-worker` threads run the tasks. `logstead-timer` runs none: it queues the tasks whose time has come, and
-//! starts a further worker when a task has waited for one. So a task that blocks delays the others only briefly, and
-//! many short tasks at once start no threads.
+//! `logstead-worker` threads run the tasks. `logstead-timer` runs none: it queues the tasks that are due, and starts
+//! another worker when a task has waited too long for one. So a task that blocks delays other tasks only briefly, and a
+//! burst of short tasks starts no threads.
 //!
 //! Invariants:
-//! - The worker that became idle last gets the next task. So the others end when there is little work.
+//! - The worker that became idle last gets the next task. So the other workers time out when there is little work.
 //! - No task is run or dropped while the lock is held.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::spawn::has_room_for_thread;
+use super::spawn::has_memory_for_thread;
 use super::thread_pool::{IDLE, Task};
 use super::{Process, callback};
 use crate::error::{Error, Result};
@@ -26,21 +26,22 @@ const WORKER: &str = "logstead-worker";
 
 /// How long a task waits before a further worker is started, for each worker that exists.
 const WAIT_PER_WORKER: Duration = Duration::from_micros(250);
-/// When a task has waited this long, the workers are blocked and not just busy. Then their number does not matter.
+/// When a task has waited this long, the workers count as blocked and not just busy, and another one is started however
+/// many exist.
 const WAIT_OF_BLOCKED: Duration = Duration::from_millis(100);
-/// How long the timer waits after a thread was refused.
+/// How long the timer waits before it tries again, after a worker could not be started.
 const WAIT_AFTER_REFUSAL: Duration = Duration::from_millis(100);
 
-/// The threads that are in use, with their process. The child of a `fork()` does not have them.
+/// The threads that are in use, and the process that started them. The child of a `fork()` does not have them.
 static SHARED: Mutex<Option<(Process, Weak<Background>)>> = Mutex::new(None);
 
-/// Keeps the threads running. Dropping it waits for them, so none of them may do that.
+/// Keeps the threads running. Dropping it joins them, so none of these threads may drop it.
 #[derive(Debug)]
 pub(crate) struct Background {
     pub(crate) queue: Arc<TaskQueue>,
 }
 
-/// The time of a task, and a number that makes it unique.
+/// The key of a scheduled task: its due time, and a sequence number that makes the key unique.
 pub(super) type Deadline = (Instant, u64);
 
 pub(crate) struct TaskQueue {
@@ -52,15 +53,15 @@ pub(crate) struct TaskQueue {
 
 #[derive(Default)]
 struct QueueState {
-    /// The tasks that wait for a worker, each with the time since which it does.
+    /// The tasks that wait for a worker, each with the time at which it became ready.
     ready: VecDeque<(Instant, Arc<dyn Task>)>,
-    later: BTreeMap<Deadline, Arc<dyn Task>>,
-    deadlines: u64,
+    scheduled: BTreeMap<Deadline, Arc<dyn Task>>,
+    last_sequence: u64,
     workers: usize,
-    /// The workers that sleep. Whoever wakes one removes it from this list.
+    /// The condition variables of the idle workers. A thread that wakes a worker removes it from this list.
     sleeping: Vec<Arc<Condvar>>,
-    /// How many workers were started or woken, and have not looked at the queue yet.
-    coming: usize,
+    /// How many workers were started or woken, and have not checked the queue yet.
+    waking: usize,
     /// When a worker last took a task.
     last_taken: Option<Instant>,
     /// When the timer last started a worker.
@@ -74,7 +75,7 @@ struct QueueState {
 }
 
 impl Background {
-    /// Returns the threads of this process, and starts them if nobody uses them.
+    /// Returns the threads of this process, and starts them if no store holds them.
     pub(crate) fn shared() -> Result<Arc<Background>> {
         let mut shared = SHARED.lock();
         if let Some((process, threads)) = &*shared
@@ -113,18 +114,22 @@ impl Drop for Background {
 }
 
 impl QueueState {
+    /// Wakes the worker that became idle last. Returns false if none is idle.
     fn wake_worker(&mut self) -> bool {
         let Some(worker) = self.sleeping.pop() else { return false };
-        self.coming += 1;
+        self.waking += 1;
         worker.notify_one();
         true
     }
 
-    /// Wakes workers for the tasks that are ready. Returns when to start a further one, if they are not enough.
-    fn distribute(&mut self) -> Option<Instant> {
-        while self.ready.len() > self.coming && self.wake_worker() {}
-        let (since, _) = self.ready.get(self.coming)?;
+    /// Wakes an idle worker for each ready task. If a task is left without one, returns the time at which the timer
+    /// should start another worker.
+    fn dispatch(&mut self) -> Option<Instant> {
+        while self.ready.len() > self.waking && self.wake_worker() {}
+        // The oldest task that no waking worker will take.
+        let (since, _) = self.ready.get(self.waking)?;
         let earliest = self.next_start.unwrap_or(*since);
+        // The more workers there are, the longer the task must wait, but at most `WAIT_OF_BLOCKED`.
         let paced = self.last_start.map_or(*since, |last| last.max(*since)) + self.wait_for_worker();
         Some(paced.min(*since + WAIT_OF_BLOCKED).max(earliest))
     }
@@ -135,41 +140,43 @@ impl QueueState {
 }
 
 impl TaskQueue {
-    /// Has a worker run a task soon.
+    /// Queues a task for the next free worker.
     pub(crate) fn submit(&self, task: Arc<dyn Task>) {
         self.add_ready(&mut self.state.lock(), task);
     }
 
-    /// Has a worker run a task after this time.
+    /// Schedules a task to run after `time`. The result identifies it for [`TaskQueue::run_early`] and
+    /// [`TaskQueue::cancel`].
     pub(super) fn submit_after(&self, time: Duration, task: Arc<dyn Task>) -> Deadline {
         let mut state = self.state.lock();
-        state.deadlines += 1;
-        let deadline = (Instant::now() + time, state.deadlines);
-        state.later.insert(deadline, task);
+        state.last_sequence += 1;
+        let deadline = (Instant::now() + time, state.last_sequence);
+        state.scheduled.insert(deadline, task);
         self.wake_timer_by(&mut state, deadline.0);
         deadline
     }
 
-    /// Ends the wait of a task, unless it has ended already.
+    /// Makes a scheduled task ready now, unless it has become ready already.
     pub(super) fn run_early(&self, deadline: Deadline) {
         let mut state = self.state.lock();
-        if let Some(task) = state.later.remove(&deadline) {
+        if let Some(task) = state.scheduled.remove(&deadline) {
             self.add_ready(&mut state, task);
         }
     }
 
-    /// Takes back a task that still waits for its time. The caller drops it, because the lock is then free.
+    /// Removes a task that is still scheduled, and returns it so that the caller drops it without the lock.
     pub(super) fn cancel(&self, deadline: Deadline) -> Option<Arc<dyn Task>> {
-        self.state.lock().later.remove(&deadline)
+        self.state.lock().scheduled.remove(&deadline)
     }
 
     fn add_ready(&self, state: &mut QueueState, task: Arc<dyn Task>) {
         state.ready.push_back((Instant::now(), task));
-        if let Some(start) = state.distribute() {
+        if let Some(start) = state.dispatch() {
             self.wake_timer_by(state, start);
         }
     }
 
+    /// Makes the timer thread wake up at `time` at the latest.
     fn wake_timer_by(&self, state: &mut QueueState, time: Instant) {
         if state.timer_wakes.is_none_or(|wakes| time < wakes) {
             state.timer_wakes = Some(time);
@@ -188,28 +195,31 @@ impl TaskQueue {
     fn start_worker(self: &Arc<Self>, state: &mut QueueState) -> Result<()> {
         self.spawn(state, WORKER, |queue| queue.run_worker())?;
         state.workers += 1;
-        state.coming += 1;
+        state.waking += 1;
         Ok(())
     }
 
+    /// The loop of `logstead-timer`: makes due tasks ready, starts a worker if a task has waited too long, and sleeps
+    /// until the next of these events.
     fn run_timer(self: &Arc<Self>) {
         let mut state = self.state.lock();
         while !state.has_ended {
             let now = Instant::now();
-            while let Some(due) = state.later.first_entry().filter(|first| first.key().0 <= now) {
+            while let Some(due) = state.scheduled.first_entry().filter(|first| first.key().0 <= now) {
                 let task = due.remove();
                 state.ready.push_back((now, task));
             }
-            if state.distribute().is_some_and(|start| start <= now) {
-                // Without a further worker, the others do the tasks. If they are blocked, that could take for ever.
+            if state.dispatch().is_some_and(|start| start <= now) {
+                // Near the memory limit, leave the tasks to the existing workers, unless those are blocked and might
+                // never get to them.
                 let are_blocked = state.last_taken.is_some_and(|taken| taken + WAIT_OF_BLOCKED <= now);
                 let is_started =
-                    (are_blocked || has_room_for_thread()) && self.start_worker(&mut state).is_ok();
+                    (are_blocked || has_memory_for_thread()) && self.start_worker(&mut state).is_ok();
                 state.last_start = Some(now);
                 state.next_start = Some(now + if is_started { WAIT_PER_WORKER } else { WAIT_AFTER_REFUSAL });
             }
-            let first = state.later.first_key_value().map(|((time, _), _)| *time);
-            state.timer_wakes = state.distribute().into_iter().chain(first).min();
+            let first = state.scheduled.first_key_value().map(|((time, _), _)| *time);
+            state.timer_wakes = state.dispatch().into_iter().chain(first).min();
             match state.timer_wakes {
                 Some(time) => drop(self.timer.wait_until(&mut state, time)),
                 None => self.timer.wait(&mut state),
@@ -217,12 +227,14 @@ impl TaskQueue {
         }
     }
 
+    /// The loop of a `logstead-worker`: runs ready tasks, and sleeps while there are none. It exits after the idle
+    /// time, unless it is the last worker.
     fn run_worker(&self) {
         callback::belong_to_store();
-        let own = Arc::new(Condvar::new());
+        let wakeup = Arc::new(Condvar::new());
         let mut state = self.state.lock();
         loop {
-            state.coming -= 1;
+            state.waking -= 1;
             while let Some((_, task)) = state.ready.pop_front() {
                 state.last_taken = Some(Instant::now());
                 // After a panic the thread goes on, because other tasks are waiting.
@@ -231,17 +243,20 @@ impl TaskQueue {
             if state.has_ended {
                 return;
             }
-            state.sleeping.push(Arc::clone(&own));
-            let place = |state: &QueueState| state.sleeping.iter().position(|other| Arc::ptr_eq(other, &own));
-            own.wait_while_for(&mut state, |state| place(state).is_some(), self.idle);
+            state.sleeping.push(Arc::clone(&wakeup));
+            // The worker counts as woken when it has been removed from `sleeping`.
+            let sleeping_index =
+                |state: &QueueState| state.sleeping.iter().position(|other| Arc::ptr_eq(other, &wakeup));
+            wakeup.wait_while_for(&mut state, |state| sleeping_index(state).is_some(), self.idle);
+            // Still in the list, so the wait has timed out.
             if state.workers > 1
-                && let Some(place) = place(&state)
+                && let Some(sleeping_index) = sleeping_index(&state)
             {
-                state.sleeping.remove(place);
+                state.sleeping.remove(sleeping_index);
                 state.workers -= 1;
                 return;
             }
-            own.wait_while(&mut state, |state| place(state).is_some());
+            wakeup.wait_while(&mut state, |state| sleeping_index(state).is_some());
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One flag for each partition of a reader, with which the partition says that it has changed.
+//! A bitset with one flag for each partition of a reader. A partition sets its flag when it changes.
 
 use super::{Arc, AtomicU64, Ordering, Weak};
 

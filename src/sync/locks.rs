@@ -32,8 +32,8 @@ impl<T> Mutex<T> {
         Mutex { order: LockOrder::new(rank), raw: raw::Mutex::new(value) }
     }
 
-    /// Like [`lock`](Self::lock), but the order is checked neither here nor for locks that are taken while
-    /// this one is held. The caller must know why this cannot end in a deadlock.
+    /// Like [`lock`](Self::lock), but exempt from the check of the lock order, both for this lock and for those that
+    /// are taken while it is held. The caller must know why this cannot end in a deadlock.
     pub(crate) fn lock_apart(&self) -> MutexGuard<'_, T> {
         MutexGuard { raw: self.raw.lock(), _held: Held::nothing(), order: self.order }
     }
@@ -45,8 +45,8 @@ impl<T> Mutex<T> {
         MutexGuard { raw: self.raw.lock(), _held: self.order.note(), order: self.order }
     }
 
-    /// Like [`lock`](Self::lock), for a lock that many threads hold for microseconds each. The thread lets others run
-    /// for a while before it sleeps, because waking it would take longer than the work under the lock.
+    /// Like [`lock`](Self::lock), for a lock that many threads hold for microseconds each. The thread yields up to 100
+    /// times before it sleeps, because waking it would take longer than the work under the lock.
     #[cfg(feature = "events")]
     #[cfg_attr(debug_assertions, track_caller)]
     pub(crate) fn lock_yielding(&self) -> MutexGuard<'_, T> {

@@ -1,12 +1,13 @@
 //! Wakes readers when a partition has new records. Each reader has a [`Notify`], which is notified by the thread that
 //! moves the high watermark.
 //!
-//! That thread stores the high watermark and then reads the number of sleepers. A reader raises this number
-//! and then reads the high watermark. All of this is sequentially consistent, so at least one of the two sees
-//! the other.
+//! That thread stores the high watermark and then reads the number of waiting readers. A reader increments this number
+//! and then reads the high watermark. All of this is sequentially consistent, so at least one of the two sees the
+//! other.
 //!
-//! A reader with many partitions does not do that for its idle ones. It leaves a flag with each of them, and checks
-//! the flags before it sleeps. The next change sets the flag, and then wakes the readers as if one were counted.
+//! A reader with many partitions does not register as waiting in its idle ones. It leaves a [`ChangeFlag`] with each of
+//! them, and checks the flags before it sleeps. The next change sets the flag, and then wakes the readers even if none
+//! is registered as waiting.
 
 use std::task;
 use std::time::Instant;
@@ -28,6 +29,7 @@ struct NotifyState {
 }
 
 impl Notify {
+    /// Wakes the waiting thread or task. If no thread waits, its next wait ends at once.
     pub(crate) fn notify(&self) {
         let task = {
             let mut state = self.state.lock();
@@ -35,7 +37,7 @@ impl Notify {
             state.task.take()
         };
         self.notified.notify_all();
-        // This runs code of the async runtime, so the lock was released.
+        // Waking runs code of the async runtime, so it happens after the lock is released.
         if let Some(task) = task {
             callback::call(|| task.wake());
         }
@@ -48,16 +50,17 @@ impl Notify {
         state.is_notified = false;
     }
 
-    /// Wakes the task at the next notification.
+    /// Registers `task` to be woken by the next notification, in place of an earlier task, and forgets past
+    /// notifications.
     pub(crate) fn wake_task(&self, task: &task::Waker) {
         // Cloning and dropping a waker runs code of the async runtime, so this happens without the lock.
         let task = Some(task.clone());
-        let before = {
+        let previous = {
             let mut state = self.state.lock();
             state.is_notified = false;
             std::mem::replace(&mut state.task, task)
         };
-        callback::drop_user_value(before);
+        callback::drop_user_value(previous);
     }
 }
 
@@ -90,7 +93,7 @@ pub(crate) struct Waiters {
 }
 
 impl Waiters {
-    /// Adds a reader. It is removed after its owner was dropped.
+    /// Registers a reader. Its entry is removed some time after its [`Notify`] is dropped.
     pub(crate) fn add(&self, notify: &Arc<Notify>) {
         let mut waiters = self.waiters.lock();
         waiters.retain(|notify| notify.strong_count() > 0);
@@ -116,9 +119,10 @@ impl Waiters {
         self.waiting.load(Ordering::SeqCst) > 0
     }
 
-    /// Has the next change set this flag.
+    /// Registers a flag that the next change of the partition sets, once.
     pub(crate) fn add_flag(&self, flag: ChangeFlag) {
         let mut flags = self.flags.lock();
+        // Before the vector grows, drop the flags of readers that are gone.
         if flags.len() == flags.capacity() {
             flags.retain(ChangeFlag::is_in_use);
         }
@@ -126,8 +130,8 @@ impl Waiters {
         self.has_flags.store(true, Ordering::SeqCst);
     }
 
-    /// Sets the flags that readers have left. It runs no code of the user, so the caller may hold locks.
-    /// [`Waiters::notify`] must follow.
+    /// Sets and unregisters the flags that readers have left. It runs no code of the user, so the caller may hold
+    /// locks. [`Waiters::notify`] must follow.
     #[inline]
     pub(crate) fn set_flags(&self) {
         if !self.has_flags.load(Ordering::SeqCst) {
@@ -138,7 +142,7 @@ impl Waiters {
             flag.set();
         }
         self.must_wake.store(true, Ordering::SeqCst);
-        // Only now, because another thread that reads false relies on the flags being set.
+        // Clear this last, because a thread that reads false relies on the flags being set.
         self.has_flags.store(false, Ordering::SeqCst);
     }
 
@@ -147,8 +151,8 @@ impl Waiters {
         self.set_flags();
         let must_wake = self.must_wake.load(Ordering::SeqCst) && self.must_wake.swap(false, Ordering::SeqCst);
         if must_wake || self.are_waiting() {
-            let added: Vec<Arc<Notify>> = self.waiters.lock().iter().filter_map(Weak::upgrade).collect();
-            for notify in added {
+            let readers: Vec<Arc<Notify>> = self.waiters.lock().iter().filter_map(Weak::upgrade).collect();
+            for notify in readers {
                 callback::notify(notify);
             }
         }

@@ -3,28 +3,27 @@
 //! Debug builds panic if a thread takes locks in another order, even if this causes no deadlock at that moment.
 //! In release builds locks have no rank, and this check costs nothing.
 
-/// The locks under which others are taken, in this order: a thread that holds one of them takes only those
-/// that stand below it. Locks without a rank of their own stand near the end, and a thread takes one of them
-/// at a time.
+/// The lock hierarchy: a thread that holds a lock may take only locks that are listed after it. Locks without a rank of
+/// their own are [`Rank::Other`], and a thread holds only one of them at a time.
 ///
 /// The right to sync a log (`log::flush::group_commit::LeaderGuard`) is no lock and is not checked. A thread may wait
-/// for it while it holds locks down to [`Rank::FileNames`]. The thread that has it takes only locks below that one.
+/// for it while it holds locks up to [`Rank::FileNames`]. The thread that has it takes only locks after that one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rank {
-    /// What an event store knows of its streams, while it appends: `events::heads`.
+    /// The state of the streams of an event store, during an append: `events::heads`.
     #[cfg(feature = "events")]
     EventHeads,
     /// The metrics that were exported last: `store::metrics_export`.
     #[cfg(feature = "metrics")]
     Exported,
-    /// The keys of the subjects of a store, while one is made or deleted: `encryption::subjects`.
+    /// The keys of the subjects of a store, while one is created or deleted: `encryption::subjects`.
     #[cfg(feature = "encryption")]
     SubjectKeys,
-    /// Whether transactions may be decided now: `txn::rounds`.
+    /// The permission to decide transactions: `txn::rounds`.
     Decisions,
-    /// The journal of a store, while it is made, emptied or removed: `store::journal`.
+    /// The journal of a store, while it is created, emptied or removed: `store::journal`.
     Journal,
-    /// The topics of a store, while one of them is made, changed or deleted.
+    /// The topics of a store, while one of them is created, changed or deleted.
     Catalog,
     /// The groups of a store, by name.
     Groups,
@@ -32,7 +31,7 @@ pub(crate) enum Rank {
     Commits,
     /// A compaction of a log: `log::compact`.
     Compaction,
-    /// The queues of a producer to topics that took the place of deleted ones: `producer::by_topic`.
+    /// The queues of a producer for topics that were recreated after a deletion: `producer::by_topic`.
     LaterTopics,
     /// A partition, while it is opened or closed: `topic::Slot`.
     Partition,
@@ -40,26 +39,26 @@ pub(crate) enum Rank {
     Turnover,
     /// The transactional ids of a store: `txn`.
     TransactionalIds,
-    /// The transaction of one such id: `txn::slot`. A thread that drains a queue takes it, and may do so while it
-    /// has the right to sync a log. Who holds it waits at most for a sync of `__transaction_state`, which has no
+    /// The transaction of one transactional id: `txn::slot`. A thread that drains a queue takes it, and may do so while
+    /// it has the right to sync a log. Its holder waits at most for a sync of `__transaction_state`, which has no
     /// queues.
     Transaction,
-    /// The file names of closed segments, while they are removed or given to other files: `log::Log`.
-    /// Retention locks those of several logs.
+    /// The file names of closed segments, while they are removed or given to other files: `log::Log`. Retention holds
+    /// this lock for several logs at once.
     FileNames,
     /// The maintenance of the indexes by keys and headers: `store::maintenance::index`.
     Indexer,
     /// The index of a log by keys and headers, while its files are merged: `log::key_index`.
     KeyMerge,
-    /// The same index, while it is changed otherwise.
+    /// The index of a log by keys and headers, during any change other than a merge.
     KeyIndex,
     /// The committed offsets that were read from a partition: `group::replay`.
     Replay,
     /// The decisions of the writer that a read-only store has read: `txn::follow`.
     Followed,
-    /// The moment at which the outcomes of transactions are shown: `log::producers::stable_offset`.
+    /// The atomic publication of the outcomes of transactions: `log::producers::stable_offset`.
     Outcomes,
-    /// What a log in a read-only store knows of its writer: `log::follower`.
+    /// The state of the writer's log, as a read-only store follows it: `log::follower`.
     Follow,
     /// The batches of a producer for a partition: `producer::queue`.
     PartitionQueue,
@@ -71,7 +70,7 @@ pub(crate) enum Rank {
     LogEnd,
     /// The producers that have written to a log: `log::producers`.
     LogProducers,
-    /// What is left to do when offsets expire or logs lose records: `group::maintenance`.
+    /// The pending work after offsets have expired or logs have lost records: `group::maintenance`.
     GroupUpkeep,
     /// The members of a group: `group::coordinator`.
     Coordinator,
@@ -103,7 +102,7 @@ pub(crate) enum Rank {
     Cleaner,
     /// The files of the reserve for a full disk: `log::env::reserve`.
     Reserve,
-    /// The steps in which a file that is in use is replaced: `storage::tolerant`.
+    /// A two-step replacement of a file that is in use: `storage::tolerant`.
     Replacing,
     /// The directories that a disk has locked: `storage::writer`.
     DirLocks,
@@ -115,7 +114,7 @@ pub(crate) enum Rank {
     LockFiles,
     /// The entries of an index by key: `log::key_index`.
     KeyEntries,
-    /// Every lock that is made without a rank.
+    /// Every lock that is created without a rank.
     Other,
     /// The files that the process has mapped: `storage::mmap`. Records keep maps, and may be dropped while
     /// any other lock is held.
@@ -149,7 +148,7 @@ mod checked {
         static TAKEN: RefCell<Vec<&'static Location<'static>>> = const { RefCell::new(Vec::new()) };
     }
 
-    /// Runs a function, and returns the places in the code where it took locks.
+    /// Runs a function, and returns the source locations at which it took locks.
     #[cfg(test)]
     pub(crate) fn locks_taken_by(run: impl FnOnce()) -> Vec<&'static Location<'static>> {
         TAKEN.with(RefCell::take);
@@ -167,7 +166,7 @@ mod checked {
         HELD.try_with(Cell::get).unwrap_or(0)
     }
 
-    /// Makes this thread count as one that holds locks of these ranks.
+    /// Sets the ranks that this thread counts as holding.
     pub(in crate::sync) fn hold(held: Ranks) {
         let _ = HELD.try_with(|cell| cell.set(held));
     }
@@ -181,7 +180,7 @@ mod checked {
             LockOrder(rank)
         }
 
-        /// Must be called before a thread waits for the lock.
+        /// Must be called before a thread waits for the lock. Panics if that violates the lock order.
         #[track_caller]
         pub(in crate::sync) fn check(self) {
             let may_hold_several = self.0 == Rank::FileNames;
@@ -194,6 +193,7 @@ mod checked {
             self.check_above(self.0 as u32 + 1);
         }
 
+        /// Panics if this thread holds a lock of the rank `lowest` or a later one.
         #[track_caller]
         fn check_above(self, lowest: u32) {
             let later = held().checked_shr(lowest).unwrap_or(0);
@@ -204,7 +204,7 @@ mod checked {
             );
         }
 
-        /// Must be called when a thread has taken the lock.
+        /// Records that this thread has taken the lock, until the result is dropped.
         #[track_caller]
         pub(in crate::sync) fn note(self) -> Held {
             #[cfg(test)]
@@ -212,12 +212,12 @@ mod checked {
             let held = held();
             let bit = 1 << self.0 as u32;
             hold(held | bit);
-            // Only `try_lock` can give a thread two locks of one rank. The first of them is noted.
+            // If the thread already holds a lock of this rank, the bit stays with the guard of that first lock.
             Held(bit & !held)
         }
     }
 
-    /// Notes, until it is dropped, that this thread holds a lock.
+    /// The rank bit of a lock that this thread holds. Dropping it clears the bit.
     #[derive(Debug)]
     pub(in crate::sync) struct Held(u64);
 

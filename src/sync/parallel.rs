@@ -19,13 +19,13 @@ pub(crate) fn in_parallel<T: Sync>(
     for_each_index(threads, items.len(), &|index| f(&items[*index]))
 }
 
-/// The part of [`in_parallel`] that is compiled only once.
+/// The non-generic part of [`in_parallel`], which is compiled only once.
 fn for_each_index(threads: usize, count: usize, f: &(dyn Fn(&usize) -> Result<()> + Sync)) -> Result<()> {
     let extra_threads = extra_threads(threads, count);
     let round = ParallelFor::new((0..count).collect(), f);
     std::thread::scope(|scope| {
         for _ in 0..extra_threads {
-            // If a thread cannot be started, the others do its work.
+            // If a thread cannot be started, the running ones do its share.
             if !try_spawn_in(scope, "logstead-task", || round.run()) {
                 break;
             }
@@ -39,15 +39,16 @@ pub(super) fn extra_threads(threads: usize, items: usize) -> usize {
     if cfg!(logstead_shuttle) { 0 } else { threads.min(items).saturating_sub(1) }
 }
 
-/// The restrictions of a thread that works for another one. The caller may hold locks. So the thread must not
-/// call the user's clock, which may use the store, nor wait for a lock that comes earlier in the order.
+/// The context that a helper thread inherits from the calling thread: its frozen clock and the ranks of its locks. The
+/// caller may hold locks while it waits for the helper. So the helper must not call the user's clock, which may use the
+/// store, nor wait for a lock that comes earlier in the order.
 #[derive(Clone, Copy, Debug)]
 struct Caller {
     freeze: Option<FrozenTime>,
     held: order::Ranks,
 }
 
-/// While this exists, the thread works for another one.
+/// While this exists, the thread runs in the context of a [`Caller`].
 struct ForCaller {
     _frozen: ClockFreeze,
     before: order::Ranks,
@@ -94,7 +95,8 @@ impl<T, F: Fn(&T) -> Result<()>> ParallelFor<T, F> {
         ParallelFor { f, caller: Caller::this_thread(), state: Mutex::new(state), done: Condvar::new() }
     }
 
-    /// Calls the function for items until none is left. A thread that comes too late finds nothing to do.
+    /// Takes items and calls the function for them until none is left. Each participating thread calls this. Errors and
+    /// panics are stored for [`ParallelFor::finish`].
     pub(crate) fn run(&self) {
         let _for_caller = self.caller.begin_work();
         loop {

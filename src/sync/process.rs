@@ -6,7 +6,7 @@
 //! could hang or crash when it waits for any lock.
 //!
 //! The child is recognized by a page of memory that the system clears in it. A process also counts its open stores. A
-//! child that inherits a count above zero opens none.
+//! child that inherits a count above zero refuses to open a store.
 
 use std::path::Path;
 use std::sync::atomic::Ordering;
@@ -16,7 +16,7 @@ use crate::error::{Error, ErrorKind, Result};
 
 const ADVICE: &str = "fork before any store is open, or start the child as a new program";
 
-/// The id of a process in the upper half, and the number of its open stores in the lower one. A child inherits it.
+/// The id of a process in the upper 32 bits, and the number of its open stores in the lower 32. A child inherits it.
 static OPEN_STORES: AtomicU64 = AtomicU64::new(0);
 
 /// A process id. Comparing it with the current one is a system call, so hot paths use `Storage::check_process`.
@@ -45,17 +45,19 @@ impl Process {
 pub(crate) struct OpenStore(Process);
 
 impl OpenStore {
-    /// Returns an error if this process was forked from one that had a store open at that time.
+    /// Counts the store in `dir` as open. Returns an error if this process was forked from one that had a store open at
+    /// that time.
     pub(crate) fn count(dir: &Path) -> Result<OpenStore> {
         let process = Process::current();
-        let owner = |open: u64| Process((open >> 32) as u32);
-        let add = |open: u64| match open as u32 {
+        let owner = |packed: u64| Process((packed >> 32) as u32);
+        // A count of 0 is taken over by this process. Any other count must already be its own.
+        let increment = |packed: u64| match packed as u32 {
             0 => Some(u64::from(process.0) << 32 | 1),
-            _ if owner(open) == process => Some(open + 1),
+            _ if owner(packed) == process => Some(packed + 1),
             _ => None,
         };
-        OPEN_STORES.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add).map_err(|open| {
-            let parent = owner(open).0;
+        OPEN_STORES.fetch_update(Ordering::SeqCst, Ordering::SeqCst, increment).map_err(|packed| {
+            let parent = owner(packed).0;
             let why = format!("process {parent} had a store open when it forked this one, so this one cannot open any; {ADVICE}");
             ErrorKind::LockLost { path: dir.to_owned(), why }
         })?;
@@ -70,7 +72,7 @@ impl OpenStore {
 
 impl Drop for OpenStore {
     fn drop(&mut self) {
-        // A child keeps the inherited table when it drops the stores of its parent.
+        // A child must not lower the inherited count: it still has its parent's `parking_lot` table.
         if self.0.is_current() {
             OPEN_STORES.fetch_sub(1, Ordering::SeqCst);
         }

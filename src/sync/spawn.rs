@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - The library's own threads block the signals that are sent to the process, from their first instruction on.
-//! - Under a memory limit, a thread that only adds speed is started only if [`has_room_for_thread`] says so.
+//! - Under a memory limit, a thread that only adds speed is started only if [`has_memory_for_thread`] allows it.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -13,7 +13,7 @@ use crate::sys;
 
 static THREADS: AtomicU64 = AtomicU64::new(0);
 
-/// Counts a thread until it ends, or could not be started.
+/// Counts a thread in [`THREADS`] until it ends or has failed to start.
 struct Counted;
 
 impl Drop for Counted {
@@ -31,7 +31,7 @@ fn counted<'w>(work: Box<dyn FnOnce() + Send + 'w>) -> impl FnOnce() + Send + 'w
     }
 }
 
-pub(super) fn has_room_for_thread() -> bool {
+pub(super) fn has_memory_for_thread() -> bool {
     THREADS.load(Ordering::Relaxed) < sys::threads_max()
 }
 
@@ -55,5 +55,5 @@ pub(super) fn try_spawn_in<'s>(
     work: impl FnOnce() + Send + 's,
 ) -> bool {
     let start = || Builder::new().name(name.to_owned()).spawn_scoped(scope, counted(Box::new(work)));
-    has_room_for_thread() && sys::with_signals_blocked(start).is_ok()
+    has_memory_for_thread() && sys::with_signals_blocked(start).is_ok()
 }

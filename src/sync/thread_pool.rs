@@ -1,6 +1,6 @@
-//! A pool of threads that are started when there is work, and end when fewer have been enough for a while. They are
-//! kept that long because starting a thread takes about as long as a sync. They end because allocators keep memory for
-//! each thread.
+//! A pool of threads that are started on demand, and exit after they were not needed for a while. They are kept that
+//! long because starting a thread takes about as long as a sync. They exit because allocators keep memory for each
+//! thread.
 //!
 //! Invariant: work is queued only while the pool has a thread, and no thread ends while work is queued.
 
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
 
 use super::parallel::{ParallelFor, extra_threads};
-use super::spawn::has_room_for_thread;
+use super::spawn::has_memory_for_thread;
 use super::{Arc, Oneshot, Process};
 use crate::error::{ErrorKind, Result};
 
@@ -24,7 +24,8 @@ pub(crate) struct ThreadPool {
     name: &'static str,
     sender: Sender<Arc<dyn Task>>,
     receiver: Receiver<Arc<dyn Task>>,
-    /// The threads outlive their store, so this is no lock of `parking_lot`: see [`Process`].
+    /// A std mutex, because the threads outlive their store, and `parking_lot` must not be in use then: see
+    /// [`Process`].
     threads: Arc<Mutex<Threads>>,
     /// How many functions of [`ThreadPool::call`] have not returned.
     calls: Arc<AtomicUsize>,
@@ -43,7 +44,7 @@ struct Threads {
 }
 
 impl Threads {
-    /// Notes that a caller has work for this many threads. Returns true if there are fewer.
+    /// Records that a caller has work for `wanted` threads. Returns true if the pool has fewer.
     fn ask_for(&mut self, wanted: usize) -> bool {
         if wanted >= self.count {
             self.all_needed_at = Some(Instant::now());
@@ -51,6 +52,7 @@ impl Threads {
         wanted > self.count
     }
 
+    /// Returns true if the pool has several threads, and has not needed all of them for `idle`.
     fn have_spare(&self, idle: Duration) -> bool {
         self.count > 1 && self.all_needed_at.is_none_or(|at| at.elapsed() >= idle)
     }
@@ -94,10 +96,10 @@ impl ThreadPool {
         items: Vec<T>,
         f: impl Fn(&T) -> Result<()> + Send + Sync + 'static,
     ) -> Result<()> {
-        let others = extra_threads(self.threads_max, threads);
+        let helpers = extra_threads(self.threads_max, threads);
         let round = Arc::new(ParallelFor::new(items, f));
-        for _ in 0..others {
-            self.send(Arc::clone(&round) as Arc<dyn Task>, others);
+        for _ in 0..helpers {
+            self.send(Arc::clone(&round) as Arc<dyn Task>, helpers);
         }
         round.finish()
     }
@@ -107,14 +109,14 @@ impl ThreadPool {
         self.threads_max
     }
 
-    /// Has another thread do `work` soon, while the caller goes on. Returns `false` if there is none. Then the caller
-    /// has to do the work itself.
+    /// Queues `work` for a thread of the pool, without waiting for it. Returns `false` if no thread is available, so
+    /// that the caller has to do the work itself.
     pub(crate) fn start(&self, work: Arc<dyn Task>) -> bool {
         extra_threads(self.threads_max, 2) > 0 && self.send(work, 1)
     }
 
-    /// Awaits a function that blocks. From the first poll on it runs to its end, also if the future is dropped.
-    /// If there is no other thread, that poll calls it.
+    /// Runs a blocking function on a thread of the pool, and awaits its result. Once polled, it runs to its end even if
+    /// the future is dropped. If no thread is available, the first poll calls it.
     pub(crate) async fn run_async<T: Send + 'static>(
         &self,
         function: impl FnOnce() -> T + Send + 'static,
@@ -126,8 +128,9 @@ impl ThreadPool {
         task.result.receive().await.ok_or_else(|| ErrorKind::Panicked { work: "committed for a task" }.into())
     }
 
-    /// Calls `function` at once on a thread that is idle, or else on a new one. So a function that never returns delays
-    /// no other. Returns an error if the system refuses the thread. A pool that is used for this has no other use.
+    /// Calls `function` at once, on an idle thread or else on a new one. So a function that never returns delays no
+    /// other. Returns an error if the system refuses the thread. A pool that is used for this must not be used for
+    /// other work.
     pub(crate) fn call(&self, function: Box<dyn FnOnce() + Send>) -> io::Result<Call> {
         if !self.process.is_current() {
             // The child of a `fork()` does not have the threads.
@@ -138,16 +141,18 @@ impl ThreadPool {
             self.add_thread(&mut threads.count)?;
         }
         self.calls.fetch_add(1, Ordering::SeqCst);
+        // Nothing is sent on this channel. It disconnects when the task is dropped, which ends the wait of the `Call`.
         let ((running, ended), calls) = (bounded(0), Arc::clone(&self.calls));
         self.queue(Arc::new(CallTask { function: Mutex::new(Some(function)), calls, _running: running }));
         Ok(Call(ended))
     }
 
-    /// Returns `false` if there is no thread to do the work.
+    /// Queues `work`, after starting a thread if the pool has fewer than `wanted`. Returns `false`, without queuing, if
+    /// the pool has no thread.
     fn send(&self, work: Arc<dyn Task>, wanted: usize) -> bool {
         let mut threads = lock(&self.threads);
-        if threads.ask_for(wanted) && has_room_for_thread() {
-            // Without a further thread, the others and the caller do more.
+        if threads.ask_for(wanted) && has_memory_for_thread() {
+            // If this fails, the existing threads and the caller do the work.
             let _ = self.add_thread(&mut threads.count);
         }
         if threads.count > 0 {
@@ -161,13 +166,15 @@ impl ThreadPool {
         let _ = self.sender.send(work);
     }
 
+    /// Starts a thread of the pool, and increments `count`, which the caller has locked.
     fn add_thread(&self, count: &mut usize) -> io::Result<()> {
         let receiver = self.receiver.clone();
         let threads = Arc::clone(&self.threads);
         let idle = self.idle;
         super::spawn(self.name, move || {
             loop {
-                // Also ends when the pool is dropped, because the sender is dropped then.
+                // This loop ends after the idle time, if the pool has spare threads, or when the pool and its sender
+                // are dropped.
                 while let Ok(work) = receiver.recv_timeout(idle) {
                     // After a panic the thread goes on, because more work may be queued.
                     drop(catch_unwind(AssertUnwindSafe(|| work.run())));
@@ -175,6 +182,7 @@ impl ThreadPool {
                         break;
                     }
                 }
+                // Work is queued under this lock, so none can be left without a thread.
                 let mut threads = lock(&threads);
                 if receiver.is_empty() {
                     threads.count -= 1;
@@ -218,7 +226,7 @@ impl Call {
 struct CallTask {
     function: Mutex<Option<Box<dyn FnOnce() + Send>>>,
     calls: Arc<AtomicUsize>,
-    /// Dropped after the count is lowered, so that the caller's next call finds this thread idle.
+    /// Dropped after `calls` is decremented, so that the caller's next call finds this thread idle.
     _running: Sender<()>,
 }
 

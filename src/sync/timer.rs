@@ -10,26 +10,26 @@ use super::{AtomicU64, Ordering, Task};
 /// How long a task sleeps after a panic.
 const AFTER_PANIC: Duration = Duration::from_secs(1);
 
-/// How long a new task sleeps, unless it is woken. A program that ends earlier has then needed no thread for it.
+/// How long a new task sleeps, unless it is woken. A program that exits earlier never runs the task.
 const FIRST_SLEEP: Duration = Duration::from_millis(50);
 
 /// Wakes a maintenance task if it sleeps. A task that sleeps has no thread.
 #[derive(Debug, Default)]
 pub(crate) struct TaskWaker {
-    /// When the task wakes up by itself, in microseconds of the monotonic clock. 0 means that it is awake,
+    /// The time at which the task wakes up by itself, in microseconds of the monotonic clock. 0 means that it is awake,
     /// and [`u64::MAX`] that it is about to sleep.
-    until: AtomicU64,
-    /// If the task was woken for work that is due later: how much later, in microseconds. Its next sleep is
-    /// no longer than that. So a program that sends a record every now and then, each with its own
-    /// `linger.ms`, does not wake the task for every record.
-    notice: AtomicU64,
-    /// A store without threads has none.
+    wakes_at: AtomicU64,
+    /// An upper bound for the task's next sleep, in microseconds, or 0. It is set when the task is woken for work that
+    /// is due later. So a program that sends a record every now and then, each with its own `linger.ms`, does not wake
+    /// the task for every record.
+    next_sleep_max: AtomicU64,
+    /// The task. It is never set in a store without threads.
     task: OnceLock<Weak<Repeated>>,
 }
 
 impl TaskWaker {
-    /// Calls `work` soon, and again whenever the time that it has returned is over or this timer is woken. It is
-    /// dropped when it returns `None`.
+    /// Starts the task: calls `work` soon, and again whenever the time that it has returned is over or the task is
+    /// woken. The task ends when `work` returns `None`.
     pub(crate) fn start(
         &self,
         queue: &Arc<TaskQueue>,
@@ -44,33 +44,33 @@ impl TaskWaker {
         *phase = Phase::Sleeping(deadline);
     }
 
-    /// Drops the task if it sleeps, and otherwise has its work called once more. That call must return `None`.
+    /// Cancels the task if it sleeps. If it is running, its work is called once more, and that call must return `None`.
     pub(crate) fn stop(&self) {
         if let Some((task, deadline)) = self.end_sleep() {
             drop(task.queue.cancel(deadline));
         }
     }
 
-    /// Costs nothing if the task is awake.
+    /// Wakes the task if it sleeps or has announced a sleep. Costs one atomic load if it is awake.
     pub(crate) fn wake(&self) {
-        if self.until.load(Ordering::SeqCst) != 0 && self.until.swap(0, Ordering::SeqCst) != 0 {
+        if self.wakes_at.load(Ordering::SeqCst) != 0 && self.wakes_at.swap(0, Ordering::SeqCst) != 0 {
             self.notify();
         }
     }
 
-    /// Wakes the task, unless its sleep ends before `due` anyway. If it should have been awake by `now`,
-    /// the user's clock is faster than the system's, and the task is woken too.
+    /// Wakes the task, unless its sleep ends before `due` anyway. It is also woken if its sleep should have ended by
+    /// `now`, which happens when the user's clock runs faster than the system's.
     pub(crate) fn wake_by(&self, now: Duration, due: Duration) {
-        let until = self.until.load(Ordering::SeqCst);
-        if micros(due) < until || micros(now) >= until {
-            self.notice.store(micros(due.saturating_sub(now)), Ordering::SeqCst);
+        let wakes_at = self.wakes_at.load(Ordering::SeqCst);
+        if micros(due) < wakes_at || micros(now) >= wakes_at {
+            self.next_sleep_max.store(micros(due.saturating_sub(now)), Ordering::SeqCst);
             self.wake();
         }
     }
 
     /// Wakes the task even if it has not announced its sleep yet: its next sleep ends at once.
     pub(crate) fn wake_always(&self) {
-        self.until.store(0, Ordering::SeqCst);
+        self.wakes_at.store(0, Ordering::SeqCst);
         self.notify();
     }
 
@@ -80,7 +80,7 @@ impl TaskWaker {
         }
     }
 
-    /// Marks the task as woken. If it was sleeping, returns it with its place in the queue.
+    /// Marks the task as woken. If it was sleeping, returns it with its key in the queue.
     fn end_sleep(&self) -> Option<(Arc<Repeated>, Deadline)> {
         let task = self.task.get()?.upgrade()?;
         let phase = std::mem::replace(&mut *task.phase.lock(), Phase::Woken);
@@ -90,21 +90,21 @@ impl TaskWaker {
         }
     }
 
-    /// Announces a sleep. The task must look once more for due work after this.
+    /// Announces a sleep. The task must check once more for due work after this.
     pub(crate) fn prepare_sleep(&self) {
-        self.until.store(u64::MAX, Ordering::SeqCst);
+        self.wakes_at.store(u64::MAX, Ordering::SeqCst);
     }
 
-    /// Returns how long the task may sleep, which is at most `time`. `now` is when it looked for due work, so work
-    /// that came up since is late by at most the duration of that look.
+    /// Publishes when the task's sleep ends, and returns its length, which is at most `time`. `now` is when the task
+    /// began to check for due work, so work that came up since is late by at most the duration of that check.
     pub(crate) fn sleep_time(&self, now: Duration, time: Duration) -> Duration {
-        let time = match self.notice.swap(0, Ordering::SeqCst) {
+        let time = match self.next_sleep_max.swap(0, Ordering::SeqCst) {
             0 => time,
-            notice => time.min(Duration::from_micros(notice)),
+            next_sleep_max => time.min(Duration::from_micros(next_sleep_max)),
         };
-        let until = micros(now.saturating_add(time));
-        // If the task was woken since the announcement, its sleep ends at once.
-        let _ = self.until.compare_exchange(u64::MAX, until, Ordering::SeqCst, Ordering::SeqCst);
+        let wakes_at = micros(now.saturating_add(time));
+        // If the task was woken since the announcement, this fails, and its sleep ends at once.
+        let _ = self.wakes_at.compare_exchange(u64::MAX, wakes_at, Ordering::SeqCst, Ordering::SeqCst);
         time
     }
 }
@@ -121,12 +121,13 @@ struct Repeated {
 
 enum Phase {
     Running,
-    /// The work has to begin once more.
+    /// The task was woken, and must run again without a sleep.
     Woken,
     Sleeping(Deadline),
 }
 
 impl Task for Repeated {
+    /// Runs the work once. Then schedules the task after the returned time, or at once if it was woken meanwhile.
     fn run(self: Arc<Self>) {
         *self.phase.lock() = Phase::Running;
         let Some(time) = catch_unwind(AssertUnwindSafe(&self.work)).unwrap_or(Some(AFTER_PANIC)) else {
@@ -151,11 +152,11 @@ mod tests {
     #[test]
     fn a_task_is_woken_for_earlier_work_and_if_its_clock_differs() {
         let at = Duration::from_secs;
-        let woken = |until: Duration, now, due| {
+        let woken = |wakes_at: Duration, now, due| {
             let wake = TaskWaker::default();
-            wake.until.store(micros(until), Ordering::SeqCst);
+            wake.wakes_at.store(micros(wakes_at), Ordering::SeqCst);
             wake.wake_by(at(now), at(due));
-            wake.until.load(Ordering::SeqCst) == 0
+            wake.wakes_at.load(Ordering::SeqCst) == 0
         };
         assert!(woken(at(20), 10, 19));
         assert!(!woken(at(20), 10, 20) && !woken(at(20), 10, 30));

@@ -3,8 +3,8 @@
 //!
 //! - A thread begins a [`ClockFreeze`] before it takes a lock of the store. Then the clock is not called until the
 //!   lock is released.
-//! - While a thread drains a queue or leads a sync, others may wait for it, so calls that wait return an error
-//!   in the clock.
+//! - While a thread drains a queue or leads a sync, other threads may wait for it, so blocking calls return an error in
+//!   the clock.
 
 use std::time::Duration;
 
