@@ -6,10 +6,11 @@ use super::slot::TxnSlot;
 use crate::error::Result;
 use crate::sync::{Arc, Mutex, Task};
 
-/// A transaction whose commit is awaited. If it is dropped before its end, it must tell its task.
+/// A transaction whose commit is awaited. If it is dropped before [`AwaitedCommit::end`], it must notify its task.
 pub(crate) trait AwaitedCommit: Send {
     /// Writes everything that belongs to the transaction, and returns its slot.
     fn write(&mut self) -> Result<Arc<TxnSlot>>;
+    /// Passes the outcome of the commit to the task.
     fn end(self: Box<Self>, outcome: Result<()>);
 }
 
@@ -19,16 +20,16 @@ pub(super) struct AwaitedCommits(Mutex<Queue>);
 #[derive(Default)]
 struct Queue {
     waiting: Vec<Box<dyn AwaitedCommit>>,
-    /// Whether a thread is going to look at `waiting`.
+    /// Whether a [`Committer`] is queued or running, and will take `waiting`.
     is_scheduled: bool,
 }
 
-/// The job of the thread that commits. It has the owner of the coordinator.
+/// The task that commits the queued transactions. It keeps the owner of the coordinator alive.
 #[derive(Clone)]
 pub(crate) struct Committer(pub(crate) Arc<dyn AsRef<Coordinator> + Send + Sync>);
 
 impl Committer {
-    /// Has a thread of the store commit the transaction. If there is none, this thread does.
+    /// Queues the transaction for a thread of the store. If there is no such thread, commits it on this one.
     pub(crate) fn add(&self, commit: Box<dyn AwaitedCommit>) {
         let was_scheduled = {
             let mut queue = self.coordinator().awaited.0.lock();
@@ -53,7 +54,7 @@ impl Committer {
 }
 
 impl Task for Committer {
-    /// Commits the queued transactions.
+    /// Writes the queued transactions, commits them in one round, and passes each outcome to its task.
     fn run(self: Arc<Self>) {
         let _next = NextRound(&self);
         let waiting = std::mem::take(&mut self.coordinator().awaited.0.lock().waiting);

@@ -45,8 +45,9 @@ pub(crate) struct StateValue {
     pub(crate) status: Status,
     /// The partitions of the transaction, by topic.
     pub(crate) partitions: Vec<(String, Vec<i32>)>,
-    /// Where the transaction begins in each of these partitions, or -1 where it has written nothing. Only a decision to
-    /// commit has this. It is a header of the record, because Kafka's schema has no field for it.
+    /// The first offset of the transaction in each of these partitions, or -1 where it has written nothing. Only
+    /// `PrepareCommit` has this list. It is stored in a header of the record, because Kafka's schema has no field for
+    /// it.
     pub(crate) first_offsets: Vec<Offset>,
     pub(crate) updated_ms: i64,
     /// When the first partition was added, or -1.
@@ -72,6 +73,7 @@ impl StateValue {
         self.status == Status::PrepareCommit && is_for_transactions(self.producer_id)
     }
 
+    /// Encodes version 0 of Kafka's `TransactionLogValue`.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut writer = Writer::default();
         writer.i16(0);
@@ -81,7 +83,8 @@ impl StateValue {
         writer.i8(self.status as i8);
         match self.status {
             Status::Empty => writer.i32(-1),
-            // Kafka does not load a partition of this topic beyond a null in another state.
+            // Only `Empty` may have a null list. In any other state, Kafka would stop loading the partition at this
+            // record.
             _ => writer.count(self.partitions.len()),
         }
         for (topic, partitions) in &self.partitions {
@@ -96,6 +99,8 @@ impl StateValue {
         writer.0
     }
 
+    /// Decodes version 0 or 1 of Kafka's `TransactionLogValue`. [`StateValue::decode_first_offsets`] adds the first
+    /// offsets.
     pub(crate) fn decode(bytes: &[u8]) -> Result<StateValue> {
         let mut reader = Reader::new(bytes);
         reader.version(1, 1)?;
@@ -144,7 +149,7 @@ impl StateValue {
     }
 }
 
-/// Lists partitions by topic, each of them once.
+/// Groups partitions by topic, sorted and without duplicates.
 pub(super) fn by_topic<'t>(partitions: impl Iterator<Item = (&'t str, i32)>) -> Vec<(String, Vec<i32>)> {
     let sorted: SortedSet<(&str, i32)> = partitions.collect();
     let mut topics: Vec<(String, Vec<i32>)> = Vec::new();

@@ -23,9 +23,11 @@ impl Coordinator {
         self.expire_among(&self.states.read()?)
     }
 
+    /// Writes tombstones for the ids of this crate in `known` whose last transaction was completed more than a week
+    /// ago, unless they are in use.
     pub(super) fn expire_among(&self, known: &LatestStates) -> Result<()> {
         if known.is_damaged {
-            // The last record of an id may be lost.
+            // The last record of an id may be lost, so its transaction may still be open.
             return Ok(());
         }
         let log = self.states.log()?;

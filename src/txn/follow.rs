@@ -1,13 +1,12 @@
 //! A read-only store reads here which transactions its writer has decided.
 //!
-//! The markers of a committed transaction are written after the decision, one partition after the other. If the
-//! writer is killed meanwhile, some are missing until a program opens the store for writing. So readers of committed
-//! records go by the decisions: see `log::producers::stable_offset`. As long as there is a writer, only those count
-//! that it has synced. If there is none, what it has written last counts too, after a sync, because a recovery would
-//! find it.
+//! The markers of a committed transaction are written after the decision, one partition after the other. If the writer
+//! is killed meanwhile, some are missing until a program opens the store for writing. So readers of committed records
+//! rely on the decisions: see `log::producers::stable_offset`. While there is a writer, only the decisions that it has
+//! synced count. Without one, its unsynced decisions count too, after a sync, because a recovery would find them.
 //!
-//! A decision has a header that says where the transaction begins in each partition. With it, the reader leaves out the
-//! records of transactions that were decided while it looked.
+//! A decision has a header with the transaction's first offset in each partition. The reader uses it to leave out the
+//! records of transactions that were decided during its own scan.
 
 use std::time::Duration;
 
@@ -21,8 +20,8 @@ use crate::storage::Entry;
 use crate::sync::{Arc, Mutex, Rank};
 use crate::types::{Offset, TopicName};
 
-/// How often to look for the topic as long as there is none.
-const TOPIC_AGE: Duration = Duration::from_secs(1);
+/// How often to check whether `__transaction_state` has been created.
+const TOPIC_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct WriterDecisions(Mutex<DecisionCache>);
 
@@ -31,10 +30,10 @@ struct DecisionCache {
     /// Some records could not be read, so a later state of an id may be missing.
     is_damaged: bool,
     decided: Arc<Decided>,
-    /// The outcomes of all transactions after the end of the writer, and the files in which they were found.
-    last: Option<(Vec<Entry>, Arc<Decided>)>,
-    /// When the topic was last looked for, on the monotonic clock.
-    missed_at: Option<Duration>,
+    /// The final decisions of a writer that is gone, and the listing of the files that they were read from.
+    final_decisions: Option<(Vec<Entry>, Arc<Decided>)>,
+    /// When the existence of the topic was last checked, on the monotonic clock.
+    topic_checked_at: Option<Duration>,
 }
 
 impl Default for WriterDecisions {
@@ -44,15 +43,16 @@ impl Default for WriterDecisions {
 }
 
 impl Coordinator {
-    /// Returns the committed transactions of this crate that may lack markers.
+    /// In a read-only store: returns the committed transactions of this crate that may lack markers. Reads the
+    /// decisions that were added since the last call.
     pub(crate) fn decided(&self) -> Result<Arc<Decided>> {
-        if !self.states.topics.contains(STATE_TOPIC) && !self.may_be_new() {
+        if !self.states.topics.contains(STATE_TOPIC) && !self.is_topic_check_due() {
             return Ok(Arc::clone(&self.followed.0.lock().decided));
         }
-        // This looks for new topics and records, so nothing is locked.
+        // This discovers new topics and records, so it is called before the cache is locked.
         let logs = self.states.logs()?;
         if !self.has_writer()
-            && let Some(decided) = self.decided_last(&logs)?
+            && let Some(decided) = self.read_final_decisions(&logs)?
         {
             return Ok(decided);
         }
@@ -62,7 +62,7 @@ impl Coordinator {
             return Ok(Arc::clone(&state.decided));
         }
         if logs.iter().any(|log| state.is_ahead_of(log)) {
-            // The writer has recovered its log, and lost records that were never committed.
+            // The writer has recovered its log and lost records that were never committed, so start again.
             *state = DecisionCache::default();
         }
         for log in &logs {
@@ -87,45 +87,49 @@ impl Coordinator {
         may_continue(self.env.storage.as_ref(), &self.env.root)
     }
 
-    /// Returns the outcomes that a recovery will find. `None`: a program has opened the store for writing meanwhile, or
-    /// they are not known because of damage.
-    fn decided_last(&self, logs: &[Arc<Log>]) -> Result<Option<Arc<Decided>>> {
-        let files = || -> Result<Vec<Entry>> {
-            let storage = self.env.storage.as_ref();
-            let dirs = logs.iter().map(|log| format!("{STATE_TOPIC}-{}", log.partition()));
-            let files = dirs.map(|dir| storage.list(&self.env.root.join(dir))).collect::<Result<Vec<_>>>()?;
-            let mut files: Vec<Entry> = files.into_iter().flatten().collect();
-            sort_by(&mut files, |a, b| a.name.cmp(&b.name));
-            Ok(files)
-        };
-        let now = files()?;
-        if let Some((known, decided)) = &self.followed.0.lock().last
-            && *known == now
+    /// For a store whose writer is gone: returns the decisions that a recovery will find, including unsynced ones. They
+    /// are cached as long as the files do not change. Returns `None` if a writer has opened the store or changed the
+    /// files meanwhile, or if records are damaged.
+    fn read_final_decisions(&self, logs: &[Arc<Log>]) -> Result<Option<Arc<Decided>>> {
+        let current_files = self.list_state_files(logs)?;
+        if let Some((known, decided)) = &self.followed.0.lock().final_decisions
+            && *known == current_files
         {
             return Ok(Some(Arc::clone(decided)));
         }
         self.env.read_journal()?;
-        let before = files()?;
+        let before = self.list_state_files(logs)?;
         let topic = TopicName::new(STATE_TOPIC)?;
-        let mut last = DecisionCache::default();
+        let mut cache = DecisionCache::default();
         for log in logs {
-            last.read(&open_written(&self.env, &topic, log.partition(), log.config())?)?;
+            cache.read(&open_written(&self.env, &topic, log.partition(), log.config())?)?;
         }
-        if last.is_damaged || self.has_writer() || files()? != before {
+        if cache.is_damaged || self.has_writer() || self.list_state_files(logs)? != before {
             return Ok(None);
         }
-        let decided = Arc::new(Decided { is_final: true, ..Decided::clone(&last.decided) });
-        self.followed.0.lock().last = Some((before, Arc::clone(&decided)));
+        let decided = Arc::new(Decided { is_final: true, ..Decided::clone(&cache.decided) });
+        self.followed.0.lock().final_decisions = Some((before, Arc::clone(&decided)));
         Ok(Some(decided))
     }
 
-    /// Returns true once a second, to look for the topic. Most stores have none.
-    fn may_be_new(&self) -> bool {
+    /// Lists the files of these partitions of `__transaction_state`, sorted by name.
+    fn list_state_files(&self, logs: &[Arc<Log>]) -> Result<Vec<Entry>> {
+        let storage = self.env.storage.as_ref();
+        let dirs = logs.iter().map(|log| format!("{STATE_TOPIC}-{}", log.partition()));
+        let files = dirs.map(|dir| storage.list(&self.env.root.join(dir))).collect::<Result<Vec<_>>>()?;
+        let mut files: Vec<Entry> = files.into_iter().flatten().collect();
+        sort_by(&mut files, |a, b| a.name.cmp(&b.name));
+        Ok(files)
+    }
+
+    /// Returns true at most once a second, when the caller should check whether the topic exists by now. Most stores
+    /// never have it.
+    fn is_topic_check_due(&self) -> bool {
         let now = self.env.clock.monotonic();
-        let missed_at = &mut self.followed.0.lock().missed_at;
-        let is_due = missed_at.is_none_or(|at| now.saturating_sub(at) >= TOPIC_AGE);
+        let topic_checked_at = &mut self.followed.0.lock().topic_checked_at;
+        let is_due = topic_checked_at.is_none_or(|at| now.saturating_sub(at) >= TOPIC_CHECK_INTERVAL);
         if is_due {
-            *missed_at = Some(now);
+            *topic_checked_at = Some(now);
         }
         is_due
     }
@@ -141,7 +145,9 @@ fn decision(at: Offset, state: StateValue) -> Option<(i64, Decision)> {
 }
 
 impl DecisionCache {
-    fn read_of(&self, log: &Log) -> Option<Offset> {
+    /// Returns the offset up to which this instance of the log was read. Returns `None` if it was not read, or was
+    /// reopened since.
+    fn next_offset_in(&self, log: &Log) -> Option<Offset> {
         self.decided
             .read_to
             .get(&log.partition())
@@ -150,16 +156,20 @@ impl DecisionCache {
     }
 
     fn has_read(&self, log: &Log) -> bool {
-        self.read_of(log) == Some(log.high_watermark())
+        self.next_offset_in(log) == Some(log.high_watermark())
     }
 
+    /// Returns true if the cache may have records that `log` does not: the log was reopened, or ends before the offset
+    /// that was read.
     fn is_ahead_of(&self, log: &Log) -> bool {
         self.decided.read_to.contains_key(&log.partition())
-            && self.read_of(log).is_none_or(|next| next > log.high_watermark())
+            && self.next_offset_in(log).is_none_or(|next| next > log.high_watermark())
     }
 
+    /// Reads the new records of `log`. The latest state of each producer id replaces its earlier decision. After damage
+    /// no decision is trusted.
     fn read(&mut self, log: &Arc<Log>) -> Result<()> {
-        let mut cursor = Cursor::at(self.read_of(log).unwrap_or(0));
+        let mut cursor = Cursor::at(self.next_offset_in(log).unwrap_or(0));
         let mut decided = Decided::clone(&self.decided);
         self.is_damaged |= read_states(log, &mut cursor, |at, _, state| {
             let Some(Ok(state)) = state else { return };

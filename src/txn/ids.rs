@@ -14,9 +14,9 @@ const UNNAMED: &str = "logstead";
 
 #[derive(Default)]
 pub(super) struct Ids {
-    /// The ids whose transactions an earlier process has left incomplete. They are not given out. `None` until it is
-    /// needed.
-    pub(super) reserved: Option<HashSet<String>>,
+    /// The ids whose transactions an earlier process has left incomplete. They are not given out. `None` until
+    /// `__transaction_state` was read.
+    pub(super) blocked: Option<HashSet<String>>,
     /// The ids whose tombstones are being written. They are not given out.
     expiring: HashSet<String>,
     taken: SortedMap<String, Arc<TxnSlot>>,
@@ -24,16 +24,17 @@ pub(super) struct Ids {
     returned: SortedMap<String, (i64, i16)>,
     /// The highest number that was tried after each prefix.
     numbers: HashMap<String, u64>,
-    /// The producer ids that this process has made.
-    own: HashSet<i64>,
+    /// The producer ids that this process has created.
+    own_producer_ids: HashSet<i64>,
 }
 
 impl Ids {
-    /// Returns a free id that `fits` accepts. It has a new number only if no earlier id of this name is free.
-    pub(super) fn find_free(&mut self, name: Option<&str>, fits: impl Fn(&str) -> bool) -> String {
-        let is_reserved = |id: &str| self.reserved.as_ref().is_some_and(|reserved| reserved.contains(id));
+    /// Returns a free id for the producer `name` that `is_allowed` accepts. It prefers the plain name, then an id that
+    /// was given back, and only then takes a new number.
+    pub(super) fn find_free(&mut self, name: Option<&str>, is_allowed: impl Fn(&str) -> bool) -> String {
+        let is_blocked = |id: &str| self.blocked.as_ref().is_some_and(|blocked| blocked.contains(id));
         let is_used = |id: &str| self.taken.contains_key(id) || self.expiring.contains(id);
-        let is_free = |id: &str| !is_used(id) && !is_reserved(id) && fits(id);
+        let is_free = |id: &str| !is_used(id) && !is_blocked(id) && is_allowed(id);
         let prefix = format!("{}#", name.unwrap_or(UNNAMED));
         let returned = self.returned.range(prefix.clone()..).map(|(id, _)| id.as_str());
         let mut earlier = name.into_iter().chain(returned.take_while(|id| id.starts_with(&prefix)));
@@ -57,7 +58,7 @@ impl Ids {
 
     pub(super) fn take(&mut self, slot: &Arc<TxnSlot>) {
         self.returned.remove(&slot.id);
-        self.own.insert(slot.identity.id);
+        self.own_producer_ids.insert(slot.identity.id);
         self.taken.insert(slot.id.clone(), Arc::clone(slot));
     }
 
@@ -73,13 +74,14 @@ impl Ids {
         ids.filter(|id| !self.taken.contains_key(*id) && self.expiring.insert((*id).to_owned())).collect()
     }
 
-    /// Forgets these ids. Their next use gets a new producer id.
+    /// Ends the expiry of these ids and forgets them. Their next use gets a new producer id.
     pub(super) fn end_expiry(&mut self, ids: &[&str]) {
         for id in ids {
             self.expiring.remove(*id);
             if let Some((producer_id, _)) = self.returned.remove(*id) {
-                self.own.remove(&producer_id);
+                self.own_producer_ids.remove(&producer_id);
             }
+            // Start the numbers of this prefix again, so that the expired id can be reused.
             if let Some(end) = id.find('#') {
                 self.numbers.remove(&id[..=end]);
             }
@@ -95,6 +97,6 @@ impl Ids {
     }
 
     pub(super) fn is_own(&self, producer_id: i64) -> bool {
-        self.own.contains(&producer_id)
+        self.own_producer_ids.contains(&producer_id)
     }
 }

@@ -1,15 +1,16 @@
-//! Transactions: records in several partitions, and offsets of groups, that count together or not at all.
+//! Transactions: records in several partitions, and offsets of groups, that are committed atomically.
 //!
 //! A transaction writes under an id of its own ([`slot`]), which its producer borrows. [`rounds`] decides commits. The
-//! decision is a record in `__transaction_state` ([`states`]). Markers in the partitions only tell readers about it.
-//! [`recover`] ends what an earlier process has left open.
+//! decision is a record in `__transaction_state` ([`states`]). Markers in the partitions only inform readers of it.
+//! [`recover`] ends the transactions that an earlier process has left open.
 //!
 //! Invariants:
 //! - A transaction is committed from the moment when its record `PrepareCommit` is synced. Recovery then writes the
 //!   missing markers. Every other transaction of this crate that recovery finds is aborted.
 //! - An id is given to one owner at a time, with a new epoch. Epochs are not synced, so it gets a new producer id each
 //!   time the store is opened.
-//! - The producer id tells who ends a transaction: its slot if this process made the id, and otherwise the recovery.
+//! - The producer id determines what ends a transaction: its slot if this process created the producer id, and
+//!   otherwise the recovery.
 
 mod awaited;
 mod codec;
@@ -42,13 +43,13 @@ pub(crate) use slot::{Awaits, TxnSlot};
 pub(crate) use states::STATE_TOPIC;
 use states::{LatestStates, StateCache, States};
 
-/// How long to wait before something that has failed is tried again.
+/// How long to wait before a failed step is retried.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// How long markers may stay unsynced. Until then, readers in other processes do not see the transaction.
 const MARKER_SYNC: Duration = Duration::from_millis(10);
 
-/// The markers of aborted transactions are synced when this many ids wait for that.
+/// The markers of aborted transactions are synced when this many ids are blocked by unsynced ones.
 const ABORTED_MAX: usize = 16;
 
 /// All transactions of a store.
@@ -59,14 +60,14 @@ pub(crate) struct Coordinator {
     rounds: CommitRounds,
     awaited: AwaitedCommits,
     followed: WriterDecisions,
-    /// Locked for reading while transactions are decided and marked.
+    /// Read-locked while transactions are decided and their markers are written.
     decisions: RwLock<()>,
     /// A recovery has failed, so transactions of earlier processes may still be open.
-    has_left: AtomicBool,
+    needs_recovery: AtomicBool,
     /// How many recoveries are running.
     recoveries: AtomicUsize,
-    /// When something was last tried again, on the monotonic clock.
-    tried_at: Mutex<Duration>,
+    /// When [`Coordinator::tick`] last ran, on the monotonic clock.
+    last_tick: Mutex<Duration>,
     closed: AtomicBool,
 }
 
@@ -88,9 +89,9 @@ impl Coordinator {
             awaited: AwaitedCommits::default(),
             followed: WriterDecisions::default(),
             decisions: RwLock::ranked(Rank::Decisions, ()),
-            has_left: AtomicBool::new(false),
+            needs_recovery: AtomicBool::new(false),
             recoveries: AtomicUsize::new(0),
-            tried_at: Mutex::default(),
+            last_tick: Mutex::default(),
             closed: AtomicBool::new(false),
         }
     }
@@ -101,47 +102,51 @@ impl Coordinator {
 
     // ───────── ids
 
-    /// Returns an unused id in a new epoch. It is made of the owner's name, if there is one.
+    /// Takes an unused transactional id in a new epoch, and writes its first state record. If the owner has a name, the
+    /// id is derived from it.
     pub(crate) fn claim(
         &self,
         owner: Option<(Arc<str>, Identity)>,
         timeout: Duration,
     ) -> Result<Arc<TxnSlot>> {
         let log = self.states.log_to_write()?;
-        let is_here = self.states.ids_of(&log)?;
+        let is_in_write_partition = self.states.id_filter_for(&log)?;
         self.reclaim_ids();
-        if let Some(known) = self.reserve_incomplete()? {
-            // A program that runs briefly never reaches the regular check. If this fails, the next run does it.
+        if let Some(known) = self.block_incomplete_ids()? {
+            // Expire old ids now that the states are read, because a short-lived program never reaches the periodic
+            // check. If this fails, the next run does it.
             let _ = self.expire_among(&known);
         }
         let slot = {
             let mut ids = self.ids.lock();
-            // Checked with the ids locked: `refuse_transactions` sets this before it looks at them.
+            // Checked with the ids locked: `refuse_transactions` sets the flag before it lists the slots, so it misses
+            // none.
             self.check_open()?;
             let name = owner.as_ref().map(|(name, _)| &**name);
-            let id = ids.find_free(name, is_here);
+            let id = ids.find_free(name, is_in_write_partition);
             let identity = self.env.producers.names.for_transactions(ids.last_use(&id))?;
             let slot = Arc::new(TxnSlot::new(&self.states, id, identity, owner, timeout));
             ids.take(&slot);
             slot
         };
-        let introduced = slot.introduce(&log);
-        if introduced.is_err() {
+        let announced = slot.write_empty_state(&log);
+        if announced.is_err() {
             self.ids.lock().give_back(&slot);
         }
-        introduced.map(|()| slot)
+        announced.map(|()| slot)
     }
 
-    /// Finds out which ids must not be given out, because the recovery may still write their states. Returns all states
-    /// if they had to be read.
-    fn reserve_incomplete(&self) -> Result<Option<LatestStates>> {
-        if self.ids.lock().reserved.is_some() {
+    /// On first use, blocks the ids whose transactions are open in `__transaction_state`, because the recovery may
+    /// still write their states. Returns the states if this call has read them, and `None` if the ids were blocked
+    /// already.
+    fn block_incomplete_ids(&self) -> Result<Option<LatestStates>> {
+        if self.ids.lock().blocked.is_some() {
             return Ok(None);
         }
         let known = self.states.read()?;
         let open = known.by_id.iter().filter(|(_, (_, state))| state.status.is_open());
         let open = open.map(|(id, _)| id.clone()).collect();
-        self.ids.lock().reserved.get_or_insert(open);
+        self.ids.lock().blocked.get_or_insert(open);
         Ok(Some(known))
     }
 
@@ -149,7 +154,8 @@ impl Coordinator {
         self.ids.lock().is_own(producer_id)
     }
 
-    /// Makes the ids of dropped producers and of aborted transactions available.
+    /// Makes the ids of dropped producers and of aborted transactions available again, once their markers are synced.
+    /// If many aborted ones wait for that, syncs their markers first.
     fn reclaim_ids(&self) {
         let is_ending = |slot: &&Arc<TxnSlot>| slot.is_released() || slot.aborted().is_some();
         let slots: Vec<_> = self.ids.lock().slots().filter(is_ending).cloned().collect();
@@ -158,13 +164,16 @@ impl Coordinator {
             self.sync_markers(aborted);
         }
         for slot in slots {
-            if slot.is_over() || slot.is_released() && matches!(slot.prepare_next(), Ok(Awaits::Nothing)) {
+            if slot.is_abort_durable()
+                || slot.is_released() && matches!(slot.prepare_next(), Ok(Awaits::Nothing))
+            {
                 self.ids.lock().give_back(&slot);
             }
         }
     }
 
-    /// If a sync fails, its partition reports that to those who use it, and the slot keeps waiting.
+    /// Syncs the logs in which these slots have unsynced markers. A failed sync is reported to the users of its
+    /// partition, and the slot keeps waiting.
     fn sync_markers<'s>(&self, slots: impl Iterator<Item = &'s Arc<TxnSlot>>) {
         let logs = slots.flat_map(|slot| slot.unsynced()).map(|log| (log.instance(), log));
         let logs = logs.collect::<SortedMap<_, _>>().into_values().collect();
@@ -177,54 +186,49 @@ impl Coordinator {
 
     // ───────── aborts by others than the owner
 
-    /// Aborts the transactions of earlier producers of this name. When this returns, each of them is committed or
-    /// aborted.
+    /// Fences the earlier producers of this name: aborts their open transactions, and waits for those that are being
+    /// committed.
     pub(crate) fn fence(&self, name: &str, identity: &Identity) {
-        let is_before = |slot: &Arc<TxnSlot>| {
+        let is_fenced = |slot: &Arc<TxnSlot>| {
             slot.owner.as_ref().is_some_and(|(owner, own)| **owner == *name && own.is_before(identity))
         };
-        let before: Vec<_> = self.slots().into_iter().filter(is_before).collect();
+        let fenced: Vec<_> = self.slots().into_iter().filter(is_fenced).collect();
         let why: Error = ErrorKind::ProducerFenced { producer: name.to_owned() }.into();
-        for slot in before {
-            // What cannot be written now is tried again.
-            let _ = slot.abort(&why, false);
+        for slot in fenced {
+            // Maintenance retries markers that cannot be written now.
+            let _ = slot.abort_if_open(&why);
             slot.wait_for_outcome();
         }
     }
 
-    /// Returns whether [`Coordinator::tick`] has something to do now, and how long until it has.
+    /// Returns whether [`Coordinator::tick`] is due at `now`, and the time until it is due, if it has any work.
     pub(crate) fn due(&self, now: Duration) -> (bool, Option<Duration>) {
-        let mut at: Option<Duration> = None;
-        let mut sooner = |other: Duration| at = Some(at.map_or(other, |at| at.min(other)));
         let slots = self.slots();
-        // A failure ends only with a tick.
-        if self.env.failures.has(Work::Transactions, "")
-            || self.has_left.load(Ordering::Relaxed)
-            || slots.iter().any(|slot| slot.is_stuck())
-        {
-            sooner(*self.tried_at.lock() + RETRY);
-        }
-        for deadline in slots.iter().filter_map(|slot| slot.deadline()) {
-            sooner(deadline);
-        }
+        // A reported failure is cleared only by a tick.
+        let needs_retry = self.env.failures.has(Work::Transactions, "")
+            || self.needs_recovery.load(Ordering::Relaxed)
+            || slots.iter().any(|slot| slot.is_stuck());
+        let retry_at = needs_retry.then(|| *self.last_tick.lock() + RETRY);
+        let at = slots.iter().filter_map(|slot| slot.deadline()).chain(retry_at).min();
         (at.is_some_and(|at| at <= now), at.map(|at| at.saturating_sub(now)))
     }
 
-    /// Aborts transactions that were open for too long, and tries again what has failed.
+    /// Aborts transactions that have timed out, resolves those in doubt, writes missing markers, and repeats a failed
+    /// recovery.
     pub(crate) fn tick(&self) -> Result<()> {
         let now = self.env.clock.monotonic();
-        *self.tried_at.lock() = now;
+        *self.last_tick.lock() = now;
         let mut cache = StateCache::default();
         let ended = each(self.slots().iter().map(|slot| {
             if slot.deadline().is_some_and(|deadline| deadline <= now) {
                 self.env.failures.warn(format_args!("{}", slot.timed_out()));
-                slot.abort(&slot.timed_out(), false)?;
+                slot.abort_if_open(&slot.timed_out())?;
             }
             slot.resolve(&mut cache)?;
             slot.advance()
         }));
-        let has_left = self.has_left.load(Ordering::Relaxed);
-        let ended = ended.and(if has_left {
+        let needs_recovery = self.needs_recovery.load(Ordering::Relaxed);
+        let ended = ended.and(if needs_recovery {
             self.recover_again(RecoveryScope::Except(&Default::default()))
         } else {
             Ok(())
@@ -233,7 +237,8 @@ impl Coordinator {
         ended
     }
 
-    /// Called when the log of a partition was opened again, because it may have lost markers, or decisions.
+    /// Called when the log of a partition was reopened, because it may have lost markers or decisions. Resolves
+    /// transactions in doubt, writes missing markers, and recovers the transactions of earlier processes in it.
     pub(crate) fn reopened(&self, log: &Arc<Log>) -> Result<()> {
         let mut cache = StateCache::default();
         let ended = each(self.slots().iter().map(|slot| {
@@ -243,14 +248,14 @@ impl Coordinator {
         ended.and(self.recover_again(RecoveryScope::In(log)))
     }
 
-    /// Aborts the open transaction of this id. Returns false if there is none here.
+    /// Aborts the open transaction of this id. Returns false if this process has no incomplete transaction with it.
     pub(crate) fn abort(&self, id: &str) -> Result<bool> {
         let slot = self.ids.lock().slot(id).cloned();
         let now = self.env.clock.monotonic();
         let now_ms = self.env.clock.now_ms();
         let Some(slot) = slot.filter(|slot| slot.describe(now, now_ms).is_some()) else { return Ok(false) };
         let why = "Store::abort_transaction was called".to_owned();
-        slot.abort(&ErrorKind::TransactionAborted { transactional_id: id.to_owned(), why }.into(), false)?;
+        slot.abort_if_open(&ErrorKind::TransactionAborted { transactional_id: id.to_owned(), why }.into())?;
         Ok(true)
     }
 
@@ -285,9 +290,9 @@ impl Coordinator {
         let slots = self.slots();
         let closed: Error = ErrorKind::Closed.into();
         let mut cache = StateCache::default();
-        // The next recovery does what fails here.
+        // Errors are ignored here, because the next recovery completes whatever fails.
         for slot in &slots {
-            let _ = slot.abort(&closed, false);
+            let _ = slot.abort_if_open(&closed);
         }
         for slot in &slots {
             slot.wait_for_outcome();
@@ -295,15 +300,15 @@ impl Coordinator {
         }
         self.sync_markers(slots.iter());
         for slot in &slots {
-            // Writes that the transaction is complete. Closing the log of the states syncs that.
+            // Writes `CompleteCommit`. Closing `__transaction_state` syncs it.
             let _ = slot.prepare_next();
         }
     }
 
-    /// Returns true if nothing is left for a recovery. The logs must be closed, so that the answer stays true.
+    /// Returns true if no transaction needs a recovery. The logs must be closed, so that the answer stays true.
     pub(crate) fn is_settled(&self) -> bool {
         self.recoveries.load(Ordering::SeqCst) == 0
-            && !self.has_left.load(Ordering::SeqCst)
-            && self.slots().iter().all(|slot| slot.is_settled())
+            && !self.needs_recovery.load(Ordering::SeqCst)
+            && self.slots().iter().all(|slot| slot.is_complete())
     }
 }

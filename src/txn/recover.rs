@@ -1,13 +1,14 @@
 //! Ends transactions that an earlier process has left open.
 //!
-//! The partitions tell which transactions are open, and `__transaction_state` tells how they end. Every step can be
-//! repeated, so an interrupted recovery is done again.
+//! The partitions show which transactions are open, and `__transaction_state` decides how they end. Every step is
+//! idempotent, so an interrupted recovery is simply repeated.
 //!
 //! Invariants:
 //! - A transaction of this crate is committed if its record says so, for this partition and this epoch. Otherwise it is
 //!   aborted, even without any record: a crash can lose the record `Ongoing`, but no decision. If records of the
 //!   topic are damaged, a decision may be lost, so such a transaction stays open.
-//! - A broker's transaction is ended only if the broker had decided it. Others stay open until somebody aborts them.
+//! - A broker's transaction is ended only if the broker had decided it. An undecided one stays open until the user
+//!   aborts it.
 //! - The record that a transaction is complete is written when all its markers are synced.
 
 use std::time::Duration;
@@ -23,13 +24,15 @@ use crate::record::ControlType;
 use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::{Arc, Mutex, Ordering, in_parallel};
 
-/// Where to look for open transactions, besides the partitions that unfinished ones name.
+/// The partitions that a recovery searches for open transactions, in addition to those that unfinished transactions
+/// list.
 #[derive(Clone, Copy)]
 pub(super) enum RecoveryScope<'l> {
-    /// In all partitions but these, which are known to have none.
+    /// All partitions but these, which are known to have none.
     Except(&'l SortedSet<PartitionKey>),
+    /// This partition.
     In(&'l Arc<Log>),
-    /// In no others.
+    /// No additional ones.
     Listed,
 }
 
@@ -45,94 +48,103 @@ pub(crate) struct Ended {
 type PartitionKey = (String, i32);
 
 impl Coordinator {
-    /// Ends what earlier processes have left, as far as its outcome is known. What fails now is tried again by
-    /// [`Coordinator::tick`], or when the partition is opened again.
+    /// Ends the transactions that earlier processes have left open, as far as their outcome is known. The partitions in
+    /// `unchanged` are known to have none. A step that fails is retried by [`Coordinator::tick`], or when its partition
+    /// is reopened.
     pub(crate) fn recover(&self, unchanged: &SortedSet<PartitionKey>) -> Result<Vec<Ended>> {
-        let look = RecoveryScope::Except(unchanged);
-        self.attempt(look, || self.end_left(look))
+        let scope = RecoveryScope::Except(unchanged);
+        self.track_recovery(scope, || self.end_orphans(scope))
     }
 
-    /// Like [`Coordinator::recover`], for a store whose logs were closed in order. `__transaction_state` then lists all
+    /// Like [`Coordinator::recover`], for a store whose logs were closed cleanly. `__transaction_state` then lists all
     /// partitions with open transactions, so no others are opened.
     pub(crate) fn recover_listed(&self) -> Result<Vec<Ended>> {
-        self.attempt(RecoveryScope::Listed, || self.end_left(RecoveryScope::Listed))
+        self.track_recovery(RecoveryScope::Listed, || self.end_orphans(RecoveryScope::Listed))
     }
 
-    /// Recovers while the store is in use. It first reserves the ids whose states it may write.
-    pub(super) fn recover_again(&self, look: RecoveryScope<'_>) -> Result<()> {
-        self.attempt(look, || self.reserve_incomplete().and_then(|_| self.end_left(look))).map(drop)
+    /// Recovers while the store is in use. It first blocks the ids whose states it may write.
+    pub(super) fn recover_again(&self, scope: RecoveryScope<'_>) -> Result<()> {
+        self.track_recovery(scope, || self.block_incomplete_ids().and_then(|_| self.end_orphans(scope)))
+            .map(drop)
     }
 
-    /// Runs a recovery, and notes whether maintenance has to repeat it.
-    fn attempt(
+    /// Runs `recover`, unless the store has no `__transaction_state`. Counts it as running meanwhile, and after a
+    /// failure makes maintenance repeat it.
+    fn track_recovery(
         &self,
-        look: RecoveryScope<'_>,
+        scope: RecoveryScope<'_>,
         recover: impl FnOnce() -> Result<Vec<Ended>>,
     ) -> Result<Vec<Ended>> {
         if !self.states.topics.contains(STATE_TOPIC) {
             return Ok(Vec::new());
         }
         self.recoveries.fetch_add(1, Ordering::SeqCst);
-        if matches!(look, RecoveryScope::Except(_)) {
-            self.has_left.store(false, Ordering::SeqCst);
+        // Only a recovery of all partitions makes up for an earlier failure.
+        if matches!(scope, RecoveryScope::Except(_)) {
+            self.needs_recovery.store(false, Ordering::SeqCst);
         }
         let ended = recover();
         if ended.is_err() {
-            self.has_left.store(true, Ordering::SeqCst);
+            self.needs_recovery.store(true, Ordering::SeqCst);
             self.states.retry_later();
         }
         self.recoveries.fetch_sub(1, Ordering::SeqCst);
         ended
     }
 
-    fn end_left(&self, look: RecoveryScope<'_>) -> Result<Vec<Ended>> {
+    /// Ends the *orphans*, the transactions that earlier processes have left open: publishes those that are committed,
+    /// writes the missing markers, and then records them as complete. A failed partition does not stop the others.
+    fn end_orphans(&self, scope: RecoveryScope<'_>) -> Result<Vec<Ended>> {
         let outcomes = &self.env.producers.outcomes;
         let known = self.states.read().inspect_err(|error| outcomes.set_unreadable(Some(error.clone())))?;
         let unfinished = self.unfinished(&known);
         let commits = unfinished.values().map(|(_, state)| state).filter(|state| state.is_our_commit());
         show_commits(&self.env, commits.map(|state| (state.producer_id, state.epoch)), &[]);
         outcomes.set_unreadable(None);
+        // Open the partitions that may need markers. `unmarked` collects those that could not get them.
         let mut logs: SortedMap<PartitionKey, Arc<Log>> = SortedMap::new();
-        let mut missing = SortedSet::new();
-        let named = unfinished.values().flat_map(|(_, state)| &state.partitions);
-        let named =
-            named.flat_map(|(topic, numbers)| numbers.iter().map(move |number| (topic.clone(), *number)));
-        let mut places: SortedSet<PartitionKey> = named.collect();
-        match look {
-            RecoveryScope::Except(others) => {
-                places.extend(self.all_places().filter(|place| !others.contains(place)));
+        let mut unmarked = SortedSet::new();
+        let listed = unfinished.values().flat_map(|(_, state)| &state.partitions);
+        let listed =
+            listed.flat_map(|(topic, numbers)| numbers.iter().map(move |number| (topic.clone(), *number)));
+        let mut to_search: SortedSet<PartitionKey> = listed.collect();
+        match scope {
+            RecoveryScope::Except(unchanged) => {
+                to_search.extend(self.all_partitions().filter(|key| !unchanged.contains(key)));
             }
             RecoveryScope::In(log) => {
-                places.insert((log.topic().to_owned(), log.partition()));
+                to_search.insert((log.topic().to_owned(), log.partition()));
             }
             RecoveryScope::Listed => {}
         }
         let mut failure = None;
-        for place in places {
-            match self.log_of(&place) {
+        for key in to_search {
+            match self.log_of(&key) {
                 Ok(Some(log)) => {
-                    logs.insert(place, log);
+                    logs.insert(key, log);
                 }
                 // The topic was deleted.
                 Ok(None) => {}
                 Err(error) => {
                     // Maintenance retries after a temporary error. A damaged partition waits for `Store::recover`.
                     failure = failure.or(Some(error).filter(Error::is_transient));
-                    missing.insert(place);
+                    unmarked.insert(key);
                 }
             }
         }
-        let (ended, failed) = self.end_all(&known, logs);
+        let (ended, failed) = self.write_all_markers(&known, logs);
         let failure = failure.or_else(|| failed.values().next().cloned());
-        missing.extend(failed.into_keys());
-        self.complete(&unfinished, &missing)?;
+        unmarked.extend(failed.into_keys());
+        self.write_completions(&unfinished, &unmarked)?;
         match failure {
             Some(error) => Err(error),
             None => Ok(ended),
         }
     }
 
-    /// Returns the transactions of earlier processes that can be ended and are not complete.
+    /// Returns the incomplete transactions of earlier processes that recovery can end, by id, each with its partition
+    /// of `__transaction_state`. An `Ongoing` one is included only if it is of this crate and no decision can have been
+    /// lost.
     fn unfinished(&self, known: &LatestStates) -> SortedMap<String, (i32, StateValue)> {
         let is_unfinished = |state: &StateValue| match state.status {
             Status::Ongoing => is_for_transactions(state.producer_id) && !known.is_damaged,
@@ -145,6 +157,7 @@ impl Coordinator {
         unfinished.map(|(id, state)| (id.clone(), state.clone())).collect()
     }
 
+    /// Returns the log of a partition, or `None` if its topic does not exist.
     fn log_of(&self, (topic, partition): &PartitionKey) -> Result<Option<Arc<Log>>> {
         match self.states.topics.known(topic) {
             Ok(topic) => topic.log_as_it_is(*partition).map(Some),
@@ -153,14 +166,16 @@ impl Coordinator {
         }
     }
 
-    fn all_places(&self) -> impl Iterator<Item = PartitionKey> {
+    fn all_partitions(&self) -> impl Iterator<Item = PartitionKey> {
         self.states.topics.sorted().into_iter().flat_map(|topic| {
             let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX);
             partitions.map(move |partition| (topic.name.to_string(), partition))
         })
     }
 
-    fn end_all(
+    /// Writes the markers of the orphans in all `logs`, in parallel. Returns the transactions that were ended, and the
+    /// error of each partition that failed.
+    fn write_all_markers(
         &self,
         known: &LatestStates,
         logs: SortedMap<PartitionKey, Arc<Log>>,
@@ -168,36 +183,37 @@ impl Coordinator {
         let states = by_producer(known);
         let (ended, failed): (Mutex<Vec<Ended>>, Mutex<SortedMap<PartitionKey, Error>>) = Default::default();
         let logs: Vec<_> = logs.into_iter().collect();
-        let end = |(place, log): &(PartitionKey, Arc<Log>)| {
-            let verdict = |id: i64, entry: &ProducerEntry| {
+        let end = |(key, log): &(PartitionKey, Arc<Log>)| {
+            let outcome_of = |id: i64, entry: &ProducerEntry| {
                 let state = states.get(&id).copied();
-                if self.is_own(id) { None } else { verdict(id, entry, state, place, known.is_damaged) }
+                if self.is_own(id) { None } else { recovery_outcome(id, entry, state, key, known.is_damaged) }
             };
-            match end_in(log, verdict) {
-                Ok(mut here) => ended.lock().append(&mut here),
+            match write_markers_in(log, outcome_of) {
+                Ok(mut ended_here) => ended.lock().append(&mut ended_here),
                 Err(error) => {
-                    failed.lock().insert(place.clone(), error);
+                    failed.lock().insert(key.clone(), error);
                 }
             }
             Ok(())
         };
-        // The errors are collected.
+        // `end` never fails: it collects the errors in `failed`.
         let _ = in_parallel(self.env.pool.threads_max(), &logs, end);
         let ended = std::mem::take(&mut *ended.lock());
         let failed = std::mem::take(&mut *failed.lock());
         (ended, failed)
     }
 
-    /// Writes which transactions are complete: those without a missing partition.
-    fn complete(
+    /// Writes and syncs `CompleteCommit` or `CompleteAbort` for each unfinished transaction, unless one of its
+    /// partitions is `unmarked` and may lack its marker. An undecided one gets `PrepareAbort` first, as in Kafka.
+    fn write_completions(
         &self,
         unfinished: &SortedMap<String, (i32, StateValue)>,
-        missing: &SortedSet<PartitionKey>,
+        unmarked: &SortedSet<PartitionKey>,
     ) -> Result<()> {
         let mut by_partition: SortedMap<i32, Vec<(&str, StateValue)>> = SortedMap::new();
         let now_ms = self.env.clock.now_ms();
         for (id, (partition, state)) in unfinished {
-            if missing.iter().any(|(topic, number)| state.lists(topic, *number)) {
+            if unmarked.iter().any(|(topic, number)| state.lists(topic, *number)) {
                 continue;
             }
             let records = by_partition.entry(*partition).or_default();
@@ -220,9 +236,10 @@ impl Coordinator {
         Ok(())
     }
 
-    // ───────── by hand
+    // ───────── manual aborts
 
-    /// Returns the open transactions of earlier processes, which nobody can end any more.
+    /// Returns the transactions of earlier processes that are still open in some partition, and that no producer can
+    /// end any more.
     pub(crate) fn list_left(&self) -> Result<Vec<Listed>> {
         let known = self.states.read()?;
         let states = by_producer(&known);
@@ -230,13 +247,15 @@ impl Coordinator {
             known.by_id.iter().map(|(id, (_, state))| (state.producer_id, id)).collect();
         let now_ms = self.env.clock.now_ms();
         let mut left: SortedMap<i64, Listed> = SortedMap::new();
-        for (topic, partition) in self.all_places() {
+        for (topic, partition) in self.all_partitions() {
             let Ok(Some(log)) = self.log_of(&(topic.clone(), partition)) else { continue };
-            let open = match retried(&log, || open_in(&log)) {
+            let open = match retried(&log, || open_transactions_in(&log)) {
                 Err(error) if matches!(error.kind(), ErrorKind::TopicDeleted { .. }) => continue,
                 open => open?,
             };
             for (producer_id, entry) in open.into_iter().filter(|(id, _)| !self.is_own(*id)) {
+                // Describe the transaction by its state record if it has an open one, and otherwise by the partition's
+                // producer entry.
                 let known = states.get(&producer_id).filter(|state| state.status.is_open());
                 let listed = left.entry(producer_id).or_insert_with(|| {
                     let started_ms = known.map_or(entry.last_timestamp, |state| state.started_ms);
@@ -265,19 +284,20 @@ impl Coordinator {
         Ok(left.into_values().collect())
     }
 
-    /// Aborts a transaction that [`Coordinator::list_left`] returns with this id, or that has this producer id.
-    /// Returns false if there is none, or if it is committed.
+    /// Aborts the transaction of [`Coordinator::list_left`] whose transactional id or producer id is `id`. Returns
+    /// false if there is none, or if it is committed.
     pub(crate) fn abort_left(&self, id: &str) -> Result<bool> {
         let mut left = self.list_left()?;
         left.retain(|listed| listed.state.status != Status::PrepareCommit);
-        let by_producer = |listed: &&Listed| listed.state.producer_id.to_string() == id;
-        let found = left.iter().find(|listed| listed.id == id).or_else(|| left.iter().find(by_producer));
+        let has_producer_id = |listed: &&Listed| listed.state.producer_id.to_string() == id;
+        let found = left.iter().find(|listed| listed.id == id).or_else(|| left.iter().find(has_producer_id));
         let Some(Listed { id, state, .. }) = found else { return Ok(false) };
+        // A transaction without a state record gets only markers.
         let log = match self.states.read()?.by_id.get(id) {
             Some((partition, _)) => self.log_of(&(STATE_TOPIC.to_owned(), *partition))?,
             None => None,
         };
-        let note = |status, partitions| match &log {
+        let write_state = |status, partitions| match &log {
             Some(log) => {
                 let state = StateValue { status, partitions, ..state.clone() };
                 self.states.write(log, &[(id, state)]).outcome?;
@@ -285,16 +305,16 @@ impl Coordinator {
             }
             None => Ok(()),
         };
-        note(Status::PrepareAbort, state.partitions.clone())?;
+        write_state(Status::PrepareAbort, state.partitions.clone())?;
         for (topic, numbers) in &state.partitions {
             for number in numbers {
                 let Some(log) = self.log_of(&(topic.clone(), *number))? else { continue };
-                end_in(&log, |id, _| {
-                    if id == state.producer_id { Some((ControlType::Abort, state.epoch)) } else { None }
+                write_markers_in(&log, |id, _| {
+                    (id == state.producer_id).then_some((ControlType::Abort, state.epoch))
                 })?;
             }
         }
-        note(Status::CompleteAbort, Vec::new())?;
+        write_state(Status::CompleteAbort, Vec::new())?;
         Ok(true)
     }
 }
@@ -303,21 +323,21 @@ fn by_producer(known: &LatestStates) -> SortedMap<i64, &StateValue> {
     known.by_id.values().map(|(_, state)| (state.producer_id, state)).collect()
 }
 
-fn open_in(log: &Log) -> Result<Vec<(i64, ProducerEntry)>> {
+fn open_transactions_in(log: &Log) -> Result<Vec<(i64, ProducerEntry)>> {
     let mut open = log.producers.describe()?;
     open.retain(|(_, entry)| entry.txn_first.is_some());
     Ok(open)
 }
 
-/// Writes and syncs markers for the open transactions for which `verdict` returns an outcome and an epoch.
-fn end_in(
+/// Writes and syncs a marker for each open transaction in `log` for which `outcome_of` returns an outcome and an epoch.
+fn write_markers_in(
     log: &Arc<Log>,
-    verdict: impl Fn(i64, &ProducerEntry) -> Option<(ControlType, i16)>,
+    outcome_of: impl Fn(i64, &ProducerEntry) -> Option<(ControlType, i16)>,
 ) -> Result<Vec<Ended>> {
     let mut ended = Vec::new();
-    for (producer_id, entry) in open_in(log)? {
-        let Some((kind, epoch)) = verdict(producer_id, &entry) else { continue };
-        // Partitions refuse markers of an earlier coordinator.
+    for (producer_id, entry) in open_transactions_in(log)? {
+        let Some((kind, epoch)) = outcome_of(producer_id, &entry) else { continue };
+        // Use the partition's latest coordinator epoch, because it refuses markers of an earlier coordinator.
         Markers::append(log, &[(producer_id, epoch)], kind, entry.coordinator_epoch.max(0))?;
         ended.push(Ended { topic: log.topic().to_owned(), partition: log.partition(), producer_id });
     }
@@ -327,8 +347,10 @@ fn end_in(
     Ok(ended)
 }
 
-/// Returns how an open transaction ends in a partition, and the epoch for the marker. `None`: it stays open.
-fn verdict(
+/// Returns how an orphan ends in a partition, and the epoch for its marker, or `None` if it stays open. `entry` is the
+/// partition's view of the producer, and `state` its last record in `__transaction_state`. `is_damaged` says that this
+/// topic may have lost a decision.
+fn recovery_outcome(
     producer_id: i64,
     entry: &ProducerEntry,
     state: Option<&StateValue>,
@@ -339,7 +361,8 @@ fn verdict(
     let state = state.filter(|state| state.lists(topic, *partition));
     let epoch = state.map_or(entry.epoch, |state| state.epoch.max(entry.epoch));
     match state.map(|state| state.status) {
-        // A broker raises the epoch with the decision.
+        // A decision of this crate applies only to records of its own epoch. A broker raises the epoch with the
+        // decision.
         Some(Status::PrepareCommit) if !is_ours || epoch == entry.epoch => Some((ControlType::Commit, epoch)),
         Some(Status::PrepareAbort) => Some((ControlType::Abort, epoch)),
         _ if is_ours && !is_damaged => Some((ControlType::Abort, epoch)),

@@ -1,12 +1,13 @@
-//! Decides transactions in rounds. The first thread of a round leads it: it syncs the partitions of all transactions
-//! of the round ([`LogEnv::sync_together`]), and then decides them with one write and one sync. Meanwhile the next
-//! round syncs its partitions. The other threads of a round are woken only once, when they have their outcome.
+//! Group commit of transactions, in rounds. The first thread of a round leads it: it syncs the partitions of all
+//! transactions of the round ([`LogEnv::sync_together`]), and then decides them with one write and one sync. Meanwhile
+//! the next round syncs its partitions. The other threads of a round are woken only once, when they have their outcome.
 //!
 //! If the journal can take all records of the round, they and the decisions need only one frame.
 //!
-//! The system may write a page at any time, so `PrepareCommit` must not be in its file before that frame is durable. It
-//! gets its place as zeros, which are overwritten after the sync. Other threads can append behind that place meanwhile,
-//! but cannot sync the log. If the writer is killed in between, readers find the decision in the journal.
+//! The system may write back a page at any time, so `PrepareCommit` must not be in its file before that frame is
+//! durable. It gets a placeholder of zeros, which is overwritten after the sync. Other threads can append after the
+//! placeholder meanwhile, but cannot sync the log. If the writer is killed in between, readers find the decision in the
+//! journal.
 //!
 //! Invariants:
 //! - A decision is written after everything that the transaction has written is durable, whatever the durability of
@@ -38,7 +39,7 @@ pub(super) struct CommitRounds {
 struct CommitQueue {
     /// The transactions of the next round.
     waiting: Vec<Arc<Commit>>,
-    /// A leader syncs the partitions of its round.
+    /// Whether a leader is syncing the partitions of its round.
     is_syncing: bool,
 }
 
@@ -51,19 +52,22 @@ struct Commit {
     ended: Condvar,
 }
 
-/// How far the leader of a round has come.
-enum Progress {
+/// How far the leader of a round has come. It determines the cleanup after a panic.
+enum RoundProgress {
+    /// The partitions are being synced, and the next round waits.
     Syncing,
+    /// The partitions are synced, and no decision is written yet.
     Synced,
-    /// Decisions may have been written to this log, and the next round still waits.
+    /// The decisions are being written to the journal and to this log, and the next round still waits.
     InJournal(Arc<Log>),
-    /// Decisions may have been written to this log.
+    /// Decisions may have been written to this log, and the next round has been started.
     Deciding(Arc<Log>),
 }
 
 impl CommitRounds {
-    /// Adds transactions to the next round. If they are the first, this waits until the round before has synced its
-    /// partitions, and returns the round that the caller has to lead.
+    /// Adds transactions to the next round. If they are its first, the caller becomes the leader: this waits until the
+    /// previous round has synced its partitions, and returns all transactions of the round. Returns `None` if another
+    /// thread leads it.
     fn join(&self, commits: &[Arc<Commit>]) -> Option<Vec<Arc<Commit>>> {
         let mut queue = self.queue.lock();
         queue.waiting.extend_from_slice(commits);
@@ -77,7 +81,7 @@ impl CommitRounds {
         Some(std::mem::take(&mut queue.waiting))
     }
 
-    fn let_next_begin(&self) {
+    fn start_next_round(&self) {
         self.queue.lock().is_syncing = false;
         self.synced.notify_all();
     }
@@ -88,14 +92,14 @@ impl Coordinator {
     /// [`ErrorKind::TransactionInDoubt`].
     pub(crate) fn commit(&self, slot: &Arc<TxnSlot>) -> Result<()> {
         let Some(commit) = Commit::of(slot) else { return Ok(()) };
-        self.take_part(std::slice::from_ref(&commit));
+        self.join_round(std::slice::from_ref(&commit));
         commit.wait()
     }
 
     /// Commits several transactions in one round, each like [`Coordinator::commit`].
     pub(super) fn commit_all(&self, slots: &[Arc<TxnSlot>]) -> Vec<Result<()>> {
         let commits: Vec<_> = slots.iter().map(Commit::of).collect();
-        self.take_part(&commits.iter().flatten().cloned().collect::<Vec<_>>());
+        self.join_round(&commits.iter().flatten().cloned().collect::<Vec<_>>());
         let wait = |commit: Option<Arc<Commit>>| match commit {
             Some(commit) => commit.wait(),
             // The transaction was empty.
@@ -104,10 +108,10 @@ impl Coordinator {
         commits.into_iter().map(wait).collect()
     }
 
-    /// Joins the next round, and leads it if nobody else does.
-    fn take_part(&self, commits: &[Arc<Commit>]) {
+    /// Adds transactions to the next round, and leads that round if they are its first.
+    fn join_round(&self, commits: &[Arc<Commit>]) {
         if let Some(round) = self.rounds.join(commits) {
-            let mut progress = Progress::Syncing;
+            let mut progress = RoundProgress::Syncing;
             if let Err(panic) = catch_unwind(AssertUnwindSafe(|| self.lead(&round, &mut progress))) {
                 self.end_after_panic(&round, progress);
                 resume_unwind(panic);
@@ -115,21 +119,22 @@ impl Coordinator {
         }
     }
 
-    /// Gives each transaction of the round its outcome. A partition that cannot be synced fails only the transactions
-    /// that have written to it.
-    fn lead(&self, round: &[Arc<Commit>], progress: &mut Progress) {
+    /// Commits a round: with one frame of the journal if possible, and otherwise by syncing its partitions and then
+    /// deciding. Every transaction gets its outcome. A partition that cannot be synced fails only the transactions that
+    /// have written to it.
+    fn lead(&self, round: &[Arc<Commit>], progress: &mut RoundProgress) {
         let mut logs: Vec<Arc<Log>> = round.iter().flat_map(|commit| &commit.logs).cloned().collect();
         sort_by_key(&mut logs, |log| log.instance());
         logs.dedup_by_key(|log| log.instance());
         if self.env.journal.takes_frames() && self.decide_in_journal(round, &logs, progress).is_some() {
             return;
         }
-        // The sync of the decisions.
+        // Account for the separate sync of the decisions, which a journal would save.
         self.env.journal.note_extra_syncs(&self.env, 1);
         let data = SyncRequest::durable(logs);
         self.env.sync_together(&data, None);
-        *progress = Progress::Synced;
-        self.rounds.let_next_begin();
+        *progress = RoundProgress::Synced;
+        self.rounds.start_next_round();
         let mut synced = Vec::with_capacity(round.len());
         for commit in round {
             match commit.logs.iter().find_map(|log| data.failure_of(log)) {
@@ -142,50 +147,53 @@ impl Coordinator {
         }
     }
 
-    /// Ends the transactions of a round that have no outcome yet, so that their threads do not wait for ever.
+    /// After a panic of the leader, gives an outcome to the transactions of the round that have none, so that their
+    /// threads do not wait for ever. They fail if no decision can have been written, and are otherwise in doubt.
     #[cold]
-    fn end_after_panic(&self, round: &[Arc<Commit>], progress: Progress) {
+    fn end_after_panic(&self, round: &[Arc<Commit>], progress: RoundProgress) {
         let error: Error = ErrorKind::Panicked { work: "committed transactions" }.into();
-        let open = round.iter().filter(|commit| commit.outcome.lock().is_none());
-        if matches!(progress, Progress::Syncing | Progress::InJournal(_)) {
-            self.rounds.let_next_begin();
+        let without_outcome = round.iter().filter(|commit| commit.outcome.lock().is_none());
+        if matches!(progress, RoundProgress::Syncing | RoundProgress::InJournal(_)) {
+            self.rounds.start_next_round();
         }
         match progress {
-            Progress::Syncing | Progress::Synced => {
-                for commit in open {
+            RoundProgress::Syncing | RoundProgress::Synced => {
+                for commit in without_outcome {
                     commit.fail(error.clone());
                 }
             }
-            Progress::InJournal(states) | Progress::Deciding(states) => {
+            RoundProgress::InJournal(states) | RoundProgress::Deciding(states) => {
                 // The next recovery of this log finds out which decisions it has.
                 let error = states.poison(&error);
-                for commit in open {
+                for commit in without_outcome {
                     commit.set_in_doubt(&states, Offset::MAX, &error);
                 }
             }
         }
     }
 
-    /// Commits the whole round with one frame. Returns `None`, and has decided nothing, if that is not possible.
+    /// Commits the whole round with one frame of the journal, which holds the records and the decisions. If that frame
+    /// fails, the transactions are in doubt. Returns `None`, and has decided nothing, if the journal cannot take the
+    /// round.
     fn decide_in_journal(
         &self,
         round: &[Arc<Commit>],
         logs: &[Arc<Log>],
-        progress: &mut Progress,
+        progress: &mut RoundProgress,
     ) -> Option<()> {
         let states = self.states.log().ok()?;
         let commits = Vec::from_iter(round);
-        let _undisturbed = self.decisions.read();
+        let _deciding = self.decisions.read();
         let mut batches = self.states.seal(&self.decisions_of(&commits)).ok()?;
-        *progress = Progress::InJournal(Arc::clone(&states));
+        *progress = RoundProgress::InJournal(Arc::clone(&states));
         let Some(decided) = self.env.commit_in_journal_with(logs, &states, &mut batches) else {
-            *progress = Progress::Syncing;
+            *progress = RoundProgress::Syncing;
             return None;
         };
-        *progress = Progress::Deciding(Arc::clone(&states));
-        self.rounds.let_next_begin();
+        *progress = RoundProgress::Deciding(Arc::clone(&states));
+        self.rounds.start_next_round();
         match decided {
-            Ok(()) => mark(&self.env, &commits),
+            Ok(()) => write_commit_markers(&self.env, &commits),
             Err(error) => {
                 for commit in &commits {
                     commit.set_in_doubt(&states, Offset::MAX, &error);
@@ -201,7 +209,9 @@ impl Coordinator {
         commits.iter().map(|commit| (commit.slot.id.as_str(), commit.slot.decision(now_ms))).collect()
     }
 
-    fn decide(&self, commits: &[&Arc<Commit>], progress: &mut Progress) {
+    /// Writes and syncs `PrepareCommit` for transactions whose records are durable, and then writes their markers. A
+    /// transaction fails if its decision was certainly not written, and is in doubt if it may not be durable.
+    fn decide(&self, commits: &[&Arc<Commit>], progress: &mut RoundProgress) {
         let states = match self.states.log() {
             Ok(states) => states,
             Err(error) => {
@@ -211,12 +221,12 @@ impl Coordinator {
                 return;
             }
         };
-        let _undisturbed = self.decisions.read();
+        let _deciding = self.decisions.read();
         let decisions = self.decisions_of(commits);
-        *progress = Progress::Deciding(Arc::clone(&states));
+        *progress = RoundProgress::Deciding(Arc::clone(&states));
         let written = self.states.write(&states, &decisions);
-        let (decided, others) = commits.split_at(written.count);
-        for commit in others {
+        let (decided, unwritten) = commits.split_at(written.count);
+        for commit in unwritten {
             let error = written.outcome.as_ref().err().cloned().unwrap_or_else(|| ErrorKind::Closed.into());
             match states.failure() {
                 // A part of the write may have reached the device.
@@ -228,7 +238,7 @@ impl Coordinator {
             return;
         }
         match states.wait_committed(written.end, None) {
-            Ok(_) => mark(&self.env, decided),
+            Ok(_) => write_commit_markers(&self.env, decided),
             Err(error) => {
                 for commit in decided {
                     commit.set_in_doubt(&states, written.end, &error);
@@ -241,18 +251,19 @@ impl Coordinator {
 /// The ids and epochs of producers.
 type Producers = Vec<(i64, i16)>;
 
-/// Writes the markers of committed transactions, with one write per partition, and shows the outcomes to readers.
-fn mark(env: &LogEnv, commits: &[&Arc<Commit>]) {
-    let mut parts: SortedMap<u64, (Arc<Log>, Producers)> = SortedMap::new();
+/// Writes the markers of committed transactions, with one write per partition, publishes the outcomes to readers, and
+/// wakes the threads that wait for the commits.
+fn write_commit_markers(env: &LogEnv, commits: &[&Arc<Commit>]) {
+    let mut by_log: SortedMap<u64, (Arc<Log>, Producers)> = SortedMap::new();
     for commit in commits {
         let identity = &commit.slot.identity;
         for log in commit.logs.iter().filter(|log| log.is_in_use()) {
             let (_, producers) =
-                parts.entry(log.instance()).or_insert_with(|| (Arc::clone(log), Producers::new()));
+                by_log.entry(log.instance()).or_insert_with(|| (Arc::clone(log), Producers::new()));
             producers.push((identity.id, identity.epoch));
         }
     }
-    let written = parts
+    let written = by_log
         .into_values()
         .filter_map(|(log, producers)| Markers::write(&log, &producers, ControlType::Commit, 0).ok());
     let written: Vec<Markers> = written.collect();
@@ -260,7 +271,7 @@ fn mark(env: &LogEnv, commits: &[&Arc<Commit>]) {
     show_commits(env, producers, &written);
     let mut ends: HashMap<u64, Offset> = HashMap::new();
     for Markers { log, end, .. } in &written {
-        // A marker that is missing is written by `TxnSlot::advance`.
+        // A marker that could not be written is retried by `TxnSlot::advance`.
         if let Ok(end) = end {
             ends.insert(log.instance(), *end);
             log.ask_for_sync_within(super::MARKER_SYNC);
@@ -273,7 +284,7 @@ fn mark(env: &LogEnv, commits: &[&Arc<Commit>]) {
 }
 
 impl Commit {
-    /// Returns `None` if the transaction has written nothing. It has ended then.
+    /// Prepares the commit of the slot's transaction. If that has written nothing, ends it at once and returns `None`.
     fn of(slot: &Arc<TxnSlot>) -> Option<Arc<Commit>> {
         if slot.end_if_empty() {
             return None;
@@ -302,11 +313,13 @@ impl Commit {
         self.ended.notify_all();
     }
 
-    /// The owner aborts the transaction.
+    /// Fails the commit. The owner then aborts the transaction.
     fn fail(&self, error: Error) {
         self.end(Err(error));
     }
 
+    /// Ends the commit with [`ErrorKind::TransactionInDoubt`]. `end` is the offset after the decision in `states`, or
+    /// `Offset::MAX` if that is unknown.
     fn set_in_doubt(&self, states: &Log, end: Offset, cause: &Error) {
         let transactional_id = self.slot.id.clone();
         let why = cause.to_string();

@@ -1,16 +1,19 @@
 //! One transactional id and its current transaction.
 //!
 //! Invariants:
-//! - A partition is part of the transaction, and named in `__transaction_state`, before a record is written to it.
-//! - Either the owner ends the transaction, or somebody else aborts it. While the owner commits, nobody else can.
+//! - A partition is part of the transaction, and listed in `__transaction_state`, before a record is written to it.
+//! - Either the owner ends the transaction, or another thread aborts it. While the owner commits, only the owner can
+//!   abort it.
 //! - No transaction begins in a slot that is closed.
-//! - Markers of an abort have a higher epoch than the records. So a partition refuses what is appended after them.
-//! - A marker that cannot be written is tried again. The outcome does not change any more.
-//! - A slot keeps its id until its markers are synced, and writes them again if a partition loses them. Otherwise the
-//!   next commit under this id would also commit the records of an aborted transaction.
-//! - `CompleteCommit` is written only when every marker is synced. Otherwise the next commit could make it durable
-//!   first, and a power cut would lose a committed transaction. The id takes its next transaction when that record
-//!   is synced. Otherwise recovery could take records of the next transaction for those of the committed one.
+//! - Markers of an abort have a higher epoch than the records. So a partition refuses records of the transaction that
+//!   arrive after them.
+//! - A marker that cannot be written is retried. The outcome does not change any more.
+//! - A slot keeps its id until its markers are synced, and writes them again if a partition loses them. Without an
+//!   abort marker, the next commit under this id would also commit the records of the aborted transaction.
+//! - `CompleteCommit` is written only when every marker is synced. If it came earlier, the sync of the next commit
+//!   could make it durable first, and a power cut would lose a committed transaction. The id takes its next transaction
+//!   only when that record is synced, so that recovery cannot mistake records of the next transaction for those of the
+//!   committed one.
 
 use std::fmt;
 use std::time::Duration;
@@ -28,11 +31,11 @@ use crate::types::Offset;
 /// The largest `transaction.timeout.ms`, which means no limit.
 const NO_TIMEOUT: Duration = Duration::from_millis(i32::MAX as u64);
 
-/// A log and the end of a marker in it.
+/// A log and the offset after a marker in it.
 pub(crate) type MarkerEnd = (Arc<Log>, Offset);
 
-/// Is called with the markers when the transaction has ended. Before that it is called with an error if the
-/// outcome is not known, or cannot be written.
+/// A callback that gets the markers when the transaction has ended. Before that, it is called with an error if the
+/// transaction is in doubt, or if a commit marker cannot be written.
 pub(crate) type OnEnd = Arc<dyn Fn(Result<&[MarkerEnd]>) + Send + Sync>;
 
 pub(crate) struct TxnSlot {
@@ -42,9 +45,9 @@ pub(crate) struct TxnSlot {
     /// The name and the identity of the producer to which the transactions belong.
     pub(super) owner: Option<(Arc<str>, Identity)>,
     timeout: Duration,
-    /// Why the last transaction was aborted. There is none after it.
+    /// Why the last transaction was aborted. The slot takes no transaction after an abort.
     aborted: OnceLock<Error>,
-    /// Nobody will begin another transaction.
+    /// Set when the owner has dropped the slot, so no other transaction will begin.
     released: AtomicBool,
     state: Mutex<SlotState>,
     changed: Condvar,
@@ -55,17 +58,18 @@ enum Phase {
     /// The id can take its next transaction.
     Free,
     Open,
-    /// The owner commits.
+    /// The owner is committing, so other threads cannot abort.
     Committing,
-    /// The decision ends there in the log with this number, but it could not be synced.
+    /// The decision could not be synced. It ends at this offset in the instance of `__transaction_state` with this
+    /// number.
     InDoubt(u64, Offset),
     /// The outcome is final. Markers are being written, or synced.
     Committed,
     Aborted,
-    /// `CompleteCommit` ends there in the log with this number.
+    /// `CompleteCommit` was written. It ends at this offset in the instance of `__transaction_state` with this number.
     Complete(u64, Offset),
-    /// The last transaction was aborted, and everything is written. The markers may not be synced yet.
-    Over,
+    /// The last transaction was aborted, and its markers and `CompleteAbort` are written. They may not be synced yet.
+    AbortComplete,
 }
 
 /// A transactional id can be reused only after the markers of its last commit and then its `CompleteCommit` record are
@@ -85,29 +89,30 @@ struct SlotState {
     epoch: i16,
     /// When the first partition was added, on the monotonic clock and in milliseconds since 1970.
     started: Option<(Duration, i64)>,
-    parts: Vec<TxnPartition>,
+    partitions: Vec<TxnPartition>,
     /// `PrepareAbort` is written.
-    is_prepared: bool,
+    has_prepare_abort: bool,
     /// A thread is writing markers.
-    is_busy: bool,
+    is_writing_markers: bool,
     /// The store is being closed.
     is_closed: bool,
     on_end: Vec<OnEnd>,
 }
 
-/// What a thread does that has to write markers while another one does.
+/// What a thread does if it has to write markers while another thread is writing them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum IfBusy {
     Return,
     Wait,
 }
 
-/// Clears [`SlotState::is_busy`] when it is dropped, so that a close does not wait for a thread that has panicked.
+/// Clears [`SlotState::is_writing_markers`] when it is dropped, so that a close does not wait for a thread that has
+/// panicked.
 struct WritingMarkers<'s>(&'s TxnSlot);
 
 impl Drop for WritingMarkers<'_> {
     fn drop(&mut self) {
-        self.0.state.lock().is_busy = false;
+        self.0.state.lock().is_writing_markers = false;
         self.0.changed.notify_all();
     }
 }
@@ -116,7 +121,7 @@ impl Drop for WritingMarkers<'_> {
 #[derive(Clone)]
 struct TxnPartition {
     log: Arc<Log>,
-    /// The end of its marker, or 0 if it needs none.
+    /// The offset after its marker, 0 if it needs none, or `None` if the marker is not written yet.
     marker: Option<Offset>,
 }
 
@@ -139,9 +144,9 @@ impl TxnSlot {
             phase: Phase::Free,
             epoch: identity.epoch,
             started: None,
-            parts: Vec::new(),
-            is_prepared: false,
-            is_busy: false,
+            partitions: Vec::new(),
+            has_prepare_abort: false,
+            is_writing_markers: false,
             is_closed: false,
             on_end: Vec::new(),
         };
@@ -168,10 +173,10 @@ impl TxnSlot {
         self.aborted().cloned().unwrap_or_else(|| ErrorKind::Closed.into())
     }
 
-    /// Tells that no other transaction will begin. Aborts the last one if its owner did not end it, which happens
+    /// Declares that no other transaction will begin. Aborts the last one if its owner did not end it, which happens
     /// only after a panic.
     pub(crate) fn release(&self) {
-        let _ = self.abort(&ErrorKind::Closed.into(), true);
+        let _ = self.abort_as_owner(&ErrorKind::Closed.into());
         self.released.store(true, Ordering::Release);
     }
 
@@ -179,14 +184,14 @@ impl TxnSlot {
         self.released.load(Ordering::Acquire)
     }
 
-    /// Refuses further transactions. One that is open stays so.
+    /// Refuses further transactions. An open one stays open.
     pub(super) fn close(&self) {
         self.state.lock().is_closed = true;
     }
 
     // ───────── the owner
 
-    /// Begins a transaction. [`TxnSlot::prepare_next`] has returned [`Awaits::Nothing`].
+    /// Begins a transaction. [`TxnSlot::prepare_next`] must have returned [`Awaits::Nothing`].
     pub(crate) fn begin(&self) -> Result<()> {
         let mut state = self.state.lock();
         if state.is_closed {
@@ -198,49 +203,52 @@ impl TxnSlot {
         Ok(())
     }
 
-    /// Adds partitions to the transaction, before anything is written to them.
+    /// Adds partitions to the transaction, before anything is written to them. If any are new, appends an `Ongoing`
+    /// record that lists all its partitions. The first call starts the timeout.
     pub(crate) fn enlist(&self, logs: &[Arc<Log>]) -> Result<()> {
-        let is_known = {
+        let are_enlisted = {
             let state = self.state.lock();
             state.takes_records() && logs.iter().all(|log| state.has(log))
         };
-        if is_known {
+        if are_enlisted {
             return Ok(());
         }
         let states = self.states.log()?;
         let clock = &self.states.env.clock;
         let now = clock.monotonic();
         let now_ms = clock.now_ms();
-        let begins = self.change(&states, |state| {
+        let is_first_write = self.with_state_locked(&states, |state| {
             if !state.takes_records() {
                 return Err(self.refusal());
             }
-            let known = state.parts.len();
-            let begins = state.started.is_none();
+            let previous_len = state.partitions.len();
+            let is_first_write = state.started.is_none();
             for log in logs {
                 if !state.has(log) {
-                    state.parts.push(TxnPartition { log: Arc::clone(log), marker: None });
+                    state.partitions.push(TxnPartition { log: Arc::clone(log), marker: None });
                 }
             }
             state.started.get_or_insert((now, now_ms));
-            let value = self.value(state, Status::Ongoing, now_ms);
-            let written = self.states.write_quietly(&states, &self.id, &value);
+            let value = self.state_record(state, Status::Ongoing, now_ms);
+            let written = self.states.write_without_notifying(&states, &self.id, &value);
+            // Roll back: a partition counts as enlisted only once the record lists it.
             if written.is_err() {
-                state.parts.truncate(known);
-                if begins {
+                state.partitions.truncate(previous_len);
+                if is_first_write {
                     state.started = None;
                 }
             }
             written?;
-            Ok(begins)
+            Ok(is_first_write)
         })?;
-        if begins {
+        if is_first_write {
             self.states.env.flush.timer.wake_by(now, now + self.timeout);
         }
         Ok(())
     }
 
-    /// From now on only the owner can abort the transaction.
+    /// Starts the commit of the open transaction. Afterwards only the owner can abort it. Fails if it was aborted
+    /// already.
     pub(crate) fn begin_commit(&self) -> Result<()> {
         let mut state = self.state.lock();
         if state.phase != Phase::Open {
@@ -250,7 +258,7 @@ impl TxnSlot {
         Ok(())
     }
 
-    /// Sets a function that is called when the transaction has ended. Called by the thread that commits.
+    /// Registers a callback for the end of the transaction. Called by the thread that commits.
     pub(crate) fn when_ended(&self, call: OnEnd) {
         self.state.lock().on_end.push(call);
     }
@@ -258,7 +266,7 @@ impl TxnSlot {
     /// Ends a transaction that has written nothing. Returns false if there is something to decide.
     pub(super) fn end_if_empty(&self) -> bool {
         let mut state = self.state.lock();
-        let is_empty = state.parts.is_empty();
+        let is_empty = state.partitions.is_empty();
         if is_empty {
             state.phase = Phase::Free;
             self.changed.notify_all();
@@ -269,30 +277,31 @@ impl TxnSlot {
     // ───────── the thread that decides
 
     pub(super) fn logs(&self) -> Vec<Arc<Log>> {
-        self.state.lock().parts.iter().map(|part| Arc::clone(&part.log)).collect()
+        self.state.lock().partitions.iter().map(|partition| Arc::clone(&partition.log)).collect()
     }
 
-    /// Returns the record with which the transaction is committed. Everything that belongs to it is written.
+    /// Returns the `PrepareCommit` record of the transaction, with its first offset in each partition. All its records
+    /// must be written.
     pub(super) fn decision(&self, now_ms: i64) -> StateValue {
         let first_offset = |log: Arc<Log>| {
             let first = log.producers.first_of_transaction(self.identity.id).ok().flatten();
             ((log.topic().to_owned(), log.partition()), first.unwrap_or(-1))
         };
-        // The value lists the partitions in this order, too.
+        // The sorted map gives the order in which the record lists the partitions.
         let first_offsets: SortedMap<(String, i32), Offset> =
             self.logs().into_iter().map(first_offset).collect();
-        let value = self.value(&self.state.lock(), Status::PrepareCommit, now_ms);
+        let value = self.state_record(&self.state.lock(), Status::PrepareCommit, now_ms);
         StateValue { first_offsets: first_offsets.into_values().collect(), ..value }
     }
 
-    /// Notes that the transaction is committed durably. `marker` returns the end of its marker in a log, if it was
-    /// written.
+    /// Records that the transaction is durably committed, and writes the markers that are still missing. `marker`
+    /// returns the offset after the marker in a log, if the caller has written it.
     pub(super) fn committed(&self, marker: impl Fn(&Arc<Log>) -> Option<Offset>) {
         {
             let mut state = self.state.lock();
             state.phase = Phase::Committed;
-            for part in &mut state.parts {
-                part.marker = marker(&part.log);
+            for partition in &mut state.partitions {
+                partition.marker = marker(&partition.log);
             }
             self.changed.notify_all();
         }
@@ -300,7 +309,8 @@ impl TxnSlot {
         let _ = self.advance();
     }
 
-    /// Notes that the decision was written, but maybe not durably.
+    /// Records that the decision, which ends at `end` in `log`, was written but may not be durable. Reports `why` to
+    /// the callbacks, which stay registered.
     pub(super) fn set_in_doubt(&self, log: &Log, end: Offset, why: &Error) {
         let on_end = {
             let mut state = self.state.lock();
@@ -313,10 +323,20 @@ impl TxnSlot {
         }
     }
 
-    // ───────── anybody
+    // ───────── any thread
 
-    /// Aborts the transaction, unless it has ended. While the owner commits, only the owner can do this. An error
-    /// means that a marker is missing, which is tried again.
+    /// Aborts the transaction if it is open. Does nothing if it has ended, or while its owner commits it.
+    pub(crate) fn abort_if_open(&self, why: &Error) -> Result<()> {
+        self.abort(why, false)
+    }
+
+    /// Aborts the transaction on behalf of its owner, even if its commit has begun.
+    pub(crate) fn abort_as_owner(&self, why: &Error) -> Result<()> {
+        self.abort(why, true)
+    }
+
+    /// Aborts the transaction and writes its markers, unless it has ended. Once its commit has begun, this does nothing
+    /// unless `by_owner` is set. An error means that a marker is missing, which maintenance retries.
     pub(crate) fn abort(&self, why: &Error, by_owner: bool) -> Result<()> {
         {
             let mut state = self.state.lock();
@@ -326,10 +346,11 @@ impl TxnSlot {
                 _ => return Ok(()),
             }
             let _ = self.aborted.set(why.clone());
-            if state.parts.is_empty() {
-                state.phase = Phase::Over;
+            if state.partitions.is_empty() {
+                state.phase = Phase::AbortComplete;
             } else {
                 state.phase = Phase::Aborted;
+                // The higher epoch of the markers fences records that are still on their way.
                 state.epoch += 1;
             }
             self.changed.notify_all();
@@ -345,7 +366,8 @@ impl TxnSlot {
         }
     }
 
-    /// Writes the missing markers of an ended transaction. An aborted one is then over.
+    /// Writes the missing markers of a transaction that is committed or aborted, which completes an abort. Schedules a
+    /// retry if work is left.
     pub(super) fn advance(&self) -> Result<()> {
         let marked = self.write_markers(IfBusy::Return);
         if self.is_stuck() {
@@ -359,10 +381,13 @@ impl TxnSlot {
         self.write_markers(IfBusy::Wait)
     }
 
+    /// Writes the markers that a committed or aborted transaction lacks, and then calls the `on_end` callbacks. An
+    /// abort also gets its `PrepareAbort` before and its `CompleteAbort` after the markers. One thread at a time does
+    /// this, without holding the lock of the state.
     fn write_markers(&self, if_busy: IfBusy) -> Result<()> {
-        let (kind, epoch, mut parts) = {
+        let (kind, epoch, mut partitions) = {
             let mut state = self.state.lock();
-            while state.is_busy && if_busy == IfBusy::Wait {
+            while state.is_writing_markers && if_busy == IfBusy::Wait {
                 self.changed.wait(&mut state);
             }
             let kind = match state.phase {
@@ -370,34 +395,38 @@ impl TxnSlot {
                     ControlType::Commit
                 }
                 Phase::Aborted => ControlType::Abort,
-                Phase::Over if state.may_lack_markers() => ControlType::Abort,
+                Phase::AbortComplete if state.may_lack_markers() => ControlType::Abort,
                 _ => return Ok(()),
             };
-            if state.is_busy {
+            if state.is_writing_markers {
                 return Ok(());
             }
-            state.is_busy = true;
-            (kind, state.epoch, state.parts.clone())
+            state.is_writing_markers = true;
+            (kind, state.epoch, state.partitions.clone())
         };
         let writing = WritingMarkers(self);
         if kind == ControlType::Abort {
-            // This is for a broker that takes over the files. Recovery aborts without it, too.
+            // Only a broker that takes over the files needs this record. Recovery aborts without it too.
             let _ = self.prepare_abort();
         }
         let producer = (self.identity.id, epoch);
-        let marked = each(parts.iter_mut().map(|part| part.mark(&self.states.topics, producer, kind)));
-        let markers: Vec<MarkerEnd> =
-            parts.iter().filter_map(|part| Some((Arc::clone(&part.log), part.marker?))).collect();
-        // Offsets of an aborted transaction never count, so nobody has to wait for its markers.
-        let missing = if kind == ControlType::Commit { marked.as_ref().err() } else { None };
+        let marked =
+            each(partitions.iter_mut().map(|partition| partition.mark(&self.states.topics, producer, kind)));
+        let markers: Vec<MarkerEnd> = partitions
+            .iter()
+            .filter_map(|partition| Some((Arc::clone(&partition.log), partition.marker?)))
+            .collect();
+        // Offsets of an aborted transaction never count, so its callbacks need not wait for the markers. After a failed
+        // commit marker, the callbacks get the error and stay registered for the retry.
+        let commit_error = if kind == ControlType::Commit { marked.as_ref().err() } else { None };
         let on_end = {
             let mut state = self.state.lock();
-            state.parts = parts;
-            if missing.is_none() { std::mem::take(&mut state.on_end) } else { state.on_end.clone() }
+            state.partitions = partitions;
+            if commit_error.is_none() { std::mem::take(&mut state.on_end) } else { state.on_end.clone() }
         };
         drop(writing);
         for call in &on_end {
-            match missing {
+            match commit_error {
                 Some(error) => call(Err(error.clone())),
                 None => call(Ok(&markers)),
             }
@@ -406,41 +435,44 @@ impl TxnSlot {
         if kind == ControlType::Abort { self.complete_abort() } else { Ok(()) }
     }
 
+    /// Appends `PrepareAbort`, unless it is written already.
     fn prepare_abort(&self) -> Result<()> {
         let states = self.states.log()?;
         let now_ms = self.states.env.clock.now_ms();
-        self.change(&states, |state| {
-            if !state.is_prepared {
-                let value = self.value(state, Status::PrepareAbort, now_ms);
-                self.states.write_quietly(&states, &self.id, &value)?;
-                state.is_prepared = true;
+        self.with_state_locked(&states, |state| {
+            if !state.has_prepare_abort {
+                let value = self.state_record(state, Status::PrepareAbort, now_ms);
+                self.states.write_without_notifying(&states, &self.id, &value)?;
+                state.has_prepare_abort = true;
             }
             Ok(())
         })
     }
 
+    /// Appends `CompleteAbort` after the markers of an abort, and `PrepareAbort` first if that has failed before.
     fn complete_abort(&self) -> Result<()> {
         self.prepare_abort()?;
         let states = self.states.log()?;
         let now_ms = self.states.env.clock.now_ms();
-        self.change(&states, |state| {
+        self.with_state_locked(&states, |state| {
             if state.phase == Phase::Aborted {
-                let value = self.value(state, Status::CompleteAbort, now_ms);
-                self.states.write_quietly(&states, &self.id, &value)?;
-                state.phase = Phase::Over;
+                let value = self.state_record(state, Status::CompleteAbort, now_ms);
+                self.states.write_without_notifying(&states, &self.id, &value)?;
+                state.phase = Phase::AbortComplete;
             }
             Ok(())
         })
     }
 
-    /// Finds out what became of a decision that could not be synced. The caller then calls [`TxnSlot::advance`].
+    /// Resolves a transaction in doubt: it is committed if its decision turns out to be durable, and aborted otherwise.
+    /// The caller then calls [`TxnSlot::advance`] to write the markers.
     pub(super) fn resolve(&self, cache: &mut StateCache) -> Result<()> {
         let Phase::InDoubt(instance, end) = self.state.lock().phase else { return Ok(()) };
         let log = self.states.log()?;
         let is_committed = if log.instance() == instance {
             log.wait_committed(end, None)?
         } else {
-            // The log was opened again. It contains what the device has.
+            // The log was reopened, so it contains exactly what has reached the device.
             let known = cache.since_opening(&log, &self.states)?.by_id.get(&self.id);
             known.is_some_and(|(_, state)| {
                 (state.status, state.producer_id, state.epoch)
@@ -448,6 +480,7 @@ impl TxnSlot {
             })
         };
         let mut state = self.state.lock();
+        // Another thread may have resolved it meanwhile.
         if state.phase != Phase::InDoubt(instance, end) {
             return Ok(());
         }
@@ -460,10 +493,11 @@ impl TxnSlot {
         Ok(())
     }
 
-    /// Writes `CompleteCommit` if the markers of the last transaction are synced. Returns what the id still waits for.
+    /// Moves the id towards its next transaction, without waiting: writes `CompleteCommit` once the markers of the last
+    /// commit are synced, and frees the id once that record is synced. Returns what the id still waits for.
     pub(crate) fn prepare_next(&self) -> Result<Awaits> {
         let states = self.states.log()?;
-        let is_replaced = {
+        let may_have_lost_marker = {
             let mut state = self.state.lock();
             match state.phase {
                 Phase::Free => return Ok(Awaits::Nothing),
@@ -474,39 +508,40 @@ impl TxnSlot {
                     state.phase = Phase::Free;
                     return Ok(Awaits::Nothing);
                 }
-                // The log was opened again and may have lost the record.
+                // `__transaction_state` was reopened and may have lost `CompleteCommit`, so write that again.
                 Phase::Complete(..) => false,
-                Phase::Committed if !state.is_busy => {
-                    state.parts.iter().any(TxnPartition::is_unsynced_in_old_log)
+                Phase::Committed if !state.is_writing_markers => {
+                    state.partitions.iter().any(TxnPartition::is_unsynced_in_old_log)
                 }
                 _ => return Ok(Awaits::Markers),
             }
         };
-        if is_replaced {
-            // The partition was opened again and may have lost the marker.
+        if may_have_lost_marker {
+            // A partition was reopened and may have lost its marker.
             self.advance()?;
             return Ok(Awaits::Markers);
         }
-        let is_complete = self.state.lock().is_marked_durably();
-        if is_complete { self.complete_commit(&states) } else { Ok(Awaits::Markers) }
+        let is_marked = self.state.lock().is_marked_durably();
+        if is_marked { self.complete_commit(&states) } else { Ok(Awaits::Markers) }
     }
 
+    /// Appends `CompleteCommit`, without a sync, if all markers are still durable.
     fn complete_commit(&self, states: &Arc<Log>) -> Result<Awaits> {
         let now_ms = self.states.env.clock.now_ms();
-        self.change(states, |state| {
+        self.with_state_locked(states, |state| {
             if !state.is_marked_durably() {
                 return Ok(Awaits::Markers);
             }
-            let value = self.value(state, Status::CompleteCommit, now_ms);
-            let end = self.states.write_quietly(states, &self.id, &value)?;
+            let value = self.state_record(state, Status::CompleteCommit, now_ms);
+            let end = self.states.write_without_notifying(states, &self.id, &value)?;
             self.states.env.producers.outcomes.forget_commit(self.identity.id, self.identity.epoch);
             state.phase = Phase::Complete(states.instance(), end);
-            state.parts.clear();
+            state.partitions.clear();
             Ok(Awaits::Completion)
         })
     }
 
-    /// Syncs everything that the id waits for before its next transaction.
+    /// Syncs what the id waits for before its next transaction: first the markers, then `CompleteCommit`.
     pub(crate) fn settle(&self) -> Result<()> {
         for log in self.unsynced() {
             log.sync_all()?;
@@ -521,27 +556,30 @@ impl TxnSlot {
     /// Returns the logs whose markers are not synced.
     pub(super) fn unsynced(&self) -> Vec<Arc<Log>> {
         let state = self.state.lock();
-        let parts = state.parts.iter().filter(|part| part.marker.is_some() && !part.is_synced());
-        parts.map(|part| Arc::clone(&part.log)).collect()
+        let partitions =
+            state.partitions.iter().filter(|partition| partition.marker.is_some() && !partition.is_synced());
+        partitions.map(|partition| Arc::clone(&partition.log)).collect()
     }
 
-    /// Returns true if the last transaction was aborted completely, so that the id can be given to another owner.
-    pub(super) fn is_over(&self) -> bool {
+    /// Returns true if the last transaction was aborted and its markers are synced, so that the id can be given to
+    /// another owner.
+    pub(super) fn is_abort_durable(&self) -> bool {
         let state = self.state.lock();
-        state.phase == Phase::Over && state.has_synced_markers()
+        state.phase == Phase::AbortComplete && state.has_synced_markers()
     }
 
     /// Returns true if nothing is left to do for this id, apart from syncing its last record.
-    pub(super) fn is_settled(&self) -> bool {
-        self.is_over() || matches!(self.state.lock().phase, Phase::Free | Phase::Complete(..))
+    pub(super) fn is_complete(&self) -> bool {
+        self.is_abort_durable() || matches!(self.state.lock().phase, Phase::Free | Phase::Complete(..))
     }
 
-    /// Returns true if maintenance has to try something again.
+    /// Returns true if the transaction is in doubt or may lack markers, and no thread is working on it. Maintenance
+    /// then has to retry.
     pub(super) fn is_stuck(&self) -> bool {
         let state = self.state.lock();
         match state.phase {
-            Phase::InDoubt(..) | Phase::Aborted => !state.is_busy,
-            Phase::Committed | Phase::Over => !state.is_busy && state.may_lack_markers(),
+            Phase::InDoubt(..) | Phase::Aborted => !state.is_writing_markers,
+            Phase::Committed | Phase::AbortComplete => !state.is_writing_markers && state.may_lack_markers(),
             _ => false,
         }
     }
@@ -571,47 +609,52 @@ impl TxnSlot {
     pub(super) fn describe(&self, now: Duration, now_ms: i64) -> Option<TxnSummary> {
         let state = self.state.lock();
         let status = match state.phase {
-            _ if state.parts.is_empty() => return None,
+            _ if state.partitions.is_empty() => return None,
             Phase::Open | Phase::Committing => Status::Ongoing,
             Phase::InDoubt(..) => Status::PrepareCommit,
-            Phase::Committed if state.parts.iter().any(|part| part.marker.is_none()) => Status::PrepareCommit,
+            Phase::Committed if state.partitions.iter().any(|partition| partition.marker.is_none()) => {
+                Status::PrepareCommit
+            }
             Phase::Aborted => Status::PrepareAbort,
             _ => return None,
         };
         let age = state.started.map(|(started, _)| now.saturating_sub(started));
-        Some(TxnSummary { state: self.value(&state, status, now_ms), age })
+        Some(TxnSummary { state: self.state_record(&state, status, now_ms), age })
     }
 
-    /// Runs `work` with the state locked, and tells about its appends to `log` afterwards. No code of the user runs
-    /// under the lock: the clock stands still, and hooks wait.
-    fn change<T>(&self, log: &Arc<Log>, work: impl FnOnce(&mut SlotState) -> T) -> T {
-        let hold = callback::DelayedNotifications::begin();
-        let still = log.freeze_clock();
-        let done = work(&mut self.state.lock());
-        drop(still);
-        drop(hold);
+    /// Runs `work` with the state locked, and afterwards notifies the waiters of `log`, to which `work` may have
+    /// appended. No code of the user runs under the lock: the clock is frozen, and notifications are delayed.
+    fn with_state_locked<T>(&self, log: &Arc<Log>, work: impl FnOnce(&mut SlotState) -> T) -> T {
+        let delayed = callback::DelayedNotifications::begin();
+        let frozen = log.freeze_clock();
+        let result = work(&mut self.state.lock());
+        drop(frozen);
+        drop(delayed);
         log.notify_appended(true);
-        done
+        result
     }
 
-    fn value(&self, state: &SlotState, status: Status, now_ms: i64) -> StateValue {
-        let parts = if status.is_open() { state.parts.as_slice() } else { &[] };
+    /// Builds the slot's record for `__transaction_state` with this status. Only an open status lists the partitions.
+    fn state_record(&self, state: &SlotState, status: Status, now_ms: i64) -> StateValue {
+        let partitions = if status.is_open() { state.partitions.as_slice() } else { &[] };
         StateValue {
             producer_id: self.identity.id,
             epoch: state.epoch,
             timeout_ms: i32::try_from(self.timeout.as_millis()).unwrap_or(i32::MAX),
             status,
-            partitions: by_topic(parts.iter().map(|part| (part.log.topic(), part.log.partition()))),
+            partitions: by_topic(
+                partitions.iter().map(|partition| (partition.log.topic(), partition.log.partition())),
+            ),
             first_offsets: Vec::new(),
             updated_ms: now_ms,
             started_ms: state.started.map_or(-1, |(_, started_ms)| started_ms),
         }
     }
 
-    /// Writes that the id is in use, in its new epoch.
-    pub(super) fn introduce(&self, states: &Arc<Log>) -> Result<()> {
+    /// Appends the first state of the id in its new epoch, `Empty`.
+    pub(super) fn write_empty_state(&self, states: &Arc<Log>) -> Result<()> {
         let now_ms = self.states.env.clock.now_ms();
-        let value = self.value(&self.state.lock(), Status::Empty, now_ms);
+        let value = self.state_record(&self.state.lock(), Status::Empty, now_ms);
         self.states.write(states, &[(&self.id, value)]).outcome
     }
 }
@@ -622,15 +665,15 @@ impl SlotState {
     }
 
     fn has(&self, log: &Arc<Log>) -> bool {
-        self.parts.iter().any(|part| Arc::ptr_eq(&part.log, log))
+        self.partitions.iter().any(|partition| Arc::ptr_eq(&partition.log, log))
     }
 
     fn may_lack_markers(&self) -> bool {
-        self.parts.iter().any(TxnPartition::may_lack_marker)
+        self.partitions.iter().any(TxnPartition::may_lack_marker)
     }
 
     fn has_synced_markers(&self) -> bool {
-        !self.is_busy && self.parts.iter().all(TxnPartition::is_synced)
+        !self.is_writing_markers && self.partitions.iter().all(TxnPartition::is_synced)
     }
 
     /// Returns true if the transaction is committed, and no crash can remove a marker.
@@ -657,12 +700,14 @@ impl TxnPartition {
         self.marker.is_none() || self.is_unsynced_in_old_log()
     }
 
-    /// Writes the marker, unless the log has it.
+    /// Writes the transaction's marker to this partition, unless the log has it. If the partition was reopened,
+    /// switches to its new log.
     fn mark(&mut self, topics: &Topics, producer: (i64, i16), kind: ControlType) -> Result<()> {
         if !self.may_lack_marker() {
             return Ok(());
         }
         let Some(log) = self.current_log(topics)? else {
+            // The topic was deleted, so no marker is needed.
             self.marker = Some(0);
             return Ok(());
         };
@@ -670,14 +715,15 @@ impl TxnPartition {
             // The log has failed or is being closed. Whether the marker survives is known when it is opened again.
             return Ok(());
         }
-        // What a log has when it is opened is synced.
-        let is_there = self.marker.is_some() && log.producers.first_of_transaction(producer.0)?.is_none();
-        self.marker = Some(if is_there { 0 } else { Markers::append(&log, &[producer], kind, 0)? });
+        // If the reopened log has no open transaction of this producer, the marker has survived. It is durable, because
+        // a log is synced when it is opened.
+        let has_marker = self.marker.is_some() && log.producers.first_of_transaction(producer.0)?.is_none();
+        self.marker = Some(if has_marker { 0 } else { Markers::append(&log, &[producer], kind, 0)? });
         self.log = log;
         Ok(())
     }
 
-    /// Returns the log of the partition, which may have been opened again since. `None`: the topic was deleted.
+    /// Returns the current log of the partition, which may have been reopened. Returns `None` if the topic was deleted.
     fn current_log(&self, topics: &Topics) -> Result<Option<Arc<Log>>> {
         if self.log.is_in_use() {
             return Ok(Some(Arc::clone(&self.log)));

@@ -1,8 +1,8 @@
 //! The topic `__transaction_state`, which has the last state of each transactional id.
 //!
-//! This store writes to one partition of it, so that all decisions share their syncs. A topic that a broker
-//! made has 50 partitions, and the hash of an id decides about its partition. There, only ids of the partition
-//! that this store uses are given out.
+//! This store writes to one partition of it, so that all decisions share their syncs. A topic that a broker created has
+//! 50 partitions, and the hash of an id determines its partition. In such a topic, only ids that hash to this store's
+//! partition are given out.
 
 use super::codec::{self, StateValue};
 use crate::error::{Error, ErrorKind, Result};
@@ -35,7 +35,8 @@ pub(super) struct LatestStates {
     pub(super) is_damaged: bool,
 }
 
-/// Keeps what [`States::read`] has returned, so that many transactions in doubt need only one read.
+/// Caches the result of [`States::read`] for each instance of the log, so that many transactions in doubt need only one
+/// read.
 #[derive(Default)]
 pub(super) struct StateCache(SortedMap<u64, Result<LatestStates>>);
 
@@ -46,13 +47,13 @@ impl StateCache {
     }
 }
 
-/// How far [`States::write`] came.
+/// The result of [`States::write`], which can succeed in part.
 pub(super) struct StatesWritten {
     /// The number of records that were appended.
     pub(super) count: usize,
-    /// The end of the last one.
+    /// The offset after the last one.
     pub(super) end: Offset,
-    /// Why the others were not appended.
+    /// The error that stopped the remaining records, if any.
     pub(super) outcome: Result<()>,
 }
 
@@ -61,7 +62,7 @@ impl States {
         States { env: Arc::clone(env), topics: Arc::clone(topics) }
     }
 
-    /// Wakes the maintenance when it is time to repeat something that has failed.
+    /// Schedules maintenance to retry a failed step.
     pub(super) fn retry_later(&self) {
         let now = self.env.clock.monotonic();
         self.env.flush.timer.wake_by(now, now + super::RETRY);
@@ -73,7 +74,7 @@ impl States {
         Topics::internal_logs(self.topics.find(STATE_TOPIC)?).next().ok_or_else(unknown)?
     }
 
-    /// Does the same, and creates the topic if it does not exist.
+    /// Like [`States::log`], but creates the topic if it does not exist.
     pub(super) fn log_to_write(&self) -> Result<Arc<Log>> {
         if self.topics.find(STATE_TOPIC)?.is_none() {
             self.env.hooks().ok_or(ErrorKind::Closed)?.create_internal_topic(STATE_TOPIC)?;
@@ -81,8 +82,8 @@ impl States {
         self.log()
     }
 
-    /// Returns a function that tells whether the state of an id belongs to the partition of `log`.
-    pub(super) fn ids_of(&self, log: &Log) -> Result<impl Fn(&str) -> bool> {
+    /// Returns a predicate for the ids that hash to the partition of `log`.
+    pub(super) fn id_filter_for(&self, log: &Log) -> Result<impl Fn(&str) -> bool> {
         let partitions = self.topics.get(STATE_TOPIC)?.partitions();
         Ok(move |id: &str| partition_of(id, partitions) == log.partition())
     }
@@ -93,7 +94,8 @@ impl States {
         Topics::internal_logs(if known.is_some() { known } else { self.topics.find(STATE_TOPIC)? }).collect()
     }
 
-    /// Reads the last committed record of every id, in all partitions.
+    /// Reads the last committed record of every id, in all partitions. Damaged partitions and records are skipped, and
+    /// noted in the result.
     pub(super) fn read(&self) -> Result<LatestStates> {
         let mut known = LatestStates::default();
         for log in Topics::internal_logs(self.topics.find(STATE_TOPIC)?) {
@@ -124,7 +126,8 @@ impl States {
         states.iter().map(|(id, state)| batch(id, state, now_ms)).collect()
     }
 
-    /// Appends the new states of some ids. Waits where a sync has to come first, or where space has to be freed.
+    /// Appends the new states of some ids, without syncing them. Blocks if the log must be synced first, or if space
+    /// must be freed.
     pub(super) fn write(&self, log: &Arc<Log>, states: &[(&str, StateValue)]) -> StatesWritten {
         let mut written = StatesWritten { count: 0, end: log.log_end(), outcome: Ok(()) };
         let mut batches = match self.seal(states) {
@@ -157,31 +160,37 @@ impl States {
         Ok(())
     }
 
-    /// Appends the new state of an id. For callers that hold a lock: they call [`Log::notify_appended`] later. This
-    /// may wait for a sync of this log, whose thread takes no lock of a transaction.
-    pub(super) fn write_quietly(&self, log: &Arc<Log>, id: &str, state: &StateValue) -> Result<Offset> {
+    /// Appends the new state of an id and returns the offset after it. For callers that hold a lock: they call
+    /// [`Log::notify_appended`] later. This may wait for a sync of this log, whose thread takes no lock of a
+    /// transaction.
+    pub(super) fn write_without_notifying(
+        &self,
+        log: &Arc<Log>,
+        id: &str,
+        state: &StateValue,
+    ) -> Result<Offset> {
         let mut end = 0;
         log.append_without_notifying(&mut [batch(id, state, self.env.clock.now_ms())?], &mut end)?;
         Ok(end)
     }
 }
 
-/// As in Kafka, each state is a batch of its own.
+/// Encodes the state of an id as a batch of its own, as Kafka does.
 fn batch(id: &str, state: &StateValue, now_ms: i64) -> Result<Sealed> {
     let mut builder = BatchBuilder::new(256);
     let first_offsets = state.encode_first_offsets();
     let header = [header(FIRST_OFFSETS, &first_offsets)];
-    let headers = header.get(usize::from(first_offsets.is_empty())..).unwrap_or_default();
+    let headers = if first_offsets.is_empty() { &[] } else { header.as_slice() };
     builder.push(now_ms, Some(&codec::key(id)), Some(&state.encode()), headers).map_err(Error::from)?;
     Ok(builder.seal(Compression::None, None, &mut Vec::new())?)
 }
 
-/// Calls a function with the offset, the id and the state of each committed record after the cursor. Returns `true` if
-/// some could not be read.
+/// Calls `visit` with the offset, the id and the state of each committed record after the cursor. The state is `None`
+/// for a tombstone. Returns `true` if damage was skipped.
 pub(super) fn read_states(
     log: &Log,
     cursor: &mut Cursor,
-    mut take: impl FnMut(Offset, String, Option<std::result::Result<StateValue, Malformed>>),
+    mut visit: impl FnMut(Offset, String, Option<std::result::Result<StateValue, Malformed>>),
 ) -> Result<bool> {
     let mut is_damaged = false;
     while let Some(found) = cursor.advance(log, ReadOptions::for_replay())? {
@@ -194,7 +203,7 @@ pub(super) fn read_states(
             {
                 state.decode_first_offsets(first_offsets);
             }
-            take(record.offset(), id, state);
+            visit(record.offset(), id, state);
         }
     }
     Ok(is_damaged)
