@@ -302,6 +302,7 @@ impl ConsumerConfig {
         Ok(config)
     }
 
+    /// Parses and sets one property. An unknown name is an error.
     fn set(&mut self, name: &str, value: &str) -> Result<()> {
         match name {
             "max.poll.records" => self.max_poll_records = parse("max.poll.records", value)?,
@@ -357,6 +358,7 @@ impl ConsumerConfig {
         Ok(())
     }
 
+    /// Checks each value, and that the values do not contradict each other.
     pub(crate) fn validate(&self) -> Result<()> {
         let positive = |value: usize, name| check(value > 0, name, value, "it must be at least 1");
         positive(self.max_poll_records, "max.poll.records")?;

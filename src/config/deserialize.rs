@@ -25,7 +25,7 @@ from_properties!(ConsumerConfig, ProducerConfig, TopicConfig);
 
 type Properties = Vec<(String, String)>;
 
-/// Reads the property with this name, or those whose names begin with it.
+/// Deserializes the value of the property with this name. A nested map gives the properties whose names begin with it.
 #[derive(Clone, Copy)]
 struct Named<'n>(&'n str);
 
@@ -57,6 +57,7 @@ impl<'de> Visitor<'de> for Named<'_> {
 
     as_text!(visit_bool: bool, visit_i64: i64, visit_u64: u64, visit_f64: f64, visit_str: &str);
 
+    /// Joins a list of texts with commas, which is the form of Kafka's list properties.
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Properties, A::Error> {
         let mut texts = Vec::new();
         while let Some(text) = list.next_element::<String>()? {
@@ -71,6 +72,7 @@ impl<'de> Visitor<'de> for Named<'_> {
         self.visit_str(&texts.join(","))
     }
 
+    /// Flattens a map into properties, and joins the names of nested maps with dots.
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Properties, A::Error> {
         let mut properties = Vec::new();
         while let Some(key) = map.next_key::<String>()? {

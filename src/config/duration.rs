@@ -18,7 +18,8 @@ macro_rules! duration_setters {
 }
 pub(crate) use duration_setters;
 
-/// Rounds up, because 0 often has a meaning of its own. The result is at most Kafka's value for "no limit".
+/// Converts a duration to milliseconds. It rounds up, because 0 often has a meaning of its own. The result is at most
+/// Kafka's value for "no limit".
 pub(crate) fn to_ms(duration: Duration) -> u64 {
     i64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(i64::MAX).unsigned_abs()
 }
@@ -37,16 +38,17 @@ pub(super) fn parse_iso(text: &str) -> Option<Duration> {
     add_parts(days, day)?.checked_add(add_parts(time, others)?)
 }
 
-/// Adds up numbers with units. The units must appear in the given order.
+/// Parses numbers with unit letters, such as `1H30M`, and returns their sum. `units` has the allowed letters with their
+/// lengths in seconds, in the order in which they must appear. Only seconds may have a fraction.
 fn add_parts(mut text: &str, mut units: &[(char, u64)]) -> Option<Duration> {
     let mut total = Duration::ZERO;
     while let Some(at) = text.find(|c: char| c.is_ascii_alphabetic()) {
         let number = text.get(..at)?;
         let unit = text[at..].chars().next()?;
         text = text.get(at + 1..)?;
-        let place = units.iter().position(|(known, _)| *known == unit)?;
-        let (_, seconds) = units.get(place)?;
-        units = units.get(place + 1..)?;
+        let unit_index = units.iter().position(|(known, _)| *known == unit)?;
+        let (_, seconds) = units.get(unit_index)?;
+        units = units.get(unit_index + 1..)?;
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         let is_number = |text: &str| text.bytes().all(|b| b.is_ascii_digit());
         if whole.is_empty() || !is_number(whole) || !is_number(fraction) {
@@ -60,7 +62,7 @@ fn add_parts(mut text: &str, mut units: &[(char, u64)]) -> Option<Duration> {
             total = total.checked_add(Duration::from_nanos(format!("{fraction:0<9}").parse().ok()?))?;
         }
     }
-    if text.is_empty() { Some(total) } else { None }
+    text.is_empty().then_some(total)
 }
 
 #[cfg(test)]

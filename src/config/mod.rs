@@ -27,9 +27,9 @@ use std::str::FromStr;
 
 use crate::error::{Error, ErrorKind, Result};
 
-/// Returns the error of a setting unless `good` is `true`.
-fn check(good: bool, name: &'static str, value: impl ToString, why: &'static str) -> Result<()> {
-    if good { Ok(()) } else { Err(invalid(name, value, why)) }
+/// Returns [`ErrorKind::InvalidConfig`] for this setting unless `is_valid` is `true`.
+fn check(is_valid: bool, name: &'static str, value: impl ToString, why: &'static str) -> Result<()> {
+    if is_valid { Ok(()) } else { Err(invalid(name, value, why)) }
 }
 
 fn invalid(name: &'static str, value: impl ToString, why: &'static str) -> Error {

@@ -37,8 +37,8 @@ pub struct ProducerConfig {
     pub(crate) partitioner_ignore_keys: bool,
     /// Whether `send` refuses a record that is too large for its topic, instead of failing its batch later.
     pub(crate) checks_sizes: bool,
-    /// The wait for room in a queue, if it is not `max.block.ms`.
-    pub(crate) room_wait_ms: Option<u64>,
+    /// How long a sender waits for free space in a queue, if that is not `max.block.ms`.
+    pub(crate) space_wait_ms: Option<u64>,
     pub(crate) partitioner: Option<SharedPartitioner>,
 }
 
@@ -95,7 +95,7 @@ impl Default for ProducerConfig {
             transaction_timeout_ms: 60_000,
             partitioner_ignore_keys: false,
             checks_sizes: false,
-            room_wait_ms: None,
+            space_wait_ms: None,
             partitioner: None,
         }
     }
@@ -229,7 +229,7 @@ impl ProducerConfig {
         self
     }
 
-    /// `max.block.ms`: how long `send` may wait for the disk when the buffer is full, and for room in a
+    /// `max.block.ms`: how long `send` may wait for the disk when the buffer is full, and for free space in a
     /// [queue](crate::TopicConfig::queue_for). Default 60,000.
     #[doc(alias = "max.block.ms")]
     #[must_use]
@@ -272,14 +272,15 @@ impl ProducerConfig {
     /// lost because a function is slow or the process was frozen, and only the topic limits their size.
     pub(crate) fn driven(self) -> Self {
         const CENTURY_MS: u64 = 100 * 365 * 86_400_000;
-        // Room in a queue depends on its readers, which may never come.
-        let checked = ProducerConfig { checks_sizes: true, room_wait_ms: Some(self.max_block_ms), ..self };
+        // The wait for space in a queue keeps its limit, because it depends on readers that may never come.
+        let checked = ProducerConfig { checks_sizes: true, space_wait_ms: Some(self.max_block_ms), ..self };
         let waits = checked.max_block_ms(CENTURY_MS).delivery_timeout_ms(CENTURY_MS);
         waits.transaction_timeout_ms(i32::MAX as u64).max_request_size(BATCH_BYTES_MAX)
     }
 
+    /// Returns how long a sender waits for free space in a queue.
     pub(crate) fn room_wait(&self) -> std::time::Duration {
-        std::time::Duration::from_millis(self.room_wait_ms.unwrap_or(self.max_block_ms))
+        std::time::Duration::from_millis(self.space_wait_ms.unwrap_or(self.max_block_ms))
     }
 
     /// `partitioner.ignore.keys`: whether records with a key are distributed like records without one.
@@ -330,6 +331,7 @@ impl ProducerConfig {
         Ok(config)
     }
 
+    /// Parses and sets one property. An unknown name is an error.
     fn set(&mut self, name: &str, value: &str) -> Result<()> {
         let level = |name| -> Result<Option<i32>> { parse(name, value).map(Some) };
         match name {
@@ -358,6 +360,7 @@ impl ProducerConfig {
         Ok(())
     }
 
+    /// Checks each value, that the values do not contradict each other, and that the codec is in this build.
     pub(crate) fn validate(&self) -> Result<()> {
         check(
             self.batch_size <= BATCH_BYTES_MAX,

@@ -25,7 +25,7 @@ impl TopicConfig {
     #[must_use]
     pub fn append_only(mut self) -> Self {
         self.append_only = true;
-        self.settle_append_only();
+        self.clear_default_retention();
         self.name(APPEND_ONLY)
     }
 
@@ -34,14 +34,15 @@ impl TopicConfig {
         self.append_only && self.get_index_keys() && self.get_index_headers().iter().any(|name| name == "tag")
     }
 
-    /// The default limits of retention do not apply to an append-only topic. Limits that the program has set
-    /// stay, so that [`TopicConfig::validate`] refuses them.
-    pub(super) fn settle_append_only(&mut self) {
+    /// Removes the default `retention.ms` from an append-only topic. A limit that the program has set stays, so that
+    /// [`TopicConfig::validate`] refuses it.
+    pub(super) fn clear_default_retention(&mut self) {
         if self.append_only && !self.named.compared.contains("retention.ms") {
             self.retention.ms = None;
         }
     }
 
+    /// Refuses compaction and limits of retention in an append-only topic.
     pub(super) fn validate_append_only(&self) -> Result<()> {
         let why = "the topic is append-only, so nothing may delete its records; it needs \
                    retention.ms=-1, retention.bytes=-1 and cleanup.policy=delete";
@@ -61,8 +62,7 @@ impl TopicConfig {
         check(self.append_only || !before.append_only, APPEND_ONLY, false, why)
     }
 
-    /// The property, where it is used. Other topics do not have it, so that older versions can open their
-    /// stores.
+    /// Returns the property if it is on. Other topics do not store it, so that older versions can open their stores.
     pub(super) fn append_only_property(&self) -> Option<(&'static str, String)> {
         if self.append_only { Some((APPEND_ONLY, true.to_string())) } else { None }
     }

@@ -39,7 +39,7 @@ impl TopicConfig {
         self.encrypted_if(true)
     }
 
-    /// Encrypts a topic whose records follow from those of another one, if that one is encrypted.
+    /// Sets whether the topic is encrypted. A topic that is derived from another one takes this from its source.
     #[cfg(any(feature = "encryption", feature = "events", feature = "stream"))]
     pub(crate) fn encrypted_if(mut self, encrypted: bool) -> Self {
         self.encrypted = encrypted;
@@ -53,7 +53,7 @@ impl TopicConfig {
         check(self.encrypted == before.encrypted, ENCRYPTED, self.encrypted, why)
     }
 
-    /// Returns an error if the topic with this name has keys, and could lose them with these settings.
+    /// Returns an error if the topic with this name stores encryption keys, and could lose them with these settings.
     pub(crate) fn check_keeps_keys(&self, topic: &str) -> Result<()> {
         let keeps_all = self.has_no_retention() && self.durability == Durability::Disk;
         // The records of a passphrase have no key, so compaction would remove them.
@@ -61,7 +61,7 @@ impl TopicConfig {
         if is_safe { Ok(()) } else { self.check_has_no_keys(topic) }
     }
 
-    /// Returns an error if the topic with this name and these settings has the keys of other topics.
+    /// Returns an error if the topic with this name and these settings stores the encryption keys of other topics.
     pub(crate) fn check_has_no_keys(&self, topic: &str) -> Result<()> {
         if topic == Self::PASSPHRASE_TOPIC || topic == Self::SUBJECTS_TOPIC && self.encrypted {
             let why = "it has keys without which encrypted records cannot be read, and could lose them by this; \
@@ -71,7 +71,7 @@ impl TopicConfig {
         Ok(())
     }
 
-    /// The property, where it is used. Other topics do not have it, so that older versions can open their stores.
+    /// Returns the property if it is on. Other topics do not store it, so that older versions can open their stores.
     pub(super) fn encrypted_property(&self) -> Option<(&'static str, String)> {
         if self.encrypted { Some((ENCRYPTED, true.to_string())) } else { None }
     }

@@ -25,7 +25,7 @@ impl TopicConfig {
     pub(crate) fn sync_after_ms(&self) -> Option<u64> {
         let is_set =
             || self.named.set.contains("flush.ms") || self.flush_ms != TopicConfig::default().flush_ms;
-        if self.durability == Durability::Disk || is_set() { Some(self.flush_ms) } else { None }
+        (self.durability == Durability::Disk || is_set()).then_some(self.flush_ms)
     }
 
     /// Returns the setting of [`TopicConfig::partitions`].

@@ -1,4 +1,4 @@
-//! The settings of a topic's index: by what its records can be found.
+//! The settings of a topic's index by keys and headers.
 
 use super::TopicConfig;
 use crate::config::{check, parse, parse_bool};
@@ -10,7 +10,8 @@ use crate::sorted::sort;
 pub(crate) struct IndexedBy {
     pub(crate) keys: bool,
     pub(crate) headers: Vec<String>,
-    /// Numbers of partitions that earlier versions have noted when the topic grew. Only `topic::growth` reads them.
+    /// The former numbers of partitions, which earlier versions of this crate recorded when the topic grew. Only
+    /// `topic::growth` reads them.
     pub(crate) earlier_partitions: Vec<u32>,
 }
 
@@ -70,7 +71,7 @@ impl IndexedBy {
         self.keys || !self.headers.is_empty()
     }
 
-    /// A checksum of what is indexed, by which an index is recognized that was built for other settings.
+    /// Returns a checksum of these settings. It detects an index that was built for other settings.
     pub(crate) fn checksum(&self) -> u32 {
         // Names cannot contain a comma.
         crc32c::crc32c(format!("{},{}", self.keys, self.headers.join(",")).as_bytes())
@@ -85,7 +86,7 @@ impl IndexedBy {
         properties
     }
 
-    /// Sets a property and returns `true`, if it is one of these settings.
+    /// Sets the property `name` and returns `true` if it is a setting of the index. Returns `false` for any other name.
     pub(super) fn set(&mut self, name: &str, value: &str) -> Result<bool> {
         let parts = || value.split(',').map(str::trim).filter(|part| !part.is_empty());
         match name {
@@ -108,9 +109,9 @@ impl IndexedBy {
         for name in &self.headers {
             // The names are saved as a comma-separated list in one line of the catalog.
             let is_plain = |c: char| !c.is_whitespace() && !c.is_control() && c != ',';
-            let good = (1..=249).contains(&name.len()) && name.chars().all(is_plain);
+            let is_valid = (1..=249).contains(&name.len()) && name.chars().all(is_plain);
             let why = "it must have 1 to 249 bytes, and no spaces, commas or control characters";
-            check(good, HEADERS, name, why)?;
+            check(is_valid, HEADERS, name, why)?;
         }
         let count = self.headers.len();
         check(count <= HEADERS_MAX, HEADERS, count, "there can be at most 16 names")

@@ -63,12 +63,14 @@ pub struct TopicConfig {
     pub(crate) named: Named,
 }
 
-/// The settings that a program set itself, even if it set them to their defaults. They are ignored when two
-/// configurations are compared.
+/// The names of the settings that a program has set explicitly, even to their defaults. Equality of configurations
+/// ignores this.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Named {
+    /// The settings that the program has set.
     set: SortedSet<&'static str>,
-    /// These too, those that it has unset, and all settings of a configuration that comes from a topic.
+    /// The settings that [`TopicConfig::difference`] compares and an update changes: those in `set`, those that the
+    /// program has unset, and all settings of a configuration that comes from a topic.
     compared: SortedSet<&'static str>,
 }
 
@@ -189,14 +191,14 @@ impl TopicConfig {
         config
     }
 
-    /// Remembers that the program set this setting.
+    /// Records that the program has set this setting explicitly.
     fn name(mut self, setting: &'static str) -> Self {
         self.named.set.insert(setting);
         self.named.compared.insert(setting);
         self
     }
 
-    /// Does the same for a property that [`TopicConfig::set`] has accepted.
+    /// Records that the program has set the property `name`, which [`TopicConfig::set`] has accepted.
     pub(crate) fn name_property(&mut self, name: &str) {
         if let Some((setting, _)) = self.every_property().into_iter().find(|(known, _)| *known == name) {
             *self = std::mem::take(self).name(setting);
@@ -211,7 +213,7 @@ impl TopicConfig {
         defaults
     }
 
-    /// Returns the same settings, of which [`TopicConfig::difference`] then compares each.
+    /// Returns the same settings, marked so that [`TopicConfig::difference`] compares all of them.
     pub(crate) fn with_all_named(mut self) -> Self {
         self.named.compared = self.values().into_iter().map(|(setting, _)| setting).collect();
         self
@@ -554,9 +556,9 @@ impl TopicConfig {
         !unlimited && self.timestamp_type == TimestampType::CreateTime
     }
 
-    /// Returns how many bytes a crash can leave unsynced, or `None` if there is no limit. This is
-    /// `flush_bytes` for the data that is being synced, the same for the data written since, and one batch
-    /// for each that exceeds it.
+    /// Returns how many bytes a crash can leave unsynced, or `None` if there is no limit. That is `flush_bytes` for the
+    /// data that is being synced, and again for the data written meanwhile. Each of the two can be exceeded by one
+    /// batch.
     pub(crate) fn unsynced_window(&self) -> Option<u64> {
         if self.durability != Durability::Disk {
             return None;
@@ -586,16 +588,17 @@ impl TopicConfig {
         if self.encrypted { largest / 8 } else { largest }
     }
 
-    /// Returns the codec and level for a topic and a producer with these settings.
+    /// Returns the codec and level for a batch, given the topic's `compression.type` and the producer's codec and
+    /// level. The topic's codec wins.
     pub(crate) fn codec(
-        topics: Option<Compression>,
-        producers: Compression,
+        topic_codec: Option<Compression>,
+        producer_codec: Compression,
         level: Option<i32>,
     ) -> (Compression, Option<i32>) {
-        match topics {
-            Some(codec) if codec != producers => (codec, None),
-            // The topic sets only the codec, so the producer's level applies.
-            _ => (producers, level),
+        match topic_codec {
+            Some(codec) if codec != producer_codec => (codec, None),
+            // The topic has no codec or the same one, so the producer's level applies.
+            _ => (producer_codec, level),
         }
     }
 

@@ -12,8 +12,8 @@ impl TopicConfig {
     /// `max_bytes` for each partition. Unlike [`TopicConfig::buffer_for`], it never drops unread records. The group
     /// begins at the first record, unless `auto.offset.reset` is set.
     ///
-    /// A record is accepted only if there is room for it, before compression. Otherwise its sender waits, and then gets
-    /// an error for which [`Error::is_full`](crate::Error::is_full) is true:
+    /// A record is accepted only if there is free space for it, before compression. If there is not, its sender waits,
+    /// and then gets an error for which [`Error::is_full`](crate::Error::is_full) is true:
     ///
     /// | sender | waits for up to |
     /// |---|---|
@@ -26,9 +26,9 @@ impl TopicConfig {
     /// A record that can never fit is refused at once. So is one of a transaction that would wait for itself, because
     /// readers stop at its first record.
     ///
-    /// Room becomes free in whole segments, up to the first record that is not done. A segment has up to a twentieth of
-    /// the limit, or one larger batch. Below 320 KiB it has up to 16 KiB, and at most a quarter of the limit. While the
-    /// queue is more than half full, pools, stream applications and `enable.auto.commit` commit within 10 ms.
+    /// Space becomes free in whole segments, up to the first record that is not done. A segment has up to a twentieth
+    /// of the limit, or one larger batch. Below 320 KiB it has up to 16 KiB, and at most a quarter of the limit. While
+    /// the queue is more than half full, pools, stream applications and `enable.auto.commit` commit within 10 ms.
     ///
     /// The handlers of the group's pools may together exceed the limit by 1.25 segments, or by one larger batch, so
     /// that jobs can send further jobs to a full queue. If these need more space, the handlers wait like other senders.

@@ -154,7 +154,7 @@ impl Retention {
         ]
     }
 
-    /// Sets a property and returns `true`, if it is one of these settings.
+    /// Sets the property `name` and returns `true` if it is a setting of retention. Returns `false` for any other name.
     pub(super) fn set(&mut self, name: &str, value: &str) -> Result<bool> {
         match name {
             MS => self.ms = parse_limit(MS, value)?,
@@ -177,12 +177,13 @@ impl Retention {
     pub(super) fn validate_groups(&self) -> Result<()> {
         for group in &self.hold.groups {
             // The names are saved as a comma-separated list in one line of the catalog.
-            let good = TopicName::new(group).is_ok();
-            check(good, HOLD_GROUPS, group, "it must have 1 to 249 letters, digits, '.', '_' and '-'")?;
+            let is_valid = TopicName::new(group).is_ok();
+            check(is_valid, HOLD_GROUPS, group, "it must have 1 to 249 letters, digits, '.', '_' and '-'")?;
         }
         Ok(())
     }
 
+    /// Checks the names of the hold's groups, and that a hold has a limit.
     pub(super) fn validate(&self) -> Result<()> {
         self.validate_groups()?;
         let Hold { groups, max_bytes, max_ms } = &self.hold;
@@ -198,7 +199,7 @@ impl Retention {
     }
 }
 
-/// -1 is Kafka's notation for "no limit".
+/// Parses a limit. -1 is Kafka's notation for "no limit", and gives `None`.
 fn parse_limit(name: &'static str, value: &str) -> Result<Option<u64>> {
     match parse::<i128>(name, value)? {
         -1 => Ok(None),
@@ -209,7 +210,7 @@ fn parse_limit(name: &'static str, value: &str) -> Result<Option<u64>> {
     }
 }
 
-/// Lowers a limit to the largest that Kafka can read. No topic reaches either.
+/// Clamps a limit to `i64::MAX`, the largest that Kafka can read. No topic reaches that size or age.
 pub(super) fn within_range(limit: u64) -> u64 {
     limit.min(i64::MAX.unsigned_abs())
 }

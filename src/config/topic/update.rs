@@ -5,13 +5,14 @@ use crate::config::{check, each_once, unknown};
 use crate::error::Result;
 use crate::sorted::sort;
 
-/// One setting of a configuration, for another process.
+/// One setting of a configuration, in the form in which it is passed to another process.
 #[derive(Debug)]
 pub(crate) struct Setting {
     pub(crate) name: String,
     pub(crate) value: String,
-    /// The program has set or unset it.
+    /// The program has set or unset it, so an update applies it.
     pub(crate) is_named: bool,
+    /// The program has set it: see [`TopicConfig::is_set`].
     pub(crate) is_set: bool,
 }
 
@@ -43,7 +44,8 @@ impl TopicConfig {
         Ok(self)
     }
 
-    /// Like [`TopicConfig::from_properties`], but the values need not make sense without those of a topic.
+    /// Like [`TopicConfig::from_properties`], but without validation, because the values may be valid only together
+    /// with the other settings of a topic.
     pub(crate) fn from_changes<'a>(properties: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self> {
         let mut config = TopicConfig::default();
         each_once(properties, |name, value| {
@@ -51,13 +53,14 @@ impl TopicConfig {
             config.name_property(name);
             Ok(())
         })?;
-        config.settle_append_only();
+        config.clear_default_retention();
         Ok(config)
     }
 
-    /// Returns these settings, with the values of those that `changes` names.
+    /// Returns a copy of these settings in which those that `changes` has set or unset have their new values. An event
+    /// store keeps the settings that it needs to be opened.
     pub(crate) fn updated(&self, changes: &TopicConfig) -> Result<TopicConfig> {
-        // As a property, a name with a comma would become two names.
+        // Validate the lists first: they are copied as text, where a name with a comma would become two names.
         changes.retention.validate_groups()?;
         changes.index.validate()?;
         let mut new = self.clone();
@@ -71,7 +74,7 @@ impl TopicConfig {
                 }
             }
         }
-        // As in a new topic, the default retention does not apply.
+        // As in a new append-only topic, the default retention does not apply.
         if new.append_only && !new.is_set("retention.ms") {
             new.retention.ms = None;
         }
@@ -79,7 +82,7 @@ impl TopicConfig {
             let why = "the topic is an event store, which could not be opened any more";
             check(new.partitions == 1, "num.partitions", new.partitions, why)?;
             check(new.index.keys, "logstead.index.keys", false, why)?;
-            // A program names only its own headers, as for `Events::open_with`.
+            // Keep the index of the header `tag`. A program lists only its own headers, as for `Events::open_with`.
             if !new.is_event_store() {
                 new.index.headers.push("tag".to_owned());
                 sort(&mut new.index.headers);
@@ -89,7 +92,8 @@ impl TopicConfig {
         Ok(new)
     }
 
-    /// Returns what [`TopicConfig::from_settings`] needs to make this configuration in another process.
+    /// Returns the settings from which [`TopicConfig::from_settings`] rebuilds this configuration in another process:
+    /// those that the program has set or unset, and those that differ from their defaults.
     pub(crate) fn to_settings(&self) -> Result<Vec<Setting>> {
         self.retention.validate_groups()?;
         self.index.validate()?;
@@ -105,6 +109,7 @@ impl TopicConfig {
         Ok(all.into_iter().map(setting).collect())
     }
 
+    /// Rebuilds a configuration from the result of [`TopicConfig::to_settings`].
     pub(crate) fn from_settings(settings: &[Setting]) -> Result<TopicConfig> {
         let mut config = TopicConfig::default();
         let known = config.every_property();
@@ -121,7 +126,7 @@ impl TopicConfig {
         Ok(config)
     }
 
-    /// Returns the properties, also those that are left out where they are off.
+    /// Returns all properties, including the optional ones that [`TopicConfig::properties`] omits while they are off.
     pub(crate) fn every_property(&self) -> Vec<(&'static str, String)> {
         let mut properties = self.values();
         for name in [super::append_only::APPEND_ONLY, super::encrypted::ENCRYPTED] {
