@@ -8,12 +8,12 @@ use std::{fmt, io};
 
 use super::Error;
 
-/// A longer chain is cut, because one can be a cycle.
+/// A longer chain of sources is truncated, because it can be a cycle.
 const CHAIN_MAX: usize = 32;
 
 pub(super) enum Cause {
     Ours(Error),
-    /// It has a code or a text, and no value of the user.
+    /// An I/O error with only a code or a text, and no value of the user.
     Io(AssertUnwindSafe<io::Error>),
     Other(Box<Copied>),
 }
@@ -28,6 +28,8 @@ impl Cause {
         Cause::copy(error, CHAIN_MAX)
     }
 
+    /// Copies `error` and its sources, at most `levels` deep. Errors of this crate and plain I/O errors keep their
+    /// type, and all others become text.
     fn copy(error: &(dyn StdError + 'static), levels: usize) -> Cause {
         if let Some(ours) = error.downcast_ref::<Error>() {
             return Cause::Ours(ours.clone());

@@ -269,8 +269,8 @@ pub enum ErrorKind {
         /// The first offset that cannot be read yet.
         offset: i64,
     },
-    /// A read-only store could not make a copy with whole transactions only: between two commits of another program
-    /// there was never enough time to note where all partitions end.
+    /// A read-only store could not make a copy that has only whole transactions: between two commits of another program
+    /// there was never enough time to record the ends of all partitions.
     #[error(
         "another program commits transactions or deletes records in {} all the time, so a copy could have a part of that; try again, or call Store::checkpoint in that program", path.display()
     )]
@@ -282,7 +282,7 @@ pub enum ErrorKind {
     /// record is missing in between.
     #[error(
         "producer {producer:?} has stopped in {topic}-{partition}: {} was not stored ({why}), so later records are refused; open the producer again and continue after Producer::last_offset",
-        behind(*last_offset)
+        record_after(*last_offset)
     )]
     ProducerStopped {
         /// The name of the producer.
@@ -320,7 +320,7 @@ pub enum ErrorKind {
         /// How long the call waited.
         waited: Duration,
     },
-    /// A [queue](crate::TopicConfig::queue_for) has no room. The record was not accepted.
+    /// A [queue](crate::TopicConfig::queue_for) has no free space. The record was not accepted.
     #[error(
         "the queue {topic}-{partition} is full: its limit is {max_bytes} bytes (logstead.queue.max.bytes){}; send again when the group {} has committed more records, or raise the limit",
         holder.as_ref().map_or_else(String::new, |holder| format!(", and {holder}")),
@@ -336,8 +336,8 @@ pub enum ErrorKind {
         max_bytes: u64,
         /// The groups for which the records are kept.
         groups: Vec<String>,
-        /// The slowest of these groups. It is `None` if the store has not looked at their offsets yet, which can be
-        /// so in a delivery hook.
+        /// The slowest of these groups. It is `None` if the store has not read their offsets yet, which can happen in a
+        /// delivery hook.
         holder: Option<QueueHolder>,
     },
 
@@ -380,7 +380,7 @@ pub enum ErrorKind {
         /// The directory of the store.
         path: PathBuf,
     },
-    /// An encrypted record was changed, or it was encrypted for another place than this one.
+    /// An encrypted record was changed, or it was encrypted for another topic, partition or offset.
     #[error(
         "the record at offset {offset} of {topic}-{partition} was changed after it was encrypted, or comes from another place; restore the store from a backup, or continue reading at the next offset"
     )]
@@ -955,7 +955,7 @@ pub enum ErrorKind {
         /// The reason.
         why: String,
     },
-    /// Nobody has taken a request of an [`Inbox`](crate::inbox::Inbox) in time. It is never carried out.
+    /// No process has taken a request of an [`Inbox`](crate::inbox::Inbox) in time. It is never carried out.
     #[error("nobody has taken the request in {} in time, so it is not carried out; check that the program with the store is running, and repeat the call", path.display())]
     #[non_exhaustive]
     RequestTimedOut {
@@ -1050,7 +1050,7 @@ fn quoted(value: &str) -> Cow<'_, str> {
     }
 }
 
-/// Returns words for an operation whose name is that of a system call.
+/// Returns the phrase for an operation in the message "could not ... `path`".
 fn in_words(op: &'static str) -> &'static str {
     match op {
         "resolve" => "find",
@@ -1068,7 +1068,7 @@ fn in_words(op: &'static str) -> &'static str {
     }
 }
 
-/// Names the limit of the process that can cause an error of the system.
+/// Returns advice on the resource limit of the process that can have caused an I/O error, or an empty text.
 fn limit_advice(op: &str, kind: std::io::ErrorKind) -> &'static str {
     match kind {
         _ if op == "start thread" => "; raise the limit on threads (ulimit -u) or memory (ulimit -d, -v)",
@@ -1078,7 +1078,8 @@ fn limit_advice(op: &str, kind: std::io::ErrorKind) -> &'static str {
     }
 }
 
-/// The empty name is that of `Record::without_topic`, and no topic can be created with it.
+/// Returns the message of [`ErrorKind::UnknownTopic`]. The empty name is that of `Record::without_topic`, and no topic
+/// can be created with it.
 fn unknown_topic(topic: &str) -> String {
     if topic.is_empty() {
         return "the name of the topic is empty; name a topic, for a record with Record::to".to_owned();
@@ -1086,7 +1087,7 @@ fn unknown_topic(topic: &str) -> String {
     format!("topic {topic:?} does not exist; create it with Store::create_topic")
 }
 
-/// Names the limit that a record meets after this one, so that the user can raise both at once.
+/// Returns advice on the size limit that is checked after `setting`, so that the user can raise both at once.
 fn next_size_limit(setting: &str) -> &'static str {
     match setting {
         "max.request.size" => ". The topic's max.message.bytes must allow the record too",
@@ -1102,8 +1103,8 @@ fn unknown_offsets(group: &str, topic: &str, partition: i32) -> String {
     }
 }
 
-/// Describes the record that was not stored.
-fn behind(last_offset: Option<i64>) -> String {
+/// Describes the record that was not stored: the one after `last_offset`.
+fn record_after(last_offset: Option<i64>) -> String {
     last_offset
         .map_or_else(|| "the first record".to_owned(), |last| format!("the record after offset {last}"))
 }

@@ -34,7 +34,7 @@ struct Details {
     partition: Option<TopicPartition>,
     /// Replaces the advice at the end of the kind's text, where that would not work.
     advice: Option<Cow<'static, str>>,
-    /// The request of [`ErrorKind::RequestInDoubt`]. It has records, which `Debug` must not print.
+    /// The encoded request of [`ErrorKind::RequestInDoubt`]. It contains records, which `Debug` must not print.
     request: Option<Vec<u8>>,
     cause: Option<Cause>,
 }
@@ -86,7 +86,8 @@ impl Error {
         Error(Arc::new(Details { advice: Some(advice.into()), ..Details::of(kind) }))
     }
 
-    /// Returns an error whose source is a copy of `cause`. For an error of the user, no lock may be held.
+    /// Returns an error whose source is a copy of `cause`. If `cause` is an error of the user, no lock may be held,
+    /// because copying it runs the user's code.
     #[cold]
     pub(crate) fn caused_by(kind: ErrorKind, cause: &(dyn std::error::Error + 'static)) -> Self {
         Error::with_cause_and_advice(kind, cause, None)
@@ -102,7 +103,8 @@ impl Error {
         Error(Arc::new(Details { advice, cause: Some(Cause::copy_of(cause)), ..Details::of(kind) }))
     }
 
-    /// Returns the text for a log. It leaves out the parts that can quote a record, such as the errors of handlers.
+    /// Returns the text for the logger. It leaves out the parts that can quote a record, such as the errors of
+    /// handlers.
     pub(crate) fn without_data(&self) -> String {
         let text = self.to_string();
         let hide = |text: String, part: &str| {
@@ -134,7 +136,8 @@ impl Error {
         self.0.request.as_deref()
     }
 
-    /// Notes the partition in which records are damaged. Other errors stay as they are.
+    /// Attaches the partition to an [`ErrorKind::Corrupt`], for [`Error::resume_at`]. Other errors are returned
+    /// unchanged.
     pub(crate) fn in_partition(self, partition: TopicPartition) -> Self {
         let ErrorKind::Corrupt { file, position, offsets, resume_at, why } = self.kind() else { return self };
         let file = file.clone();
@@ -164,8 +167,8 @@ impl Error {
         )
     }
 
-    /// Returns true if the system has refused a call, and nothing says that stored bytes are wrong, gone or unknown.
-    /// Such an error neither poisons nor damages a partition, and work that it has stopped is tried again.
+    /// Returns true if a call has failed, but nothing indicates that stored bytes are wrong, lost or in doubt. Such an
+    /// error neither poisons a partition nor marks it as damaged, and the work that it has stopped is retried.
     pub(crate) fn is_transient(&self) -> bool {
         use std::io::ErrorKind::{InvalidData, IsADirectory, NotADirectory, NotFound, UnexpectedEof};
         match self.kind() {
@@ -178,13 +181,14 @@ impl Error {
         }
     }
 
-    /// Returns true if a file could not be read for a reason that has nothing to do with it, such as a lack of
+    /// Returns true if a file could not be read for a reason that has nothing to do with the file, such as a lack of
     /// descriptors or memory. Nothing may be concluded about the file then.
     pub(crate) fn is_passing(&self) -> bool {
         self.is_transient() && !self.is_unreadable() && !self.is_not_permitted()
     }
 
-    /// Returns the error for a call whose records are written already. `Full` would say that they are not.
+    /// Converts [`ErrorKind::Full`] into an I/O error, for a call whose records are written already. `Full` would imply
+    /// that they are not.
     pub(crate) fn after_write(self) -> Self {
         let ErrorKind::Full { path } = self.kind() else { return self };
         let kind = std::io::ErrorKind::StorageFull;
@@ -192,7 +196,7 @@ impl Error {
     }
 
     /// Returns true if the disk, the store or a [queue](crate::TopicConfig::queue_for) is full. The same call can
-    /// succeed when there is room again.
+    /// succeed when there is free space again.
     pub fn is_full(&self) -> bool {
         matches!(
             self.kind(),
@@ -224,6 +228,8 @@ impl Error {
         )
     }
 
+    /// Converts the error of the operation `op` on `path`. A full disk, a read-only file system and a lack of
+    /// descriptors get kinds of their own.
     #[cold]
     pub(crate) fn io(path: &Path, op: &'static str, error: &std::io::Error) -> Self {
         let path = path.to_owned();
@@ -277,7 +283,8 @@ impl Error {
     }
 }
 
-/// Returns `None` for a file that is missing, damaged or out of reach, but an error that [passes](Error::is_passing).
+/// Converts the result of reading a file: `None` if the file is missing, damaged or inaccessible. An error that has
+/// [nothing to do with the file](Error::is_passing) is returned.
 pub(crate) fn unless_lost<T>(read: Result<T>) -> Result<Option<T>> {
     match read {
         Err(error) if !error.is_passing() => Ok(None),
@@ -285,13 +292,13 @@ pub(crate) fn unless_lost<T>(read: Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// Runs all steps, also after one has failed. Returns the first error.
+/// Consumes all results, so that each step runs even after one has failed. Returns the first error.
 pub(crate) fn each(results: impl Iterator<Item = Result<()>>) -> Result<()> {
-    let mut answer = Ok(());
+    let mut first_error = Ok(());
     for result in results {
-        answer = answer.and(result);
+        first_error = first_error.and(result);
     }
-    answer
+    first_error
 }
 
 impl From<ErrorKind> for Error {
