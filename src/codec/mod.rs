@@ -9,8 +9,8 @@
 //! | [`Plain`] | strings, byte vectors, numbers, `bool` | those of Kafka's own serializers |
 //! | [`Ordered`] | strings, byte vectors, integers, `bool`, and tuples of these | sorted like the values |
 //!
-//! **What is accepted is read back.** A value that its codec would not give back is refused when it is written, as an
-//! error of that call or record. See [`Codec::checks_values`].
+//! **Every accepted value can be read back.** A value that its codec would not decode to the same value is refused when
+//! it is written, as an error of that call or record. See [`Codec::checks_values`].
 
 #[cfg(feature = "serde")]
 pub(crate) mod json;
@@ -79,14 +79,15 @@ pub trait Codec<T>: Send + Sync + 'static {
         false
     }
 
-    /// Returns a hash of the fields that `value` has and its bytes do not show, or 0 if there are none.
+    /// Returns a hash of the fields of `value` that its encoding omits, or 0 if there are none.
     #[doc(hidden)]
     fn omitted_fields(&self, _value: &T) -> Result<u64, CodecError> {
         Ok(0)
     }
 }
 
-/// Appends the bytes of a value that is going to be stored, or returns an error if they could not be read again.
+/// Appends the encoding of a value that is going to be stored. Unless the codec checks values itself, decodes the bytes
+/// again, and returns an error if that fails.
 #[inline]
 pub(crate) fn write<T, C: Codec<T> + ?Sized>(
     codec: &C,

@@ -61,7 +61,7 @@ pub trait Key: Sized {
     /// Returns an error if the bytes do not begin with such a value.
     fn read(bytes: &mut &[u8]) -> Result<Self, CodecError>;
 
-    /// Appends the bytes of a value that nothing follows.
+    /// Appends the bytes of a value that is the whole key, and so needs no terminator.
     #[doc(hidden)]
     fn write_whole(&self, out: &mut Vec<u8>) {
         self.write(out);
@@ -97,7 +97,7 @@ impl<T: AsRef<[u8]>> Prefix<Vec<u8>> for T {
     }
 }
 
-/// Appends bytes of any length as a part of a key, with a mark at their end.
+/// Appends bytes of any length as a part of a key: a zero is escaped as 0, 1, and the terminator 0, 0 follows.
 fn write_part(bytes: &[u8], out: &mut Vec<u8>) {
     for byte in bytes {
         match byte {
@@ -113,6 +113,7 @@ impl Key for Vec<u8> {
         write_part(self, out);
     }
 
+    /// Reads and unescapes the bytes up to the terminator 0, 0. An escaped zero is 0, 1.
     fn read(bytes: &mut &[u8]) -> Result<Self, CodecError> {
         let mut part = Vec::new();
         loop {
@@ -174,6 +175,7 @@ macro_rules! integers {
     ($($integer:ty),*) => {$(
         impl Key for $integer {
             fn write(&self, out: &mut Vec<u8>) {
+                // The XOR with `MIN` inverts the sign bit of a signed type, so that negative numbers sort first.
                 out.extend_from_slice(&(self ^ <$integer>::MIN).to_be_bytes());
             }
 

@@ -1,6 +1,7 @@
 //! The text of an error that a codec or a function of the user has returned for a value.
 //!
-//! Errors end up in logs, which are not encrypted and do not forget. So no error quotes a value of an encrypted topic.
+//! Errors end up in the program's log files, which are neither encrypted nor erased. So no error quotes a value of an
+//! encrypted topic.
 
 use std::error::Error;
 
@@ -45,7 +46,8 @@ impl Fixed {
 #[error("its {0} could not be read again ({1})")]
 pub(super) struct Unreadable(pub(super) &'static str, pub(super) CodecError);
 
-/// Returns the text of an error of serde without the value that it has found, or `None` if the type has worded it.
+/// Returns the text of an error of serde without the value that it quotes. Returns `None` for a custom message of the
+/// type, which can contain anything.
 #[cfg(feature = "serde")]
 fn without_values(error: &serde_json::Error) -> Option<String> {
     const PROBLEMS: [&str; 5] =
@@ -55,7 +57,8 @@ fn without_values(error: &serde_json::Error) -> Option<String> {
         return Some(text);
     }
     let problem = PROBLEMS.into_iter().find(|problem| text.starts_with(problem))?;
-    // The value comes before what was expected. A type without variants or fields expects nothing.
+    // The message has the form "problem: value, expected ...". For a type without variants or fields it ends with
+    // "there are no ...", and an "expected" in it is part of the value.
     let expected = text.rsplit_once(", expected ").filter(|(_, rest)| !rest.contains("`, there are no "));
     Some(expected.map_or_else(|| problem.to_owned(), |(_, rest)| format!("{problem}, expected {rest}")))
 }

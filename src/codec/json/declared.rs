@@ -1,6 +1,7 @@
-//! Reads JSON by the types that `Deserialize` asks for.
+//! A deserializer that gives a type only what its `Deserialize` explicitly asks for.
 //!
-//! Tagged and untagged enums, flattened structs and `serde_json::Value` ask for anything, and choose by the content.
+//! Tagged and untagged enums, flattened structs and `serde_json::Value` call `deserialize_any` instead, and choose by
+//! the content.
 
 use serde::de::value::{MapAccessDeserializer, MapDeserializer, SeqDeserializer};
 use serde::de::{Deserializer, Error as _, IntoDeserializer, Visitor};
@@ -9,7 +10,7 @@ use serde_json::{Error, Map, Value};
 pub(super) struct Declared {
     json: Value,
     is_lenient: bool,
-    /// Numbers are text in the keys of a map.
+    /// Whether this is the key of a map, where JSON writes numbers as strings.
     is_key: bool,
 }
 
@@ -25,6 +26,7 @@ impl Declared {
         Declared { json, is_lenient: true, is_key: false }
     }
 
+    /// Passes the JSON to `visitor`. The elements of arrays and objects are wrapped in `Declared` again.
     fn visit<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let Declared { json, is_lenient, .. } = self;
         match json {

@@ -1,6 +1,6 @@
-//! The paths of the parts that were read back the same, for all types and threads of the process.
+//! The paths of the parts that have survived a round trip, for all types and threads of the process.
 //!
-//! This is a cache of a fixed size. A path that was pushed out only causes one more value to be decoded.
+//! This is a set-associative cache of a fixed size. An evicted path only causes one more value to be decoded.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -15,7 +15,7 @@ const BUCKET_BITS: u32 = 11;
 static BUCKETS: [[AtomicU64; 4]; 1 << BUCKET_BITS] =
     [const { [const { AtomicU64::new(0) }; 4] }; 1 << BUCKET_BITS];
 
-/// The step from the path of a type to the entry that says that it reads by content.
+/// Mixed into the path of a type to get the entry which says that the type reads by content.
 const READS_CONTENT: u64 = u64::MAX;
 
 #[inline]
@@ -28,12 +28,13 @@ fn has(path: u64) -> bool {
     bucket(path).iter().any(|slot| slot.load(Relaxed) == path | 1)
 }
 
-/// Puts the path first in its bucket, and pushes the oldest one out.
+/// Puts the path first in its bucket, and evicts the oldest one. The lowest bit is set, so that no entry is 0.
 fn add(path: u64) {
     bucket(path).iter().fold(path | 1, |entry, slot| slot.swap(entry, Relaxed));
 }
 
-/// Looks up the paths of a value. The same code adds them, so that it sees the same addresses of names.
+/// Looks up the paths of a value, and adds the missing ones if `adds` is set. One type does both, so that both see the
+/// same addresses of field names.
 struct Lookup {
     adds: bool,
     has_all: bool,

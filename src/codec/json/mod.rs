@@ -1,9 +1,10 @@
 //! The codec for types with `serde`.
 //!
-//! A value is accepted if its JSON decodes, and the result serializes to the same [`parts`] as the value. Decoding
-//! each value would take longer than storing it. So the paths of the parts that came back are remembered ([`known`]),
-//! and a value that has only such parts is accepted at once. That is not done for types that choose what to read by
-//! the content ([`declared`]), because there another number or text at the same path can come back differently.
+//! A value is accepted if its JSON decodes, and the result serializes to the same [`parts`] as the value. Decoding each
+//! value would take longer than storing it. So the paths of the parts that have survived this round trip are cached
+//! ([`known`]), and a value that has only such parts is accepted at once. There is no caching for types that choose
+//! what to read by the content ([`declared`]), because another number or text at the same path can be read back
+//! differently there.
 
 mod declared;
 mod known;
@@ -48,7 +49,8 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
     fn encode(&self, value: &T, out: &mut Vec<u8>) -> Result<(), CodecError> {
         let start = out.len();
         sorted::write(value, out)?;
-        // `T` need not be `'static`, so it has no `TypeId`. Two types share this address only if they act the same.
+        // Identify the type by the address of its `read_back`, because `T` need not be `'static` and so has no
+        // `TypeId`. Two types share this address only if they behave the same.
         let check: fn(&T, &[u8], u64) -> Result<(), CodecError> = read_back::<T>;
         let root = check as usize as u64;
         if known::has_all(value, root) { Ok(()) } else { check(value, &out[start..], root) }
@@ -56,7 +58,8 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
         match serde_json::from_slice(bytes) {
-            // The parser stops at 128 levels, so a document that it has accepted may not fit into another value.
+            // The parser stops at 128 levels by default, but a value that embeds a document which it has accepted can
+            // be deeper.
             Err(error) if error.is_syntax() && levels(bytes) >= 128 => decode_deep(bytes),
             decoded => Ok(decoded?),
         }
@@ -71,12 +74,14 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
     }
 }
 
-/// Decodes the JSON of a value and compares the result. `root` is the path of the type.
+/// Checks the round trip: decodes `json` and compares the result with `value`. If the type does not choose by content,
+/// caches the paths of `value`, so that similar values skip this check. `root` is the path of the type.
 #[inline(never)]
 fn read_back<T: Serialize + DeserializeOwned>(value: &T, json: &[u8], root: u64) -> Result<(), CodecError> {
     let read = Json.decode(json).map_err(unreadable)?;
     compare(value, &read)?;
     if !known::reads_content(root) {
+        // The strict deserializer fails for a type that chooses by content.
         if Json.decode(json).is_ok_and(|json| T::deserialize(Declared::strict(json)).is_ok()) {
             known::add_all(value, root);
             return Ok(());
@@ -115,6 +120,7 @@ pub(crate) fn check_levels(json: &[u8]) -> Result<(), CodecError> {
     Ok(())
 }
 
+/// Decodes JSON that exceeds the recursion limit of the parser, up to [`JSON_LEVELS_MAX`] levels.
 #[cold]
 fn decode_deep<T: DeserializeOwned>(json: &[u8]) -> Result<T, CodecError> {
     check_levels(json)?;
@@ -125,25 +131,25 @@ fn decode_deep<T: DeserializeOwned>(json: &[u8]) -> Result<T, CodecError> {
     Ok(value)
 }
 
-/// Returns the greatest number of arrays and objects that are open at the same time.
+/// Returns the nesting depth of JSON: the greatest number of arrays and objects that are open at the same time.
 fn levels(json: &[u8]) -> usize {
-    let mut open = 0_usize;
-    let mut most = 0;
-    let mut is_text = false;
+    let mut depth = 0_usize;
+    let mut max_depth = 0;
+    let mut in_string = false;
     let mut bytes = json.iter();
     while let Some(byte) = bytes.next() {
         match byte {
-            b'"' => is_text = !is_text,
-            b'\\' if is_text => drop(bytes.next()),
-            b'[' | b'{' if !is_text => {
-                open += 1;
-                most = most.max(open);
+            b'"' => in_string = !in_string,
+            b'\\' if in_string => drop(bytes.next()),
+            b'[' | b'{' if !in_string => {
+                depth += 1;
+                max_depth = max_depth.max(depth);
             }
-            b']' | b'}' if !is_text => open = open.saturating_sub(1),
+            b']' | b'}' if !in_string => depth = depth.saturating_sub(1),
             _ => {}
         }
     }
-    most
+    max_depth
 }
 
 /// Decodes state that this crate has written. A `null` in place of a float is read as NaN.

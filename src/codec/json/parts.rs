@@ -13,15 +13,15 @@ use std::fmt::Display;
 use serde::ser::{self, Serialize};
 use serde_json::Error;
 
-/// Takes the parts of a value.
+/// A visitor for the parts of a value.
 pub(super) trait Parts {
     /// Returns a number for the name of a type, a variant or a field.
     fn name(name: &'static str) -> u64;
 
-    /// `content` returns a hash of the number or the text.
+    /// Visits the part at `path`. `content` computes a hash of its number or text.
     fn add(&mut self, path: u64, content: impl FnOnce() -> u64);
 
-    /// Called for a struct with `#[serde(flatten)]`. It is written as a map, so paths do not tell its fields apart.
+    /// Called for a struct with `#[serde(flatten)]`. It is written as a map, so all its fields have the same path.
     fn add_flattened(&mut self) {}
 
     /// Called for a field that is left out by `#[serde(skip_serializing_if)]`.
@@ -57,7 +57,8 @@ impl Parts for Digest {
     }
 }
 
-/// Returns a hash of the fields that are left out. Snapshots store it, so they are made again if it is changed.
+/// Returns a hash of the fields that are left out. Snapshots store it, so a change of this function makes them all be
+/// rebuilt.
 pub(super) fn omitted<T: Serialize>(value: &T) -> Result<u64, Error> {
     let mut sum = Omitted(0);
     walk(value, 0, &mut sum).map(|()| sum.0)
@@ -92,9 +93,10 @@ fn hash(bytes: &[u8]) -> u64 {
     words.iter().fold(mix(bytes.len() as u64, rest), |hash, word| mix(hash, u64::from_le_bytes(*word)))
 }
 
-/// The steps of a path that have no name.
+/// The steps of a path that have no name of their own: the types of serde's data model, the keys of maps, and omitted
+/// fields.
 #[derive(Clone, Copy)]
-enum Step {
+enum PathStep {
     Bool = 1,
     Signed,
     Unsigned,
@@ -130,13 +132,16 @@ impl<P: Parts> Walk<'_, P> {
         self.step(P::name(name))
     }
 
-    /// Adds the part. `class` tells those with the same step apart that JSON can treat differently.
+    /// Adds a leaf part. `class` distinguishes parts with the same step that JSON can treat differently, such as
+    /// integers of different widths.
     #[inline]
-    fn part(self, step: Step, class: usize, content: impl FnOnce() -> u64) -> Result<(), Error> {
+    fn part(self, step: PathStep, class: usize, content: impl FnOnce() -> u64) -> Result<(), Error> {
         self.parts.add(mix(self.path, (class as u64) << 8 | step as u64), content);
         Ok(())
     }
 
+    /// Adds a float of `bytes` bytes. NaN and the two infinities get paths of their own, because JSON cannot express
+    /// them.
     #[inline]
     fn float(self, number: f64, bytes: usize) -> Result<(), Error> {
         let class = if number.is_finite() {
@@ -148,21 +153,21 @@ impl<P: Parts> Walk<'_, P> {
         } else {
             3
         };
-        self.part(Step::Float, bytes << 2 | class, || if number.is_nan() { 0 } else { number.to_bits() })
+        self.part(PathStep::Float, bytes << 2 | class, || if number.is_nan() { 0 } else { number.to_bits() })
     }
 
     /// Begins a collection. It is a part itself, because it can be empty.
     #[inline]
-    fn collection(self, step: Step) -> Result<Self, Error> {
+    fn collection(self, step: PathStep) -> Result<Self, Error> {
         let inner = self.step(step as u64);
         inner.parts.add(inner.path, || 0);
         Ok(inner)
     }
 
-    /// Begins a struct or a tuple.
+    /// Begins a struct or a tuple. One without fields is added as a part itself.
     #[inline]
     fn fields(self, count: usize) -> Result<Self, Error> {
-        if count == 0 { self.collection(Step::Tuple) } else { Ok(self) }
+        if count == 0 { self.collection(PathStep::Tuple) } else { Ok(self) }
     }
 
     #[inline]
@@ -191,13 +196,13 @@ impl<P: Parts> ser::Serializer for Walk<'_, P> {
     type SerializeStruct = Self;
     type SerializeStructVariant = Self;
 
-    integers!(Step::Signed; serialize_i8 i8, serialize_i16 i16, serialize_i32 i32, serialize_i64 i64);
-    integers!(Step::Unsigned; serialize_u8 u8, serialize_u16 u16, serialize_u32 u32, serialize_u64 u64);
-    integers!(Step::Signed; serialize_i128 i128);
-    integers!(Step::Unsigned; serialize_u128 u128);
+    integers!(PathStep::Signed; serialize_i8 i8, serialize_i16 i16, serialize_i32 i32, serialize_i64 i64);
+    integers!(PathStep::Unsigned; serialize_u8 u8, serialize_u16 u16, serialize_u32 u32, serialize_u64 u64);
+    integers!(PathStep::Signed; serialize_i128 i128);
+    integers!(PathStep::Unsigned; serialize_u128 u128);
 
     fn serialize_bool(self, value: bool) -> Result<(), Error> {
-        self.part(Step::Bool, 0, || value.into())
+        self.part(PathStep::Bool, 0, || value.into())
     }
 
     fn serialize_f32(self, number: f32) -> Result<(), Error> {
@@ -209,31 +214,31 @@ impl<P: Parts> ser::Serializer for Walk<'_, P> {
     }
 
     fn serialize_char(self, value: char) -> Result<(), Error> {
-        self.part(Step::Char, 0, || value.into())
+        self.part(PathStep::Char, 0, || value.into())
     }
 
     fn serialize_str(self, text: &str) -> Result<(), Error> {
-        self.part(Step::Text, 0, || hash(text.as_bytes()))
+        self.part(PathStep::Text, 0, || hash(text.as_bytes()))
     }
 
     fn collect_str<T: Display + ?Sized>(self, value: &T) -> Result<(), Error> {
-        self.part(Step::Text, 0, || hash(value.to_string().as_bytes()))
+        self.part(PathStep::Text, 0, || hash(value.to_string().as_bytes()))
     }
 
     fn serialize_bytes(self, bytes: &[u8]) -> Result<(), Error> {
-        self.part(Step::Bytes, 0, || hash(bytes))
+        self.part(PathStep::Bytes, 0, || hash(bytes))
     }
 
     fn serialize_none(self) -> Result<(), Error> {
-        self.part(Step::None, 0, || 0)
+        self.part(PathStep::None, 0, || 0)
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Error> {
-        value.serialize(self.step(Step::Some as u64))
+        value.serialize(self.step(PathStep::Some as u64))
     }
 
     fn serialize_unit(self) -> Result<(), Error> {
-        self.part(Step::Unit, 0, || 0)
+        self.part(PathStep::Unit, 0, || 0)
     }
 
     fn serialize_unit_struct(self, name: &'static str) -> Result<(), Error> {
@@ -263,11 +268,11 @@ impl<P: Parts> ser::Serializer for Walk<'_, P> {
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Self, Error> {
-        self.collection(Step::Sequence)
+        self.collection(PathStep::Sequence)
     }
 
     fn serialize_tuple(self, count: usize) -> Result<Self, Error> {
-        self.step((count as u64) << 8 | Step::Tuple as u64).fields(count)
+        self.step((count as u64) << 8 | PathStep::Tuple as u64).fields(count)
     }
 
     fn serialize_tuple_struct(self, name: &'static str, count: usize) -> Result<Self, Error> {
@@ -285,10 +290,11 @@ impl<P: Parts> ser::Serializer for Walk<'_, P> {
     }
 
     fn serialize_map(self, length: Option<usize>) -> Result<Self, Error> {
+        // serde passes no length for a flattened struct.
         if length.is_none() {
             self.parts.add_flattened();
         }
-        self.collection(Step::Map)
+        self.collection(PathStep::Map)
     }
 
     fn serialize_struct(self, name: &'static str, count: usize) -> Result<Self, Error> {
@@ -324,7 +330,7 @@ impl<P: Parts> ser::SerializeMap for Walk<'_, P> {
     type Error = Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
-        self.visit(Step::Key as u64, key)
+        self.visit(PathStep::Key as u64, key)
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
@@ -369,7 +375,7 @@ macro_rules! structs {
             }
 
             fn skip_field(&mut self, name: &'static str) -> Result<(), Error> {
-                self.parts.add_omitted(mix(mix(self.path, P::name(name)), Step::LeftOut as u64));
+                self.parts.add_omitted(mix(mix(self.path, P::name(name)), PathStep::LeftOut as u64));
                 Ok(())
             }
 

@@ -1,7 +1,7 @@
 //! Writes the entries of hash maps and hash sets in the order of their JSON, so that equal values have equal bytes.
 //!
 //! Other collections keep their order, because it is a part of their value, and stored keys have it. `serde` passes all
-//! collections in the same way, so only the name of the type tells which ones have no order. Rust does not promise
+//! collections in the same way, so only the name of the type identifies those without an order. Rust does not promise
 //! these names. If a compiler changes them, collections are refused, because their keys could get other partitions.
 
 use std::any::type_name;
@@ -28,7 +28,7 @@ impl<T: Serialize> Serialize for Sorted<T> {
     }
 }
 
-/// Passes everything on to a serializer, or to its state for one collection.
+/// Wraps a serializer, or its state for one collection. It forwards all calls, but sorts hash maps and hash sets.
 struct Sorting<S>(S);
 
 /// The names of a hash map, a hash set, and a map with an order, as `serde` passes them.
@@ -42,7 +42,9 @@ fn is_name_of_hashed(name: &str) -> bool {
     name.starts_with("&std::collections::hash::") || name.starts_with("&hashbrown::")
 }
 
-/// Whether the collection with this name has no order. An optimized build decides that while it compiles.
+/// Returns whether the collection with the type name `name` is a hash map or a hash set. The second argument is
+/// [`standard_names`]: if those are not classified correctly, this returns an error. An optimized build evaluates all
+/// this at compile time.
 #[inline]
 fn has_no_order(name: &str, [map, set, ordered]: [&str; 3]) -> Result<bool, &'static str> {
     if is_name_of_hashed(map) && is_name_of_hashed(set) && !is_name_of_hashed(ordered) {
@@ -65,7 +67,7 @@ fn order_of<'k, K: Serialize + 'k>(keys: impl Iterator<Item = &'k K>) -> serde_j
     Ok(order_of_texts(&json, &ends))
 }
 
-/// `ends` says where each of the texts ends.
+/// Returns the indexes of the concatenated `texts` in sorted order. `ends` has the end position of each text.
 fn order_of_texts(texts: &[u8], ends: &[usize]) -> Vec<usize> {
     let mut start = 0;
     let mut numbered = Vec::with_capacity(ends.len());
@@ -166,6 +168,7 @@ impl<S: Serializer> Serializer for Sorting<S> {
         self.0.collect_seq(order.into_iter().map(|index| Sorted(&items[index])))
     }
 
+    /// Serializes a map, with its entries sorted by the JSON of their keys if it is a hash map.
     #[inline]
     fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(
         self,
