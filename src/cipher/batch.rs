@@ -18,7 +18,7 @@ use crate::types::{Offset, TopicName, TopicRole};
 /// The header that has the envelope of a record without a value.
 const SEALED: &str = "logstead-sealed";
 
-/// The content of a record that is not decrypted: no value and no headers.
+/// The encoded content of a record that is not decrypted: a null value (-1 as a varint) and no headers.
 const EMPTY: &[u8] = &[1, 0];
 
 /// How many buffers of encrypted batches a store keeps for later ones, and up to which size.
@@ -47,7 +47,7 @@ impl LogCipher {
         LogCipher { keyring: keyring.clone(), topic: topic.clone(), partition }
     }
 
-    /// Asks the keyring for the key of a new record. It can take its time, so no lock should be held.
+    /// Asks the keyring for the key of a new record. That can be slow, so no lock should be held.
     pub(crate) fn key_for(&self, record_key: Option<&[u8]>) -> Result<Key> {
         let topic = self.topic.as_str();
         let keyring = self.keyring.get(topic)?;
@@ -64,23 +64,27 @@ impl LogCipher {
         self.keyring.get(self.topic.as_str()).map(drop)
     }
 
-    /// Returns the keys for new records, like [`LogCipher::key_for`].
+    /// Returns the encryption key for each record of these batches, in order. Like [`LogCipher::key_for`], it can be
+    /// slow.
     pub(crate) fn choose_keys(&self, batches: &[Sealed]) -> Result<Chosen> {
         let mut keys = Vec::new();
         for batch in batches {
-            let records = plain(batch.header(), batch.bytes())?;
-            let is_together = |record: &RawRecord<'_>| {
+            let records = records_section(batch.header(), batch.bytes())?;
+            // The keys of a batch are requested in one call, except for tombstones and for records with a prepared key.
+            let is_in_bulk_request = |record: &RawRecord<'_>| {
                 batch.header().count > 1 && record.value.is_some() && prepared_key(record).is_none()
             };
-            let together = RecordIter::new(&records).filter(is_together);
-            let subjects = Vec::from_iter(together.map(|record| self.named_subject(&record).or(record.key)));
-            let mut together = self.keys_for(&subjects)?.into_iter();
+            let in_bulk = RecordIter::new(&records).filter(is_in_bulk_request);
+            let subjects = Vec::from_iter(in_bulk.map(|record| self.named_subject(&record).or(record.key)));
+            let mut bulk_keys = self.keys_for(&subjects)?.into_iter();
             if i32::try_from(subjects.len()) == Ok(batch.header().count) {
-                keys.extend(together);
+                keys.extend(bulk_keys);
                 continue;
             }
+            // Merge the keys of that call with the others, in the order of the records.
             for record in RecordIter::new(&records) {
-                let known = if is_together(&record) { together.next() } else { prepared_key(&record) };
+                let known =
+                    if is_in_bulk_request(&record) { bulk_keys.next() } else { prepared_key(&record) };
                 let key = match known {
                     Some(key) => key,
                     None => self.key_of(&record)?,
@@ -103,7 +107,8 @@ impl LogCipher {
         })
     }
 
-    /// Asks the keyring for the key of a plain record.
+    /// Asks the keyring for the key of a record that is not encrypted yet. A tombstone without headers, apart from its
+    /// subject, is passed to `Keyring::key_for_tombstone`.
     fn key_of(&self, record: &RawRecord<'_>) -> Result<Key> {
         let topic = self.topic.as_str();
         let named = self.named_subject(record);
@@ -121,33 +126,35 @@ impl LogCipher {
         TopicRole::Changelog.fits(self.topic.as_str())
     }
 
-    /// Returns what a plain or a stored record names in place of its key, for the keyring.
+    /// Returns the header [`SUBJECT`] of a changelog's record, encrypted or not. The keyring gets it in place of the
+    /// record's key.
     fn named_subject<'r>(&self, record: &RawRecord<'r>) -> Option<&'r [u8]> {
         if self.has_subjects() { record.headers.get(SUBJECT) } else { None }
     }
 
-    /// Returns the subject to store outside of the envelope. Anything but a part of the record's key could be secret.
+    /// Returns the subject that is stored in plain text, outside of the envelope. It must be a part of the record's
+    /// key, because anything else could be secret.
     fn visible_subject<'r>(&self, record: &RawRecord<'r>) -> Option<&'r [u8]> {
         let key = record.key?;
         self.named_subject(record)
             .filter(|name| name.is_empty() || key.windows(name.len()).any(|part| part == *name))
     }
 
-    /// Returns the batches with encrypted records, the first of which gets the offset `from`.
+    /// Returns encrypted copies of `batches`, for an append at the offset `from`.
     pub(crate) fn seal(&self, batches: &[Sealed], keys: &Chosen, from: Offset) -> Result<Vec<Sealed>> {
         let mut envelopes = self.envelopes();
         let mut keys = keys.0.iter();
         let mut next = from;
         let mut sealed = Vec::with_capacity(batches.len());
         for batch in batches {
-            let records = plain(batch.header(), batch.bytes())?;
+            let records = records_section(batch.header(), batch.bytes())?;
             let count = usize::try_from(batch.header().count).unwrap_or(0);
-            // Besides the envelope, each record gets a number of headers and longer length fields.
+            // Besides the envelope, each record gets a header count and longer length fields.
             let size = records.len() + count * (OVERHEAD + 8);
             let buffer = self.keyring.buffers.0.lock().pop().filter(|buffer| buffer.capacity() >= size);
             let mut builder = buffer.map_or_else(|| BatchBuilder::new(size), BatchBuilder::from_buffer);
             builder.set_fields(BatchFields::of(batch.header()));
-            seal(self, &mut builder, batch.header(), next, &records, &mut keys, &mut envelopes)?;
+            encrypt_records(self, &mut builder, batch.header(), next, &records, &mut keys, &mut envelopes)?;
             sealed.push(builder.seal(Compression::None, None, &mut Vec::new())?);
             next += Offset::from(batch.header().last_offset_delta) + 1;
         }
@@ -161,23 +168,24 @@ impl LogCipher {
         Ok(self.seal(std::slice::from_ref(batch), &keys, 0)?.iter().map(|sealed| sealed.bytes().len()).sum())
     }
 
-    /// Keeps the buffers of encrypted batches that were written.
+    /// Keeps the buffers of encrypted batches that were written, for reuse.
     pub(crate) fn recycle(&self, sealed: Vec<Sealed>) {
         let mut kept = self.keyring.buffers.0.lock();
         let buffers = sealed.into_iter().map(Sealed::into_buffer);
-        let room = BUFFERS_MAX.saturating_sub(kept.len());
-        kept.extend(buffers.filter(|buffer| buffer.capacity() <= BUFFER_BYTES_MAX).take(room));
+        let free_slots = BUFFERS_MAX.saturating_sub(kept.len());
+        kept.extend(buffers.filter(|buffer| buffer.capacity() <= BUFFER_BYTES_MAX).take(free_slots));
     }
 
     fn envelopes(&self) -> Envelopes<'_> {
         Envelopes::new(self.topic.as_str(), self.partition, &self.keyring.derived)
     }
 
-    /// Decrypts the records in `needed` of a batch. The others get neither value nor headers.
+    /// Decrypts the records of a batch whose offsets are in `needed`. All other records are returned without value and
+    /// headers, and so are erased records and those from the first failure on.
     pub(crate) fn open(&self, header: &BatchHeader, records: &[u8], needed: Range<Offset>) -> Result<Opened> {
         let mut opener = self.opener()?;
         let mut builder = BatchBuilder::new(records.len());
-        // With this, the timestamps of the records are relative to the same time as before.
+        // The builder uses the delete horizon as its base timestamp. So the timestamp deltas stay as they are.
         builder.set_fields(BatchFields {
             delete_horizon: Some(header.base_timestamp),
             ..BatchFields::default()
@@ -187,7 +195,7 @@ impl LogCipher {
         let mut failed = None;
         for record in RecordIter::new(records) {
             let offset = header.base_offset + Offset::from(record.offset_delta);
-            // No record has an earlier timestamp, unless somebody has changed it.
+            // The builder refuses a timestamp below -1, which only a forged record can have.
             let timestamp = header.base_timestamp.wrapping_add(record.timestamp_delta).max(-1);
             let fields = (record.offset_delta, timestamp, record.key);
             if needed.contains(&offset) && failed.is_none() {
@@ -202,6 +210,7 @@ impl LogCipher {
                     Err(error) => failed = Some((offset, error)),
                 }
             }
+            // The record is not needed, is erased, or could not be decrypted.
             builder.push_filled(fields, Fill::ValueAndHeaders, EMPTY.len(), |into| -> Result<()> {
                 into.copy_from_slice(EMPTY);
                 Ok(())
@@ -212,14 +221,14 @@ impl LogCipher {
         Ok(Opened { buffer, records: range, keys, failed })
     }
 
-    /// Returns the batch with every record encrypted as a new one would be. Returns `None` if that is the case already.
-    /// Records whose keys were deleted stay as they are.
+    /// Re-encrypts the records of a batch whose key differs from the one that a new record would get. Returns `None` if
+    /// there are none. Records whose keys were deleted stay as they are.
     pub(crate) fn renew(&self, header: &BatchHeader, records: &[u8]) -> Result<Option<Sealed>> {
         if header.is_control() {
             return Ok(None);
         }
         let mut opener = self.opener()?;
-        let mut is_new = true;
+        let mut is_up_to_date = true;
         let mut envelopes = self.envelopes();
         let mut builder = BatchBuilder::new(records.len());
         builder.set_fields(BatchFields::of(header));
@@ -227,18 +236,19 @@ impl LogCipher {
         for record in RecordIter::new(records) {
             let offset = header.base_offset + Offset::from(record.offset_delta);
             let timestamp = header.timestamp(record.timestamp_delta);
-            if let Some(found) = opener.look(offset, &record)? {
-                let old = found.key;
-                let codec = found.codec;
-                content.resize(found.content_size(), 0);
-                opener.decrypt(header, offset, &record, found, &mut content)?;
+            if let Some(envelope) = opener.find_envelope(offset, &record)? {
+                let old = envelope.key;
+                let codec = envelope.codec;
+                content.resize(envelope.content_size(), 0);
+                opener.decrypt(header, offset, &record, envelope, &mut content)?;
                 let key = self.new_key(header, &record, codec, &content)?;
                 // If the old key was deleted after the record was decrypted, the record must not get a new one.
                 if key.id() != old && !matches!(ask(|| opener.keyring.find(old))?, KeyLookup::Erased) {
-                    is_new = false;
+                    is_up_to_date = false;
                     let visible = Visible { offset, timestamp, key: record.key };
-                    let place = (record.offset_delta, record.value.is_some(), self.visible_subject(&record));
-                    push(&mut builder, place, content.len(), visible, |into| {
+                    let outer_fields =
+                        (record.offset_delta, record.value.is_some(), self.visible_subject(&record));
+                    push_envelope(&mut builder, outer_fields, content.len(), visible, |into| {
                         envelopes.seal(&key, visible, codec, into, |into| {
                             into[..content.len()].copy_from_slice(&content);
                         })
@@ -248,7 +258,7 @@ impl LogCipher {
             }
             builder.push_stored(timestamp, &record)?;
         }
-        if is_new {
+        if is_up_to_date {
             return Ok(None);
         }
         let mut sealed = builder.seal(Compression::None, None, &mut Vec::new())?;
@@ -256,7 +266,8 @@ impl LogCipher {
         Ok(Some(sealed))
     }
 
-    /// Returns the key that a stored record with this decrypted content would get today.
+    /// Returns the key that a stored record would get if it were written now. `content` is its decrypted value and
+    /// headers, compressed with `codec`.
     fn new_key(
         &self,
         header: &BatchHeader,
@@ -267,6 +278,7 @@ impl LogCipher {
         if !self.has_subjects() && stored.value.is_some() {
             return self.key_for(stored.key);
         }
+        // The key can depend on the headers, so rebuild the plain record.
         let content = match codec {
             Compression::None => Cow::Borrowed(content),
             codec => Cow::Owned(compression::decompress(codec, content, unpacked::limit())?),
@@ -284,10 +296,10 @@ impl LogCipher {
         let (buffer, range) = builder.into_records();
         let record = RecordIter::new(buffer.get(range).unwrap_or_default()).next();
         let offset = header.base_offset + Offset::from(stored.offset_delta);
-        self.key_of(&record.ok_or_else(|| self.changed(offset))?)
+        self.key_of(&record.ok_or_else(|| self.forged(offset))?)
     }
 
-    /// Returns a batch with one record that has this content, which need not be a valid one.
+    /// For tests: returns a batch with one record whose envelope has this content, which need not be valid.
     #[cfg(feature = "testing")]
     pub(crate) fn with_content(
         &self,
@@ -298,7 +310,7 @@ impl LogCipher {
     ) -> Result<Sealed> {
         let mut builder = BatchBuilder::new(content.len() + OVERHEAD);
         let visible = Visible { offset: 0, timestamp: 0, key: None };
-        push(&mut builder, (0, has_value, None), content.len(), visible, |into| {
+        push_envelope(&mut builder, (0, has_value, None), content.len(), visible, |into| {
             self.envelopes().seal(key, visible, codec, into, |into| {
                 into[..content.len()].copy_from_slice(content);
             })
@@ -315,10 +327,11 @@ impl LogCipher {
         })
     }
 
-    fn changed(&self, offset: Offset) -> Error {
+    fn forged(&self, offset: Offset) -> Error {
         ErrorKind::Forged { topic: self.topic.to_string(), partition: self.partition, offset }.into()
     }
 
+    /// Chooses the encryption keys for these record keys ahead of an append: see [`Prepared`].
     #[cfg(feature = "events")]
     pub(crate) fn prepare_keys<'k>(
         &self,
@@ -351,7 +364,7 @@ fn prepared_key(record: &RawRecord<'_>) -> Option<Key> {
     None
 }
 
-/// Decrypts one record after the other, and remembers the last key.
+/// Decrypts one record after the other, and caches the last lookup of a key.
 struct Opener<'c> {
     cipher: &'c LogCipher,
     keyring: &'c dyn Keyring,
@@ -359,7 +372,7 @@ struct Opener<'c> {
     last: Option<(KeyId, KeyLookup)>,
 }
 
-/// The envelope of a record, whose key is the last one of the [`Opener`].
+/// The envelope of a record. Its key is the one that the [`Opener`] has looked up last.
 struct Envelope<'r> {
     key: KeyId,
     codec: Compression,
@@ -374,7 +387,8 @@ impl Envelope<'_> {
 }
 
 impl Opener<'_> {
-    /// Adds the decrypted record to a batch, and returns the id of its key. Adds nothing if that key was deleted.
+    /// Adds the decrypted record to the builder `into`, and returns the id of its key. `fields` are its offset delta,
+    /// timestamp and key. Adds nothing and returns `None` if the encryption key was deleted.
     fn open(
         &mut self,
         header: &BatchHeader,
@@ -382,25 +396,26 @@ impl Opener<'_> {
         record: &RawRecord<'_>,
         (fields, into): ((i32, i64, Option<&[u8]>), &mut BatchBuilder),
     ) -> Result<Option<KeyId>> {
-        let Some(found) = self.look(offset, record)? else { return Ok(None) };
-        // Somebody may have made a tombstone out of a record, or the other way round.
-        let changed = || self.cipher.changed(offset);
+        let Some(envelope) = self.find_envelope(offset, record)? else { return Ok(None) };
+        // Whether the stored record has a value is not authenticated. So check that it is a tombstone exactly if its
+        // content has a null value.
+        let forged = || self.cipher.forged(offset);
         let check = |content: &[u8]| {
-            if (content.first() == EMPTY.first()) == record.value.is_none() { Ok(()) } else { Err(changed()) }
+            if (content.first() == EMPTY.first()) == record.value.is_none() { Ok(()) } else { Err(forged()) }
         };
-        let key = found.key;
-        let codec = found.codec;
-        let size = found.content_size();
+        let key = envelope.key;
+        let codec = envelope.codec;
+        let size = envelope.content_size();
         if codec == Compression::None {
             into.push_filled(fields, Fill::ValueAndHeaders, size, |into| {
-                self.decrypt(header, offset, record, found, into)?;
+                self.decrypt(header, offset, record, envelope, into)?;
                 check(into)
             })?;
         } else {
             let mut packed = vec![0; size];
-            self.decrypt(header, offset, record, found, &mut packed)?;
-            let room = unpacked::limit().saturating_sub(into.bytes());
-            let content = compression::decompress(codec, &packed, room)?;
+            self.decrypt(header, offset, record, envelope, &mut packed)?;
+            let size_limit = unpacked::limit().saturating_sub(into.bytes());
+            let content = compression::decompress(codec, &packed, size_limit)?;
             check(&content)?;
             into.push_filled(fields, Fill::ValueAndHeaders, content.len(), |into| -> Result<()> {
                 into.copy_from_slice(&content);
@@ -410,12 +425,13 @@ impl Opener<'_> {
         Ok(Some(key))
     }
 
-    /// Finds the envelope of a record and its key. Returns `None` if the key was deleted.
+    /// Finds the envelope of a record, and looks up its key. Returns `None` if the record counts as erased, and an
+    /// error if the key is unknown or the record is forged.
     #[inline]
-    fn look<'r>(&mut self, offset: Offset, record: &RawRecord<'r>) -> Result<Option<Envelope<'r>>> {
-        let changed = || self.cipher.changed(offset);
-        let bytes = envelope_of(record).ok_or_else(changed)?;
-        let (id, codec) = envelope::look(bytes).ok_or_else(changed)?;
+    fn find_envelope<'r>(&mut self, offset: Offset, record: &RawRecord<'r>) -> Result<Option<Envelope<'r>>> {
+        let forged = || self.cipher.forged(offset);
+        let bytes = envelope_of(record).ok_or_else(forged)?;
+        let (id, codec) = envelope::parse_head(bytes).ok_or_else(forged)?;
         if self.last.as_ref().is_none_or(|(last, _)| *last != id) {
             self.last = Some((id, ask(|| self.keyring.find(id))?));
         }
@@ -423,10 +439,11 @@ impl Opener<'_> {
         let is_erased = || ask(|| self.keyring.is_erased(id, self.cipher.topic.as_str(), subject()));
         match &self.last {
             Some((_, KeyLookup::Key(key))) if key.id() == id => Ok(Some(Envelope { key: id, codec, bytes })),
-            // The subject of a row of a changelog can be in the part that cannot be read any more.
+            // The subject of a changelog's row can be inside the envelope, so the keyring cannot be asked about it.
             Some((_, KeyLookup::Erased)) if self.cipher.has_subjects() => Ok(None),
             Some((_, KeyLookup::Erased | KeyLookup::Unknown)) if is_erased()? => Ok(None),
-            Some((_, KeyLookup::Erased)) => Err(changed()),
+            // The keyring says that the deleted key was never used for this subject.
+            Some((_, KeyLookup::Erased)) => Err(forged()),
             _ => {
                 let topic = self.cipher.topic.to_string();
                 let partition = self.cipher.partition;
@@ -442,22 +459,23 @@ impl Opener<'_> {
         header: &BatchHeader,
         offset: Offset,
         record: &RawRecord<'_>,
-        found: Envelope<'_>,
+        envelope: Envelope<'_>,
         into: &mut [u8],
     ) -> Result<()> {
         let timestamp = header.timestamp(record.timestamp_delta);
         let visible = Visible { offset, timestamp, key: record.key };
         let key = match &self.last {
-            Some((id, KeyLookup::Key(key))) if *id == found.key => key,
-            _ => return Err(self.cipher.changed(offset)),
+            Some((id, KeyLookup::Key(key))) if *id == envelope.key => key,
+            _ => return Err(self.cipher.forged(offset)),
         };
-        let opened = self.envelopes.open(key, visible, found.bytes, into);
-        opened.map_err(|_| self.cipher.changed(offset))
+        let opened = self.envelopes.open(key, visible, envelope.bytes, into);
+        opened.map_err(|_| self.cipher.forged(offset))
     }
 }
 
-/// Adds the encrypted records of a batch to `builder`. They are going to be placed at `base_offset`.
-fn seal<'k>(
+/// Adds the encrypted records of a batch to `builder`, for an append at `base_offset`. The content of each record is
+/// compressed with the batch's codec before its encryption, if that makes it smaller.
+fn encrypt_records<'k>(
     cipher: &LogCipher,
     builder: &mut BatchBuilder,
     header: &BatchHeader,
@@ -474,31 +492,33 @@ fn seal<'k>(
         let timestamp = header.timestamp(record.timestamp_delta);
         let visible =
             Visible { offset: base_offset + Offset::from(record.offset_delta), timestamp, key: record.key };
-        let place = (record.offset_delta, record.value.is_some(), cipher.visible_subject(&record));
+        let outer_fields = (record.offset_delta, record.value.is_some(), cipher.visible_subject(&record));
         let size = record.size_behind_key();
         if codec != Compression::None {
+            // `write_behind_key` needs 8 spare bytes.
             content.resize(size + 8, 0);
             record.write_behind_key(&mut content);
             packed.clear();
             compression::compress(codec, None, &content[..size], &mut packed)?;
             if packed.len() < size {
-                push(builder, place, packed.len(), visible, |into| {
+                push_envelope(builder, outer_fields, packed.len(), visible, |into| {
                     envelopes
                         .seal(key, visible, codec, into, |into| into[..packed.len()].copy_from_slice(&packed))
                 })?;
                 continue;
             }
         }
-        push(builder, place, size, visible, |into| {
+        push_envelope(builder, outer_fields, size, visible, |into| {
             envelopes.seal(key, visible, Compression::None, into, |into| record.write_behind_key(into))
         })?;
     }
     Ok(())
 }
 
-/// Adds a record with an envelope in place of its value and headers. `fill` makes the envelope for a content of this
-/// size. `has_value` says whether the record had a value.
-fn push(
+/// Adds a record with an envelope in place of its value and headers. `fill` writes the envelope for a content of
+/// `content_size` bytes. If the record had no value, it stays a tombstone, and the envelope goes into the header
+/// [`SEALED`]. `subject` is stored in plain text.
+fn push_envelope(
     builder: &mut BatchBuilder,
     (offset_delta, has_value, subject): (i32, bool, Option<&[u8]>),
     content_size: usize,
@@ -506,31 +526,31 @@ fn push(
     fill: impl FnOnce(&mut [u8]) -> Result<()>,
 ) -> Result<()> {
     let subject = subject.map(|subject| (SUBJECT, subject));
-    let what = if has_value { Fill::Value(subject) } else { Fill::Header(SEALED, subject) };
-    builder.push_filled((offset_delta, visible.timestamp, visible.key), what, content_size + OVERHEAD, fill)
+    let target = if has_value { Fill::Value(subject) } else { Fill::Header(SEALED, subject) };
+    builder.push_filled((offset_delta, visible.timestamp, visible.key), target, content_size + OVERHEAD, fill)
 }
 
 fn envelope_of<'r>(record: &RawRecord<'r>) -> Option<&'r [u8]> {
     record.value.or_else(|| record.headers.get(SEALED))
 }
 
-/// Passes the key id of each record of a stored batch to `take`.
-pub(crate) fn key_ids(header: &BatchHeader, batch: &[u8], mut take: impl FnMut(KeyId)) -> Result<()> {
+/// Passes the key id of each record of a stored batch to `visit`.
+pub(crate) fn key_ids(header: &BatchHeader, batch: &[u8], mut visit: impl FnMut(KeyId)) -> Result<()> {
     if header.is_control() || header.is_legacy() {
         return Ok(());
     }
-    let records = plain(header, batch)?;
+    let records = records_section(header, batch)?;
     check_records(header, &records)?;
     for record in RecordIter::new(&records) {
-        if let Some((id, _)) = envelope_of(&record).and_then(envelope::look) {
-            take(id);
+        if let Some((id, _)) = envelope_of(&record).and_then(envelope::parse_head) {
+            visit(id);
         }
     }
     Ok(())
 }
 
-/// Returns the records of a batch, decompressed if necessary.
-fn plain<'b>(header: &BatchHeader, batch: &'b [u8]) -> Result<Cow<'b, [u8]>> {
+/// Returns the records section of a batch, decompressed if necessary.
+fn records_section<'b>(header: &BatchHeader, batch: &'b [u8]) -> Result<Cow<'b, [u8]>> {
     Ok(match header.compression() {
         Compression::None => {
             Cow::Borrowed(batch.get(crate::limits::BATCH_HEADER_BYTES..).unwrap_or_default())

@@ -9,10 +9,10 @@ use crate::sync::{Arc, Mutex};
 
 pub(super) const SALT_BYTES: usize = 16;
 
-/// How many derived keys a store remembers. Each takes about 600 bytes.
+/// How many derived keys a store caches. Each takes about 600 bytes.
 const KEPT: usize = 64;
 
-/// The derived keys of a store that were used last. Deriving a key takes longer than encrypting 1 KiB with it.
+/// A cache of the keys that a store has derived last. Deriving a key takes longer than encrypting 1 KiB with it.
 #[derive(Default)]
 pub(super) struct DerivedKeys(Mutex<VecDeque<Arc<DerivedKey>>>);
 
@@ -31,6 +31,7 @@ impl DerivedKey {
 }
 
 impl DerivedKeys {
+    /// Returns the key that is derived from `key` with `salt`, from the cache if possible.
     pub(super) fn get(&self, key: &Key, salt: &[u8; SALT_BYTES]) -> Arc<DerivedKey> {
         let known = self.0.lock().iter().find(|known| known.is_of(key.id(), salt)).cloned();
         known.unwrap_or_else(|| {

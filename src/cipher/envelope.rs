@@ -16,7 +16,7 @@ const ID_AT: usize = 1;
 const SALT_AT: usize = ID_AT + KeyId::BYTES;
 const CONTENT_AT: usize = SALT_AT + SALT_BYTES;
 const TAG_BYTES: usize = 16;
-/// The authenticated bytes of the timestamp, and the one that tells whether there is a key.
+/// The size of the fixed part of the authenticated data: the timestamp, and the byte that says whether there is a key.
 const FIXED_BYTES: usize = size_of::<i64>() + 1;
 
 /// How much longer a record becomes by its encryption, except for longer length fields.
@@ -30,11 +30,11 @@ pub(super) struct Visible<'r> {
     pub(super) key: Option<&'r [u8]>,
 }
 
-/// Why an envelope cannot be opened. The caller knows the record.
-pub(super) struct Changed;
+/// The error for an envelope that fails authentication. The caller adds which record it is.
+pub(super) struct Forged;
 
-/// Makes and opens the envelopes of one partition. Records that are written with one `Envelopes` must have different
-/// offsets.
+/// Encrypts and decrypts the envelopes of one partition. Records that are written with one `Envelopes` must have
+/// different offsets, because they share a salt and the offset is the nonce.
 pub(super) struct Envelopes<'l> {
     keys: &'l DerivedKeys,
     /// The salt for new envelopes.
@@ -44,7 +44,7 @@ pub(super) struct Envelopes<'l> {
     authenticated: Authenticated,
 }
 
-/// The bytes that are authenticated with the content of an envelope.
+/// A reusable buffer for the associated data (AAD) of an envelope.
 struct Authenticated {
     bytes: Vec<u8>,
     /// Where the timestamp begins. The topic and the partition before it are the same for all records.
@@ -60,6 +60,8 @@ impl Authenticated {
         Authenticated { timestamp_at: bytes.len() - FIXED_BYTES, bytes }
     }
 
+    /// Returns the associated data for a record: the envelope's format byte and key id from `head`, the topic, the
+    /// partition, the timestamp and the record's key.
     #[inline]
     fn of(&mut self, head: &[u8], record: Visible<'_>) -> aead::Aad<&[u8]> {
         let bytes = &mut self.bytes;
@@ -80,8 +82,8 @@ impl<'l> Envelopes<'l> {
         Envelopes { keys, salt: None, last: None, authenticated: Authenticated::new(topic, partition) }
     }
 
-    /// Writes an envelope. `into` must be longer than the content by [`OVERHEAD`]. `write` writes the content at the
-    /// beginning of its argument, which is longer by [`TAG_BYTES`].
+    /// Writes an envelope to `into`, which must be longer than the content by [`OVERHEAD`]. `write` writes the plain
+    /// content at the beginning of its argument, which is longer by [`TAG_BYTES`]; it is then encrypted in place.
     pub(super) fn seal(
         &mut self,
         key: &Key,
@@ -116,20 +118,20 @@ impl<'l> Envelopes<'l> {
         record: Visible<'_>,
         envelope: &[u8],
         into: &mut [u8],
-    ) -> Result<(), Changed> {
-        let (head, content) = envelope.split_at_checked(CONTENT_AT).ok_or(Changed)?;
-        let (content, tag) = content.split_at_checked(into.len()).ok_or(Changed)?;
-        let salt = head.get(SALT_AT..).and_then(|salt| salt.try_into().ok()).ok_or(Changed)?;
+    ) -> Result<(), Forged> {
+        let (head, content) = envelope.split_at_checked(CONTENT_AT).ok_or(Forged)?;
+        let (content, tag) = content.split_at_checked(into.len()).ok_or(Forged)?;
+        let salt = head.get(SALT_AT..).and_then(|salt| salt.try_into().ok()).ok_or(Forged)?;
         let derived = derive(&mut self.last, self.keys, key, salt);
         into.copy_from_slice(content);
-        let tag = tag.try_into().map_err(|_| Changed)?;
+        let tag = tag.try_into().map_err(|_| Forged)?;
         let aad = self.authenticated.of(head, record);
         let opened = derived.key.open_in_place_separate_tag(nonce(record.offset), aad, tag, into, 0..);
-        opened.map(drop).map_err(|_| Changed)
+        opened.map(drop).map_err(|_| Forged)
     }
 }
 
-/// Returns the key that is derived with this salt, and keeps it in `last`.
+/// Returns the key that is derived from `key` with `salt`, and caches it in `last`.
 #[inline]
 fn derive<'k>(
     last: &'k mut Option<Arc<DerivedKey>>,
@@ -141,9 +143,10 @@ fn derive<'k>(
     last.get_or_insert_with(|| keys.get(key, salt))
 }
 
-/// Returns the id of the key that an envelope was made with, and how its content is compressed.
+/// Returns the id of the key that an envelope was encrypted with, and the codec of its content. Returns `None` if the
+/// bytes are no envelope.
 #[inline]
-pub(super) fn look(envelope: &[u8]) -> Option<(KeyId, Compression)> {
+pub(super) fn parse_head(envelope: &[u8]) -> Option<(KeyId, Compression)> {
     let first = envelope.first().filter(|first| **first & !CODEC == FORMAT && envelope.len() >= OVERHEAD)?;
     let id = envelope.get(ID_AT..SALT_AT)?.try_into().ok()?;
     Some((KeyId(id), Compression::from_id(first & CODEC)?))

@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 use crate::error::{Error, ErrorKind, Result};
 use crate::sync::Arc;
 
-/// How often a passphrase is hashed, as recommended for PBKDF2 with SHA-256 by the OWASP in 2023.
+/// The number of iterations for a passphrase, as recommended for PBKDF2 with SHA-256 by the OWASP in 2023.
 const PASSPHRASE_ROUNDS: NonZeroU32 = NonZeroU32::new(600_000).expect("it is not 0");
 
 const ID_INFO: &[u8] = b"logstead key id";
@@ -131,7 +131,8 @@ impl hkdf::KeyType for Length {
     }
 }
 
-/// HKDF with SHA-256. It can fail only if the output is longer than 8160 bytes.
+/// Runs HKDF with SHA-256, and passes the output key material to `take`. HKDF can fail only if the output is longer
+/// than 8160 bytes.
 fn derive<L: hkdf::KeyType>(
     salt: &[u8],
     secret: &[u8],
@@ -143,7 +144,7 @@ fn derive<L: hkdf::KeyType>(
     extracted.expand(&[info], length).and_then(take).expect("HKDF can derive a key of this length");
 }
 
-/// Returns 16 bytes by which a name can be recognized later.
+/// Returns a hash of 16 bytes that identifies a name without containing it.
 pub(crate) fn fingerprint(name: &[u8]) -> [u8; 16] {
     let mut bytes = [0; 16];
     derive(&[], name, NAME_INFO, Length(bytes.len()), |okm| okm.fill(&mut bytes));

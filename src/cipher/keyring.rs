@@ -85,9 +85,9 @@ pub trait Keyring: Send + Sync + 'static {
         Ok(matches!(self.find(id)?, KeyLookup::Erased))
     }
 
-    /// Returns a number that changes whenever a key is deleted, or `None` if the keyring cannot tell, which is the
-    /// default. Only with a number does an event store remember the states of commands over queries, and only
-    /// then does a deletion reach the records that consumers, worker pools and subscriptions have read ahead.
+    /// Returns a number that changes whenever a key is deleted, or `None` if the keyring does not track that, which is
+    /// the default. Only with a number does an event store cache the states of commands over queries, and only then
+    /// does a deletion reach the records that consumers, worker pools and subscriptions have read ahead.
     fn deletions(&self) -> Result<Option<u64>, KeyringError> {
         Ok(None)
     }
@@ -161,7 +161,7 @@ impl<K: Keyring + ?Sized> Keyring for std::sync::Arc<K> {
 #[derive(Default)]
 pub(super) struct Buffers(pub(super) Mutex<Vec<Vec<u8>>>);
 
-/// The keyring of a store, if it has one, and what its logs share.
+/// The keyring of a store, if it has one, and the caches that its logs share.
 #[derive(Clone, Default)]
 pub(crate) struct SharedKeyring {
     keyring: Option<Arc<dyn Keyring>>,

@@ -5,16 +5,16 @@
 //! - Its value is an envelope ([`envelope`]) that contains the value and the headers. The stored record has no headers.
 //! - A record without a value is stored without one, so that compaction and Kafka recognize a tombstone. Then the
 //!   envelope is the value of the header `logstead-sealed`.
-//! - A row of a changelog also has its header [`SUBJECT`] outside of the envelope. That is a part of the record's key,
-//!   and tells whose row it is when its encryption key is lost.
+//! - A row of a changelog also has its header [`SUBJECT`] outside of the envelope. The subject is a part of the
+//!   record's key, and identifies whose row it is even when its encryption key is lost.
 //!
 //! Invariants:
 //! - No batch of an encrypted topic is written in plain text: without a keyring, an append is an error.
-//! - An envelope opens only at the offset, with the timestamp, the key, the partition and the topic that it was made
-//!   for. So it has to be made again if the log gives the record another offset.
-//! - A tombstone without headers has nothing secret, so it makes no key for its subject.
-//! - A secret key is used only to derive others. Each append derives a new one, so that no pair of key and nonce is
-//!   used twice, even if a crash has removed records and their offsets are given to others.
+//! - An envelope decrypts only with the offset, the timestamp, the key, the partition and the topic that it was created
+//!   for. So a record must be encrypted again if the log gives it another offset.
+//! - A tombstone without headers has nothing secret, so no key is created for its subject.
+//! - A secret key is used only to derive other keys. Each append derives a new one, so that no pair of key and nonce is
+//!   used twice, even if a crash has removed records and their offsets are reused.
 
 #[cfg(feature = "encryption")]
 mod batch;
@@ -58,7 +58,7 @@ pub(crate) use wrapped::{Cost, Wrapped};
 use crate::error::Error;
 use crate::types::Offset;
 
-/// A header of the rows of a changelog. The keyring is asked with its value in place of the record's key, which can
+/// A header of the rows of a changelog. Its value is passed to the keyring in place of the record's key, which can
 /// contain the times of a window.
 #[cfg(any(feature = "encryption", feature = "stream"))]
 pub(crate) const SUBJECT: &str = "logstead-subject";
@@ -81,6 +81,6 @@ pub(crate) struct UsedKeys {
     pub(crate) erased: Vec<i32>,
     /// For the other records: each offset delta at which the key changes, with the id of the key.
     pub(crate) ids: Vec<(i32, [u8; 8])>,
-    /// What `Keyring::deletions` has returned before any key was used.
+    /// The result of `Keyring::deletions` before any of these keys was used.
     pub(crate) deletions: Option<u64>,
 }

@@ -1,6 +1,6 @@
 //! Keys that are chosen before an append, for callers that append under a lock.
 //!
-//! A keyring can take its time to make a key, and a key can be deleted at any moment. With the keys chosen before, the
+//! A keyring can be slow to create a key, and a key can be deleted at any moment. By choosing the keys in advance, the
 //! caller knows which ones its records get.
 
 use std::cell::RefCell;
@@ -10,11 +10,11 @@ use super::Key;
 use crate::sync::{Arc, thread_local};
 
 thread_local! {
-    /// The keys for what this thread appends at the moment.
+    /// The keys for the append that this thread is making.
     static IN_USE: RefCell<Prepared> = const { RefCell::new(Prepared(None)) };
 }
 
-/// The keys for some record keys. A topic that is not encrypted has none.
+/// The encryption keys for some record keys. A topic that is not encrypted has none.
 #[derive(Clone, Default)]
 pub(crate) struct Prepared(Option<Arc<HashMap<Vec<u8>, Key>>>);
 
@@ -35,14 +35,14 @@ impl Prepared {
     /// Calls `append`, whose records get these keys. It must append on this thread, and only to the log that the keys
     /// were prepared for.
     pub(crate) fn use_for<T>(&self, append: impl FnOnce() -> T) -> T {
-        struct Ended;
-        impl Drop for Ended {
+        struct ClearOnDrop;
+        impl Drop for ClearOnDrop {
             fn drop(&mut self) {
                 IN_USE.with(RefCell::take);
             }
         }
         IN_USE.with(|keys| keys.replace(self.clone()));
-        let _ended = Ended;
+        let _clear = ClearOnDrop;
         append()
     }
 }

@@ -44,17 +44,19 @@ impl Cost {
         Params::new(self.memory_kib, self.passes, self.lanes, Some(KEY_BYTES)).ok()
     }
 
+    /// Derives the wrapping key from a passphrase, in Unicode's form NFKC, with Argon2id. The secrets in between are
+    /// zeroized.
     fn derive(self, passphrase: &str, salt: &[u8]) -> Result<aead::LessSafeKey> {
         let params = self.params().ok_or_else(|| {
             let value = format!("{} KiB and {} passes", self.memory_kib, self.passes);
             let why = "the memory must be from 32 KiB to 2 GiB, and the passes from 1 to 100";
             ErrorKind::InvalidConfig { name: "PassphraseKey::cost", value, why }
         })?;
-        // With this capacity the text is never moved, which would leave a copy that is not overwritten.
+        // With the exact capacity the string never reallocates, which would leave a copy that is not zeroized.
         let mut normal = Zeroizing::new(String::with_capacity(passphrase.nfkc().map(char::len_utf8).sum()));
         normal.extend(passphrase.nfkc());
         let mut secret = Zeroizing::new([0; 32]);
-        // The secret follows from the last blocks, and Argon2 would free them without overwriting them.
+        // The secret can be computed from Argon2's last blocks, so pass memory that is zeroized when it is freed.
         let mut blocks = Zeroizing::new(Vec::new());
         blocks.try_reserve_exact(params.block_count()).map_err(failed)?;
         blocks.resize(params.block_count(), Block::new());
@@ -70,6 +72,7 @@ impl Cost {
 pub(crate) struct Wrapped([u8; BYTES]);
 
 impl Wrapped {
+    /// Encrypts `key` with `passphrase` and a new salt. `changes` is how often the passphrase has been changed.
     pub(crate) fn new(key: &Key, passphrase: &str, cost: Cost, changes: u32) -> Result<Wrapped> {
         let salt: [u8; KEY_AT - SALT_AT] = random()?;
         let wrapping = cost.derive(passphrase, &salt)?;
@@ -89,13 +92,14 @@ impl Wrapped {
     pub(crate) fn parse(bytes: &[u8]) -> Option<Wrapped> {
         let wrapped = Wrapped(bytes.try_into().ok()?);
         let is_valid = wrapped.0[0] == VERSION && wrapped.cost().params().is_some();
-        if is_valid { Some(wrapped) } else { None }
+        is_valid.then_some(wrapped)
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.0
     }
 
+    /// Returns one of the four numbers after the version: the changes, the memory, the passes or the lanes.
     fn number(&self, index: usize) -> u32 {
         u32::from_be_bytes(self.0[1..SALT_AT].as_chunks().0[index])
     }
@@ -108,7 +112,7 @@ impl Wrapped {
         Cost { memory_kib: self.number(1), passes: self.number(2), lanes: self.number(3) }
     }
 
-    /// Returns `None` if the passphrase is wrong.
+    /// Decrypts the key. Returns `None` if the passphrase is wrong.
     pub(crate) fn open(&self, passphrase: &str) -> Result<Option<Key>> {
         let (head, sealed) = self.0.split_at(KEY_AT);
         let wrapping = self.cost().derive(passphrase, &head[SALT_AT..])?;
