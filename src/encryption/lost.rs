@@ -8,7 +8,8 @@ use crate::sorted::SortedSet;
 /// store, so they can be read again if a key is found. Views and snapshots are then computed again.
 ///
 /// The version of an event is encrypted with it, so a stream whose events are lost begins again at version 1. Call
-/// `Events::erase` for such a stream before you append to it. Otherwise it has versions twice if the key is found.
+/// `Events::erase` for such a stream before you append to it. Without that, it has duplicate versions if the key is
+/// found.
 ///
 /// ```
 /// use logstead::Store;

@@ -1,7 +1,8 @@
 //! The key of a store, which the store keeps encrypted with a passphrase.
 //!
-//! It is the last record in both partitions of a topic that is not encrypted. So checkpoints have it, and one damaged
-//! file does not cost all records. If the two differ, the one with more changes counts.
+//! The wrapped key is the last record in both partitions of a topic that is not encrypted. So checkpoints include it,
+//! and one damaged file does not make all records unreadable. If the two copies differ, the one with more changes of
+//! the passphrase counts.
 
 use std::fmt;
 
@@ -87,14 +88,15 @@ impl PassphraseKey {
             let key = Key::random()?;
             let wrapped = Wrapped::new(&key, passphrase, self.cost, 0)?;
             match append(&topic, 0, &wrapped, Some(0)) {
-                // Another thread was faster.
+                // Another thread has stored a key first, so use that one.
                 Err(error)
                     if matches!(error.kind(), ErrorKind::OffsetMismatch { .. })
                         && newest(&topic)?.is_some() => {}
                 appended => break appended.map(|()| (key, wrapped))?,
             }
         };
-        // This also completes what a crash has interrupted. If it fails, the next call tries again.
+        // Write the second copy and erase older ones, which also completes a change that a crash has interrupted. If
+        // this fails, the next call tries again.
         if !store.is_read_only() {
             store.failures().report(Work::Keys, topic.name(), &keep_only(&topic, &wrapped));
         }
@@ -107,7 +109,8 @@ impl PassphraseKey {
     }
 
     /// Changes the passphrase of the store. The key stays the same, so no record is written again. Backups accept the
-    /// old passphrase until they are refreshed, and whoever has both can still read the store.
+    /// old passphrase until they are refreshed, and such a backup with the old passphrase still gives the key of the
+    /// store.
     ///
     /// # Errors
     /// Returns the errors of [`PassphraseKey::unlock`], which is called with `old`. After an error of an append or
@@ -135,7 +138,8 @@ fn last(topic: &Topic, partition: i32) -> Result<Option<(Offset, Wrapped)>> {
     Ok(Some((record.offset(), wrapped)))
 }
 
-/// Returns `None` only if both partitions can be read and are empty.
+/// Returns the readable copy of the wrapped key with the most changes. Returns `None` only if both partitions can be
+/// read and are empty.
 fn newest(topic: &Topic) -> Result<Option<Wrapped>> {
     let copies: Vec<_> = (0..COPIES).map(|partition| last(topic, partition)).collect();
     match copies.iter().flatten().flatten().max_by_key(|(_, wrapped)| wrapped.changes()) {
@@ -149,7 +153,8 @@ fn append(topic: &Topic, partition: i32, wrapped: &Wrapped, expected_end: Option
     topic.partition(partition)?.append([record], expected_end, Acks::All).map(drop)
 }
 
-/// Makes this the last record of both partitions. Then erases the others, which an earlier passphrase would decrypt.
+/// Makes `wrapped` the last record of both partitions, unless one has a newer key. Then erases all earlier records,
+/// which an old passphrase would decrypt.
 fn keep_only(topic: &Topic, wrapped: &Wrapped) -> Result<()> {
     each((0..COPIES).map(|partition| match last(topic, partition) {
         Ok(Some((_, last))) if last == *wrapped || last.changes() > wrapped.changes() => Ok(()),

@@ -8,7 +8,7 @@
 //! | `f` and the id of a deleted key | `forgotten` and the fingerprint of the subject, which older records lack |
 //! | `u` and 8 random bytes | the fingerprint of a subject that was forgotten while it had no key here |
 //!
-//! Deleting a key writes its segment again, so the segments are small.
+//! Deleting a key rewrites its segment, so the segments are small.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -34,17 +34,17 @@ const SEGMENT_BYTES: u64 = 256 * 1024;
 /// How many bytes of subjects and keys are moved out of a large segment with one batch.
 const MOVED_BYTES: usize = 64 * 1024;
 
-/// How many bytes of new keys are stored with one batch, and about how many a key takes besides its subject.
+/// How many bytes of new keys are stored with one batch, and roughly how many a key takes besides its subject.
 const NEW_BYTES: usize = 128 * 1024;
 const KEY_BYTES: usize = 100;
 
 /// The subject whose key is used for the tombstones of subjects without a key.
 const TOMBSTONES: &[u8] = b"\xfftombstones";
 
-/// Recognizes a subject without containing its name.
+/// A hash that identifies a subject without containing its name.
 type Fingerprint = [u8; 16];
 
-/// How long a key is used after it was deleted by another process, or by other `SubjectKeys` of the same store.
+/// How long a key can still be used after another process, or other `SubjectKeys` of the same store, deleted it.
 const MAX_DELAY: Duration = Duration::from_millis(100);
 
 type SubjectOf = dyn Fn(&str, Option<&[u8]>) -> Vec<u8> + Send + Sync;
@@ -52,8 +52,8 @@ type SubjectOf = dyn Fn(&str, Option<&[u8]>) -> Vec<u8> + Send + Sync;
 /// A keyring that has a key for each subject, for example for each customer. When a subject is forgotten, all of its
 /// records become unreadable, also those in backups and copies.
 ///
-/// The keys are in a store of their own, which has a main key. Do not copy it together with the data, because whoever
-/// has an old copy of the keys can read old copies of the data.
+/// The keys are in a store of their own, which has a main key. Do not copy it together with the data, because an old
+/// copy of the keys can decrypt old copies of the data.
 ///
 /// If the keys were restored from an older backup than the data, the records of the newest subjects return
 /// `ErrorKind::KeyNotFound`, and queries by tag, views and subscriptions stop there. `SubjectKeys::forget` gives them
@@ -92,7 +92,7 @@ struct SubjectKeysInner {
     partition: Partition,
     failures: Failures,
     subject_of: Box<SubjectOf>,
-    /// Held while a key is made or deleted, so that a subject never has two.
+    /// Held while a key is created or deleted, so that a subject never has two.
     changing: Mutex<()>,
     known: RwLock<KeyCache>,
     threads: ThreadPool,
@@ -101,7 +101,7 @@ struct SubjectKeysInner {
 /// The keys that were read from the topic.
 #[derive(Default)]
 struct KeyCache {
-    /// The key that was last taken from its subject.
+    /// The key that was last removed from `subjects`.
     last_removed: Option<KeyId>,
     /// One past the last record that was read.
     next: Offset,
@@ -112,39 +112,43 @@ struct KeyCache {
     ids: HashMap<KeyId, KeyStatus>,
     /// The subjects that were forgotten. Their records with unknown keys count as erased.
     forgotten: HashSet<Fingerprint>,
-    /// The records with keys that were deleted or moved, and are still in the topic.
-    left: Vec<Offset>,
+    /// The offsets of the records with deleted or moved keys that are not erased from the files yet.
+    to_erase: Vec<Offset>,
     /// How many keys were deleted.
     deletions: u64,
 }
 
 #[derive(Clone)]
 enum KeyStatus {
-    Kept(Key),
-    /// With the subject that had the key, if that is known.
+    Active(Key),
+    /// With the fingerprint of the subject that had the key, if that is known.
     Deleted(Option<Fingerprint>),
 }
 
 impl KeyCache {
-    fn take(&mut self, record: &RecordRef<'_>) {
+    /// Applies a record of the topic to the cache. The top of this file lists the kinds of records.
+    fn apply(&mut self, record: &RecordRef<'_>) {
         let Some((kind, name)) = record.key().and_then(<[u8]>::split_first) else { return };
         match (kind, record.value().map(<[u8; 32]>::try_from)) {
             (b's', Some(Ok(secret))) => {
                 let key = Key::from_bytes(secret);
-                self.ids.insert(key.id(), KeyStatus::Kept(key.clone()));
-                self.forget(name);
+                self.ids.insert(key.id(), KeyStatus::Active(key.clone()));
+                self.remove_subject(name);
                 self.subjects.insert(name.to_owned(), (key, record.offset()));
             }
-            (b's', _) => self.forget(name),
+            (b's', _) => self.remove_subject(name),
             (b'f', _) => {
                 if let Ok(id) = name.try_into() {
                     let subject =
                         record.value().and_then(|value| value.strip_prefix(FORGOTTEN)?.try_into().ok());
                     let id = KeyId::from_bytes(id);
-                    let was_known =
-                        matches!(self.ids.insert(id, KeyStatus::Deleted(subject)), Some(KeyStatus::Kept(_)));
+                    let was_known = matches!(
+                        self.ids.insert(id, KeyStatus::Deleted(subject)),
+                        Some(KeyStatus::Active(_))
+                    );
                     if was_known && self.last_removed != Some(id) {
-                        // A compaction has removed the tombstone before this record, while nothing was read.
+                        // The subject's tombstone should have come just before this record, but a compaction has
+                        // removed it unread.
                         self.subjects.retain(|_, (key, _)| key.id() != id);
                     }
                     self.forgotten.extend(subject);
@@ -158,10 +162,11 @@ impl KeyCache {
         }
     }
 
-    fn forget(&mut self, subject: &[u8]) {
+    /// Removes the subject's key from `subjects`, and queues its record for erasure.
+    fn remove_subject(&mut self, subject: &[u8]) {
         if let Some((key, offset)) = self.subjects.remove(subject) {
             self.last_removed = Some(key.id());
-            self.left.push(offset);
+            self.to_erase.push(offset);
         }
     }
 }
@@ -219,14 +224,14 @@ impl SubjectKeys {
             threads: ThreadPool::new("logstead-keys", 0),
         };
         inner.catch_up()?;
-        // A store without the main key could not keep the first key that is made.
+        // Fail now if the store lacks the main key, and not when the first key is to be stored.
         inner.partition.check_keyring()?;
-        // A crash may have interrupted `forget`. The keys must open on a full disk too, so if one of these fails, it is
-        // left to the next call.
+        // Make the segments small, and complete a `forget` that a crash may have interrupted. The keys must open on a
+        // full disk too, so a failure of either is left to the next call.
         if !inner.is_read_only() && topic.config().get_segment_bytes() > SEGMENT_BYTES {
             let _ = store.update_topic(TOPIC, TopicConfig::default().segment_bytes(SEGMENT_BYTES));
         }
-        let _ = inner.erase_left();
+        let _ = inner.erase_stale_keys();
         Ok(SubjectKeys { inner: Arc::new(inner) })
     }
 
@@ -252,38 +257,41 @@ impl SubjectKeys {
         let subject = subject.as_ref();
         let _changing = inner.changing.lock();
         let topic = inner.partition.topic();
-        let print = fingerprint(subject);
+        let subject_print = fingerprint(subject);
         let mut had_key = false;
         inner.catch_up()?;
+        // Each append is conditional on the end of the topic. If another writer came first, read its records and try
+        // again.
         loop {
             let (end, id, is_forgotten) = {
                 let known = inner.known.read();
                 (
                     known.next,
                     known.subjects.get(subject).map(|(key, _)| key.id()),
-                    known.forgotten.contains(&print),
+                    known.forgotten.contains(&subject_print),
                 )
             };
             let is_appended = if let Some(id) = id {
-                let deleted = named(b's', subject);
-                let forgotten = named(b'f', &id.to_bytes());
-                let value = [FORGOTTEN, &print].concat();
+                let deleted = record_key_of(b's', subject);
+                let forgotten = record_key_of(b'f', &id.to_bytes());
+                let value = [FORGOTTEN, &subject_print].concat();
                 had_key = true;
                 let records =
                     [Record::to(topic).key(&deleted), Record::to(topic).key(&forgotten).value(&value)];
                 inner.append_at(end, records.map(|record| record.for_purpose(Purpose::Deletion)))?
             } else if !is_forgotten && !inner.is_read_only() {
-                let name = named(b'u', &random::<8>()?);
+                // The subject has no key here, but may have had a lost one. Record that it is forgotten.
+                let name = record_key_of(b'u', &random::<8>()?);
                 inner.append_at(
                     end,
-                    [Record::to(topic).key(&name).value(&print).for_purpose(Purpose::Deletion)],
+                    [Record::to(topic).key(&name).value(&subject_print).for_purpose(Purpose::Deletion)],
                 )?
             } else {
                 true
             };
             inner.catch_up()?;
             if is_appended {
-                return inner.erase_left().map(|()| had_key);
+                return inner.erase_stale_keys().map(|()| had_key);
             }
         }
     }
@@ -302,19 +310,22 @@ impl SubjectKeysInner {
     /// Returns the subject of a record: see [`SubjectKeys::open_by`].
     fn subject(&self, topic: &str, key: Option<&[u8]>) -> Vec<u8> {
         let subject = (self.subject_of)(topic, key);
-        let in_parts = || {
-            let key = key.filter(|key| key.starts_with(&subject))?;
-            let parts = json_key::parts(key)?;
-            // A function that expects JSON may panic for anything else.
-            let found = catch_unwind(AssertUnwindSafe(|| (self.subject_of)(topic, Some(&parts)))).ok()?;
-            // A number can have the bytes of a string in JSON, and its subject is then a fixed number of them.
-            let is_binary = key.starts_with(b"\"") && found.len() == subject.len();
-            if found.is_empty() || found == parts || is_binary { None } else { Some(found) }
-        };
-        in_parts().unwrap_or(subject)
+        self.subject_in_json_key(topic, key, &subject).unwrap_or(subject)
     }
 
-    /// Reads what was appended since the last call.
+    /// If `key` is JSON and begins with `subject`, which `subject_of` has returned for it, calls `subject_of` again
+    /// with the values in the JSON. Returns that result if it is a better subject.
+    fn subject_in_json_key(&self, topic: &str, key: Option<&[u8]>, subject: &[u8]) -> Option<Vec<u8>> {
+        let key = key.filter(|key| key.starts_with(subject))?;
+        let parts = json_key::parts(key)?;
+        // A function that expects JSON may panic for anything else.
+        let found = catch_unwind(AssertUnwindSafe(|| (self.subject_of)(topic, Some(&parts)))).ok()?;
+        // A binary number can look like a JSON string. Its subject is then a prefix of a fixed length.
+        let is_binary = key.starts_with(b"\"") && found.len() == subject.len();
+        if found.is_empty() || found == parts || is_binary { None } else { Some(found) }
+    }
+
+    /// Applies the records that were appended since the last call to the cache.
     fn catch_up(&self) -> Result<()> {
         let now = Instant::now();
         let log = self.partition.opened()?;
@@ -327,7 +338,7 @@ impl SubjectKeysInner {
                     let next = known.next;
                     for record in &records {
                         if record.offset() >= next {
-                            known.take(&record);
+                            known.apply(&record);
                         }
                     }
                 }
@@ -344,49 +355,53 @@ impl SubjectKeysInner {
         self.partition.topic().is_read_only()
     }
 
-    /// Removes the records with the keys of forgotten subjects from the files.
-    fn erase_left(&self) -> Result<()> {
-        if self.known.read().left.is_empty() || self.is_read_only() {
+    /// Erases the records with deleted or moved keys from the files, and reports a failure to the store.
+    fn erase_stale_keys(&self) -> Result<()> {
+        if self.known.read().to_erase.is_empty() || self.is_read_only() {
             return Ok(());
         }
-        let erased = self.empty_large_segments().and_then(|()| self.erase_records());
+        let erased = self.move_keys_out_of_large_segments().and_then(|()| self.erase_records());
         self.failures.report(Work::Keys, TOPIC, &erased);
         erased
     }
 
     fn erase_records(&self) -> Result<()> {
-        let mut left = self.known.read().left.clone();
-        left.sort_unstable();
-        self.partition.erase("SubjectKeys::forget", &left)?;
-        self.known.write().left.retain(|offset| left.binary_search(offset).is_err());
+        let mut to_erase = self.known.read().to_erase.clone();
+        to_erase.sort_unstable();
+        self.partition.erase("SubjectKeys::forget", &to_erase)?;
+        self.known.write().to_erase.retain(|offset| to_erase.binary_search(offset).is_err());
         Ok(())
     }
 
-    /// Appends the keys again that are stored in large segments. So such a segment is written again
-    /// only once, and not for each key that is deleted.
-    fn empty_large_segments(&self) -> Result<()> {
+    /// Appends the keys that are stored in oversized segments again, which makes their old records stale. So such a
+    /// segment is rewritten only once, and not for each key that is deleted.
+    fn move_keys_out_of_large_segments(&self) -> Result<()> {
         let end = self.partition.end_of_segments_above(2 * SEGMENT_BYTES)?;
         let topic = self.partition.topic();
         if end == 0 || topic.config().get_segment_bytes() > SEGMENT_BYTES {
             return Ok(());
         }
-        let is_there = |(_, offset): &&(Key, Offset)| *offset < end;
+        let is_in_large_segment = |(_, offset): &&(Key, Offset)| *offset < end;
         let subjects: Vec<Vec<u8>> = {
             let known = self.known.read();
             known
                 .subjects
                 .iter()
-                .filter(|(_, key)| is_there(key))
+                .filter(|(_, key)| is_in_large_segment(key))
                 .map(|(subject, _)| subject.clone())
                 .collect()
         };
         let longest = subjects.iter().map(Vec::len).max().unwrap_or(0);
         for subjects in subjects.chunks((MOVED_BYTES / (longest + 32)).max(1)) {
+            // Repeat until the cache has these keys at their new offsets, because the conditional append can fail.
             loop {
                 let (next, keys): (Offset, Vec<(Vec<u8>, Key)>) = {
                     let known = self.known.read();
                     let key = |subject: &Vec<u8>| {
-                        Some((named(b's', subject), known.subjects.get(subject).filter(is_there)?.0.clone()))
+                        Some((
+                            record_key_of(b's', subject),
+                            known.subjects.get(subject).filter(is_in_large_segment)?.0.clone(),
+                        ))
                     };
                     (known.next, subjects.iter().filter_map(key).collect())
                 };
@@ -401,8 +416,8 @@ impl SubjectKeysInner {
         Ok(())
     }
 
-    /// Appends records, unless others have appended something at `end`, which may concern the same subjects.
-    /// Returns `false` then.
+    /// Appends records if the topic still ends at `end`. Returns `false` if another writer has appended records, which
+    /// may concern the same subjects.
     fn append_at<'r>(&self, end: Offset, records: impl IntoIterator<Item = Record<'r>>) -> Result<bool> {
         match self.partition.append(records, Some(end), Acks::All) {
             Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => Ok(false),
@@ -411,10 +426,10 @@ impl SubjectKeysInner {
         }
     }
 
-    /// Reads what others have appended, if that was not done lately.
+    /// Reads the new records of the topic, unless that was done within [`MAX_DELAY`].
     fn refresh_if_stale(self: &Arc<Self>) -> Result<(), KeyringError> {
-        let is_old = self.known.read().read_at.is_none_or(|read_at| read_at.elapsed() > MAX_DELAY);
-        if is_old { on_own_thread(self, Self::catch_up) } else { Ok(()) }
+        let is_stale = self.known.read().read_at.is_none_or(|read_at| read_at.elapsed() > MAX_DELAY);
+        if is_stale { on_own_thread(self, Self::catch_up) } else { Ok(()) }
     }
 
     fn key_of(&self, subject: &[u8]) -> Option<Key> {
@@ -429,12 +444,14 @@ impl SubjectKeysInner {
         on_own_thread(self, move |keys| Ok(keys.make_keys(&[subject])?.remove(0)))
     }
 
-    /// Returns the keys of these subjects, and makes those that are missing.
+    /// Returns the keys of these subjects, in order, and creates those that are missing.
     fn make_keys(&self, subjects: &[Vec<u8>]) -> Result<Vec<Key>> {
         let _changing = self.changing.lock();
         let topic = self.partition.topic();
         let mut keys = Vec::with_capacity(subjects.len());
         let limit = NEW_BYTES.min(topic.settings().get_segment_bytes() as usize / 2);
+        // Each pass takes the keys that exist by now, and appends one batch of missing ones, which the next pass reads
+        // back.
         loop {
             self.catch_up()?;
             let end = self.known.read().next;
@@ -451,7 +468,7 @@ impl SubjectKeysInner {
                     if bytes > limit && !new.is_empty() {
                         break;
                     }
-                    new.push((named(b's', subject), Key::random()?));
+                    new.push((record_key_of(b's', subject), Key::random()?));
                 }
             }
             if !new.is_empty() {
@@ -465,18 +482,19 @@ impl SubjectKeysInner {
     }
 }
 
-/// Uses the store of the keys in a thread of its own. The calling thread can hold locks of its store, after which it
-/// may not take those of another one. It can also run a delivery hook, which may not wait. An error becomes a text,
-/// because its kind would say something about the store of the records.
+/// Runs `work`, which uses the store of the keys, on another thread, and waits for it. The calling thread can hold
+/// locks of its own store, after which it may not take those of another one. It can also be in a delivery hook, which
+/// may not block. An error is converted to text, because its kind would be mistaken for one of the store of the
+/// records.
 fn on_own_thread<T: Send + 'static>(
     keys: &Arc<SubjectKeysInner>,
     work: impl FnOnce(&SubjectKeysInner) -> Result<T> + Send + 'static,
 ) -> Result<T, KeyringError> {
-    let own = Arc::clone(keys);
+    let inner = Arc::clone(keys);
     let answer = Arc::new(Mutex::new(None));
     let answered = Arc::clone(&answer);
     let run = move || {
-        let done = work(&own);
+        let done = work(&inner);
         *answered.lock() = Some(done);
     };
     keys.threads.call(Box::new(run))?.ends_within(Duration::MAX);
@@ -522,21 +540,23 @@ impl Keyring for SubjectKeys {
             }
         };
         Ok(match found {
-            Some(KeyStatus::Kept(key)) => KeyLookup::Key(key),
+            Some(KeyStatus::Active(key)) => KeyLookup::Key(key),
             Some(KeyStatus::Deleted(_)) => KeyLookup::Erased,
             None => KeyLookup::Unknown,
         })
     }
 
     fn is_erased(&self, id: KeyId, topic: &str, record_key: Option<&[u8]>) -> Result<bool, KeyringError> {
-        // Earlier versions have passed a key in JSON only as it is.
+        // Also try the subject that earlier versions computed, which did not look into keys in JSON.
         let subjects = [self.inner.subject(topic, record_key), (self.inner.subject_of)(topic, record_key)];
-        let prints = subjects.map(|subject| fingerprint(&subject));
+        let fingerprints = subjects.map(|subject| fingerprint(&subject));
         let known = self.inner.known.read();
         Ok(match known.ids.get(&id) {
-            Some(KeyStatus::Kept(_)) => false,
-            Some(KeyStatus::Deleted(subject)) => subject.is_none_or(|subject| prints.contains(&subject)),
-            None => prints.iter().any(|print| known.forgotten.contains(print)),
+            Some(KeyStatus::Active(_)) => false,
+            Some(KeyStatus::Deleted(subject)) => {
+                subject.is_none_or(|subject| fingerprints.contains(&subject))
+            }
+            None => fingerprints.iter().any(|subject_print| known.forgotten.contains(subject_print)),
         })
     }
 
@@ -546,7 +566,8 @@ impl Keyring for SubjectKeys {
     }
 }
 
-fn named(kind: u8, name: &[u8]) -> Vec<u8> {
+/// Returns the key of a record in the topic: the letter of its kind, followed by `name`.
+fn record_key_of(kind: u8, name: &[u8]) -> Vec<u8> {
     [&[kind], name].concat()
 }
 
