@@ -23,7 +23,7 @@ use crate::sorted::SortedMap;
 use crate::sync::{Process, spawn};
 use crate::time::{Clock, SystemClock};
 
-/// How many messages wait for a logger that is slow or not installed yet. Further ones are only counted.
+/// How many messages are queued for a logger that is slow or not installed yet. Further ones are only counted.
 const MESSAGES_MAX: usize = 1_000;
 
 /// How long closing a store waits for the logger. The thread that closes may hold a lock of the logger.
@@ -103,7 +103,7 @@ impl Display for Work {
     }
 }
 
-/// Where work fails. It is printed as [`Failure::place`].
+/// The location of a failure. It is printed as [`Failure::place`].
 #[derive(Clone, Copy)]
 pub(crate) enum Place<'a> {
     Partition {
@@ -174,22 +174,22 @@ impl Display for Failure {
 
 /// The current failures of a store. A clone does not keep the store open.
 #[derive(Clone, Debug)]
-pub(crate) struct Failures(Arc<Shared>);
+pub(crate) struct Failures(Arc<FailuresInner>);
 
 #[derive(Debug)]
-struct Shared {
+struct FailuresInner {
     root: PathBuf,
     has_threads: bool,
     process: Process,
     /// A bit for each kind of work that has a failure, so that a success usually takes no lock.
     failing: AtomicU32,
-    state: Mutex<State>,
+    state: Mutex<FailureState>,
     logged: Condvar,
 }
 
 /// A failure, and what can end it besides a success.
 #[derive(Debug)]
-struct Current {
+struct ActiveFailure {
     failure: Failure,
     /// The topic and the number of the partition with which it ends.
     partition: Option<(String, i32)>,
@@ -198,17 +198,17 @@ struct Current {
 }
 
 #[derive(Debug, Default)]
-struct State {
-    current: SortedMap<(Work, String), Current>,
+struct FailureState {
+    current: SortedMap<(Work, String), ActiveFailure>,
     messages: VecDeque<(Level, String)>,
-    left_out: usize,
+    dropped_messages: usize,
     /// A thread is passing the messages to the logger.
     is_logging: bool,
 }
 
 impl Failures {
     pub(crate) fn new(root: &Path, has_threads: bool) -> Failures {
-        Failures(Arc::new(Shared {
+        Failures(Arc::new(FailuresInner {
             root: root.to_owned(),
             has_threads,
             process: Process::current(),
@@ -218,8 +218,8 @@ impl Failures {
         }))
     }
 
-    /// Takes the result of each attempt at some work: an error begins or continues its failure, and a success ends it.
-    /// Work that has stopped because its store was closed or its topic deleted has not failed.
+    /// Records the result of an attempt at some work: an error begins or continues its failure, and a success ends it.
+    /// Work that has stopped because its store was closed or its topic deleted does not count as failed.
     #[inline]
     pub(crate) fn report_at<T>(&self, work: Work, place: Place<'_>, result: &Result<T>) {
         if result.is_err() || self.may_have(work) {
@@ -227,16 +227,17 @@ impl Failures {
         }
     }
 
-    /// The same for a [`Place::Other`].
+    /// Like [`Failures::report_at`], for a [`Place::Other`].
     #[inline]
     pub(crate) fn report<T>(&self, work: Work, place: impl Display, result: &Result<T>) {
         self.report_at(work, Place::Other(&place), result);
     }
 
+    /// The slow path of [`Failures::report_at`]. A failure is logged only when it begins and when it ends.
     #[cold]
     fn update(&self, work: Work, place: Place<'_>, error: Option<&Error>) {
         let key = (work, place.to_string());
-        self.change(|state| {
+        self.with_state(|state| {
             let Some(error) = error else { return state.end(&key) };
             if matches!(error.kind(), ErrorKind::Closed | ErrorKind::TopicDeleted { .. }) {
                 return;
@@ -250,7 +251,7 @@ impl Failures {
             state.add(Level::Warn, format!("{} has failed: {}", failure.subject(), error.without_data()));
             let partition = if work.ends_with_partition() { place.partition() } else { None };
             let is_damage = work == Work::Reading || matches!(place, Place::SkippedDamage { .. });
-            state.current.insert(key, Current { failure, partition, is_damage });
+            state.current.insert(key, ActiveFailure { failure, partition, is_damage });
         });
     }
 
@@ -265,7 +266,7 @@ impl Failures {
         });
     }
 
-    /// Ends the failures that are about damage in a partition before this offset, at which it starts now.
+    /// Ends the failures that are about damaged records of a partition before `start`, its new log start offset.
     pub(crate) fn end_damage_before(&self, topic: &str, partition: i32, start: i64) {
         if !self.may_have(Work::Reading) && !self.may_have(Work::Pool) {
             return;
@@ -279,20 +280,20 @@ impl Failures {
         });
     }
 
-    fn end_where(&self, is_over: impl Fn(&Current) -> bool) {
-        self.change(|state| {
-            let over = state.current.iter().filter(|(_, current)| is_over(current));
-            let keys: Vec<_> = over.map(|(key, _)| key.clone()).collect();
+    fn end_where(&self, has_ended: impl Fn(&ActiveFailure) -> bool) {
+        self.with_state(|state| {
+            let ended = state.current.iter().filter(|(_, current)| has_ended(current));
+            let keys: Vec<_> = ended.map(|(key, _)| key.clone()).collect();
             for key in &keys {
                 state.end(key);
             }
         });
     }
 
-    /// Logs a loss that is over and is not tried again, such as records that were deleted unread.
+    /// Logs a one-time loss that is not retried, such as records that were deleted unread.
     #[cold]
     pub(crate) fn warn(&self, message: fmt::Arguments<'_>) {
-        self.change(|state| state.add(Level::Warn, message.to_string()));
+        self.with_state(|state| state.add(Level::Warn, message.to_string()));
     }
 
     pub(crate) fn has(&self, work: Work, place: impl Display) -> bool {
@@ -311,11 +312,12 @@ impl Failures {
     }
 
     /// Returns `None` in the child of a `fork()`, where the lock may be held for ever.
-    fn lock(&self) -> Option<MutexGuard<'_, State>> {
+    fn lock(&self) -> Option<MutexGuard<'_, FailureState>> {
         if self.0.process.is_current() { Some(self.0.state.lock()) } else { None }
     }
 
-    fn change(&self, change: impl FnOnce(&mut State)) {
+    /// Calls `change` with the state locked. Then updates `failing`, and starts the logger's thread if needed.
+    fn with_state(&self, change: impl FnOnce(&mut FailureState)) {
         let Some(mut state) = self.lock() else { return };
         change(&mut state);
         let failing = state.current.keys().fold(0, |bits, (work, _)| bits | work.bit());
@@ -323,16 +325,17 @@ impl Failures {
         self.start_thread(&mut state);
     }
 
-    fn start_thread(&self, state: &mut State) {
+    /// Starts `logstead-log` if messages are queued and no thread is logging them.
+    fn start_thread(&self, state: &mut FailureState) {
         if self.0.has_threads && state.can_log() {
             let failures = self.clone();
-            // Without a thread the messages wait for the next attempt.
+            // If the thread cannot be started, the messages stay queued for the next attempt.
             state.is_logging =
                 spawn("logstead-log", move || failures.log_all(failures.0.state.lock())).is_ok();
         }
     }
 
-    /// Logs the messages that have waited for a logger or for a thread. In a store without threads this calls the
+    /// Logs the messages that were queued for lack of a logger or a thread. In a store without threads this calls the
     /// logger, so no lock may be held.
     pub(crate) fn log_waiting(&self) {
         let Some(mut state) = self.lock() else { return };
@@ -342,7 +345,8 @@ impl Failures {
         }
     }
 
-    /// Waits until the logger has all messages, because the store or the program is about to end. No lock may be held.
+    /// Passes all queued messages to the logger, or waits up to [`LOGGER_WAIT`] for the thread that does. Called when
+    /// the store or the program is about to end. No lock may be held.
     pub(crate) fn flush(&self) {
         let Some(mut state) = self.lock() else { return };
         self.start_thread(&mut state);
@@ -353,11 +357,12 @@ impl Failures {
         }
     }
 
-    fn log_all(&self, mut state: MutexGuard<'_, State>) {
+    /// Passes the queued messages to the logger, which runs without the lock.
+    fn log_all(&self, mut state: MutexGuard<'_, FailureState>) {
         state.is_logging = true;
         while let Some((level, message)) = state.next_message() {
             let log = || ::log::log!(target: "logstead", level, "{}: {message}", self.0.root.display());
-            // The panic hook has printed a panic of the logger.
+            // A panic of the logger is ignored, because the panic hook has printed it.
             MutexGuard::unlocked(&mut state, || drop(catch_unwind(AssertUnwindSafe(log))));
         }
         state.is_logging = false;
@@ -365,9 +370,9 @@ impl Failures {
     }
 }
 
-impl State {
+impl FailureState {
     fn end(&mut self, key: &(Work, String)) {
-        if let Some(Current { failure, .. }) = self.current.remove(key) {
+        if let Some(ActiveFailure { failure, .. }) = self.current.remove(key) {
             self.add(Level::Info, format!("{} no longer fails", failure.subject()));
         }
     }
@@ -376,7 +381,7 @@ impl State {
         if self.messages.len() < MESSAGES_MAX {
             self.messages.push_back((level, message));
         } else {
-            self.left_out += 1;
+            self.dropped_messages += 1;
         }
     }
 
@@ -385,7 +390,7 @@ impl State {
     }
 
     fn next_message(&mut self) -> Option<(Level, String)> {
-        self.messages.pop_front().or_else(|| match std::mem::take(&mut self.left_out) {
+        self.messages.pop_front().or_else(|| match std::mem::take(&mut self.dropped_messages) {
             0 => None,
             count => Some((Level::Warn, format!("{count} messages were left out; see Store::stats"))),
         })

@@ -59,14 +59,12 @@ pub(crate) const JOURNAL_ENTRY_BYTES_MAX: u64 = 64 * 1024;
 /// The largest file of a journal that is read. A store makes them an eighth as long.
 pub(crate) const JOURNAL_FILE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// How much data of full batches a producer writes with one call. When a file grows, writing 128 KiB at a
-/// time takes half as long per byte as writing 16 KiB, because the page cache gets larger pieces in fewer
-/// calls.
+/// How much data of full batches a producer writes with one call. When a file grows, writing 128 KiB at a time takes
+/// half as long per byte as writing 16 KiB, because the page cache gets larger writes in fewer calls.
 pub(crate) const GATHER_BYTES: usize = 128 * 1024;
 
-/// How often a sleeping reader looks for records that another process has written, if the system does not
-/// report changes of files. 100 checks per second cost less than a thousandth of a core, and people do not
-/// notice the delay.
+/// How often a waiting reader polls for records that another process has written, if the system does not report changes
+/// of files. 100 checks per second cost less than a thousandth of a core, and people do not notice the delay.
 pub(crate) const FOLLOW_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How much the wall clock may gain on the steady clock from one reading to the next and still be trusted,
@@ -90,7 +88,7 @@ pub(crate) const ARCHIVE_LIST_BYTES_MAX: u32 = 256 * 1024 * 1024;
 /// The most rounds of an archive that are read for one state. An archiver makes chains of at most 200.
 pub(crate) const ARCHIVE_CHAIN_MAX: usize = 256;
 
-/// The largest request in an inbox, which is also the largest answer. It has room for a row of the command.
+/// The largest request in an inbox, which is also the largest answer. It is large enough for a row of the command.
 pub(crate) const REQUEST_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The most records, offsets or dead letters in a request, and the longest list in an answer.

@@ -121,10 +121,11 @@ pub(crate) struct AllPins {
 }
 
 impl AllPins {
-    /// Creates the pins of a partition that was opened, and a unique number.
+    /// Creates the pins of a partition that was opened, and returns them with a number that is unique in the store.
     pub(crate) fn add(&self) -> (Arc<Pins>, u64) {
         let pins = Arc::new(Pins::default());
         let mut all = self.all.lock();
+        // Before the vector grows, drop the entries of pins that are gone.
         if all.len() == all.capacity() {
             all.retain(|pins| pins.strong_count() > 0);
         }
@@ -141,6 +142,7 @@ impl AllPins {
 /// The last bucket also contains everything above.
 const BUCKETS: usize = 4 * 24;
 
+/// Returns the bucket of a duration. Its highest bit selects the power of two, and the next two bits the quarter.
 fn bucket_of(micros: u64) -> usize {
     let Some(octave) = micros.checked_ilog2().filter(|octave| *octave >= 2) else {
         return usize::try_from(micros).unwrap_or(0);
@@ -171,6 +173,7 @@ struct SyncBuckets {
 }
 
 impl SyncCounter {
+    /// Counts a sync that took this long.
     pub(crate) fn add(&self, took: Duration) {
         let bucket = bucket_of(u64::try_from(took.as_micros()).unwrap_or(u64::MAX)) as u8;
         let mut buckets = self.0.lock();
@@ -182,12 +185,14 @@ impl SyncCounter {
                 }
             }
             Err(at) => {
+                // Grow by one entry only, because each partition has such a list.
                 buckets.counts.reserve_exact(1);
                 buckets.counts.insert(at, (bucket, 1));
             }
         }
     }
 
+    /// Returns the histogram, with the empty buckets filled in.
     pub(crate) fn get(&self) -> SyncTimes {
         let buckets = self.0.lock();
         let mut counts = Vec::new();
@@ -258,6 +263,7 @@ impl SyncTimes {
         }
     }
 
+    /// Returns the syncs that were counted after `earlier`.
     pub(crate) fn since(&self, earlier: &SyncTimes) -> SyncTimes {
         let before = earlier.counts.iter().copied().chain(std::iter::repeat(0));
         let between = self.counts.iter().zip(before).map(|(now, before)| now.saturating_sub(before));

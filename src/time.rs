@@ -29,9 +29,9 @@ pub trait Clock: fmt::Debug + Send + Sync {
     fn steady(&self) -> Duration {
         self.monotonic()
     }
-    /// Asks the clock to call `wake`, for as long as that exists, each time after it was moved. A clock that does so,
-    /// or that is never faster than real time, returns `true`. Worker pools, timers and stream applications then sleep
-    /// until their next deadline. Otherwise they read the clock every 10 ms while they wait for it.
+    /// Asks the clock to call `wake`, for as long as that exists, each time after the clock was moved. A clock that
+    /// does so, or that is never faster than real time, returns `true`. Worker pools, timers and stream applications
+    /// then sleep until their next deadline. After `false`, they poll the clock every 10 ms while they wait for it.
     fn wake_on_change(&self, wake: Weak<dyn Fn() + Send + Sync>) -> bool {
         drop(wake);
         false
@@ -67,7 +67,7 @@ impl Clock for SystemClock {
 pub struct ManualClock {
     ms: Arc<AtomicU64>,
     /// The difference between the wall clock and `ms`.
-    off_ms: Arc<AtomicI64>,
+    wall_offset_ms: Arc<AtomicI64>,
     waiters: Arc<std::sync::Mutex<Vec<Weak<Wake>>>>,
 }
 
@@ -85,7 +85,7 @@ impl ManualClock {
 
     /// Changes the wall clock by `by_ms`, as a user or a time server does. No time passes.
     pub fn jump(&self, by_ms: i64) {
-        self.off_ms.fetch_add(by_ms, Ordering::SeqCst);
+        self.wall_offset_ms.fetch_add(by_ms, Ordering::SeqCst);
         self.wake();
     }
 
@@ -100,7 +100,7 @@ impl ManualClock {
 impl Clock for ManualClock {
     fn now_ms(&self) -> i64 {
         let ms = i64::try_from(self.ms.load(Ordering::SeqCst)).unwrap_or(i64::MAX);
-        ms.saturating_add(self.off_ms.load(Ordering::SeqCst))
+        ms.saturating_add(self.wall_offset_ms.load(Ordering::SeqCst))
     }
 
     fn monotonic(&self) -> Duration {
@@ -115,17 +115,18 @@ impl Clock for ManualClock {
     }
 }
 
-/// The longest sleep before a clock is read again that can be moved without waking anybody.
+/// The polling interval for a clock that can be moved without a notification.
 const UNWATCHED_SLEEP: Duration = Duration::from_millis(10);
 
-/// The longest sleep until a time of the wall clock. Nobody is woken when that is set, or after the machine has slept.
+/// The longest sleep until a time of the wall clock. No thread is woken when that clock is set, or after the machine
+/// has slept.
 pub(crate) const WALL_CLOCK_SLEEP: Duration = Duration::from_secs(5);
 
 /// Lets threads sleep until a time of the store's clock, which the program may move.
 #[derive(Default)]
 pub(crate) struct ClockWatch {
     changes: Arc<AtomicU64>,
-    /// What the clock calls, if it has agreed to that.
+    /// The callback that the clock calls after a change. It is unset if the clock does not support that.
     wake: std::sync::OnceLock<Arc<Wake>>,
 }
 
@@ -151,7 +152,7 @@ impl ClockWatch {
         self.changes.load(Ordering::SeqCst)
     }
 
-    /// Returns how long a thread sleeps that waits until `left` has passed on the clock.
+    /// Returns how long a thread may sleep while it waits for `left` to pass on the clock.
     pub(crate) fn sleep_time(&self, left: Duration) -> Duration {
         sleep_for(if self.wake.get().is_some() { left } else { left.min(UNWATCHED_SLEEP) })
     }
@@ -196,8 +197,8 @@ impl ClockFreeze {
         ClockFreeze::at(Some(FrozenTime { now_ms, monotonic, steady }))
     }
 
-    /// Fixes the time for a thread that works for another one, to what [`ClockFreeze::frozen`] returned there. With
-    /// `None`, time passes.
+    /// Fixes this thread's time to `frozen`, usually the [`ClockFreeze::frozen`] of a thread that it works for. `None`
+    /// suspends a freeze, so that time passes.
     pub(crate) fn at(frozen: Option<FrozenTime>) -> ClockFreeze {
         // A thread that is ending has no thread-local storage any more. It calls the clock.
         let before = FROZEN.try_with(|freeze| freeze.replace(frozen)).ok().flatten();
@@ -266,7 +267,8 @@ impl CheckedTime {
         between(self.now_ms, at_ms)
     }
 
-    /// Returns the corrected timestamp, if it has to be corrected.
+    /// Returns the value by which a stored timestamp must be replaced, or `None` if it can stay. A wrong timestamp
+    /// becomes the current time, and one from before a forward jump of the wall clock moves forward with it.
     pub(crate) fn corrected(self, stamp_ms: i64) -> Option<i64> {
         match (self.age_ms(stamp_ms), i64::try_from(self.ahead_ms)) {
             (None, _) => Some(self.now_ms),
@@ -284,7 +286,7 @@ pub(crate) fn between(from_ms: i64, to_ms: i64) -> Duration {
 /// The first of January 2025. An earlier timestamp comes from a wrong clock, because no store is older.
 const FIRST_STORES_MS: i64 = 1_735_689_600_000;
 
-/// The wall clock, checked against the steady clock. Otherwise a jump forward would make all records old.
+/// The wall clock, checked against the steady clock. Without this check, a jump forward would make all records old.
 ///
 /// The first reading is trusted. After that, the wall clock may gain up to [`CLOCK_TOLERANCE`] on the steady
 /// clock from one reading to the next. If it gains more, time is counted by the steady clock, from the last
@@ -300,69 +302,77 @@ struct Readings {
     last: Duration,
     /// Set while the wall clock is far behind.
     current: Option<Setback>,
-    /// The last one from which the wall clock has returned.
+    /// The last setback from which the wall clock has returned.
     ended: Option<Setback>,
 }
 
 /// A period in which the wall clock was far behind.
 #[derive(Clone, Copy, Debug)]
 struct Setback {
-    /// The first and the last time that it may have shown.
-    shown_ms: (i64, i64),
+    /// The first and the last wall-clock time that can have been read during it.
+    wall_range_ms: (i64, i64),
     behind_ms: i64,
 }
 
 impl Readings {
-    fn note_setback(&mut self, seen: ClockReading) {
-        let Some(expected) = self.agreed.map(|agreed| agreed.expected_at(seen.steady)) else { return };
-        let behind_ms = expected.saturating_sub(seen.wall_ms);
+    /// Starts a setback if `reading` is far behind the expected time, and ends the current one if it no longer is.
+    fn note_setback(&mut self, reading: ClockReading) {
+        let Some(expected) = self.agreed.map(|agreed| agreed.expected_at(reading.steady)) else { return };
+        let behind_ms = expected.saturating_sub(reading.wall_ms);
         if behind_ms > to_ms(CLOCK_TOLERANCE) {
-            let first = seen.wall_ms.saturating_sub(to_ms(seen.steady.saturating_sub(self.last)));
-            self.current.get_or_insert(Setback { shown_ms: (first, first), behind_ms });
-        } else if let Some(Setback { shown_ms: (first, _), behind_ms }) = self.current.take() {
-            self.ended = Some(Setback { shown_ms: (first, expected.saturating_sub(behind_ms)), behind_ms });
+            // The clock can have been set back at any time since the previous reading.
+            let first = reading.wall_ms.saturating_sub(to_ms(reading.steady.saturating_sub(self.last)));
+            self.current.get_or_insert(Setback { wall_range_ms: (first, first), behind_ms });
+        } else if let Some(Setback { wall_range_ms: (first, _), behind_ms }) = self.current.take() {
+            self.ended =
+                Some(Setback { wall_range_ms: (first, expected.saturating_sub(behind_ms)), behind_ms });
         }
     }
 }
 
 impl CheckedClock {
+    /// Reads the clock and returns the current time. That is the wall clock, unless it has jumped forward.
     pub(crate) fn now(&self, clock: &dyn Clock) -> CheckedTime {
         // The clock may be the user's code, so it is called before the lock is taken.
-        let seen = ClockReading { wall_ms: clock.now_ms(), steady: clock.steady() };
+        let reading = ClockReading { wall_ms: clock.now_ms(), steady: clock.steady() };
         let mut readings = self.0.lock();
-        readings.note_setback(seen);
-        let (trusted, agreed) = trust(readings.agreed, seen);
+        readings.note_setback(reading);
+        let (trusted, agreed) = check_reading(readings.agreed, reading);
         readings.agreed = Some(agreed);
-        readings.last = seen.steady;
+        readings.last = reading.steady;
         trusted
     }
 
-    /// Returns the real time, if the wall clock may have shown `ms` while it was behind, and otherwise `ms`.
+    /// Corrects a wall-clock time `ms` that can have been read during the last setback, by adding how far the clock was
+    /// behind. Any other time is returned unchanged.
     pub(crate) fn restored(&self, ms: i64) -> i64 {
-        let was_shown = |setback: &Setback| (setback.shown_ms.0..=setback.shown_ms.1).contains(&ms);
-        self.0.lock().ended.filter(was_shown).map_or(ms, |setback| ms.saturating_add(setback.behind_ms))
+        let is_in_range =
+            |setback: &Setback| (setback.wall_range_ms.0..=setback.wall_range_ms.1).contains(&ms);
+        self.0.lock().ended.filter(is_in_range).map_or(ms, |setback| ms.saturating_add(setback.behind_ms))
     }
 
     /// Trusts the current wall-clock time.
     pub(crate) fn trust_wall_clock(&self, clock: &dyn Clock) {
-        let seen = ClockReading { wall_ms: clock.now_ms(), steady: clock.steady() };
-        *self.0.lock() = Readings { agreed: Some(seen), last: seen.steady, ..Readings::default() };
+        let reading = ClockReading { wall_ms: clock.now_ms(), steady: clock.steady() };
+        *self.0.lock() = Readings { agreed: Some(reading), last: reading.steady, ..Readings::default() };
     }
 }
 
-/// Compares the clocks. Returns the current time, and the moment to compare with next time.
-fn trust(agreed: Option<ClockReading>, seen: ClockReading) -> (CheckedTime, ClockReading) {
-    let sure = CheckedTime { now_ms: seen.wall_ms, ahead_ms: 0 };
-    let Some(agreed) = agreed else { return (sure, seen) };
-    let expected = agreed.expected_at(seen.steady);
+/// Compares a reading with `agreed`, the last one at which both clocks agreed. Returns the current time, and the new
+/// value of `agreed`.
+fn check_reading(agreed: Option<ClockReading>, reading: ClockReading) -> (CheckedTime, ClockReading) {
+    let trusted = CheckedTime { now_ms: reading.wall_ms, ahead_ms: 0 };
+    let Some(agreed) = agreed else { return (trusted, reading) };
+    let expected = agreed.expected_at(reading.steady);
     let tolerance = to_ms(CLOCK_TOLERANCE);
-    match seen.wall_ms.saturating_sub(expected) {
+    match reading.wall_ms.saturating_sub(expected) {
+        // The wall clock has jumped forward, so count the time by the steady clock.
         ahead if ahead > tolerance => {
             (CheckedTime { now_ms: expected, ahead_ms: ahead.unsigned_abs() }, agreed)
         }
         // The wall clock is far behind. The last agreement is kept, in case the clock returns to it.
-        ahead if ahead < -tolerance => (sure, agreed),
-        _ => (sure, seen),
+        ahead if ahead < -tolerance => (trusted, agreed),
+        _ => (trusted, reading),
     }
 }
 
