@@ -1,10 +1,11 @@
 //! Aggregates: the state that the events of a stream, or of a query, lead to.
 //!
 //! Invariants:
-//! - A state follows from decoded events only, so it is the same after a restart.
+//! - A state is computed only from decoded events, so it is the same after a restart.
 //! - A state is used only in the [`Epoch`] in which its first event or its snapshot was read.
-//! - The last state never changes, because readers use it while a command waits for its commit. A large state is not
-//!   copied for that: the state before it gets the events between them, and then the new ones.
+//! - The latest cached state is never mutated, because readers use it while a command waits for its commit. To avoid
+//!   cloning a large state, the cache also keeps the previous one as a spare. A command catches the spare up with the
+//!   events in between, and then applies its new events to it.
 
 use std::any::type_name;
 use std::collections::HashSet;
@@ -23,19 +24,19 @@ use crate::codec::{self, Codec, CodecError};
 use crate::sync::{Arc, Mutex};
 use crate::{ErrorKind, Offset, Result};
 
-/// How many states an [`Aggregates`] remembers, at least. At most it is twice as many.
-const STATES: usize = 1 << 10;
+/// The capacity of one generation of the state cache. An [`Aggregates`] caches between this and twice as many states.
+const CACHED_STATES: usize = 1 << 10;
 
-/// The earlier states that are remembered for repeated requests are at least this many events apart.
-const EARLIER_EVENTS: u64 = 32;
+/// The minimum distance, in events, between the earlier states that are cached for repeated requests.
+const EARLIER_STATE_SPACING: u64 = 32;
 
 /// From this version on, a state with memory on the heap counts as large.
 const LARGE_VERSION: u64 = 256;
 
-/// Copying a large state is taken to cost as much as reading this part of its events.
-const COPY_SHARE: u64 = 32;
+/// Cloning a large state is assumed to cost as much as replaying its number of events divided by this.
+const COPY_COST_DIVISOR: u64 = 32;
 
-/// The beginning of the tag with the id of a request over a query. The hash of the query and the id follow.
+/// The prefix of the tag that stores the request id of a command over a query. The query's hash and the id follow.
 pub(super) const ONCE_OVER: &str = "once-over:";
 
 /// The state that the events of a stream lead to. If the events are a type with `serde`, implement `TypedAggregate`
@@ -124,12 +125,14 @@ pub trait Aggregate: Clone + Default {
         Self::decode(event).map(|event| events.push(event))
     }
 
-    /// Returns the stored form, and the event that it is going to be read as, if that is known without reading it.
+    /// Returns the stored form of an event, and the value that decoding it will yield, if that is known without a
+    /// preview of its record.
     #[doc(hidden)]
     fn encode_and_decode(event: &Self::Event) -> (Event, Option<Self::Event>) {
         (Self::encode(event), None)
     }
 
+    /// Describes how the kinds of the event type have changed, for queries by kind.
     #[doc(hidden)]
     fn changes() -> Changes {
         Changes {
@@ -169,9 +172,9 @@ pub fn given<A: Aggregate>(events: impl IntoIterator<Item = A::Event>) -> A {
 /// clones the state if the program holds on to earlier results, or if the aggregate has its own `decode`.
 pub struct Aggregates<A> {
     pub(super) events: Events,
-    states: Arc<Mutex<TwoGenerationCache<Scope, Remembered<A>>>>,
+    states: Arc<Mutex<TwoGenerationCache<Scope, CacheEntry<A>>>>,
     snapshots: Option<Snapshots>,
-    /// After how many events a snapshot is stored.
+    /// A snapshot is stored each time the version has grown by this many events.
     every: u64,
     codec: Arc<dyn SnapshotCodec<A>>,
 }
@@ -222,7 +225,7 @@ impl<A: fmt::Debug> fmt::Debug for Loaded<A> {
     }
 }
 
-/// The events that make up a state.
+/// Selects the events from which a state is computed: those of one stream, or those that match a query.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Scope {
     pub(super) query: Arc<Query>,
@@ -245,17 +248,18 @@ impl Scope {
         self.query.items.first()?.stream.as_deref()
     }
 
-    /// Returns the key of all its records, if they have the same one. Events without a stream can have any.
+    /// Returns the record key that all events of the scope share, which is the name of the stream. Returns `None` for a
+    /// query, and for events without a stream, whose key can be any subject.
     fn record_key(&self) -> Option<&str> {
         self.stream_name().filter(|name| !name.is_empty())
     }
 }
 
-/// Where a state ends at the latest.
+/// An upper bound on the events that are applied when a state is loaded.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Limit {
     version: u64,
-    /// It includes no event from this position on.
+    /// Events at this position or later are excluded.
     end: Offset,
 }
 
@@ -275,17 +279,27 @@ impl Limit {
     }
 }
 
-/// A loaded state, and where its events end.
+/// Which states of a scope the cache retains.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Retain {
+    /// The state is needed only until a newer one replaces it.
+    Latest,
+    /// The state is also a starting point for computing the outcome of a repeated request.
+    ForRepeats,
+}
+
+/// A loaded state, with the metadata that is needed to catch it up later.
 pub(super) struct CachedAggregate<A> {
     pub(super) state: Loaded<A>,
-    /// The position after its last event. For a query it is the end of what was searched.
+    /// The position after the last applied event. For a query it is the end of the range that was searched.
     pub(super) next: Offset,
     /// The version of the last snapshot, or 0.
-    saved: u64,
-    /// `None` if it would not be noticed when the state becomes invalid.
+    snapshot_version: u64,
+    /// The epoch in which the state was loaded. `None` if its invalidation could not be detected; it is not cached
+    /// then.
     epoch: Option<Epoch>,
-    /// The ids of the requests whose events are in the state only because their kinds were converted. `None` if there
-    /// are no such events.
+    /// The request ids of the events that match the query only after their kinds were converted. `None` if the state
+    /// has no such events.
     pub(super) converted: Option<Arc<HashSet<String>>>,
 }
 
@@ -296,11 +310,11 @@ impl<A> Clone for CachedAggregate<A> {
 }
 
 impl<A> CachedAggregate<A> {
-    /// Returns how many events can be read in the time of one copy, or `None` if the state is small.
+    /// Estimates the cost of cloning the state, as a number of replayed events. Returns `None` if the state is small.
     fn copy_cost(&self) -> Option<u64> {
         let version = self.state.version;
         let is_large = std::mem::needs_drop::<A>() && version >= LARGE_VERSION;
-        if is_large { Some(version / COPY_SHARE) } else { None }
+        is_large.then_some(version / COPY_COST_DIVISOR)
     }
 
     fn is_shared(&self) -> bool {
@@ -311,10 +325,10 @@ impl<A> CachedAggregate<A> {
 impl<A: Aggregate> CachedAggregate<A> {
     fn empty(epoch: Option<Epoch>) -> Self {
         let state = Loaded { state: Arc::default(), version: 0 };
-        CachedAggregate { state, next: 0, saved: 0, epoch, converted: None }
+        CachedAggregate { state, next: 0, snapshot_version: 0, epoch, converted: None }
     }
 
-    /// Applies a stored event. `parts` is a buffer.
+    /// Decodes and applies a stored event. `parts` is a scratch buffer for the decoded events.
     pub(super) fn apply(
         &mut self,
         scope: &Scope,
@@ -334,19 +348,23 @@ impl<A: Aggregate> CachedAggregate<A> {
         decode_preview::<A>(events, preview).map(|mut parts| self.apply_parts(scope, preview, &mut parts))
     }
 
+    /// Drains and applies `parts`, the values into which the stored `event` was decoded, and advances the version and
+    /// the position.
     fn apply_parts(&mut self, scope: &Scope, event: &RecordedEvent, parts: &mut Vec<A::Event>) {
         if parts.len() > 1 && scope.query.has_kinds() {
-            // The state must be the same as if the parts had been stored one by one.
-            let is_meant = |part: &A::Event| scope.query.matches(&WithKind(event, &A::encode(part).kind));
-            if parts.iter().any(is_meant) {
-                parts.retain(is_meant);
+            // The event was split. Apply only the parts whose kinds match the query, as if each had been stored as an
+            // event of its own. If none matches, all are applied.
+            let matches_query =
+                |part: &A::Event| scope.query.matches(&WithKind(event, &A::encode(part).kind));
+            if parts.iter().any(matches_query) {
+                parts.retain(matches_query);
             }
         }
         let state = Arc::make_mut(&mut self.state.state);
         for part in parts.drain(..) {
             state.apply(&part);
         }
-        // Events of several streams are counted.
+        // The version of a query's state is the number of its events.
         self.state.version = if scope.is_stream { event.version() } else { self.state.version + 1 };
         self.next = event.position() + 1;
     }
@@ -357,6 +375,7 @@ impl<A: Aggregate> CachedAggregate<A> {
         self.state.version += 1;
     }
 
+    /// Records the request ids of an event that matches the query only after its kind was converted.
     fn note_converted(&mut self, event: &RecordedEvent) {
         let ids =
             event.tags().filter_map(|tag| Some(tag.strip_prefix(ONCE_OVER)?.split_once(':')?.1.to_owned()));
@@ -364,33 +383,37 @@ impl<A: Aggregate> CachedAggregate<A> {
     }
 }
 
-/// The last state of a stream or a query, and some earlier ones.
-struct Remembered<A> {
+/// The cached states of one stream or query: the latest, and some earlier ones.
+struct CacheEntry<A> {
     last: CachedAggregate<A>,
-    /// The state that was the last one before, if it is large.
+    /// The previous value of `last`, if that state is large. See [`Aggregates::unshare`].
     spare: Option<CachedAggregate<A>>,
-    /// In the order of their versions.
+    /// Older states for answering repeated requests, sorted by version.
     earlier: Option<Arc<[CachedAggregate<A>]>>,
 }
 
-impl<A> Remembered<A> {
+impl<A> CacheEntry<A> {
     fn earlier(&self) -> &[CachedAggregate<A>] {
         self.earlier.as_deref().unwrap_or_default()
     }
 
-    /// Keeps a state for repeated requests. The distance between two states that stay grows with their age, so their
-    /// number is about the logarithm of the version, and a request costs at most about as much as what came after it.
-    fn keep(&mut self, known: &CachedAggregate<A>) {
-        let version = known.state.version;
+    /// Adds `cached` to the earlier states, from which the outcomes of repeated requests are computed, and thins them
+    /// out.
+    ///
+    /// The gaps between the retained states grow with their age. So their number is about the logarithm of the version,
+    /// and a repeated request replays at most about as many events as were appended after its first attempt.
+    fn retain_earlier(&mut self, cached: &CachedAggregate<A>) {
+        let version = cached.state.version;
         let now = self.last.state.version;
         let at = self.earlier().partition_point(|other| other.state.version <= version);
         let before = self.earlier()[..at].last().map_or(0, |before| before.state.version);
-        // Each state that is kept costs a copy.
-        if version < before + EARLIER_EVENTS.max(known.copy_cost().unwrap_or(0)) {
+        // Each retained state costs a clone, so skip one that is cheap to replay from its predecessor.
+        if version < before + EARLIER_STATE_SPACING.max(cached.copy_cost().unwrap_or(0)) {
             return;
         }
         let mut all = self.earlier().to_vec();
-        all.insert(at, known.clone());
+        all.insert(at, cached.clone());
+        // Evict each state whose removal leaves a gap that is small for its age. The new state always stays.
         for at in (1..all.len().saturating_sub(1)).rev() {
             let before = all[at - 1].state.version;
             let own = all[at].state.version;
@@ -424,11 +447,11 @@ pub(super) fn decode_preview<A: Aggregate>(
 impl Events {
     /// Returns a handle for commands on aggregates of this type. Keep it, because it remembers their states.
     ///
-    /// From now on, queries by kind also mean the events that this type reads as one of their kinds: see
+    /// From now on, queries by kind also match the events that this type reads as one of their kinds: see
     /// [`guide::changing_events`](crate::guide::changing_events).
     pub fn aggregates<A: Aggregate>(&self) -> Aggregates<A> {
         self.inner.types.add(A::changes());
-        let states = Arc::new(Mutex::new(TwoGenerationCache::new(STATES)));
+        let states = Arc::new(Mutex::new(TwoGenerationCache::new(CACHED_STATES)));
         Aggregates {
             events: self.clone(),
             states,
@@ -484,9 +507,9 @@ impl<A: Aggregate> Aggregates<A> {
     /// errors of [`Events::read`].
     pub fn load(&self, stream: &str) -> Result<Loaded<A>> {
         let scope = Scope::stream(stream);
-        let known = self.known(&scope, Limit::NONE)?;
-        let state = known.state.clone();
-        self.remember(&scope, known, false);
+        let cached = self.load_up_to(&scope, Limit::NONE)?;
+        let state = cached.state.clone();
+        self.cache(&scope, cached, Retain::Latest);
         Ok(state)
     }
 
@@ -496,7 +519,7 @@ impl<A: Aggregate> Aggregates<A> {
     /// # Errors
     /// Returns the errors of [`Aggregates::load`].
     pub fn load_at_version(&self, stream: &str, version: u64) -> Result<Loaded<A>> {
-        Ok(self.known(&Scope::stream(stream), Limit::version(version))?.state)
+        Ok(self.load_up_to(&Scope::stream(stream), Limit::version(version))?.state)
     }
 
     /// Returns the state that a stream had at a time, in milliseconds since 1970: the state before its first event with
@@ -506,50 +529,58 @@ impl<A: Aggregate> Aggregates<A> {
     /// Returns the errors of [`Aggregates::load`].
     pub fn load_at_time(&self, stream: &str, timestamp_ms: i64) -> Result<Loaded<A>> {
         let scope = Scope::stream(stream);
-        let mut known = CachedAggregate::empty(None);
+        let mut cached = CachedAggregate::empty(None);
         let mut parts = Vec::new();
         for event in self.events.read(&scope.query, ..)? {
             let event = event?;
             if event.timestamp_ms() > timestamp_ms {
                 break;
             }
-            known.apply(&scope, &event, &mut parts)?;
+            cached.apply(&scope, &event, &mut parts)?;
         }
-        Ok(known.state)
+        Ok(cached.state)
     }
 
-    /// Returns the state after the committed events up to a limit: a remembered one, a snapshot, or none, with the
-    /// events after it.
-    pub(super) fn known(&self, scope: &Scope, limit: Limit) -> Result<CachedAggregate<A>> {
+    /// Loads the state after the committed events up to `limit`. It starts from a cached state, a snapshot or the
+    /// default state, and replays the events after that.
+    pub(super) fn load_up_to(&self, scope: &Scope, limit: Limit) -> Result<CachedAggregate<A>> {
         let epoch = self.epoch(scope)?;
-        let fits = |known: &&CachedAggregate<A>| {
-            known.epoch == epoch && limit.allows(known.state.version, known.next)
+        let is_usable = |cached: &&CachedAggregate<A>| {
+            cached.epoch == epoch && limit.allows(cached.state.version, cached.next)
         };
-        let remembered = self.states.lock().get(scope).and_then(|remembered| {
-            remembered.earlier().iter().chain([&remembered.last]).rev().find(fits).cloned()
-        });
-        let follow = |start: Option<_>| match start {
-            Some(known) => self.follow(scope, known, limit),
+        let from_cache = self
+            .states
+            .lock()
+            .get(scope)
+            .and_then(|entry| entry.earlier().iter().chain([&entry.last]).rev().find(is_usable).cloned());
+        let catch_up = |start: Option<_>| match start {
+            Some(cached) => self.catch_up(scope, cached, limit),
             None => Ok(None),
         };
-        // A snapshot can be nearer to an earlier version than the state that is remembered for it.
-        let reached = remembered.as_ref().map_or(0, |known| known.next);
-        let nearer = if limit == Limit::NONE { None } else { self.snapshot(scope, limit, reached, epoch) };
-        for start in [nearer, remembered] {
-            if let Some(known) = follow(start)? {
-                return Ok(known);
+        // When an earlier version is requested, a snapshot can be closer to it than the cached state.
+        let cached_end = from_cache.as_ref().map_or(0, |cached| cached.next);
+        let nearer_snapshot =
+            if limit == Limit::NONE { None } else { self.snapshot(scope, limit, cached_end, epoch) };
+        for start in [nearer_snapshot, from_cache] {
+            if let Some(cached) = catch_up(start)? {
+                return Ok(cached);
             }
         }
+        // When the current state is requested, the snapshot is read only if no cached state is usable.
         if limit == Limit::NONE
-            && let Some(known) = follow(self.snapshot(scope, limit, 0, epoch))?
+            && let Some(cached) = catch_up(self.snapshot(scope, limit, 0, epoch))?
         {
-            return Ok(known);
+            return Ok(cached);
         }
-        // Without a version to compare, there is always a result.
-        Ok(follow(Some(CachedAggregate::empty(epoch)))?.unwrap_or_else(|| CachedAggregate::empty(epoch)))
+        // Replay from the first event. An empty state has no last event to verify, so `catch_up` returns `Some`.
+        Ok(catch_up(Some(CachedAggregate::empty(epoch)))?.unwrap_or_else(|| CachedAggregate::empty(epoch)))
     }
 
-    /// A stream has one subject, so its last event shows whether it was forgotten. A query can have any number.
+    /// Returns the current epoch for the states of `scope`, or `None` if their invalidation cannot be detected.
+    ///
+    /// All events of a stream have one encryption key, so [`Aggregates::catch_up`] detects its deletion by verifying
+    /// the last event. The events of a query can have many keys, so its epoch includes the keyring's count of
+    /// deletions.
     fn epoch(&self, scope: &Scope) -> Result<Option<Epoch>> {
         let mut epoch = self.events.epoch()?;
         epoch.snapshots = self.snapshots.as_ref().and_then(Snapshots::writers_generation);
@@ -562,24 +593,26 @@ impl<A: Aggregate> Aggregates<A> {
         Ok(Some(epoch))
     }
 
-    /// Applies the committed events after a known state, up to a limit. Returns `None` if the last event of a stream's
-    /// state no longer exists. This is so if the stream was forgotten, or if a power cut has removed events of a
-    /// `PageCache` topic.
-    pub(super) fn follow(
+    /// Applies the committed events that follow `cached`, up to `limit`.
+    ///
+    /// Returns `None` if `cached` is the state of a stream and its last event no longer exists. That happens if the
+    /// stream's encryption key was deleted, or if a power cut has removed events of a `PageCache` topic.
+    pub(super) fn catch_up(
         &self,
         scope: &Scope,
-        mut known: CachedAggregate<A>,
+        mut cached: CachedAggregate<A>,
         limit: Limit,
     ) -> Result<Option<CachedAggregate<A>>> {
-        let compares = scope.is_stream && known.next > 0;
-        let from = known.next - Offset::from(compares);
+        // For a stream, start one event early, to verify that the last applied event still exists.
+        let verifies_last_event = scope.is_stream && cached.next > 0;
+        let from = cached.next - Offset::from(verifies_last_event);
         let end = limit.end.min(self.events.inner.partition.try_high_watermark()?);
         let selector = Selector::new(&self.events, (*scope.query).clone());
         let by_kind = selector.filter().map(Selector::ByKind);
         let mut events = self.events.read_with(selector, from..end)?;
-        if compares {
+        if verifies_last_event {
             let last = events.next().transpose()?.map(|last| (last.version(), last.position()));
-            if last != Some((known.state.version, from)) {
+            if last != Some((cached.state.version, from)) {
                 return Ok(None);
             }
         }
@@ -589,39 +622,40 @@ impl<A: Aggregate> Aggregates<A> {
             if event.version() > limit.version {
                 break;
             }
-            self.unshare(scope, &mut known);
-            known.apply(scope, &event, &mut parts)?;
+            self.unshare(scope, &mut cached);
+            cached.apply(scope, &event, &mut parts)?;
             if by_kind.as_ref().is_some_and(|selector| !selector.query().matches(&event)) {
-                known.note_converted(&event);
+                cached.note_converted(&event);
             }
         }
         if !scope.is_stream {
-            known.next = known.next.max(end);
+            cached.next = cached.next.max(end);
         }
-        Ok(Some(known))
+        Ok(Some(cached))
     }
 
-    /// Gives `known` an equal state that nothing else uses, if the spare one can become that. Otherwise its next change
-    /// makes a copy.
-    pub(super) fn unshare(&self, scope: &Scope, known: &mut CachedAggregate<A>) {
-        let Some(cost) = known.copy_cost() else { return };
-        if !known.is_shared() {
+    /// Avoids cloning a large state that readers share, before it is mutated. If the spare state is close enough, it is
+    /// caught up to the same version and replaces the state in `cached`. If not, the next mutation clones the state.
+    pub(super) fn unshare(&self, scope: &Scope, cached: &mut CachedAggregate<A>) {
+        let Some(cost) = cached.copy_cost() else { return };
+        if !cached.is_shared() {
             return;
         }
-        let fits = |spare: &mut CachedAggregate<A>| {
+        let is_usable = |spare: &mut CachedAggregate<A>| {
             let is_near =
-                spare.next <= known.next && known.state.version.abs_diff(spare.state.version) <= cost;
-            spare.epoch == known.epoch && is_near && !spare.is_shared()
+                spare.next <= cached.next && cached.state.version.abs_diff(spare.state.version) <= cost;
+            spare.epoch == cached.epoch && is_near && !spare.is_shared()
         };
-        let spare = self.states.lock().get_mut(scope).and_then(|remembered| remembered.spare.take_if(fits));
-        if let Some(Ok(Some(equal))) = spare.map(|spare| self.follow(scope, spare, Limit::end(known.next)))
-            && equal.state.version == known.state.version
-            && self.epoch(scope).is_ok_and(|now| now == known.epoch)
+        let spare = self.states.lock().get_mut(scope).and_then(|entry| entry.spare.take_if(is_usable));
+        if let Some(Ok(Some(equal))) = spare.map(|spare| self.catch_up(scope, spare, Limit::end(cached.next)))
+            && equal.state.version == cached.state.version
+            && self.epoch(scope).is_ok_and(|now| now == cached.epoch)
         {
-            known.state = equal.state;
+            cached.state = equal.state;
         }
     }
 
+    /// Returns the snapshots and the key of `scope` in them, or `None` if this scope has no snapshots.
     fn snapshot_key(&self, scope: &Scope) -> Option<(&Snapshots, String)> {
         let snapshots = self.snapshots.as_ref()?;
         let key = match scope.stream_name() {
@@ -632,7 +666,7 @@ impl<A: Aggregate> Aggregates<A> {
         Some((snapshots, key))
     }
 
-    /// Returns the last snapshot up to a limit, if it ends after the position `after`.
+    /// Loads the latest snapshot within `limit`. Returns `None` unless it ends after the position `after`.
     fn snapshot(
         &self,
         scope: &Scope,
@@ -650,50 +684,55 @@ impl<A: Aggregate> Aggregates<A> {
         let Snapshot { version, next, .. } = found;
         let state = snapshot_form::decode(&*self.codec, &found)?;
         let state = Loaded { state: Arc::new(state), version };
-        Some(CachedAggregate { state, next, saved: version, epoch, converted: None })
+        Some(CachedAggregate { state, next, snapshot_version: version, epoch, converted: None })
     }
 
-    /// Remembers a state, and stores it as a snapshot if one is due. With `for_repeats` it is also kept for requests
-    /// that are repeated after later events.
-    pub(super) fn remember(&self, scope: &Scope, mut known: CachedAggregate<A>, for_repeats: bool) {
-        if known.epoch.is_none() {
+    /// Caches a state, and stores it as a snapshot if one is due. With [`Retain::ForRepeats`] it can also be kept among
+    /// the earlier states, for a request that is repeated after later events.
+    pub(super) fn cache(&self, scope: &Scope, mut cached: CachedAggregate<A>, retain: Retain) {
+        if cached.epoch.is_none() {
             return;
         }
-        let last = self.states.lock().get(scope).map(|other| (other.last.epoch, other.last.next));
-        if last.is_none_or(|(epoch, next)| epoch != known.epoch || next <= known.next) {
-            self.save(scope, &mut known);
+        // Do not snapshot a state that is older than the cached one.
+        let last = self.states.lock().get(scope).map(|existing| (existing.last.epoch, existing.last.next));
+        if last.is_none_or(|(epoch, next)| epoch != cached.epoch || next <= cached.next) {
+            self.save_snapshot_if_due(scope, &mut cached);
         }
         let mut states = self.states.lock();
-        let other = states.get(scope).filter(|other| other.last.epoch == known.epoch);
+        let existing = states.get(scope).filter(|existing| existing.last.epoch == cached.epoch);
         // Another thread may have loaded a newer state.
-        let last =
-            other.map(|other| &other.last).filter(|last| last.next > known.next).unwrap_or(&known).clone();
-        let spare = other.and_then(|other| {
-            if other.last.state.version < last.state.version {
-                let is_large = other.last.copy_cost().is_some();
-                if is_large { Some(other.last.clone()) } else { None }
+        let last = existing
+            .map(|existing| &existing.last)
+            .filter(|last| last.next > cached.next)
+            .unwrap_or(&cached)
+            .clone();
+        // A large state that is superseded now becomes the spare.
+        let spare = existing.and_then(|existing| {
+            if existing.last.state.version < last.state.version {
+                let is_large = existing.last.copy_cost().is_some();
+                is_large.then(|| existing.last.clone())
             } else {
-                other.spare.clone()
+                existing.spare.clone()
             }
         });
-        let mut remembered =
-            Remembered { last, spare, earlier: other.and_then(|other| other.earlier.clone()) };
-        if for_repeats {
-            remembered.keep(&known);
+        let mut entry =
+            CacheEntry { last, spare, earlier: existing.and_then(|existing| existing.earlier.clone()) };
+        if retain == Retain::ForRepeats {
+            entry.retain_earlier(&cached);
         }
-        states.insert(scope.clone(), remembered);
+        states.insert(scope.clone(), entry);
         states.evict(|_| false);
     }
 
-    /// Stores a snapshot if one is due. An error is only reported, because the events are stored already.
-    fn save(&self, scope: &Scope, known: &mut CachedAggregate<A>) {
-        let is_due = known.state.version >= known.saved.saturating_add(self.every);
-        // A snapshot would not show which kinds were converted, and the ids of requests depend on that.
-        if !is_due || known.converted.is_some() {
+    /// Stores a snapshot if one is due. A failure is reported and not returned, because the events are already stored.
+    fn save_snapshot_if_due(&self, scope: &Scope, cached: &mut CachedAggregate<A>) {
+        let is_due = cached.state.version >= cached.snapshot_version.saturating_add(self.every);
+        // A snapshot cannot store `converted`, which the detection of repeated requests needs.
+        if !is_due || cached.converted.is_some() {
             return;
         }
         let Some((snapshots, key)) = self.snapshot_key(scope) else { return };
-        let (state, omitted) = match snapshot_form::encode(&*self.codec, &*known.state) {
+        let (state, omitted) = match snapshot_form::encode(&*self.codec, &*cached.state) {
             Ok(Some(encoded)) => encoded,
             Ok(None) => return,
             Err(why) => {
@@ -703,15 +742,15 @@ impl<A: Aggregate> Aggregates<A> {
             }
         };
         let Some(writing) = snapshots.begin_writing() else { return };
-        // No erasure begins now, so a state that is current stays so until it is written.
-        if !self.epoch(scope).is_ok_and(|now| now == known.epoch) {
+        // No erasure can begin while `writing` is held, so the epoch stays valid until the snapshot is written.
+        if !self.epoch(scope).is_ok_and(|now| now == cached.epoch) {
             return;
         }
-        let snapshot = Snapshot { version: known.state.version, next: known.next, state, omitted };
+        let snapshot = Snapshot { version: cached.state.version, next: cached.next, state, omitted };
         let written = snapshots.write(&writing, &key, &snapshot, None);
         drop(writing);
         snapshots.report("writing", &written);
-        known.saved = known.state.version;
+        cached.snapshot_version = cached.state.version;
     }
 }
 

@@ -37,36 +37,38 @@ impl Expected {
 /// [`Events::commit`](super::Events::commit).
 #[derive(Clone, Debug, Default)]
 pub struct Append {
-    pub(super) parts: Vec<Part>,
+    pub(super) parts: Vec<StreamAppend>,
     pub(super) conditions: Vec<Condition>,
-    /// For each event, the other kinds that it is read as. Empty until a condition needs them.
+    /// For each event, the other kinds to which the known types convert it. Empty until a condition needs them.
     pub(super) later_kinds: Vec<Vec<String>>,
-    /// The number of types that were asked for these.
+    /// The number of known event types with which `later_kinds` was computed.
     pub(super) types: usize,
-    /// For the events of a command: what `Events::removals` returned before its state was loaded.
+    /// For the events of a command: the value of `Events::removals` before its state was loaded. The append fails if an
+    /// erasure has changed it since.
     pub(super) removals: Option<u64>,
 }
 
 /// The events for one stream.
 #[derive(Clone, Debug)]
-pub(super) struct Part {
+pub(super) struct StreamAppend {
     /// Empty for events without a stream.
     pub(super) stream: Arc<str>,
     has_stream: bool,
-    /// How many events the parts before this one have for the stream.
-    earlier: u64,
+    /// The number of events for the same stream in the preceding parts of the append.
+    earlier_events: u64,
     pub(super) expected: Expected,
     pub(super) events: Vec<Event>,
 }
 
-impl Part {
+impl StreamAppend {
     pub(super) fn has_stream(&self) -> bool {
         self.has_stream
     }
 
-    /// Returns the version of the stream after `count` events of this part, if it was `stored` before the append.
+    /// Returns the version of the stream after the first `count` events of this part. `stored` is its version before
+    /// the whole append.
     pub(super) fn version_after(&self, stored: u64, count: usize) -> u64 {
-        if self.has_stream { stored + self.earlier + count as u64 } else { 0 }
+        if self.has_stream { stored + self.earlier_events + count as u64 } else { 0 }
     }
 }
 
@@ -77,7 +79,7 @@ pub(super) struct Condition {
     pub(super) from: Offset,
 }
 
-/// Returns the position after this one, or the first position.
+/// Returns the position that follows `position`, or 0 for `None`.
 pub(super) fn first_after(position: impl Into<Option<Offset>>) -> Offset {
     position.into().map_or(0, |position| position.saturating_add(1).max(0))
 }
@@ -99,10 +101,10 @@ impl Append {
     ) -> Append {
         let stream = stream.as_ref().into();
         let expected = expected.into();
-        self.parts.push(Part {
+        self.parts.push(StreamAppend {
             stream,
             has_stream: true,
-            earlier: 0,
+            earlier_events: 0,
             expected,
             events: Vec::from_iter(events),
         });
@@ -116,14 +118,13 @@ impl Append {
         let expected = Expected::Any;
         let events = Vec::from_iter(events);
         if !events.is_empty() {
-            self.parts.push(Part { stream, has_stream: false, earlier: 0, expected, events });
+            self.parts.push(StreamAppend { stream, has_stream: false, earlier_events: 0, expected, events });
         }
         self
     }
 
-    /// Adds a condition: the append fails if an event that `query` means was appended after position `after`.
-    /// Pass the position of the last event that the decision is based on. `None` forbids such events at any
-    /// position.
+    /// Adds a condition: the append fails if an event that matches `query` was appended after position `after`. Pass
+    /// the position of the last event that the decision is based on. `None` forbids such events at any position.
     #[must_use]
     pub fn unless(mut self, query: Query, after: impl Into<Option<Offset>>) -> Append {
         self.conditions.push(Condition { query, from: first_after(after) });
@@ -134,7 +135,8 @@ impl Append {
         self.parts.iter().any(|part| !part.events.is_empty())
     }
 
-    /// Checks the append. Afterwards each part expects the version that its stream has before the whole append.
+    /// Validates the append, and rebases the expected versions: if a stream is named several times, each of its parts
+    /// afterwards expects the version that the stream has before the whole append.
     pub(super) fn prepare(&mut self, is_encrypted: bool) -> Result<()> {
         let refuse = |why| Err(ErrorKind::InvalidRecord { why }.into());
         if self.parts.is_empty() && self.conditions.is_empty() {
@@ -143,7 +145,7 @@ impl Append {
         if self.parts.iter().any(|part| part.has_stream && part.stream.is_empty()) {
             return refuse("a stream of an event store needs a name");
         }
-        let has_subject = |part: &Part| part.events.iter().any(|event| event.subject.is_some());
+        let has_subject = |part: &StreamAppend| part.events.iter().any(|event| event.subject.is_some());
         if self.parts.iter().any(|part| part.has_stream && has_subject(part)) {
             return refuse(
                 "an event of a stream belongs to the subject of that stream, and cannot have another one",
@@ -152,16 +154,16 @@ impl Append {
         let mut added: HashMap<Arc<str>, u64> = HashMap::new();
         for part in self.parts.iter_mut().filter(|part| part.has_stream) {
             let added = added.entry(Arc::clone(&part.stream)).or_default();
-            part.earlier = *added;
+            part.earlier_events = *added;
             *added += part.events.len() as u64;
             part.expected = match part.expected {
-                Expected::Exactly(version) if version < part.earlier => {
+                Expected::Exactly(version) if version < part.earlier_events => {
                     return refuse(
                         "the version of a stream that an append names again must count its earlier events",
                     );
                 }
-                Expected::Exactly(version) => Expected::Exactly(version - part.earlier),
-                Expected::Exists if part.earlier > 0 => Expected::Any,
+                Expected::Exactly(version) => Expected::Exactly(version - part.earlier_events),
+                Expected::Exists if part.earlier_events > 0 => Expected::Any,
                 expected => expected,
             };
         }

@@ -1,4 +1,4 @@
-//! Positions that a program keeps elsewhere, with a checksum that shows whether the event store still has their event.
+//! Positions that a program stores elsewhere, with a checksum that detects whether the event there is still the same.
 
 use std::fmt;
 use std::str::FromStr;
@@ -42,6 +42,7 @@ impl RecordedEvent {
 }
 
 impl Bookmark {
+    /// Computes the bookmark of a record. Each field enters the checksum with its length.
     fn of(record: &RecordRef<'_>) -> Bookmark {
         let headers =
             record.headers().into_iter().flat_map(|header| [Some(header.key.as_bytes()), header.value]);
@@ -57,6 +58,7 @@ impl Bookmark {
         self.position
     }
 
+    /// Returns [`ErrorKind::UnknownBookmark`] if the event store no longer has the bookmarked event.
     pub(super) fn check(&self, events: &Events) -> Result<()> {
         let position = self.position;
         if events.inner.partition.still_has(position, &|record| Bookmark::of(record) == *self)? {

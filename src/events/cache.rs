@@ -1,4 +1,4 @@
-//! A cache that keeps the entries that were written last.
+//! A cache that evicts in bulk the entries that were not written recently.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
@@ -9,7 +9,7 @@ use std::hash::Hash;
 pub(super) struct TwoGenerationCache<K, V> {
     young: HashMap<K, V>,
     old: HashMap<K, V>,
-    /// The number of entries with which a generation is full.
+    /// The number of entries at which the young generation is full.
     capacity: usize,
 }
 
@@ -34,13 +34,14 @@ impl<K: Hash + Eq, V> TwoGenerationCache<K, V> {
         self.young.insert(key, value);
     }
 
-    /// If the young generation is full, drops the old entries that are not pinned, and returns `true`.
+    /// If the young generation is full, makes it the old one, drops the old entries that are not pinned, and returns
+    /// `true`.
     pub(super) fn evict(&mut self, is_pinned: impl Fn(&V) -> bool) -> bool {
         if self.young.len() < self.capacity {
             return false;
         }
         let evicted = std::mem::replace(&mut self.old, std::mem::take(&mut self.young));
-        // A value that was replaced must not hide the newer one.
+        // A pinned entry moves to the young generation, unless a newer value of its key exists, which it would shadow.
         let stays = |(key, value): &(K, V)| is_pinned(value) && !self.old.contains_key(key);
         self.young.extend(evicted.into_iter().filter(stays));
         true

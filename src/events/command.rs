@@ -2,35 +2,37 @@
 //!
 //! Invariants:
 //! - The events of a command are appended only if no event that the state depends on was appended since it was read.
-//! - Before the append, each event is decoded and applied to every state that the command knows and that includes it.
-//!   So a command stores only what can be loaded again.
-//! - The id of a request is looked up after the state was read. So a state that includes the first attempt is never
-//!   used to decide the second one. If the first attempt comes later, the append fails, and the id is looked up again.
-//! - A command first waits until the events are committed that were written for its state or its id before it began. So
-//!   a refusal, which appends nothing and has no condition, does not miss a request whose future was dropped.
-//! - A command that needs several turns takes them in the order of the streams' names, while it has none.
+//! - Before the append, each event is decoded and applied to every loaded state that it belongs to. So a command stores
+//!   only events that can be loaded again.
+//! - The request id is looked up after the state was read. So a state that includes the first attempt is never used to
+//!   decide the second one. If the first attempt is appended later, this append fails, and the id is looked up again.
+//! - A command first waits for the commit of the events that were already written for its state or its request id. A
+//!   refusal appends nothing, so no condition protects it. Without the wait it could miss an attempt whose future was
+//!   dropped.
+//! - To avoid deadlocks, a command that needs several turns first releases all, and takes them in the order of the
+//!   streams' names.
 
 use std::fmt;
 use std::ops::{Deref, Range};
 use std::time::Instant;
 
-use super::aggregate::{CachedAggregate, Limit, ONCE_OVER, Scope, decode_into};
+use super::aggregate::{CachedAggregate, Limit, ONCE_OVER, Retain, Scope, decode_into};
 use super::kinds::Selector;
-use super::others::Touched;
-use super::turns::{Claim, CommandTurn};
+use super::others::TouchedStreams;
+use super::turns::{CommandTurn, TurnTerms};
 use super::wait::{Wait, on_this_thread};
 use super::{Aggregate, Aggregates, Append, Event, Loaded, OtherStreams, Query, RecordedEvent, deciding};
 use crate::sorted::SortedSet;
 use crate::sync::{Arc, callback};
 use crate::{Error, ErrorKind, Offset, Result};
 
-/// The beginning of the tag with the id of a request, on its events in other streams.
+/// The prefix of the tag that stores the request id on the events that a command appends to other streams.
 const ONCE_ACROSS: &str = "once-across:";
 
-/// A command fails when its decision has outdated its own state this many times.
+/// A command fails after this many conflicts with events that its own decision has appended.
 const OWN_CONFLICTS_MAX: u32 = 3;
 
-/// The maximum number of forms that the query of a request can have had before its kinds were renamed.
+/// The limit on the variants of a query that [`Command::query_forms`] builds from the former names of its kinds.
 const QUERY_FORMS_MAX: usize = 4_096;
 
 impl<A: Aggregate> Aggregates<A> {
@@ -102,42 +104,47 @@ pub struct Command<'a, A> {
     tags: Vec<String>,
     /// An append with only the caller's conditions.
     conditions: Append,
+    /// The request id that [`Command::once`] has set.
     request: Option<String>,
-    /// Whether the decision gets other streams.
+    /// Whether the decision can use [`OtherStreams`].
     is_across: bool,
 }
 
-/// What follows from one decision.
+/// The result of loading the state and running the user's decision once.
 #[allow(
     clippy::large_enum_variant,
     reason = "it is returned once and taken apart; a box would be an allocation"
 )]
-enum Step<A: Aggregate> {
+enum DecisionResult<A: Aggregate> {
+    /// The decision has returned no events, so the command is complete.
     Done(Outcome<A>),
-    /// The request has appended these events before.
+    /// The request id is a duplicate. These are the events of its first attempt.
     Repeated(Vec<RecordedEvent>),
-    /// Nothing is to be appended, but these other streams have changed or are going to.
+    /// There is nothing to append, but the decision has read outdated states. These are the other streams that it has
+    /// loaded.
     Outdated(SortedSet<String>),
-    Append(Append, Decided<A>),
+    /// The decision has returned events, which must be appended now.
+    Append(Append, Decision<A>),
 }
 
 /// The events of a decision, before they are appended.
-struct Decided<A: Aggregate> {
-    known: CachedAggregate<A>,
+struct Decision<A: Aggregate> {
+    /// The state on which the decision is based.
+    cached: CachedAggregate<A>,
     events: Vec<A::Event>,
-    after: After<A>,
+    next_state: NextState<A>,
     /// The other streams that the decision has loaded.
     others: SortedSet<String>,
-    /// What the decision has appended by calls of its own.
+    /// The positions of the events that the user's decision has appended directly, by calling the event store.
     appended: Vec<Range<Offset>>,
 }
 
-/// The state with the events of a decision.
-enum After<A> {
-    /// Only the position of its end is not known yet.
+/// The state after the events of a decision, computed before they are appended.
+enum NextState<A> {
+    /// The state is final. Only `next` must still be set, when the positions of the events are known.
     Exact(CachedAggregate<A>),
-    /// The aggregate may use the positions and times of the events, so they are read after the commit. This is used if
-    /// that fails.
+    /// The state was computed from previews. The aggregate may depend on the real positions and timestamps, so the
+    /// events are read back after the commit. This state is the fallback if that read fails.
     Preview(CachedAggregate<A>),
 }
 
@@ -266,6 +273,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
         Command { is_across: true, ..self }.run_with(decide, Wait::Task).await
     }
 
+    /// Runs the command: takes its turns, then decides and appends, and retries until the decision was not outdated.
     async fn run_with<D, E>(
         self,
         mut decide: impl FnMut(&A, &mut OtherStreams<'_>) -> Result<D, E>,
@@ -275,73 +283,84 @@ impl<'a, A: Aggregate> Command<'a, A> {
         D: IntoIterator<Item = A::Event>,
         E: From<Error>,
     {
-        let store = &self.aggregates.events;
+        let events = &self.aggregates.events;
         if self.request.as_ref().is_some_and(String::is_empty) {
             return Err(Error::from(ErrorKind::InvalidRecord {
                 why: "the id of a request must not be empty",
             })
             .into());
         }
+        // The other streams whose turns this command holds. They are known only after a decision has loaded them.
         let mut others = SortedSet::new();
         let mut own_conflicts = 0;
-        let mut claim = Claim::first(wait);
-        let mut turns = self.take_turns(&others, claim).await?;
+        let mut terms = TurnTerms::first(wait);
+        let mut turns = self.take_turns(&others, terms).await?;
         loop {
-            self.wait_for_written(&others, wait).await?;
-            let removals = store.removals();
+            self.wait_for_uncommitted(&others, wait).await?;
+            let removals = events.removals();
             let began = Instant::now();
-            let mut step = self.step(&mut decide, &others)?;
-            claim = claim.after(began.elapsed());
-            if let Step::Append(append, _) = &mut step {
+            let mut result = self.load_and_decide(&mut decide, &others)?;
+            terms = terms.after(began.elapsed());
+            if let DecisionResult::Append(append, _) = &mut result {
                 append.removals = Some(removals);
             }
-            let loaded = match step {
-                Step::Done(outcome) => return Ok(outcome),
-                Step::Repeated(first) => {
+            // Each arm that does not return leads to a retry, and yields the other streams that the decision has
+            // loaded.
+            let loaded_streams = match result {
+                DecisionResult::Done(outcome) => return Ok(outcome),
+                DecisionResult::Repeated(first) => {
                     drop(turns);
-                    return Ok(self.first_outcome(&first)?);
+                    return Ok(self.outcome_of_first_attempt(&first)?);
                 }
-                Step::Outdated(loaded) => loaded,
-                Step::Append(_, decided) if self.would_overtake(&decided.others, &others) => {
-                    self.remember(decided.known);
-                    decided.others
+                DecisionResult::Outdated(loaded_streams) => loaded_streams,
+                DecisionResult::Append(_, decision)
+                    if self.would_overtake_retry(&decision.others, &others) =>
+                {
+                    self.cache(decision.cached);
+                    decision.others
                 }
-                Step::Append(append, decided) => match store.commit_with(append, wait).await {
-                    Ok(positions) => return Ok(self.outcome(decided, positions)),
+                DecisionResult::Append(append, decision) => match events.commit_with(append, wait).await {
+                    Ok(positions) => return Ok(self.outcome(decision, positions)),
+                    // Retry after an erasure, or after new events that the state depends on.
                     Err(error)
-                        if error.is_conflict() && removals != store.removals()
-                            || self.is_outdated(&error, decided.known.next)? =>
+                        if error.is_conflict() && removals != events.removals()
+                            || self.is_outdated(&error, decision.cached.next)? =>
                     {
-                        own_conflicts += u32::from(self.has_outdated_itself(&decided)?);
+                        own_conflicts += u32::from(self.has_outdated_itself(&decision)?);
                         if own_conflicts == OWN_CONFLICTS_MAX {
                             return Err(deciding::nested().into());
                         }
-                        self.remember(decided.known);
-                        decided.others
+                        self.cache(decision.cached);
+                        decision.others
                     }
                     Err(error) => return Err(error.into()),
                 },
             };
-            let has_lost = !turns.iter().all(|turn| turn.keep(claim));
-            if has_lost {
-                claim = claim.doubled();
+            // Take all turns again if one was taken away, or if the decision has loaded further streams.
+            let has_lost_turn = !turns.iter().all(|turn| turn.keep(terms));
+            if has_lost_turn {
+                terms = terms.doubled();
             }
-            if has_lost || loaded.difference(&others).next().is_some() {
-                others.extend(loaded);
+            if has_lost_turn || loaded_streams.difference(&others).next().is_some() {
+                others.extend(loaded_streams);
                 turns.clear();
-                turns = self.take_turns(&others, claim).await?;
+                turns = self.take_turns(&others, terms).await?;
             }
         }
     }
 
-    /// Returns whether a decision has used a stream without its turn, while another command is decided again there.
-    fn would_overtake(&self, used: &SortedSet<String>, with_turn: &SortedSet<String>) -> bool {
+    /// Returns whether a decision has used a stream without holding its turn, while the holder of that turn is retrying
+    /// after a conflict. An append would outdate that retry again.
+    fn would_overtake_retry(&self, used: &SortedSet<String>, with_turn: &SortedSet<String>) -> bool {
         let store = &self.aggregates.events;
-        let mut without_turn = used.difference(with_turn).map(Query::stream);
-        without_turn.any(|query| store.inner.turns.has_repeat(&query) && !deciding::has_turn(store, &query))
+        let mut unguarded = used.difference(with_turn).map(Query::stream);
+        unguarded
+            .any(|query| store.inner.turns.is_holder_retrying(&query) && !deciding::has_turn(store, &query))
     }
 
-    async fn take_turns(&self, others: &SortedSet<String>, claim: Claim) -> Result<Vec<CommandTurn<'a>>> {
+    /// Takes the turns for the command's own scope and for the `others` streams. Streams are taken in the order of
+    /// their names, and a query before them. A turn that an outer decision on this thread holds is skipped.
+    async fn take_turns(&self, others: &SortedSet<String>, terms: TurnTerms) -> Result<Vec<CommandTurn<'a>>> {
         let store = &self.aggregates.events;
         let mut queries = Vec::from_iter(others.iter().map(|stream| Arc::new(Query::stream(stream))));
         let before = |own| others.iter().filter(|other| other.as_str() < own).count();
@@ -350,16 +369,17 @@ impl<'a, A: Aggregate> Command<'a, A> {
         for query in queries {
             deciding::check_outside(store, &query)?;
             if !deciding::has_turn(store, &query) {
-                turns.push(store.inner.turns.take(query, claim).await);
+                turns.push(store.inner.turns.take(query, terms).await);
             }
         }
         Ok(turns)
     }
 
-    /// Waits for the commit of the events that were written for the state, the id and these other streams.
-    async fn wait_for_written(&self, others: &SortedSet<String>, wait: Wait) -> Result<()> {
+    /// Waits for the commit of the written events that belong to the command's scope, its request id or the `others`
+    /// streams.
+    async fn wait_for_uncommitted(&self, others: &SortedSet<String>, wait: Wait) -> Result<()> {
         let store = &self.aggregates.events;
-        // The events of a request on one stream are in that stream.
+        // For a command on a stream, the query of the scope already covers the events with the request's tag.
         let own = if self.scope.stream_name().is_some() { None } else { self.own_tag() };
         let tags = own.into_iter().chain(self.across_tag()).map(|tag| Query::tags([tag]));
         let mut end = store.uncommitted_end(&self.scope.query)?;
@@ -371,46 +391,48 @@ impl<'a, A: Aggregate> Command<'a, A> {
         wait.until_committed(&store.inner.partition, end).await
     }
 
-    /// Loads the state, and decides unless the request is repeated. `awaited` are the other streams whose written
-    /// events were waited for.
-    fn step<D, E>(
+    /// Loads the state, and calls `decide` unless the request id is a duplicate. `awaited` are the other streams whose
+    /// uncommitted events the caller has waited for.
+    fn load_and_decide<D, E>(
         &self,
         decide: &mut impl FnMut(&A, &mut OtherStreams<'_>) -> Result<D, E>,
         awaited: &SortedSet<String>,
-    ) -> Result<Step<A>, E>
+    ) -> Result<DecisionResult<A>, E>
     where
         D: IntoIterator<Item = A::Event>,
         E: From<Error>,
     {
         let store = &self.aggregates.events;
-        let known = self.aggregates.known(&self.scope, Limit::NONE)?;
-        let first = self.first_events()?;
+        let cached = self.aggregates.load_up_to(&self.scope, Limit::NONE)?;
+        let first = self.find_first_attempt()?;
         if !first.is_empty() {
-            self.remember(known);
-            return Ok(Step::Repeated(first));
+            self.cache(cached);
+            return Ok(DecisionResult::Repeated(first));
         }
-        self.check_converted(&known)?;
+        self.check_converted(&cached)?;
         let across_tag = self.across_tag();
-        let complete = |event: &mut Event| self.complete(event, across_tag.as_ref());
-        let mut others = OtherStreams::new(store, self.scope.stream_name(), &complete);
-        let (decided, appended) =
-            deciding::run(store, &self.scope.query, || decide(&known.state, &mut others).map(Vec::from_iter));
+        let add_metadata = |event: &mut Event| self.add_metadata(event, across_tag.as_ref());
+        let mut others = OtherStreams::new(store, self.scope.stream_name(), &add_metadata);
+        let (decided, appended) = deciding::run(store, &self.scope.query, || {
+            decide(&cached.state, &mut others).map(Vec::from_iter)
+        });
         let touched = others.into_touched();
         match decided {
             Ok(events) if !events.is_empty() || touched.has_events() => {
                 let others = touched.loaded_names();
-                let (encoded, after) = self.encode(&known, &events, &touched)?;
-                let append = touched.add_to(self.append(&known, encoded));
-                Ok(Step::Append(append, Decided { known, events, after, others, appended }))
+                let (encoded, next_state) = self.encode(&cached, &events, &touched)?;
+                let append = touched.add_to(self.append(&cached, encoded));
+                Ok(DecisionResult::Append(append, Decision { cached, events, next_state, others, appended }))
             }
+            // `decide` has returned no events, or an error. No append validates what it has read, so do that here.
             decided => {
-                self.remember(known.clone());
-                if appended.is_empty() && self.have_changed(&known, &touched, awaited)? {
-                    return Ok(Step::Outdated(touched.loaded_names()));
+                self.cache(cached.clone());
+                if appended.is_empty() && self.are_reads_outdated(&cached, &touched, awaited)? {
+                    return Ok(DecisionResult::Outdated(touched.loaded_names()));
                 }
-                let positions = known.next..known.next;
-                Ok(Step::Done(Outcome {
-                    state: known.state,
+                let positions = cached.next..cached.next;
+                Ok(DecisionResult::Done(Outcome {
+                    state: cached.state,
                     events: decided?,
                     positions,
                     is_repeated: false,
@@ -419,32 +441,33 @@ impl<'a, A: Aggregate> Command<'a, A> {
         }
     }
 
-    /// Returns whether the states of a decision over several streams may not be those of one moment, or may lack events
-    /// that were written before the command began.
-    fn have_changed(
+    /// For a decision that has loaded other streams: returns whether its states may not be a consistent snapshot, or
+    /// may lack events that were written before the command began.
+    fn are_reads_outdated(
         &self,
-        known: &CachedAggregate<A>,
-        touched: &Touched,
+        cached: &CachedAggregate<A>,
+        touched: &TouchedStreams,
         awaited: &SortedSet<String>,
     ) -> Result<bool> {
         let store = &self.aggregates.events;
         for (stream, version) in touched.loaded() {
-            let is_open =
+            let has_uncommitted =
                 !awaited.contains(stream) && store.uncommitted_end(&Query::stream(stream))?.is_some();
-            if is_open || store.version(stream)? != version {
+            if has_uncommitted || store.version(stream)? != version {
                 return Ok(true);
             }
         }
         Ok(touched.loaded().next().is_some()
-            && self.has_events_at(&self.scope.query, known.next..Offset::MAX)?)
+            && self.has_events_at(&self.scope.query, cached.next..Offset::MAX)?)
     }
 
     fn has_events_at(&self, query: &Query, positions: Range<Offset>) -> Result<bool> {
         Ok(self.aggregates.events.read(query, positions)?.next().transpose()?.is_some())
     }
 
-    fn remember(&self, known: CachedAggregate<A>) {
-        self.aggregates.remember(&self.scope, known, self.request.is_some());
+    fn cache(&self, cached: CachedAggregate<A>) {
+        let retain = if self.request.is_some() { Retain::ForRepeats } else { Retain::Latest };
+        self.aggregates.cache(&self.scope, cached, retain);
     }
 
     /// Returns the tag with the id of the request, for the events that `decide` returns.
@@ -455,7 +478,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
         })
     }
 
-    /// Returns the tag for the events in other streams. It does not make the id count for commands on those streams.
+    /// Returns the tag with the request id for the events in other streams. It differs from [`Command::own_tag`], so a
+    /// command on one of those streams does not take the id for a duplicate.
     fn across_tag(&self) -> Option<String> {
         if !self.is_across {
             return None;
@@ -464,7 +488,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
         Some(request_tag(ONCE_ACROSS, &self.scope.query, id))
     }
 
-    /// Returns the query of the command in each form that it can have had before its kinds were renamed.
+    /// Returns the command's query in every combination of the current and former names of its kinds. The tag of a
+    /// request contains the hash of the query, so a first attempt before a renaming has the tag of one of these forms.
     fn query_forms(&self) -> Result<Vec<Query>> {
         let query = &*self.scope.query;
         let types = self.aggregates.events.inner.types.now();
@@ -486,8 +511,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
         Ok(forms)
     }
 
-    /// Returns the committed events of an earlier command with the same id.
-    fn first_events(&self) -> Result<Vec<RecordedEvent>> {
+    /// Returns the committed events of an earlier command with the same request id. Empty if there is none.
+    fn find_first_attempt(&self) -> Result<Vec<RecordedEvent>> {
         let Some(id) = &self.request else { return Ok(Vec::new()) };
         let with_tag = |tag| Query::tags([tag]);
         let query = match self.scope.stream_name() {
@@ -510,10 +535,10 @@ impl<'a, A: Aggregate> Command<'a, A> {
         self.aggregates.events.read(&query, ..)?.collect()
     }
 
-    /// Returns an error if the id is on an event of an earlier kind, and belongs to none of the known forms of the
-    /// query.
-    fn check_converted(&self, known: &CachedAggregate<A>) -> Result<()> {
-        match (&self.request, &known.converted) {
+    /// Returns an error if the request id is on an event of the state whose kind was converted. The caller has not
+    /// found the id under any known form of the query, so it cannot tell whether the request is a duplicate.
+    fn check_converted(&self, cached: &CachedAggregate<A>) -> Result<()> {
+        match (&self.request, &cached.converted) {
             (Some(id), Some(converted)) if converted.contains(id) => {
                 let why = "a request with this id has stored an event whose kind has changed since, perhaps for this \
                            query; list all earlier kinds of the query in EventType::RENAMED, or use another id";
@@ -523,13 +548,14 @@ impl<'a, A: Aggregate> Command<'a, A> {
         }
     }
 
-    fn first_outcome(&self, recorded: &[RecordedEvent]) -> Result<Outcome<A>> {
+    /// Reconstructs the outcome of a repeated request from `recorded`, the events of its first attempt.
+    fn outcome_of_first_attempt(&self, recorded: &[RecordedEvent]) -> Result<Outcome<A>> {
         let position = |event: Option<&RecordedEvent>| event.map_or(0, RecordedEvent::position);
         let positions = position(recorded.first())..position(recorded.last()) + 1;
-        let known = self.aggregates.known(&self.scope, Limit::end(positions.end))?;
-        let state = known.state.clone();
+        let cached = self.aggregates.load_up_to(&self.scope, Limit::end(positions.end))?;
+        let state = cached.state.clone();
         let mut events = Vec::new();
-        self.remember(known);
+        self.cache(cached);
         for event in recorded.iter().filter(|event| event.stream() == self.scope.stream_name().unwrap_or(""))
         {
             decode_into::<A>(event, &mut events)?;
@@ -537,18 +563,20 @@ impl<'a, A: Aggregate> Command<'a, A> {
         Ok(Outcome { state, events, positions, is_repeated: true })
     }
 
-    fn complete(&self, event: &mut Event, request_tag: Option<&String>) {
+    /// Adds the command's headers and tags, and the tag with its request id, to an event.
+    fn add_metadata(&self, event: &mut Event, request_tag: Option<&String>) {
         event.headers.extend_from_slice(&self.headers);
         event.tags.extend(self.tags.iter().chain(request_tag).cloned());
     }
 
-    /// Encodes the events of a decision, and applies them. Returns an error if the state could not be loaded with them.
+    /// Encodes the events of a decision, and applies them to a copy of `cached`. Returns an error if the aggregate
+    /// could not decode them again.
     fn encode(
         &self,
-        known: &CachedAggregate<A>,
+        cached: &CachedAggregate<A>,
         events: &[A::Event],
-        touched: &Touched,
-    ) -> Result<(Vec<Event>, After<A>)> {
+        touched: &TouchedStreams,
+    ) -> Result<(Vec<Event>, NextState<A>)> {
         let store = &self.aggregates.events;
         let stream = self.scope.stream_name();
         let tag = self.own_tag();
@@ -556,20 +584,21 @@ impl<'a, A: Aggregate> Command<'a, A> {
             Some(_) => None,
             None => Some(Selector::new(store, (*self.scope.query).clone())),
         };
-        let mut after = known.clone();
+        let mut next_state = cached.clone();
         let mut encoded = Vec::with_capacity(events.len());
         let mut is_exact = true;
-        self.aggregates.unshare(&self.scope, &mut after);
+        self.aggregates.unshare(&self.scope, &mut next_state);
         for event in events {
             let (mut event, decoded) = A::encode_and_decode(event);
-            self.complete(&mut event, tag.as_ref());
+            self.add_metadata(&mut event, tag.as_ref());
             event.subject = self.subject.clone().or(event.subject);
             match decoded {
+                // An event that does not match the command's query is stored, but is not part of its state.
                 _ if selector.as_ref().is_some_and(|query| !query.matches(&event, || &event.data)) => {}
-                Some(decoded) => after.apply_decoded(&decoded),
+                Some(decoded) => next_state.apply_decoded(&decoded),
                 None => {
-                    let version = stream.map_or(0, |_| after.state.version() + 1);
-                    after.apply_preview(
+                    let version = stream.map_or(0, |_| next_state.state.version() + 1);
+                    next_state.apply_preview(
                         store,
                         &self.scope,
                         &store.preview(stream.unwrap_or(""), version, &event)?,
@@ -579,42 +608,45 @@ impl<'a, A: Aggregate> Command<'a, A> {
             }
             encoded.push(event);
         }
-        // A query can mean the events for other streams too.
+        // The events for other streams can match the command's query too.
         if let Some(selector) = &selector {
             for preview in touched.previews(store) {
                 if let Some(preview) = preview?.chosen(selector) {
-                    after.apply_preview(store, &self.scope, &preview)?;
+                    next_state.apply_preview(store, &self.scope, &preview)?;
                     is_exact = false;
                 }
             }
         }
-        Ok((encoded, if is_exact { After::Exact(after) } else { After::Preview(after) }))
+        Ok((encoded, if is_exact { NextState::Exact(next_state) } else { NextState::Preview(next_state) }))
     }
 
-    fn append(&self, known: &CachedAggregate<A>, events: Vec<Event>) -> Append {
+    /// Builds the append for `events`, with conditions that fail if `cached` is outdated or the request id was used
+    /// meanwhile.
+    fn append(&self, cached: &CachedAggregate<A>, events: Vec<Event>) -> Append {
         let mut append = self.conditions.clone();
         if let Some(tag) = self.across_tag() {
             append = append.unless(Query::tags([tag]), None);
         }
         if let Some(stream) = self.scope.stream_name() {
-            // A stream that was forgotten meanwhile can have the same version again, with other events.
-            if self.aggregates.events.is_encrypted() && known.next > 0 {
-                append = append.unless(Query::stream(stream), known.next - 1);
+            // If the stream's key was deleted meanwhile, new events can have brought it to the same version again. So
+            // also require that it has no event after the state.
+            if self.aggregates.events.is_encrypted() && cached.next > 0 {
+                append = append.unless(Query::stream(stream), cached.next - 1);
             }
-            return append.to(stream, known.state.version(), events);
+            return append.to(stream, cached.state.version(), events);
         }
         let read =
             self.own_tag().iter().fold((*self.scope.query).clone(), |read, tag| read.or(Query::tags([tag])));
-        append.without_stream(events).unless(read, known.next - 1)
+        append.without_stream(events).unless(read, cached.next - 1)
     }
 
-    /// Returns whether the append has failed because of events that were appended since the state was read, up to
-    /// `next`. Otherwise the error is the caller's.
+    /// Returns whether `error` means that the decision is outdated and must be retried. `next` is the position up to
+    /// which its state was read. Any other error, such as a failed condition of the caller, is returned to the caller.
     fn is_outdated(&self, error: &Error, next: Offset) -> Result<bool> {
         Ok(match error.kind() {
             ErrorKind::VersionConflict { .. } => true,
             ErrorKind::ConditionFailed { .. } => {
-                !self.first_events()?.is_empty()
+                !self.find_first_attempt()?.is_empty()
                     || self.has_events_at(&self.scope.query, next..Offset::MAX)?
                     || self.aggregates.events.is_forgotten(error)?
             }
@@ -622,10 +654,10 @@ impl<'a, A: Aggregate> Command<'a, A> {
         })
     }
 
-    /// Returns whether a decision has appended events that change a state which it has read.
-    fn has_outdated_itself(&self, decided: &Decided<A>) -> Result<bool> {
-        for positions in &decided.appended {
-            let read = decided.others.iter().map(Query::stream).fold((*self.scope.query).clone(), Query::or);
+    /// Returns whether the user's decision has directly appended events that change a state which it has loaded.
+    fn has_outdated_itself(&self, decision: &Decision<A>) -> Result<bool> {
+        for positions in &decision.appended {
+            let read = decision.others.iter().map(Query::stream).fold((*self.scope.query).clone(), Query::or);
             if self.has_events_at(&read, positions.clone())? {
                 return Ok(true);
             }
@@ -633,27 +665,28 @@ impl<'a, A: Aggregate> Command<'a, A> {
         Ok(false)
     }
 
-    /// Depends on no read, so that a command whose events are committed does not fail any more.
-    fn outcome(&self, decided: Decided<A>, positions: Range<Offset>) -> Outcome<A> {
-        let Decided { known, events, after, .. } = decided;
-        let (state, stored) = match after {
-            After::Exact(mut after) => {
-                after.next = match self.scope.stream_name() {
-                    Some(_) if events.is_empty() => known.next,
+    /// Builds the outcome after the events were committed at `positions`, and caches the new state. It cannot fail,
+    /// because a command whose events are committed must not return an error.
+    fn outcome(&self, decision: Decision<A>, positions: Range<Offset>) -> Outcome<A> {
+        let Decision { cached, events, next_state, .. } = decision;
+        let (state, stored) = match next_state {
+            NextState::Exact(mut next_state) => {
+                next_state.next = match self.scope.stream_name() {
+                    Some(_) if events.is_empty() => cached.next,
                     // The events for the stream come first.
                     Some(_) => positions.start + events.len() as Offset,
                     None => positions.end,
                 };
-                (after.state.clone(), Some(after))
+                (next_state.state.clone(), Some(next_state))
             }
-            After::Preview(after) => {
+            NextState::Preview(next_state) => {
                 let read =
-                    self.aggregates.follow(&self.scope, known, Limit::end(positions.end)).ok().flatten();
-                (read.as_ref().map_or(after.state, |read| read.state.clone()), read)
+                    self.aggregates.catch_up(&self.scope, cached, Limit::end(positions.end)).ok().flatten();
+                (read.as_ref().map_or(next_state.state, |read| read.state.clone()), read)
             }
         };
         if let Some(stored) = stored {
-            self.remember(stored);
+            self.cache(stored);
         }
         Outcome { state, events, positions, is_repeated: false }
     }

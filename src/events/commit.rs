@@ -1,22 +1,22 @@
-//! Appends events if the log is as their caller expects.
+//! Conditional appends: checks the expected versions and the conditions, and writes the events.
 //!
-//! The versions are compared while [`Heads`] is locked, and the batch is written at the end of the log that
-//! belongs to these versions (compare-and-append). So a program with several handles for one event store
-//! misses no conflict. Nothing is read from the log and nothing is synced while the lock is held: what is not
-//! remembered is looked up before, and the threads that have written wait for their commit together.
+//! The versions are compared while [`Heads`] is locked, and the batch is written only if the log still ends where it
+//! did for these versions (compare-and-append). So a program with several handles for one event store misses no
+//! conflict. Nothing is read from the log and nothing is synced under the lock: cache misses are looked up before, and
+//! the writers wait for a group commit afterwards.
 //!
 //! Invariants:
-//! - The end of the log is compared before the versions. Otherwise a conflict with an outdated version would
-//!   be reported, again and again.
-//! - A conflict is reported after everything that it depends on is committed. So nobody decides anew because
-//!   of events that a crash can remove.
+//! - The log end is compared before the versions. Otherwise a stale cached version would cause the same false conflict
+//!   on every retry.
+//! - A conflict is reported only after the events that cause it are committed. So no caller decides again because of
+//!   events that a crash can remove.
 
 use std::collections::HashMap;
 use std::ops::Range;
 
-use super::append::{Append, Condition, Expected, Part};
+use super::append::{Append, Condition, Expected, StreamAppend};
 use super::heads::{Head, Heads, LogEnd, RecentEvent};
-use super::query::Item;
+use super::query::QueryItem;
 use super::wait::{Wait, on_this_thread};
 use super::{Event, Events, Query, RecordedEvent, deciding};
 use crate::cipher::Prepared;
@@ -25,7 +25,7 @@ use crate::sync::{Arc, MutexGuard, callback};
 use crate::time::ClockFreeze;
 use crate::{Acks, Error, ErrorKind, Header, Offset, Record, Result};
 
-/// The locked heads. No code of the user runs until they are unlocked.
+/// The lock of the [`Heads`]. It also defers notifications and freezes the clock, so no user code runs under the lock.
 struct HeadsGuard<'e> {
     /// This field is dropped first. The notifications that follow may run code that appends events.
     heads: MutexGuard<'e, Heads>,
@@ -33,29 +33,31 @@ struct HeadsGuard<'e> {
     _hold: callback::DelayedNotifications,
 }
 
-/// The data that a call has read from the log, because it was not in memory.
+/// The results that one append has read from the log after misses in the [`Heads`] cache.
 #[derive(Default)]
 struct Lookups {
-    /// The generation of the heads for which this is valid.
+    /// The generation of the heads for which these results are valid.
     generation: Option<u64>,
     heads: HashMap<Arc<str>, Head>,
     /// For each condition: no event before this position fails it.
     checked: Vec<Offset>,
 }
 
-/// The result of one attempt to append. All but the first need everything up to an offset to be committed.
-enum Attempt {
-    Again,
-    /// Others have written, so the heads of this generation are outdated.
-    Behind {
+/// The result of one attempt to append. After all but `Retry`, the caller waits until an offset is committed.
+enum AppendAttempt {
+    /// Nothing was written. Try again at once.
+    Retry,
+    /// The log does not end where the heads of this generation expect it, so they must be reset.
+    CacheOutdated {
         generation: u64,
         end: LogEnd,
     },
+    /// A version or a condition does not hold, because of events before `end`.
     Conflict {
         error: Error,
         end: Offset,
     },
-    /// An append without events has found what it expects.
+    /// The append has no events, and its versions and conditions hold.
     Checked {
         end: Offset,
     },
@@ -158,6 +160,8 @@ impl Events {
         self.commit_with(append, Wait::Task).await
     }
 
+    /// Validates the append, and repeats [`Events::try_append`] until it has succeeded or found a conflict. Returns
+    /// when the events that the result depends on are committed.
     pub(super) async fn commit_with(&self, mut append: Append, wait: Wait) -> Result<Range<Offset>> {
         callback::check_outside("Events::commit")?;
         append.prepare(self.is_encrypted())?;
@@ -168,33 +172,36 @@ impl Events {
             self.inner.types.now().check_kinds(&condition.query)?;
         }
         let mut keys = self.prepare_keys(&append)?;
-        let mut found = Lookups::default();
+        let mut lookups = Lookups::default();
         loop {
             if partition.are_outdated(&keys)? {
                 keys = self.prepare_keys(&append)?;
-                found = Lookups::default();
+                lookups = Lookups::default();
             }
-            match self.attempt(&mut append, types.unwrap_or(0), &keys, &mut found)? {
-                Attempt::Again => {}
-                Attempt::Behind { generation, end } => {
+            match self.try_append(&mut append, types.unwrap_or(0), &keys, &mut lookups)? {
+                AppendAttempt::Retry => {}
+                AppendAttempt::CacheOutdated { generation, end } => {
                     wait.until_committed(partition, end.offset).await?;
                     let mut heads = self.inner.heads.lock();
-                    // If another thread was faster, there may be events again that are not committed.
+                    // Skip the reset if another thread has already done it, because the heads may hold uncommitted
+                    // events again.
                     if heads.generation == generation {
                         heads.reset(end);
                     }
                 }
-                Attempt::Conflict { error, end } => {
+                AppendAttempt::Conflict { error, end } => {
                     wait.until_committed(partition, end).await?;
                     if !self.is_forgotten(&error)? {
                         return Err(error);
                     }
+                    // The key of the conflicting event was deleted, so the event no longer counts. Retry without the
+                    // cache.
                     self.inner.heads.lock().invalidate();
                 }
-                Attempt::Checked { end } => {
+                AppendAttempt::Checked { end } => {
                     return wait.until_committed(partition, end).await.map(|()| end..end);
                 }
-                Attempt::Written(offsets) => {
+                AppendAttempt::Written(offsets) => {
                     deciding::note_append(self, &offsets);
                     let committed = wait.until_committed(partition, offsets.end).await;
                     if committed.is_err() {
@@ -206,8 +213,8 @@ impl Events {
         }
     }
 
-    /// Adds the earlier names of its kinds to a query. Returns how many types have to be asked about an event to know
-    /// whether the query means it.
+    /// Adds the former names of its kinds to `query`. Returns the number of known types whose conversions must run on
+    /// an event before it is matched against the query, or 0 if its stored kind is enough.
     fn widen(&self, query: &mut Query) -> usize {
         if !query.has_kinds() {
             return 0;
@@ -217,28 +224,30 @@ impl Events {
         if types.converts() { types.len() } else { 0 }
     }
 
-    /// Returns the end of the events that a query may mean, and that are written but not committed yet.
+    /// Returns an offset up to which the log must be committed before a read sees all written events that match
+    /// `query`. Returns `None` if there is nothing to wait for.
     pub(super) fn uncommitted_end(&self, query: &Query) -> Result<Option<Offset>> {
         let log = self.inner.partition.opened()?;
-        let committed = log.high_watermark();
-        if committed >= log.log_end() {
+        let high_watermark = log.high_watermark();
+        if high_watermark >= log.log_end() {
             return Ok(None);
         }
         self.inner.topic.check_process()?;
         let mut query = query.clone();
         let types = self.widen(&mut query);
-        let locked = self.lock()?;
+        let locked = self.lock_heads()?;
         let end = self.log_end()?;
         let heads = &locked.heads;
         let end = match &query.items[..] {
+            // The cache cannot answer, so assume that any uncommitted event matches.
             _ if heads.end != Some(end) || heads.types < types => Some(end.offset),
-            [Item { stream: Some(stream), .. }] => heads.of(stream).map(|head| head.end),
-            _ => heads.last_match(&query, committed).map(|last| last + 1),
+            [QueryItem { stream: Some(stream), .. }] => heads.of(stream).map(|head| head.end),
+            _ => heads.last_match(&query, high_watermark).map(|last| last + 1),
         };
-        Ok(end.filter(|end| *end > committed))
+        Ok(end.filter(|end| *end > high_watermark))
     }
 
-    /// Returns an event as it would be read if it were appended now.
+    /// Returns an event as a read would return it if it were appended now. Nothing is written.
     pub(super) fn preview(&self, stream: &str, version: u64, event: &Event) -> Result<RecordedEvent> {
         event.check(self.is_encrypted())?;
         let version = version.to_string();
@@ -252,29 +261,32 @@ impl Events {
         Ok(RecordedEvent::new(self.inner.partition.preview(batch)?).expect("it has a kind and a version"))
     }
 
-    /// Compares and writes, or finds out what has to be done first. `types` is the result of [`Events::widen`].
-    fn attempt(
+    /// Makes one attempt, under the lock of the heads, to check the versions and conditions and to write the events.
+    /// `types` is the result of [`Events::widen`] for the conditions.
+    fn try_append(
         &self,
         append: &mut Append,
         types: usize,
         keys: &Prepared,
-        found: &mut Lookups,
-    ) -> Result<Attempt> {
-        let mut locked = self.lock()?;
+        lookups: &mut Lookups,
+    ) -> Result<AppendAttempt> {
+        let mut locked = self.lock_heads()?;
+        // The cached events lack the conversions of newly known types.
         if locked.heads.types < types {
             locked.heads.types = types;
             locked.heads.invalidate();
         }
+        // The conversions are user code, so compute them without the lock, and retry.
         if append.types < locked.heads.types {
             drop(locked);
             let types = self.inner.types.now();
             append.later_kinds =
                 append.events().map(|event| types.later_kinds(&event.kind, &event.data)).collect();
             append.types = types.len();
-            return Ok(Attempt::Again);
+            return Ok(AppendAttempt::Retry);
         }
-        // Nobody tells the heads when a key is deleted. The stream then gets another one.
-        let has_other_key = |part: &Part| {
+        // The cache is not notified when an encryption key is deleted. Detect that by the stream's new key id.
+        let has_other_key = |part: &StreamAppend| {
             locked.heads.of(&part.stream).is_some_and(|head| head.key != keys.id_of(part.stream.as_bytes()))
         };
         if append.parts.iter().any(has_other_key) {
@@ -283,40 +295,44 @@ impl Events {
         let heads = &locked.heads;
         let end = self.log_end()?;
         if heads.end != Some(end) {
-            return Ok(Attempt::Behind { generation: heads.generation, end });
+            return Ok(AppendAttempt::CacheOutdated { generation: heads.generation, end });
         }
-        // An erasure ends with a record of its own, so this append is refused or comes before that.
+        // Fail a command whose state was loaded before an erasure. An erasure ends by appending a record, so an append
+        // that passes this check is either written before that record or fails the comparison of the log end.
         if append.removals.is_some_and(|before| before != self.removals()) {
             return Err(self.condition_failed(end.offset - 1));
         }
-        if found.generation != Some(heads.generation) {
+        if lookups.generation != Some(heads.generation) {
             let checked = append.conditions.iter().map(|condition| condition.from).collect();
-            *found = Lookups { generation: Some(heads.generation), checked, heads: HashMap::new() };
+            *lookups = Lookups { generation: Some(heads.generation), checked, heads: HashMap::new() };
         }
-        let Some(versions) = self.versions(append, heads, found) else {
+        let Some(stream_heads) = self.resolve_heads(append, heads, lookups) else {
             drop(locked);
-            return self.look_up(append, found).map(|()| Attempt::Again);
+            return self.look_up(append, lookups).map(|()| AppendAttempt::Retry);
         };
-        if let Some((error, end)) = self.conflict(append, heads, found, &versions) {
-            return Ok(Attempt::Conflict { error, end });
+        if let Some((error, end)) = self.find_conflict(append, heads, lookups, &stream_heads) {
+            return Ok(AppendAttempt::Conflict { error, end });
         }
         if !append.has_events() {
-            return Ok(Attempt::Checked { end: end.offset });
+            return Ok(AppendAttempt::Checked { end: end.offset });
         }
-        match self.write(locked, append, &versions, keys) {
-            // Somebody has written past this handle since the end was compared.
-            Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => Ok(Attempt::Again),
-            written => written.map(Attempt::Written),
+        match self.write(locked, append, &stream_heads, keys) {
+            // Another handle or producer has appended since the log end was compared.
+            Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => {
+                Ok(AppendAttempt::Retry)
+            }
+            written => written.map(AppendAttempt::Written),
         }
     }
 
+    /// Prepares the encryption keys for all streams and subjects of the append.
     fn prepare_keys(&self, append: &Append) -> Result<Prepared> {
         let streams = append.parts.iter().map(|part| &*part.stream);
         let subjects = append.events().filter_map(|event| event.subject.as_deref());
         self.inner.partition.prepare_keys(streams.chain(subjects).map(str::as_bytes))
     }
 
-    fn lock(&self) -> Result<HeadsGuard<'_>> {
+    fn lock_heads(&self) -> Result<HeadsGuard<'_>> {
         let _hold = callback::DelayedNotifications::begin();
         let _frozen = self.inner.topic.freeze_clock();
         Ok(HeadsGuard { heads: self.inner.heads.lock_yielding(), _frozen, _hold })
@@ -327,14 +343,16 @@ impl Events {
         Ok(LogEnd { instance: log.instance(), offset: log.log_end() })
     }
 
-    /// Returns the head of each stream, or `None` if something has to be looked up first.
-    fn versions(&self, append: &Append, heads: &Heads, found: &Lookups) -> Option<Vec<Head>> {
-        if !found.checked.iter().all(|checked| heads.has_events_from(*checked)) {
+    /// Returns the head of the stream of each part, from the cache or from `lookups`. Returns `None` if a head is
+    /// missing, or if a condition covers events that are neither cached nor checked. The caller then calls
+    /// [`Events::look_up`].
+    fn resolve_heads(&self, append: &Append, heads: &Heads, lookups: &Lookups) -> Option<Vec<Head>> {
+        if !lookups.checked.iter().all(|checked| heads.has_events_from(*checked)) {
             return None;
         }
-        let head = |part: &Part| {
+        let head = |part: &StreamAppend| {
             if part.has_stream() {
-                heads.of(&part.stream).or_else(|| found.heads.get(&part.stream).copied())
+                heads.of(&part.stream).or_else(|| lookups.heads.get(&part.stream).copied())
             } else {
                 Some(Head::default())
             }
@@ -342,37 +360,39 @@ impl Events {
         append.parts.iter().map(head).collect()
     }
 
-    /// Reads from the log what is not remembered, without a lock.
-    fn look_up(&self, append: &Append, found: &mut Lookups) -> Result<()> {
+    /// Fills `lookups` from the committed log, without the lock of the heads: reads the last event of each stream, and
+    /// checks the conditions up to the high watermark. Returns an error if a condition fails.
+    fn look_up(&self, append: &Append, lookups: &mut Lookups) -> Result<()> {
         for part in &append.parts {
-            if part.has_stream() && !found.heads.contains_key(&part.stream) {
+            if part.has_stream() && !lookups.heads.contains_key(&part.stream) {
                 let last = self.last_of(&part.stream)?;
                 let head =
                     last.map(|last| Head { version: last.version(), end: last.position() + 1, key: None });
-                found.heads.insert(Arc::clone(&part.stream), head.unwrap_or_default());
+                lookups.heads.insert(Arc::clone(&part.stream), head.unwrap_or_default());
             }
         }
-        for (condition, checked) in append.conditions.iter().zip(&mut found.checked) {
-            let committed = self.inner.partition.try_high_watermark()?;
-            if *checked < committed {
-                if let Some(event) = self.read(&condition.query, *checked..committed)?.next_back() {
+        for (condition, checked) in append.conditions.iter().zip(&mut lookups.checked) {
+            let high_watermark = self.inner.partition.try_high_watermark()?;
+            if *checked < high_watermark {
+                if let Some(event) = self.read(&condition.query, *checked..high_watermark)?.next_back() {
                     return Err(self.condition_failed(event?.position()));
                 }
-                *checked = committed;
+                *checked = high_watermark;
             }
         }
         Ok(())
     }
 
-    /// Returns the first conflict, and the end of the events that it depends on.
-    fn conflict(
+    /// Returns the error for the first version or condition that does not hold, and the end offset of the events that
+    /// cause it.
+    fn find_conflict(
         &self,
         append: &Append,
         heads: &Heads,
-        found: &Lookups,
-        versions: &[Head],
+        lookups: &Lookups,
+        stream_heads: &[Head],
     ) -> Option<(Error, Offset)> {
-        let mut parts = append.parts.iter().zip(versions);
+        let mut parts = append.parts.iter().zip(stream_heads);
         if let Some((part, head)) = parts.find(|(part, head)| !part.expected.accepts(head.version)) {
             let expected = match part.expected {
                 Expected::Exactly(version) => Some(version),
@@ -385,11 +405,12 @@ impl Events {
         }
         let matched =
             |(condition, checked): (&Condition, &Offset)| heads.last_match(&condition.query, *checked);
-        let position = append.conditions.iter().zip(&found.checked).find_map(matched)?;
+        let position = append.conditions.iter().zip(&lookups.checked).find_map(matched)?;
         Some((self.condition_failed(position), position + 1))
     }
 
-    /// Returns whether the event that fails a condition cannot be read any more, because its key was deleted.
+    /// Returns whether `conflict` is a failed condition whose event is unreadable now, because its encryption key was
+    /// deleted.
     pub(super) fn is_forgotten(&self, conflict: &Error) -> Result<bool> {
         if !self.is_encrypted() {
             return Ok(false);
@@ -407,40 +428,41 @@ impl Events {
         ErrorKind::ConditionFailed { store: self.name().to_owned(), position }.into()
     }
 
-    /// Writes the events as one batch at the end of the log that the heads know, and takes them in.
+    /// Writes the events as one batch, if the log still ends where the heads expect it, and adds them to the cache.
+    /// Does not wait for the commit.
     fn write(
         &self,
         mut locked: HeadsGuard<'_>,
         append: &mut Append,
-        versions: &[Head],
+        stream_heads: &[Head],
         keys: &Prepared,
     ) -> Result<Range<Offset>> {
         let topic = &self.inner.topic;
         let partition = &self.inner.partition;
         let Some(end) = locked.heads.end else { return Err(ErrorKind::Closed.into()) };
-        let numbered = append.parts.iter().zip(versions).flat_map(|(part, head)| {
+        let numbered = append.parts.iter().zip(stream_heads).flat_map(|(part, head)| {
             let version = move |count| part.version_after(head.version, count).to_string();
             part.events.iter().zip(1..).map(move |(event, count)| (part, event, version(count)))
         });
-        let numbered: Vec<(&Part, &Event, String)> = numbered.collect();
+        let numbered: Vec<(&StreamAppend, &Event, String)> = numbered.collect();
         let headers: Vec<Vec<Header<'_>>> =
             numbered.iter().map(|(_, event, version)| event.record_headers(version)).collect();
         let records = numbered.iter().zip(&headers).map(|((part, event, _), headers)| {
             let record = Record::to(topic).key(event.key(&part.stream)).value(&event.data).headers(headers);
             event.timestamp_ms.map_or(record, |timestamp| record.timestamp_ms(timestamp))
         });
-        // An earlier value only makes the heads remember more.
-        let committed = partition.try_high_watermark()?;
+        // The cache evicts only committed entries, so a stale high watermark merely makes it keep more.
+        let high_watermark = partition.try_high_watermark()?;
         let offsets = keys.use_for(|| partition.append(records, Some(end.offset), Acks::Leader))?.offsets;
-        let new = append.parts.iter().zip(versions).filter(|(part, _)| !part.events.is_empty());
-        let new = new.map(|(part, head)| {
+        let new_heads = append.parts.iter().zip(stream_heads).filter(|(part, _)| !part.events.is_empty());
+        let new_heads = new_heads.map(|(part, head)| {
             let version = part.version_after(head.version, part.events.len());
             (
                 Arc::clone(&part.stream),
                 Head { version, end: offsets.end, key: keys.id_of(part.stream.as_bytes()) },
             )
         });
-        let new: Vec<_> = new.collect();
+        let new_heads: Vec<_> = new_heads.collect();
         let events = append.parts.iter_mut().flat_map(|part| {
             let stream = &part.stream;
             part.events.iter_mut().map(|event| RecentEvent {
@@ -458,7 +480,7 @@ impl Events {
             ..event
         });
         let end = LogEnd { offset: offsets.end, ..end };
-        locked.heads.appended(end, committed, new.into_iter(), events);
+        locked.heads.record_append(end, high_watermark, new_heads.into_iter(), events);
         Ok(offsets)
     }
 

@@ -1,5 +1,5 @@
-//! Knows which commands this thread is deciding, so that a decision cannot wait for its own command, or outdate it
-//! again and again.
+//! Tracks the decisions that are running on this thread, to detect one that would wait for its own command, or that
+//! keeps outdating its own state.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -8,27 +8,29 @@ use super::{Events, Query};
 use crate::sync::{Arc, thread_local};
 use crate::{Error, ErrorKind, Offset, Result};
 
-struct Decision {
+/// A call of a command's `decide` function that has not returned yet.
+struct RunningDecision {
     events: Events,
     query: Arc<Query>,
-    /// The positions of the events that were appended from within it.
+    /// The positions of the events that this thread has appended during the call.
     appended: Vec<Range<Offset>>,
 }
 
 thread_local! {
-    /// The innermost decision is the last one. A thread that is ending has none.
-    static DECISIONS: RefCell<Vec<Decision>> = const { RefCell::new(Vec::new()) };
+    /// A stack, with the innermost decision last. During the thread's exit it is inaccessible, and counts as empty.
+    static DECISIONS: RefCell<Vec<RunningDecision>> = const { RefCell::new(Vec::new()) };
 }
 
+/// Returns the error for a decision that waits for its own command, or keeps changing its own state.
 pub(super) fn nested() -> Error {
     ErrorKind::WouldWaitForItself { call: "a command or an append that changes the state being decided on" }
         .into()
 }
 
-/// Returns an error if a command that this thread is deciding has the turn for this query.
+/// Returns an error if this thread is inside a decision on `query`, made with this handle or a clone of it.
 pub(super) fn check_outside(events: &Events, query: &Query) -> Result<()> {
     let is_same =
-        |outer: &Decision| Arc::ptr_eq(&outer.events.inner, &events.inner) && *outer.query == *query;
+        |outer: &RunningDecision| Arc::ptr_eq(&outer.events.inner, &events.inner) && *outer.query == *query;
     match DECISIONS.try_with(|all| all.borrow().iter().any(is_same)) {
         Ok(true) => Err(nested()),
         _ => Ok(()),
@@ -37,38 +39,39 @@ pub(super) fn check_outside(events: &Events, query: &Query) -> Result<()> {
 
 /// Returns `true` if this thread is deciding a command on this query, with any handle of the event store.
 pub(super) fn has_turn(events: &Events, query: &Query) -> bool {
-    let is_same = |outer: &Decision| {
+    let is_same = |outer: &RunningDecision| {
         Arc::ptr_eq(&outer.events.inner.turns, &events.inner.turns) && *outer.query == *query
     };
     DECISIONS.try_with(|all| all.borrow().iter().any(is_same)).unwrap_or(false)
 }
 
-/// Calls a decision. Returns its result, and the positions of the events that it has appended to this event store.
+/// Calls `decide`, and tracks it as a running decision meanwhile. Returns its result, and the positions of the events
+/// that it has appended to this event store.
 pub(super) fn run<T>(
     events: &Events,
     query: &Arc<Query>,
     decide: impl FnOnce() -> T,
 ) -> (T, Vec<Range<Offset>>) {
-    struct Ended;
-    impl Drop for Ended {
+    struct PopOnDrop;
+    impl Drop for PopOnDrop {
         fn drop(&mut self) {
             drop(DECISIONS.try_with(|all| all.borrow_mut().pop()));
         }
     }
-    let decision = Decision { events: events.clone(), query: Arc::clone(query), appended: Vec::new() };
-    let _ended = DECISIONS.try_with(|all| all.borrow_mut().push(decision)).map(|()| Ended);
+    let decision = RunningDecision { events: events.clone(), query: Arc::clone(query), appended: Vec::new() };
+    let _pop_on_drop = DECISIONS.try_with(|all| all.borrow_mut().push(decision)).map(|()| PopOnDrop);
     let decided = decide();
-    let take = |own: &mut Decision| std::mem::take(&mut own.appended);
+    let take = |own: &mut RunningDecision| std::mem::take(&mut own.appended);
     (
         decided,
         DECISIONS.try_with(|all| all.borrow_mut().last_mut().map(take)).ok().flatten().unwrap_or_default(),
     )
 }
 
-/// Tells the decisions of this thread that it has appended events.
+/// Records an append in each decision on this event store that is running on this thread.
 pub(super) fn note_append(events: &Events, positions: &Range<Offset>) {
     let is_same =
-        |outer: &&mut Decision| outer.events.inner.topic.identity() == events.inner.topic.identity();
+        |outer: &&mut RunningDecision| outer.events.inner.topic.identity() == events.inner.topic.identity();
     let _ = DECISIONS.try_with(|all| {
         for outer in all.borrow_mut().iter_mut().filter(is_same) {
             outer.appended.push(positions.clone());

@@ -1,7 +1,7 @@
-//! Functions for views and snapshots, which follow from the events and are stored in topics of their own.
+//! Helpers for derived data: views and snapshots, which are computed from the events and stored in their own topics.
 //!
-//! Rows of views and snapshots choose their encryption keys first, and are stored only if no subject was forgotten
-//! since they were computed.
+//! Derived records get their encryption keys first, and are then stored only if no subject was forgotten since they
+//! were computed.
 
 use std::fmt::Display;
 
@@ -15,14 +15,15 @@ use crate::{
 pub(super) const LOST_KEYS: &str = "lost-keys";
 
 impl Events {
-    /// Takes the result of work whose error no caller gets.
+    /// Reports the result of work that has no caller to the store's list of failures.
     pub(super) fn report<T>(&self, work: impl Display, result: &Result<T>) {
         self.inner.store.failures().report(Work::Events, format_args!("{}: {work}", self.name()), result);
     }
 
     /// Opens the topic of a view or of snapshots, which is encrypted if the events are.
     pub(super) fn open_derived(&self, name: &str, config: TopicConfig) -> Result<Topic> {
-        // A new topic accepts any key, and would refuse the right one afterwards.
+        // Check the keyring against the events first. A new topic accepts a wrong key, and would then refuse the right
+        // one.
         #[cfg(feature = "encryption")]
         if self.is_encrypted() && self.inner.store.topic(name).is_err() {
             self.inner.partition.check_keyring()?;
@@ -40,14 +41,15 @@ impl Events {
         if self.is_encrypted() { self.inner.store.keyring().deletions() } else { Ok(None) }
     }
 
-    /// Returns false if a position or a snapshot may lack events whose key was lost, and has been found since.
+    /// Returns `false` if `record`, a view's position or a snapshot, was computed while encryption keys were lost, and
+    /// the set of lost keys has changed since. It may then lack events that are readable now.
     pub(super) fn has_same_keys(&self, record: &RecordRef<'_>) -> Result<bool> {
         let Some(lost) = record.headers().get(LOST_KEYS) else { return Ok(true) };
         Ok(self.lost_keys()?.is_some_and(|now| now.as_bytes() == lost))
     }
 
-    /// Returns a checksum of the last record before a position, or `None` if that record was erased. It shows whether
-    /// a power cut has taken the record, and another one is there now.
+    /// Returns a checksum of the record at `position - 1`, or `None` if it is missing or erased. The checksum detects
+    /// that a power cut has removed the record and another one has taken its offset.
     pub(super) fn sum_before(&self, position: Offset) -> Result<Option<u32>> {
         let last = self.inner.partition.get(position - 1)?.filter(|last| !last.record().is_erased());
         Ok(last.map(|last| {
@@ -58,10 +60,12 @@ impl Events {
         }))
     }
 
-    /// Appends one batch to the topic of a view or of snapshots. If it is too large, the limit of the topic is raised.
+    /// Appends one batch to the topic of a view or of snapshots. If it exceeds `max.message.bytes`, raises that limit
+    /// and retries.
     ///
-    /// A subject may have been forgotten since the records were computed, and they must not get its next key. So an
-    /// encrypted topic asks `is_current` after it has chosen the keys. If that returns `false`, this returns `None`.
+    /// A subject may have been forgotten since the records were computed, and its old data must not be encrypted with
+    /// its next key. So for an encrypted topic, `is_current` is called after the keys are chosen. If it returns
+    /// `false`, nothing is appended and the result is `None`.
     pub(super) fn append_derived<'r>(
         &self,
         to: &Partition,

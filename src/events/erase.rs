@@ -1,9 +1,10 @@
-//! Erasing events, and the copies that a program has made of them, for good.
+//! Permanent erasure of events, and of the copies that a program has made of them.
 //!
 //! Invariants:
-//! - Snapshots are erased before their events, and none is written in between. So after a crash, each snapshot with the
-//!   data belongs to events that the next call still finds.
-//! - The [`Epoch`] changes before snapshots are written again. So no state from before that is used or stored.
+//! - Snapshots are erased before their events, and none is written in between. So after a crash, each remaining
+//!   snapshot with the data belongs to events that a repeated erasure still finds.
+//! - The [`Epoch`] changes before snapshots can be written again. So no state from before the erasure is used or
+//!   stored.
 
 use super::event::TAG;
 use super::snapshot_erasure::{self, Surveys, commit_written};
@@ -18,8 +19,9 @@ use crate::{Acks, ErrorKind, Offset, Partition, Record, RecordRef, Result, Store
 /// Counts the erasures in one event store, for all its handles.
 #[derive(Debug, Default)]
 pub(super) struct Erasures {
+    /// The number of erasures, including those that have found no events.
     calls: AtomicU64,
-    /// The calls that have found events.
+    /// The number of erasures that have found events.
     removals: AtomicU64,
     pub(super) surveys: Surveys,
     pub(super) gate: SnapshotGate,
@@ -27,19 +29,20 @@ pub(super) struct Erasures {
 
 impl Attachment for Erasures {}
 
-/// Changes whenever committed events may have been removed. A state that was calculated before must not be used after.
+/// Changes whenever committed events may have been removed. A state is valid only in the epoch in which it was loaded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Epoch {
-    /// A read-only store notices an erasure only by this.
+    /// The generation of the events' log. It is the only way in which a read-only store detects an erasure.
     generation: Generation,
     erasures: u64,
     /// See `Keyring::deletions`.
     pub(super) deleted_keys: u64,
-    /// That of the snapshots in a read-only store, which can notice the erasure of events before that of snapshots.
+    /// The generation of the snapshots' log, in a read-only store. Such a store can observe the erasure of the events
+    /// before that of their snapshots.
     pub(super) snapshots: Option<Generation>,
 }
 
-/// Tells a reader whether events that it has read ahead may have been erased since.
+/// Detects erasures for a reader, which must then drop the erased events that it has read ahead.
 #[derive(Debug)]
 pub(super) struct ErasureWatch {
     partition: Partition,
@@ -50,7 +53,7 @@ pub(super) struct ErasureWatch {
 }
 
 impl ErasureWatch {
-    /// To be created before the events are read.
+    /// Creates a watch. Call this before the events are read.
     pub(super) fn new(events: &Events) -> Result<ErasureWatch> {
         let partition = events.inner.partition.clone();
         let erasures = Arc::clone(&events.inner.erasures);
@@ -82,7 +85,8 @@ impl ErasureWatch {
 }
 
 impl Events {
-    /// Returns a number that changes when events are erased. A decision from before that must not be stored.
+    /// Returns the number of erasures that have found events. A decision is not stored if this has changed since its
+    /// state was loaded.
     pub(super) fn removals(&self) -> u64 {
         self.inner.erasures.removals.load(Ordering::SeqCst)
     }
@@ -193,16 +197,18 @@ impl Events {
         self.erase_at(positions, &Vec::from_iter(streams.iter().map(String::as_str)))
     }
 
+    /// Checks that an erasure is possible, and commits the written events so that the search finds them.
     fn begin_erasure(&self) -> Result<()> {
         callback::check_outside("Events::erase")?;
         self.inner.topic.check_process()?;
-        // With a wrong key all events would look lost, and the last step would fail.
+        // Check the keyring now. With a wrong one all events would appear to have lost keys, and the final append would
+        // fail.
         self.inner.partition.prepare_keys([])?;
         commit_written(&self.inner.partition)
     }
 
-    /// Erases events and the snapshots of their streams. Removes the databases of views that are not in use, and the
-    /// files of deleted topics.
+    /// Erases the events at `positions` and the snapshots of `streams`. Then removes the databases of views that are
+    /// not open, and the files of deleted topics.
     fn erase_at(&self, mut positions: Vec<Offset>, streams: &[&str]) -> Result<()> {
         positions.sort_unstable();
         positions.dedup();
@@ -212,16 +218,17 @@ impl Events {
         self.inner.erasures.calls.fetch_add(1, Ordering::SeqCst);
         self.inner.erasures.removals.fetch_add((!positions.is_empty()).into(), Ordering::SeqCst);
         drop(erasing);
-        // An empty record moves the end of the log. So every handle forgets what it remembers of the streams.
-        let empty = Record::to(&self.inner.topic).for_purpose(Purpose::Deletion);
-        let moved = self.inner.partition.append([empty], None, Acks::All);
+        // Append an empty record, even if the erasure has failed. It moves the log end, which invalidates the cached
+        // stream versions of every handle.
+        let marker = Record::to(&self.inner.topic).for_purpose(Purpose::Deletion);
+        let marker_appended = self.inner.partition.append([marker], None, Acks::All);
         erased?;
-        moved?;
+        marker_appended?;
         self.remove_unused_view_files()?;
         self.inner.store.remove_deleted_topics()
     }
 
-    /// Adds the positions of a stream's events, including those that cannot be decrypted.
+    /// Adds the positions of the events of `stream` to `positions`, including events that cannot be decrypted.
     fn find_for_erasure(&self, stream: &str, positions: &mut Vec<Offset>) -> Result<()> {
         let keys_only = self.inner.partition.keys_only();
         let mut records = self.inner.partition.of_key(stream, ..)?;
@@ -239,6 +246,7 @@ impl Events {
                     else {
                         return Err(error);
                     };
+                    // The record cannot be decrypted. Compare its plaintext key, and restart the search after it.
                     let found = keys_only.read(offset, 1)?;
                     let found = found.iter().next().filter(|record| record.key() == Some(stream.as_bytes()));
                     positions.extend(found.map(|record| record.offset()));

@@ -35,7 +35,7 @@ pub struct Event {
     pub(super) headers: Vec<(String, Vec<u8>)>,
     pub(super) timestamp_ms: Option<i64>,
     pub(super) subject: Option<String>,
-    /// The append returns this as its error.
+    /// Set if encoding a typed value has failed. The append then returns this as its error.
     pub(super) unencodable: Option<Box<Unencodable>>,
 }
 
@@ -44,7 +44,7 @@ pub struct Event {
 pub(super) struct Unencodable {
     pub(super) event_type: &'static str,
     pub(super) why: String,
-    /// The reason for an encrypted event store.
+    /// The reason without quoted values, which an encrypted event store reports.
     pub(super) why_without_values: String,
 }
 
@@ -108,6 +108,7 @@ impl Event {
         own.into_iter().chain(subject).chain(tags).chain(more).collect()
     }
 
+    /// Returns an error if the event could not be encoded, uses a reserved header name, or has no kind.
     pub(super) fn check(&self, is_encrypted: bool) -> Result<()> {
         if let Some(Unencodable { event_type, why, why_without_values }) = self.unencodable.as_deref() {
             let why = if is_encrypted { why_without_values } else { why }.clone();
@@ -130,13 +131,13 @@ impl Event {
 pub struct RecordedEvent {
     pub(super) record: SharedRecord,
     version: u64,
-    /// The query by kind that has chosen it.
+    /// The filter of the query by kind that has returned this event, if any.
     #[cfg_attr(not(feature = "serde"), allow(dead_code, reason = "only decoding a typed event needs it"))]
     pub(super) chosen_by: Option<Arc<KindFilter>>,
 }
 
 impl RecordedEvent {
-    /// Returns `None` if another program has written the record, and it is no event.
+    /// Returns `None` if the record is no event: it needs a UTF-8 key and the headers `type` and `version`.
     pub(super) fn new(record: SharedRecord) -> Option<RecordedEvent> {
         let fields = record.record();
         let text = |bytes: Option<&[u8]>| std::str::from_utf8(bytes?).ok().map(str::len);
@@ -146,7 +147,7 @@ impl RecordedEvent {
         Some(RecordedEvent { record, version, chosen_by: None })
     }
 
-    /// Returns the event if the selector chooses it.
+    /// Returns the event if it matches `selector`, and records the selector's filter in it.
     pub(super) fn chosen(self, selector: &Selector) -> Option<RecordedEvent> {
         if !selector.matches(&self, || self.data()) {
             return None;
@@ -165,10 +166,10 @@ impl RecordedEvent {
         if self.subject().is_some() { "" } else { text(self.record.record().key()) }
     }
 
-    /// Returns what [`Event::subject`] has set.
+    /// Returns the subject that [`Event::subject`] has set.
     pub fn subject(&self) -> Option<&str> {
         let key_is_subject = self.version == 0 && self.header(SUBJECT).is_some();
-        if key_is_subject { Some(text(self.record.record().key())) } else { None }
+        key_is_subject.then(|| text(self.record.record().key()))
     }
 
     /// Returns the number of the event in its stream. The first event has version 1. It is 0 if the event has no

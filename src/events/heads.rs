@@ -1,14 +1,14 @@
-//! A cache of the log of an event store, so that an append need not read it: the versions of the streams
-//! that were used lately, and the last events.
+//! A cache that lets an append check versions and conditions without reading the log. It has the versions of the
+//! recently written streams, and the latest events.
 //!
 //! Invariants:
-//! - `end` is the end of the log when this handle wrote last. If the log ends elsewhere, somebody else has
-//!   written, or the log was recovered, and nothing here counts until [`Heads::reset`].
-//! - Everything that this handle has written and that is not committed yet is here: the index and readers do
-//!   not have it.
-//! - `generation` changes whenever something is forgotten. What a thread has looked up in the log is valid as
-//!   long as the generation is the same.
-//! - Each of the last events has the kinds that the first `types` known types read it as.
+//! - `end` is the log end after this handle's last write. If the log ends elsewhere, another handle has written or the
+//!   log was recovered, and the cache is invalid until [`Heads::reset`].
+//! - All uncommitted events that this handle has written are in the cache, because the index and readers cannot see
+//!   them yet.
+//! - `generation` changes on each reset and each eviction of streams. The results that a thread has looked up in the
+//!   log stay valid while the generation is the same.
+//! - Each cached event has the kinds to which the first `types` known types convert it.
 
 use std::collections::VecDeque;
 
@@ -17,15 +17,16 @@ use super::query::{EventFields, Query, WithKind};
 use crate::Offset;
 use crate::sync::Arc;
 
-/// How many streams are remembered, at least. At most it is twice as many, and those that are not committed.
-const STREAMS: usize = 1 << 15;
-/// How many committed events are remembered for the conditions of appends.
-const EVENTS: usize = 1 << 10;
+/// The capacity of one generation of the stream cache. It holds up to twice as many, plus the streams with uncommitted
+/// events.
+const CACHED_STREAMS: usize = 1 << 15;
+/// How many committed events are cached for checking the conditions of appends.
+const CACHED_EVENTS: usize = 1 << 10;
 
 /// Where a log ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LogEnd {
-    /// Identifies the log. After a recovery it is another one.
+    /// Identifies the open log. A recovery creates a new instance.
     pub(super) instance: u64,
     pub(super) offset: Offset,
 }
@@ -46,17 +47,18 @@ pub(super) struct RecentEvent {
     pub(super) position: Offset,
     pub(super) stream: Arc<str>,
     pub(super) kind: String,
-    /// The other kinds that it is read as. No code of the user runs while the heads are locked, so it is asked before.
+    /// The other kinds to which the known types convert it. They are computed before the heads are locked, because
+    /// conversions are user code.
     pub(super) later_kinds: Vec<String>,
     pub(super) tags: Vec<String>,
 }
 
 #[derive(Debug)]
 pub(super) struct Heads {
-    /// `None` if it is not known.
+    /// The log end for which the cache is valid. `None` if it was invalidated.
     pub(super) end: Option<LogEnd>,
     pub(super) generation: u64,
-    /// How many of the known types are asked about new events. It is 0 until a condition needs that.
+    /// The number of known types whose conversions are applied to new events. It is 0 until a condition needs them.
     pub(super) types: usize,
     streams: TwoGenerationCache<Arc<str>, Head>,
     /// All events from `recent_from` on.
@@ -70,21 +72,21 @@ impl Heads {
             end: None,
             generation: 0,
             types: 0,
-            streams: TwoGenerationCache::new(STREAMS),
+            streams: TwoGenerationCache::new(CACHED_STREAMS),
             recent: VecDeque::new(),
             recent_from: 0,
         }
     }
 
-    /// Forgets everything. The log ends at `end`, and all of it is committed.
+    /// Clears the cache. The log must end at `end`, and be committed up to there.
     pub(super) fn reset(&mut self, end: LogEnd) {
         let generation = self.generation + 1;
         *self =
             Heads { end: Some(end), generation, types: self.types, recent_from: end.offset, ..Heads::new() };
     }
 
-    /// Makes the next append wait for the log and forget everything. Called when it is not known what became
-    /// of an append.
+    /// Makes the next append wait until the whole log is committed, and then reset the cache. Called when the cache may
+    /// be wrong, for example after an append whose outcome is in doubt.
     pub(super) fn invalidate(&mut self) {
         self.end = None;
     }
@@ -93,12 +95,12 @@ impl Heads {
         self.streams.get(stream).copied()
     }
 
-    /// Whether all events from `position` on are remembered.
+    /// Returns whether all events from `position` on are cached.
     pub(super) fn has_events_from(&self, position: Offset) -> bool {
         self.recent_from <= position
     }
 
-    /// Returns the last event from `position` on that a query means.
+    /// Returns the position of the last cached event, at `position` or later, that matches `query`.
     pub(super) fn last_match(&self, query: &Query, position: Offset) -> Option<Offset> {
         let events = self.recent.iter().rev().take_while(|event| event.position >= position);
         let matches = |event: &&RecentEvent| {
@@ -108,11 +110,12 @@ impl Heads {
         events.filter(matches).map(|event| event.position).next()
     }
 
-    /// Takes in what was appended: the new head of each stream, and the events.
-    pub(super) fn appended(
+    /// Caches the result of an append: the new log end, the new head of each stream, and the events. Then evicts old
+    /// entries, but only those below the high watermark.
+    pub(super) fn record_append(
         &mut self,
         end: LogEnd,
-        committed: Offset,
+        high_watermark: Offset,
         heads: impl Iterator<Item = (Arc<str>, Head)>,
         events: impl Iterator<Item = RecentEvent>,
     ) {
@@ -120,12 +123,13 @@ impl Heads {
         for (stream, head) in heads {
             self.streams.insert(stream, head);
         }
-        if self.streams.evict(|head| head.end > committed) {
+        if self.streams.evict(|head| head.end > high_watermark) {
             self.generation += 1;
         }
         self.recent.extend(events);
-        while self.recent.len() > EVENTS
-            && let Some(first) = self.recent.front().map(|first| first.position).filter(|at| *at < committed)
+        while self.recent.len() > CACHED_EVENTS
+            && let Some(first) =
+                self.recent.front().map(|first| first.position).filter(|at| *at < high_watermark)
         {
             self.recent_from = first + 1;
             self.recent.pop_front();

@@ -1,16 +1,17 @@
 //! Queries by kind, when the kinds of stored events are no longer those of the program.
 //!
-//! A store knows the types of events that its handles have used. A query gets the earlier names of its kinds from them.
-//! If a type converts events with code, that code is asked about each event that only its kind keeps out of the query.
+//! An event store registers the event types that its handles use. From them, a query gets the former names of its
+//! kinds. If a type converts events with code, that code runs on each event that matches the query in everything but
+//! its kind.
 //!
-//! No such code runs under the lock of the appends. Once a condition needs the converted kinds of new events, each
+//! Conversions never run under the lock of the heads. Once a condition needs the converted kinds of new events, each
 //! append computes them before it takes the lock.
 //!
 //! Invariants:
 //! - The list of known types only grows, so its length identifies it.
-//! - A reader that has left out an event which it would take with the types that are known now gets an error.
-//! - A stored kind that two known types read as different kinds does not tell whose event it is. A query that would
-//!   have to tell that gets an error.
+//! - A reader gets an error if it has skipped an event that matches its query with the types that are known now.
+//! - A stored kind is *disputed* if two known types read it as different kinds, so the kind alone does not identify the
+//!   event's type. A query that would depend on that gets an error.
 
 use std::fmt;
 use std::ops::Range;
@@ -26,17 +27,17 @@ use crate::{ErrorKind, Offset, Result};
 /// Earlier kinds, each with the kind that has replaced it.
 pub(super) type Renamed = &'static [(&'static str, &'static str)];
 
-/// Returns the other kinds that an event with this kind and data is read as.
+/// Returns the other kinds to which an event with this stored kind and data is converted.
 pub(super) type Convert = fn(&str, &[u8]) -> Vec<String>;
 
-/// What a type of events has changed since its first version.
+/// Describes how the kinds of an event type have changed since its first version.
 #[derive(Clone, Copy, Debug)]
 pub struct Changes {
     pub(super) name: &'static str,
     pub(super) renamed: Renamed,
-    /// The stored kinds that its code can change, if it tells.
+    /// The stored kinds that its conversion can change. `None` if the type does not list them, so any kind can change.
     pub(super) converted: Option<&'static [&'static str]>,
-    /// Returns the kinds that the type has today, as far as it tells. This runs code of the user.
+    /// Returns the type's current kinds, as far as they can be determined. This runs user code.
     pub(super) kinds: fn() -> Vec<&'static str>,
     /// Returns `None` if the type has no code that can change a kind. This runs code of the user.
     pub(super) converter: fn() -> Option<Convert>,
@@ -48,7 +49,7 @@ impl Changes {
             && (self.name, self.renamed, self.converted) == (other.name, other.renamed, other.converted)
     }
 
-    /// Returns the kind that a stored one has today, by the list of renamed kinds.
+    /// Returns the current name of the kind `stored`, following chains of renames.
     pub(super) fn latest<'k>(renamed: Renamed, stored: &'k str) -> &'k str {
         let step = |kind: &'k str, _| renamed.iter().find(|pair| pair.0 == kind).map_or(kind, |pair| pair.1);
         renamed.iter().fold(stored, step)
@@ -59,11 +60,12 @@ impl Changes {
 struct KnownType {
     changes: Changes,
     kinds: Vec<&'static str>,
-    /// The stored kinds that this type and one that was known before it read differently, each with that other type.
+    /// The stored kinds that this type and an earlier registered one read differently, each with the name of that other
+    /// type.
     disputed: Vec<(&'static str, &'static str)>,
     convert: OnceLock<Option<Convert>>,
-    /// The stored kinds that `convert` was seen to change, each with the result.
-    seen: Mutex<SortedSet<(String, String)>>,
+    /// The conversions that `convert` has made so far, as pairs of the stored and the resulting kind.
+    observed_conversions: Mutex<SortedSet<(String, String)>>,
 }
 
 impl KnownType {
@@ -75,8 +77,8 @@ impl KnownType {
         self.kinds.contains(&stored) || self.changes.renamed.iter().any(|(earlier, _)| *earlier == stored)
     }
 
-    /// Returns the kinds that this type has renamed, and that the other one has for other events. A type that also
-    /// reads the new kind is taken for another view of the same events.
+    /// Returns the former kinds of this type that `other` uses for different events. If `other` also reads the new
+    /// kind, or this type reads the other's new kind, both are taken to describe the same events.
     fn disputes(&self, other: &KnownType) -> impl Iterator<Item = &'static str> {
         let renamed = self.changes.renamed;
         renamed.iter().map(|(earlier, _)| *earlier).filter(move |kind| {
@@ -94,11 +96,12 @@ pub(super) struct KnownTypes(Mutex<Types>);
 impl Attachment for KnownTypes {}
 
 impl KnownTypes {
+    /// Registers an event type unless it is known, and records the kinds that it disputes with the known types.
     pub(super) fn add(&self, changes: Changes) {
         let kinds = (changes.kinds)();
         let convert = OnceLock::new();
-        let seen = Mutex::default();
-        let mut new = KnownType { changes, kinds, disputed: Vec::new(), convert, seen };
+        let observed_conversions = Mutex::default();
+        let mut new = KnownType { changes, kinds, disputed: Vec::new(), convert, observed_conversions };
         let Types(types) = &mut *self.0.lock();
         if !types.iter().any(|known| known.changes.is(&changes)) {
             for known in types.iter() {
@@ -109,12 +112,13 @@ impl KnownTypes {
         }
     }
 
+    /// Returns a snapshot of the known types.
     pub(super) fn now(&self) -> Types {
         self.0.lock().clone()
     }
 }
 
-/// The types that were known at one moment.
+/// An immutable snapshot of the known event types.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Types(Arc<Vec<Arc<KnownType>>>);
 
@@ -128,21 +132,21 @@ impl Types {
         self.0.iter().any(|known| known.convert().is_some())
     }
 
-    /// Returns the other kinds that an event is read as. This runs code of the user.
+    /// Returns the other kinds to which the known types convert an event. This runs user code.
     pub(super) fn later_kinds(&self, kind: &str, data: &[u8]) -> Vec<String> {
         let mut all = Vec::new();
         for known in
             self.0.iter().filter(|known| known.changes.converted.is_none_or(|all| all.contains(&kind)))
         {
             for later in known.convert().into_iter().flat_map(|convert| convert(kind, data)) {
-                known.seen.lock().insert((kind.to_owned(), later.clone()));
+                known.observed_conversions.lock().insert((kind.to_owned(), later.clone()));
                 all.push(later);
             }
         }
         all
     }
 
-    /// Returns a query that also means each event which a type may convert to one of its kinds.
+    /// Widens `query` so that it also matches each event that a type may convert to one of its kinds.
     fn candidates(&self, query: &Query) -> Query {
         let mut wider = query.clone();
         for known in self.0.iter().filter(|known| known.convert().is_some()) {
@@ -154,7 +158,7 @@ impl Types {
         wider
     }
 
-    /// Returns a kind and all earlier ones that were renamed to it.
+    /// Returns `kind` and all former kinds that were renamed to it, directly or in several steps.
     fn names(&self, kind: &str) -> Vec<String> {
         let mut names = vec![kind.to_owned()];
         let mut next = 0;
@@ -170,25 +174,28 @@ impl Types {
         names
     }
 
-    /// Returns the names that a query for this kind can have had in earlier versions of the program, and this one.
+    /// Returns `kind` and the names that a query for it can have used in earlier versions of the program: the renamed
+    /// kinds, and those that were observed to be converted to it.
     pub(super) fn names_in_queries(&self, kind: &str) -> SortedSet<String> {
         let mut names = SortedSet::from_iter(self.names(kind));
         for known in self.0.iter() {
-            names.extend(known.seen.lock().iter().filter(|seen| seen.1 == kind).map(|seen| seen.0.clone()));
+            let conversions = known.observed_conversions.lock();
+            let to_kind = conversions.iter().filter(|(_, converted)| converted == kind);
+            names.extend(to_kind.map(|(stored, _)| stored.clone()));
         }
         names
     }
 
-    /// Returns an error if a widened query has a kind that two types read differently, and names no streams for it.
+    /// Returns an error if the widened `query` asks for a disputed kind without restricting it to a stream or a prefix.
     pub(super) fn check_kinds(&self, query: &Query) -> Result<()> {
         for known in self.0.iter() {
-            let is_asked = |kind: &str| {
+            let is_queried = |kind: &str| {
                 query
                     .items
                     .iter()
                     .any(|item| !item.names_streams() && item.kinds.iter().any(|own| own == kind))
             };
-            if let Some((kind, other)) = known.disputed.iter().find(|(kind, _)| is_asked(kind)) {
+            if let Some((kind, other)) = known.disputed.iter().find(|(kind, _)| is_queried(kind)) {
                 let value = format!("kind {kind:?} of {other} and of {}", known.changes.name);
                 let why = "one of these types has renamed the kind, so it does not tell whose event it is; name the \
                            streams in the query, or convert the old events in EventType::upgrade instead of RENAMED";
@@ -210,7 +217,7 @@ impl Types {
     }
 }
 
-/// Chooses the events that a query means.
+/// Matches events against a query, taking renamed and converted kinds into account.
 #[derive(Clone, Debug)]
 pub(super) enum Selector {
     /// The query names no kinds.
@@ -227,18 +234,19 @@ pub(super) struct KindFilter {
     types: Types,
     #[cfg_attr(not(feature = "serde"), allow(dead_code, reason = "only decoding a typed event needs it"))]
     events: Weak<EventsInner>,
-    read: Mutex<Read>,
+    read: Mutex<ReadProgress>,
 }
 
 #[derive(Clone)]
-struct Read {
-    /// The positions at which the reader has chosen events.
+struct ReadProgress {
+    /// The range of positions that the reader has covered.
     positions: Range<Offset>,
-    /// With this number of types, it would have chosen the same ones.
-    checked: usize,
+    /// The number of known types with which the reader is verified to have skipped no matching event.
+    checked_types: usize,
 }
 
-// Events refer to their filter, and each change of it is a single assignment.
+// Each `RecordedEvent` refers to its filter. A panic cannot leave the filter inconsistent, because each change is a
+// single assignment.
 impl std::panic::RefUnwindSafe for KindFilter {}
 
 impl Selector {
@@ -250,11 +258,11 @@ impl Selector {
         types.widen(&mut query);
         let candidates = if types.converts() { Some(types.candidates(&query)) } else { None };
         let events = Arc::downgrade(&events.inner);
-        let read = Read { positions: 0..0, checked: types.len() };
+        let read = ReadProgress { positions: 0..0, checked_types: types.len() };
         Selector::ByKind(Arc::new(KindFilter { query, candidates, types, events, read: Mutex::new(read) }))
     }
 
-    /// Returns the query that means the events whose stored kinds are enough to choose them.
+    /// Returns the query with the former names of its kinds. It matches the events that need no conversion.
     pub(super) fn query(&self) -> &Query {
         match self {
             Selector::Plain(query) => query,
@@ -262,7 +270,7 @@ impl Selector {
         }
     }
 
-    /// Returns a query that means at least the chosen events.
+    /// Returns a query that matches a superset of the selected events, by their stored kinds alone.
     pub(super) fn candidates(&self) -> &Query {
         match self {
             Selector::Plain(query) => query,
@@ -270,23 +278,23 @@ impl Selector {
         }
     }
 
-    /// Notes that the events at these positions are chosen next. Returns an error if a type has become known for which
-    /// earlier events should have been chosen.
+    /// Records that the reader is about to filter the events at `positions`, and picks up newly registered types.
+    /// Returns an error if the reader has already skipped an event that matches with such a type.
     pub(super) fn begin(&mut self, events: &Events, positions: &Range<Offset>) -> Result<()> {
         let Selector::ByKind(filter) = self else { return Ok(()) };
-        let mut all = filter.read.lock().positions.clone();
+        let mut covered = filter.read.lock().positions.clone();
         if filter.types.len() != events.inner.types.now().len() {
             let renewed = Selector::new(events, filter.query.clone());
             filter.check(events)?;
             *self = renewed;
         }
         if !positions.is_empty() {
-            let start = if all.is_empty() { positions.start } else { all.start.min(positions.start) };
-            all = start..all.end.max(positions.end);
+            let start = if covered.is_empty() { positions.start } else { covered.start.min(positions.start) };
+            covered = start..covered.end.max(positions.end);
         }
         if let Selector::ByKind(filter) = self {
             filter.types.check_kinds(&filter.query)?;
-            filter.read.lock().positions = all;
+            filter.read.lock().positions = covered;
         }
         Ok(())
     }
@@ -307,6 +315,8 @@ impl Selector {
 }
 
 impl KindFilter {
+    /// Returns whether the event matches by its stored kind, or by a kind to which a known type converts it. `data` is
+    /// called only for a conversion.
     fn matches<'d>(&self, event: &impl EventFields, data: impl FnOnce() -> &'d [u8]) -> bool {
         self.query.matches(event)
             || self.candidates.as_ref().is_some_and(|candidates| candidates.matches(event))
@@ -314,8 +324,8 @@ impl KindFilter {
                     .any(|kind| self.query.matches(&WithKind(event, kind)))
     }
 
-    /// Called when one of the chosen events is decoded as a type. Returns an error if the reader has left out events,
-    /// because that type was not known.
+    /// Registers the type as which one of the returned events is being decoded. Returns an error if the reader has
+    /// skipped events because that type was not known.
     #[cfg(feature = "serde")]
     pub(super) fn check_type(&self, changes: Changes) -> Result<()> {
         if self.types.0.iter().any(|known| known.changes.is(&changes)) {
@@ -326,13 +336,15 @@ impl KindFilter {
         self.check(&Events { inner })
     }
 
-    /// Returns an error if the types that are known now choose an event that was left out.
+    /// Returns an error if the reader has skipped an event that matches with the types that are known now. It reads the
+    /// covered positions again if a newly registered type can change kinds.
     fn check(&self, events: &Events) -> Result<()> {
         let types = events.inner.types.now();
-        let Read { positions, checked } = self.read.lock().clone();
-        let changes = |known: &Arc<KnownType>| !known.changes.renamed.is_empty() || known.convert().is_some();
+        let ReadProgress { positions, checked_types } = self.read.lock().clone();
+        let can_change_kinds =
+            |known: &Arc<KnownType>| !known.changes.renamed.is_empty() || known.convert().is_some();
         types.check_kinds(&self.query)?;
-        if types.0.iter().skip(checked).any(changes) {
+        if types.0.iter().skip(checked_types).any(can_change_kinds) {
             for event in events.read(&self.query, positions)? {
                 let event = event?;
                 if !self.matches(&event, || event.data()) {
@@ -344,7 +356,7 @@ impl KindFilter {
                 }
             }
         }
-        self.read.lock().checked = types.len();
+        self.read.lock().checked_types = types.len();
         Ok(())
     }
 }

@@ -78,14 +78,14 @@ use turns::Turns;
 pub use typed::{EventType, TypedAggregate};
 pub use view::*;
 
-// The earlier names.
+// Aliases for the former names of these types.
 #[doc(hidden)]
 pub use {EventIter as Reading, RecordedEvent as Recorded};
 
 /// An event store: a topic with one partition from which nothing is deleted.
 ///
-/// The handle is cheap to clone, and can be used from any thread. Clones share what they remember of the
-/// streams, so clone a handle instead of opening the event store again. It keeps the store open.
+/// The handle is cheap to clone, and can be used from any thread. Clones share a cache of the streams' versions, so
+/// clone a handle instead of opening the event store again. It keeps the store open.
 ///
 /// Handles from several calls of `Events::open` still detect all conflicts, but their commands do not take turns.
 ///
@@ -105,9 +105,9 @@ struct EventsInner {
     store: Store,
     topic: Topic,
     partition: Partition,
-    /// Whether the index also knows the kinds of events.
+    /// Whether the key index also covers the header `type`, so that queries by kind can use it.
     kinds_are_indexed: bool,
-    /// Whether the events are encrypted, and what follows from them must be, too. This never changes.
+    /// Whether the events are encrypted. If so, their views and snapshots must be encrypted too. This never changes.
     is_encrypted: bool,
     types: Arc<KnownTypes>,
     snapshot_types: Arc<SnapshotTypes>,
@@ -145,7 +145,7 @@ impl Events {
     /// Returns [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig) if a setting is not possible in an event
     /// store, and the errors of [`Events::open`].
     pub fn open_with(store: &Store, name: &str, config: TopicConfig) -> Result<Events> {
-        // The index may have more headers than are needed here.
+        // Keep the headers that an existing topic already indexes, and add `tag`, which queries need.
         let existing =
             store.topic(name).map(|topic| topic.config().get_index_headers().to_vec()).unwrap_or_default();
         let headers = existing.iter().chain(config.get_index_headers()).map(String::as_str);
@@ -154,18 +154,19 @@ impl Events {
         let config = config.clone().append_only().partitions(1).index_keys(true).index_headers(headers);
         let topic = store.open_topic(name, config)?;
         let partition = topic.partition(0)?;
-        let key = topic.identity();
+        let topic_id = topic.identity();
+        // `attached` returns state that all handles of this event store share.
         let inner = EventsInner {
             store: store.clone(),
             is_encrypted: topic.config().get_encrypted(),
             topic,
             partition,
             kinds_are_indexed,
-            types: store.attached(key, || Ok(KnownTypes::default()))?,
-            snapshot_types: store.attached(key, || Ok(SnapshotTypes::default()))?,
-            erasures: store.attached(key, || Ok(Erasures::default()))?,
+            types: store.attached(topic_id, || Ok(KnownTypes::default()))?,
+            snapshot_types: store.attached(topic_id, || Ok(SnapshotTypes::default()))?,
+            erasures: store.attached(topic_id, || Ok(Erasures::default()))?,
             heads: Mutex::ranked(Rank::EventHeads, Heads::new()),
-            turns: store.attached(key, || Ok(Turns::default()))?,
+            turns: store.attached(topic_id, || Ok(Turns::default()))?,
             stream_names: Mutex::default(),
         };
         Ok(Events { inner: Arc::new(inner) })

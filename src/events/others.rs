@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::aggregate::{CachedAggregate, Limit, Scope, decode_preview};
+use super::aggregate::{CachedAggregate, Limit, Retain, Scope, decode_preview};
 use super::{Aggregate, Aggregates, Append, Event, Events, Expected, Loaded, RecordedEvent};
 use crate::sorted::SortedSet;
 use crate::{ErrorKind, Result};
@@ -16,28 +16,32 @@ pub struct OtherStreams<'c> {
     /// The stream of the command.
     own: Option<&'c str>,
     /// Adds the headers and tags of the command.
-    complete: &'c dyn Fn(&mut Event),
-    touched: Touched,
+    add_metadata: &'c dyn Fn(&mut Event),
+    touched: TouchedStreams,
 }
 
-/// The other streams of one decision.
+/// The other streams that one decision has loaded or appended to.
 #[derive(Debug, Default)]
-pub(super) struct Touched(Vec<Other>);
+pub(super) struct TouchedStreams(Vec<OtherStream>);
 
 #[derive(Debug)]
-struct Other {
+struct OtherStream {
     name: String,
-    /// The version that was loaded. `None` if that has failed.
+    /// The version that was loaded. `None` if the load has failed.
     version: Option<u64>,
     events: Vec<Event>,
 }
 
 impl<'c> OtherStreams<'c> {
-    pub(super) fn new(events: &'c Events, own: Option<&'c str>, complete: &'c dyn Fn(&mut Event)) -> Self {
-        OtherStreams { events, own, complete, touched: Touched::default() }
+    pub(super) fn new(
+        events: &'c Events,
+        own: Option<&'c str>,
+        add_metadata: &'c dyn Fn(&mut Event),
+    ) -> Self {
+        OtherStreams { events, own, add_metadata, touched: TouchedStreams::default() }
     }
 
-    pub(super) fn into_touched(self) -> Touched {
+    pub(super) fn into_touched(self) -> TouchedStreams {
         self.touched
     }
 
@@ -64,22 +68,22 @@ impl<'c> OtherStreams<'c> {
         events: impl IntoIterator<Item = A::Event>,
     ) -> Result<()> {
         let store = self.events;
-        let complete = self.complete;
+        let add_metadata = self.add_metadata;
         let scope = Scope::stream(stream);
         let other = self.entry(aggregates, stream)?;
-        let mut known = match other.load(aggregates, &scope) {
+        let mut cached = match other.load(aggregates, &scope) {
             Err(error) if matches!(error.kind(), ErrorKind::UnknownEvent { .. }) => None,
-            known => Some(known?),
+            cached => Some(cached?),
         };
-        let first = other.version.unwrap_or(0) + other.events.len() as u64 + 1;
-        let check = |(event, version)| {
+        let first_version = other.version.unwrap_or(0) + other.events.len() as u64 + 1;
+        let encode_and_check = |(event, version)| {
             let (mut event, decoded) = A::encode_and_decode(&event);
-            complete(&mut event);
-            match (decoded, &mut known) {
-                (Some(decoded), Some(known)) => known.apply_decoded(&decoded),
+            add_metadata(&mut event);
+            match (decoded, &mut cached) {
+                (Some(decoded), Some(cached)) => cached.apply_decoded(&decoded),
                 (Some(_), None) => {}
-                (None, Some(known)) => {
-                    known.apply_preview(store, &scope, &store.preview(stream, version, &event)?)?
+                (None, Some(cached)) => {
+                    cached.apply_preview(store, &scope, &store.preview(stream, version, &event)?)?
                 }
                 (None, None) => {
                     decode_preview::<A>(store, &store.preview(stream, version, &event)?)?;
@@ -87,11 +91,15 @@ impl<'c> OtherStreams<'c> {
             }
             Ok(event)
         };
-        other.events.extend(events.into_iter().zip(first..).map(check).collect::<Result<Vec<_>>>()?);
+        other.events.extend(
+            events.into_iter().zip(first_version..).map(encode_and_check).collect::<Result<Vec<_>>>()?,
+        );
         Ok(())
     }
 
-    fn entry<A>(&mut self, aggregates: &Aggregates<A>, stream: &str) -> Result<&mut Other> {
+    /// Returns the entry for `stream`, and creates it on first use. Refuses the command's own stream, and aggregates of
+    /// another event store.
+    fn entry<A>(&mut self, aggregates: &Aggregates<A>, stream: &str) -> Result<&mut OtherStream> {
         let refuse = |why| Err(ErrorKind::InvalidRecord { why }.into());
         if aggregates.events.inner.topic.identity() != self.events.inner.topic.identity() {
             return refuse("all streams of a command must be in one event store");
@@ -101,27 +109,28 @@ impl<'c> OtherStreams<'c> {
         }
         let all = &mut self.touched.0;
         let at = all.iter().position(|other| other.name == stream).unwrap_or_else(|| {
-            all.push(Other { name: stream.to_owned(), version: None, events: Vec::new() });
+            all.push(OtherStream { name: stream.to_owned(), version: None, events: Vec::new() });
             all.len() - 1
         });
         Ok(&mut all[at])
     }
 }
 
-impl Other {
-    /// Returns the state with the events that the decision has added.
+impl OtherStream {
+    /// Loads the stream and applies the events that the decision has added. The first load pins the version, so later
+    /// loads in the same decision see the same stored events.
     fn load<A: Aggregate>(
         &mut self,
         aggregates: &Aggregates<A>,
         scope: &Scope,
     ) -> Result<CachedAggregate<A>> {
-        let mut known = aggregates.known(scope, self.version.map_or(Limit::NONE, Limit::version))?;
-        aggregates.remember(scope, known.clone(), false);
-        self.version.get_or_insert(known.state.version());
+        let mut cached = aggregates.load_up_to(scope, self.version.map_or(Limit::NONE, Limit::version))?;
+        aggregates.cache(scope, cached.clone(), Retain::Latest);
+        self.version.get_or_insert(cached.state.version());
         for preview in self.previews(&aggregates.events) {
-            known.apply(scope, &preview?, &mut Vec::new())?;
+            cached.apply(scope, &preview?, &mut Vec::new())?;
         }
-        Ok(known)
+        Ok(cached)
     }
 
     fn previews(&self, store: &Events) -> impl Iterator<Item = Result<RecordedEvent>> {
@@ -130,8 +139,8 @@ impl Other {
     }
 }
 
-impl Touched {
-    /// Returns the added events as they are going to be read.
+impl TouchedStreams {
+    /// Returns the added events as a read will return them after the append.
     pub(super) fn previews(&self, store: &Events) -> impl Iterator<Item = Result<RecordedEvent>> {
         self.0.iter().flat_map(|other| other.previews(store))
     }
@@ -149,8 +158,9 @@ impl Touched {
         self.loaded().map(|(name, _)| name.to_owned()).collect()
     }
 
+    /// Adds each stream to `append`, with its events and with its loaded version as the expected one.
     pub(super) fn add_to(self, append: Append) -> Append {
-        self.0.into_iter().fold(append, |append, Other { name, version, events }| {
+        self.0.into_iter().fold(append, |append, OtherStream { name, version, events }| {
             append.to(name, version.map_or(Expected::Any, Expected::Exactly), events)
         })
     }

@@ -1,4 +1,4 @@
-//! Which events are meant: for reading, for subscriptions, and for the conditions of appends.
+//! Queries, which select events for reads, for subscriptions, and for the conditions of appends.
 
 use siphasher::sip::SipHasher13;
 
@@ -15,25 +15,25 @@ use crate::sorted::SortedSet;
 /// let seat = Query::matching(["taken", "released"], ["flight:LH400", "seat:12A"]);
 /// // The same with any kind of strings.
 /// assert_eq!(seat, Query::kinds(["taken", "released"]).with_tags(["flight:LH400".into(), format!("seat:{}A", 12)]));
-/// // Events that one of both means.
+/// // Events that match either query.
 /// let either = account.or(seat);
 /// # let _ = (all, either);
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Query {
-    /// An event is meant if one of them matches.
-    pub(super) items: Vec<Item>,
+    /// The alternatives. An event matches the query if it matches one of them.
+    pub(super) items: Vec<QueryItem>,
 }
 
-/// Matches events that satisfy all that is given.
+/// One alternative of a query. An event must satisfy all of its fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Item {
+pub(super) struct QueryItem {
     pub(super) stream: Option<String>,
-    /// The beginning of the stream's name.
+    /// A prefix of the stream's name. Empty matches any stream.
     prefix: String,
-    /// One of them; none means any.
+    /// The event must have one of these kinds. Empty matches any kind.
     pub(super) kinds: Vec<String>,
-    /// All of them.
+    /// The event must have all of these tags.
     pub(super) tags: Vec<String>,
 }
 
@@ -44,7 +44,7 @@ pub(super) trait EventFields {
     fn has_tag(&self, tag: &str) -> bool;
 }
 
-/// An event with another kind.
+/// Presents an event with another kind in place of its own, for matching.
 pub(super) struct WithKind<'e, E>(pub(super) &'e E, pub(super) &'e str);
 
 impl<E: EventFields> EventFields for WithKind<'_, E> {
@@ -62,23 +62,23 @@ impl<E: EventFields> EventFields for WithKind<'_, E> {
 }
 
 impl Query {
-    /// Means all events.
+    /// Matches all events.
     pub fn all() -> Query {
-        Query { items: vec![Item::default()] }
+        Query { items: vec![QueryItem::default()] }
     }
 
-    /// Means the events of a stream.
+    /// Matches the events of a stream.
     pub fn stream(stream: impl Into<String>) -> Query {
-        Query { items: vec![Item { stream: Some(stream.into()), ..Item::default() }] }
+        Query { items: vec![QueryItem { stream: Some(stream.into()), ..QueryItem::default() }] }
     }
 
-    /// Means the events of all streams whose names begin with `prefix`. No index finds these, so reading them takes
+    /// Matches the events of all streams whose names begin with `prefix`. No index finds these, so reading them takes
     /// as long as reading all events, unless the query also has a tag.
     pub fn stream_prefix(prefix: impl Into<String>) -> Query {
-        Query { items: vec![Item { prefix: prefix.into(), ..Item::default() }] }
+        Query { items: vec![QueryItem { prefix: prefix.into(), ..QueryItem::default() }] }
     }
 
-    /// Means the events that have one of these kinds. Without kinds, all events are meant.
+    /// Matches the events that have one of these kinds. Without kinds, all events match.
     ///
     /// This includes events that were stored with another kind, and are one of these today: see
     /// [`guide::changing_events`](crate::guide::changing_events).
@@ -86,13 +86,13 @@ impl Query {
         Query::all().with_kinds(kinds)
     }
 
-    /// Means the events that have all of these tags.
+    /// Matches the events that have all of these tags.
     pub fn tags(tags: impl IntoIterator<Item = impl AsRef<str>>) -> Query {
         Query::all().with_tags(tags)
     }
 
-    /// Means the events that have one of these kinds and all of these tags. Without kinds, events of every
-    /// kind are meant; without tags, the tags do not matter.
+    /// Matches the events that have one of these kinds and all of these tags. Without kinds, events of every kind
+    /// match; without tags, the tags do not matter.
     pub fn matching<'a>(
         kinds: impl IntoIterator<Item = &'a str>,
         tags: impl IntoIterator<Item = &'a str>,
@@ -100,14 +100,14 @@ impl Query {
         Query::kinds(kinds).with_tags(tags)
     }
 
-    /// Means the events of both queries.
+    /// Matches the events that match either query.
     #[must_use]
     pub fn or(mut self, other: Query) -> Query {
         self.items.extend(other.items);
         self
     }
 
-    /// Means those events of this query that have one of these kinds. Without kinds, the query stays as it is.
+    /// Restricts the query to events that have one of these kinds. Without kinds, the query stays as it is.
     #[must_use]
     pub fn with_kinds(mut self, kinds: impl IntoIterator<Item = impl AsRef<str>>) -> Query {
         let kinds = owned(kinds);
@@ -120,7 +120,7 @@ impl Query {
         self
     }
 
-    /// Means those events of this query that have all of these tags.
+    /// Restricts the query to events that have all of these tags.
     #[must_use]
     pub fn with_tags(mut self, tags: impl IntoIterator<Item = impl AsRef<str>>) -> Query {
         let tags = owned(tags);
@@ -139,10 +139,12 @@ impl Query {
     }
 
     pub(super) fn without_kinds(&self) -> Query {
-        Query { items: self.items.iter().map(|item| Item { kinds: Vec::new(), ..item.clone() }).collect() }
+        Query {
+            items: self.items.iter().map(|item| QueryItem { kinds: Vec::new(), ..item.clone() }).collect(),
+        }
     }
 
-    /// Returns the query with another name for a kind.
+    /// Returns a copy of the query in which `name` replaces the kind `kind`.
     pub(super) fn renamed(&self, kind: &str, name: &str) -> Query {
         let mut query = self.clone();
         let kinds = query.items.iter_mut().flat_map(|item| &mut item.kinds);
@@ -159,15 +161,17 @@ impl Query {
         SipHasher13::new().hash(self.stable_text().as_bytes())
     }
 
-    /// Returns a text that does not depend on the order of items, kinds and tags. It is stored, so it must not change.
+    /// Returns a canonical text of the query, which does not depend on the order of items, kinds and tags. It is
+    /// stored, so it must not change.
     pub(super) fn stable_text(&self) -> String {
-        let describe = |item: &Item| -> SortedSet<String> {
+        let describe = |item: &QueryItem| -> SortedSet<String> {
             let parts = [
                 ('s', item.stream.as_slice()),
                 ('p', std::slice::from_ref(&item.prefix)),
                 ('k', &item.kinds),
                 ('t', &item.tags),
             ];
+            // Each value is written as the letter of its field, its length, a colon and its text.
             let part = |name: char, text: &String| format!("{name}{}:{text}", text.len());
             parts.iter().flat_map(|(name, texts)| texts.iter().map(|text| part(*name, text))).collect()
         };
@@ -181,7 +185,7 @@ fn owned(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {
     texts.into_iter().map(|text| text.as_ref().to_owned()).collect()
 }
 
-impl Item {
+impl QueryItem {
     pub(super) fn names_streams(&self) -> bool {
         self.stream.as_ref().is_some_and(|stream| !stream.is_empty()) || !self.prefix.is_empty()
     }

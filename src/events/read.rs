@@ -1,7 +1,8 @@
 //! Reading events in the order of their positions, from either end.
 //!
-//! Each alternative of a query becomes a list of records: that of its stream, of one of its tags, or of its kinds,
-//! whichever is the shortest in the index. [`EventIter`] merges the lists and leaves out what the query does not mean.
+//! Each alternative of a query is read from the index: by its stream, by one of its tags, or by its kinds, whichever
+//! has the fewest entries. If no index applies, the log is scanned. [`EventIter`] merges these inputs by position and
+//! drops the events that do not match the query.
 
 use std::collections::VecDeque;
 use std::ops::{Bound, Range, RangeBounds};
@@ -9,26 +10,26 @@ use std::ops::{Bound, Range, RangeBounds};
 use super::erase::ErasureWatch;
 use super::event::{KIND, TAG};
 use super::kinds::Selector;
-use super::query::Item;
+use super::query::QueryItem;
 use super::{Events, Query, RecordedEvent};
 use crate::cipher::SharedKeyring;
 use crate::topic::internal::SearchTerm;
 use crate::types::offset_range;
 use crate::{KeyRecords, Offset, Partition, Records, Result, SharedRecord};
 
-/// How many bytes are read at once where no index helps.
+/// How many bytes a full scan reads at once.
 const SCAN_BYTES: usize = 256 * 1024;
-/// How many positions are read at once from the end, where no index helps.
+/// How many positions a backward full scan reads at once.
 const SCAN_POSITIONS: Offset = 256;
-/// Lists are counted up to each of these lengths in turn, until one of them is shorter.
+/// To compare searches, their index entries are counted up to each of these limits in turn, until one search stays
+/// below it.
 const COUNT_LIMITS: [usize; 3] = [16, 256, 4_096];
 /// A version this close to the end of its stream is found by reading backwards.
 const NEAR_END: u64 = 16;
 
 impl Events {
-    /// Returns an iterator over the committed events that a query means, at these positions. `rev()` returns the
-    /// last ones first. Events that are appended after this call are left out, and so are those that are
-    /// erased meanwhile.
+    /// Returns an iterator over the committed events that match a query, at these positions. `rev()` returns the last
+    /// ones first. Events that are appended after this call are left out, and so are those that are erased meanwhile.
     ///
     /// Streams and tags are found by an index. A query without them reads all events at these positions.
     ///
@@ -54,6 +55,7 @@ impl Events {
         self.read_with(Selector::new(self, query.clone()), offset_range(&positions))
     }
 
+    /// Returns an iterator over the committed events at `positions` that match `selector`.
     pub(super) fn read_with(&self, mut selector: Selector, positions: Range<Offset>) -> Result<EventIter> {
         let partition = &self.inner.partition;
         let watch = ErasureWatch::new(self)?;
@@ -61,36 +63,46 @@ impl Events {
         let start = start.max(partition.try_log_start_offset()?);
         let positions = start..end.min(partition.try_high_watermark()?).max(start);
         selector.begin(self, &positions)?;
-        let mut lists = Vec::new();
+        let mut inputs = Vec::new();
         for item in &selector.candidates().items {
-            self.lists(item, &positions, &mut lists)?;
+            self.add_inputs(item, &positions, &mut inputs)?;
         }
-        // One list of all events contains the others.
-        if let Some(all) = lists.iter().position(|list| matches!(list.source, Source::FullScan(_))) {
-            lists = vec![lists.swap_remove(all)];
+        // A full scan covers all other inputs, so keep only that.
+        if let Some(full_scan) =
+            inputs.iter().position(|input| matches!(input.source, RecordSource::FullScan(_)))
+        {
+            inputs = vec![inputs.swap_remove(full_scan)];
         }
-        Ok(EventIter { selector, lists, watch, keyring: self.inner.store.keyring().clone(), failed: false })
+        Ok(EventIter { selector, inputs, watch, keyring: self.inner.store.keyring().clone(), failed: false })
     }
 
-    fn lists(&self, item: &Item, positions: &Range<Offset>, lists: &mut Vec<List>) -> Result<()> {
+    /// Adds the inputs for one alternative of a query: its most selective index search, or else a full scan.
+    fn add_inputs(
+        &self,
+        item: &QueryItem,
+        positions: &Range<Offset>,
+        inputs: &mut Vec<MergeInput>,
+    ) -> Result<()> {
         let partition = &self.inner.partition;
-        let mut add = |source| lists.push(List { source, front: None, back: None });
-        let Some(terms) = self.shortest(self.searches(item), positions)? else {
-            add(Source::FullScan(FullScan::new(partition, positions.clone())));
+        let mut add = |source| inputs.push(MergeInput { source, front: None, back: None });
+        let Some(terms) = self.most_selective(self.index_searches(item), positions)? else {
+            add(RecordSource::FullScan(FullScan::new(partition, positions.clone())));
             return Ok(());
         };
         for term in terms {
-            add(Source::Indexed(partition.search(term, positions.clone())?));
+            add(RecordSource::Indexed(partition.search(term, positions.clone())?));
         }
         Ok(())
     }
 
-    /// Returns the ways in which the index can find all events of an item. Each is a search for any of some values.
-    fn searches(&self, item: &Item) -> Vec<Vec<SearchTerm>> {
+    /// Returns the alternative index searches, each of which finds all events of `item`. A search is the union of its
+    /// terms.
+    fn index_searches(&self, item: &QueryItem) -> Vec<Vec<SearchTerm>> {
         let header =
             |name: &str, value: &String| SearchTerm::Header(name.to_owned(), value.as_bytes().to_vec());
         let mut searches = Vec::new();
-        // An event without a stream can have any subject as its key.
+        // The empty name selects the events without a stream. Their keys can be any subject, so no search by key finds
+        // them.
         if let Some(stream) = &item.stream
             && !stream.is_empty()
         {
@@ -105,8 +117,8 @@ impl Events {
         searches
     }
 
-    /// Returns the search with the fewest entries in the index.
-    fn shortest(
+    /// Returns the search with the fewest index entries at `positions`, or `None` if there are no searches.
+    fn most_selective(
         &self,
         mut searches: Vec<Vec<SearchTerm>>,
         positions: &Range<Offset>,
@@ -115,6 +127,7 @@ impl Events {
             return Ok(searches.pop());
         }
         let partition = &self.inner.partition;
+        // The smallest count so far, and the index of its search.
         let mut best = (usize::MAX, 0);
         for limit in COUNT_LIMITS {
             best.0 = usize::MAX;
@@ -131,7 +144,7 @@ impl Events {
 
     /// Returns whether the index finds all events of a query.
     pub(super) fn is_indexed(&self, query: &Query) -> bool {
-        query.items.iter().all(|item| !self.searches(item).is_empty())
+        query.items.iter().all(|item| !self.index_searches(item).is_empty())
     }
 
     /// Returns the position of the last committed event, or `None` if there is none.
@@ -188,28 +201,28 @@ impl Events {
         self.read(&query, start..end.max(start))
     }
 
-    /// Returns the position of the first event of a stream that has this version or a later one. This is a binary
-    /// search in the positions.
+    /// Returns the position of the first event of `stream` that has `version` or a later one, or `Offset::MAX` if there
+    /// is none. Reads backwards if that version is near the end, and otherwise bisects the positions.
     fn position_of(&self, stream: &Query, version: u64) -> Result<Offset> {
-        let mut reading = self.read(stream, ..)?;
-        let last = reading.next_back().transpose()?.filter(|last| last.version() >= version);
+        let mut events = self.read(stream, ..)?;
+        let last = events.next_back().transpose()?.filter(|last| last.version() >= version);
         let Some(mut found) = last else { return Ok(Offset::MAX) };
         if found.version() - version <= NEAR_END {
             while found.version() > version
                 && let Some(before) =
-                    reading.next_back().transpose()?.filter(|event| event.version() >= version)
+                    events.next_back().transpose()?.filter(|event| event.version() >= version)
             {
                 found = before;
             }
             return Ok(found.position());
         }
-        // Any better event is at these positions.
-        let mut open = 0..found.position();
-        while found.version() > version && !open.is_empty() {
-            let middle = open.start.midpoint(open.end);
-            match self.read(stream, middle..open.end)?.next().transpose()? {
-                Some(event) if event.version() < version => open.start = event.position() + 1,
-                event => (found, open.end) = (event.unwrap_or(found), middle),
+        // `found` is the earliest qualifying event so far. An earlier one can only be within `candidates`.
+        let mut candidates = 0..found.position();
+        while found.version() > version && !candidates.is_empty() {
+            let middle = candidates.start.midpoint(candidates.end);
+            match self.read(stream, middle..candidates.end)?.next().transpose()? {
+                Some(event) if event.version() < version => candidates.start = event.position() + 1,
+                event => (found, candidates.end) = (event.unwrap_or(found), middle),
             }
         }
         Ok(found.position())
@@ -220,22 +233,22 @@ impl Events {
 #[derive(Debug)]
 pub struct EventIter {
     selector: Selector,
-    lists: Vec<List>,
+    inputs: Vec<MergeInput>,
     watch: ErasureWatch,
     keyring: SharedKeyring,
     failed: bool,
 }
 
-/// Records in the order of their offsets, and the next one of each end, if it was taken out already.
+/// One input of the merge: records in offset order, with the event that was peeked from each end.
 #[derive(Debug)]
-struct List {
-    source: Source,
+struct MergeInput {
+    source: RecordSource,
     front: Option<RecordedEvent>,
     back: Option<RecordedEvent>,
 }
 
 #[derive(Debug)]
-enum Source {
+enum RecordSource {
     Indexed(KeyRecords),
     FullScan(FullScan),
 }
@@ -246,23 +259,23 @@ enum End {
     Back,
 }
 
-impl Source {
+impl RecordSource {
     fn take(&mut self, end: End) -> Option<Result<SharedRecord>> {
         match (self, end) {
-            (Source::Indexed(list), End::Front) => list.next(),
-            (Source::Indexed(list), End::Back) => list.next_back(),
-            (Source::FullScan(all), End::Front) => all.next().transpose(),
-            (Source::FullScan(all), End::Back) => all.next_back().transpose(),
+            (RecordSource::Indexed(list), End::Front) => list.next(),
+            (RecordSource::Indexed(list), End::Back) => list.next_back(),
+            (RecordSource::FullScan(all), End::Front) => all.next().transpose(),
+            (RecordSource::FullScan(all), End::Back) => all.next_back().transpose(),
         }
     }
 }
 
-impl List {
-    /// Makes the next event of this end available, and returns its position.
-    fn fill(&mut self, end: End) -> Result<Option<Offset>> {
+impl MergeInput {
+    /// Fills the slot of `end` with the next event, and returns its position. Skips records that are no events.
+    fn peek(&mut self, end: End) -> Result<Option<Offset>> {
         while self.slot(end).is_none() {
             let Some(record) = self.source.take(end) else {
-                // The last event may have been taken out for the other end.
+                // The source is exhausted, but its last event may be in the slot of the other end.
                 let other = if end == End::Front { End::Back } else { End::Front };
                 *self.slot(end) = self.slot(other).take();
                 break;
@@ -272,7 +285,8 @@ impl List {
         Ok(self.slot(end).as_ref().map(RecordedEvent::position))
     }
 
-    /// Drops the events that were read ahead and are erased now. The index checks its records itself.
+    /// Drops the events that were read ahead and have been erased since. An index search checks its own buffered
+    /// records.
     fn drop_erased(&mut self, watch: &ErasureWatch) -> Result<()> {
         for slot in [&mut self.front, &mut self.back] {
             if let Some(event) = slot
@@ -281,7 +295,7 @@ impl List {
                 *slot = None;
             }
         }
-        let Source::FullScan(scan) = &mut self.source else { return Ok(()) };
+        let RecordSource::FullScan(scan) = &mut self.source else { return Ok(()) };
         for records in [&mut scan.front, &mut scan.back] {
             for record in std::mem::take(records) {
                 if watch.still_has(record.record().offset())? {
@@ -298,18 +312,18 @@ impl List {
 }
 
 impl EventIter {
-    /// Returns the first event of all lists, or the last one. An event that is in several lists is returned
-    /// once.
+    /// Returns the next matching event from `end` of the merged inputs. An event that is in several inputs is returned
+    /// once. Events that were erased, or whose key was deleted, are skipped.
     fn take(&mut self, end: End) -> Result<Option<RecordedEvent>> {
         if self.watch.has_erased()? {
-            for list in &mut self.lists {
-                list.drop_erased(&self.watch)?;
+            for input in &mut self.inputs {
+                input.drop_erased(&self.watch)?;
             }
         }
         loop {
             let mut next: Option<Offset> = None;
-            for list in &mut self.lists {
-                let position = list.fill(end)?;
+            for input in &mut self.inputs {
+                let position = input.peek(end)?;
                 next = match (next, position) {
                     (Some(a), Some(b)) => Some(if end == End::Front { a.min(b) } else { a.max(b) }),
                     (a, b) => a.or(b),
@@ -317,7 +331,7 @@ impl EventIter {
             }
             let Some(next) = next else { return Ok(None) };
             let mut found = None;
-            for slot in self.lists.iter_mut().map(|list| list.slot(end)) {
+            for slot in self.inputs.iter_mut().map(|input| input.slot(end)) {
                 found = slot.take_if(|event| event.position() == next).or(found);
             }
             if let Some(event) = found.and_then(|event| event.chosen(&self.selector))
@@ -328,7 +342,8 @@ impl EventIter {
         }
     }
 
-    fn step(&mut self, end: End) -> Option<Result<RecordedEvent>> {
+    /// Returns the next event from `end`, and ends the iteration after the first error.
+    fn next_fused(&mut self, end: End) -> Option<Result<RecordedEvent>> {
         if self.failed {
             return None;
         }
@@ -342,13 +357,13 @@ impl Iterator for EventIter {
     type Item = Result<RecordedEvent>;
 
     fn next(&mut self) -> Option<Result<RecordedEvent>> {
-        self.step(End::Front)
+        self.next_fused(End::Front)
     }
 }
 
 impl DoubleEndedIterator for EventIter {
     fn next_back(&mut self) -> Option<Result<RecordedEvent>> {
-        self.step(End::Back)
+        self.next_fused(End::Back)
     }
 }
 
@@ -380,6 +395,8 @@ impl FullScan {
         Ok(self.front.pop_front().or_else(|| self.back.pop_front()))
     }
 
+    /// Returns the last remaining record. The log can only be read forwards, so this buffers [`SCAN_POSITIONS`] at a
+    /// time.
     fn next_back(&mut self) -> Result<Option<SharedRecord>> {
         while self.back.is_empty() && !self.unread.is_empty() {
             let wanted = (self.unread.end - SCAN_POSITIONS).max(self.unread.start)..self.unread.end;
@@ -396,7 +413,7 @@ impl FullScan {
     }
 }
 
-/// Returns the records, each with its own share of the memory.
+/// Returns the records as owned handles that keep their batch's memory alive.
 pub(super) fn shared(records: &Records) -> impl Iterator<Item = SharedRecord> + use<'_> {
     records.iter().shared()
 }

@@ -1,5 +1,5 @@
-//! Finds out where a type with `serde` has the name of its variant, from what its `Deserialize` asks for. With that,
-//! the JSON of a value is divided into a kind and data, and put together again.
+//! Probes a type's `Deserialize` implementation to find where its JSON has the name of the variant. With that, the JSON
+//! of a value is split into a kind and data, and reassembled.
 
 use std::any::type_name;
 use std::cell::RefCell;
@@ -21,41 +21,43 @@ const NO_NAME: &str = "\0";
 /// Where the kind of an event is in its JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Layout {
-    /// It is the only key, or the whole text. This is serde's default for enums.
+    /// The kind is the only key of an object, or the whole string. This is serde's default for enums (externally
+    /// tagged).
     Key,
-    /// It is in this field. With `#[serde(content)]` the rest is in another one.
+    /// The kind is in the field `tag` (internally tagged). With `#[serde(content)]` the data is in the field `content`
+    /// (adjacently tagged).
     Tag { tag: &'static str, content: Option<&'static str> },
-    /// Nowhere. It is the name of the type.
+    /// The JSON has no kind. The name of the type is used.
     TypeName,
 }
 
-/// How a type is represented.
+/// The serde representation of an event type.
 #[derive(Debug)]
 pub(super) struct Form {
     layout: Layout,
-    /// The kinds that `layout` is for. Empty if the type does not tell.
+    /// The names of the tagged variants. Empty if the probe does not reveal them.
     variants: Vec<&'static str>,
     /// Whether the type tries one variant after the other. One `#[serde(untagged)]` makes a whole enum do that.
     pub(super) is_untagged: bool,
-    /// The [`variant_of`] the value that such a type makes of anything.
+    /// If an untagged variant accepts any input, its [`variant_of`].
     catch_all: Option<u64>,
     /// Whether a variant has several names.
     pub(super) has_aliases: bool,
 }
 
-/// What a `Deserialize` has complained about. An untagged enum drops these errors, so they are noted when they are
-/// made.
+/// An error that a `Deserialize` has raised. An untagged enum discards the errors of its variants, so they are recorded
+/// when they are constructed.
 #[derive(Clone, Copy)]
-enum Complaint {
+enum SerdeError {
     UnknownVariant(&'static [&'static str]),
     MissingField(&'static str),
     InvalidValue,
 }
 
 thread_local! {
-    /// The forms that this thread has found, by the address of the function that finds them. An event type need not be
-    /// `'static`, so it has no `TypeId`. Two types share an address only if their functions are the same.
-    static KNOWN: RefCell<SortedMap<usize, Rc<Form>>> = const { RefCell::new(SortedMap::new()) };
+    /// The forms that this thread has probed, keyed by the address of `Form::probe::<T>`. An event type need not be
+    /// `'static`, so it has no `TypeId`. Two types share an address only if their probes are identical.
+    static FORM_CACHE: RefCell<SortedMap<usize, Rc<Form>>> = const { RefCell::new(SortedMap::new()) };
 }
 
 /// Returns the name of a type without its path and its parameters.
@@ -64,7 +66,7 @@ pub(super) fn name_of<T>() -> &'static str {
     path.rsplit("::").next().unwrap_or(path)
 }
 
-/// Returns a number for the variant of an enum.
+/// Returns a hash of the enum discriminant of `value`.
 fn variant_of<T>(value: &T) -> u64 {
     let mut hasher = DefaultHasher::new();
     std::mem::discriminant(value).hash(&mut hasher);
@@ -76,17 +78,19 @@ fn object(key: &str, value: Value) -> Value {
 }
 
 impl Form {
+    /// Returns the form of `T`, from the thread's cache or by probing.
     pub(super) fn of<T: DeserializeOwned>() -> Rc<Form> {
         let probe: fn() -> Form = Form::probe::<T>;
         // A thread that is ending has no thread-local storage any more.
-        if let Ok(Some(form)) = KNOWN.try_with(|known| known.borrow().get(&(probe as usize)).cloned()) {
+        if let Ok(Some(form)) = FORM_CACHE.try_with(|known| known.borrow().get(&(probe as usize)).cloned()) {
             return form;
         }
         let form = Rc::new(probe());
-        let _ = KNOWN.try_with(|known| known.borrow_mut().insert(probe as usize, Rc::clone(&form)));
+        let _ = FORM_CACHE.try_with(|known| known.borrow_mut().insert(probe as usize, Rc::clone(&form)));
         form
     }
 
+    /// Deserializes `T` from [`Probe`], and derives the form from what `T` requests.
     fn probe<T: DeserializeOwned>() -> Form {
         let form = |layout, variants: &[&'static str], has_aliases| Form {
             layout,
@@ -96,50 +100,55 @@ impl Form {
             has_aliases,
         };
         match T::deserialize(Probe).err() {
-            Some(Found::Enum { variants, has_aliases, .. }) => form(Layout::Key, variants, has_aliases),
-            Some(Found::Adjacent { tag, content, variants }) => {
+            Some(ProbeResult::Enum { variants, has_aliases, .. }) => form(Layout::Key, variants, has_aliases),
+            Some(ProbeResult::Adjacent { tag, content, variants }) => {
                 form(Layout::Tag { tag, content: Some(content) }, variants, false)
             }
-            Some(Found::Complaint(Some(Complaint::MissingField(tag)))) => {
+            Some(ProbeResult::SerdeError(Some(SerdeError::MissingField(tag)))) => {
                 form(Layout::Tag { tag, content: None }, &[], false)
             }
-            Some(Found::Struct) => form(Layout::TypeName, &[], false),
-            Some(Found::Complaint(_)) | None => Form::probe_untagged::<T>(),
+            Some(ProbeResult::Struct) => form(Layout::TypeName, &[], false),
+            Some(ProbeResult::SerdeError(_)) | None => Form::probe_untagged::<T>(),
         }
     }
 
-    /// Gives the type an unknown variant, as a key and then as a tag. Its complaints name the known ones.
+    /// Probes an untagged type with an unknown variant name, first as a key and then as the value of a tag. The
+    /// resulting errors list the known variants.
     fn probe_untagged<T: DeserializeOwned>() -> Form {
-        let (anything, variants, first) = Form::offer::<T>(NO_NAME);
-        let (layout, variants) = match first {
-            Some(Complaint::MissingField(tag)) if variants.is_empty() => {
-                (Layout::Tag { tag, content: None }, Form::offer::<T>(tag).1)
+        let (catch_all_value, variants, first_error) = Form::probe_with_key::<T>(NO_NAME);
+        let (layout, variants) = match first_error {
+            Some(SerdeError::MissingField(tag)) if variants.is_empty() => {
+                (Layout::Tag { tag, content: None }, Form::probe_with_key::<T>(tag).1)
             }
             _ => (Layout::Key, variants),
         };
         let layout = if variants.is_empty() { Layout::TypeName } else { layout };
-        let catch_all = anything.as_ref().map(variant_of);
+        let catch_all = catch_all_value.as_ref().map(variant_of);
         Form { layout, variants, is_untagged: true, catch_all, has_aliases: false }
     }
 
-    /// Gives the type an unknown name under a key. Returns its value, the variants that it has named, and its first
-    /// complaint.
-    fn offer<T: DeserializeOwned>(key: &'static str) -> (Option<T>, Vec<&'static str>, Option<Complaint>) {
-        let entry = MapDeserializer::<_, Found>::new(iter::once((key, NO_NAME)));
-        let (value, complaints) = Complaint::during(|| T::deserialize(entry).ok());
-        let lists = complaints.iter().filter_map(|complaint| match complaint {
-            Complaint::UnknownVariant(variants) => Some(*variants),
+    /// Deserializes `T` from the map `{key: NO_NAME}`. Returns the value if `T` accepts that, the variants that its
+    /// errors list, and the first error.
+    fn probe_with_key<T: DeserializeOwned>(
+        key: &'static str,
+    ) -> (Option<T>, Vec<&'static str>, Option<SerdeError>) {
+        let entry = MapDeserializer::<_, ProbeResult>::new(iter::once((key, NO_NAME)));
+        let (value, errors) = SerdeError::collect_during(|| T::deserialize(entry).ok());
+        let lists = errors.iter().filter_map(|error| match error {
+            SerdeError::UnknownVariant(variants) => Some(*variants),
             _ => None,
         });
-        (value, Vec::from_iter(lists.flatten().copied()), complaints.first().copied())
+        (value, Vec::from_iter(lists.flatten().copied()), errors.first().copied())
     }
 
-    /// Returns the kinds that a type reads without a conversion, as far as it tells.
+    /// Returns the kinds that `T` decodes without a conversion, as far as probing reveals them.
     pub(super) fn kinds<T: DeserializeOwned>() -> Vec<&'static str> {
         let form = Form::of::<T>();
         match form.layout {
             Layout::TypeName => vec![name_of::<T>()],
-            Layout::Tag { tag, content: None } if form.variants.is_empty() => Form::offer::<T>(tag).1,
+            Layout::Tag { tag, content: None } if form.variants.is_empty() => {
+                Form::probe_with_key::<T>(tag).1
+            }
             _ => form.variants.clone(),
         }
     }
@@ -173,7 +182,7 @@ impl Form {
         Some(name)
     }
 
-    /// Divides the JSON of a value into its kind and its data. A variant without content has no data.
+    /// Splits the JSON of a value into its kind and its data. An externally tagged unit variant has no data.
     pub(super) fn divide<T>(&self, json: Value) -> Result<(String, Option<Value>), CodecError> {
         let Some(kind) = self.variant_in(&json) else {
             return if self.is_untagged || self.layout == Layout::TypeName {
@@ -192,12 +201,14 @@ impl Form {
         .unwrap_or_default())
     }
 
-    /// Returns the value with this kind and data.
+    /// Deserializes a value from its kind and data, which reverses [`Form::divide`]. A variant that has no stored data
+    /// is also tried with an empty object, and an unknown kind is also tried without its data.
     pub(super) fn value<T: DeserializeOwned>(&self, kind: &str, data: Value) -> Result<T, CodecError> {
-        let is_known = self.has_variant(kind);
+        let is_known_variant = self.has_variant(kind);
         let read = |json: &Value| -> Result<T, CodecError> {
             let value = T::deserialize(json)?;
-            if is_known && self.catch_all.is_some_and(|catch_all| catch_all == variant_of(&value)) {
+            // A known kind that ends up in the catch-all variant has malformed data.
+            if is_known_variant && self.catch_all.is_some_and(|catch_all| catch_all == variant_of(&value)) {
                 Err(Fixed::error("its data does not fit the variant of this name"))
             } else {
                 Ok(value)
@@ -213,8 +224,8 @@ impl Form {
             }
             Layout::TypeName if is_empty => read(&data).or_else(|error| read_instead(no_fields(), error)),
             Layout::TypeName => read(&data),
-            Layout::Key if self.is_untagged && !is_known => self.untagged_value(kind, data),
-            Layout::Key => read(&object(kind, data)).or_else(|error| match (is_known, is_empty) {
+            Layout::Key if self.is_untagged && !is_known_variant => self.untagged_value(kind, data),
+            Layout::Key => read(&object(kind, data)).or_else(|error| match (is_known_variant, is_empty) {
                 (true, true) => read_instead(object(kind, no_fields()), error),
                 (true, false) => Err(error),
                 // The variant with `#[serde(other)]` takes no data.
@@ -222,7 +233,7 @@ impl Form {
             }),
             Layout::Tag { tag, content } => read(&data).or_else(|error| {
                 let (Some(content), Value::Object(mut fields)) = (content, data) else { return Err(error) };
-                if is_known {
+                if is_known_variant {
                     fields.entry(content).or_insert_with(no_fields);
                 } else {
                     fields.retain(|field, _| field == tag);
@@ -232,7 +243,8 @@ impl Form {
         }
     }
 
-    /// Returns the value for a kind that is no tagged variant. The catch-all variant gets the kind with the data.
+    /// Deserializes an event of a partly untagged enum whose kind is no tagged variant. The data alone is tried first.
+    /// If only the catch-all variant accepts it, that variant gets the kind together with the data.
     fn untagged_value<T: DeserializeOwned>(&self, kind: &str, data: Value) -> Result<T, CodecError> {
         if kind == name_of::<T>() {
             return Ok(T::deserialize(&data)?);
@@ -248,26 +260,26 @@ impl Form {
 }
 
 thread_local! {
-    static COMPLAINTS: RefCell<Vec<Complaint>> = const { RefCell::new(Vec::new()) };
+    static SERDE_ERRORS: RefCell<Vec<SerdeError>> = const { RefCell::new(Vec::new()) };
 }
 
-impl Complaint {
-    /// Calls `work`, and returns the complaints that it has made.
-    fn during<T>(work: impl FnOnce() -> T) -> (T, Vec<Complaint>) {
-        let _ = COMPLAINTS.try_with(RefCell::take);
-        (work(), COMPLAINTS.try_with(RefCell::take).unwrap_or_default())
+impl SerdeError {
+    /// Calls `work`, and returns its result with the errors that were recorded meanwhile.
+    fn collect_during<T>(work: impl FnOnce() -> T) -> (T, Vec<SerdeError>) {
+        let _ = SERDE_ERRORS.try_with(RefCell::take);
+        (work(), SERDE_ERRORS.try_with(RefCell::take).unwrap_or_default())
     }
 
-    fn made(self) -> Found {
-        let _ = COMPLAINTS.try_with(|all| all.borrow_mut().push(self));
-        Found::Complaint(Some(self))
+    fn record(self) -> ProbeResult {
+        let _ = SERDE_ERRORS.try_with(|all| all.borrow_mut().push(self));
+        ProbeResult::SerdeError(Some(self))
     }
 }
 
-/// What a type has asked for. [`Probe`] returns this as its error.
+/// What a type has requested from [`Probe`], which returns this as its error.
 #[derive(Clone, Copy, thiserror::Error)]
 #[error("a probe has no data")]
-enum Found {
+enum ProbeResult {
     Enum {
         name: &'static str,
         variants: &'static [&'static str],
@@ -278,39 +290,39 @@ enum Found {
         content: &'static str,
         variants: &'static [&'static str],
     },
-    /// Anything else that says what it expects.
+    /// Any other type that requests a specific shape: a struct, a map, a sequence, a string or a number.
     Struct,
-    Complaint(Option<Complaint>),
+    SerdeError(Option<SerdeError>),
 }
 
-impl fmt::Debug for Found {
+impl fmt::Debug for ProbeResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
 }
 
-impl de::Error for Found {
-    fn custom<T: fmt::Display>(_: T) -> Found {
-        Found::Complaint(None)
+impl de::Error for ProbeResult {
+    fn custom<T: fmt::Display>(_: T) -> ProbeResult {
+        ProbeResult::SerdeError(None)
     }
 
-    fn missing_field(field: &'static str) -> Found {
-        Complaint::MissingField(field).made()
+    fn missing_field(field: &'static str) -> ProbeResult {
+        SerdeError::MissingField(field).record()
     }
 
-    fn unknown_variant(_: &str, variants: &'static [&'static str]) -> Found {
-        Complaint::UnknownVariant(variants).made()
+    fn unknown_variant(_: &str, variants: &'static [&'static str]) -> ProbeResult {
+        SerdeError::UnknownVariant(variants).record()
     }
 
-    fn invalid_value(_: de::Unexpected<'_>, _: &dyn de::Expected) -> Found {
-        Found::Complaint(Some(Complaint::InvalidValue))
+    fn invalid_value(_: de::Unexpected<'_>, _: &dyn de::Expected) -> ProbeResult {
+        ProbeResult::SerdeError(Some(SerdeError::InvalidValue))
     }
 }
 
 /// A deserializer without data.
 struct Probe;
 
-impl IntoDeserializer<'_, Found> for Probe {
+impl IntoDeserializer<'_, ProbeResult> for Probe {
     type Deserializer = Probe;
 
     fn into_deserializer(self) -> Probe {
@@ -320,45 +332,47 @@ impl IntoDeserializer<'_, Found> for Probe {
 
 macro_rules! structs {
     ($($method:ident($($unused:ty),*))*) => {$(
-        fn $method<V: Visitor<'de>>(self, $(_: $unused,)* _: V) -> Result<V::Value, Found> {
-            Err(Found::Struct)
+        fn $method<V: Visitor<'de>>(self, $(_: $unused,)* _: V) -> Result<V::Value, ProbeResult> {
+            Err(ProbeResult::Struct)
         }
     )*};
 }
 
 impl<'de> Deserializer<'de> for Probe {
-    type Error = Found;
+    type Error = ProbeResult;
 
-    /// An enum with `#[serde(tag)]` calls this, and misses its tag in an empty map.
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Found> {
+    /// An enum with `#[serde(tag)]` calls this. The empty map makes it report its tag as a missing field.
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ProbeResult> {
         visitor.visit_map(MapDeserializer::new(iter::empty::<((), ())>()))
     }
 
-    /// The list of variants includes their aliases. If it has some, no variant has its last index.
+    /// `variants` includes aliases, which have no index of their own. So the enum has aliases if it rejects the last
+    /// index.
     fn deserialize_enum<V: Visitor<'de>>(
         self,
         name: &'static str,
         variants: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Found> {
+    ) -> Result<V::Value, ProbeResult> {
         let last = visitor.visit_enum(U32Deserializer::new(variants.len().saturating_sub(1) as u32));
-        let has_aliases = matches!(last, Err(Found::Complaint(Some(Complaint::InvalidValue))));
-        Err(Found::Enum { name, variants, has_aliases })
+        let has_aliases = matches!(last, Err(ProbeResult::SerdeError(Some(SerdeError::InvalidValue))));
+        Err(ProbeResult::Enum { name, variants, has_aliases })
     }
 
-    /// An enum with `#[serde(tag, content)]` is a struct whose first field is an enum of the same name.
+    /// Detects an enum with `#[serde(tag, content)]`: it requests a struct of two fields, the first of which is an enum
+    /// of the same name.
     fn deserialize_struct<V: Visitor<'de>>(
         self,
         name: &'static str,
         fields: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Found> {
-        let [tag, content] = *fields else { return Err(Found::Struct) };
+    ) -> Result<V::Value, ProbeResult> {
+        let [tag, content] = *fields else { return Err(ProbeResult::Struct) };
         match visitor.visit_map(MapDeserializer::new(iter::once((tag, Probe)))) {
-            Err(Found::Enum { name: inner, variants, .. }) if inner == name => {
-                Err(Found::Adjacent { tag, content, variants })
+            Err(ProbeResult::Enum { name: inner, variants, .. }) if inner == name => {
+                Err(ProbeResult::Adjacent { tag, content, variants })
             }
-            _ => Err(Found::Struct),
+            _ => Err(ProbeResult::Struct),
         }
     }
 

@@ -8,9 +8,9 @@
 //! The snapshot of a query has a zero byte and the text of the query in place of a stream. It can include the events of
 //! any stream, so each erasure removes it, and an encrypted event store has none.
 //!
-//! A snapshot has its version, and the position and a checksum of the last event that it can include, so that it can be
-//! compared with the event store. That of an aggregate also has the name of its type, and a hash of the fields that its
-//! codec has left out. Older snapshots can lack the checksum, the type and the hash.
+//! A snapshot stores its version, and the position and a checksum of the last event that it can include, so that it can
+//! be validated against the event store. The snapshot of an aggregate also has the name of its type, and a hash of the
+//! fields that its codec has omitted. Older snapshots can lack the checksum, the type and the hash.
 //!
 //! Snapshots without the header [`FORMAT`] are from versions that could store a state with erased events. They are used
 //! only as long as the event store has had no erasure.
@@ -64,14 +64,14 @@ pub struct Snapshots {
     events: Events,
     topic: Topic,
     partition: Partition,
-    /// The end of each key, behind the name of the stream.
+    /// Follows the name of the stream in each record key.
     suffix: Arc<str>,
     name: Arc<str>,
     /// The type of the aggregate, if the snapshots are those of one.
     aggregate: Option<&'static str>,
 }
 
-/// The names of snapshots, each with a type of aggregates that uses it. For all handles of one event store.
+/// The pairs of a snapshot name and an aggregate type that uses it. Shared by all handles of one event store.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotTypes(Mutex<SortedSet<(Arc<str>, &'static str)>>);
 
@@ -102,7 +102,7 @@ impl Events {
 
 impl Snapshots {
     fn open(events: &Events, name: &str) -> Result<Snapshots> {
-        // A lost snapshot is no loss, so nothing waits for a sync.
+        // Snapshots can be rebuilt from the events, so their writes do not wait for a sync.
         let config =
             TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).durability(Durability::PageCache);
         let (topic, suffix) = if events.is_encrypted() {
@@ -123,17 +123,18 @@ impl Snapshots {
         Snapshots { aggregate: Some(aggregate), ..self }
     }
 
-    /// Returns `false` if another type has stored a snapshot, or may have because the snapshot names none.
+    /// Returns whether this handle's aggregate type has stored `snapshot`. One that names no type is accepted unless
+    /// another type uses the same snapshot name.
     fn is_own(&self, snapshot: &RecordRef<'_>) -> bool {
         let Some(own) = self.aggregate else { return true };
-        let is_rival = |(name, aggregate): &(Arc<str>, &str)| *name == self.name && *aggregate != own;
+        let is_other_type = |(name, aggregate): &(Arc<str>, &str)| *name == self.name && *aggregate != own;
         match snapshot.headers().get(TYPE) {
             Some(stored) => stored == own.as_bytes(),
-            None => !self.events.inner.snapshot_types.0.lock().iter().any(is_rival),
+            None => !self.events.inner.snapshot_types.0.lock().iter().any(is_other_type),
         }
     }
 
-    /// Takes the result of work whose failure only makes loading slower.
+    /// Reports the result of reading or writing a snapshot. A failure only slows loads down, so no caller gets it.
     pub(super) fn report<T>(&self, work: &str, result: &Result<T>) {
         self.events.report(format_args!("{work} snapshots {}", self.name), result);
     }
@@ -160,13 +161,14 @@ impl Snapshots {
         self.decode(&last.ok()??.record(), &|_, _| true)
     }
 
-    /// Returns the last snapshot of a key whose version and `next` fit. Earlier ones exist until a compaction.
+    /// Returns the latest snapshot of a key for whose version and `next` position `fits` returns `true`. Superseded
+    /// snapshots exist until the topic is compacted.
     pub(super) fn load_earlier(&self, key: &str, fits: impl Fn(u64, Offset) -> bool) -> Option<Snapshot> {
         let all = self.partition.of_key(&self.key(key), ..).ok()?;
         all.rev().map_while(Result::ok).find_map(|found| self.decode(&found.record(), &fits))
     }
 
-    /// Returns the key for the snapshots of a query, if it can have some.
+    /// Returns the key for the snapshots of a query. An encrypted event store has no such snapshots.
     pub(super) fn key_of(&self, query: &Query) -> Option<String> {
         if self.events.is_encrypted() {
             return None;
@@ -174,10 +176,13 @@ impl Snapshots {
         Some(format!("\0{}", query.stable_text()))
     }
 
+    /// Parses and validates a snapshot record. Returns `None` if it belongs to another type, is rejected by `fits`, or
+    /// may not reflect the events that the store has now.
     fn decode(&self, record: &RecordRef<'_>, fits: &dyn Fn(u64, Offset) -> bool) -> Option<Snapshot> {
         if !self.is_own(record) {
             return None;
         }
+        // A snapshot in the old format can contain erased events.
         if record.headers().get(FORMAT).is_none() && self.events.inner.partition.was_rewritten().ok()? {
             return None;
         }
@@ -205,6 +210,7 @@ impl Snapshots {
         let last = self.events.last_position()?;
         let snapshot =
             Snapshot { version, next: last.map_or(0, |last| last + 1), state: state.to_vec(), omitted: 0 };
+        // Compare-and-append: retry if another snapshot was written after the version check.
         loop {
             let end = self.partition.try_log_end_offset()?;
             if self.load(key).is_some_and(|stored| stored.version >= version) {
@@ -217,7 +223,8 @@ impl Snapshots {
         }
     }
 
-    /// Stores a snapshot. Returns `false` if its last event was erased or forgotten meanwhile.
+    /// Appends a snapshot record. Returns `false` if its last event was erased or forgotten meanwhile. The `Writing`
+    /// guard proves that no erasure is running.
     pub(super) fn write(
         &self,
         _: &Writing<'_>,
@@ -247,6 +254,7 @@ impl Snapshots {
     }
 }
 
+/// Parses the header `name` of a snapshot as a decimal number.
 pub(super) fn number<T: FromStr>(snapshot: &RecordRef<'_>, name: &str) -> Option<T> {
     std::str::from_utf8(snapshot.headers().get(name)?).ok()?.parse().ok()
 }

@@ -1,12 +1,12 @@
 //! Finds and erases the snapshots that can have the data of erased events.
 //!
-//! These are the snapshots of the erased streams, those of queries, and those whose last event is gone: a power cut can
-//! have taken events that they include, and nothing tells any more whose these were. The same holds for snapshots
-//! without the header [`FORMAT`], which can have events that an earlier erasure has removed.
+//! These are the snapshots of the erased streams, those of queries, and those whose last event no longer exists: a
+//! power cut can have removed events that they include, and the streams of these events are unknown. Snapshots without
+//! the header [`FORMAT`] are erased too, because they can include events that an earlier erasure has removed.
 //!
 //! Invariants:
-//! - Events are lost only while their log is closed, or by an erasure. So each snapshot is checked once after the logs
-//!   were opened. Later erasures find it by its key, or by the position of its last event.
+//! - Events are lost only while their log is closed, or by an erasure. So each snapshot needs a full check only once
+//!   after the logs were opened. Later erasures find it by its key, or by the position of its last event.
 //! - A [`Survey`] is kept only if the snapshots that were found are erased. Without one, all snapshots are checked.
 
 use std::collections::{HashMap, HashSet};
@@ -19,10 +19,10 @@ use crate::sync::Mutex;
 use crate::types::TopicRole;
 use crate::{CleanupPolicy, ErrorKind, Offset, Partition, Result};
 
-/// With more different ends of keys than this, reading all snapshots replaces the search for each of them.
+/// With more distinct key suffixes than this, all snapshots are scanned instead of searching the index for each suffix.
 const SUFFIXES_MAX: usize = 64;
 
-/// How many snapshots a [`Block`] has.
+/// How many snapshots a [`SurveyBlock`] has.
 const BLOCK_SNAPSHOTS: usize = 64;
 
 /// The surveys of one event store, by the names of the topics.
@@ -37,34 +37,36 @@ struct Survey {
     next: Offset,
     /// In the key of a snapshot, one of these suffixes follows the name of the stream.
     suffixes: SortedSet<Vec<u8>>,
-    blocks: Vec<Block>,
+    blocks: Vec<SurveyBlock>,
 }
 
-/// The instances of the two logs that a [`Survey`] holds for.
+/// The log instances of the events and of the snapshots for which a [`Survey`] is valid.
 #[derive(Debug, Default, PartialEq)]
 struct Instances {
     events: u64,
     snapshots: u64,
 }
 
-/// Neighbouring snapshots.
+/// A summary of consecutive snapshot records.
 #[derive(Debug)]
-struct Block {
+struct SurveyBlock {
     offsets: Range<Offset>,
     count: usize,
-    /// Their last events are among these.
+    /// A range that contains the last event of each of these snapshots.
     positions: Range<Offset>,
 }
 
-/// Erases the snapshots of these streams, and the others that must go. `erased` are the ascending positions of the
-/// events that are going to be erased.
+/// Erases the snapshots of `streams`, and all others that can have erased data (see the top of this file). `erased` has
+/// the ascending positions of the events that are about to be erased.
 pub(super) fn erase(events: &Events, streams: &[&str], erased: &[Offset]) -> Result<()> {
-    let all = TopicRole::Snapshots.name(events.name());
+    let topic_prefix = TopicRole::Snapshots.name(events.name());
     let surveys = &events.inner.erasures.surveys.0;
     let streams = &streams.iter().map(|stream| stream.as_bytes()).collect();
     for topic in events.inner.store.topics() {
-        let has_snapshots =
-            topic.name().strip_prefix(&all).is_some_and(|name| name.is_empty() || name.starts_with('.'));
+        let has_snapshots = topic
+            .name()
+            .strip_prefix(&topic_prefix)
+            .is_some_and(|name| name.is_empty() || name.starts_with('.'));
         if !has_snapshots || topic.config().get_cleanup_policy() != CleanupPolicy::COMPACT {
             continue;
         }
@@ -74,12 +76,13 @@ pub(super) fn erase(events: &Events, streams: &[&str], erased: &[Offset]) -> Res
             events: events.inner.partition.opened()?.instance(),
             snapshots: snapshots.opened()?.instance(),
         };
-        let mut search = Search { events, snapshots, streams, erased, found: Vec::new() };
-        let known = surveys.lock().remove(topic.name());
-        // The index can be off, and a search in it stops at a record whose encryption key is lost.
-        let mut survey = known
-            .filter(|known| known.instances == instances && known.suffixes.len() <= SUFFIXES_MAX)
-            .filter(|known| search.among_checked(known).is_ok())
+        let mut search = SnapshotSearch { events, snapshots, streams, erased, found: Vec::new() };
+        let previous = surveys.lock().remove(topic.name());
+        // Fall back to a full scan if the survey is outdated or the search with it fails. The index can be disabled,
+        // and a search in it stops at a record whose encryption key is lost.
+        let mut survey = previous
+            .filter(|previous| previous.instances == instances && previous.suffixes.len() <= SUFFIXES_MAX)
+            .filter(|previous| search.search_surveyed(previous).is_ok())
             .unwrap_or_else(|| Survey { instances, ..Survey::default() });
         search.scan(survey.next..Offset::MAX, &mut survey)?;
         search.found.sort_unstable();
@@ -90,7 +93,8 @@ pub(super) fn erase(events: &Events, streams: &[&str], erased: &[Offset]) -> Res
     Ok(())
 }
 
-/// A search finds only committed records, but the others are in the files too.
+/// Waits until all written records are committed. A search finds only committed records, but the uncommitted ones are
+/// in the files too, and must be erased as well.
 pub(super) fn commit_written(partition: &Partition) -> Result<()> {
     if partition.topic().is_read_only() {
         return Ok(());
@@ -98,40 +102,45 @@ pub(super) fn commit_written(partition: &Partition) -> Result<()> {
     partition.wait_committed(partition.try_log_end_offset()?, None).map(drop)
 }
 
-/// Returns each way to divide a key into the name of a stream and the rest.
-fn divisions(key: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+/// Returns each possible split of a snapshot key into a stream name and a suffix. A suffix is empty or begins with a
+/// zero byte.
+fn key_splits(key: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     (0..=key.len()).map(|at| key.split_at(at)).filter(|(_, rest)| rest.first().is_none_or(|byte| *byte == 0))
 }
 
 impl Survey {
+    /// Records a snapshot that is kept: the possible suffixes of its key, and the position of its last event.
     fn add(&mut self, offset: Offset, key: &[u8], last_event: Option<Offset>) {
-        for (_, suffix) in divisions(key) {
+        for (_, suffix) in key_splits(key) {
             if self.suffixes.len() <= SUFFIXES_MAX {
                 self.suffixes.insert(suffix.to_owned());
             }
         }
         let Some(last) = last_event else { return };
         match self.blocks.last_mut().filter(|block| block.count < BLOCK_SNAPSHOTS) {
-            Some(Block { offsets, count, positions }) => {
+            Some(SurveyBlock { offsets, count, positions }) => {
                 offsets.end = offset + 1;
                 *count += 1;
                 *positions = positions.start.min(last)..positions.end.max(last + 1);
             }
-            None => {
-                self.blocks.push(Block { offsets: offset..offset + 1, count: 1, positions: last..last + 1 })
-            }
+            None => self.blocks.push(SurveyBlock {
+                offsets: offset..offset + 1,
+                count: 1,
+                positions: last..last + 1,
+            }),
         }
     }
 }
 
+/// What an erasure does with one record of a snapshot topic.
 enum Verdict {
-    Goes,
+    Erase,
     /// With the position of its last event, if it is a snapshot that names one.
-    Stays(Option<Offset>),
+    Keep(Option<Offset>),
 }
 
-/// Collects the offsets of the snapshots that must go from one topic.
-struct Search<'s> {
+/// Collects the offsets of the snapshots to erase from one topic.
+struct SnapshotSearch<'s> {
     events: &'s Events,
     snapshots: &'s Partition,
     streams: &'s HashSet<&'s [u8]>,
@@ -139,8 +148,10 @@ struct Search<'s> {
     found: Vec<Offset>,
 }
 
-impl Search<'_> {
-    fn among_checked(&mut self, survey: &Survey) -> Result<()> {
+impl SnapshotSearch<'_> {
+    /// Searches the snapshots that `survey` covers without reading them all: by key for the erased streams, and by a
+    /// scan of each block in which a snapshot can end with an erased event.
+    fn search_surveyed(&mut self, survey: &Survey) -> Result<()> {
         for stream in self.streams {
             for suffix in survey.suffixes.iter() {
                 for record in self.snapshots.of_key(&[stream, &suffix[..]].concat(), ..survey.next)? {
@@ -148,7 +159,7 @@ impl Search<'_> {
                 }
             }
         }
-        for Block { offsets, positions, .. } in &survey.blocks {
+        for SurveyBlock { offsets, positions, .. } in &survey.blocks {
             let first = self.erased.get(self.erased.partition_point(|position| *position < positions.start));
             if first.is_some_and(|first| positions.contains(first)) {
                 self.scan(offsets.clone(), &mut Survey::default())?;
@@ -157,7 +168,7 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Checks the records at these offsets, and adds those that stay to a survey.
+    /// Checks the records at `offsets`, and adds those that are kept to `survey`.
     fn scan(&mut self, offsets: Range<Offset>, survey: &mut Survey) -> Result<()> {
         let from = offsets.start.max(self.snapshots.try_log_start_offset()?);
         for records in self.snapshots.keys_only().scan(from) {
@@ -167,9 +178,10 @@ impl Search<'_> {
                 if offset >= offsets.end {
                     return Ok(());
                 }
-                let is_named =
-                    key.first() == Some(&0) || divisions(key).any(|(name, _)| self.streams.contains(name));
-                if let Verdict::Stays(last_event) = self.check(offset, is_named)? {
+                // The key of a query's snapshot begins with a zero byte.
+                let key_matches =
+                    key.first() == Some(&0) || key_splits(key).any(|(name, _)| self.streams.contains(name));
+                if let Verdict::Keep(last_event) = self.check(offset, key_matches)? {
                     survey.add(offset, key, last_event);
                 }
                 survey.next = offset + 1;
@@ -178,44 +190,48 @@ impl Search<'_> {
         Ok(())
     }
 
-    fn check(&mut self, offset: Offset, is_named: bool) -> Result<Verdict> {
-        let verdict = match self.judge(offset, is_named) {
+    /// Classifies the record at `offset`, and adds it to `found` if it must be erased. A record that cannot be
+    /// decrypted is classified by its key alone.
+    fn check(&mut self, offset: Offset, key_matches: bool) -> Result<Verdict> {
+        let verdict = match self.classify(offset, key_matches) {
             Err(error)
                 if matches!(error.kind(), ErrorKind::KeyNotFound { .. } | ErrorKind::Forged { .. }) =>
             {
-                if is_named {
-                    Verdict::Goes
+                if key_matches {
+                    Verdict::Erase
                 } else {
-                    Verdict::Stays(None)
+                    Verdict::Keep(None)
                 }
             }
             verdict => verdict?,
         };
-        if matches!(verdict, Verdict::Goes) {
+        if matches!(verdict, Verdict::Erase) {
             self.found.push(offset);
         }
         Ok(verdict)
     }
 
-    /// The record at this offset goes if it is a snapshot that must be erased: see the top of this file.
-    fn judge(&self, offset: Offset, is_named: bool) -> Result<Verdict> {
-        let Some(found) = self.snapshots.get(offset)? else { return Ok(Verdict::Stays(None)) };
+    /// Decides whether the record at `offset` must be erased. `key_matches` means that its key is that of an erased
+    /// stream or of a query.
+    fn classify(&self, offset: Offset, key_matches: bool) -> Result<Verdict> {
+        let Some(found) = self.snapshots.get(offset)? else { return Ok(Verdict::Keep(None)) };
         let record = found.record();
-        // A topic of the program can have such a name too.
-        if is_named && (record.is_erased() || record.headers().get(NEXT).is_some()) {
-            return Ok(Verdict::Goes);
+        // Only erase what can be a snapshot, because a topic of the user can have such a name too.
+        if key_matches && (record.is_erased() || record.headers().get(NEXT).is_some()) {
+            return Ok(Verdict::Erase);
         }
         let [Some(_), Some(next @ 0..)] = [VERSION, NEXT].map(|name| number::<Offset>(&record, name)) else {
-            return Ok(Verdict::Stays(None));
+            return Ok(Verdict::Keep(None));
         };
         let loses_last_event = self.erased.binary_search(&(next - 1)).is_ok();
         if loses_last_event || record.headers().get(FORMAT).is_none() {
-            return Ok(Verdict::Goes);
+            return Ok(Verdict::Erase);
         }
         match has_last_event(self.events, &record, next) {
-            // Damage to the events of others must not stop an erasure.
-            Err(error) if error.is_corrupt() => Ok(Verdict::Goes),
-            has => Ok(if has? { Verdict::Stays(Some(next - 1)) } else { Verdict::Goes }),
+            // Damage to the events of other streams must not stop an erasure, so erase the snapshot that cannot be
+            // verified.
+            Err(error) if error.is_corrupt() => Ok(Verdict::Erase),
+            has => Ok(if has? { Verdict::Keep(Some(next - 1)) } else { Verdict::Erase }),
         }
     }
 }

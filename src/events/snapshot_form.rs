@@ -1,9 +1,9 @@
 //! Converts the states of aggregates to snapshots and back.
 //!
 //! Invariants:
-//! - A snapshot is used only if this program would have written it. A decoder fills a missing field with a default,
-//!   although the events may say something else. Encoding the result again shows that.
-//! - A panic of the user's code counts as a failure, because otherwise it would end each load of the stream.
+//! - A snapshot is used only if this program would have written the same one. A decoder fills a missing field with a
+//!   default, which can contradict the events. Encoding the decoded state again detects that.
+//! - A panic in the user's codec counts as a failure, because it would otherwise abort every load of the stream.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -37,25 +37,26 @@ pub(super) fn encode<A>(codec: &dyn SnapshotCodec<A>, state: &A) -> Result<Optio
         .unwrap_or_else(|_| Err(Fixed::error("saving it panicked")))
 }
 
-/// Returns the state of a snapshot, unless it has another form.
+/// Decodes a snapshot. Returns `None` if that fails, or if encoding the state again gives other bytes, which means that
+/// the type has changed since the snapshot was saved.
 pub(super) fn decode<A>(codec: &dyn SnapshotCodec<A>, snapshot: &Snapshot) -> Option<A> {
     let state = catch_unwind(AssertUnwindSafe(|| codec.load(&snapshot.state))).ok()??;
-    // An aggregate that only loads snapshots has to judge them itself.
-    let Some((again, omitted)) = encode(codec, &state).ok()? else { return Some(state) };
-    if (again.len(), omitted) != (snapshot.state.len(), snapshot.omitted) {
+    // An aggregate that implements `load` but not `save` must validate its snapshots itself.
+    let Some((reencoded, omitted)) = encode(codec, &state).ok()? else { return Some(state) };
+    if (reencoded.len(), omitted) != (snapshot.state.len(), snapshot.omitted) {
         return None;
     }
-    if have_same_bytes(&again, &snapshot.state) {
+    if have_same_byte_counts(&reencoded, &snapshot.state) {
         return Some(state);
     }
     // If a codec adds random bytes, as encryption does, only the length can be compared.
     let (once_more, _) = encode(codec, &state).ok()??;
-    let adds_random_bytes = !have_same_bytes(&again, &once_more);
-    if adds_random_bytes { Some(state) } else { None }
+    let adds_random_bytes = !have_same_byte_counts(&reencoded, &once_more);
+    adds_random_bytes.then_some(state)
 }
 
-/// The order does not count, because a hash map returns its entries in any order.
-fn have_same_bytes(one: &[u8], other: &[u8]) -> bool {
+/// Compares two encodings and ignores the order of their bytes, because a hash map serializes its entries in any order.
+fn have_same_byte_counts(one: &[u8], other: &[u8]) -> bool {
     let counts = |bytes: &[u8]| {
         let mut counts = [0_usize; 256];
         for byte in bytes {

@@ -1,8 +1,8 @@
-//! Keeps the writing of snapshots apart from erasures.
+//! Mutual exclusion between snapshot writes and erasures.
 //!
 //! Invariant: an erasure begins when no snapshot is being written, and none is written until it has ended. So it finds
-//! all snapshots that can have the data of its events, and can remove them before these events. A writer of a snapshot
-//! never waits: it leaves the snapshot out.
+//! all snapshots that can have the data of its events, and can remove them before these events. A snapshot writer never
+//! waits: it skips the snapshot.
 
 use crate::sync::{Condvar, Mutex};
 
@@ -35,7 +35,7 @@ impl SnapshotGate {
         Some(Writing(self))
     }
 
-    /// Waits for the snapshots that are being written.
+    /// Blocks new snapshot writes, and waits for those in progress.
     pub(super) fn begin_erasing(&self) -> Erasing<'_> {
         let mut users = self.users.lock();
         users.erasures += 1;

@@ -13,7 +13,7 @@ use crate::{Offset, Result};
 #[derive(Debug, Default)]
 pub(super) struct StreamNames {
     names: BTreeSet<Box<str>>,
-    /// The instance of the log that was read, and the offset up to which it was.
+    /// The instance of the log that was scanned, and the offset at which the next scan continues.
     end: Option<(u64, Offset)>,
 }
 
@@ -41,7 +41,7 @@ impl Events {
         Ok(Streams { events: self.clone(), prefix: prefix.into(), after: None })
     }
 
-    /// Adds the names of new records. No lock is held while they are read.
+    /// Adds the keys of the records since the last scan to the cached names. No lock is held during the scan.
     fn collect_names(&self) -> Result<()> {
         let log = self.inner.partition.opened()?;
         let instance = log.instance();
@@ -84,6 +84,7 @@ impl Streams {
         self
     }
 
+    /// Returns the first cached name with the prefix that sorts after `self.after`.
     fn next_name(&self) -> Option<String> {
         let start = match self.after.as_deref().filter(|after| **after >= *self.prefix) {
             Some(after) => Bound::Excluded(after),

@@ -1,12 +1,12 @@
-//! Subscriptions: events of the past, and then those of the present.
+//! Subscriptions, which return the existing events and then follow new ones.
 //!
 //! Invariants:
 //! - An event counts as handled when the caller asks for the next one. Only handled events are committed, and only
 //!   they are reported by [`Progress`].
-//! - No event is left out: the consumer reads the log in order, up to the high watermark. It skips only positions
-//!   that were searched in the index.
+//! - No matching event is skipped: the consumer reads the log in order, up to the high watermark, and seeks only past
+//!   positions that were searched in the index.
 //! - Nothing is committed before the subscription has read its position from the group.
-//! - While the outcome of a transaction is not known, no event is returned and no position is stored.
+//! - While the outcome of a transaction is in doubt, no event is returned and no position is stored.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -30,18 +30,18 @@ use crate::{
 /// How often the position is stored while the events of one poll are handled.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After so many events in a row, an awaited subscription lets the other tasks of its thread run.
-const EVENTS_PER_TURN: u32 = 32;
+/// After this many consecutive events, an async subscription yields to the other tasks of its thread.
+const EVENTS_PER_YIELD: u32 = 32;
 
-/// The index is used if more positions than this are left to read, and the query means less than one event in
-/// [`SPARSE`].
-const BACKLOG: Offset = 1_024;
-const SPARSE: usize = 16;
+/// The index is used if the backlog has more positions than this, and fewer than one in [`SPARSE_RATIO`] of the polled
+/// records match the query.
+const MIN_INDEXED_BACKLOG: Offset = 1_024;
+const SPARSE_RATIO: usize = 16;
 
 /// How many events are taken from the index after one poll.
 const SEARCHED_EVENTS: usize = 256;
 
-/// Follows the events that a query means: first those that exist, then new ones as they are committed. Created by
+/// Follows the events that match a query: first those that exist, then new ones as they are committed. Created by
 /// [`Events::subscribe`] and [`Events::follow`].
 ///
 /// As an iterator it waits for events. It ends when its [`Waker`] is used, also if more events are waiting, or when the
@@ -56,17 +56,18 @@ pub struct Subscription {
     name: Option<String>,
     /// Events that were read and not returned yet.
     ready: VecDeque<RecordedEvent>,
-    /// The position after everything that was read. `None` until the group has given the events to this subscription.
+    /// The position after the last record that was read. `None` until the group has assigned the partition to this
+    /// subscription.
     read_to: Option<Offset>,
-    /// Everything before this position was handled or left out.
+    /// All events before this position were handled, or did not match.
     handled: Option<Offset>,
     /// The position that this subscription has stored last.
     committed: Option<Offset>,
-    /// When that was, on the store's clock.
+    /// The time at which `committed` was stored, on the store's monotonic clock.
     committed_at: Duration,
     /// Begins the transactions of [`Subscription::next_transactional`].
     producer: Option<Producer>,
-    /// A commit of a transaction has failed, so only the group knows where to continue.
+    /// The outcome of the last transaction is in doubt, so the next call must seek to the group's committed offset.
     must_seek: bool,
     watch: ErasureWatch,
 }
@@ -143,7 +144,8 @@ impl Events {
     /// returns [`ErrorKind::OffsetOutOfRange`]: the store was restored or has lost events, so discard the results and
     /// follow from `None`.
     pub fn follow(&self, query: Query, after: impl Into<Option<Offset>>) -> Result<Subscription> {
-        // A position that does not exist is an error. The results do not belong to this event store then.
+        // Do not reset a position that does not exist. It means that the caller's results do not belong to this event
+        // store.
         let config = ConsumerConfig::default().auto_offset_reset(AutoOffsetReset::None);
         let mut consumer = self.inner.store.consumer_with(config)?;
         consumer.assign([(self.name(), 0)])?;
@@ -218,7 +220,7 @@ impl Subscription {
         if self.is_woken() {
             return Ok(None);
         }
-        // The first poll does not wait, so that the progress is right while the others do.
+        // The first poll does not block, so that `Progress` is up to date before a later one does.
         let mut wait = Duration::ZERO;
         while self.ready.is_empty() {
             self.store_position()?;
@@ -226,7 +228,7 @@ impl Subscription {
                 Err(error) if matches!(error.kind(), ErrorKind::Woken) => return Ok(None),
                 records => records?,
             };
-            self.take_in(&records)?;
+            self.buffer_matching(&records)?;
             wait = deadline.map_or(Duration::MAX, |end| end.saturating_duration_since(Instant::now()));
             if records.is_empty() && wait.is_zero() {
                 return Ok(None);
@@ -298,27 +300,29 @@ impl Subscription {
         if self.name.is_some() { Ok(()) } else { Err(ErrorKind::NoGroup.into()) }
     }
 
-    /// Returns a transaction with the results of the next events and the position after them, and their number.
+    /// Begins a transaction, calls `handler` with up to `max` events from `first` on, and adds the position after them
+    /// to the transaction. Returns the uncommitted transaction and the number of events.
     fn fill_transaction<E: From<Error>>(
         &mut self,
         first: RecordedEvent,
         max: usize,
         handler: impl FnOnce(&[RecordedEvent], &Transaction) -> Result<(), E>,
     ) -> Result<(Transaction, usize), E> {
-        // The events count as not returned until their transaction is committed.
+        // The events stay in `ready` until their transaction is committed, so they are returned again after a failure.
         self.ready.push_front(first);
         let txn = self.begin_transaction()?;
         let count = self.ready.len().min(max.max(1));
         handler(&self.ready.make_contiguous()[..count], &txn)?;
         let member = self.consumer.group_metadata()?;
         let next = self.ready[count - 1].position() + 1;
+        // The position is in doubt from here until `end_transaction`.
         self.must_seek = true;
         self.handled = None;
         txn.commit_offsets_of(&member, [(self.events.name(), 0, next)])?;
         Ok((txn, count))
     }
 
-    /// The transaction for this number of events is committed.
+    /// Marks the first `count` buffered events as handled, after their transaction has committed.
     fn end_transaction(&mut self, count: usize) {
         let next = self.ready.drain(..count).next_back().map(|last| last.position() + 1);
         self.must_seek = false;
@@ -327,8 +331,7 @@ impl Subscription {
         self.committed_at = self.events.now();
     }
 
-    /// Returns `true` once after the waker was used, if events are left from a poll. Otherwise the next poll notices
-    /// it.
+    /// Consumes a pending wake-up if events are still buffered. With an empty buffer the next poll consumes it.
     fn is_woken(&self) -> bool {
         !self.ready.is_empty() && self.consumer.take_wake()
     }
@@ -343,10 +346,11 @@ impl Subscription {
 
     /// Returns the subscription in the form that async code awaits.
     pub fn into_async(self) -> AsyncSubscription {
-        AsyncSubscription { inner: self, in_a_row: 0, committing: None }
+        AsyncSubscription { inner: self, consecutive_events: 0, committing: None }
     }
 
-    /// Marks the previous event as handled, and stores the position if that is due.
+    /// Prepares for returning the next event: resolves a transaction in doubt, discards outdated buffered events, marks
+    /// the previous event as handled, and stores the position if that is due.
     fn begin_next(&mut self) -> Result<()> {
         if self.must_seek {
             self.consumer.seek_to_committed()?;
@@ -367,7 +371,7 @@ impl Subscription {
         match self.ready.front() {
             Some(next) if has_erased || next.record.may_be_forgotten(keyring)? => {
                 let position = next.position();
-                // After an error the next call must find the erasure again.
+                // If the seek fails, rewind the watch so that the next call detects the erasure again.
                 self.consumer.seek(self.events.name(), 0, position).inspect_err(|_| self.watch.rewind())?;
                 self.read_to = Some(position);
                 self.ready.clear();
@@ -378,15 +382,17 @@ impl Subscription {
         Ok(())
     }
 
-    /// Keeps the events of a poll that the query means.
-    fn take_in(&mut self, records: &Records) -> Result<()> {
-        // A group would go on with a new topic of the same name, whose positions begin again.
+    /// Adds the matching events of a poll to `ready`. If few records match, continues through the backlog with the
+    /// index.
+    fn buffer_matching(&mut self, records: &Records) -> Result<()> {
+        // Fail if the topic was deleted. The group would continue with a new topic of the same name, whose positions
+        // restart.
         self.events.inner.topic.check_not_deleted()?;
         let read_to = self.consumer.position(self.events.name(), 0).ok();
         if let Some(first) = records.iter().next().map(|first| first.offset())
             && let Err(error) = self.selector.begin(&self.events, &(first..read_to.unwrap_or(first)))
         {
-            // The next call must not continue after these records.
+            // Seek back, so that the next call does not skip these records.
             self.consumer.seek(self.events.name(), 0, first)?;
             return Err(error);
         }
@@ -394,19 +400,21 @@ impl Subscription {
         let events = shared(records).filter_map(RecordedEvent::new);
         self.ready.extend(events.filter_map(|event| event.chosen(&self.selector)));
         if let Some(from) = read_to
-            && self.ready.len() * SPARSE < records.len()
+            && self.ready.len() * SPARSE_RATIO < records.len()
         {
-            // After an error the polls go on. They return it at its position, if it concerns more than the index.
+            // Ignore an error, and fall back to polling. If it concerns the log and not just the index, a poll returns
+            // it at its position.
             let _ = self.search_backlog(from);
         }
         self.mark_handled();
         Ok(())
     }
 
-    /// Takes the next events from the index, and moves the consumer behind them.
+    /// If the backlog from `from` on is large, buffers its next matching events from the index, and seeks the consumer
+    /// past the searched range.
     fn search_backlog(&mut self, from: Offset) -> Result<()> {
         let end = self.events.inner.partition.try_high_watermark()?;
-        if end - from <= BACKLOG || !self.events.is_indexed(self.selector.candidates()) {
+        if end - from <= MIN_INDEXED_BACKLOG || !self.events.is_indexed(self.selector.candidates()) {
             return Ok(());
         }
         let query = self.selector.candidates().clone();
@@ -414,7 +422,7 @@ impl Subscription {
         let found: Vec<RecordedEvent> = found.take(SEARCHED_EVENTS).collect::<Result<_>>()?;
         let end = found.get(SEARCHED_EVENTS - 1).map_or(end, |last| last.position() + 1);
         self.selector.begin(&self.events, &(from..end))?;
-        // A type may have become known meanwhile, with which the query means more.
+        // Discard the result if a type was registered meanwhile that widens the query.
         if *self.selector.candidates() == query {
             self.consumer.seek(self.events.name(), 0, end)?;
             self.read_to = Some(end);
@@ -423,7 +431,7 @@ impl Subscription {
         Ok(())
     }
 
-    /// Returns the next event, or wakes the task when there may be one.
+    /// Returns the next event. If there is none yet, returns `None`, and the task is woken when there may be one.
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Result<Option<RecordedEvent>> {
         self.begin_next()?;
         if self.is_woken() {
@@ -435,11 +443,11 @@ impl Subscription {
                 Poll::Ready(records) => records?,
                 Poll::Pending => Records::default(),
             };
-            self.take_in(&records)?;
+            self.buffer_matching(&records)?;
             if self.ready.is_empty() && records.is_empty() {
                 self.store_position()?;
             } else if self.ready.is_empty() {
-                // Other tasks can run while many events are left out.
+                // No polled record has matched. Yield to other tasks, and poll again at once.
                 cx.waker().wake_by_ref();
             }
         }
@@ -473,14 +481,15 @@ impl Subscription {
         self.consumer.waker()
     }
 
-    /// Everything that was returned is handled, and so is what was left out.
+    /// Advances `handled` to the first buffered event, or to the end of what was read, and publishes it to
+    /// [`Progress`]. Does nothing while a transaction is in doubt.
     fn mark_handled(&mut self) {
         if self.must_seek {
             return;
         }
         self.handled = self.ready.front().map(RecordedEvent::position).or(self.read_to);
         if let Some(handled) = self.handled {
-            self.progress.0.reach(handled);
+            self.progress.0.advance_to(handled);
         }
     }
 
@@ -490,14 +499,14 @@ impl Subscription {
         }
     }
 
-    /// Commits the position, if it has changed. A process that is killed later continues there.
+    /// Commits the position if it has changed, without waiting for a sync. The commit survives a kill of the process.
     fn store_position(&mut self) -> Result<()> {
         if self.name.is_none() || self.committed == self.handled {
             return Ok(());
         }
         let Some(handled) = self.handled else { return Ok(()) };
         match self.consumer.commit_offsets_async([(self.events.name(), 0, handled)]) {
-            // Another subscription has these events now. It continues at the last position that was stored.
+            // Another subscription owns the partition now, and continues at the last stored position.
             Err(error) if matches!(error.kind(), ErrorKind::NotOwner { .. }) => {}
             stored => stored?,
         }
@@ -558,9 +567,9 @@ impl fmt::Debug for Subscription {
 pub struct AsyncSubscription {
     inner: Subscription,
     /// How many events were returned since the task last had to wait.
-    in_a_row: u32,
-    /// The commit of a transaction, and the number of its events. It continues when a future is dropped, so the next
-    /// call has to wait for it.
+    consecutive_events: u32,
+    /// A transaction commit in flight, and the number of its events. It continues if the caller's future is dropped, so
+    /// the next call must wait for it.
     committing: Option<(Commit, usize)>,
 }
 
@@ -582,21 +591,23 @@ impl AsyncSubscription {
         poll_fn(|cx| self.poll_event(cx)).await
     }
 
+    /// Finishes a commit in flight, and then polls for the next event. Yields after [`EVENTS_PER_YIELD`] consecutive
+    /// events.
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<RecordedEvent>>> {
         let committed = ready!(self.poll_commit(cx));
-        if self.in_a_row == EVENTS_PER_TURN && committed.is_ok() {
-            self.in_a_row = 0;
+        if self.consecutive_events == EVENTS_PER_YIELD && committed.is_ok() {
+            self.consecutive_events = 0;
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
         match committed.and_then(|()| self.inner.poll_event(cx)) {
             Ok(None) => {
-                self.in_a_row = 0;
+                self.consecutive_events = 0;
                 Poll::Pending
             }
             Err(error) if matches!(error.kind(), ErrorKind::Woken | ErrorKind::Closed) => Poll::Ready(None),
             next => {
-                self.in_a_row = (self.in_a_row + 1).min(EVENTS_PER_TURN);
+                self.consecutive_events = (self.consecutive_events + 1).min(EVENTS_PER_YIELD);
                 Poll::Ready(next.transpose())
             }
         }
@@ -685,7 +696,7 @@ impl futures_core::Stream for AsyncSubscription {
     }
 }
 
-/// Tells how far a [`Subscription`] is. Cheap to clone, and usable from any thread.
+/// Reports how far a [`Subscription`] has handled its events. Cheap to clone, and usable from any thread.
 ///
 /// ```
 /// use std::time::Duration;
@@ -727,8 +738,8 @@ impl Progress {
         self.0.state.lock().handled.checked_sub(1).filter(|position| *position >= 0)
     }
 
-    /// Waits until the subscription has handled all events up to this position that its query means. Returns `false`
-    /// if that takes longer than `timeout`.
+    /// Waits until the subscription has handled all matching events up to this position. Returns `false` if that takes
+    /// longer than `timeout`.
     ///
     /// # Errors
     /// Returns [`ErrorKind::Closed`] if the subscription was dropped before.
@@ -747,7 +758,7 @@ impl Progress {
         Ok(true)
     }
 
-    fn reach(&self, handled: Offset) {
+    fn advance_to(&self, handled: Offset) {
         let mut state = self.0.state.lock();
         if handled > state.handled {
             state.handled = handled;
@@ -756,7 +767,7 @@ impl Progress {
     }
 }
 
-/// Ends the waits for a subscription when it is dropped, even if storing its position panics.
+/// Wakes the waiters of a [`Progress`] when its subscription is dropped, even if storing the position panics.
 struct ProgressGuard(Progress, Process);
 
 impl Drop for ProgressGuard {

@@ -1,11 +1,12 @@
-//! Lets commands that read the same events take turns, in the order of their arrival, so that each is decided once.
+//! Serializes the commands that read the same events, in the order of their arrival, so that each is decided only once.
 //!
-//! A turn only saves work: each append still has its condition. So a thread can take the turn from a command that has
-//! had it for too long. That command may be waiting for this very thread, as a task on it.
+//! A turn is an advisory lock that only saves retries: each append still has its condition. So a waiting thread can
+//! take the turn away from a command that has held it for too long. That avoids a deadlock if the holder is a task that
+//! needs this very thread.
 //!
 //! Invariants:
 //! - Only the thread that has waited longest takes a turn away.
-//! - A command that has lost its turn gets a longer one next. So other commands cannot outdate it for ever.
+//! - A command that has lost its turn gets a longer one next, so other commands cannot starve it.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -18,48 +19,49 @@ use crate::sync::{Arc, Mutex, Oneshot};
 /// How long a command can have its first turn before a waiting thread takes it.
 const FIRST_TURN: Duration = Duration::from_secs(1);
 
-/// Describes how a command wants to take its turns.
+/// How a command waits for its turns, and how long it may hold them.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Claim {
+pub(super) struct TurnTerms {
     wait: Wait,
+    /// After this time, a waiting thread may take the turn away.
     length: Duration,
-    /// The command was outdated before.
-    is_repeat: bool,
+    /// The command is retrying after a conflict.
+    is_retry: bool,
 }
 
-impl Claim {
-    pub(super) fn first(wait: Wait) -> Claim {
-        Claim { wait, length: FIRST_TURN, is_repeat: false }
+impl TurnTerms {
+    pub(super) fn first(wait: Wait) -> TurnTerms {
+        TurnTerms { wait, length: FIRST_TURN, is_retry: false }
     }
 
-    /// Returns the claim after a decision that took this long and was outdated.
-    pub(super) fn after(self, decision: Duration) -> Claim {
-        Claim { length: self.length.max(decision.saturating_mul(2)), is_repeat: true, ..self }
+    /// Returns the terms for a retry after a decision that took this long. The turn lasts at least twice that time.
+    pub(super) fn after(self, decision: Duration) -> TurnTerms {
+        TurnTerms { length: self.length.max(decision.saturating_mul(2)), is_retry: true, ..self }
     }
 
-    pub(super) fn doubled(self) -> Claim {
-        Claim { length: self.length.saturating_mul(2), ..self }
+    pub(super) fn doubled(self) -> TurnTerms {
+        TurnTerms { length: self.length.saturating_mul(2), ..self }
     }
 }
 
-/// Identifies a command, and tells it when it has the turn.
+/// Identifies a command in a queue, and signals when it gets the turn.
 type Ticket = Arc<Oneshot<()>>;
 
-/// For all handles of one event store.
+/// The queue of commands for each query. Shared by all handles of one event store.
 #[derive(Debug, Default)]
-pub(super) struct Turns(Mutex<HashMap<Arc<Query>, Queue>>);
+pub(super) struct Turns(Mutex<HashMap<Arc<Query>, TurnQueue>>);
 
 impl Attachment for Turns {}
 
 #[derive(Debug)]
-struct Queue {
+struct TurnQueue {
     holder: Ticket,
-    claim: Claim,
+    terms: TurnTerms,
     since: Instant,
-    waiting: VecDeque<(Ticket, Claim)>,
+    waiting: VecDeque<(Ticket, TurnTerms)>,
 }
 
-/// The place of a command in its queue. Dropping it gives up the place or the turn.
+/// A command's entry in a queue, as the holder or as a waiter. Dropping it leaves the queue, and passes the turn on.
 pub(super) struct CommandTurn<'t> {
     turns: &'t Turns,
     query: Arc<Query>,
@@ -67,69 +69,72 @@ pub(super) struct CommandTurn<'t> {
 }
 
 impl Turns {
-    pub(super) async fn take(&self, query: Arc<Query>, claim: Claim) -> CommandTurn<'_> {
+    /// Waits for the turn on `query`. A thread checks every [`FIRST_TURN`] whether it can take the turn away. A task
+    /// only waits.
+    pub(super) async fn take(&self, query: Arc<Query>, terms: TurnTerms) -> CommandTurn<'_> {
         let turn = CommandTurn { turns: self, query, ticket: Ticket::default() };
-        match claim.wait {
-            _ if turn.join(claim) => {}
+        match terms.wait {
+            _ if turn.acquire_or_enqueue(terms) => {}
             Wait::Task => turn.ticket.receive().await,
             Wait::Thread => {
                 while turn.ticket.receive_until(Instant::now() + FIRST_TURN).is_none()
-                    && !turn.take_over(claim)
+                    && !turn.take_over(terms)
                 {}
             }
         }
         turn
     }
 
-    /// Returns `true` if a command has the turn that was outdated before.
-    pub(super) fn has_repeat(&self, query: &Query) -> bool {
-        self.0.lock().get(query).is_some_and(|queue| queue.claim.is_repeat)
+    /// Returns whether the holder of the turn on `query` is retrying after a conflict.
+    pub(super) fn is_holder_retrying(&self, query: &Query) -> bool {
+        self.0.lock().get(query).is_some_and(|queue| queue.terms.is_retry)
     }
 }
 
 impl CommandTurn<'_> {
-    /// Returns `true` if no other command has the turn.
-    fn join(&self, claim: Claim) -> bool {
+    /// Takes the turn and returns `true` if it is free. Otherwise joins the queue of waiters.
+    fn acquire_or_enqueue(&self, terms: TurnTerms) -> bool {
         let mut queues = self.turns.0.lock();
         let ticket = Arc::clone(&self.ticket);
         if let Some(queue) = queues.get_mut(&self.query) {
-            queue.waiting.push_back((ticket, claim));
+            queue.waiting.push_back((ticket, terms));
             return false;
         }
         queues.insert(
             Arc::clone(&self.query),
-            Queue { holder: ticket, claim, since: Instant::now(), waiting: VecDeque::new() },
+            TurnQueue { holder: ticket, terms, since: Instant::now(), waiting: VecDeque::new() },
         );
         true
     }
 
-    /// Takes the turn if its holder has had it for too long.
-    fn take_over(&self, claim: Claim) -> bool {
+    /// Takes the turn away if its holder has exceeded its time and this is the first waiting thread. Returns whether
+    /// the wait is over.
+    fn take_over(&self, terms: TurnTerms) -> bool {
         let mut queues = self.turns.0.lock();
         let Some(queue) = queues.get_mut(&self.query) else { return true };
-        let first = queue.waiting.iter().find(|(_, claim)| claim.wait == Wait::Thread);
-        let takes =
-            queue.since.elapsed() >= queue.claim.length && first.is_some_and(|(first, _)| self.is(first));
-        if takes {
-            queue.waiting.retain(|(other, _)| !self.is(other));
+        let first = queue.waiting.iter().find(|(_, terms)| terms.wait == Wait::Thread);
+        let may_take = queue.since.elapsed() >= queue.terms.length
+            && first.is_some_and(|(first, _)| self.has_ticket(first));
+        if may_take {
+            queue.waiting.retain(|(other, _)| !self.has_ticket(other));
             queue.holder = Arc::clone(&self.ticket);
-            queue.claim = claim;
+            queue.terms = terms;
             queue.since = Instant::now();
         }
-        takes
+        may_take
     }
 
-    /// Keeps the turn for another decision. Returns `false` if it was taken away.
-    pub(super) fn keep(&self, claim: Claim) -> bool {
+    /// Keeps the turn for a retry, with new terms. Returns `false` if it was taken away.
+    pub(super) fn keep(&self, terms: TurnTerms) -> bool {
         let mut queues = self.turns.0.lock();
-        let Some(queue) = queues.get_mut(&self.query).filter(|queue| self.is(&queue.holder)) else {
+        let Some(queue) = queues.get_mut(&self.query).filter(|queue| self.has_ticket(&queue.holder)) else {
             return false;
         };
-        queue.claim = claim;
+        queue.terms = terms;
         true
     }
 
-    fn is(&self, ticket: &Ticket) -> bool {
+    fn has_ticket(&self, ticket: &Ticket) -> bool {
         Arc::ptr_eq(ticket, &self.ticket)
     }
 }
@@ -138,15 +143,15 @@ impl Drop for CommandTurn<'_> {
     fn drop(&mut self) {
         let mut queues = self.turns.0.lock();
         let Some(queue) = queues.get_mut(&self.query) else { return };
-        if !self.is(&queue.holder) {
-            return queue.waiting.retain(|(other, _)| !self.is(other));
+        if !self.has_ticket(&queue.holder) {
+            return queue.waiting.retain(|(other, _)| !self.has_ticket(other));
         }
-        let Some((next, claim)) = queue.waiting.pop_front() else {
+        let Some((next, terms)) = queue.waiting.pop_front() else {
             queues.remove(&self.query);
             return;
         };
         queue.holder = Arc::clone(&next);
-        queue.claim = claim;
+        queue.terms = terms;
         queue.since = Instant::now();
         drop(queues);
         next.set(());

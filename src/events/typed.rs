@@ -72,7 +72,7 @@ pub trait EventType: Serialize + DeserializeOwned {
     ///
     /// It can change the kind. So queries by kind call it too, for events of any type, and once with an empty kind.
     fn upgrade(kind: &mut String, data: &mut Value) {
-        // This answer shows that the type has no function of its own.
+        // The default answers a probe with an empty kind, by which `converter` detects that it is not overridden.
         if kind.is_empty() {
             *data = type_name::<Self>().into();
         }
@@ -86,7 +86,7 @@ pub trait EventType: Serialize + DeserializeOwned {
     /// [`ErrorKind::UnknownEvent`](crate::ErrorKind::UnknownEvent).
     fn split(kind: &str, data: &[u8]) -> Result<Option<Vec<Self>>, CodecError> {
         let _ = data;
-        // This answer shows that the type has no function of its own.
+        // The default answers a probe with an empty kind, by which `converter` detects that it is not overridden.
         if kind.is_empty() { Err(type_name::<Self>().into()) } else { Ok(None) }
     }
 }
@@ -138,7 +138,7 @@ impl<A: TypedAggregate> Aggregate for A {
 }
 
 impl Events {
-    /// Tells the store about a type of its events. From now on, queries by kind also mean the events that this type
+    /// Tells the store about a type of its events. From now on, queries by kind also match the events that this type
     /// reads as one of their kinds, in all handles of the event store that exist together with this one.
     ///
     /// [`Events::aggregates`] does this for the events of an aggregate. Call one of them before you read, subscribe or
@@ -206,7 +206,7 @@ impl RecordedEvent {
     }
 }
 
-/// Returns the event, and the value that it is going to be read as, unless that is not one value.
+/// Encodes `value` like [`encode`], but puts a failure into the event, so that the append returns it.
 fn encode_and_decode<T: EventType>(value: &T) -> (Event, Option<T>) {
     encode(value).unwrap_or_else(|why| {
         let unencodable = Unencodable {
@@ -218,11 +218,13 @@ fn encode_and_decode<T: EventType>(value: &T) -> (Event, Option<T>) {
     })
 }
 
+/// Encodes `value` as an event, and checks that its JSON round-trips. Also returns the value that a read will decode,
+/// or `None` if [`EventType::split`] replaces the event.
 fn encode<T: EventType>(value: &T) -> Result<(Event, Option<T>), CodecError> {
     let form = Form::of::<T>();
     let (kind, data) = form.divide::<T>(serde_json::to_value(value)?)?;
     let bytes = data.as_ref().map(serde_json::to_vec).transpose()?.unwrap_or_default();
-    // Except for its depth, the text of a `Value` is always parsed to the same `Value`.
+    // Only the nesting depth can keep the text of a `Value` from parsing back to the same `Value`, so check just that.
     json::check_levels(&bytes)?;
     let read = match split::<T>(&kind, &bytes).map_err(json::unreadable)? {
         Some(_) => None,
@@ -233,7 +235,7 @@ fn encode<T: EventType>(value: &T) -> Result<(Event, Option<T>), CodecError> {
         if form.is_untagged { json::compare_variants(value, read) } else { Ok(()) }
     };
     if read.as_ref().is_none_or(|read| compare(read).is_err()) {
-        // What `upgrade` and `split` change is the program's choice. Only JSON must not change anything.
+        // `upgrade` and `split` may change the value on purpose. Check the round trip again without them.
         compare(&form.value(&kind, parse(&bytes)?).map_err(json::unreadable)?)?;
     }
     Ok((Event { tags: value.tags(), ..Event::new(kind, bytes) }, read))
@@ -243,6 +245,7 @@ fn parse(data: &[u8]) -> Result<Value, CodecError> {
     if data.is_empty() { Ok(Value::Null) } else { Json.decode(data) }
 }
 
+/// Decodes an event that must yield exactly one value, also after [`EventType::split`].
 fn decode_one<T: EventType>(event: &RecordedEvent) -> Result<T, CodecError> {
     match split::<T>(event.kind(), event.data())?.map(<[T; 1]>::try_from) {
         None => decode(event),
@@ -259,6 +262,7 @@ fn decode<T: EventType>(event: &RecordedEvent) -> Result<T, CodecError> {
     decode_json(&Form::of::<T>(), event.kind(), event.data(), parse(event.data())?)
 }
 
+/// Upgrades and deserializes an event. `stored` is its stored kind, `bytes` its data, and `data` the parsed `bytes`.
 fn decode_json<T: EventType>(
     form: &Form,
     stored: &str,
@@ -296,12 +300,13 @@ fn check_listed<T: EventType>(stored: &str, data: &[u8]) -> Result<(), CodecErro
     )))
 }
 
-/// Converts the data of an event to the current form, and returns the current kind.
+/// Applies [`EventType::upgrade`] and [`EventType::RENAMED`] to an event of the kind `stored`. Updates `data` in place,
+/// and returns the current kind.
 fn upgrade<T: EventType>(form: &Form, stored: &str, data: &mut Value) -> String {
     let tag_in = |data: &Value| Some(data.get(form.tag()?)?.as_str()?.to_owned());
     let mut kind = stored.to_owned();
     let tag_before = tag_in(data);
-    // No event has an empty kind, unless another program has written it.
+    // An empty kind would be taken for a probe. Only an event from another program can have one.
     if !kind.is_empty() {
         T::upgrade(&mut kind, data);
     }
@@ -312,7 +317,8 @@ fn upgrade<T: EventType>(form: &Form, stored: &str, data: &mut Value) -> String 
     if !T::RENAMED.is_empty() {
         kind = Changes::latest(T::RENAMED, &kind).to_owned();
     }
-    // An untagged variant has the name of the type as its kind, and no tag.
+    // Write the final kind back to the tag field. An untagged variant has the name of the type as its kind, and gets no
+    // tag.
     if let Some(tag) = form.tag()
         && (!form.is_untagged || kind != name_of::<T>())
         && (data.is_object() || data.is_null())
@@ -333,49 +339,58 @@ fn changes<T: EventType>() -> Changes {
     }
 }
 
-/// Returns `None` if each event of the type is read as its stored kind, or as [`EventType::RENAMED`] says.
+/// Returns the function that computes the converted kinds of an event. Returns `None` if `T` has no aliases, is not
+/// partly untagged, and overrides neither `upgrade` nor `split`, so that only [`EventType::RENAMED`] can change a kind.
 fn converter<T: EventType>() -> Option<Convert> {
-    let has_no_functions = || {
+    let has_default_conversions = || {
         let mut kind = String::new();
         let mut data = Value::Object(Map::new());
         T::upgrade(&mut kind, &mut data);
         data == type_name::<T>() && T::split("", b"{}").is_err_and(|why| why.to_string() == type_name::<T>())
     };
     let form = Form::of::<T>();
-    let converts =
-        form.has_aliases || form.is_partly_untagged() || !catch_unwind(has_no_functions).unwrap_or(false);
-    if converts { Some(later_kinds::<T>) } else { None }
+    let converts = form.has_aliases
+        || form.is_partly_untagged()
+        || !catch_unwind(has_default_conversions).unwrap_or(false);
+    converts.then_some(later_kinds::<T>)
 }
 
-/// Returns the other kinds that the type reads an event as. An event that it fails for belongs to another type.
+/// Returns the kinds, other than `stored`, as which `T` reads an event. If the conversion fails or panics, the event
+/// belongs to another type, and the result is empty.
 fn later_kinds<T: EventType>(stored: &str, data: &[u8]) -> Vec<String> {
-    let find = || -> Result<Vec<String>, CodecError> {
-        let form = Form::of::<T>();
-        let kind_of = |value: &T| Ok(form.divide::<T>(serde_json::to_value(value)?)?.0);
-        if let Some(parts) = T::split(stored, data)? {
-            return parts.iter().map(kind_of).collect();
-        }
-        let mut data = parse(data)?;
-        // The event of another type can have a field with the name of the tag.
-        let unchanged = form.tag().and_then(|tag| Some(data.get(tag)?.as_str()?.to_owned()));
-        let kind = upgrade::<T>(&form, stored, &mut data);
-        let mut kinds = Vec::new();
-        if Some(&kind) != unchanged.as_ref() {
-            kinds.push(kind.clone());
-        }
-        if form.is_partly_untagged() {
-            // Such a type had one kind for all its events, with the whole value as their data.
-            if stored == name_of::<T>() {
-                kinds.extend(form.variant_in(&data).map(str::to_owned));
-            } else if form.has_variant(&kind) {
-                kinds.push(name_of::<T>().to_owned());
-            }
-        } else if form.has_aliases {
-            kinds.extend(form.value(&kind, data).and_then(|value| kind_of(&value)).ok());
-        }
-        Ok(kinds)
-    };
-    let mut kinds = catch_unwind(find).ok().and_then(Result::ok).unwrap_or_default();
+    let mut kinds =
+        catch_unwind(|| converted_kinds::<T>(stored, data)).ok().and_then(Result::ok).unwrap_or_default();
     kinds.retain(|kind| kind != stored);
     kinds
+}
+
+/// Runs the conversions of `T` on an event of the kind `stored`, and returns the resulting kinds: those of its parts if
+/// it is split, or else its upgraded kind and the kinds that aliases and untagged variants give it.
+fn converted_kinds<T: EventType>(stored: &str, data: &[u8]) -> Result<Vec<String>, CodecError> {
+    let form = Form::of::<T>();
+    let kind_of = |value: &T| Ok(form.divide::<T>(serde_json::to_value(value)?)?.0);
+    if let Some(parts) = T::split(stored, data)? {
+        return parts.iter().map(kind_of).collect();
+    }
+    let mut data = parse(data)?;
+    // An event of another type can have a field with the name of the tag. Its value is no conversion, unless
+    // `upgrade` changes it.
+    let stored_tag = form.tag().and_then(|tag| Some(data.get(tag)?.as_str()?.to_owned()));
+    let kind = upgrade::<T>(&form, stored, &mut data);
+    let mut kinds = Vec::new();
+    if Some(&kind) != stored_tag.as_ref() {
+        kinds.push(kind.clone());
+    }
+    if form.is_partly_untagged() {
+        // Earlier versions stored all events of such a type under the name of the type, with the whole value as
+        // their data.
+        if stored == name_of::<T>() {
+            kinds.extend(form.variant_in(&data).map(str::to_owned));
+        } else if form.has_variant(&kind) {
+            kinds.push(name_of::<T>().to_owned());
+        }
+    } else if form.has_aliases {
+        kinds.extend(form.value(&kind, data).and_then(|value| kind_of(&value)).ok());
+    }
+    Ok(kinds)
 }

@@ -1,5 +1,5 @@
-//! The two ways to wait. Appends and commands are written once, as async functions. For a blocking call they block
-//! wherever a task would sleep, so one poll completes them.
+//! Blocking and async waits. Appends and commands are implemented once, as async functions. For a blocking call they
+//! block wherever a task would be suspended, so a single poll completes them.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -8,7 +8,7 @@ use crate::{Offset, Partition, Result};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wait {
-    /// The thread blocks, and syncs if no other one does.
+    /// The thread blocks, and performs the sync itself unless another thread is syncing.
     Thread,
     /// The task sleeps, and the store's threads sync.
     Task,

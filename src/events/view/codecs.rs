@@ -1,4 +1,4 @@
-//! How the keys and values of a view become bytes and back.
+//! Encoding and decoding of the keys and values of a view.
 
 use std::fmt::Display;
 
@@ -40,8 +40,8 @@ pub(super) struct Codecs<K, V> {
     pub(super) has_prefixes: bool,
 }
 
-/// The key of the position begins with one byte 0xff. Other keys that begin so get a second one, which keeps their
-/// order. Text never begins with it.
+/// Escapes a row key so that it cannot collide with the key of the position, which begins with a single byte 0xff. A
+/// key that begins with 0xff gets a second one, which preserves the order. UTF-8 text never begins with it.
 fn escaped(mut key: Vec<u8>) -> Vec<u8> {
     if key.first() == Some(&0xff) {
         key.insert(0, 0xff);
@@ -54,7 +54,7 @@ impl<K: 'static, V: 'static> Codecs<K, V> {
         key.with_key(|key| self.keys.to_vec(key)).map(escaped).map_err(|why| self.unencodable(&why))
     }
 
-    /// Encodes the key of a row that is going to be stored.
+    /// Encodes the key of a row that is going to be stored, and checks that it can be decoded again.
     pub(super) fn encode_new_key(&self, key: &impl AsKey<K>) -> Result<Vec<u8>> {
         key.with_key(|key| codec::written(&*self.keys, key))
             .map(escaped)

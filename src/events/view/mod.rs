@@ -8,7 +8,7 @@
 //!   the view was faster, they are calculated again.
 //! - One thread at a time applies events. The user's function runs without a lock, and calls that wait return an error
 //!   in it.
-//! - A view never has events that the event store does not have. See [`Position::is_known`].
+//! - A view never has events that the event store does not have. See [`Position::is_in_event_store`].
 //! - Changes are calculated again if a key was deleted meanwhile, so a forgotten subject gets no row.
 //! - Changes for which there is no space stay in memory, and readers get them from there.
 //!
@@ -61,7 +61,7 @@ const CHANGED_BYTES: usize = 256 * 1024;
 /// How often changed values are written while many events are applied.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After so many events that change nothing, a read writes the position nevertheless.
+/// A read stores the position after this many events, even if they have changed no row.
 const POSITIONS: Offset = 10_000;
 
 type Failure = Box<dyn StdError + Send + Sync>;
@@ -81,13 +81,13 @@ struct ViewInner {
     topic: Topic,
     partition: Partition,
     state: Mutex<ViewState>,
-    moved: Condvar,
+    progressed: Condvar,
     settings: Settings,
     replica: Arc<SharedReplica>,
     _version: Arc<OpenVersion>,
 }
 
-/// The version of the handles that are open for a topic. The topic itself has none until they store something.
+/// The view version of the open handles of a topic. The topic itself records no version until they store something.
 struct OpenVersion(u32);
 
 impl Attachment for OpenVersion {}
@@ -101,15 +101,15 @@ struct Settings {
 }
 
 struct ViewState {
-    /// Everything before this position has taken effect.
+    /// All events before this position are applied.
     seen: Offset,
-    /// The changes before this position that are not in the topic, because there was no space.
+    /// The changes of applied events that are not in the topic yet, because there was no free space.
     unstored: Option<Arc<Unstored>>,
-    /// `None` while a thread applies events.
+    /// `None` while a thread has taken the projector to apply events.
     projector: Option<Box<Projector>>,
 }
 
-/// Changes with each erasure of events, each compaction or erasure of rows, and each subject that is forgotten.
+/// Counters that change with each erasure of events, each compaction or erasure of rows, and each deletion of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Removals {
     of_events: Generation,
@@ -120,7 +120,7 @@ struct Removals {
 /// Changes that are only in memory.
 struct Unstored {
     changes: Overlay,
-    /// The end of the view's topic, which they continue.
+    /// The end offset of the view's topic on which the changes are based.
     end: Offset,
 }
 
@@ -128,34 +128,34 @@ struct Unstored {
 struct Projector {
     apply: Box<Apply>,
     selector: Selector,
-    /// `None` if it must be read.
+    /// `None` if it must be reloaded from the view's topic.
     cursor: Option<Cursor>,
     rows: Rows,
-    /// Why the current call has stopped storing changes.
+    /// The error for lack of space after which the current call keeps its changes in memory.
     no_space: Option<Error>,
     /// [`Events::key_deletions`] before the events and the rows were read.
     deletions: Option<u64>,
-    /// After how many events that change nothing the current call writes the position.
+    /// The current call stores the position after this many events, even if they have changed no row.
     positions: Offset,
 }
 
-/// What a call stores. Each includes the ones before it.
+/// What a call must write to the view's topic. Each variant includes the ones before it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Storing {
     /// The changes of the events that it applies.
     NewChanges,
-    /// The changes for which there was no space before.
+    /// The changes that earlier calls have left in memory for lack of space.
     Changes,
     /// The position, even if no row has changed.
     Position,
 }
 
-/// The positions after which the next batch continues.
+/// How far the projector has got, in the events and in the view's topic.
 #[derive(Clone, Copy)]
 struct Cursor {
-    /// Everything before this position has taken effect, perhaps without any change.
+    /// All events before this position are applied, including those that have changed no row.
     seen: Offset,
-    /// The position that is stored.
+    /// The position that is stored in the view's topic.
     stored: Offset,
     /// The end of the view's topic.
     end: Offset,
@@ -164,7 +164,7 @@ struct Cursor {
 }
 
 impl Events {
-    /// Opens a view: values by key, which `apply` calculates from the events that `query` means. The store keeps them,
+    /// Opens a view: values by key, which `apply` calculates from the events that match `query`. The store keeps them,
     /// so a program that starts again continues where the view was. Each event takes effect exactly once, also after a
     /// crash, and also if several handles of the view are used at the same time.
     ///
@@ -213,11 +213,14 @@ impl Events {
         self.open_view(name, query, Settings::default(), Box::new(apply))
     }
 
+    /// Opens the topic of a view. If its rows have another version or no longer fit the events, the topic is deleted
+    /// and created again, so that the view is rebuilt.
     fn open_view(&self, name: &str, query: Query, settings: Settings, apply: Box<Apply>) -> Result<View> {
         let store = &self.inner.store;
         let is_read_only = self.inner.topic.is_read_only();
         self.inner.topic.check_process()?;
-        // Otherwise two threads could find the same outdated topic, and the second would delete its successor.
+        // Serialize the opens. Two threads could otherwise find the same outdated topic, and the second would delete
+        // its replacement.
         let opening = store.attached(self.inner.topic.identity(), || Ok(Turn::default()))?;
         let turn = opening.take();
         let mut topic = self.view_topic(name)?;
@@ -246,9 +249,9 @@ impl Events {
         let seen = if is_read_only { Offset::MAX } else { 0 };
         let state = Mutex::new(ViewState { seen, unstored: None, projector });
         let events = self.clone();
-        let moved = Condvar::new();
+        let progressed = Condvar::new();
         let replica = SharedReplica::of(self, &topic, &settings.storage)?;
-        let inner = ViewInner { events, topic, partition, state, moved, settings, replica, _version };
+        let inner = ViewInner { events, topic, partition, state, progressed, settings, replica, _version };
         Ok(View { inner: Arc::new(inner) })
     }
 
@@ -256,14 +259,15 @@ impl Events {
         TopicRole::View.name_with(self.name(), name)
     }
 
+    /// Returns the topic of the view `name`, and creates it if it does not exist.
     fn view_topic(&self, name: &str) -> Result<Topic> {
         let store = &self.inner.store;
         let name = self.view_topic_name(name);
         match store.topic(&name) {
             Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => {
-                // What a power cut takes is calculated again, so nothing waits for a sync.
+                // Rows that a power cut loses are computed again from the events, so writes do not wait for a sync.
                 let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true);
-                // Otherwise the size of the topic would depend on how many rows were deleted in a day.
+                // Let compaction drop tombstones at once. By default the topic would keep a day's worth of them.
                 let config = config.durability(Durability::PageCache).delete_retention_ms(0);
                 self.open_derived(&name, config)
             }
@@ -337,18 +341,20 @@ impl View {
         })
     }
 
-    /// Returns the first `count` rows of a range.
+    /// Returns the first `count` rows of `range`: the rows of the sorted replica, overlaid with the changes that are
+    /// only in memory. Retries until the two are consistent.
     fn page(&self, range: KeyRange<'_>, count: usize) -> Result<Page> {
         loop {
             let unstored = self.prepare_read()?;
             let page = self.inner.with_replica(|replica| {
                 let end = replica.follow()?;
                 let mut page = Page::default();
-                let nothing = Overlay::default();
-                // If there is space again, the topic may have newer values than those in memory.
+                let no_changes = Overlay::default();
+                // The in-memory changes are outdated if the topic has grown since, because space was freed and newer
+                // values were stored.
                 let mut is_outdated = unstored.as_ref().is_some_and(|unstored| unstored.end != end);
                 if count > 0 && !is_outdated {
-                    let changes = unstored.as_ref().map_or(&nothing, |unstored| &unstored.changes);
+                    let changes = unstored.as_ref().map_or(&no_changes, |unstored| &unstored.changes);
                     changes.scan(
                         range,
                         |visit| replica.scan(range, &mut is_outdated, visit),
@@ -362,7 +368,8 @@ impl View {
                     return Ok(Some(page));
                 }
                 if unstored.is_none() && replica.follow()? == end {
-                    // Nothing newer has replaced the value that is missing, so the copy does not match the topic.
+                    // The replica refers to a record that is gone, although the topic has no newer records. So it has
+                    // diverged from the topic, and must be rebuilt.
                     replica.restart()?;
                 }
                 Ok(None)
@@ -394,18 +401,22 @@ impl View {
         }
     }
 
-    /// Applies all committed events. Returns the changes that are not in the topic.
+    /// Applies all committed events before a read. Returns the changes that are only in memory, which the read must
+    /// overlay.
     fn prepare_read(&self) -> Result<Option<Arc<Unstored>>> {
-        // In an encrypted view, the keys of rows that are in memory can have been deleted since.
+        // An encrypted view recomputes its in-memory changes, because their encryption keys can have been deleted
+        // since.
         self.catch_up(if self.inner.events.is_encrypted() { Storing::Changes } else { Storing::NewChanges })?;
         Ok(self.inner.state.lock().unstored.clone())
     }
 
-    /// Applies all committed events. Returns the reason if there was no space for changes.
+    /// Applies all committed events, and stores what `storing` asks for. If changes had to stay in memory for lack of
+    /// space, returns that error as `Ok(Some(_))`.
     fn catch_up(&self, storing: Storing) -> Result<Option<Error>> {
         callback::check_outside("View::update")?;
         let view = &*self.inner;
         let end = view.events.inner.partition.opened()?.high_watermark();
+        // Take the projector, or wait for the thread that has it. That thread may do all the work.
         let mut projector = {
             let mut state = view.state.lock();
             loop {
@@ -423,27 +434,28 @@ impl View {
                 }
                 match state.projector.take() {
                     Some(projector) => break projector,
-                    None => view.moved.wait(&mut state),
+                    None => view.progressed.wait(&mut state),
                 }
             }
         };
         let end = end.max(view.state.lock().seen);
         projector.positions = if storing == Storing::Position { 1 } else { POSITIONS };
-        // The clock and the errors of the user can panic. Other threads wait for the projector, so it must go back.
-        let followed = catch_unwind(AssertUnwindSafe(|| {
+        // User code, such as a clock or an error's `Display`, can panic. The projector must be put back even then,
+        // because other threads wait for it.
+        let result = catch_unwind(AssertUnwindSafe(|| {
             projector.follow(view, end)?;
             let no_space = projector.no_space.take();
-            // A position alone is no change.
+            // Lack of space is no error if only the position could not be stored.
             Ok(if projector.rows.changed.is_empty() { None } else { no_space })
         }));
-        if followed.is_err() {
+        if result.is_err() {
             projector.reset();
         }
         view.state.lock().projector = Some(projector);
-        view.moved.notify_all();
-        let followed: Result<Option<Error>> = followed.unwrap_or_else(|panic| resume_unwind(panic));
-        let no_space = followed?;
-        // Readers get their rows from memory, and no error.
+        view.progressed.notify_all();
+        let result: Result<Option<Error>> = result.unwrap_or_else(|panic| resume_unwind(panic));
+        let no_space = result?;
+        // Readers get their rows from memory and see no error, so report it to the store's list of failures.
         let stored = match &no_space {
             Some(error) => Err(error.clone()),
             None => Ok(()),
@@ -462,15 +474,16 @@ impl fmt::Debug for View {
 }
 
 impl ViewInner {
-    /// Calls `work` with the sorted copy of the rows. After an error the next call opens the copy again.
+    /// Calls `work` with the sorted replica of the rows, and opens it first if necessary. After an error the replica is
+    /// dropped, so the next call opens it again.
     fn with_replica<T>(&self, work: impl FnOnce(&mut Replica) -> Result<T>) -> Result<T> {
         let mut slot = self.replica.slot.lock();
-        let mut known = slot.take();
-        let is_current = match &mut known {
-            Some(known) => known.renew(&self.events)?,
+        let mut existing = slot.take();
+        let is_current = match &mut existing {
+            Some(existing) => existing.refresh_after_erasure(&self.events)?,
             None => false,
         };
-        let mut replica = match known {
+        let mut replica = match existing {
             Some(replica) if is_current => replica,
             outdated => {
                 drop(outdated);
@@ -483,9 +496,9 @@ impl ViewInner {
         Ok(done)
     }
 
-    /// Passes new records to the sorted copy before compaction can remove some, which would make it start again. A
-    /// thread that has the copy does that itself, and an error is left to the next reader.
-    fn feed_replica(&self) {
+    /// Feeds new records to the replica before compaction can remove some, which would force a rebuild. Does nothing if
+    /// another thread is using the replica. After an error the replica is dropped, and the next reader opens it again.
+    fn advance_replica(&self) {
         let Some(mut slot) = self.replica.slot.try_lock() else { return };
         let Some(mut replica) = slot.take() else { return };
         if matches!(replica.has_same_log(), Ok(true)) && replica.follow().is_ok() {
@@ -493,60 +506,79 @@ impl ViewInner {
         }
     }
 
-    /// Everything before this position has taken effect: in the topic, or in `unstored`.
-    fn reach(&self, seen: Offset, unstored: Option<Arc<Unstored>>) {
+    /// Publishes to waiting readers that all events before `seen` are applied. Their changes are in the topic or in
+    /// `unstored`.
+    fn publish_progress(&self, seen: Offset, unstored: Option<Arc<Unstored>>) {
         let mut state = self.state.lock();
         if seen >= state.seen {
             state.seen = seen;
             state.unstored = unstored;
-            self.moved.notify_all();
+            self.progressed.notify_all();
         }
     }
+}
+
+/// The result of storing the changes of a view.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StoreOutcome {
+    /// The changes are valid. They are stored, or stay in memory for lack of space.
+    Continue,
+    /// Another handle has written to the view, or an encryption key was deleted. The changes must be computed again.
+    Conflict,
 }
 
 impl Projector {
     /// Drops the changes that are not stored. The next call continues at the stored position.
     fn reset(&mut self) {
         self.cursor = None;
-        self.rows.forget();
+        self.rows.clear();
     }
 
-    /// Applies the events before `end`.
+    /// Applies the events before `end`. After a conflict it drops the unstored changes, and starts again at the stored
+    /// position.
     fn follow(&mut self, view: &ViewInner, end: Offset) -> Result<()> {
         if view.events.is_encrypted() {
-            // The keys of rows can have been deleted since the last call. Such rows must not be stored again.
+            // The encryption keys of cached rows can have been deleted since the last call. Such rows must not be
+            // stored again.
             if !self.rows.changed.is_empty() {
                 self.cursor = None;
             }
-            self.rows.forget();
+            self.rows.clear();
         }
         let mut batch_events = usize::MAX;
         loop {
             self.deletions = view.events.key_deletions()?;
             self.no_space = None;
-            let followed = self.apply_events(view, end, batch_events);
-            if !matches!(followed, Ok(true)) {
+            let result = self.apply_events(view, end, batch_events);
+            if !matches!(result, Ok(StoreOutcome::Continue)) {
                 self.reset();
             }
-            match followed {
-                // With small batches the view advances also while many subjects are being forgotten.
-                Ok(false) if view.events.key_deletions()? != self.deletions => batch_events = 1,
-                Ok(false) => {}
-                followed => return followed.map(drop),
+            match result {
+                // Restart with batches of one event, so that the view advances even while keys are deleted frequently.
+                Ok(StoreOutcome::Conflict) if view.events.key_deletions()? != self.deletions => {
+                    batch_events = 1
+                }
+                Ok(StoreOutcome::Conflict) => {}
+                result => return result.map(drop),
             }
         }
     }
 
-    /// Returns `false` if another handle of the view has stored something in the meantime, or a key was deleted. The
-    /// first batch has at most `batch_events` events, and each further one at most as many as all before it.
-    fn apply_events(&mut self, view: &ViewInner, end: Offset, mut batch_events: usize) -> Result<bool> {
+    /// Applies the events from the cursor up to `end`, and stores their changes in batches. The first batch has at most
+    /// `batch_events` events, and each further one at most as many as all before it.
+    fn apply_events(
+        &mut self,
+        view: &ViewInner,
+        end: Offset,
+        mut batch_events: usize,
+    ) -> Result<StoreOutcome> {
         let cursor = match self.cursor {
             Some(cursor) => cursor,
             None => Cursor::read(view)?,
         };
         self.cursor = Some(cursor);
         if self.rows.changed.is_empty() {
-            view.reach(cursor.seen, None);
+            view.publish_progress(cursor.seen, None);
         }
         let mut stored_at = view.events.now();
         let positions = cursor.seen..end.max(cursor.seen);
@@ -559,21 +591,23 @@ impl Projector {
             if is_full || now >= stored_at + STORE_INTERVAL {
                 stored_at = now;
                 batch_events = batch_events.max(count.saturating_mul(2));
-                if !self.store(view, event.position() + 1)? {
-                    return Ok(false);
+                if self.store(view, event.position() + 1)? == StoreOutcome::Conflict {
+                    return Ok(StoreOutcome::Conflict);
                 }
             }
         }
         let end = end.max(cursor.seen);
-        if !self.store(view, end)? {
-            return Ok(false);
+        if self.store(view, end)? == StoreOutcome::Conflict {
+            return Ok(StoreOutcome::Conflict);
         }
+        // The store is full: publish the changes from memory.
         if self.no_space.is_some()
             && let Some(cursor) = &mut self.cursor
         {
-            // The rows that were read belong to this cursor only if no other handle has stored something.
+            // The changes are based on rows that were read at this cursor, so they are valid only if no other handle
+            // has written since.
             if view.partition.opened()?.log_end() != cursor.end {
-                return Ok(false);
+                return Ok(StoreOutcome::Conflict);
             }
             cursor.seen = end;
             let unstored = if self.rows.changed.is_empty() {
@@ -582,11 +616,13 @@ impl Projector {
                 let changes = Overlay(self.rows.changed.clone().into_iter().collect());
                 Some(Arc::new(Unstored { changes, end: cursor.end }))
             };
-            view.reach(end, unstored);
+            view.publish_progress(end, unstored);
         }
-        Ok(true)
+        Ok(StoreOutcome::Continue)
     }
 
+    /// Calls the user's function for one event. A panic, or an error that is not one of this crate, becomes
+    /// [`ErrorKind::ViewFailed`].
     fn apply(&mut self, view: &ViewInner, event: &RecordedEvent) -> Result<()> {
         let mut applied = Err("it panicked".into());
         callback::run(|| applied = (self.apply)(event, &mut self.rows));
@@ -600,17 +636,17 @@ impl Projector {
         })
     }
 
-    /// Stores what has changed, and that everything before `seen` has taken effect. Returns `false` like
-    /// [`Projector::apply_events`]. Stores nothing once `no_space` is set.
-    fn store(&mut self, view: &ViewInner, seen: Offset) -> Result<bool> {
-        let writes =
+    /// Appends the changed rows and the position `seen` as one batch, and publishes the progress. Without changed rows,
+    /// the position is written only every `self.positions` events. Stores nothing once `no_space` is set.
+    fn store(&mut self, view: &ViewInner, seen: Offset) -> Result<StoreOutcome> {
+        let needs_write =
             |cursor: &Cursor| !self.rows.changed.is_empty() || seen - cursor.stored >= self.positions;
-        let Some(cursor) = &mut self.cursor else { return Ok(true) };
-        let is_due = cursor.seen < seen || writes(cursor);
+        let Some(cursor) = &mut self.cursor else { return Ok(StoreOutcome::Continue) };
+        let is_due = cursor.seen < seen || needs_write(cursor);
         if !is_due || self.no_space.is_some() {
-            return Ok(true);
+            return Ok(StoreOutcome::Continue);
         }
-        if writes(cursor) {
+        if needs_write(cursor) {
             let version = view.settings.version;
             let position = Position { seen, last: view.events.sum_before(seen)?, version }.to_string();
             if cursor.deletions_end.is_some() && self.rows.changed.values().any(Option::is_none) {
@@ -618,7 +654,7 @@ impl Projector {
             }
             let texts = [
                 (DELETIONS_END, cursor.deletions_end.map(|offset| offset.to_string())),
-                (VERSION, if version > 0 { Some(version.to_string()) } else { None }),
+                (VERSION, (version > 0).then(|| version.to_string())),
                 (LOST_KEYS, view.events.lost_keys()?),
             ];
             let headers =
@@ -640,26 +676,29 @@ impl Projector {
                 Acks::All,
                 &is_current,
             ) {
-                Ok(None) => return Ok(false),
-                Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => return Ok(false),
+                Ok(None) => return Ok(StoreOutcome::Conflict),
+                Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => {
+                    return Ok(StoreOutcome::Conflict);
+                }
                 Err(full) if full.is_full() => {
                     self.no_space = Some(full);
-                    return Ok(true);
+                    return Ok(StoreOutcome::Continue);
                 }
                 Err(error) => return Err(error),
                 Ok(Some(receipt)) => cursor.end = receipt.offsets.end,
             }
             cursor.stored = seen;
-            self.rows.keep();
-            view.feed_replica();
+            self.rows.mark_stored();
+            view.advance_replica();
         }
         cursor.seen = seen;
-        view.reach(seen, None);
-        Ok(true)
+        view.publish_progress(seen, None);
+        Ok(StoreOutcome::Continue)
     }
 }
 
 impl Cursor {
+    /// Waits until the view's topic is committed, and reads the stored position from it.
     fn read(view: &ViewInner) -> Result<Cursor> {
         let end = view.partition.opened()?.log_end();
         view.partition.wait_committed(end, None)?;

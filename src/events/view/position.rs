@@ -1,7 +1,7 @@
-//! The record in the topic of a view that says how far it has applied the events, and with which version.
+//! The record in a view's topic that stores how far the view has applied the events, and with which version.
 //!
-//! Its value is the position and a checksum, as text. A version other than 0 is in a header, and so are lost keys.
-//! A view with a database also notes there where its last deletion is.
+//! Its value is the position and a checksum, as text. Headers have the version unless it is 0, the checksum of lost
+//! encryption keys if there are any, and for a view with a database the end of its last tombstone.
 
 use std::fmt;
 
@@ -27,9 +27,9 @@ pub(super) fn deletions_end(view: &Partition) -> Result<Option<Offset>> {
 /// The position that a view stores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Position {
-    /// Everything before it has taken effect.
+    /// All events before this position are applied.
     pub(super) seen: Offset,
-    /// A checksum of the last record before it. `None` if that record was erased.
+    /// A checksum of the event record at `seen - 1`. `None` if that record was erased.
     pub(super) last: Option<u32>,
     pub(super) version: u32,
 }
@@ -39,7 +39,7 @@ impl Position {
         Position::decode(view, view.last_of(POSITION)?)
     }
 
-    /// `found` is the last record of the view with the key [`POSITION`].
+    /// Parses `found`, the last record of the view with the key [`POSITION`]. Without one, the position is 0.
     fn decode(view: &Partition, found: Option<SharedRecord>) -> Result<Position> {
         let Some(found) = found else { return Ok(Position::default()) };
         if found.record().is_erased() {
@@ -60,7 +60,7 @@ impl Position {
         position.ok_or_else(|| ErrorKind::InvalidTopic { topic, why }.into())
     }
 
-    /// Returns whether a view of this version can continue with the stored rows. Otherwise it is built again.
+    /// Returns whether a view of this version can continue with the stored rows. If not, it must be rebuilt.
     pub(super) fn can_continue(view: &Partition, version: u32, events: &Events) -> Result<bool> {
         let found = view.last_of(POSITION)?;
         if let Some(found) = &found
@@ -69,17 +69,18 @@ impl Position {
             return Ok(false);
         }
         let position = Position::decode(view, found)?;
-        Ok(position.has_version(version) && position.is_known(events)?)
+        Ok(position.has_version(version) && position.is_in_event_store(events)?)
     }
 
-    /// Returns whether the rows can be used by a view of this version. A view without rows has every version.
+    /// Returns whether the rows can be used by a view of this version. A view that has stored nothing matches every
+    /// version.
     pub(super) fn has_version(&self, version: u32) -> bool {
         self.seen == 0 || self.version == version
     }
 
-    /// Returns whether the event store still has the events before this position. A power cut can have taken the last
-    /// ones of a `PageCache` topic, and others can be there now. Erased events do not count as lost.
-    pub(super) fn is_known(&self, events: &Events) -> Result<bool> {
+    /// Returns whether the event store still has the events before this position. A power cut can have removed the last
+    /// ones of a `PageCache` topic, and new events can have their offsets now. Erased events do not count as lost.
+    pub(super) fn is_in_event_store(&self, events: &Events) -> Result<bool> {
         let is_same = |record: &RecordRef<'_>| self.last.is_none_or(|last| last == record_sum(record));
         Ok(self.seen == 0 || events.inner.partition.still_has(self.seen - 1, &is_same)?)
     }

@@ -51,12 +51,12 @@ pub struct RowRange<K, V> {
     view: View,
     codecs: Arc<Codecs<K, V>>,
     /// An error if a key could not be encoded.
-    keys: Result<Keys>,
+    keys: Result<EncodedRange>,
 }
 
 /// The encoded keys of a range.
 #[derive(Debug, Default)]
-struct Keys {
+struct EncodedRange {
     from: Vec<u8>,
     /// The first key after the range.
     to: Option<Vec<u8>>,
@@ -64,23 +64,24 @@ struct Keys {
     is_backward: bool,
 }
 
-/// Returns the smallest key that is greater.
+/// Returns the smallest key that is greater than `key`.
 fn successor(mut key: Vec<u8>) -> Vec<u8> {
     key.push(0);
     key
 }
 
-/// Returns the smallest key that is greater than all with this prefix.
+/// Returns the smallest key that is greater than all keys with this prefix, or `None` if there is no such key.
 fn end_of_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
     let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
     Some([&prefix[..last], &[prefix[last] + 1]].concat())
 }
 
-impl Keys {
+impl EncodedRange {
+    /// Encodes the bounds of `keys` as a half-open range of bytes.
     fn within<K: 'static, V: 'static, Q: AsKey<K>>(
         codecs: &Codecs<K, V>,
         keys: &impl RangeBounds<Q>,
-    ) -> Result<Keys> {
+    ) -> Result<EncodedRange> {
         let from = match keys.start_bound() {
             Bound::Included(key) => codecs.encode_key(key)?,
             Bound::Excluded(key) => successor(codecs.encode_key(key)?),
@@ -91,11 +92,11 @@ impl Keys {
             Bound::Excluded(key) => Some(codecs.encode_key(key)?),
             Bound::Unbounded => None,
         };
-        Ok(Keys { from, to, ..Keys::default() })
+        Ok(EncodedRange { from, to, ..EncodedRange::default() })
     }
 
-    /// Leaves out the keys up to the cursor.
-    fn pass_cursor(&mut self) -> KeyRange<'_> {
+    /// Narrows the range to the keys after the cursor, in the direction of reading, and returns it.
+    fn narrow_to_cursor(&mut self) -> KeyRange<'_> {
         match self.cursor.take() {
             Some(last) if self.is_backward => self.to = self.to.take().into_iter().chain([last]).min(),
             Some(last) => self.from = successor(last).max(std::mem::take(&mut self.from)),
@@ -107,17 +108,18 @@ impl Keys {
 
 impl<K: 'static, V: 'static> RowRange<K, V> {
     pub(super) fn all(view: &View, codecs: &Arc<Codecs<K, V>>) -> Self {
-        RowRange { view: view.clone(), codecs: Arc::clone(codecs), keys: Ok(Keys::default()) }
+        RowRange { view: view.clone(), codecs: Arc::clone(codecs), keys: Ok(EncodedRange::default()) }
     }
 
     pub(super) fn with_prefix(mut self, prefix: &impl Prefix<K>) -> Self {
         let from = self.codecs.encode_prefix(prefix);
-        self.keys = from.map(|from| Keys { to: end_of_prefix(&from), from, ..Keys::default() });
+        self.keys =
+            from.map(|from| EncodedRange { to: end_of_prefix(&from), from, ..EncodedRange::default() });
         self
     }
 
     pub(super) fn within<Q: AsKey<K>>(mut self, keys: &impl RangeBounds<Q>) -> Self {
-        self.keys = Keys::within(&self.codecs, keys);
+        self.keys = EncodedRange::within(&self.codecs, keys);
         self
     }
 
@@ -126,13 +128,13 @@ impl<K: 'static, V: 'static> RowRange<K, V> {
     pub fn after(mut self, cursor: impl PageCursor<K>) -> Self {
         let cursor = cursor.with_last(|key| self.codecs.encode_key(&key)).transpose();
         // An error is kept until the rows are read.
-        self.keys = self.keys.and_then(|keys| Ok(Keys { cursor: cursor?, ..keys }));
+        self.keys = self.keys.and_then(|keys| Ok(EncodedRange { cursor: cursor?, ..keys }));
         self
     }
 
     /// Reverses the direction, so that the greatest key comes first.
     pub fn rev(mut self) -> Self {
-        self.keys = self.keys.map(|keys| Keys { is_backward: !keys.is_backward, ..keys });
+        self.keys = self.keys.map(|keys| EncodedRange { is_backward: !keys.is_backward, ..keys });
         self
     }
 
@@ -149,7 +151,7 @@ impl<K: 'static, V: 'static> RowRange<K, V> {
 
     fn next_page(&mut self, count: usize) -> Result<Page> {
         let keys = self.keys.as_mut().map_err(|error| error.clone())?;
-        self.view.page(keys.pass_cursor(), count)
+        self.view.page(keys.narrow_to_cursor(), count)
     }
 
     fn decode(&self, key: &[u8], value: &[u8]) -> Result<(K, V)> {
@@ -168,7 +170,7 @@ impl<K: 'static, V: 'static> IntoIterator for RowRange<K, V> {
     type IntoIter = RowIter<K, V>;
 
     fn into_iter(self) -> RowIter<K, V> {
-        RowIter { rest: Some(self), page: Page::default(), returned: 0, removals: None }
+        RowIter { range: Some(self), page: Page::default(), returned: 0, removals: None }
     }
 }
 
@@ -177,31 +179,33 @@ impl<K: 'static, V: 'static> IntoIterator for RowRange<K, V> {
 /// It reads one page after the other, so the rows need not fit into memory. Later pages include newer events. After an
 /// erasure, or after a subject was forgotten, it reads the rest of its page again.
 pub struct RowIter<K, V> {
-    /// The rows from the page on. `None` at the end.
-    rest: Option<RowRange<K, V>>,
+    /// The range of the current page and all later rows. `None` when the iteration has ended.
+    range: Option<RowRange<K, V>>,
     page: Page,
     /// How many rows of the page were returned.
     returned: usize,
-    /// As they were before the page was read. `None` before the first page.
+    /// The counters of removals before the page was read. `None` before the first page.
     removals: Option<Removals>,
 }
 
 impl<K: 'static, V: 'static> RowIter<K, V> {
+    /// Returns the next row. Reads a new page after the last returned key if the current page is used up, or may have
+    /// rows that were erased since.
     fn next_row(&mut self) -> Result<Option<(K, V)>> {
-        let Some(rest) = &mut self.rest else { return Ok(None) };
-        let removals = Some(rest.view.removals()?);
+        let Some(range) = &mut self.range else { return Ok(None) };
+        let removals = Some(range.view.removals()?);
         if self.returned == ROWS_AT_ONCE || removals != self.removals {
             let last = self.returned.checked_sub(1).and_then(|index| self.page.get(index));
-            if let (Some((key, _)), Ok(keys)) = (last, &mut rest.keys) {
+            if let (Some((key, _)), Ok(keys)) = (last, &mut range.keys) {
                 keys.cursor = Some(key.to_owned());
             }
-            self.page = rest.next_page(ROWS_AT_ONCE)?;
+            self.page = range.next_page(ROWS_AT_ONCE)?;
             self.returned = 0;
             self.removals = removals;
         }
         let Some((key, value)) = self.page.get(self.returned) else { return Ok(None) };
         self.returned += 1;
-        rest.decode(key, value).map(Some)
+        range.decode(key, value).map(Some)
     }
 }
 
@@ -211,7 +215,7 @@ impl<K: 'static, V: 'static> Iterator for RowIter<K, V> {
     fn next(&mut self) -> Option<Self::Item> {
         let row = self.next_row().transpose();
         if !matches!(row, Some(Ok(_))) {
-            self.rest = None;
+            self.range = None;
             self.page = Page::default();
         }
         row
@@ -220,6 +224,6 @@ impl<K: 'static, V: 'static> Iterator for RowIter<K, V> {
 
 impl<K, V> fmt::Debug for RowIter<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RowIter").field("rest", &self.rest).finish_non_exhaustive()
+        f.debug_struct("RowIter").field("rest", &self.range).finish_non_exhaustive()
     }
 }

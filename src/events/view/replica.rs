@@ -1,11 +1,11 @@
-//! The rows of a view in the order of their keys: a copy that follows the view's topic.
+//! The replica: a copy of a view's rows, sorted by key, that follows the view's topic.
 //!
 //! Invariants:
-//! - The copy has the topic up to `next`. Only compaction leaves gaps in that topic, and it can remove the deletion of
-//!   a row that the copy has. So the copy starts again at a gap that is newer than its own start, unless the topic
-//!   says that its last deletion is before the gap.
-//! - For an encrypted topic it has the offsets of the values, not the values. So a row is gone as soon as its key is
-//!   forgotten, and a database has no secret.
+//! - The replica has applied the topic up to `next`. Only compaction leaves gaps in that topic, and it can remove the
+//!   tombstone of a row that the replica has. So the replica is rebuilt at a gap from a compaction after its own start,
+//!   unless the topic records that its last tombstone is before the gap.
+//! - For an encrypted topic it stores the offsets of the values instead of the values. So a row is unreadable as soon
+//!   as its key is deleted, and a database holds no plaintext value.
 
 use std::time::Duration;
 
@@ -17,13 +17,13 @@ use crate::sync::Arc;
 use crate::topic::internal::{Cursor, Found};
 use crate::{IsolationLevel, Offset, Partition, Records, Result, Topic};
 
-/// After so many bytes of the topic, a database commits.
+/// A database commits after it has applied this many bytes of the topic.
 const COMMIT_BYTES: usize = 256 * 1024;
 
 /// How long a new handle waits while the last one of the view is closing the database.
 const CLOSE_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// The place of a copy. A database is one file, so all handles of a view that use it share their copy.
+/// The slot for the replica of a view. A database is one file, so all handles of a view that use it share one replica.
 pub(super) struct SharedReplica {
     /// `None` until the rows are first needed in order, and after an error. This lock has no rank: a thread that
     /// waits for it holds no other one.
@@ -50,7 +50,7 @@ impl SharedReplica {
 }
 
 impl Drop for SharedReplica {
-    /// Stores the position of a database, for the next start. After an error it continues from its last commit.
+    /// Commits a database with its position, for the next start. If that fails, it continues from its previous commit.
     fn drop(&mut self) {
         let Some(mut replica) = self.slot.get_mut().take() else { return };
         // A forked process must not close the database, because the parent still uses it.
@@ -65,11 +65,14 @@ impl Drop for SharedReplica {
 pub(super) struct Replica {
     rows: Box<dyn OrderedStore>,
     partition: Partition,
-    /// A log that was opened again can have lost records.
+    /// The instance of the view's log. A log that was reopened can have lost records.
     instance: u64,
-    has_offsets: bool,
+    /// Whether `rows` has the offsets of the values instead of the values, because the topic is encrypted.
+    stores_offsets: bool,
+    /// The offset in the view's topic up to which the records are applied.
     next: Offset,
-    /// The number of compactions when the copy started. `None` if it continues a database.
+    /// The topic's count of compactions when the replica was started from empty. `None` if it resumes an existing
+    /// database.
     exchanges: Option<u64>,
     /// The number of erasures in the event store, if the rows are in a database.
     erasures: Option<u64>,
@@ -79,12 +82,14 @@ pub(super) struct Replica {
     has_uncommitted_deletion: bool,
 }
 
-/// Only erasing and encrypting again replace the segments of an event store.
+/// Returns a number that changes with each erasure: the count of segment swaps. An event store is not compacted, so
+/// only erasure and re-encryption swap its segments.
 fn erasures(events: &Events) -> Result<u64> {
     Ok(events.inner.partition.generation()?.exchanges)
 }
 
 impl Replica {
+    /// Opens the replica in memory or in its database. It has no new records until [`Replica::follow`] is called.
     pub(super) fn open(events: &Events, partition: &Partition, storage: &StateStorage) -> Result<Replica> {
         let has_file = storage.is_database() && !partition.topic().is_read_only();
         let erasures = if has_file { Some(erasures(events)?) } else { None };
@@ -94,14 +99,15 @@ impl Replica {
         let rows = storage.open(partition, usage)?;
         let position = rows.position();
         if position.is_none() && generation > 0 {
-            // Otherwise the values of deleted rows would pass through the new file, and stay in its free pages.
+            // The database is rebuilt after an erasure, so compact the topic first. The values of deleted rows would
+            // otherwise be written to the new file, and remain in its free pages.
             events.inner.store.compact_now(partition.topic().name())?;
         }
         let exchanges = partition.generation()?.exchanges;
         Ok(Replica {
             rows,
             partition: partition.clone(),
-            has_offsets: partition.topic().config().get_encrypted(),
+            stores_offsets: partition.topic().config().get_encrypted(),
             next: position.unwrap_or(0),
             exchanges: if position.is_none() { Some(exchanges) } else { None },
             instance,
@@ -116,8 +122,8 @@ impl Replica {
         Ok(self.instance == self.partition.opened()?.instance())
     }
 
-    /// Takes note of erasures. Returns `false` if the copy has to be opened again.
-    pub(super) fn renew(&mut self, events: &Events) -> Result<bool> {
+    /// Updates a database after an erasure of events. Returns `false` if the replica must be opened again.
+    pub(super) fn refresh_after_erasure(&mut self, events: &Events) -> Result<bool> {
         if !self.has_same_log()? {
             return Ok(false);
         }
@@ -131,20 +137,21 @@ impl Replica {
         self.rows.renew(end, now)
     }
 
-    /// Returns whether a gap after `next` can have had the deletion of a row that the copy has.
+    /// Returns whether a gap after `next` can have contained the tombstone of a row that the replica has.
     fn may_miss_deletion(&self) -> Result<bool> {
         Ok(self.exchanges != Some(self.partition.generation()?.exchanges)
             && (self.next < self.partition.try_log_start_offset()?
                 || deletions_end(&self.partition)?.is_none_or(|end| end > self.next)))
     }
 
-    /// Reads the topic up to its end, and returns that end.
+    /// Applies the records of the topic up to its high watermark, and returns that offset. Rebuilds the replica if it
+    /// is ahead of the topic or may have missed a tombstone.
     pub(super) fn follow(&mut self) -> Result<Offset> {
         let log = self.partition.opened()?;
         if self.next > log.high_watermark() {
             self.restart()?;
         }
-        let mut is_new = self.next == 0;
+        let mut is_rebuilt = self.next == 0;
         let mut cursor = Cursor::at(self.next);
         while let Some(found) = log.advance(&mut cursor, IsolationLevel::ReadUncommitted)? {
             let records = match found {
@@ -156,7 +163,7 @@ impl Replica {
             if has_gap && self.may_miss_deletion()? {
                 self.restart()?;
                 cursor = Cursor::default();
-                is_new = true;
+                is_rebuilt = true;
                 continue;
             }
             for record in &records {
@@ -167,16 +174,17 @@ impl Replica {
                     let offset = record.offset().to_be_bytes();
                     self.rows.set(
                         key,
-                        record.value().map(|value| if self.has_offsets { &offset } else { value }),
+                        record.value().map(|value| if self.stores_offsets { &offset } else { value }),
                     )?;
                 }
             }
             self.next = cursor.next;
         }
-        // A compaction follows when a segment is closed, and a deletion could not be read again after that.
+        // Commit a deletion as soon as a segment is closed. A compaction follows then, after which its tombstone could
+        // not be read again.
         let before = std::mem::replace(&mut self.closed_bytes, self.partition.closed_bytes()?);
         let is_urgent = self.has_uncommitted_deletion && before != self.closed_bytes;
-        if is_new || is_urgent || self.uncommitted_bytes >= COMMIT_BYTES {
+        if is_rebuilt || is_urgent || self.uncommitted_bytes >= COMMIT_BYTES {
             self.commit()?;
         }
         Ok(self.next)
@@ -194,14 +202,15 @@ impl Replica {
         if std::mem::take(&mut self.uncommitted_bytes) == 0 { Ok(()) } else { self.rows.commit(self.next) }
     }
 
-    /// Calls `visit` with the rows of a range. Sets `is_outdated` and stops if the topic no longer has a value.
+    /// Calls `visit` with the rows of `range`. If a stored offset no longer has a record in the topic, sets
+    /// `is_outdated` and stops.
     pub(super) fn scan(
         &self,
         range: KeyRange<'_>,
         is_outdated: &mut bool,
         visit: &mut Visit<'_>,
     ) -> Result<()> {
-        if !self.has_offsets {
+        if !self.stores_offsets {
             return self.rows.scan(range, visit);
         }
         let mut failure = Ok(());

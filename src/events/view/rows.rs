@@ -6,7 +6,7 @@ use std::fmt;
 use crate::{Partition, Result};
 
 /// How many bytes of values are kept in memory for the next events.
-const KNOWN_BYTES: usize = 4 * 1024 * 1024;
+const CACHE_BYTES: usize = 4 * 1024 * 1024;
 
 /// Values by key. `None` if the value was deleted.
 type Changes = HashMap<Vec<u8>, Option<Vec<u8>>>;
@@ -18,16 +18,16 @@ pub struct Rows {
     /// The changes that are not stored yet.
     pub(super) changed: Changes,
     pub(super) changed_bytes: usize,
-    /// Values that were read or stored.
-    known: Changes,
-    known_bytes: usize,
+    /// A cache of the values that were read or stored.
+    cached: Changes,
+    cached_bytes: usize,
 }
 
 impl Rows {
     pub(super) fn new(partition: &Partition) -> Rows {
         let changed = HashMap::new();
-        let known = HashMap::new();
-        Rows { partition: partition.clone(), changed, changed_bytes: 0, known, known_bytes: 0 }
+        let cached = HashMap::new();
+        Rows { partition: partition.clone(), changed, changed_bytes: 0, cached, cached_bytes: 0 }
     }
 
     /// Returns the value of a key, or `None` if there is none.
@@ -39,12 +39,12 @@ impl Rows {
     }
 
     pub(super) fn value(&mut self, key: &[u8]) -> Result<Option<&[u8]>> {
-        if !self.changed.contains_key(key) && !self.known.contains_key(key) {
+        if !self.changed.contains_key(key) && !self.cached.contains_key(key) {
             let value = value_of(&self.partition, key)?;
-            self.known_bytes += size(key, value.as_deref());
-            self.known.insert(key.to_owned(), value);
+            self.cached_bytes += size(key, value.as_deref());
+            self.cached.insert(key.to_owned(), value);
         }
-        let value = self.changed.get(key).or_else(|| self.known.get(key));
+        let value = self.changed.get(key).or_else(|| self.cached.get(key));
         Ok(value.and_then(Option::as_deref))
     }
 
@@ -63,22 +63,22 @@ impl Rows {
         self.changed.insert(key, value);
     }
 
-    /// The changes are stored.
-    pub(super) fn keep(&mut self) {
-        self.known_bytes += self.changed_bytes;
-        self.known.extend(self.changed.drain());
+    /// Moves the changes into the cache after they were stored. Clears the cache if it exceeds its limit.
+    pub(super) fn mark_stored(&mut self) {
+        self.cached_bytes += self.changed_bytes;
+        self.cached.extend(self.changed.drain());
         self.changed_bytes = 0;
-        if self.known_bytes > KNOWN_BYTES {
-            self.forget();
+        if self.cached_bytes > CACHE_BYTES {
+            self.clear();
         }
     }
 
-    /// Drops the changes, and everything that was read.
-    pub(super) fn forget(&mut self) {
+    /// Drops the unstored changes and the cache.
+    pub(super) fn clear(&mut self) {
         self.changed.clear();
-        self.known.clear();
+        self.cached.clear();
         self.changed_bytes = 0;
-        self.known_bytes = 0;
+        self.cached_bytes = 0;
     }
 }
 
@@ -89,7 +89,7 @@ impl fmt::Debug for Rows {
     }
 }
 
-/// The memory of a value, about.
+/// Estimates the memory of one entry.
 fn size(key: &[u8], value: Option<&[u8]>) -> usize {
     const ENTRY: usize = 64;
     key.len() + value.map_or(0, <[u8]>::len) + ENTRY

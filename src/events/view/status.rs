@@ -1,4 +1,4 @@
-//! Lists the views of an event store, as far as their topics tell.
+//! Lists the views of an event store and their progress, from their topics alone.
 
 use super::position::Position;
 use crate::events::Events;
@@ -30,8 +30,8 @@ impl Events {
         names
     }
 
-    /// Removes the files of views that can have rows which were deleted long ago: those that are never read, and the
-    /// databases that no handle has open. A handle builds its open database again itself after an erasure.
+    /// Removes files of views that can still contain deleted rows: the files that are never read, and the databases
+    /// that no handle has open. A handle rebuilds its open database itself after an erasure.
     pub(in crate::events) fn remove_unused_view_files(&self) -> Result<()> {
         for name in self.view_names() {
             let partition = self.inner.store.topic(&self.view_topic_name(&name))?.partition(0)?;
@@ -53,7 +53,7 @@ impl Events {
         let end = self.last_position()?.map_or(0, |last| last + 1);
         Ok(ViewStatus {
             version,
-            position: if seen > 0 { Some(seen - 1) } else { None },
+            position: (seen > 0).then(|| seen - 1),
             lag: (end - seen).max(0).unsigned_abs(),
         })
     }

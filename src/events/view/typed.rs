@@ -107,9 +107,9 @@ impl Events {
         let topic = self.view_topic_name(name);
         let is_encrypted = self.is_encrypted();
         let codecs = Arc::new(Codecs { topic, is_encrypted, ..config.codecs });
-        let of_rows = Arc::clone(&codecs);
+        let row_codecs = Arc::clone(&codecs);
         let apply = move |event: &RecordedEvent, rows: &mut Rows| {
-            apply(event, &mut TypedRows { rows, codecs: &of_rows })
+            apply(event, &mut TypedRows { rows, codecs: &row_codecs })
         };
         Ok(TypedView { view: self.open_view(name, query, config.settings, Box::new(apply))?, codecs })
     }
