@@ -1,8 +1,8 @@
 //! The archiver: a thread that makes rounds, one that prunes, and the handle with which a program waits for them.
 //!
 //! Invariants:
-//! - A caller gets the outcome of a round that began after its call. All who wait at that time share it.
-//! - A full round that the archive does not need at once lets ordinary ones go first after each piece.
+//! - A caller gets the outcome of a round that began after its call. All waiters at that time share the round.
+//! - A full round that is not urgent yields to ordinary rounds after each piece.
 //! - The threads wait for no request longer than its timeout, so stopping them takes a limited time.
 //! - No lock is held while a caller is woken, or while the program's clock is asked.
 
@@ -16,11 +16,11 @@ use super::config::ArchiveConfig;
 use super::format::Header;
 use super::keep::Keep;
 use super::objects::Objects;
-use super::prune::Pruner;
+use super::prune::{Pruner, Urgency};
 use super::reader::{Archive, Round, is_full};
 use super::timeout::WithTimeout;
 use super::upload::Pace;
-use super::writer::{Basis, CHECK_INTERVAL, Common, Wanted, Writer};
+use super::writer::{ArchiverContext, Basis, CHECK_INTERVAL, RoundKind, Writer};
 use crate::error::{Error, ErrorKind, Result};
 use crate::failures::{Failures, Work};
 use crate::log::LogEnv;
@@ -28,14 +28,14 @@ use crate::store::{ArchiveStats, ArchivedStore, Store, StoreArchiver};
 use crate::sync::{Arc, Condvar, Mutex, Oneshot, callback};
 use crate::time::CheckedTime;
 
-/// How long the statistics show that the archive has lost objects.
-const LOSS_SHOWN: Duration = Duration::from_secs(86_400);
+/// How long the statistics report that the archive has lost objects.
+const LOSS_REPORT_DURATION: Duration = Duration::from_secs(86_400);
 
-/// How often pruning begins again because the last round lacks objects.
+/// How often pruning is retried because objects of the last round are missing.
 const PRUNE_ATTEMPTS: u32 = 3;
 
 /// The longest single wait. A longer time may not fit into an `Instant`.
-const LONG: Duration = Duration::from_secs(86_400);
+const WAIT_MAX: Duration = Duration::from_secs(86_400);
 
 impl Store {
     /// Starts to copy the store to an archive: what is new every second, with a history of 30 days.
@@ -90,38 +90,40 @@ impl Store {
         config.validate()?;
         let store = ArchivedStore::of(self);
         let objects = Arc::new(objects) as Arc<dyn Objects>;
-        let limited = || Arc::new(WithTimeout::new(Arc::clone(&objects), config.timeout));
-        let round_requests = limited();
-        let prune_requests = limited();
-        let through = |requests: &Arc<WithTimeout>| {
+        // Rounds and pruning have separate timeouts, so that stopping can give them different deadlines.
+        let with_timeout = || Arc::new(WithTimeout::new(Arc::clone(&objects), config.timeout));
+        let round_requests = with_timeout();
+        let prune_requests = with_timeout();
+        let archive_with = |requests: &Arc<WithTimeout>| {
             let mut archive = Archive::new(Arc::clone(requests));
             archive.pauses = config.pauses;
             archive
         };
-        let archive = through(&round_requests);
-        let for_pruning = through(&prune_requests);
+        let archive = archive_with(&round_requests);
+        let for_pruning = archive_with(&prune_requests);
         if store.contains(Path::new(archive.location())) {
             return Err(archive.refused("it is inside the store; use another directory"));
         }
         let keep = Keep::new(config.keep);
-        let common = Arc::new(Common { config, known: Default::default(), keep, held: Default::default() });
+        let context =
+            Arc::new(ArchiverContext { config, cache: Default::default(), keep, held: Default::default() });
         let shared = Arc::new(Shared {
             location: archive.location().to_owned(),
             failures: store.env().failures.clone(),
             is_read_only: store.env().is_read_only(),
             round_requests,
             prune_requests,
-            pruner: Mutex::new(Pruner::new(for_pruning, Arc::clone(&common))),
-            common: Arc::clone(&common),
+            pruner: Mutex::new(Pruner::new(for_pruning, Arc::clone(&context))),
+            context: Arc::clone(&context),
             control: Mutex::default(),
             changed: Condvar::new(),
             threads: Mutex::default(),
         });
         let archiver = Archiver { store: self.clone(), shared };
-        let checked = archiver.start(Writer::new(archive, store, common));
+        let checked = archiver.start(Writer::new(archive, store, context));
         match checked.and_then(|checked| receive(&checked, Duration::MAX).unwrap_or(Ok(()))) {
             Err(error) if is_permanent(&error) => {
-                // It has ended without a round.
+                // The threads have already ended without a round, so the result of `stop` adds nothing.
                 let _ = archiver.stop();
                 Err(error)
             }
@@ -130,7 +132,7 @@ impl Store {
     }
 }
 
-/// Returns true if an archiver that has this error at its start is of no use.
+/// Returns whether an error at the start of an archiver is permanent, so that no later round can succeed.
 fn is_permanent(error: &Error) -> bool {
     use ErrorKind::{ArchiveDiverged, ArchiveRefused, Closed, Io, Panicked};
     matches!(
@@ -150,14 +152,14 @@ pub struct Archiver {
     shared: Arc<Shared>,
 }
 
-type Outcome = Oneshot<Result<Header>>;
+type RoundOutcome = Oneshot<Result<Header>>;
 type ThreadBody = dyn FnOnce(&Shared, &ArchivedStore) + Send;
 
 struct Shared {
     location: String,
     failures: Failures,
     is_read_only: bool,
-    common: Arc<Common>,
+    context: Arc<ArchiverContext>,
     round_requests: Arc<WithTimeout>,
     prune_requests: Arc<WithTimeout>,
     /// Held during requests. No thread waits for it while it holds another lock.
@@ -170,30 +172,31 @@ struct Shared {
 
 /// The callers that wait for a round.
 #[derive(Default)]
-struct Waiting {
-    /// Any round will do for these.
-    ordinary: Vec<Arc<Outcome>>,
-    /// These wait for a round that may be full, and `wanted` is its kind.
-    patient: Vec<Arc<Outcome>>,
-    wanted: Wanted,
-    /// Whether the last round seems to lack objects.
-    doubts: bool,
+struct Waiters {
+    /// Waiters that any round satisfies.
+    ordinary: Vec<Arc<RoundOutcome>>,
+    /// Waiters for a round that may have to be full. `wanted` is the strongest kind that they have requested.
+    for_full: Vec<Arc<RoundOutcome>>,
+    wanted: RoundKind,
+    /// Whether the pruner has found objects of the last round missing, so that the writer must check them.
+    needs_audit: bool,
 }
 
 #[derive(Default)]
 struct Control {
-    waiting: Waiting,
+    waiting: Waiters,
     /// When the archiver began to stop.
     stopping: Option<Instant>,
-    /// The outcome of the last round of all.
-    ended: Option<Result<Header>>,
-    /// Whether the thread that makes rounds has gone.
-    has_left: bool,
+    /// The outcome of the final round, which is made when the archiver stops.
+    final_outcome: Option<Result<Header>>,
+    /// Whether the thread that makes rounds has ended.
+    is_round_thread_done: bool,
     /// The last round that has succeeded, and when it began on the store's monotonic clock.
     latest: Option<(Header, Duration)>,
     basis: Option<Basis>,
-    /// Whether the thread that prunes has work, and when it was given work last, on the same clock.
+    /// Whether the pruner thread has been told to prune and has not finished yet.
     is_pruning: bool,
+    /// When that was last requested, on the store's monotonic clock.
     pruning_began: Option<Duration>,
     has_pruned: bool,
     rounds_removed: u64,
@@ -229,7 +232,7 @@ impl Archiver {
     /// # Errors
     /// Returns [`ErrorKind::ArchiveUnavailable`] if the time is up, and the errors of [`Archiver::wait`].
     pub fn wait_timeout(&self, timeout: Duration) -> Result<Round> {
-        self.round(Wanted::Any, timeout).map(|header| Round::of(&header))
+        self.round(RoundKind::Any, timeout).map(|header| Round::of(&header))
     }
 
     /// Like [`Archiver::wait`], for an async task. It works with any runtime. If the future is dropped after its first
@@ -239,7 +242,7 @@ impl Archiver {
     /// Returns the errors of [`Archiver::wait`].
     pub async fn wait_async(&self) -> Result<Round> {
         self.check_running()?;
-        self.shared.ask(Wanted::Any)?.receive().await.map(|header| Round::of(&header))
+        self.shared.enqueue_waiter(RoundKind::Any)?.receive().await.map(|header| Round::of(&header))
     }
 
     /// Returns the age of the archive and the last error, as in [`Stats::archives`](crate::stats::Stats::archives).
@@ -263,7 +266,7 @@ impl Archiver {
     /// # Errors
     /// Returns the errors of [`Archiver::wait`].
     pub fn prune(&self) -> Result<Round> {
-        self.round_and_prune(Wanted::Daily)
+        self.round_and_prune(RoundKind::Daily)
     }
 
     /// Makes a round that needs no earlier one, and deletes all earlier ones. Then the archive has nothing that was
@@ -272,7 +275,7 @@ impl Archiver {
     /// # Errors
     /// Returns the errors of [`Archiver::wait`]. Call it again then.
     pub fn drop_history(&self) -> Result<Round> {
-        self.round_and_prune(Wanted::Full)
+        self.round_and_prune(RoundKind::Full)
     }
 
     /// Makes a round that sends the whole store again, and keeps the history. Call this after [`Archive::verify`] or a
@@ -281,7 +284,7 @@ impl Archiver {
     /// # Errors
     /// Returns the errors of [`Archiver::wait`]. Call it again then.
     pub fn resend(&self) -> Result<Round> {
-        self.round(Wanted::Resent, Duration::MAX).map(|header| Round::of(&header))
+        self.round(RoundKind::Resent, Duration::MAX).map(|header| Round::of(&header))
     }
 
     /// Makes a last round and ends the archiver, as closing the store does. It waits at most for
@@ -295,33 +298,37 @@ impl Archiver {
         let store = ArchivedStore::of(&self.store);
         store.env().check_process()?;
         shared.begin_stop();
-        // The outcome below has its error.
+        // `join` returns the error of the final round, which is returned below.
         let _ = shared.join();
         store.remove(shared);
         shared.failures.report(Work::Archive, &shared.location, &Ok(()));
-        let ended = shared.control.lock().ended.clone();
-        ended.unwrap_or_else(|| Err(ErrorKind::Closed.into())).map(|header| Round::of(&header))
+        let final_outcome = shared.control.lock().final_outcome.clone();
+        final_outcome.unwrap_or_else(|| Err(ErrorKind::Closed.into())).map(|header| Round::of(&header))
     }
 
     fn check_running(&self) -> Result<()> {
         // After a fork, the threads exist only in the parent process.
         ArchivedStore::of(&self.store).env().check_process()?;
-        if self.shared.control.lock().ended.is_some() { Err(ErrorKind::Closed.into()) } else { Ok(()) }
+        if self.shared.control.lock().final_outcome.is_some() {
+            Err(ErrorKind::Closed.into())
+        } else {
+            Ok(())
+        }
     }
 
-    fn round(&self, wanted: Wanted, timeout: Duration) -> Result<Header> {
+    fn round(&self, wanted: RoundKind, timeout: Duration) -> Result<Header> {
         callback::check_outside("waiting for an archiver")?;
         self.check_running()?;
         self.shared.wait(wanted, timeout)
     }
 
-    fn round_and_prune(&self, wanted: Wanted) -> Result<Round> {
+    fn round_and_prune(&self, wanted: RoundKind) -> Result<Round> {
         callback::check_outside("waiting for an archiver")?;
         self.check_running()?;
         self.shared.round_and_prune(&ArchivedStore::of(&self.store), wanted).map(|header| Round::of(&header))
     }
 
-    /// Starts the threads. Returns where the outcome of [`Writer::check`] arrives.
+    /// Starts the threads. Returns the channel on which the result of [`Writer::check`] arrives.
     fn start(&self, writer: Writer) -> Result<Arc<Oneshot<Result<()>>>> {
         let store = ArchivedStore::of(&self.store);
         let checked = Arc::new(Oneshot::default());
@@ -338,14 +345,15 @@ impl Archiver {
                 .map(|thread| threads.push(thread))
                 .map_err(|error| Error::io(name.as_ref(), "start thread", &error))
         };
-        let told = Arc::clone(&checked);
+        let check_result = Arc::clone(&checked);
         let mut started = Ok(());
-        if self.shared.common.config.interval.is_some() {
+        if self.shared.context.config.interval.is_some() {
             started = spawn("logstead-prune", Box::new(Shared::run_pruner));
         }
-        let rounds =
-            Box::new(move |shared: &Shared, store: &ArchivedStore| shared.run_rounds(store, writer, &told));
-        started.and_then(|()| spawn("logstead-rounds", rounds)).inspect_err(|_| self.shared.leave())?;
+        let rounds = Box::new(move |shared: &Shared, store: &ArchivedStore| {
+            shared.run_rounds(store, writer, &check_result)
+        });
+        started.and_then(|()| spawn("logstead-rounds", rounds)).inspect_err(|_| self.shared.shut_down())?;
         Ok(checked)
     }
 }
@@ -356,13 +364,13 @@ impl fmt::Debug for Archiver {
     }
 }
 
-/// Returns `None` if the time is up.
+/// Waits for `value`, with a timeout of any length. Returns `None` if it expires.
 fn receive<T>(value: &Oneshot<T>, timeout: Duration) -> Option<T> {
     let began = Instant::now();
     loop {
         let left = timeout.saturating_sub(began.elapsed());
-        match value.receive_until(Instant::now() + left.min(LONG)) {
-            None if left > LONG => {}
+        match value.receive_until(Instant::now() + left.min(WAIT_MAX)) {
+            None if left > WAIT_MAX => {}
             value => return value,
         }
     }
@@ -374,7 +382,7 @@ fn without_panic<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
     catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(panicked)
 }
 
-fn answer(waiting: &mut Vec<Arc<Outcome>>, outcome: &Result<Header>) {
+fn complete_waiters(waiting: &mut Vec<Arc<RoundOutcome>>, outcome: &Result<Header>) {
     for waiting in waiting.drain(..) {
         waiting.set(outcome.clone());
     }
@@ -382,7 +390,7 @@ fn answer(waiting: &mut Vec<Arc<Outcome>>, outcome: &Result<Header>) {
 
 impl Control {
     fn failure(&self, now: Duration) -> Option<Error> {
-        let loss = self.loss.as_ref().filter(|(_, found)| now.saturating_sub(*found) < LOSS_SHOWN);
+        let loss = self.loss.as_ref().filter(|(_, found)| now.saturating_sub(*found) < LOSS_REPORT_DURATION);
         self.round_failure.as_ref().or(self.prune_failure.as_ref()).or(loss.map(|(error, _)| error)).cloned()
     }
 }
@@ -396,28 +404,31 @@ impl Shared {
         self.failures.report(Work::Archive, &self.location, &outcome);
     }
 
-    fn ask(&self, wanted: Wanted) -> Result<Arc<Outcome>> {
-        let outcome = Arc::new(Outcome::default());
+    /// Registers a waiter for the next round of the kind `wanted`, and wakes the thread that makes rounds.
+    fn enqueue_waiter(&self, wanted: RoundKind) -> Result<Arc<RoundOutcome>> {
+        let outcome = Arc::new(RoundOutcome::default());
         let mut control = self.control.lock();
-        if control.has_left {
+        if control.is_round_thread_done {
             return Err(ErrorKind::Closed.into());
         }
         let waiting = &mut control.waiting;
-        if wanted == Wanted::Any { &mut waiting.ordinary } else { &mut waiting.patient }
-            .push(Arc::clone(&outcome));
+        let waiters = if wanted == RoundKind::Any { &mut waiting.ordinary } else { &mut waiting.for_full };
+        waiters.push(Arc::clone(&outcome));
         waiting.wanted = waiting.wanted.max(wanted);
         self.changed.notify_all();
         Ok(outcome)
     }
 
-    fn wait(&self, wanted: Wanted, timeout: Duration) -> Result<Header> {
-        receive(self.ask(wanted)?.as_ref(), timeout).unwrap_or_else(|| {
+    fn wait(&self, wanted: RoundKind, timeout: Duration) -> Result<Header> {
+        receive(self.enqueue_waiter(wanted)?.as_ref(), timeout).unwrap_or_else(|| {
             let archive = self.location.clone();
             let why = format!("no round has ended within {timeout:?}");
             Err(ErrorKind::ArchiveUnavailable { archive, why }.into())
         })
     }
 
+    /// The body of the thread that makes rounds. It first checks the archive and sends the result to `checked`. Unless
+    /// that is a permanent error, it makes rounds until the archiver stops.
     fn run_rounds(&self, store: &ArchivedStore, mut writer: Writer, checked: &Oneshot<Result<()>>) {
         let outcome = without_panic(|| {
             let outcome = writer.check();
@@ -425,34 +436,38 @@ impl Shared {
             self.control.lock().loss = writer.loss.take().map(|loss| (loss, now));
             outcome
         });
-        self.common.held.release(store.env());
-        let is_useless = outcome.as_ref().is_err_and(is_permanent);
+        self.context.held.release(store.env());
+        let has_failed_permanently = outcome.as_ref().is_err_and(is_permanent);
         self.control.lock().round_failure = outcome.clone().err();
         checked.set(outcome);
-        if !is_useless {
+        if !has_failed_permanently {
             self.serve(store, &mut writer);
         }
-        self.leave();
+        self.shut_down();
         writer.leave();
     }
 
-    /// Makes rounds until the last one is made, and the thread that prunes needs no more.
+    /// The main loop: makes a round whenever one is due or requested. Returns after the final round, once the pruner
+    /// thread needs no further rounds.
+    ///
+    /// Ordinary rounds have priority. A full round is interrupted for them, and resumed in the next iteration.
     fn serve(&self, store: &ArchivedStore, writer: &mut Writer) {
-        let interval = self.common.config.interval;
-        let mut due = if interval.is_some() { Some(Instant::now()) } else { None };
-        let mut patient = Vec::new();
-        let mut wanted = Wanted::Any;
+        let interval = self.context.config.interval;
+        let mut due = interval.is_some().then(Instant::now);
+        let mut for_full = Vec::new();
+        let mut wanted = RoundKind::Any;
         loop {
             let mut control = self.control.lock();
-            let is_last = |control: &Control| control.stopping.is_some() && control.ended.is_none();
+            let is_last = |control: &Control| control.stopping.is_some() && control.final_outcome.is_none();
             let is_due = |due: Option<Instant>| due.is_some_and(|due| due <= Instant::now());
-            let is_asked = |control: &Control| !control.waiting.ordinary.is_empty() || is_last(control);
-            while patient.is_empty()
-                && control.waiting.patient.is_empty()
-                && !is_asked(&control)
+            let is_ordinary_wanted =
+                |control: &Control| !control.waiting.ordinary.is_empty() || is_last(control);
+            while for_full.is_empty()
+                && control.waiting.for_full.is_empty()
+                && !is_ordinary_wanted(&control)
                 && !is_due(due)
             {
-                if control.ended.is_some() && !control.is_pruning {
+                if control.final_outcome.is_some() && !control.is_pruning {
                     return;
                 }
                 self.changed.wait_until(&mut control, due);
@@ -460,9 +475,10 @@ impl Shared {
             let mut waiting = std::mem::take(&mut control.waiting);
             let is_last = is_last(&control);
             drop(control);
-            if waiting.doubts {
-                writer.request_check();
+            if waiting.needs_audit {
+                writer.request_audit();
             }
+            // First the ordinary round.
             if is_last || is_due(due) || !waiting.ordinary.is_empty() {
                 due = match interval {
                     Some(interval) if due.is_some() && !is_last => Instant::now().checked_add(interval),
@@ -471,52 +487,54 @@ impl Shared {
                 if !is_last && waiting.ordinary.is_empty() {
                     writer.expect_no_caller();
                 }
-                let outcome = self.round(store, writer, Wanted::Any, &|| Pace::Steady);
+                let outcome = self.round(store, writer, RoundKind::Any, &|| Pace::Steady);
                 let outcome = outcome.unwrap_or_else(|| Err(ErrorKind::Closed.into()));
                 if is_last {
-                    self.control.lock().ended = Some(outcome.clone());
+                    self.control.lock().final_outcome = Some(outcome.clone());
                 }
-                answer(&mut waiting.ordinary, &outcome);
+                complete_waiters(&mut waiting.ordinary, &outcome);
             }
-            patient.append(&mut waiting.patient);
+            // Then the round that may be full. Its waiters stay in `for_full` while it is interrupted.
+            for_full.append(&mut waiting.for_full);
             wanted = wanted.max(waiting.wanted);
             let pace = || {
                 let control = self.control.lock();
                 match control.stopping {
-                    _ if is_asked(&control) || is_due(due) => Pace::Interrupt,
-                    Some(since) if since.elapsed() >= self.common.config.close_timeout / 4 => Pace::Hurry,
+                    _ if is_ordinary_wanted(&control) || is_due(due) => Pace::Interrupt,
+                    Some(since) if since.elapsed() >= self.context.config.close_timeout / 4 => Pace::Hurry,
                     _ => Pace::Steady,
                 }
             };
-            if !patient.is_empty()
+            if !for_full.is_empty()
                 && let Some(outcome) = self.round(store, writer, wanted, &pace)
             {
-                if std::mem::take(&mut wanted) >= Wanted::Full && outcome.is_ok() {
+                if std::mem::take(&mut wanted) >= RoundKind::Full && outcome.is_ok() {
                     self.control.lock().loss = None;
                 }
-                answer(&mut patient, &outcome);
+                complete_waiters(&mut for_full, &outcome);
             }
         }
     }
 
-    /// Answers those who have asked too late, and ends the thread that prunes.
-    fn leave(&self) {
+    /// Fails the remaining waiters with [`ErrorKind::Closed`], and ends the pruner thread.
+    fn shut_down(&self) {
         let mut late = {
             let mut control = self.control.lock();
-            control.has_left = true;
+            control.is_round_thread_done = true;
             self.changed.notify_all();
             std::mem::take(&mut control.waiting)
         };
-        late.ordinary.append(&mut late.patient);
-        answer(&mut late.ordinary, &Err(ErrorKind::Closed.into()));
+        late.ordinary.append(&mut late.for_full);
+        complete_waiters(&mut late.ordinary, &Err(ErrorKind::Closed.into()));
     }
 
-    /// Returns `None` if `pace` has interrupted the round.
+    /// Makes one round, records its outcome for the statistics, and wakes the pruner if pruning is due. Returns `None`
+    /// if `pace` has interrupted the round.
     fn round(
         &self,
         store: &ArchivedStore,
         writer: &mut Writer,
-        wanted: Wanted,
+        wanted: RoundKind,
         pace: &dyn Fn() -> Pace,
     ) -> Option<Result<Header>> {
         let mut began = Duration::ZERO;
@@ -524,19 +542,20 @@ impl Shared {
             began = store.env().clock.monotonic();
             writer.round(wanted, pace)
         });
-        // After a panic the cut is still held.
-        self.common.held.release(store.env());
+        // Release the segments of the cut, which a panic would have left pinned.
+        self.context.held.release(store.env());
         let mut control = self.control.lock();
         control.loss = writer.loss.take().map(|loss| (loss, began)).or(control.loss.take());
         let outcome = outcome.transpose()?;
         control.basis = writer.basis.clone();
         control.latest = outcome.as_ref().ok().map(|header| (*header, began)).or(control.latest);
-        if control.ended.is_none() {
+        if control.final_outcome.is_none() {
             control.round_failure = outcome.as_ref().err().cloned();
         }
         self.report(&control, began);
-        // While rounds fail for other reasons, the history may be all that is left of the store.
-        let may_prune = self.common.config.interval.is_some() && outcome.as_ref().err().is_none_or(is_full);
+        // Prune only after a success or when the archive is full. While rounds fail for other reasons, the history may
+        // be the only good copy of the store.
+        let may_prune = self.context.config.interval.is_some() && outcome.as_ref().err().is_none_or(is_full);
         let is_due =
             |last: Duration| control.stopping.is_none() && began.saturating_sub(last) >= CHECK_INTERVAL;
         if may_prune && !control.is_pruning && control.pruning_began.is_none_or(is_due) {
@@ -547,20 +566,23 @@ impl Shared {
         Some(outcome)
     }
 
+    /// The body of the pruner thread. It prunes each time [`Shared::round`] sets `is_pruning`, and ends with the thread
+    /// that makes rounds.
     fn run_pruner(&self, store: &ArchivedStore) {
         loop {
             {
                 let mut control = self.control.lock();
                 while !control.is_pruning {
-                    if control.has_left {
+                    if control.is_round_thread_done {
                         return;
                     }
                     self.changed.wait(&mut control);
                 }
             }
-            let failure = self.round_and_prune(store, Wanted::Daily).err();
+            let failure = self.round_and_prune(store, RoundKind::Daily).err();
             let mut control = self.control.lock();
-            // The daily round may have failed, which the next ordinary one must not hide.
+            // Keep the error apart from `round_failure`, so that the next ordinary round does not hide a failed daily
+            // round.
             control.prune_failure = if control.stopping.is_none() { failure } else { None };
             self.report(&control, control.latest.map_or(Duration::ZERO, |(_, began)| began));
             control.is_pruning = false;
@@ -568,35 +590,43 @@ impl Shared {
         }
     }
 
-    /// With [`Wanted::Full`], all rounds before the new one are deleted.
-    fn round_and_prune(&self, store: &ArchivedStore, mut wanted: Wanted) -> Result<Header> {
-        let before = |wanted, header: &Header| if wanted == Wanted::Full { header.number } else { 0 };
-        // These can have old records too. After the round, this archiver writes none of them any more.
+    /// Makes a round of the kind `wanted`, and then prunes. With [`RoundKind::Full`], all rounds before the new one are
+    /// deleted.
+    fn round_and_prune(&self, store: &ArchivedStore, mut wanted: RoundKind) -> Result<Header> {
+        let before = |wanted, header: &Header| if wanted == RoundKind::Full { header.number } else { 0 };
+        // Unfinished objects can contain old records too. List them before the round: after it, this archiver is
+        // writing none of them any more, so they can be deleted.
         let unfinished =
-            if wanted == Wanted::Full { self.pruner.lock_apart().unfinished()? } else { Vec::new() };
+            if wanted == RoundKind::Full { self.pruner.lock_apart().unfinished()? } else { Vec::new() };
         let mut outcome = self.wait(wanted, Duration::MAX);
+        // If the archive is full, prune first and retry.
         if outcome.as_ref().is_err_and(is_full) {
             self.with_pruner(store, |pruner, now, basis| {
-                pruner.prune(now, basis, before(wanted, &basis.last.header), true)
+                pruner.prune(now, basis, before(wanted, &basis.last.header), Urgency::ArchiveFull)
             })?;
             outcome = self.wait(wanted, Duration::MAX);
         }
+        // If it is still full, delete the records that only earlier rounds need, and make a full round.
         if outcome.as_ref().is_err_and(is_full)
-            && self
-                .with_pruner(store, |pruner, now, basis| pruner.strip(now, basis, wanted == Wanted::Full))?
+            && self.with_pruner(store, |pruner, now, basis| {
+                pruner.strip(now, basis, wanted == RoundKind::Full)
+            })?
         {
-            wanted = Wanted::Full;
+            wanted = RoundKind::Full;
             outcome = self.wait(wanted, Duration::MAX);
         }
-        let mut own = outcome?;
-        let before = before(wanted, &own);
+        let mut header = outcome?;
+        let before = before(wanted, &header);
         for _ in 0..PRUNE_ATTEMPTS {
-            if self.with_pruner(store, |pruner, now, basis| pruner.prune(now, basis, before, false))? {
-                return self.pruner.lock_apart().delete(&unfinished).map(|()| own);
+            if self
+                .with_pruner(store, |pruner, now, basis| pruner.prune(now, basis, before, Urgency::Routine))?
+            {
+                return self.pruner.lock_apart().delete(&unfinished).map(|()| header);
             }
-            // Objects of the last round are lost, or another archiver has pruned them. The writer finds out which.
-            self.control.lock().waiting.doubts = true;
-            own = self.wait(Wanted::Any, Duration::MAX)?;
+            // Objects of the last round are lost, or another archiver has pruned them. Make the writer check them, and
+            // retry.
+            self.control.lock().waiting.needs_audit = true;
+            header = self.wait(RoundKind::Any, Duration::MAX)?;
         }
         let archive = self.location.clone();
         let why = "objects of its last round vanish all the time".to_owned();
@@ -605,13 +635,14 @@ impl Shared {
         Err(error)
     }
 
-    /// Returns false, and does nothing, if the store is not known to continue the last round.
+    /// Calls `work` with the pruner and the last round, and records the result for the statistics. Returns `false`
+    /// without calling it if the store is not known to continue the last round.
     fn with_pruner(
         &self,
         store: &ArchivedStore,
         work: impl FnOnce(&mut Pruner, CheckedTime, &Basis) -> Result<bool>,
     ) -> Result<bool> {
-        let mut figures = None;
+        let mut stats = None;
         let done = without_panic(|| {
             let now = store.env().checked_now();
             let basis = self.control.lock().basis.clone();
@@ -620,11 +651,11 @@ impl Shared {
                 Some(basis) => work(&mut pruner, now, &basis),
                 None => Ok(false),
             };
-            figures = Some((pruner.rounds_removed, pruner.oldest_ms));
+            stats = Some((pruner.rounds_removed, pruner.oldest_ms));
             done
         });
         let mut control = self.control.lock();
-        if let Some((removed, oldest_ms)) = figures
+        if let Some((removed, oldest_ms)) = stats
             && removed >= control.rounds_removed
         {
             control.rounds_removed = removed;
@@ -638,7 +669,7 @@ impl Shared {
 
 impl StoreArchiver for Shared {
     fn stats(&self, now: Duration) -> ArchiveStats {
-        let held_bytes = if self.is_read_only { None } else { Some(self.common.held.bytes()) };
+        let held_bytes = (!self.is_read_only).then(|| self.context.held.bytes());
         let control = self.control.lock();
         ArchiveStats {
             location: self.location.clone(),
@@ -652,7 +683,7 @@ impl StoreArchiver for Shared {
     }
 
     fn release_segments(&self, env: &LogEnv) -> bool {
-        self.common.held.release(env)
+        self.context.held.release(env)
     }
 
     fn begin_stop(&self) {
@@ -661,9 +692,10 @@ impl StoreArchiver for Shared {
             control.stopping.get_or_insert_with(Instant::now);
             control.has_pruned
         };
-        let time = self.common.config.close_timeout;
+        let time = self.context.config.close_timeout;
         self.round_requests.stop_after(time);
-        // A program that runs for seconds prunes too. The last quarter of the time is for the index.
+        // Let the first pruning finish, so that a short-lived program prunes too. The last quarter of the time is kept
+        // for writing the index.
         self.prune_requests.stop_after(if has_pruned { Duration::ZERO } else { time - time / 4 });
         self.changed.notify_all();
     }
@@ -673,7 +705,7 @@ impl StoreArchiver for Shared {
         for thread in self.threads.lock_apart().drain(..) {
             let _ = thread.join();
         }
-        match &self.control.lock().ended {
+        match &self.control.lock().final_outcome {
             Some(Err(error)) => Err(error.clone()),
             _ => Ok(()),
         }

@@ -1,13 +1,12 @@
-//! A cut of a store in the terms of an archive: the content of its small files, and its segments with their versions.
+//! Captures a cut of a store for an archive: the content of its small files, and its segments with their versions.
 //!
-//! The start, the epochs and `logstead-cleaned` come from the cut and never from the files of these names, which may
-//! be newer. Of the snapshots of producers, those at the first and the last segment are taken. A restore computes the
-//! others.
+//! The log start, the leader epochs and `logstead-cleaned` come from the cut and never from their files, which may be
+//! newer. Only the producer snapshots at the first and the last segment are captured. A restore computes the others.
 
 use std::hash::Hasher as _;
 use std::path::Path;
 
-use super::state::{ArchivedSegment, Files, LastBatch, PartitionId, State, Summary, Version};
+use super::state::{ArchivedSegment, Files, LastBatch, PartitionId, RoundState, Summary, Version};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::compact::{self, Cleaned};
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
@@ -52,27 +51,28 @@ pub(super) struct CapturedSegment {
 }
 
 impl CapturedSegment {
-    /// Returns an error if the store has deleted the segment, and has needed its space. Keep the result only for a
-    /// read.
+    /// Upgrades the reference to the segment. Returns an error if the store has deleted the segment and reclaimed its
+    /// space. Keep the result only for one read, because it pins the file.
     pub(super) fn segment(&self) -> Result<Arc<Segment>> {
-        let gone = || Error::io(name::log(self.base).as_ref(), "read", &std::io::ErrorKind::NotFound.into());
-        self.segment.upgrade().ok_or_else(gone)
+        let not_found =
+            || Error::io(name::log(self.base).as_ref(), "read", &std::io::ErrorKind::NotFound.into());
+        self.segment.upgrade().ok_or_else(not_found)
     }
 
-    /// Returns true if records are missing after a last batch that ends at this offset.
+    /// Returns whether records are missing at the end of the segment, if its last batch ends at `next_offset`.
     pub(super) fn lacks_end(&self, next_offset: Offset) -> bool {
         self.reaches_end && next_offset < self.end
     }
 
-    /// Returns true if the archive has all of it.
+    /// Returns whether `archived` has all batches of this segment.
     pub(super) fn is_in(&self, archived: &ArchivedSegment) -> bool {
-        // Zeros may follow the last batch.
+        // The file can be longer than its batches, because zeros may follow the last one.
         let has_end = archived.last().is_some_and(|last| last.next_offset == self.end);
         archived.version == self.version
             && (archived.len() == self.len || archived.len() < self.len && has_end)
     }
 
-    /// Returns true if it has the last batch of `archived` in the same place.
+    /// Returns whether this segment extends `archived`: it has the last archived batch at the same position.
     pub(super) fn continues(&self, archived: &ArchivedSegment) -> Result<bool> {
         let Some(last) = archived.last() else { return Ok(true) };
         let len = archived.len();
@@ -86,11 +86,12 @@ impl CapturedSegment {
 }
 
 impl Capture {
-    /// Takes a cut. Snapshots that `known` has are not read again.
+    /// Takes a cut of the store. Producer snapshots that `archived` already has are not read again. A partition that
+    /// cannot be captured is listed in `failed`.
     pub(super) fn take(
         store: &ArchivedStore,
         busy: &mut ChangingPartitions,
-        known: &State,
+        archived: &RoundState,
     ) -> Result<Capture> {
         let env = store.env();
         let Cut { topics, catalog, .. } = store.cut(busy)?;
@@ -100,11 +101,15 @@ impl Capture {
             let entry = catalog.get(&topic.name).filter(|entry| entry.state == TopicState::Ready);
             for (number, snapshot) in (0..).zip(snapshots) {
                 let id = PartitionId { topic: topic.name.clone(), number };
-                let known = known.partitions.get(&id).map(|known| &known.summary);
-                let known = known.filter(|known| known.is_ours == entry.is_some()).map(|known| &known.files);
+                let archived = archived.partitions.get(&id).map(|archived| &archived.summary);
+                let archived = archived
+                    .filter(|archived| archived.is_ours == entry.is_some())
+                    .map(|archived| &archived.files);
                 let has_settings = catalog.contains_key(&topic.name);
                 let topic_id = entry.map(|entry| entry.id);
-                match snapshot.and_then(|snapshot| partition(&snapshot, topic_id, known, &mut capture.held)) {
+                match snapshot
+                    .and_then(|snapshot| capture_partition(&snapshot, topic_id, archived, &mut capture.held))
+                {
                     Ok(partition) => {
                         drop(capture.partitions.insert(id, CapturedPartition { has_settings, ..partition }))
                     }
@@ -119,13 +124,14 @@ impl Capture {
         let files = [
             (origin::FILE_NAME, read_small(env.storage.as_ref(), &env.root.join(origin::FILE_NAME))?),
             (catalog::FILE_NAME, Some(with_sum(saved.text()))),
-            // Read after the cut, so that every named producer with records has at least their epoch.
+            // Read after the cut, so that each named producer has at least the epoch of its records in the cut.
             (names::FILE_NAME, env.producers.names.text().map(with_sum)),
         ];
-        capture.files = present(files);
+        capture.files = existing_files(files);
         Ok(capture)
     }
 
+    /// Returns the id of the captured store. See [`store_id`].
     pub(super) fn store(&self) -> u64 {
         store_id(self.files.get(origin::FILE_NAME).map_or(&[], |meta| meta))
     }
@@ -148,7 +154,7 @@ pub(super) fn parse_catalog(files: &Files, root: &Path) -> Option<Catalog> {
     Some(parsed)
 }
 
-fn present<const N: usize>(files: [(&str, Option<Vec<u8>>); N]) -> Files {
+fn existing_files<const N: usize>(files: [(&str, Option<Vec<u8>>); N]) -> Files {
     files.into_iter().filter_map(|(name, bytes)| Some((name.to_owned(), bytes?.into()))).collect()
 }
 
@@ -157,11 +163,12 @@ pub(super) fn compacted(digest: &[u8]) -> Version {
     Version::Compacted(digest.last_chunk().map_or(0, |sum| u32::from_be_bytes(*sum)))
 }
 
-/// `id` is that of the topic, unless a broker has made it.
-fn partition(
+/// Captures the segments and small files of one partition, and pins the segments by adding them to `held`. `id` is the
+/// id of the topic, or `None` if a broker has created it. `archived_files` are the partition's files in the last round.
+fn capture_partition(
     snapshot: &LogSnapshot,
     id: Option<TopicId>,
-    known: Option<&Files>,
+    archived_files: Option<&Files>,
     held: &mut Vec<Arc<Segment>>,
 ) -> Result<CapturedPartition> {
     let mut segments = SortedMap::new();
@@ -190,7 +197,7 @@ fn partition(
         Some(id) => Some(id.metadata().into_bytes()),
         None => read(METADATA)?,
     };
-    let mut files = present([(METADATA, metadata)]);
+    let mut files = existing_files([(METADATA, metadata)]);
     let mut add = |name: &str, bytes: Vec<u8>| files.insert(name.to_owned(), bytes.into());
     if !snapshot.epochs.is_empty() {
         add(LEADER_EPOCHS, epochs_text(&snapshot.epochs).into_bytes());
@@ -201,23 +208,26 @@ fn partition(
     if cleaned != Cleaned::default() {
         add(compact::FILE_NAME, cleaned.encode());
     }
-    let known = known.filter(|known| known.get(METADATA) == files.get(METADATA));
+    // Ignore archived files of an earlier topic with the same name.
+    let archived_files =
+        archived_files.filter(|archived_files| archived_files.get(METADATA) == files.get(METADATA));
     if snapshot.partition() == 0 {
         for file in SmallFile::of_topic() {
             let own = read(file.name)?.filter(|bytes| check_sum(bytes).is_ok()).map(Arc::from);
             // If the file is lost or damaged, the archive keeps its copy.
-            let bytes = own.or_else(|| Some(file.of_stale_copy(known?.get(file.name)?).into()));
+            let bytes = own.or_else(|| Some(file.of_stale_copy(archived_files?.get(file.name)?).into()));
             files.extend(bytes.map(|bytes| (file.name.to_owned(), bytes)));
         }
     }
+    // The producer snapshots at the first and the last segment.
     for base in [first, snapshot.last.base()].into_iter().filter(|base| *base > 0) {
         let name = name::snapshot(base);
-        let bytes = match known.and_then(|known| known.get(&name)) {
+        let bytes = match archived_files.and_then(|archived_files| archived_files.get(&name)) {
             Some(bytes) => Some(Arc::clone(bytes)),
             None => read(&name)?.filter(|bytes| snapshot::decode(bytes, base).is_ok()).map(Arc::from),
         };
         if bytes.is_none() && base == first && !snapshot.is_still_in_log() {
-            // Retention may have removed it after the cut.
+            // Retention may have deleted the snapshot after the cut. `Closed` makes the writer take a new cut.
             return Err(ErrorKind::Closed.into());
         }
         files.extend(bytes.map(|bytes| (name, bytes)));

@@ -1,9 +1,9 @@
 //! An archive in a directory: one file for each object.
 //!
-//! An object is written to a temporary file, synced, and then gets its name as a hard link, which cannot replace a
-//! file. On a file system without hard links it is renamed under a lock.
+//! An object is written to a temporary file, synced, and then published under its name by a hard link, which cannot
+//! replace a file. On a file system without hard links it is renamed under a lock.
 //!
-//! The directory may have other files too. Only those are deleted whose names an archiver gives.
+//! The directory may contain other files too. Only files with the names of archive objects are deleted.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -33,7 +33,7 @@ struct Inner {
     storage: Arc<dyn Storage>,
     root: PathBuf,
     is_prepared: AtomicBool,
-    /// Held during a rename, because the lock of the directory does not wait.
+    /// Serializes the renames of this process, because locking the directory fails instead of waiting.
     renaming: Mutex<()>,
 }
 
@@ -71,7 +71,7 @@ impl Inner {
     fn paths(&self, name: &str) -> io::Result<(PathBuf, PathBuf)> {
         let (folder, file) = name.split_once('/').unwrap_or((name, ""));
         let folder = self.folder(folder)?;
-        let file = folder.join(checked(file)?);
+        let file = folder.join(validate_name_part(file)?);
         Ok((folder, file))
     }
 
@@ -79,32 +79,33 @@ impl Inner {
         if self.root.as_os_str().is_empty() {
             Err(io::Error::new(io::ErrorKind::InvalidInput, "the path is empty"))
         } else {
-            Ok(self.root.join(checked(name)?))
+            Ok(self.root.join(validate_name_part(name)?))
         }
     }
 
-    /// Completes what a killed process has left: removes its unfinished files, and makes the names of the others
-    /// durable.
+    /// Recovers from a killed process: removes its abandoned temporary files, and syncs the folders so that the objects
+    /// that it has published are durable.
     fn prepare(&self) -> Result<()> {
         let storage = self.storage.as_ref();
         let unfinished = self.root.join(UNFINISHED);
         storage.create_dir(&unfinished)?;
-        let mut left = storage.list(&unfinished)?;
-        left.retain(|entry| entry.kind == EntryKind::File && is_random_id(&entry.name));
-        if !left.is_empty() {
-            // A file server has a clock of its own.
+        let mut leftovers = storage.list(&unfinished)?;
+        leftovers.retain(|entry| entry.kind == EntryKind::File && is_random_id(&entry.name));
+        if !leftovers.is_empty() {
+            // Read the current time from a new file, because a file server has its own clock.
             let probe = self.new_unfinished()?;
             let now_ms = storage.open(&probe, Open::New).and_then(|file| file.modified_ms());
             let _ = storage.remove_file(&probe);
             let now_ms = now_ms?;
-            for entry in left.iter().filter(|entry| now_ms.saturating_sub(entry.modified_ms) >= ABANDONED_MS)
+            for entry in
+                leftovers.iter().filter(|entry| now_ms.saturating_sub(entry.modified_ms) >= ABANDONED_MS)
             {
                 // Another process may have removed it meanwhile.
                 let _ = storage.remove_file(&unfinished.join(&entry.name));
             }
         }
         for entry in storage.list(&self.root)? {
-            if entry.kind == EntryKind::Directory && checked(&entry.name).is_ok() {
+            if entry.kind == EntryKind::Directory && validate_name_part(&entry.name).is_ok() {
                 storage.sync_dir(&self.root.join(entry.name))?;
             }
         }
@@ -115,6 +116,7 @@ impl Inner {
         Ok(self.root.join(UNFINISHED).join(format!("{:016x}", random_id()?)))
     }
 
+    /// Creates the object `path` durably, and creates its `folder` if needed. Fails if the object exists.
     fn put(&self, folder: &Path, path: &Path, bytes: &[u8]) -> Result<()> {
         let storage = self.storage.as_ref();
         if !self.is_prepared.load(Ordering::Acquire) {
@@ -122,24 +124,24 @@ impl Inner {
             self.is_prepared.store(true, Ordering::Release);
         }
         let unfinished = self.new_unfinished()?;
-        let named =
-            write_new(storage, &unfinished, bytes).and_then(|()| match self.name(&unfinished, path) {
+        let published =
+            write_new(storage, &unfinished, bytes).and_then(|()| match self.publish(&unfinished, path) {
                 Err(error) if error.is_not_found() => {
                     storage.create_dir(folder)?;
                     storage.sync_dir(&self.root)?;
-                    self.name(&unfinished, path)
+                    self.publish(&unfinished, path)
                 }
-                named => named,
+                published => published,
             });
-        // If this fails, a later process removes it.
+        // If removing the temporary file fails, a later process removes it.
         let _ = storage.remove_file(&unfinished);
-        let put = named.and_then(|()| storage.sync_dir(folder));
-        // After an error the directory may be gone, or a name may not be durable.
+        let put = published.and_then(|()| storage.sync_dir(folder));
+        // After an error the directory may be gone, or an entry may not be durable, so the next put prepares it again.
         put.inspect_err(|_| self.is_prepared.store(false, Ordering::Release))
     }
 
-    /// Gives a file the name `path`, unless that exists.
-    fn name(&self, file: &Path, path: &Path) -> Result<()> {
+    /// Gives the temporary `file` the name `path`, atomically. Fails if `path` exists.
+    fn publish(&self, file: &Path, path: &Path) -> Result<()> {
         if self.storage.hard_link(file, path)? {
             return Ok(());
         }
@@ -152,8 +154,8 @@ impl Inner {
         }
     }
 
-    /// Removes an object durably. That includes the name that it had while it was written, which a power cut could
-    /// bring back.
+    /// Removes an object durably. Also syncs the folder of temporary files, because a power cut could bring back the
+    /// object's temporary name.
     fn delete(&self, folder: &Path, path: &Path) -> Result<()> {
         self.storage.remove_file(path)?;
         self.storage.sync_dir(folder)?;
@@ -201,8 +203,8 @@ impl Objects for Directory {
     }
 }
 
-/// Returns a part of a name if every file system can hold it.
-fn checked(part: &str) -> io::Result<&str> {
+/// Returns `part` if it has only lowercase letters, digits and dashes, which every file system accepts.
+fn validate_name_part(part: &str) -> io::Result<&str> {
     if !part.is_empty() && part.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-')) {
         Ok(part)
     } else {
@@ -210,6 +212,7 @@ fn checked(part: &str) -> io::Result<&str> {
     }
 }
 
+/// Converts an error of the storage layer to the `io::Error` that [`Objects`] returns.
 fn to_io(error: Error) -> io::Error {
     // The first three lose their messages, whose advice is for a store and would be wrong for an archive.
     match error.kind() {

@@ -1,68 +1,72 @@
-//! Where an archive ends, and whether it has the objects that its last round needs.
+//! Reads the head of an archive, its last round, and checks that the objects which it needs exist.
 
 use super::format::{FULL, Header};
-use super::known::Known;
-use super::reader::{Archive, unless_damaged};
-use super::state::{ObjectKind, ObjectName, State};
+use super::known::RoundCache;
+use super::reader::{Archive, catch_damage};
+use super::state::{ObjectKind, ObjectName, RoundState};
 use crate::error::{Error, Result};
 use crate::sorted::SortedSet;
 use crate::sync::{Arc, Mutex};
 
-/// A round with all that a restore reads for it.
+/// A round with its state, and the chain of rounds that a restore reads for it.
 #[derive(Clone)]
-pub(super) struct Link {
+pub(super) struct ResolvedRound {
     pub(super) header: Header,
-    pub(super) state: Arc<State>,
+    pub(super) state: Arc<RoundState>,
     /// The rounds on which it builds, oldest first, and itself.
     pub(super) chain: Vec<u64>,
 }
 
-impl Link {
-    /// Returns the objects that it needs, and that a listing lacks.
+impl ResolvedRound {
+    /// Returns the objects that the round needs and that are not in `listed`.
     pub(super) fn unlisted(&self, listed: &SortedSet<ObjectName>) -> SortedSet<ObjectName> {
         let rounds = self.chain.iter().map(|number| ObjectName::round(*number));
         rounds.chain(self.state.objects()).filter(|name| !listed.contains(name)).collect()
     }
 }
 
+/// The last rounds of an archive, on which the next round builds.
 #[derive(Default)]
-pub(super) struct End {
+pub(super) struct ArchiveHead {
     /// The number of the last round, or 0 if there is none.
     pub(super) number: u64,
-    /// The store of the last round that can be read.
+    /// The store id in the last readable round.
     pub(super) store: Option<u64>,
     /// For each level, the last round with that level or a higher one. Empty if the last round cannot be read.
-    pub(super) links: Vec<Link>,
+    pub(super) last_by_level: Vec<ResolvedRound>,
     /// The objects that the last round needs, and that are missing.
     pub(super) lost: SortedSet<ObjectName>,
     /// Whether all partitions were compared with the store.
     pub(super) is_compared: bool,
 }
 
-impl End {
-    /// Reads the end of an archive with these rounds. The error says why the last one cannot be read.
+impl ArchiveHead {
+    /// Reads the head of an archive whose rounds are `numbers`, and updates `cache`. If the last round is damaged, also
+    /// returns that error, and the head then has no round to build on.
     pub(super) fn read(
         archive: &Archive,
         numbers: &[u64],
-        known: &Mutex<Known>,
-    ) -> Result<(End, Option<Error>)> {
-        known.lock().retain(|number| numbers.binary_search(&number).is_ok());
-        let newest = known.lock().last();
-        // The numbers may have been used again, after the loss of rounds.
+        cache: &Mutex<RoundCache>,
+    ) -> Result<(ArchiveHead, Option<Error>)> {
+        cache.lock().retain(|number| numbers.binary_search(&number).is_ok());
+        let newest = cache.lock().last();
+        // Drop the cache if its newest round is not in the archive. After a loss of rounds, their numbers can have been
+        // reused.
         if let Some(newest) = newest
             && !archive.has_round(&newest)?
         {
-            known.lock().retain(|_| false);
+            cache.lock().retain(|_| false);
         }
-        let mut end = End::default();
+        let mut end = ArchiveHead::default();
         let mut damage = None;
+        // Find the newest round with a readable header, and replay its chain.
         for number in numbers.iter().rev() {
-            let cached = known.lock().header(*number);
+            let cached = cache.lock().header(*number);
             let found = match cached {
                 Some(header) => Ok(header),
                 None => archive.header(*number),
             };
-            let header = match unless_damaged(found)? {
+            let header = match catch_damage(found)? {
                 Ok(header) => header,
                 Err(error) => {
                     damage.get_or_insert(error);
@@ -70,17 +74,17 @@ impl End {
                 }
             };
             let mut lists = Vec::new();
-            let replayed = archive.replay(&header, known, |header, list, state| {
+            let replayed = archive.replay(&header, cache, |header, list, state| {
                 end.add(*header, state.clone());
                 lists.push((*header, list));
             });
-            damage = damage.or(unless_damaged(replayed)?.err());
+            damage = damage.or(catch_damage(replayed)?.err());
             if damage.is_some() {
-                // The next round sends everything again.
-                end.links.clear();
+                // With nothing to build on, the next round is full and sends everything again.
+                end.last_by_level.clear();
             }
             for (header, list) in lists {
-                known.lock().add_last(header, list, end.chain());
+                cache.lock().add_last(header, list, end.chain());
             }
             end.store = Some(header.store);
             break;
@@ -89,20 +93,21 @@ impl End {
         Ok((end, damage))
     }
 
-    pub(super) fn add(&mut self, header: Header, state: State) {
+    /// Makes the round of `header` the last one, for its level and all lower levels.
+    pub(super) fn add(&mut self, header: Header, state: RoundState) {
         let is_before = |number: &u64| header.parent.is_some_and(|parent| *number <= parent.number);
         let chain = self.chain().iter().copied().filter(is_before).chain([header.number]).collect();
-        let link = Link { header, state: Arc::new(state), chain };
-        self.links.resize(usize::from(FULL) + 1, link.clone());
-        for older in self.links.iter_mut().take(usize::from(header.level) + 1) {
+        let link = ResolvedRound { header, state: Arc::new(state), chain };
+        self.last_by_level.resize(usize::from(FULL) + 1, link.clone());
+        for older in self.last_by_level.iter_mut().take(usize::from(header.level) + 1) {
             *older = link.clone();
         }
         self.number = header.number;
         self.store = Some(header.store);
     }
 
-    pub(super) fn last(&self) -> Option<&Link> {
-        self.links.first()
+    pub(super) fn last(&self) -> Option<&ResolvedRound> {
+        self.last_by_level.first()
     }
 
     pub(super) fn chain(&self) -> &[u64] {
@@ -111,16 +116,17 @@ impl End {
 }
 
 impl Archive {
-    /// Returns these rounds, the extra objects and the pieces.
+    /// Returns the names of `rounds`, together with all listed extra objects and pieces.
     pub(super) fn listing(&self, rounds: &[u64]) -> Result<SortedSet<ObjectName>> {
         let rounds = rounds.iter().map(|number| ObjectName::round(*number));
         Ok(rounds.chain(self.names(ObjectKind::Extra)?).chain(self.names(ObjectKind::Piece)?).collect())
     }
 
-    /// Returns the objects that a round needs and that do not exist. A listing alone does not prove that.
+    /// Returns the objects that a round needs and that do not exist. A listing can be incomplete, so each unlisted
+    /// object is also requested.
     pub(super) fn missing(
         &self,
-        link: &Link,
+        link: &ResolvedRound,
         listed: &SortedSet<ObjectName>,
     ) -> Result<SortedSet<ObjectName>> {
         let mut missing = SortedSet::new();

@@ -34,13 +34,14 @@ const VERSION: u32 = 1;
 /// The level of a round without a parent.
 pub(super) const FULL: u8 = 3;
 
-/// Returns true for the small files that are archived, besides snapshots of producers. A restore writes no others.
+/// Returns whether `name` is one of the small files that are archived, apart from producer snapshots. A restore writes
+/// no others.
 fn is_archived(name: &str) -> bool {
     [origin::FILE_NAME, catalog::FILE_NAME, names::FILE_NAME].contains(&name)
         || SMALL_FILES.iter().any(|file| file.name == name && file.scope != Scope::Tail)
 }
 
-/// Tells a round from all others, also from one with the same number.
+/// Identifies a round, and distinguishes it from another one that has reused its number.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RoundId {
     pub(super) number: u64,
@@ -65,7 +66,7 @@ pub(super) struct Header {
     pub(super) list_sum: u32,
 }
 
-/// Why bytes are no header.
+/// Why a header cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BadHeader {
     Damaged(&'static str),
@@ -98,7 +99,8 @@ impl Header {
         .concat()
     }
 
-    /// Identifies the round with all its bytes, since it covers the checksum of the list.
+    /// Returns the checksum of the header. It identifies the whole round, because the header has the checksum of the
+    /// list.
     pub(super) fn sum(&self) -> u32 {
         crc32fast::hash(&self.fields())
     }
@@ -116,11 +118,13 @@ impl Header {
         }
         match input.number() {
             Some(version) if version != VERSION => Err(BadHeader::Version(version)),
-            _ => header(&mut input).ok_or(BadHeader::Damaged("its header is invalid")),
+            _ => decode_header(&mut input).ok_or(BadHeader::Damaged("its header is invalid")),
         }
     }
 }
 
+/// Encodes the list of a round. Each change begins with a tag: 1 and 2 set and remove a file, 3 and 4 a partition, 5
+/// and 6 a segment.
 pub(super) fn encode_list(changes: &[Change]) -> Vec<u8> {
     let mut out = Vec::new();
     let text = |out: &mut Vec<u8>, tag: u8, text: &str| {
@@ -157,6 +161,8 @@ pub(super) fn encode_list(changes: &[Change]) -> Vec<u8> {
     out
 }
 
+/// Encodes the change of a segment: its version, the number of the parent's extents that are kept, and the added
+/// extents.
 fn encode_segment(out: &mut Vec<u8>, kept: u32, added: &ArchivedSegment) {
     let (version, digest) = match added.version {
         Version::Contiguous => (0, 0),
@@ -177,7 +183,7 @@ pub(super) fn decode_list(bytes: &[u8]) -> Option<Vec<Change>> {
     let mut input = Input(bytes);
     let mut changes = Vec::new();
     while !input.0.is_empty() {
-        changes.push(change(&mut input)?);
+        changes.push(decode_change(&mut input)?);
     }
     Some(changes)
 }
@@ -190,14 +196,15 @@ fn text<'b>(input: &mut Input<'b>) -> Option<&'b str> {
     std::str::from_utf8(input.counted::<u8>()?).ok()
 }
 
-fn header(input: &mut Input<'_>) -> Option<Header> {
+/// Decodes the fields after the magic and the version. Returns `None` if they are inconsistent.
+fn decode_header(input: &mut Input<'_>) -> Option<Header> {
     let level = input.number::<u8>()?;
     let number = input.number::<u64>()?;
     let parent = RoundId { number: input.number()?, sum: input.number()? };
     let header = Header {
         level,
         number,
-        parent: if level == FULL { None } else { Some(parent) },
+        parent: (level != FULL).then_some(parent),
         time_ms: input.number()?,
         store: input.number()?,
         bytes: input.number()?,
@@ -205,15 +212,16 @@ fn header(input: &mut Input<'_>) -> Option<Header> {
         list_len: input.number()?,
         list_sum: input.number()?,
     };
-    let parent_fits =
+    let is_parent_valid =
         if level == FULL { parent == RoundId::default() } else { level < FULL && parent.number < number };
-    if !parent_fits || header.list_len > ARCHIVE_LIST_BYTES_MAX {
+    if !is_parent_valid || header.list_len > ARCHIVE_LIST_BYTES_MAX {
         return None;
     }
     Some(header)
 }
 
-fn change(input: &mut Input<'_>) -> Option<Change> {
+/// Decodes one change. See [`encode_list`] for the tags.
+fn decode_change(input: &mut Input<'_>) -> Option<Change> {
     Some(match input.number::<u8>()? {
         1 => Change::File(file_name(input)?, Some(input.counted::<u32>()?.into())),
         2 => Change::File(file_name(input)?, None),
@@ -232,7 +240,7 @@ fn change(input: &mut Input<'_>) -> Option<Change> {
 fn file_name(input: &mut Input<'_>) -> Option<String> {
     let name = text(input)?;
     let is_snapshot = matches!(SegmentFile::parse(name), Some(SegmentFile::Snapshot(_)));
-    if is_snapshot || is_archived(name) { Some(name.to_owned()) } else { None }
+    (is_snapshot || is_archived(name)).then(|| name.to_owned())
 }
 
 fn partition(input: &mut Input<'_>) -> Option<PartitionId> {
@@ -242,6 +250,7 @@ fn partition(input: &mut Input<'_>) -> Option<PartitionId> {
     })
 }
 
+/// Decodes what [`encode_segment`] has written.
 fn segment(input: &mut Input<'_>) -> Option<(u32, ArchivedSegment)> {
     let version = match (input.number::<u8>()?, input.number::<u32>()?) {
         (0, 0) => Version::Contiguous,
@@ -251,11 +260,12 @@ fn segment(input: &mut Input<'_>) -> Option<(u32, ArchivedSegment)> {
     };
     let kept = input.number::<u32>()?;
     let count = input.number::<u32>()?;
-    // The count is not trusted, so nothing is reserved for it.
+    // The count is untrusted input, so no capacity is allocated for it in advance.
     let extents = (0..count).map(|_| extent(input)).collect::<Option<_>>()?;
     Some((kept, ArchivedSegment { version, extents }))
 }
 
+/// Decodes an extent. Returns `None` if it exceeds the largest segment, or cannot contain its last batch.
 fn extent(input: &mut Input<'_>) -> Option<Extent> {
     let kind =
         *[ObjectKind::Round, ObjectKind::Extra, ObjectKind::Piece].get(usize::from(input.number::<u8>()?))?;
@@ -271,8 +281,8 @@ fn extent(input: &mut Input<'_>) -> Option<Extent> {
     Some(Extent { object, position, len, sum, last })
 }
 
-/// Reads the input as a round, and as lists alone, which need no right checksum. Panics if something that is accepted
-/// is not the same after writing and reading it again.
+/// Fuzz target: parses `data` as a round with a corrected header checksum, or else as a bare list. Panics if accepted
+/// input does not survive a round trip.
 #[cfg(feature = "testing")]
 pub(crate) fn check_parsers(data: &[u8]) {
     let mut list = data;
@@ -285,8 +295,8 @@ pub(crate) fn check_parsers(data: &[u8]) {
     }
     let Some(changes) = decode_list(list) else { return };
     assert_eq!(encode_list(&changes), list);
-    let mut state = super::state::State::default();
-    // The second time, extents can be kept and something can be removed.
+    let mut state = super::state::RoundState::default();
+    // Apply the changes twice, because keeping extents and removing entries needs a parent state that is not empty.
     for _ in 0..2 {
         let parent = state.clone();
         if state.apply(changes.clone()).and_then(|()| state.check()).is_err() {

@@ -1,4 +1,4 @@
-//! Writes the files of a partition that follow from its batches: indexes, digests and snapshots of producers.
+//! Writes the files that are derived from a partition's batches: indexes, digests and producer snapshots.
 //!
 //! Kafka trusts these files after a clean stop, so a restore and a repair write them at once. The batches were checked
 //! before, and only their headers are read here.
@@ -36,7 +36,7 @@ pub(super) struct Indexer<'i> {
     pub(super) names: &'i ProducerNames,
 }
 
-/// Returns the producers below an offset, if there is a valid snapshot.
+/// Returns the producer state at `offset`, if a valid snapshot exists there.
 pub(super) fn read_snapshot(storage: &dyn Storage, dir: &Path, offset: Offset) -> Option<ProducerState> {
     snapshot::decode(&read_small(storage, &dir.join(name::snapshot(offset))).ok()??, offset).ok()
 }
@@ -47,11 +47,11 @@ pub(super) fn marker_in(header: &BatchHeader, batch: &[u8]) -> Option<EndMarker>
 }
 
 impl Indexer<'_> {
-    /// Writes the files for all segments of a log that ends at `end`, durably. Those of damaged segments stay as they
-    /// are.
+    /// Durably writes the derived files for all segments of a log that ends at `end`. Those of damaged segments are
+    /// left unchanged.
     pub(super) fn write(&self, logs: &[LogFile], end: Offset) -> Result<()> {
         let sparse_below = Cleaned::read(self.storage, self.dir)?.sparse_below;
-        // `None` from a damaged segment to the next snapshot.
+        // The producer state is unknown (`None`) from a damaged segment up to the next snapshot.
         let mut producers = Some(ProducerState::default());
         for (index, log) in logs.iter().enumerate() {
             match read_snapshot(self.storage, self.dir, log.base) {
@@ -60,7 +60,7 @@ impl Indexer<'_> {
                 found => producers = found,
             }
             match log.len {
-                Some(len) => self.segment(log, len, producers.as_mut())?,
+                Some(len) => self.index_segment(log, len, producers.as_mut())?,
                 None => producers = None,
             }
             if self.is_ours && log.version == Version::Contiguous && log.base < sparse_below {
@@ -75,7 +75,14 @@ impl Indexer<'_> {
         self.storage.sync_dir(self.dir)
     }
 
-    fn segment(&self, log: &LogFile, len: u64, mut producers: Option<&mut ProducerState>) -> Result<()> {
+    /// Scans the first `len` bytes of a segment, and writes its offset and time indexes, and its digest if a compacted
+    /// segment lacks a valid one. If the producer state is known, advances it and writes the `.txnindex` too.
+    fn index_segment(
+        &self,
+        log: &LogFile,
+        len: u64,
+        mut producers: Option<&mut ProducerState>,
+    ) -> Result<()> {
         let base = log.base;
         let path = self.dir.join(name::log(log.base));
         let file = self.storage.open(&path, Open::Read)?;
@@ -146,13 +153,14 @@ impl Indexer<'_> {
         self.put(name::snapshot(offset), &snapshot::encode(producers))
     }
 
-    /// These files are checked when they are used, so a crash may leave a part of one.
+    /// Writes a derived file unless it already has this content. The write is not atomic, which is safe because these
+    /// files are validated when they are used.
     fn put(&self, name: String, bytes: &[u8]) -> Result<()> {
         let path = self.dir.join(name);
         match read_small(self.storage, &path) {
             Ok(Some(found)) if found == bytes => return Ok(()),
             Ok(None) => {}
-            // A reader in another process may have mapped it.
+            // Unlink the old file instead of overwriting it, because a reader in another process may have mapped it.
             _ => {
                 remove_if_there(self.storage, &path)?;
             }

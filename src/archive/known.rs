@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Invariants:
-//! - An index only saves requests. Nothing needs it, and one that is damaged or of another history is ignored.
+//! - An index only saves requests. One that is missing, damaged or from another history is ignored.
 //! - A header is used only while its round is listed, and a list only if it has the checksum in its header.
 
 use super::format::Header;
@@ -21,7 +21,7 @@ const MAGIC: [u8; 8] = *b"lsindex1";
 /// The largest index.
 pub(super) const INDEX_BYTES_MAX: u64 = SMALL_FILE_BYTES_MAX;
 
-/// An archiver that never prunes notes no further rounds than these.
+/// The limit on cached headers, which only an archiver that never prunes reaches.
 const HEADERS_MAX: usize = 400_000;
 
 /// The total size of the cached lists. A list that does not fit is read from the archive when it is needed. Without a
@@ -35,7 +35,7 @@ const INDEXED_ROUNDS_MIN: usize = 16;
 const UNINDEXED_ROUNDS: usize = 4;
 
 #[derive(Default)]
-pub(super) struct Known {
+pub(super) struct RoundCache {
     headers: SortedMap<u64, Header>,
     lists: SortedMap<u64, Arc<[u8]>>,
     /// How many headers were added since the index was read.
@@ -44,7 +44,7 @@ pub(super) struct Known {
     pub(super) indexes: Vec<ObjectName>,
 }
 
-impl Known {
+impl RoundCache {
     pub(super) fn header(&self, number: u64) -> Option<Header> {
         self.headers.get(&number).copied()
     }
@@ -63,7 +63,7 @@ impl Known {
         }
     }
 
-    /// Adds the last round, and forgets the lists of the rounds on which it does not build.
+    /// Caches the newest round, and evicts the lists of the rounds that are not in its `chain`.
     pub(super) fn add_last(&mut self, header: Header, list: Arc<[u8]>, chain: &[u64]) {
         self.add_header(header);
         self.lists.retain(|number, _| *number != header.number && chain.contains(number));
@@ -73,12 +73,13 @@ impl Known {
         }
     }
 
-    pub(super) fn retain(&mut self, stays: impl Fn(u64) -> bool) {
-        self.headers.retain(|number, _| stays(*number));
-        self.lists.retain(|number, _| stays(*number));
+    pub(super) fn retain(&mut self, is_kept: impl Fn(u64) -> bool) {
+        self.headers.retain(|number, _| is_kept(*number));
+        self.lists.retain(|number, _| is_kept(*number));
     }
 
-    /// Returns the number of the last round and a new index, if one is worth its requests.
+    /// Encodes the cache as an index object, and returns it with the number of the last round. Returns `None` if the
+    /// archive is small, the stored index is recent enough, or the new one would be too large.
     pub(super) fn index(&self) -> Option<(u64, Vec<u8>)> {
         let lists: usize = self.lists.values().map(|list| 12 + list.len()).sum();
         let len = 12 + self.headers.len() * Header::BYTES + lists;
@@ -102,10 +103,10 @@ impl Known {
         Some((self.last()?.number, out))
     }
 
-    /// Returns `None` if the index is damaged.
-    pub(super) fn of_index(index: &[u8]) -> Option<Known> {
+    /// Decodes an index object. Returns `None` if it is damaged.
+    pub(super) fn of_index(index: &[u8]) -> Option<RoundCache> {
         let mut rest = Input(index.strip_prefix(&MAGIC)?);
-        let mut known = Known::default();
+        let mut known = RoundCache::default();
         for _ in 0..rest.number::<u32>()? {
             let header = Header::decode(rest.bytes(Header::BYTES)?).ok()?;
             known.headers.insert(header.number, header);
@@ -117,10 +118,10 @@ impl Known {
     }
 }
 
-/// Reads the input as the part of an index after its first bytes. Panics if more is accepted than the input can have.
+/// Fuzz target: parses `data` as an index without its magic. Panics if the result is larger than the input.
 #[cfg(feature = "testing")]
 pub(crate) fn check_index(data: &[u8]) {
-    let Some(known) = Known::of_index(&[&MAGIC, data].concat()) else { return };
+    let Some(known) = RoundCache::of_index(&[&MAGIC, data].concat()) else { return };
     let lists: usize = known.lists.values().map(|list| list.len()).sum();
     assert!(known.headers.len() * Header::BYTES + lists < data.len());
 }
@@ -147,7 +148,7 @@ mod tests {
 
     #[test]
     fn the_lists_of_a_long_chain_take_limited_memory() {
-        let (mut known, mut chain) = (Known::default(), Vec::new());
+        let (mut known, mut chain) = (RoundCache::default(), Vec::new());
         let list: Arc<[u8]> = vec![0; LISTS_BYTES_MAX / 10].into();
         for number in 1..=100 {
             chain.push(number);

@@ -26,10 +26,11 @@
 
 // Invariants:
 // - An object never changes. A round is put after all objects that it names, and that put commits it.
-// - A round is a whole cut of the store, and each of its bytes was checked.
-// - A round names only pieces that were put after the last full round, and pieces of that round. So a piece that a
-//   full round has dropped never comes back, and pruning needs no lock.
-// - A listing may lack what is put meanwhile. So it proves neither that an object is missing, nor that it is unused.
+// - A round is a complete cut of the store, and each of its bytes was verified.
+// - A round references only the pieces of the last full round and those that were put after it. So a piece that a full
+//   round has dropped is never used again, and pruning needs no lock.
+// - A listing may omit objects that are put concurrently. So it proves neither that an object is missing, nor that it
+//   is unused.
 // - No thread of the store waits for an archive, except for a limited time while the store is closed.
 
 mod archiver;

@@ -1,4 +1,4 @@
-//! The place where an archive is kept.
+//! The object storage in which an archive is kept.
 
 use std::io;
 use std::ops::Range;
@@ -64,12 +64,12 @@ impl<T: Objects + ?Sized> Objects for Arc<T> {
     }
 }
 
-/// Returns a number that no other writer of an archive chooses.
+/// Returns a random id for the name of an object, so that concurrent writers do not collide.
 pub(super) fn random_id() -> crate::Result<u64> {
     getrandom::u64().map_err(|error| crate::Error::io("getrandom".as_ref(), "read", &error.into()))
 }
 
-/// Returns true if this is such a number as it is written in a name.
+/// Returns whether `name` is a [`random_id`] as it appears in names: 16 hexadecimal digits.
 pub(super) fn is_random_id(name: &str) -> bool {
     u64::from_str_radix(name, 16).is_ok_and(|id| format!("{id:016x}") == name)
 }

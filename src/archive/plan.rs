@@ -1,38 +1,41 @@
 //! Compares a cut with the last round of an archive, and decides what the next round has to send.
 //!
 //! Invariants:
-//! - Extents are used again only in a partition that has the last batch that the archive has of it.
+//! - Extents are reused only if the store's partition contains the last archived batch of that partition.
 
 use super::capture::{Capture, CapturedPartition, CapturedSegment};
 use super::format::FULL;
-use super::sent::{SegmentId, Sent};
-use super::state::{ArchivedSegment, Partition, PartitionId, State, Version};
-use super::upload::Job;
+use super::sent::{SegmentId, SentObjects};
+use super::state::{ArchivedSegment, Partition, PartitionId, RoundState, Version};
+use super::upload::UploadJob;
 use crate::error::Result;
 use crate::storage::Buffer;
 use crate::store::METADATA;
 use crate::sync::Arc;
 
 /// A cut that was compared with the last round.
-pub(super) struct Compared {
+pub(super) struct ComparedCut {
     pub(super) capture: Capture,
-    /// The partitions of the last round that the store continues.
-    pub(super) known: State,
+    /// The partitions of the last round that the store continues, so that their extents can be reused.
+    pub(super) reusable: RoundState,
+    /// Whether the cut differs from the last round.
     pub(super) is_changed: bool,
-    /// Why the store does not continue the round.
+    /// Why the store has diverged from the last round, if it has.
     pub(super) difference: Option<String>,
 }
 
-/// `was_compared`: the store is known to have had the state `last`, so unchanged partitions are not read.
-pub(super) fn compare(capture: Capture, last: &State, was_compared: bool) -> Result<Compared> {
+/// Compares a cut with `last`, the state of the last round. With `was_compared`, the store is known to have had that
+/// state, so unchanged partitions are not read to check for divergence.
+pub(super) fn compare(capture: Capture, last: &RoundState, was_compared: bool) -> Result<ComparedCut> {
     let mut is_changed = capture.files != last.files || capture.partitions.len() != last.partitions.len();
-    let mut known = State::default();
+    let mut reusable = RoundState::default();
     let mut difference = None;
     for (id, captured) in &capture.partitions {
         let is_same_topic = |archived: &&Arc<Partition>| {
-            // A topic that was restored and taken back in keeps its id, but counts as a broker's.
-            let is_taken_in = archived.summary.is_ours && !captured.summary.is_ours && captured.has_settings;
-            !is_taken_in && archived.summary.files.get(METADATA) == captured.summary.files.get(METADATA)
+            // A topic that was restored and imported again keeps its id, but counts as a broker's topic.
+            let is_reimported =
+                archived.summary.is_ours && !captured.summary.is_ours && captured.has_settings;
+            !is_reimported && archived.summary.files.get(METADATA) == captured.summary.files.get(METADATA)
         };
         let Some(archived) = last.partitions.get(id).filter(is_same_topic) else {
             is_changed = true;
@@ -40,50 +43,55 @@ pub(super) fn compare(capture: Capture, last: &State, was_compared: bool) -> Res
         };
         let is_same = is_archived(captured, archived);
         is_changed |= !is_same;
-        let why = if is_same && was_compared { None } else { difference_in(id, captured, archived)? };
+        let why = if is_same && was_compared { None } else { find_divergence(id, captured, archived)? };
         if why.is_none() {
-            known.partitions.insert(id.clone(), Arc::clone(archived));
+            reusable.partitions.insert(id.clone(), Arc::clone(archived));
         } else if difference.is_none() {
             difference = why;
         }
     }
-    Ok(Compared { capture, known, is_changed, difference })
+    Ok(ComparedCut { capture, reusable, is_changed, difference })
 }
 
-/// What the next round can build on.
+/// Plans a round from the data that the archive already has.
 pub(super) struct Planner<'p> {
-    pub(super) known: &'p State,
-    pub(super) parent: &'p State,
-    pub(super) sent: &'p Sent,
+    pub(super) reusable: &'p RoundState,
+    pub(super) parent: &'p RoundState,
+    pub(super) sent: &'p SentObjects,
     pub(super) level: u8,
     /// Whether the round uses only new objects.
     pub(super) resends: bool,
 }
 
 impl Planner<'_> {
-    /// Returns the next state without the segments of which something has to be sent, and a job for each of those.
-    pub(super) fn plan<'c>(&self, capture: &'c Capture) -> Result<(State, Vec<Job<'c>>)> {
-        let mut state = State { files: capture.files.clone(), ..State::default() };
+    /// Returns the state of the next round, and an upload job for each segment that has bytes to send. The state lacks
+    /// those segments until the caller has uploaded them.
+    pub(super) fn plan<'c>(&self, capture: &'c Capture) -> Result<(RoundState, Vec<UploadJob<'c>>)> {
+        let mut state = RoundState { files: capture.files.clone(), ..RoundState::default() };
         let mut jobs = Vec::new();
         for (id, captured) in &capture.partitions {
-            let known = self.known.partitions.get(id);
+            let reusable = self.reusable.partitions.get(id);
             let parent = self.parent.partitions.get(id);
-            if let Some(known) = known.filter(|known| parent == Some(known) && is_archived(captured, known)) {
-                state.partitions.insert(id.clone(), Arc::clone(known));
+            if let Some(reusable) =
+                reusable.filter(|reusable| parent == Some(reusable) && is_archived(captured, reusable))
+            {
+                state.partitions.insert(id.clone(), Arc::clone(reusable));
                 continue;
             }
             let mut partition = Partition { summary: captured.summary.clone(), ..Partition::default() };
             for (base, captured) in &captured.segments {
-                let known = known.and_then(|known| known.segments.get(base));
+                let reusable = reusable.and_then(|reusable| reusable.segments.get(base));
                 let parent = parent.and_then(|parent| parent.segments.get(base));
-                let job = self.job((id.clone(), *base), captured, known, parent)?;
-                let is_done = |known: &&Arc<ArchivedSegment>| {
-                    let next = known.last().map_or(*base, |last| last.next_offset);
-                    job.kept == known.extents.len() && captured.is_in(known) && !captured.lacks_end(next)
+                let job = self.job((id.clone(), *base), captured, reusable, parent)?;
+                let is_done = |reusable: &&Arc<ArchivedSegment>| {
+                    let next = reusable.last().map_or(*base, |last| last.next_offset);
+                    job.kept == reusable.extents.len()
+                        && captured.is_in(reusable)
+                        && !captured.lacks_end(next)
                 };
-                match job.known.as_ref().filter(is_done) {
-                    Some(known) => {
-                        partition.segments.insert(*base, Arc::clone(known));
+                match job.reusable.as_ref().filter(is_done) {
+                    Some(reusable) => {
+                        partition.segments.insert(*base, Arc::clone(reusable));
                     }
                     None => jobs.push(job),
                 }
@@ -93,44 +101,53 @@ impl Planner<'_> {
         Ok((state, jobs))
     }
 
+    /// Decides which extents of a segment the round keeps, so that only the rest is uploaded. The candidates are the
+    /// segment in the last round (`archived`) and what interrupted attempts have uploaded. `parent` is the segment in
+    /// the parent round.
     fn job<'c>(
         &self,
         id: SegmentId,
         captured: &'c CapturedSegment,
         archived: Option<&Arc<ArchivedSegment>>,
         parent: Option<&Arc<ArchivedSegment>>,
-    ) -> Result<Job<'c>> {
-        let archived = usable(captured, archived, false)?;
+    ) -> Result<UploadJob<'c>> {
+        let archived = if_prefix(captured, archived, Provenance::SameTopic)?;
         let pieces = self.sent.pieces.get(&id).filter(|pieces| pieces.are_new || !self.resends);
-        let adds = |sent: &&Arc<ArchivedSegment>| {
+        let adds_pieces = |sent: &&Arc<ArchivedSegment>| {
             archived.is_none_or(|archived| archived.piece_bytes() < sent.len())
         };
-        let sent = usable(captured, pieces.map(|pieces| &pieces.segment).filter(adds), true)?;
+        let sent = if_prefix(
+            captured,
+            pieces.map(|pieces| &pieces.segment).filter(adds_pieces),
+            Provenance::Unverified,
+        )?;
         let are_new = match pieces {
             Some(pieces) if sent.is_some() => pieces.are_new,
             _ => archived.is_none(),
         };
         let ends_in_piece = self.level == FULL && !pieces.is_some_and(|pieces| pieces.has_end);
-        let packed = usable(captured, self.sent.packed.get(&id), true)?;
-        let (known, kept) = match (packed.filter(|packed| !fills_piece(captured, packed)), sent.or(archived))
-        {
-            (Some(packed), _) => (Some(packed), packed.extents.len()),
-            (None, None) => (None, 0),
-            // It keeps its pieces, and the extents that its parent has too.
-            (None, Some(known)) => {
-                let is_kept = !fills_piece(captured, known);
-                let parent = parent.filter(|parent| is_kept && known.extents.starts_with(&parent.extents));
-                (Some(known), parent.map_or(0, |parent| parent.extents.len()).max(known.pieces()))
-            }
-        };
-        let ends_in_piece = ends_in_piece && known.is_none_or(|known| kept == known.pieces());
-        Ok(Job { id, captured, known: known.cloned(), kept, are_new, ends_in_piece })
+        let packed = if_prefix(captured, self.sent.packed.get(&id), Provenance::Unverified)?;
+        let (reusable, kept) =
+            match (packed.filter(|packed| !fills_piece(captured, packed)), sent.or(archived)) {
+                (Some(packed), _) => (Some(packed), packed.extents.len()),
+                (None, None) => (None, 0),
+                // Keep the pieces. Also keep the extents that the parent round has, unless the bytes after the pieces
+                // now fill a new piece.
+                (None, Some(reusable)) => {
+                    let is_kept = !fills_piece(captured, reusable);
+                    let parent =
+                        parent.filter(|parent| is_kept && reusable.extents.starts_with(&parent.extents));
+                    (Some(reusable), parent.map_or(0, |parent| parent.extents.len()).max(reusable.pieces()))
+                }
+            };
+        let ends_in_piece = ends_in_piece && reusable.is_none_or(|reusable| kept == reusable.pieces());
+        Ok(UploadJob { id, captured, reusable: reusable.cloned(), kept, are_new, ends_in_piece })
     }
 }
 
-/// Returns true if the bytes of a segment after its pieces are enough for another one.
-fn fills_piece(captured: &CapturedSegment, known: &ArchivedSegment) -> bool {
-    captured.len.saturating_sub(known.piece_bytes()) > Buffer::usual_bytes() as u64
+/// Returns whether the bytes of a segment after its archived pieces are enough for another piece.
+fn fills_piece(captured: &CapturedSegment, reusable: &ArchivedSegment) -> bool {
+    captured.len.saturating_sub(reusable.piece_bytes()) > Buffer::usual_bytes() as u64
 }
 
 fn is_archived(captured: &CapturedPartition, archived: &Partition) -> bool {
@@ -140,8 +157,8 @@ fn is_archived(captured: &CapturedPartition, archived: &Partition) -> bool {
         && segments.all(|(captured, archived)| captured.is_in(archived))
 }
 
-/// Returns why a partition of the store does not continue the one in the archive.
-fn difference_in(
+/// Returns why a partition of the store has diverged from the archived one, or `None` if it continues it.
+fn find_divergence(
     id: &PartitionId,
     captured: &CapturedPartition,
     archived: &Partition,
@@ -154,7 +171,8 @@ fn difference_in(
     if before.is_ours && !now.is_ours {
         return Ok(Some(format!("the store has lost the settings of {id}")));
     }
-    // The newest batch that both have decides. Nothing is used again of segments that were deleted or rewritten.
+    // Compare the newest batch that both have. Segments that were deleted or rewritten are skipped, because none of
+    // their extents is reused.
     for (base, archived) in archived.segments.iter().rev().filter(|(_, segment)| !segment.extents.is_empty())
     {
         let is_same = match captured.segments.range(..=base).next_back() {
@@ -172,16 +190,27 @@ fn difference_in(
     Ok(None)
 }
 
-/// Returns `archived` if its extents are the first bytes of the segment. `may_be_other`: it may be of another topic.
-fn usable<'a>(
+/// What is known about the origin of archived extents.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Provenance {
+    /// They are from a partition that the store is known to continue.
+    SameTopic,
+    /// They can be from another topic of the same name, so their last batch must be compared.
+    Unverified,
+}
+
+/// Returns `archived` if its extents are a prefix of the captured segment.
+fn if_prefix<'a>(
     captured: &CapturedSegment,
     archived: Option<&'a Arc<ArchivedSegment>>,
-    may_be_other: bool,
+    provenance: Provenance,
 ) -> Result<Option<&'a Arc<ArchivedSegment>>> {
     let Some(archived) = archived.filter(|archived| archived.version == captured.version) else {
         return Ok(None);
     };
-    // A broker rewrites segments without a trace in their version.
-    let is_certain = !may_be_other && archived.version != Version::Sparse && archived.len() <= captured.len;
-    if is_certain || captured.continues(archived)? { Ok(Some(archived)) } else { Ok(None) }
+    // A broker rewrites segments without changing their version, so a sparse one is always compared too.
+    let is_known_prefix = provenance == Provenance::SameTopic
+        && archived.version != Version::Sparse
+        && archived.len() <= captured.len;
+    Ok((is_known_prefix || captured.continues(archived)?).then_some(archived))
 }

@@ -1,4 +1,4 @@
-//! Tells the program how far a long call is.
+//! Reports the progress of a long call to the user's function.
 
 use std::fmt;
 
@@ -19,7 +19,7 @@ impl Progress {
         Progress(Some(Arc::new(function)))
     }
 
-    pub(super) fn tell(&self, done: u64, total: u64) {
+    pub(super) fn report(&self, done: u64, total: u64) {
         if let Some(function) = &self.0 {
             callback::run(|| function(done.min(total), total));
         }
@@ -39,6 +39,6 @@ pub(super) struct Counter<'p> {
 
 impl Counter<'_> {
     pub(super) fn add(&self, bytes: u64) {
-        self.progress.tell(self.done.fetch_add(bytes, Ordering::Relaxed) + bytes, self.total);
+        self.progress.report(self.done.fetch_add(bytes, Ordering::Relaxed) + bytes, self.total);
     }
 }

@@ -1,15 +1,16 @@
 //! Deletes the history that is no longer kept.
 //!
-//! A round stands for the time until the next one, so its age is that of the next one. It goes when no kept round
-//! builds on it, and it is older than `keep`, or a round of a higher level has its changes and it is an hour and 3,600
-//! rounds old (level 0), or a day and 86,400 rounds (level 1). In that case it must stand for less than a minute
-//! (level 0) or an hour (level 1), because the round of the higher level has later changes too.
+//! A round represents the store until the next round, so its age is that of the next one. It expires when no kept round
+//! builds on it, and either it is older than `keep`, or it is *merged*: a round of a higher level has its changes, and
+//! it is an hour and 3,600 rounds old (level 0), or a day and 86,400 rounds (level 1). A merged round must also span
+//! less than a minute (level 0) or an hour (level 1), because the round of the higher level includes later changes.
 //!
 //! Invariants:
-//! - The last round stays. Rounds go newest first, and before their objects. So each one that exists can be restored.
-//! - Only rounds up to the writer's last one are looked at. They all existed before the listing began, and a later
-//!   round builds on none of them on which that one does not build.
-//! - The objects of other writers go before any round: see [`super::registration`].
+//! - The last round is never deleted. Rounds are deleted newest first, and before their objects. So each round that
+//!   exists can be restored.
+//! - Only rounds up to the writer's last one are considered. They all existed before the listing began, and a later
+//!   round builds only on those of them that are in the chain of that last one.
+//! - The registrations of other writers are deleted before any round, which fences them: see [`super::registration`].
 //! - Ages follow the clock of retention, so a jump of the wall clock deletes nothing.
 
 use std::time::Duration;
@@ -17,10 +18,10 @@ use std::time::Duration;
 use super::directory::UNFINISHED;
 use super::format::{FULL, Header};
 use super::objects::is_random_id;
-use super::reader::{Archive, unless_damaged};
+use super::reader::{Archive, catch_damage};
 use super::registration::other_writers;
 use super::state::{ObjectKind, ObjectName};
-use super::writer::{Basis, Common};
+use super::writer::{ArchiverContext, Basis};
 use crate::error::{ErrorKind, Result};
 use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::Arc;
@@ -28,7 +29,8 @@ use crate::time::CheckedTime;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// For the levels 0 and 1: how long a round is kept at least, and for how long it must stand to be kept beyond that.
+/// For levels 0 and 1: the minimum age at which a merged round expires, and the span from which it is kept
+/// nevertheless.
 const MERGED: [(Duration, Duration); 2] =
     [(HOUR, Duration::from_secs(60)), (Duration::from_secs(86_400), HOUR)];
 
@@ -39,73 +41,95 @@ const FIRST_PRUNING_ROUNDS: usize = 8;
 /// The first pruning deletes all expired rounds if one of them has been expired for longer than this.
 const FIRST_PRUNING_DELAY: Duration = Duration::from_secs(6 * 3_600);
 
-/// A put that arrives very late can take the number of a pruned round. So the oldest round says which pieces are needed
-/// only if another one builds on it, and otherwise up to this many full rounds are read.
+/// A delayed put can reuse the number of a pruned round. So the oldest round determines the needed pieces only if
+/// another round builds on it. If none does, up to this many full rounds are read.
 const FULL_ROUNDS_READ: usize = 3;
 
 /// The rounds of an archive. A damaged one has no header.
 type Rounds = SortedMap<u64, Option<Header>>;
 
+/// Why an archive is pruned.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Urgency {
+    Routine,
+    /// A round has failed for lack of space.
+    ArchiveFull,
+}
+
 pub(super) struct Pruner {
     archive: Archive,
-    common: Arc<Common>,
-    /// The oldest round when pieces were deleted last.
-    collected: Option<Header>,
+    context: Arc<ArchiverContext>,
+    /// The oldest round at the last garbage collection of pieces.
+    collected_up_to: Option<Header>,
     has_pruned: bool,
     pub(super) rounds_removed: u64,
     pub(super) oldest_ms: Option<i64>,
 }
 
 impl Pruner {
-    pub(super) fn new(archive: Archive, common: Arc<Common>) -> Pruner {
-        Pruner { archive, common, collected: None, has_pruned: false, rounds_removed: 0, oldest_ms: None }
+    pub(super) fn new(archive: Archive, context: Arc<ArchiverContext>) -> Pruner {
+        Pruner {
+            archive,
+            context,
+            collected_up_to: None,
+            has_pruned: false,
+            rounds_removed: 0,
+            oldest_ms: None,
+        }
     }
 
-    /// Deletes what has expired, and the rounds below `before`. Returns false, and deletes nothing, if the last round
-    /// lacks an object, or if the writer is not at the end of the archive. `is_urgent`: the archive is full.
+    /// Deletes the expired rounds and those below `drop_before`, and then the objects that only they needed.
+    ///
+    /// Returns `false` and deletes nothing if the writer is not at the end of the archive, or, unless it is full, if
+    /// an object of the last round is missing.
     pub(super) fn prune(
         &mut self,
         now: CheckedTime,
         basis: &Basis,
-        before: u64,
-        is_urgent: bool,
+        drop_before: u64,
+        urgency: Urgency,
     ) -> Result<bool> {
+        let is_urgent = urgency == Urgency::ArchiveFull;
         let archive = &self.archive.clone();
-        let own = basis.last.header;
+        let last_header = basis.last.header;
         let mut numbers = Vec::from_iter(archive.names(ObjectKind::Round)?.iter().map(|name| name.round));
-        if let Some(&newest) = numbers.last().filter(|newest| **newest > own.number)
-            && unless_damaged(archive.header(newest))?.is_ok_and(|newest| newest.store != own.store)
+        if let Some(&newest) = numbers.last().filter(|newest| **newest > last_header.number)
+            && catch_damage(archive.header(newest))?.is_ok_and(|newest| newest.store != last_header.store)
         {
             return Err(ErrorKind::ArchiveTaken { archive: archive.location.to_string() }.into());
         }
-        // After the loss of an archive, a late put can leave a round far ahead. A restore takes that for the latest.
-        if numbers.last() > Some(&own.number) && !archive.has(ObjectName::round(own.number + 1))? {
+        // After the loss of an archive, a delayed put can leave a round far ahead. A restore would take that for the
+        // latest.
+        if numbers.last() > Some(&last_header.number)
+            && !archive.has(ObjectName::round(last_header.number + 1))?
+        {
             return Ok(false);
         }
         let listed = archive.listing(&numbers)?;
         if !is_urgent && !archive.missing(&basis.last, &listed)?.is_empty() {
             return Ok(false);
         }
-        numbers.retain(|number| *number < own.number);
-        numbers.push(own.number);
-        let stays = |number| number > own.number || numbers.binary_search(&number).is_ok();
-        self.common.known.lock().retain(|number| stays(number) || basis.last.chain.contains(&number));
-        let headers = archive.headers(&numbers, &self.common.known)?;
+        numbers.retain(|number| *number < last_header.number);
+        numbers.push(last_header.number);
+        let is_listed = |number| number > last_header.number || numbers.binary_search(&number).is_ok();
+        self.context.cache.lock().retain(|number| is_listed(number) || basis.last.chain.contains(&number));
+        let headers = archive.headers(&numbers, &self.context.cache)?;
         let mut rounds: Rounds = headers.into_iter().map(|(number, header)| (number, header.ok())).collect();
-        if rounds.get(&own.number) != Some(&Some(own)) {
+        if rounds.get(&last_header.number) != Some(&Some(last_header)) {
             return Ok(false);
         }
-        let keep = self.common.keep.settle(archive)?;
-        let mut expired = self.expired(&rounds, now, keep, before);
+        let keep = self.context.keep.store_and_resolve(archive)?;
+        let mut expired = self.expired(&rounds, now, keep, drop_before);
         let is_first = !self.has_pruned;
         self.has_pruned = true;
         if is_first
             && !is_urgent
             && keep > FIRST_PRUNING_DELAY
-            && self.expired(&rounds, now, keep.saturating_add(FIRST_PRUNING_DELAY), before).is_empty()
+            && self.expired(&rounds, now, keep.saturating_add(FIRST_PRUNING_DELAY), drop_before).is_empty()
         {
             expired.truncate(FIRST_PRUNING_ROUNDS);
         }
+        // Fence the other writers before any round number becomes free.
         if !expired.is_empty() || is_urgent {
             archive.delete_all(other_writers(archive, basis.writer.as_deref())?)?;
         }
@@ -118,10 +142,16 @@ impl Pruner {
             rounds.remove(number);
             self.rounds_removed += 1;
         }
-        self.common.known.lock().retain(|number| number > own.number || rounds.contains_key(&number));
+        self.context
+            .cache
+            .lock()
+            .retain(|number| number > last_header.number || rounds.contains_key(&number));
         self.oldest_ms = rounds.values().flatten().next().map(|oldest| oldest.time_ms);
         deleted?;
-        for name in listed.iter().filter(|name| name.kind == ObjectKind::Extra && name.round <= own.number) {
+        // Delete the extra objects whose round no longer exists.
+        for name in
+            listed.iter().filter(|name| name.kind == ObjectKind::Extra && name.round <= last_header.number)
+        {
             let is_deleted = expired.binary_search_by(|number| name.round.cmp(number)).is_ok();
             if is_deleted
                 || !rounds.contains_key(&name.round) && !archive.has(ObjectName::round(name.round))?
@@ -129,27 +159,29 @@ impl Pruner {
                 archive.delete(name)?;
             }
         }
-        self.collect_indexes(&rounds, before)?;
+        self.collect_indexes(&rounds, drop_before)?;
         self.collect_pieces(&rounds, basis, &listed).map(|()| true)
     }
 
-    /// For an archive that is still full after pruning: deletes the records that only the rounds before the last one
-    /// need, although it builds on their lists. The caller then adds a full round and drops the history. Returns false,
-    /// and deletes nothing, unless that history is dropped anyway or has expired.
+    /// The last resort for an archive that is still full after pruning: deletes the objects with records that only the
+    /// ancestors of the last round need. Their lists stay, because the last round builds on them. The caller then adds
+    /// a full round and drops the history.
+    ///
+    /// Returns whether anything was deleted. Deletes nothing unless the history is being dropped anyway or has expired.
     pub(super) fn strip(&mut self, now: CheckedTime, basis: &Basis, drops_history: bool) -> Result<bool> {
         let archive = &self.archive;
-        let own = basis.last.header;
-        let keep = self.common.keep.settle(archive)?;
+        let last_header = basis.last.header;
+        let keep = self.context.keep.store_and_resolve(archive)?;
         let has_expired = |header: &Header| {
             now.age_ms(header.time_ms).and_then(|age| u128::try_from(age).ok()) >= Some(keep.as_millis())
         };
-        let headers = archive.headers(&archive.numbers()?, &self.common.known)?;
-        let is_last = headers.keys().next_back() == Some(&own.number);
+        let headers = archive.headers(&archive.numbers()?, &self.context.cache)?;
+        let is_last = headers.keys().next_back() == Some(&last_header.number);
         if !is_last || !drops_history && !headers.values().flatten().all(has_expired) {
             return Ok(false);
         }
         let mut unused = SortedSet::new();
-        archive.replay(&own, &self.common.known, |_, _, state| unused.extend(state.objects()))?;
+        archive.replay(&last_header, &self.context.cache, |_, _, state| unused.extend(state.objects()))?;
         for name in basis.last.state.objects() {
             unused.remove(&name);
         }
@@ -168,10 +200,11 @@ impl Pruner {
         self.archive.delete_all(names)
     }
 
-    /// Returns the rounds that go, newest first.
-    fn expired(&self, rounds: &Rounds, now: CheckedTime, keep: Duration, before: u64) -> Vec<u64> {
+    /// Returns the numbers of the rounds to delete, newest first. The rules are at the top of this file.
+    fn expired(&self, rounds: &Rounds, now: CheckedTime, keep: Duration, drop_before: u64) -> Vec<u64> {
         let last = rounds.keys().next_back().copied().unwrap_or(0);
-        // A round is no older than an earlier one, whatever the clock has said. An impossible time says nothing.
+        // Clamp the ages so that no round is older than an earlier one, even if the clock has jumped. An implausible
+        // time gives `None`.
         let ages = rounds.values().scan(i64::MAX, |youngest, header| {
             let age = header.and_then(|header| now.age_ms(header.time_ms));
             *youngest = age.map_or(*youngest, |age| age.min(*youngest));
@@ -183,22 +216,17 @@ impl Pruner {
         let mut next_age = None;
         let mut next_ms = None;
         for ((&number, header), own_age) in rounds.iter().zip(ages).rev() {
-            let is_merged = |age: Duration| {
-                header.is_some_and(|Header { level, time_ms, .. }| {
-                    // The ages hide a pause if an earlier round has a later time.
-                    let lasted = match next_ms {
-                        Some(next_ms) if own_age.is_some() => {
-                            Duration::from_millis(i64::abs_diff(next_ms, time_ms))
-                        }
-                        _ => Duration::MAX,
-                    };
-                    MERGED
-                        .get(usize::from(level))
-                        .is_some_and(|(after, brief)| age >= *after && lasted < *brief)
-                        && last - number >= self.common.config.period(level + 2)
-                })
+            // Compute the span from the times, because the clamped ages hide a pause if an earlier round has a later
+            // time.
+            let span = match (header, next_ms) {
+                (Some(header), Some(next_ms)) if own_age.is_some() => {
+                    Duration::from_millis(i64::abs_diff(next_ms, header.time_ms))
+                }
+                _ => Duration::MAX,
             };
-            let is_old = number < before || next_age.is_some_and(|age| age >= keep || is_merged(age));
+            let is_merged =
+                |age| header.is_some_and(|header| self.is_merged(header.level, age, span, last - number));
+            let is_old = number < drop_before || next_age.is_some_and(|age| age >= keep || is_merged(age));
             if is_old && number != last && !needed.contains(&number) {
                 expired.push(number);
             } else {
@@ -210,18 +238,27 @@ impl Pruner {
         expired
     }
 
-    /// Deletes the indexes of rounds that are gone, because they have the names and settings of topics.
-    fn collect_indexes(&self, rounds: &Rounds, before: u64) -> Result<()> {
-        let known = self.common.known.lock().indexes.clone();
-        let mut indexes = if before > 0 { self.archive.names(ObjectKind::Index)? } else { known };
+    /// Returns whether a round of `level` may expire early, because a round of a higher level has its changes. `span`
+    /// is the time until the next round, and `later_rounds` its distance from the last one.
+    fn is_merged(&self, level: u8, age: Duration, span: Duration, later_rounds: u64) -> bool {
+        let Some(&(min_age, min_span)) = MERGED.get(usize::from(level)) else { return false };
+        age >= min_age && span < min_span && later_rounds >= self.context.config.period(level + 2)
+    }
+
+    /// Deletes the index objects that are older than the oldest round, because they contain names and settings of
+    /// topics.
+    fn collect_indexes(&self, rounds: &Rounds, drop_before: u64) -> Result<()> {
+        let known = self.context.cache.lock().indexes.clone();
+        let mut indexes = if drop_before > 0 { self.archive.names(ObjectKind::Index)? } else { known };
         let oldest = rounds.keys().next().copied().unwrap_or(0);
         indexes.retain(|name| name.round < oldest);
         self.archive.delete_all(&indexes)?;
-        self.common.known.lock().indexes.retain(|name| name.round >= oldest);
+        self.context.cache.lock().indexes.retain(|name| name.round >= oldest);
         Ok(())
     }
 
-    /// Deletes the pieces that are no newer than the oldest round, and that it does not name. No later round does.
+    /// Deletes the pieces that were put up to the oldest round and that it does not reference. No later round
+    /// references them either.
     fn collect_pieces(
         &mut self,
         rounds: &Rounds,
@@ -233,7 +270,7 @@ impl Pruner {
             |header: &Header| header.parent.is_none_or(|parent| rounds.contains_key(&parent.number));
         let headers: Option<Vec<Header>> = rounds.values().map(|header| header.filter(has_parent)).collect();
         let headers = headers.unwrap_or_default();
-        let Some(&oldest) = headers.first().filter(|oldest| Some(**oldest) != self.collected) else {
+        let Some(&oldest) = headers.first().filter(|oldest| Some(**oldest) != self.collected_up_to) else {
             return Ok(());
         };
         let is_old = |name: &&ObjectName| name.kind == ObjectKind::Piece && name.round <= oldest.number;
@@ -245,7 +282,7 @@ impl Pruner {
             if unused.is_empty() {
                 break;
             }
-            let Ok(state) = unless_damaged(self.archive.state(full))? else { return Ok(()) };
+            let Ok(state) = catch_damage(self.archive.state(full))? else { return Ok(()) };
             for name in state.objects() {
                 unused.remove(&name);
             }
@@ -254,11 +291,12 @@ impl Pruner {
                 break;
             }
         }
+        // Keep the pieces if the listing has missed an even older round.
         if !unused.is_empty() && self.archive.has(ObjectName::round(oldest.number.saturating_sub(1)))? {
             return Ok(());
         }
         self.archive.delete_all(&unused)?;
-        self.collected = Some(oldest);
+        self.collected_up_to = Some(oldest);
         Ok(())
     }
 }

@@ -1,13 +1,13 @@
-//! Reads an archive: its rounds, their states, and the bytes that they name. Every byte is compared with a checksum.
+//! Reads an archive: its rounds, their states, and the bytes that they reference. Every byte is verified by a checksum.
 
 use std::ops::Range;
 use std::time::Duration;
 use std::{fmt, io};
 
 use super::format::{BadHeader, Header, RoundId, decode_list};
-use super::known::Known;
+use super::known::RoundCache;
 use super::objects::Objects;
-use super::state::{Change, Extent, ObjectKind, ObjectName, State};
+use super::state::{Change, Extent, ObjectKind, ObjectName, RoundState};
 use super::timeout::GivenUp;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::ARCHIVE_CHAIN_MAX;
@@ -21,10 +21,10 @@ const HEADER_THREADS: usize = 16;
 /// The pauses before a failed request is repeated, in milliseconds.
 const PAUSES_MS: [u64; 5] = [0, 10, 50, 250, 750];
 
-/// How many objects are looked for after the last one of a listing.
+/// How many consecutive numbers after the last listed object are probed, because a listing can lag behind.
 const UNLISTED_MAX: usize = 64;
 
-/// How the error for a full archive ends.
+/// The suffix of the error message for a full archive, by which [`is_full`] recognizes it.
 const IS_FULL: &str = "; the archive is full, so give it more room or keep less history";
 
 /// An archive, for reading: its history, restores and repairs. This needs no keys.
@@ -113,15 +113,15 @@ impl Archive {
     pub fn history(&self) -> Result<History> {
         let mut history = History::default();
         let mut usable = SortedSet::new();
-        let headers = self.headers(&self.some_numbers()?, &Mutex::default())?;
+        let headers = self.headers(&self.nonempty_numbers()?, &Mutex::default())?;
         for header in headers.values() {
             match header.as_ref().map(|header| (header, header.parent)) {
                 Err(error) => history.damaged.push(error.clone()),
                 Ok((header, Some(parent))) if !usable.contains(&parent) => {
-                    let is_named = headers.get(&parent.number).is_some_and(|found| {
+                    let parent_exists = headers.get(&parent.number).is_some_and(|found| {
                         found.as_ref().ok().is_none_or(|found| found.sum() == parent.sum)
                     });
-                    history.damaged.push(if is_named {
+                    history.damaged.push(if parent_exists {
                         self.damaged(ObjectName::round(header.number), "it builds on a damaged round")
                     } else {
                         self.lacks_parent(header.number, parent.number)
@@ -159,7 +159,8 @@ impl Archive {
         Ok(names)
     }
 
-    /// Returns the numbers of the objects of a kind in increasing order, with those that follow the listed ones.
+    /// Returns the numbers of the objects of a kind in increasing order. Also probes for the numbers after the last
+    /// listed one, because a listing can be incomplete.
     pub(super) fn numbered_objects(&self, kind: ObjectKind) -> Result<Vec<u64>> {
         let mut numbers = Vec::from_iter(self.names(kind)?.iter().map(|name| name.round));
         for _ in 0..UNLISTED_MAX {
@@ -176,25 +177,27 @@ impl Archive {
         self.numbered_objects(ObjectKind::Round)
     }
 
-    /// Does the same, but returns an error if there are none.
-    pub(super) fn some_numbers(&self) -> Result<Vec<u64>> {
+    /// Returns the numbers of the rounds like [`Archive::numbers`], or an error if there are none.
+    pub(super) fn nonempty_numbers(&self) -> Result<Vec<u64>> {
         let numbers = self.numbers()?;
         if numbers.is_empty() { Err(self.refused("it has no rounds; check its name")) } else { Ok(numbers) }
     }
 
     pub(super) fn last_header(&self) -> Result<Header> {
-        self.header(self.some_numbers()?.last().copied().unwrap_or_default())
+        self.header(self.nonempty_numbers()?.last().copied().unwrap_or_default())
     }
 
-    /// Returns the header of a round that a user has named.
+    /// Returns the header of the round that a user has asked for by its number, or an error with advice if it does not
+    /// exist.
     pub(super) fn numbered(&self, number: u64) -> Result<Header> {
-        if self.has(ObjectName::round(number))? || self.some_numbers()?.contains(&number) {
+        if self.has(ObjectName::round(number))? || self.nonempty_numbers()?.contains(&number) {
             self.header(number)
         } else {
             Err(self.refused(format!("it has no round {number}; \"logstead history\" lists its rounds")))
         }
     }
 
+    /// Reads and validates the header of a round.
     pub(super) fn header(&self, number: u64) -> Result<Header> {
         let name = ObjectName::round(number);
         match Header::decode(&self.get(name, 0..Header::BYTES as u64)?) {
@@ -207,37 +210,38 @@ impl Archive {
         }
     }
 
-    /// Returns true if this very round exists.
+    /// Returns whether the archive has a round with exactly this header.
     pub(super) fn has_round(&self, header: &Header) -> Result<bool> {
-        Ok(unless_damaged(self.header(header.number))?.is_ok_and(|found| found == *header))
+        Ok(catch_damage(self.header(header.number))?.is_ok_and(|found| found == *header))
     }
 
-    /// Returns the header or the damage of each of these rounds, and of the parents that the listing has missed. Rounds
-    /// that were pruned meanwhile are left out. What is read is added to `known`, also if there is an error.
+    /// Reads the headers of these rounds in parallel, and those of parents that the listing has missed. A damaged round
+    /// has an error as its entry, and rounds that were pruned meanwhile are left out. Each header that is read is added
+    /// to `cache`, even if the call fails.
     pub(super) fn headers(
         &self,
         numbers: &[u64],
-        known: &Mutex<Known>,
+        cache: &Mutex<RoundCache>,
     ) -> Result<SortedMap<u64, Result<Header>>> {
         let found = Mutex::new(SortedMap::new());
         let failure: Mutex<Option<Error>> = Mutex::new(None);
-        let mut wanted = numbers.to_vec();
-        let mut asked = SortedSet::new();
-        while !wanted.is_empty() {
-            asked.extend(wanted.iter().copied());
-            wanted.retain(|number| {
-                let Some(header) = known.lock().header(*number) else { return true };
+        let mut pending = numbers.to_vec();
+        let mut requested = SortedSet::new();
+        while !pending.is_empty() {
+            requested.extend(pending.iter().copied());
+            pending.retain(|number| {
+                let Some(header) = cache.lock().header(*number) else { return true };
                 found.lock().insert(*number, Ok(header));
                 false
             });
-            in_parallel(HEADER_THREADS, &wanted, |number| {
+            in_parallel(HEADER_THREADS, &pending, |number| {
                 if let Some(error) = &*failure.lock() {
                     return Err(error.clone());
                 }
                 let note_failure = |error: &Error| *failure.lock() = Some(error.clone());
-                let header = unless_damaged(self.header(*number)).inspect_err(note_failure)?;
+                let header = catch_damage(self.header(*number)).inspect_err(note_failure)?;
                 if let Ok(header) = header {
-                    known.lock().add_header(header);
+                    cache.lock().add_header(header);
                 } else if !self.has(ObjectName::round(*number)).inspect_err(note_failure)? {
                     return Ok(());
                 }
@@ -246,16 +250,17 @@ impl Archive {
             })?;
             let parents: SortedSet<u64> =
                 found.lock().values().flatten().filter_map(|header| Some(header.parent?.number)).collect();
-            wanted = parents.difference(&asked).copied().collect();
+            pending = parents.difference(&requested).copied().collect();
         }
         Ok(std::mem::take(&mut *found.lock()))
     }
 
     pub(super) fn changes(&self, header: &Header) -> Result<Vec<Change>> {
-        self.decode(header, &self.list_of(header)?)
+        self.decode(header, &self.read_list(header)?)
     }
 
-    fn list_of(&self, header: &Header) -> Result<Arc<[u8]>> {
+    /// Reads the encoded list of changes of a round, and verifies its checksum.
+    fn read_list(&self, header: &Header) -> Result<Arc<[u8]>> {
         let name = ObjectName::round(header.number);
         let position = u64::from(header.list_position);
         let list = self.get(name, position..position + u64::from(header.list_len))?;
@@ -270,20 +275,21 @@ impl Archive {
         decode_list(list).ok_or_else(|| self.damaged(ObjectName::round(header.number), "its list is invalid"))
     }
 
-    /// Returns the state of a round. Calls `each` with the list and the state of the rounds on which it builds, oldest
-    /// first, and with its own. What `known` has is not read.
+    /// Computes the state of the round `last` by applying the lists of its chain, oldest first. Calls `each` with the
+    /// header, the list and the resulting state of each round in the chain. Headers and lists in `cache` are not
+    /// requested.
     pub(super) fn replay(
         &self,
         last: &Header,
-        known: &Mutex<Known>,
-        mut each: impl FnMut(&Header, Arc<[u8]>, &State),
-    ) -> Result<State> {
+        cache: &Mutex<RoundCache>,
+        mut each: impl FnMut(&Header, Arc<[u8]>, &RoundState),
+    ) -> Result<RoundState> {
         let mut chain = vec![*last];
         while let Some(&Header { number, parent: Some(RoundId { number: parent, sum }), .. }) = chain.last() {
             if chain.len() == ARCHIVE_CHAIN_MAX {
                 return Err(self.damaged(ObjectName::round(last.number), "it builds on too many rounds"));
             }
-            let cached = known.lock().header(parent);
+            let cached = cache.lock().header(parent);
             let header = match cached {
                 Some(header) if header.sum() == sum => header,
                 _ => self.header(parent)?,
@@ -293,12 +299,12 @@ impl Archive {
             }
             chain.push(header);
         }
-        let mut state = State::default();
+        let mut state = RoundState::default();
         for header in chain.iter().rev() {
-            let cached = known.lock().list(header.number);
+            let cached = cache.lock().list(header.number);
             let list = match cached {
                 Some(list) if crc32fast::hash(&list) == header.list_sum => list,
-                _ => self.list_of(header)?,
+                _ => self.read_list(header)?,
             };
             let applied = state.apply(self.decode(header, &list)?);
             let checked = applied.and_then(|()| if header == last { state.check() } else { Ok(()) });
@@ -308,11 +314,12 @@ impl Archive {
         Ok(state)
     }
 
-    pub(super) fn state(&self, header: &Header) -> Result<State> {
+    pub(super) fn state(&self, header: &Header) -> Result<RoundState> {
         self.replay(header, &Mutex::default(), |_, _, _| ())
     }
 
-    /// Reads extents of one object with one request. Calls `each` with the index and the bytes of each extent.
+    /// Reads extents of one object with a single request, and verifies their checksums. Calls `each` with the index and
+    /// the bytes of each extent.
     pub(super) fn fetch<'e>(
         &self,
         extents: impl Iterator<Item = &'e Extent> + Clone,
@@ -334,12 +341,12 @@ impl Archive {
         Ok(())
     }
 
-    /// Returns all bytes in the range.
+    /// Reads a range of an object. Returns an error for damage if the object is missing or too short.
     fn get(&self, name: ObjectName, range: Range<u64>) -> Result<Vec<u8>> {
         if range.is_empty() {
             return Ok(Vec::new());
         }
-        match self.get_some(name, range.clone())? {
+        match self.get_if_exists(name, range.clone())? {
             Some(bytes) if bytes.len() as u64 == range.end - range.start => Ok(bytes),
             Some(_) => Err(self.damaged(name, "it is cut off")),
             None => Err(self.damaged(name, "it is missing")),
@@ -347,7 +354,11 @@ impl Archive {
     }
 
     /// Returns the bytes that an object has in the range, or `None` if it does not exist.
-    pub(super) fn get_some(&self, name: impl fmt::Display, range: Range<u64>) -> Result<Option<Vec<u8>>> {
+    pub(super) fn get_if_exists(
+        &self,
+        name: impl fmt::Display,
+        range: Range<u64>,
+    ) -> Result<Option<Vec<u8>>> {
         self.request("read", name, |name| match self.objects.get(name, range.clone()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             bytes => bytes.map(Some),
@@ -355,10 +366,11 @@ impl Archive {
     }
 
     pub(super) fn has(&self, name: impl fmt::Display) -> Result<bool> {
-        Ok(self.get_some(name, 0..1)?.is_some())
+        Ok(self.get_if_exists(name, 0..1)?.is_some())
     }
 
-    /// Returns false if the name exists. An earlier attempt of this call may have put it.
+    /// Creates an object. Returns `false` if it already exists, which can also be the effect of an earlier attempt of
+    /// this call.
     pub(super) fn put(&self, name: impl fmt::Display, bytes: &[u8]) -> Result<bool> {
         self.request("write", name, |name| match self.objects.put_new(name, bytes) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
@@ -382,7 +394,7 @@ impl Archive {
         Ok(())
     }
 
-    /// Makes a request, and repeats it if its error may pass.
+    /// Makes a request, and retries it with backoff unless its error is permanent, a full archive, or a timeout.
     fn request<T>(
         &self,
         verb: &str,
@@ -439,15 +451,15 @@ impl Archive {
     }
 }
 
-/// Moves the error for a damaged object into the inner result.
-pub(super) fn unless_damaged<T>(result: Result<T>) -> Result<Result<T>> {
+/// Moves an [`ErrorKind::ArchiveDamaged`] into the inner result, so that `?` propagates only the other errors.
+pub(super) fn catch_damage<T>(result: Result<T>) -> Result<Result<T>> {
     match result {
         Err(error) if !matches!(error.kind(), ErrorKind::ArchiveDamaged { .. }) => Err(error),
         result => Ok(result),
     }
 }
 
-/// Returns true if a request has failed because the archive has no room.
+/// Returns whether a request has failed because the archive has no free space.
 pub(super) fn is_full(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::ArchiveUnavailable { why, .. } if why.ends_with(IS_FULL))
 }

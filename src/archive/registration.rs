@@ -1,9 +1,10 @@
-//! The object in `writers/` by which a writer knows that the numbers of rounds are still taken.
+//! Fencing of writers. Each writer has an object in `writers/`, whose existence proves that no round number was freed
+//! by another archiver.
 //!
-//! Two writers are kept apart by these numbers, which can be put only once. A number becomes free again when its round
-//! is pruned. So pruning deletes the objects of other writers first, and a round counts only if the writer's object is
-//! still there after the put. A writer that has lost its object takes a new name, so the object also tells whether the
-//! archive is still the same one.
+//! Round numbers exclude concurrent writers, because each can be put only once. But a number becomes free again when
+//! its round is pruned. So pruning first deletes the registrations of other writers, and a round is committed only if
+//! its writer's registration still exists after the put. A writer that has lost its registration takes a new name, so
+//! the object also shows whether the archive is still the same one.
 
 use super::objects::{is_random_id, random_id};
 use super::reader::Archive;
@@ -15,7 +16,7 @@ const FOLDER: &str = "writers";
 pub(super) struct Registration {
     /// The name of the object, if it may exist.
     name: Option<String>,
-    /// Whether the storage has refused to overwrite an object.
+    /// Whether the storage was verified to refuse overwriting an object.
     is_tested: bool,
 }
 
@@ -24,19 +25,20 @@ impl Registration {
         self.name.as_deref()
     }
 
-    pub(super) fn lasts(&self, archive: &Archive) -> Result<bool> {
+    pub(super) fn exists(&self, archive: &Archive) -> Result<bool> {
         match &self.name {
             Some(name) => archive.has(name),
             None => Ok(false),
         }
     }
 
-    /// Puts a new object.
+    /// Registers the writer under a new random name.
     pub(super) fn renew(&mut self, archive: &Archive) -> Result<()> {
         archive.put(self.name.insert(format!("{FOLDER}/{:016x}", random_id()?)), b"1").map(drop)
     }
 
-    /// Returns an error if the storage overwrites objects. The object must exist.
+    /// Puts the registration again, and returns an error if the storage allows that overwrite. The registration must
+    /// exist.
     pub(super) fn test(&mut self, archive: &Archive) -> Result<()> {
         if !self.is_tested
             && let Some(name) = &self.name
@@ -58,7 +60,7 @@ impl Registration {
     }
 }
 
-/// Returns the objects of all writers but one.
+/// Returns the names of all registrations except `own`.
 pub(super) fn other_writers(archive: &Archive, own: Option<&str>) -> Result<Vec<String>> {
     let files = archive.list(FOLDER)?.into_iter().filter(|file| is_random_id(file));
     Ok(files.map(|file| format!("{FOLDER}/{file}")).filter(|name| Some(name.as_str()) != own).collect())

@@ -1,24 +1,24 @@
-//! Makes a new store of a round.
+//! Restores a round of an archive as a new store.
 //!
 //! The directory is filled like a checkpoint, and then opened once. That ends the transactions that were open, and
 //! gives the store an id of its own.
 //!
 //! Invariants:
 //! - The directory cannot be opened before all its files are durable.
-//! - Each object is read once, those of rounds first, because they are pruned first.
+//! - Each object is read once. Round objects are read first, because they are pruned first.
 //! - Bytes that an interrupted restore has left are used only if they have the checksum of their extent.
-//! - Damaged bytes are written only on request. A [`Repair`] then gives up the batches that they are in.
+//! - Damaged bytes are written only with `accept_loss`. A [`Repair`] then drops the batches that contain them.
 
 use std::path::{Path, PathBuf};
 
 use super::capture::parse_catalog;
 use super::format::Header;
 use super::indexes::{Indexer, LogFile};
-use super::known::Known;
+use super::known::RoundCache;
 use super::progress::{Counter, Progress};
-use super::reader::{Archive, Round, unless_damaged};
+use super::reader::{Archive, Round, catch_damage};
 use super::repair::{Loss, Repair};
-use super::state::{Extent, Files, ObjectKind, ObjectName, Partition, PartitionId, State, Version};
+use super::state::{Extent, Files, ObjectKind, ObjectName, Partition, PartitionId, RoundState, Version};
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::flush::committed_file::{self, Committed};
@@ -35,13 +35,13 @@ use crate::txn::STATE_TOPIC;
 /// How many objects are in memory at the same time.
 const THREADS: usize = 4;
 
-/// Takes the place of bytes that the archive lacks. Zeros would count as the end of a segment.
-const LOST: &[u8] = &[0xff; 4_096];
+/// The filler for bytes that the archive lacks. Zeros would be taken for the end of a segment.
+const LOST_FILLER: &[u8] = &[0xff; 4_096];
 
 /// What [`Archive::restore`] restores.
 #[derive(Clone, Debug, Default)]
 pub struct Restore {
-    point: Point,
+    point: RestorePoint,
     topics: Vec<String>,
     keep_all: bool,
     accept_loss: bool,
@@ -50,7 +50,7 @@ pub struct Restore {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-enum Point {
+enum RestorePoint {
     #[default]
     Latest,
     Time(i64),
@@ -67,12 +67,12 @@ impl Restore {
     ///
     /// A round has the time of the wall clock. If that was wrong, find the round by its number.
     pub fn at_ms(time_ms: i64) -> Restore {
-        Restore { point: Point::Time(time_ms), ..Restore::default() }
+        Restore { point: RestorePoint::Time(time_ms), ..Restore::default() }
     }
 
     /// Restores the round with this number.
     pub fn round(number: u64) -> Restore {
-        Restore { point: Point::Round(number), ..Restore::default() }
+        Restore { point: RestorePoint::Round(number), ..Restore::default() }
     }
 
     /// Restores only this topic, and those of other such calls. Transactions end in it as in the whole store. The
@@ -158,14 +158,18 @@ impl Archive {
                        by their names, or restore on another system";
             return Err(ErrorKind::InvalidTopic { topic: id.topic.to_string(), why }.into());
         }
-        let logs =
-            state.partitions.iter().flat_map(|(id, it)| it.segments.keys().map(move |base| (id, *base)));
-        let mut left = logs.map(|(id, base)| log_path(&target, id, base)).collect();
-        let lock = target.begin_restore(&mut left)?;
+        let logs = state
+            .partitions
+            .iter()
+            .flat_map(|(id, partition)| partition.segments.keys().map(move |base| (id, *base)));
+        let mut leftover_logs = logs.map(|(id, base)| log_path(&target, id, base)).collect();
+        let lock = target.begin_restore(&mut leftover_logs)?;
         let accept_loss = what.accept_loss;
         let damaged = Mutex::default();
-        let restorer = Restorer { archive: self, target: &target, state: &state, left, accept_loss, damaged };
-        let filled = unless_damaged(restorer.fill(catalog, &what.progress))?;
+        let restorer =
+            Restorer { archive: self, target: &target, state: &state, leftover_logs, accept_loss, damaged };
+        // Write the files. Damage can also mean that an archiver has pruned the round meanwhile.
+        let filled = catch_damage(restorer.fill(catalog, &what.progress))?;
         let has_met_damage = filled.is_err() || !restorer.damaged.lock().is_empty();
         if has_met_damage && !self.has(ObjectName::round(header.number))? {
             return Err(
@@ -174,6 +178,7 @@ impl Archive {
         }
         filled?;
         drop(lock);
+        // With `accept_loss`: drop the batches that have damaged bytes.
         let mut lost = Vec::new();
         if !restorer.damaged.lock().is_empty() {
             let report =
@@ -185,13 +190,14 @@ impl Archive {
             }
             lost = report.lost;
         }
+        // Open the store once, and check its offsets against the round.
         let store = target.open()?;
         let mut expiring = Vec::new();
         for (id, archived) in &state.partitions {
             let partition = store.topic(id.topic.as_str())?.partition(id.number)?;
             let start = partition.try_log_start_offset()?;
             let end = partition.try_log_end_offset()?;
-            // Markers of transactions may have been added.
+            // The end can be later, because the open appends markers for open transactions.
             if start != archived.summary.start || end < archived.summary.end {
                 let why =
                     format!("its batches give {id} the offsets {start}..{end}, and its list says otherwise");
@@ -216,25 +222,26 @@ impl Archive {
         Ok(RestoreReport { round, partitions, bytes: state.bytes(), expiring, lost, skipped_rounds })
     }
 
-    /// Returns the round to restore with its state, and the damaged rounds that were passed over for it.
-    fn round_for(&self, what: &Restore) -> Result<(Header, State, Vec<u64>)> {
+    /// Returns the round to restore and its state. With `accept_loss`, a damaged round is replaced by the latest
+    /// readable one before it, and the third value lists the skipped rounds.
+    fn round_for(&self, what: &Restore) -> Result<(Header, RoundState, Vec<u64>)> {
         let (header, latest_ms) = match what.point {
-            Point::Latest => (self.last_header(), None),
-            Point::Time(time_ms) => (self.header_at(time_ms), Some(time_ms)),
-            Point::Round(number) => (self.numbered(number), None),
+            RestorePoint::Latest => (self.last_header(), None),
+            RestorePoint::Time(time_ms) => (self.header_at(time_ms), Some(time_ms)),
+            RestorePoint::Round(number) => (self.numbered(number), None),
         };
-        let damage = match unless_damaged(header.and_then(|header| Ok((header, self.state(&header)?))))? {
+        let damage = match catch_damage(header.and_then(|header| Ok((header, self.state(&header)?))))? {
             Ok((header, state)) => return Ok((header, state, Vec::new())),
-            Err(damage) if what.accept_loss && !matches!(what.point, Point::Round(_)) => damage,
+            Err(damage) if what.accept_loss && !matches!(what.point, RestorePoint::Round(_)) => damage,
             Err(damage) => return Err(damage),
         };
-        let known = Mutex::default();
+        let cache = Mutex::default();
         let mut skipped = Vec::new();
-        let mut headers = self.needed_headers(&known)?;
+        let mut headers = self.needed_headers(&cache)?;
         while let Some((number, header)) = headers.pop_last() {
             match header {
                 Ok(header) if latest_ms.is_some_and(|latest| header.time_ms > latest) => skipped.clear(),
-                Ok(header) => match unless_damaged(self.replay(&header, &known, |_, _, _| ()))? {
+                Ok(header) => match catch_damage(self.replay(&header, &cache, |_, _, _| ()))? {
                     Ok(state) => return Ok((header, state, skipped)),
                     Err(_) => skipped.insert(0, number),
                 },
@@ -245,8 +252,8 @@ impl Archive {
     }
 
     /// Returns the headers of all rounds, and an error for each missing round that another one builds on.
-    fn needed_headers(&self, known: &Mutex<Known>) -> Result<SortedMap<u64, Result<Header>>> {
-        let mut headers = self.headers(&self.some_numbers()?, known)?;
+    fn needed_headers(&self, cache: &Mutex<RoundCache>) -> Result<SortedMap<u64, Result<Header>>> {
+        let mut headers = self.headers(&self.nonempty_numbers()?, cache)?;
         for parent in
             Vec::from_iter(headers.values().flatten().filter_map(|header| Some(header.parent?.number)))
         {
@@ -257,7 +264,8 @@ impl Archive {
         Ok(headers)
     }
 
-    /// The time decides and not the number, so a round from a wrong clock hides no other one.
+    /// Returns the header of the latest round at or before `time_ms`. Rounds are compared by time and not by number, so
+    /// one with a wrong clock hides no other.
     fn header_at(&self, time_ms: i64) -> Result<Header> {
         let headers = self.needed_headers(&Mutex::default())?;
         let earlier = headers.values().flatten().filter(|header| header.time_ms <= time_ms);
@@ -271,14 +279,15 @@ impl Archive {
         found.copied().ok_or_else(|| self.refused(why))
     }
 
-    /// Returns the state and the catalog of the new store.
+    /// Returns the state and the catalog of the new store: those of the round, reduced to the selected topics, and
+    /// without retention limits if `keep_all` is set.
     fn select(
         &self,
         header: &Header,
-        mut state: State,
+        mut state: RoundState,
         what: &Restore,
         root: &Path,
-    ) -> Result<(State, Catalog)> {
+    ) -> Result<(RoundState, Catalog)> {
         let mut catalog = self.catalog_in(&state.files, root)?;
         state.files.remove(catalog::FILE_NAME);
         let has = |name: &&String| state.partitions.keys().any(|id| id.topic.as_str() == *name);
@@ -317,11 +326,11 @@ impl Archive {
 struct Restorer<'r> {
     archive: &'r Archive,
     target: &'r ClosedStore,
-    state: &'r State,
-    /// The segments of which an interrupted restore has left a file.
-    left: SortedSet<PathBuf>,
+    state: &'r RoundState,
+    /// The segment files that an interrupted restore has left behind.
+    leftover_logs: SortedSet<PathBuf>,
     accept_loss: bool,
-    /// The segments that have got damaged bytes.
+    /// The segment files to which damaged bytes were written.
     damaged: Mutex<SortedSet<PathBuf>>,
 }
 
@@ -338,7 +347,7 @@ struct Destination<'s> {
     extent: &'s Extent,
 }
 
-/// Works on several items at once. After an error no further item is begun.
+/// Runs `work` on the items in parallel. After an error no further item is started.
 fn until_error<T: Sync>(items: &[T], work: impl Fn(&T) -> Result<()> + Sync) -> Result<()> {
     let failure: Mutex<Option<Error>> = Mutex::default();
     in_parallel(THREADS, items, |item| {
@@ -361,6 +370,8 @@ impl Restorer<'_> {
         Ok(())
     }
 
+    /// Writes all files of the new store: the segments, the small files, the derived files, the catalog and the offset
+    /// checkpoints.
     fn fill(&self, mut catalog: Catalog, progress: &Progress) -> Result<()> {
         let storage = self.target.storage.as_ref();
         let root = &self.target.root;
@@ -369,20 +380,21 @@ impl Restorer<'_> {
             storage.create_dir(&self.dir(id))?;
             for (&base, segment) in &partition.segments {
                 let log = log_path(self.target, id, base);
-                if self.left.contains(&log) {
+                if self.leftover_logs.contains(&log) {
                     let file = storage.open(&log, Open::Write)?;
                     file.set_len(segment.len())?;
                     file.sync_data()?;
                 } else {
-                    // This fails if the file system takes the names of two topics for one.
+                    // `Open::New` fails if the file system treats the names of two topics as the same.
                     storage.open(&log, Open::New)?;
                 }
                 logs.push((log, base, segment));
             }
         }
+        // Group the extents by object, so that each object is read with one request.
         let mut objects: SortedMap<ObjectName, Vec<Destination<'_>>> = SortedMap::new();
         for (log, base, segment) in &logs {
-            for (position, extent) in segment.placed() {
+            for (position, extent) in segment.extents_with_positions() {
                 let destination =
                     Destination { log, base: *base, version: segment.version, position, extent };
                 objects.entry(extent.object).or_default().push(destination);
@@ -416,24 +428,25 @@ impl Restorer<'_> {
         self.target.finish_restore(tails.collect())
     }
 
-    /// Writes the extents of one object.
+    /// Fetches the extents of one object and writes them to their segments. Valid bytes from an interrupted restore are
+    /// not fetched again.
     fn fetch(&self, destinations: &[Destination<'_>], progress: &Counter<'_>) -> Result<()> {
-        let mut lacking = Vec::new();
+        let mut to_fetch = Vec::new();
         for destination in destinations {
-            match self.left_bytes(destination)? {
-                // They are written again, because a failed sync may have left them only in the cache.
+            match self.leftover_bytes(destination)? {
+                // Write them again, because after a failed sync they may exist only in the page cache.
                 Some(bytes) => self.write(destination, &bytes)?,
-                None => lacking.push(destination),
+                None => to_fetch.push(destination),
             }
         }
-        let extents = lacking.iter().map(|destination| destination.extent);
-        let write = |index: usize, bytes: &[u8]| match lacking.get(index) {
+        let extents = to_fetch.iter().map(|destination| destination.extent);
+        let write = |index: usize, bytes: &[u8]| match to_fetch.get(index) {
             Some(destination) => self.write(destination, bytes),
             None => Ok(()),
         };
-        match unless_damaged(self.archive.fetch(extents, write))? {
+        match catch_damage(self.archive.fetch(extents, write))? {
             Err(_) if self.accept_loss => {
-                for destination in &lacking {
+                for destination in &to_fetch {
                     self.salvage(destination)?;
                 }
             }
@@ -443,12 +456,12 @@ impl Restorer<'_> {
         Ok(())
     }
 
-    /// Returns the bytes of an extent if an interrupted restore has left them.
-    fn left_bytes(
+    /// Returns the bytes of an extent if an interrupted restore has already written them with the right checksum.
+    fn leftover_bytes(
         &self,
         &Destination { log, position, extent, .. }: &Destination<'_>,
     ) -> Result<Option<Vec<u8>>> {
-        if !self.left.contains(log) {
+        if !self.leftover_logs.contains(log) {
             return Ok(None);
         }
         let mut bytes = vec![0; extent.len as usize];
@@ -463,16 +476,18 @@ impl Restorer<'_> {
     fn write(&self, destination: &Destination<'_>, bytes: &[u8]) -> Result<()> {
         let file = self.target.storage.open(destination.log, Open::Write)?;
         file.write_at(bytes, destination.position)?;
-        // The device works while other threads read. Small extents are synced together later.
+        // Sync a piece at once, so that the device works while other threads fetch. Small extents are synced together
+        // later.
         if destination.extent.object.kind == ObjectKind::Piece { file.sync_data() } else { Ok(()) }
     }
 
-    /// Writes what a damaged object has of an extent.
+    /// Writes whatever bytes of an extent a damaged object still has. If they are incomplete or wrong, marks the
+    /// segment as damaged and writes the filler in place of the missing bytes.
     fn salvage(&self, destination: &Destination<'_>) -> Result<()> {
         let &Destination { log, base, version, position, extent } = destination;
         let from = u64::from(extent.position);
         let len = u64::from(extent.len);
-        let mut bytes = self.archive.get_some(extent.object, from..from + len)?.unwrap_or_default();
+        let mut bytes = self.archive.get_if_exists(extent.object, from..from + len)?.unwrap_or_default();
         bytes.truncate(extent.len as usize);
         self.write(destination, &bytes)?;
         if bytes.len() as u64 == len && crc32fast::hash(&bytes) == extent.sum {
@@ -482,7 +497,8 @@ impl Restorer<'_> {
         let file = self.target.storage.open(log, Open::Write)?;
         fill_as_lost(file.as_ref(), position + bytes.len() as u64..position + len)?;
         if version != Version::Contiguous {
-            // If all batches are valid, an offset may be wrong. Where offsets have gaps, nothing shows which one.
+            // If all batches are valid despite the wrong checksum, an offset may be damaged. In a segment with gaps
+            // there is no telling which, so the whole extent is given up.
             let mut scan = Scan::new(file.as_ref(), position, position + len).of_broker(base);
             loop {
                 match scan.next(true)? {
@@ -495,7 +511,8 @@ impl Restorer<'_> {
         file.sync_data()
     }
 
-    /// Writes the other files of a partition that has its batches.
+    /// Completes a partition whose batches are written: syncs its segments, and writes its small files, its committed
+    /// end and its derived files.
     fn finish(&self, indexer: &Indexer<'_>, partition: &Partition) -> Result<()> {
         let Indexer { storage, dir, .. } = indexer;
         let end = partition.summary.end;
@@ -505,8 +522,8 @@ impl Restorer<'_> {
             if segment.pieces() < segment.extents.len() {
                 storage.open(&dir.join(name::log(base)), Open::Write)?.sync_data()?;
             }
-            let is_whole = !self.damaged.lock().contains(&dir.join(name::log(base)));
-            let len = if is_whole { Some(segment.len()) } else { None };
+            let is_intact = !self.damaged.lock().contains(&dir.join(name::log(base)));
+            let len = is_intact.then(|| segment.len());
             logs.push(LogFile { base, version: segment.version, len });
         }
         if indexer.is_ours
@@ -520,8 +537,8 @@ impl Restorer<'_> {
 }
 
 fn fill_as_lost(file: &dyn File, bytes: std::ops::Range<u64>) -> Result<()> {
-    let part = |at: u64| LOST.split_at((bytes.end - at).min(LOST.len() as u64) as usize).0;
-    for at in bytes.clone().step_by(LOST.len()) {
+    let part = |at: u64| LOST_FILLER.split_at((bytes.end - at).min(LOST_FILLER.len() as u64) as usize).0;
+    for at in bytes.clone().step_by(LOST_FILLER.len()) {
         file.write_at(part(at), at)?;
     }
     Ok(())

@@ -1,10 +1,10 @@
-//! The objects that have arrived for a round that is not committed yet. Its next attempt does not send them again.
+//! Tracks the objects that were uploaded for a round that is not committed yet, so that its next attempt reuses them.
 //!
 //! Invariants:
-//! - A piece is used by a later round than its name says only if no full round lies between them. Pruning deletes no
-//!   piece that is newer than the last full round.
+//! - A piece is used by a later round than the one in its name only if no full round lies between them. Pruning deletes
+//!   no piece that is newer than the last full round.
 //! - No round uses an object with a higher number than its own, because such an object counts as a leftover.
-//! - An extra object is used only by the round that its name says.
+//! - An extra object is used only by the round in its name.
 
 use super::format::RoundId;
 use super::state::{ArchivedSegment, ObjectName, PartitionId};
@@ -15,22 +15,24 @@ use crate::types::Offset;
 /// A partition, and the base of a segment.
 pub(super) type SegmentId = (PartitionId, Offset);
 
-/// The first bytes of a segment, all in pieces.
+/// A prefix of a segment that was uploaded as pieces.
 pub(super) struct SentPieces {
     pub(super) segment: Arc<ArchivedSegment>,
-    /// Whether no round had named one of them when they were put.
+    /// Whether all of these pieces are new, which means that no committed round referenced any of them when they were
+    /// put.
     pub(super) are_new: bool,
-    /// Whether a full round has made a piece of the segment's end. What has been added since becomes no further one.
+    /// Whether a full round has already uploaded the segment's tail as a piece. Bytes appended since do not become
+    /// another short piece.
     pub(super) has_end: bool,
 }
 
 #[derive(Default)]
-pub(super) struct Sent {
+pub(super) struct SentObjects {
     pub(super) pieces: SortedMap<SegmentId, SentPieces>,
     /// The segments that end in an extra object.
     pub(super) packed: SortedMap<SegmentId, Arc<ArchivedSegment>>,
-    /// The objects for the next round that this archiver has put or found, whether they are of use or not.
-    pub(super) arrived: SortedSet<ObjectName>,
+    /// The objects for the next round that this archiver has put or listed, including those that it cannot use.
+    pub(super) uploaded: SortedSet<ObjectName>,
     /// Whether the whole store is being sent again.
     pub(super) is_resending: bool,
     /// The last full round.
@@ -41,8 +43,9 @@ pub(super) struct Sent {
     level: u8,
 }
 
-impl Sent {
-    /// Begins an attempt, and forgets what it may not use.
+impl SentObjects {
+    /// Begins an attempt at the round `number`, and forgets the uploads that it must not reuse. `full` is the last full
+    /// round.
     pub(super) fn begin(&mut self, full: RoundId, number: u64, level: u8) {
         if self.full != full {
             self.full = full;
@@ -57,19 +60,21 @@ impl Sent {
         }
     }
 
-    /// Forgets the segments that have one of these objects.
+    /// Forgets each segment that has an extent in an object for which `is_gone` returns `true`.
     pub(super) fn forget(&mut self, is_gone: impl Fn(&ObjectName) -> bool) {
-        let stays = |segment: &ArchivedSegment| !segment.extents.iter().any(|extent| is_gone(&extent.object));
-        self.pieces.retain(|_, pieces| stays(&pieces.segment));
-        self.packed.retain(|_, segment| stays(segment));
+        let is_kept =
+            |segment: &ArchivedSegment| !segment.extents.iter().any(|extent| is_gone(&extent.object));
+        self.pieces.retain(|_, pieces| is_kept(&pieces.segment));
+        self.packed.retain(|_, segment| is_kept(segment));
     }
 
-    /// Forgets the segments that the store no longer has.
-    pub(super) fn retain(&mut self, stays: impl Fn(&SegmentId) -> bool) {
-        self.pieces.retain(|id, _| stays(id));
-        self.packed.retain(|id, _| stays(id));
+    /// Keeps only the segments for which `is_kept` returns `true`.
+    pub(super) fn retain(&mut self, is_kept: impl Fn(&SegmentId) -> bool) {
+        self.pieces.retain(|id, _| is_kept(id));
+        self.packed.retain(|id, _| is_kept(id));
     }
 
+    /// Records the pieces of a segment that are uploaded so far, in place of what was recorded before.
     pub(super) fn add_pieces(&mut self, id: SegmentId, mut pieces: SentPieces) {
         self.packed.remove(&id);
         match self.pieces.get(&id) {
@@ -82,10 +87,10 @@ impl Sent {
         }
     }
 
-    /// Returns the objects that have arrived for a round after `last`, and of which no segment is made.
+    /// Returns the objects that were uploaded for a round after `last`, and that no recorded segment uses.
     pub(super) fn unused(&self, last: u64) -> SortedSet<ObjectName> {
         let mut unused: SortedSet<_> =
-            self.arrived.iter().filter(|name| name.round > last).copied().collect();
+            self.uploaded.iter().filter(|name| name.round > last).copied().collect();
         if unused.is_empty() {
             return unused;
         }

@@ -1,7 +1,8 @@
-//! A store as a round of the archive has it, and the changes from one such state to another. No files are opened here.
+//! The state of a store in one round of an archive, and the changes between two such states. This file does no I/O.
 //!
-//! Small files are part of the state. A segment is a list of extents, which are ranges of objects: first pieces, then
-//! bytes that belong to rounds. Indexes and digests are not archived, because they follow from the batches.
+//! Small files are part of the state. A segment is a list of extents, which are byte ranges of objects: first pieces,
+//! then ranges of round and extra objects. Indexes and digests are not archived, because they are derived from the
+//! batches.
 
 use std::fmt;
 
@@ -37,9 +38,9 @@ impl fmt::Display for PartitionId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ObjectKind {
     Round,
-    /// New bytes for which the object of their round had no room. It is deleted with the round.
+    /// New bytes that did not fit into the object of their round. It is deleted with the round.
     Extra,
-    /// Whole batches of one segment. It stays as long as a round names it.
+    /// A chunk of one segment, made of whole batches. It is kept as long as a round references it.
     Piece,
     /// See [`super::known`].
     Index,
@@ -73,13 +74,14 @@ impl ObjectName {
         ObjectName { kind: ObjectKind::Round, round: number, id: 0 }
     }
 
-    /// Parses a name in the folder of this kind. Returns `None` for what an archiver has not put there.
+    /// Parses a name in the folder of this kind. Returns `None` unless an archiver would have written exactly this
+    /// name.
     pub(super) fn parse(kind: ObjectKind, file: &str) -> Option<ObjectName> {
         let (round, id) = file.split_once('-').unwrap_or((file, "0"));
         let name = ObjectName { kind, round: round.parse().ok()?, id: u64::from_str_radix(id, 16).ok()? };
         let path = name.to_string();
         let (_, written) = path.split_once('/')?;
-        if written == file { Some(name) } else { None }
+        (written == file).then_some(name)
     }
 }
 
@@ -93,7 +95,7 @@ impl fmt::Display for ObjectName {
     }
 }
 
-/// The last batch of an extent. It shows whether a store continues the archive.
+/// A fingerprint of the last batch of an extent, for checking that a store continues the archive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct LastBatch {
     pub(super) len: u32,
@@ -103,7 +105,7 @@ pub(super) struct LastBatch {
 }
 
 impl LastBatch {
-    /// These contain Kafka's checksum, and all fields that it does not cover.
+    /// The prefix of a batch header with Kafka's CRC and all fields that the CRC does not cover.
     pub(super) const SUMMED_BYTES: usize = 21;
 
     pub(super) fn sum_of(batch: &[u8]) -> u32 {
@@ -122,7 +124,7 @@ pub(super) struct Extent {
     pub(super) last: LastBatch,
 }
 
-/// Tells segments with the same base apart. A segment only grows as long as it has one version.
+/// Distinguishes segments with the same base offset. While its version stays the same, a segment is only appended to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Version {
     /// Its offsets have no gaps.
@@ -148,18 +150,18 @@ impl ArchivedSegment {
         self.extents.last().map(|extent| extent.last)
     }
 
-    /// Returns the number of its first extents that are pieces.
+    /// Returns the number of leading extents that are pieces.
     pub(super) fn pieces(&self) -> usize {
         self.extents.iter().take_while(|extent| extent.object.kind == ObjectKind::Piece).count()
     }
 
-    /// Returns the size of these pieces.
+    /// Returns the total size of the leading pieces.
     pub(super) fn piece_bytes(&self) -> u64 {
         len_of(self.extents.get(..self.pieces()).unwrap_or_default())
     }
 
     /// Returns the extents with their positions in the segment.
-    pub(super) fn placed(&self) -> impl Iterator<Item = (u64, &Extent)> {
+    pub(super) fn extents_with_positions(&self) -> impl Iterator<Item = (u64, &Extent)> {
         self.extents.iter().scan(0, |end: &mut u64, extent| {
             Some((std::mem::replace(end, *end + u64::from(extent.len)), extent))
         })
@@ -170,7 +172,7 @@ pub(super) fn len_of(extents: &[Extent]) -> u64 {
     extents.iter().map(|extent| u64::from(extent.len)).sum()
 }
 
-/// What a partition has besides its segments.
+/// The metadata and small files of a partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Summary {
     /// Whether this crate has created the topic.
@@ -192,9 +194,9 @@ impl Partition {
     }
 }
 
-/// States share what has not changed between them.
+/// The files and partitions of a store in one round. States share their unchanged parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct State {
+pub(super) struct RoundState {
     pub(super) files: Files,
     pub(super) partitions: SortedMap<PartitionId, Arc<Partition>>,
 }
@@ -204,13 +206,13 @@ pub(super) struct State {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     File(String, Option<Arc<[u8]>>),
-    /// With `is_ours`, the start and the end.
+    /// The tuple has `is_ours`, the log start and the log end.
     Partition(PartitionId, Option<(bool, Offset, Offset)>),
-    /// With the number of the parent's extents that stay, and those that follow them.
+    /// The tuple has the number of the parent's extents that are kept, and the extents that follow them.
     Segment(Offset, Option<(u32, ArchivedSegment)>),
 }
 
-impl State {
+impl RoundState {
     pub(super) fn bytes(&self) -> u64 {
         self.partitions.values().map(|partition| partition.bytes()).sum()
     }
@@ -221,8 +223,8 @@ impl State {
         segments.flat_map(|segment| &segment.extents).map(|extent| extent.object)
     }
 
-    /// Ends each segment before its first extent in one of these objects.
-    pub(super) fn cut_before(&mut self, objects: &SortedSet<ObjectName>) {
+    /// Truncates each segment before its first extent that is in one of `objects`.
+    pub(super) fn truncate_before(&mut self, objects: &SortedSet<ObjectName>) {
         for partition in self.partitions.values_mut() {
             for segment in Arc::make_mut(partition).segments.values_mut() {
                 if let Some(first) =
@@ -234,16 +236,17 @@ impl State {
         }
     }
 
-    pub(super) fn changes_since(&self, parent: &State) -> Vec<Change> {
+    /// Returns the changes that turn `parent` into this state. [`RoundState::apply`] is the inverse.
+    pub(super) fn changes_since(&self, parent: &RoundState) -> Vec<Change> {
         let file =
             |(name, _, now): (&String, _, Option<&Arc<[u8]>>)| Change::File(name.clone(), now.cloned());
         let mut changes: Vec<Change> = differences(&parent.files, &self.files).map(file).collect();
-        let none = Arc::default();
+        let empty = Arc::default();
         for (id, before, now) in differences(&parent.partitions, &self.partitions) {
             let ends = now.map(|now| (now.summary.is_ours, now.summary.start, now.summary.end));
             changes.push(Change::Partition(id.clone(), ends));
             let Some(now) = now else { continue };
-            let before = before.unwrap_or(&none);
+            let before = before.unwrap_or(&empty);
             changes.extend(differences(&before.summary.files, &now.summary.files).map(file));
             for (base, before, now) in differences(&before.segments, &now.segments) {
                 let added = now.map(|now| {
@@ -258,9 +261,10 @@ impl State {
         changes
     }
 
-    /// After an error the state must not be used.
+    /// Applies the list of a round to the state of its parent. After an error the state is inconsistent and must not be
+    /// used.
     pub(super) fn apply(&mut self, changes: Vec<Change>) -> Result<(), &'static str> {
-        const NOT_OF_PARENT: &str = "its changes do not fit the round before it";
+        const PARENT_MISMATCH: &str = "its changes do not fit the round before it";
         let mut partition: Option<&mut Partition> = None;
         for change in changes {
             match change {
@@ -272,26 +276,26 @@ impl State {
                     if let Some(bytes) = bytes {
                         files.insert(name, bytes);
                     } else {
-                        files.remove(&name).ok_or(NOT_OF_PARENT)?;
+                        files.remove(&name).ok_or(PARENT_MISMATCH)?;
                     }
                 }
                 Change::Partition(id, None) => {
                     partition = None;
-                    self.partitions.remove(&id).ok_or(NOT_OF_PARENT)?;
+                    self.partitions.remove(&id).ok_or(PARENT_MISMATCH)?;
                 }
                 Change::Partition(id, Some(ends)) => {
-                    let named = Arc::make_mut(self.partitions.entry(id).or_default());
-                    (named.summary.is_ours, named.summary.start, named.summary.end) = ends;
-                    partition = Some(named);
+                    let changed = Arc::make_mut(self.partitions.entry(id).or_default());
+                    (changed.summary.is_ours, changed.summary.start, changed.summary.end) = ends;
+                    partition = Some(changed);
                 }
                 Change::Segment(base, added) => {
-                    let segments = &mut partition.as_mut().ok_or(NOT_OF_PARENT)?.segments;
+                    let segments = &mut partition.as_mut().ok_or(PARENT_MISMATCH)?.segments;
                     let before = segments.remove(&base);
                     let Some((kept, added)) = added else { continue };
                     let mut extents =
                         before.map(|before| Arc::unwrap_or_clone(before).extents).unwrap_or_default();
                     if extents.len() < kept as usize {
-                        return Err(NOT_OF_PARENT);
+                        return Err(PARENT_MISMATCH);
                     }
                     extents.truncate(kept as usize);
                     extents.extend(added.extents);

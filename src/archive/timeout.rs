@@ -1,7 +1,7 @@
 //! Limits the time that an archiver waits for the answer to a request.
 //!
-//! Each request runs on a thread of a pool. If its time is up, that thread is left alone. It has a copy of the bytes
-//! and nothing of the store, so it can end at any time.
+//! Each request runs on a thread of a pool. If it times out, that thread is abandoned. It owns a copy of the bytes and
+//! references nothing of the store, so it can end at any time.
 
 use std::io;
 use std::ops::Range;
@@ -12,16 +12,16 @@ use crate::limits::ARCHIVE_OBJECT_BYTES;
 use crate::storage::Buffer;
 use crate::sync::{Arc, Call, Mutex, OnceLock, ThreadPool};
 
-/// How often a waiting thread looks whether the archiver is being stopped.
+/// How often a waiting thread checks its deadline and whether the archiver is stopping.
 const TICK: Duration = Duration::from_millis(20);
 
-/// No request is begun while unanswered ones keep this much memory.
-const UNANSWERED_BYTES_MAX: usize = 3 * ARCHIVE_OBJECT_BYTES;
+/// No request is started while abandoned ones hold this much memory.
+const ABANDONED_BYTES_MAX: usize = 3 * ARCHIVE_OBJECT_BYTES;
 
-/// What an unanswered request counts at least.
+/// The minimum memory that is counted for an abandoned request.
 const THREAD_BYTES: usize = 256 * 1024;
 
-/// The error of a request for which there is no more time. It is not repeated.
+/// The error of a request that has timed out. It is not retried.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct GivenUp(String);
@@ -37,15 +37,15 @@ pub(super) struct WithTimeout {
     timeout: Duration,
     /// When the archiver began to stop, and how long requests may take from then on.
     stop: OnceLock<(Instant, Duration)>,
-    /// The requests that were left alone, each with its memory.
-    unanswered: Mutex<Vec<(Call, usize)>>,
+    /// The requests that have timed out and may still be running, each with its memory.
+    abandoned: Mutex<Vec<(Call, usize)>>,
     threads: ThreadPool,
 }
 
 impl WithTimeout {
     pub(super) fn new(objects: Arc<dyn Objects>, timeout: Duration) -> WithTimeout {
         let threads = ThreadPool::new("logstead-object", 0);
-        WithTimeout { objects, timeout, stop: OnceLock::new(), unanswered: Mutex::default(), threads }
+        WithTimeout { objects, timeout, stop: OnceLock::new(), abandoned: Mutex::default(), threads }
     }
 
     /// Lets all requests fail after this time. Only the first call counts.
@@ -53,7 +53,8 @@ impl WithTimeout {
         let _ = self.stop.set((Instant::now(), time));
     }
 
-    fn check(&self, began: Instant) -> io::Result<()> {
+    /// Returns an error if the request that started at `began` has timed out, or the time for stopping is over.
+    fn check_deadline(&self, began: Instant) -> io::Result<()> {
         let why = if self.stop.get().is_some_and(|(since, time)| since.elapsed() >= *time) {
             "the archiver was stopped".to_owned()
         } else if began.elapsed() >= self.timeout {
@@ -64,16 +65,18 @@ impl WithTimeout {
         Err(GivenUp(why).into())
     }
 
-    fn check_unanswered(&self) -> io::Result<()> {
-        let mut unanswered = self.unanswered.lock();
-        unanswered.retain(|(call, _)| !call.ends_within(Duration::ZERO));
-        if unanswered.iter().map(|(_, bytes)| bytes).sum::<usize>() < UNANSWERED_BYTES_MAX {
+    /// Returns an error if the abandoned requests that are still running hold too much memory.
+    fn check_abandoned(&self) -> io::Result<()> {
+        let mut abandoned = self.abandoned.lock();
+        abandoned.retain(|(call, _)| !call.ends_within(Duration::ZERO));
+        if abandoned.iter().map(|(_, bytes)| bytes).sum::<usize>() < ABANDONED_BYTES_MAX {
             Ok(())
         } else {
             Err(GivenUp("earlier requests still have no answer".to_owned()).into())
         }
     }
 
+    /// Runs `request` on a thread of the pool, and waits for it until the timeout. `bytes` is the memory that it holds.
     fn request<T: Send + 'static>(
         &self,
         name: &str,
@@ -95,11 +98,11 @@ impl WithTimeout {
     /// Waits until a request has returned or panicked, or until its time is up.
     fn run(&self, bytes: usize, request: Box<dyn FnOnce() + Send>) -> io::Result<()> {
         let began = Instant::now();
-        self.check_unanswered().and_then(|()| self.check(began))?;
+        self.check_abandoned().and_then(|()| self.check_deadline(began))?;
         let call = self.threads.call(request)?;
         while !call.ends_within(TICK) {
-            if let Err(error) = self.check(began) {
-                self.unanswered.lock().push((call, bytes.max(THREAD_BYTES)));
+            if let Err(error) = self.check_deadline(began) {
+                self.abandoned.lock().push((call, bytes.max(THREAD_BYTES)));
                 return Err(error);
             }
         }

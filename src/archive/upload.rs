@@ -1,15 +1,15 @@
-//! Sends the bytes of one round.
+//! Uploads the bytes of one round.
 //!
-//! The end of a segment that is in no piece yet goes into the object of the round. When it has the size of a piece, and
-//! in a full round, it becomes one. A round of a higher level has an older parent, so it sends again what the rounds
-//! since then have.
+//! The tail of a segment that is not in a piece yet goes into the round's own object. It becomes a piece when it
+//! reaches the size of one, or in a full round. A round of a higher level has an older parent, so it uploads the tails
+//! of the rounds since then again.
 //!
-//! The name of a piece follows from its round and its content. So a new process finds the pieces of a killed one.
+//! The name of a piece is derived from its round and its content. So a new process finds the pieces of a killed one.
 //!
 //! Invariants:
-//! - New bytes are whole batches in their places (`segment::batches`). Damage there fails the round.
-//! - Bytes that are sent again have the checksum that they had. If the store has damaged them, they are read from the
-//!   archive, so that pruning never removes the last good copy.
+//! - New bytes are verified as whole batches with the right offsets (`segment::batches`). Damage there fails the round.
+//! - Bytes that are uploaded again must have their original checksum. If they are damaged in the store, they are read
+//!   from the archive, so that pruning never removes the last good copy.
 //! - Three buffers of [`Buffer::usual_bytes`] are in memory, or one batch if that is larger.
 
 use std::hash::{Hash as _, Hasher as _};
@@ -19,7 +19,7 @@ use super::format::Header;
 use super::objects::random_id;
 use super::progress::Counter;
 use super::reader::Archive;
-use super::sent::{SegmentId, Sent, SentPieces};
+use super::sent::{SegmentId, SentObjects, SentPieces};
 use super::state::{ArchivedSegment, Extent, LastBatch, ObjectKind, ObjectName, len_of};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::ARCHIVE_LIST_BYTES_MAX;
@@ -28,33 +28,38 @@ use crate::storage::Buffer;
 use crate::storage::Open;
 use crate::sync::Arc;
 
-/// How a full round goes on. It has a put for each segment that has grown, so it can take long.
+/// Tells a full round how to proceed. It needs a put for each segment that has grown, so it can take long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pace {
     Steady,
     /// An ordinary round is wanted. The full one is interrupted after the next piece.
     Interrupt,
-    /// Little time is left. The ends of segments are put together, and become pieces in the next full round.
+    /// The archiver is stopping. The tails of segments are packed into shared objects, and become pieces in the next
+    /// full round.
     Hurry,
 }
 
 /// The part of a segment that a round has to send.
-pub(super) struct Job<'c> {
+pub(super) struct UploadJob<'c> {
     pub(super) id: SegmentId,
     pub(super) captured: &'c CapturedSegment,
-    /// What the archive has of this version.
-    pub(super) known: Option<Arc<ArchivedSegment>>,
-    /// How many of these extents stay.
+    /// The extents that the archive already has of this version of the segment.
+    pub(super) reusable: Option<Arc<ArchivedSegment>>,
+    /// How many of these extents are kept. The bytes of the others are uploaded again.
     pub(super) kept: usize,
     /// See [`SentPieces::are_new`].
     pub(super) are_new: bool,
-    /// Whether its last bytes become a piece too, however few they are.
+    /// Whether its tail becomes a piece too, however short it is.
     pub(super) ends_in_piece: bool,
 }
 
-impl Job<'_> {
+impl UploadJob<'_> {
+    /// Returns the extents that are kept, and those whose bytes are uploaded again.
     fn extents(&self) -> (&[Extent], &[Extent]) {
-        self.known.as_ref().and_then(|known| known.extents.split_at_checked(self.kept)).unwrap_or_default()
+        self.reusable
+            .as_ref()
+            .and_then(|reusable| reusable.extents.split_at_checked(self.kept))
+            .unwrap_or_default()
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -68,29 +73,37 @@ impl Job<'_> {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PieceKind {
+    /// The next batch of the segment does not fit into the piece.
+    Full,
+    /// The piece has the last batches of the segment.
+    Tail,
+}
+
 pub(super) struct Upload<'u> {
     archive: &'u Archive,
-    sent: &'u mut Sent,
+    sent: &'u mut SentObjects,
     number: u64,
     store: u64,
     progress: Counter<'u>,
     pace: &'u dyn Fn() -> Pace,
-    /// The object of the round, with room for its header.
+    /// The object of the round. It begins with a placeholder for its header.
     round: Buffer,
     extra: Option<(ObjectName, Buffer)>,
     /// The segments that end in `extra`.
     packed: Vec<(SegmentId, Arc<ArchivedSegment>)>,
-    /// Batches of the current segment that are in no extent yet.
+    /// The buffered batches of the current segment that are in no extent yet.
     batches: Buffer,
     last: LastBatch,
     has_put_piece: bool,
 }
 
 impl<'u> Upload<'u> {
-    /// Begins the round with this number, of this store.
+    /// Begins the upload of the round `number` for the store with the id `store`.
     pub(super) fn new(
         archive: &'u Archive,
-        sent: &'u mut Sent,
+        sent: &'u mut SentObjects,
         (number, store): (u64, u64),
         progress: Counter<'u>,
         pace: &'u dyn Fn() -> Pace,
@@ -113,19 +126,21 @@ impl<'u> Upload<'u> {
         }
     }
 
-    /// Returns `None` if the round is interrupted.
-    pub(super) fn segment(&mut self, job: &Job<'_>) -> Result<Option<Arc<ArchivedSegment>>> {
+    /// Uploads the part of a segment that `job` describes, and returns all extents of the segment. Full buffers become
+    /// pieces. The tail becomes a piece too, or goes into the round's object or an extra object. Returns `None` if the
+    /// round is interrupted.
+    pub(super) fn upload_segment(&mut self, job: &UploadJob<'_>) -> Result<Option<Arc<ArchivedSegment>>> {
         let CapturedSegment { base, version, end, .. } = *job.captured;
-        let (kept, again) = job.extents();
-        let mut copy = ArchivedSegment { version, extents: kept.to_vec() };
+        let (kept, to_resend) = job.extents();
+        let mut archived = ArchivedSegment { version, extents: kept.to_vec() };
         let mut position = len_of(kept);
-        self.last = copy.last().unwrap_or(LastBatch { next_offset: base, ..LastBatch::default() });
-        for extent in again {
-            self.read_again(job.captured, position, extent)?;
+        self.last = archived.last().unwrap_or(LastBatch { next_offset: base, ..LastBatch::default() });
+        for extent in to_resend {
+            self.reread_extent(job.captured, position, extent)?;
             position += u64::from(extent.len);
         }
-        while let Some(next) = self.read(job, position)? {
-            if !self.put_piece(job, &mut copy, false)? {
+        while let Some(next) = self.buffer_batches(job, position)? {
+            if !self.put_piece(job, &mut archived, PieceKind::Full)? {
                 return Ok(None);
             }
             position = next;
@@ -137,24 +152,25 @@ impl<'u> Upload<'u> {
             );
         }
         if self.batches.is_empty() {
-            return Ok(Some(Arc::new(copy)));
+            return Ok(Some(Arc::new(archived)));
         }
         let is_hurried = (self.pace)() == Pace::Hurry;
         if job.ends_in_piece && !is_hurried || self.batches.len() > Buffer::usual_bytes() {
-            let is_put = self.put_piece(job, &mut copy, true)?;
-            return Ok(if is_put { Some(Arc::new(copy)) } else { None });
+            let is_put = self.put_piece(job, &mut archived, PieceKind::Tail)?;
+            return Ok(is_put.then(|| Arc::new(archived)));
         }
         let extent = self.add_to_round()?;
-        copy.extents.push(extent);
-        let copy = Arc::new(copy);
+        archived.extents.push(extent);
+        let archived = Arc::new(archived);
         if extent.object.kind == ObjectKind::Extra {
-            self.packed.push((job.id.clone(), Arc::clone(&copy)));
+            self.packed.push((job.id.clone(), Arc::clone(&archived)));
         }
-        Ok(Some(copy))
+        Ok(Some(archived))
     }
 
-    /// Collects batches from a position on. Returns the position of the first one for which a piece has no room.
-    fn read(&mut self, job: &Job<'_>, position: u64) -> Result<Option<u64>> {
+    /// Verifies and buffers the batches from `position` on. Returns the position of the first batch that no longer fits
+    /// into a piece, or `None` at the end of the segment.
+    fn buffer_batches(&mut self, job: &UploadJob<'_>, position: u64) -> Result<Option<u64>> {
         let CapturedSegment { len, end, .. } = *job.captured;
         if position >= len {
             return Ok(None);
@@ -187,7 +203,9 @@ impl<'u> Upload<'u> {
         }
     }
 
-    fn read_again(&mut self, captured: &CapturedSegment, position: u64, extent: &Extent) -> Result<()> {
+    /// Buffers the bytes of an archived extent. They are read from the store, or from the archive if the store's copy
+    /// is unreadable or damaged.
+    fn reread_extent(&mut self, captured: &CapturedSegment, position: u64, extent: &Extent) -> Result<()> {
         let into = self.batches.grow(extent.len as usize);
         let read = captured.segment().and_then(|segment| segment.file(Open::Read)?.read_at(into, position));
         if read.is_err() || crc32fast::hash(into) != extent.sum {
@@ -200,7 +218,8 @@ impl<'u> Upload<'u> {
         Ok(())
     }
 
-    /// Returns the extent for the collected batches, which have this checksum, and forgets them.
+    /// Clears the buffered batches, and returns the extent that describes them at `position` of `object`. `sum` is
+    /// their checksum.
     fn take_extent(&mut self, object: ObjectName, position: usize, sum: u32) -> Extent {
         let len = self.batches.len() as u32;
         self.batches.clear();
@@ -208,26 +227,33 @@ impl<'u> Upload<'u> {
         Extent { object, position: position as u32, len, sum, last: self.last }
     }
 
-    /// Returns false, and puts nothing, if the round is interrupted.
-    fn put_piece(&mut self, job: &Job<'_>, copy: &mut ArchivedSegment, is_end: bool) -> Result<bool> {
+    /// Uploads the buffered batches as a piece, and adds its extent to `archived`. Returns `false` and puts nothing if
+    /// the round is interrupted. Each attempt puts at least one piece, so that it makes progress.
+    fn put_piece(
+        &mut self,
+        job: &UploadJob<'_>,
+        archived: &mut ArchivedSegment,
+        kind: PieceKind,
+    ) -> Result<bool> {
         if (self.pace)() == Pace::Interrupt && self.has_put_piece {
             return Ok(false);
         }
-        // The two checksums have 64 bits together, and the key keeps the authors of records from choosing a name.
+        // Derive the name from the content. The two CRCs have 64 bits together, and the hash key keeps the authors of
+        // records from choosing a name.
         let sum = crc32fast::hash(&self.batches);
         let mut id = siphasher::sip::SipHasher24::new_with_keys(self.store, 0);
         let (partition, base) = &job.id;
-        (partition.to_string(), *base, copy.len(), self.batches.len() as u64).hash(&mut id);
+        (partition.to_string(), *base, archived.len(), self.batches.len() as u64).hash(&mut id);
         (sum, crc32c::crc32c(&self.batches)).hash(&mut id);
         let name = ObjectName { kind: ObjectKind::Piece, round: self.number, id: id.finish() };
         // An earlier attempt may have put the same piece.
-        let is_new = self.sent.arrived.insert(name);
+        let is_new = self.sent.uploaded.insert(name);
         if is_new || !self.archive.has(name)? {
             self.archive.put(name, &self.batches)?;
         }
-        copy.extents.push(self.take_extent(name, 0, sum));
-        let segment = Arc::new(copy.clone());
-        let has_end = is_end && job.ends_in_piece;
+        archived.extents.push(self.take_extent(name, 0, sum));
+        let segment = Arc::new(archived.clone());
+        let has_end = kind == PieceKind::Tail && job.ends_in_piece;
         self.sent.add_pieces(job.id.clone(), SentPieces { segment, are_new: job.are_new, has_end });
         self.has_put_piece = true;
         Ok(true)
@@ -235,13 +261,15 @@ impl<'u> Upload<'u> {
 
     fn put_extra(&mut self) -> Result<()> {
         if let Some((name, bytes)) = self.extra.take() {
-            self.sent.arrived.insert(name);
+            self.sent.uploaded.insert(name);
             self.archive.put(name, &bytes)?;
             self.sent.packed.extend(self.packed.drain(..));
         }
         Ok(())
     }
 
+    /// Moves the buffered batches into the round's object, or into an extra object if they do not fit, and returns
+    /// their extent.
     fn add_to_round(&mut self) -> Result<Extent> {
         let added = self.batches.len();
         let fits = |object: &[u8]| object.len() + added <= Buffer::usual_bytes();
@@ -264,7 +292,8 @@ impl<'u> Upload<'u> {
         Ok(self.take_extent(name, position, crc32fast::hash(&self.batches)))
     }
 
-    /// Puts the last extra object, adds the list to the header, and returns the object of the round.
+    /// Puts the last extra object, completes `header` with the position and checksum of `list`, and returns the bytes
+    /// of the round's object.
     pub(super) fn finish(mut self, header: &mut Header, list: &[u8]) -> Result<Buffer> {
         self.batches = Buffer::default();
         self.put_extra()?;

@@ -1,7 +1,7 @@
 //! Checks all objects of an archive.
 
 use super::keep;
-use super::reader::{Archive, History, unless_damaged};
+use super::reader::{Archive, History, catch_damage};
 use super::state::{Change, Extent, ObjectName};
 use crate::error::{Error, Result};
 use crate::sorted::{SortedMap, SortedSet};
@@ -21,14 +21,14 @@ impl Archive {
             let mut found = Vec::new();
             let changes = self.header(round.number).and_then(|header| self.changes(&header));
             let mut objects: SortedMap<ObjectName, Vec<Extent>> = SortedMap::new();
-            for change in unless_damaged(changes)?.map_err(|error| found.push(error)).unwrap_or_default() {
+            for change in catch_damage(changes)?.map_err(|error| found.push(error)).unwrap_or_default() {
                 let Change::Segment(_, Some((_, added))) = change else { continue };
                 for extent in added.extents {
                     objects.entry(extent.object).or_default().push(extent);
                 }
             }
             for (_, extents) in objects.into_iter().filter(|(object, _)| checked.insert(*object)) {
-                found.extend(unless_damaged(self.fetch(extents.iter(), |_, _| Ok(())))?.err());
+                found.extend(catch_damage(self.fetch(extents.iter(), |_, _| Ok(())))?.err());
             }
             // An archiver may have pruned the round meanwhile.
             if !found.is_empty() && self.has(ObjectName::round(round.number))? {

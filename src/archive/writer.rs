@@ -1,32 +1,32 @@
-//! Adds rounds to an archive: reads where it ends, checks that the store continues it, and commits the next round.
+//! Adds rounds to an archive: reads its head, checks that the store continues it, and commits the next round.
 //!
 //! Invariants:
-//! - After any doubt about the last round, the archive is read again, and only then is the next cut taken.
-//! - A round that puts something, or for which somebody waits, first checks that the last round still exists.
-//! - If the last round lacks objects, the next one is full, and sends again what the store has of them.
+//! - Whenever the last round is in doubt, the head is read again before the next cut is taken.
+//! - A round that puts something, or that has a waiter, first checks that the last round still exists.
+//! - If objects of the last round are missing, the next round is full, and uploads again what the store has of them.
 
 use std::time::{Duration, Instant};
 
 use super::capture::Capture;
 use super::config::ArchiveConfig;
-use super::end::{End, Link};
+use super::end::{ArchiveHead, ResolvedRound};
 use super::format::{FULL, Header, RoundId, encode_list};
-use super::held::Held;
+use super::held::HeldSegments;
 use super::keep::Keep;
-use super::known::{INDEX_BYTES_MAX, Known};
+use super::known::{INDEX_BYTES_MAX, RoundCache};
 use super::objects::random_id;
-use super::plan::{Compared, Planner, compare};
-use super::reader::{Archive, is_full, unless_damaged};
+use super::plan::{ComparedCut, Planner, compare};
+use super::reader::{Archive, catch_damage, is_full};
 use super::registration::{Registration, other_writers};
-use super::sent::Sent;
-use super::state::{Change, ObjectKind, ObjectName, State};
-use super::upload::{Job, Pace, Upload};
+use super::sent::SentObjects;
+use super::state::{Change, ObjectKind, ObjectName, RoundState};
+use super::upload::{Pace, Upload, UploadJob};
 use crate::error::{Error, ErrorKind, Result};
 use crate::sorted::SortedSet;
 use crate::store::{ArchivedStore, ChangingPartitions};
 use crate::sync::{Arc, Mutex};
 
-/// How often old history is deleted, and the objects of the last round are looked for.
+/// How often old history is pruned, and the existence of the last round's objects is audited.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// How often the archiver of an idle store checks that the last round still exists.
@@ -35,19 +35,19 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A full round is due after this time, so that what the store has deleted can expire.
 const FULL_AFTER_MS: u64 = 86_400_000;
 
-/// A round that would build on this many others is full, whoever waits for it. Only an archive that is not pruned gets
-/// so far.
+/// A round whose chain would have this many rounds is made full, even if a caller waits for it. Only an archive that is
+/// never pruned gets there.
 const CHAIN_MAX: usize = 200;
 
 /// How often a round begins again because the store or the archive has changed meanwhile.
 const ATTEMPTS: u32 = 10;
 
-/// How often a read-only store looks whether its writer has deleted the segments that it is sending.
+/// How often a read-only store checks whether its writer has deleted the segments that are being uploaded.
 const DELETED_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What kind of round is asked for. Each kind is also one of those before it.
+/// The kind of round that is requested. Each kind also satisfies the kinds before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Wanted {
+pub(super) enum RoundKind {
     #[default]
     Any,
     /// It is full if the daily full round is due.
@@ -59,76 +59,86 @@ pub(super) enum Wanted {
 }
 
 /// What the writer and the pruner of an archiver share.
-pub(super) struct Common {
+pub(super) struct ArchiverContext {
     pub(super) config: ArchiveConfig,
-    pub(super) known: Mutex<Known>,
+    pub(super) cache: Mutex<RoundCache>,
     pub(super) keep: Keep,
-    pub(super) held: Held,
+    pub(super) held: HeldSegments,
 }
 
-/// The last round of an archive that the store continues.
+/// The last round of an archive that the store is known to continue. Pruning starts from it.
 #[derive(Clone)]
 pub(super) struct Basis {
-    pub(super) last: Link,
-    /// The name of the writer's object.
+    pub(super) last: ResolvedRound,
+    /// The name of the writer's registration.
     pub(super) writer: Option<String>,
 }
 
-enum Attempt<T> {
+enum RoundAttempt<T> {
     Done(T),
     /// The archive has changed, and must be read again.
-    Again,
+    Retry,
+}
+
+/// Which unused objects of failed attempts are deleted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Leftovers {
+    /// Pieces are kept, because a later attempt can reuse them.
+    Extras,
+    ExtrasAndPieces,
 }
 
 pub(super) struct Writer {
     archive: Archive,
     store: ArchivedStore,
-    common: Arc<Common>,
+    context: Arc<ArchiverContext>,
     registration: Registration,
-    /// Set if the archive has had no room for the registration. It can be compared and pruned nevertheless.
-    unregistered: Option<Error>,
-    end: Option<End>,
-    sent: Sent,
-    busy: ChangingPartitions,
-    /// The round that was returned last.
-    returned: Option<Header>,
-    /// A round that was put without a registration. Its number may have been that of a pruned one.
-    doubtful: Option<Header>,
-    /// When the objects of the last round were found, on the store's monotonic clock. `None` if they are to be looked
-    /// for.
-    audited: Option<Duration>,
-    /// When the last round was last found.
+    /// Set if the archive was too full for the registration. It can still be compared and pruned.
+    registration_error: Option<Error>,
+    /// The cached head of the archive. `None` if it must be read again.
+    head: Option<ArchiveHead>,
+    sent: SentObjects,
+    changing: ChangingPartitions,
+    /// The round that [`Writer::round`] has returned last.
+    last_returned: Option<Header>,
+    /// A round that was put, but after which the registration was not confirmed. It may have reused the number of a
+    /// pruned round.
+    in_doubt: Option<Header>,
+    /// When the last audit found all objects of the last round, on the store's monotonic clock. `None` if an audit is
+    /// due.
+    audited_at: Option<Duration>,
+    /// When the existence of the last round was last checked.
     confirmed_at: Instant,
-    /// Whether the current round has put off that check until it has something to put.
-    is_unconfirmed: bool,
-    /// The round that has all that the store had when it was last asked for changes.
+    /// Whether the current round defers that check until it has something to put.
+    is_confirmation_deferred: bool,
+    /// The round that contains everything that the store had at the last call of `may_have_changed`.
     up_to_date: Option<Header>,
     has_read_index: bool,
-    /// Whether the archive has had the state of this store.
+    /// Whether a round of this writer has succeeded, so the archive has had the state of this store.
     has_succeeded: bool,
-    /// Set after a round, also if it has failed for lack of room.
+    /// Set after a round, even one that has failed because the archive is full.
     pub(super) basis: Option<Basis>,
-    /// What the archive was found to have lost. The caller takes it.
+    /// The error that describes a detected loss of objects. The caller takes it for the statistics.
     pub(super) loss: Option<Error>,
 }
 
 impl Writer {
-    pub(super) fn new(archive: Archive, store: ArchivedStore, common: Arc<Common>) -> Writer {
-        let (registration, sent, busy) = Default::default();
+    pub(super) fn new(archive: Archive, store: ArchivedStore, context: Arc<ArchiverContext>) -> Writer {
+        let (registration, sent, changing) = Default::default();
         Writer {
             archive,
             store,
-            common,
+            context,
             registration,
-            unregistered: None,
-            end: None,
+            registration_error: None,
+            head: None,
             sent,
-            busy,
-            returned: None,
-            doubtful: None,
-            audited: None,
+            changing,
+            last_returned: None,
+            in_doubt: None,
+            audited_at: None,
             confirmed_at: Instant::now(),
-            is_unconfirmed: false,
+            is_confirmation_deferred: false,
             up_to_date: None,
             has_read_index: false,
             has_succeeded: false,
@@ -137,79 +147,81 @@ impl Writer {
         }
     }
 
-    /// Returns an error if rounds cannot succeed. This adds no round.
+    /// Checks that this writer can register and that the store continues the archive. Adds no round.
     pub(super) fn check(&mut self) -> Result<()> {
-        self.repeat(|writer, end| {
-            // An empty archive continues every store.
-            if end.number > 0 {
-                writer.compare(end)?;
+        self.with_retries(|writer, head| {
+            // Any store may continue an empty archive.
+            if head.number > 0 {
+                writer.compare(head)?;
             }
-            match &writer.unregistered {
+            match &writer.registration_error {
                 Some(error) => Err(error.clone()),
-                None => Ok(Attempt::Done(())),
+                None => Ok(RoundAttempt::Done(())),
             }
         })
     }
 
-    /// Lets the next round look for all objects that the last one needs.
-    pub(super) fn request_check(&mut self) {
-        self.audited = None;
+    /// Makes the next round audit all objects that the last one needs.
+    pub(super) fn request_audit(&mut self) {
+        self.audited_at = None;
     }
 
-    /// Notes that no caller waits for the next round. In an idle store it then makes no request.
+    /// Declares that the next round has no waiter. If the store is idle and the last round was confirmed recently, that
+    /// round makes no request.
     pub(super) fn expect_no_caller(&mut self) {
-        self.is_unconfirmed = self.confirmed_at.elapsed() < IDLE_CHECK_INTERVAL;
+        self.is_confirmation_deferred = self.confirmed_at.elapsed() < IDLE_CHECK_INTERVAL;
     }
 
     /// Returns a round that has everything that was committed before the call. Returns `None` if `pace` has
     /// interrupted a full round. The next call continues it.
-    pub(super) fn round(&mut self, wanted: Wanted, pace: &dyn Fn() -> Pace) -> Result<Option<Header>> {
-        // Without an interval nothing else looks for lost objects.
-        let is_old = |audited| self.now().saturating_sub(audited) >= CHECK_INTERVAL;
-        if self.common.config.interval.is_none() && self.audited.is_some_and(is_old) {
-            self.request_check();
+    pub(super) fn round(&mut self, wanted: RoundKind, pace: &dyn Fn() -> Pace) -> Result<Option<Header>> {
+        // Without an interval there is no pruner thread to detect lost objects, so audit here.
+        let is_old = |audited_at| self.now().saturating_sub(audited_at) >= CHECK_INTERVAL;
+        if self.context.config.interval.is_none() && self.audited_at.is_some_and(is_old) {
+            self.request_audit();
         }
         let up_to_date = self.up_to_date.take();
-        // Asking for changes opens the partitions, which would not pay for a single round.
-        let has_many_rounds = self.common.config.interval.is_some() || up_to_date.is_some();
-        let is_idle = has_many_rounds && wanted == Wanted::Any && !self.store.may_have_changed();
-        let known = if is_idle { up_to_date } else { None };
-        let outcome = self.repeat(|writer, end| {
-            let is_whole = end.is_compared && end.lost.is_empty();
-            if is_whole && known.is_some() && known == end.last().map(|last| last.header) {
-                Ok(Attempt::Done(known))
+        // `may_have_changed` opens the partitions, which does not pay off for a single round.
+        let has_many_rounds = self.context.config.interval.is_some() || up_to_date.is_some();
+        let is_idle = has_many_rounds && wanted == RoundKind::Any && !self.store.may_have_changed();
+        let unchanged = if is_idle { up_to_date } else { None };
+        let outcome = self.with_retries(|writer, head| {
+            let is_complete = head.is_compared && head.lost.is_empty();
+            if is_complete && unchanged.is_some() && unchanged == head.last().map(|last| last.header) {
+                Ok(RoundAttempt::Done(unchanged))
             } else {
-                writer.try_round(end, wanted, pace)
+                writer.try_round(head, wanted, pace)
             }
         });
         self.up_to_date = outcome.as_ref().ok().copied().flatten();
-        self.is_unconfirmed = false;
+        self.is_confirmation_deferred = false;
         match &outcome {
             Ok(None) => {}
             Ok(Some(header)) => {
-                self.returned = Some(*header);
+                self.last_returned = Some(*header);
                 self.has_succeeded = true;
-                if self.common.keep.is_to_store() {
-                    // The next round tries again, and pruning reports the error.
-                    let _ = self.common.keep.settle(&self.archive);
+                if self.context.keep.needs_storing() {
+                    // Ignore an error: the next round retries, and pruning reports it.
+                    let _ = self.context.keep.store_and_resolve(&self.archive);
                 }
             }
             Err(error) if is_full(error) => {
                 let last = self.basis.as_ref().map_or(0, |basis| basis.last.header.number);
-                // The error of the round is the one to report.
-                let _ = self.remove_leftovers(last, true);
+                // Free what the failed attempts have uploaded. Ignore an error, because that of the round is returned.
+                let _ = self.remove_leftovers(last, Leftovers::ExtrasAndPieces);
             }
             Err(_) => self.basis = None,
         }
         outcome
     }
 
-    /// Leaves an index for the next archiver, and ends the registration. Nothing depends on either.
+    /// Saves the cache as an index for the next archiver, and removes the registration. Errors are ignored, because
+    /// nothing depends on either.
     pub(super) fn leave(self) {
         let (index, older) = {
-            let known = self.common.known.lock();
-            let index = if self.has_succeeded { known.index() } else { None };
-            (index, known.indexes.clone())
+            let cache = self.context.cache.lock();
+            let index = if self.has_succeeded { cache.index() } else { None };
+            (index, cache.indexes.clone())
         };
         if let (Some((round, bytes)), Ok(id)) = (index, random_id())
             && self.archive.put(ObjectName { kind: ObjectKind::Index, round, id }, &bytes).is_ok()
@@ -223,29 +235,33 @@ impl Writer {
         self.store.env().clock.monotonic()
     }
 
-    /// Repeats an attempt while the store or the archive changes.
-    fn repeat<T>(&mut self, attempt: impl Fn(&mut Writer, &mut End) -> Result<Attempt<T>>) -> Result<T> {
+    /// Calls `attempt` with the confirmed head of the archive. Retries up to [`ATTEMPTS`] times if the store or the
+    /// archive changes meanwhile.
+    fn with_retries<T>(
+        &mut self,
+        attempt: impl Fn(&mut Writer, &mut ArchiveHead) -> Result<RoundAttempt<T>>,
+    ) -> Result<T> {
         let mut failure = None;
         for _ in 0..ATTEMPTS {
-            let Some(mut end) = self.confirmed_end()? else { continue };
-            let outcome = attempt(self, &mut end);
-            self.common.held.release(self.store.env());
-            let is_known = match &outcome {
-                Ok(attempt) => matches!(attempt, Attempt::Done(_)),
-                // A put without an answer may have happened.
-                Err(error) => !is_of_request(error),
+            let Some(mut head) = self.confirmed_head()? else { continue };
+            let outcome = attempt(self, &mut head);
+            self.context.held.release(self.store.env());
+            let is_head_valid = match &outcome {
+                Ok(attempt) => matches!(attempt, RoundAttempt::Done(_)),
+                // After a failed request the head is in doubt, because a put without an answer may have taken effect.
+                Err(error) => !is_request_error(error),
             };
-            self.end = if is_known && self.unregistered.is_none() { Some(end) } else { None };
+            self.head = if is_head_valid && self.registration_error.is_none() { Some(head) } else { None };
             match outcome {
-                Ok(Attempt::Done(done)) => return Ok(done),
-                Ok(Attempt::Again) => failure = None,
+                Ok(RoundAttempt::Done(done)) => return Ok(done),
+                Ok(RoundAttempt::Retry) => failure = None,
                 Err(error) if self.is_temporary(&error) => failure = Some(error),
                 Err(error) => return Err(error),
             }
         }
-        match (failure, &self.end) {
-            (Some(error), Some(end)) if error.is_not_found() => {
-                self.remove_leftovers(end.number, true)?;
+        match (failure, &self.head) {
+            (Some(error), Some(head)) if error.is_not_found() => {
+                self.remove_leftovers(head.number, Leftovers::ExtrasAndPieces)?;
                 Err(self
                     .archive
                     .unavailable(format!("the store deletes segments before they are sent ({error})")))
@@ -255,113 +271,124 @@ impl Writer {
         }
     }
 
-    /// Returns true if a partition was recovered, deleted or replaced after the cut.
+    /// Returns whether `error` means that a partition was recovered, deleted or replaced after the cut, so a new cut
+    /// can succeed.
     fn is_temporary(&self, error: &Error) -> bool {
         matches!(error.kind(), ErrorKind::Closed | ErrorKind::TopicDeleted { .. })
             || error.is_not_found()
             || error.is_moved() && self.store.env().is_read_only()
     }
 
-    /// Returns the end that is known if its round still exists, or reads it. Returns `None` if it has to be read again.
-    fn confirmed_end(&mut self) -> Result<Option<End>> {
-        if let Some(end) = self.end.take()
-            && self.audited.is_some()
-            && (self.is_unconfirmed || self.confirm(&end)?)
+    /// Returns the cached head if its round still exists and no audit is due. Otherwise registers, reads the head from
+    /// the archive, and records any loss of objects. Returns `None` if the writer was fenced meanwhile and must try
+    /// again.
+    fn confirmed_head(&mut self) -> Result<Option<ArchiveHead>> {
+        if let Some(head) = self.head.take()
+            && self.audited_at.is_some()
+            && (self.is_confirmation_deferred || self.confirm(&head)?)
         {
-            return Ok(Some(end));
+            return Ok(Some(head));
         }
-        self.is_unconfirmed = false;
+        self.is_confirmation_deferred = false;
         self.register()?;
         self.read_index()?;
         let numbers = self.archive.numbers()?;
-        let (mut end, damage) = End::read(&self.archive, &numbers, &self.common.known)?;
-        self.retract(&numbers)?;
-        let vanished = self.vanished(&numbers)?;
+        let (mut head, damage) = ArchiveHead::read(&self.archive, &numbers, &self.context.cache)?;
+        self.roll_back_in_doubt_round(&numbers)?;
+        let vanished = self.check_vanished(&numbers)?;
         if vanished.is_some() {
-            self.audited = None;
+            self.audited_at = None;
         }
-        let lost = self.audit(&mut end, &numbers)?;
+        let lost = self.audit(&mut head, &numbers)?;
         if let Some(loss) = vanished.or(damage).or(lost) {
-            // Another archiver may have pruned these objects meanwhile.
-            if self.unregistered.is_none() && !self.registration.lasts(&self.archive)? {
+            // This is no loss if another archiver has pruned these objects, which also removes the registration.
+            if self.registration_error.is_none() && !self.registration.exists(&self.archive)? {
                 return Ok(None);
             }
             self.loss = Some(loss);
-            self.returned = None;
+            self.last_returned = None;
         }
-        Ok(Some(end))
+        Ok(Some(head))
     }
 
-    fn confirm(&mut self, end: &End) -> Result<bool> {
+    /// Returns whether the last round of `head` still exists.
+    fn confirm(&mut self, head: &ArchiveHead) -> Result<bool> {
         self.confirmed_at = Instant::now();
-        self.is_unconfirmed = false;
-        match end.last() {
+        self.is_confirmation_deferred = false;
+        match head.last() {
             Some(last) => self.archive.has_round(&last.header),
             None => Ok(true),
         }
     }
 
+    /// Registers this writer unless its registration still exists. A full archive is recorded in `registration_error`
+    /// and not returned.
     fn register(&mut self) -> Result<()> {
         let mut registered = Ok(());
-        if !self.registration.lasts(&self.archive)? {
-            // If the object was there before, others may be gone too.
-            self.audited = None;
+        if !self.registration.exists(&self.archive)? {
+            // If a registration has disappeared, other objects may have too.
+            self.audited_at = None;
             registered = self.registration.renew(&self.archive);
         }
-        self.unregistered = match registered.and_then(|()| self.registration.test(&self.archive)) {
+        self.registration_error = match registered.and_then(|()| self.registration.test(&self.archive)) {
             Err(error) if !is_full(&error) => return Err(error),
             registered => registered.err(),
         };
         Ok(())
     }
 
+    /// Fills the cache from the newest index object, once.
     fn read_index(&mut self) -> Result<()> {
         if !self.has_read_index {
             let indexes = self.archive.names(ObjectKind::Index)?;
-            let bytes =
-                indexes.last().map(|name| self.archive.get_some(name, 0..INDEX_BYTES_MAX)).transpose()?;
-            let mut known = bytes.flatten().and_then(|bytes| Known::of_index(&bytes)).unwrap_or_default();
-            known.indexes = indexes;
-            *self.common.known.lock() = known;
+            let bytes = indexes
+                .last()
+                .map(|name| self.archive.get_if_exists(name, 0..INDEX_BYTES_MAX))
+                .transpose()?;
+            let mut cache =
+                bytes.flatten().and_then(|bytes| RoundCache::of_index(&bytes)).unwrap_or_default();
+            cache.indexes = indexes;
+            *self.context.cache.lock() = cache;
             self.has_read_index = true;
         }
         Ok(())
     }
 
-    /// Deletes a round that this writer has put in the place of a pruned one, if what it needs is pruned too and no
-    /// round builds on it.
-    fn retract(&mut self, numbers: &[u64]) -> Result<()> {
+    /// Resolves the round that is in doubt. It is deleted if it has taken the number of a pruned round: later rounds
+    /// exist, objects that it needs are gone, and no round builds on it.
+    fn roll_back_in_doubt_round(&mut self, numbers: &[u64]) -> Result<()> {
         let archive = &self.archive;
-        if let Some(header) = self.doubtful.filter(|header| numbers.last() > Some(&header.number))
+        if let Some(header) = self.in_doubt.filter(|header| numbers.last() > Some(&header.number))
             && archive.has_round(&header)?
         {
-            let is_whole = match unless_damaged(archive.state(&header))? {
+            let is_complete = match catch_damage(archive.state(&header))? {
                 Ok(state) => {
-                    let link = Link { header, state: Arc::new(state), chain: Vec::new() };
+                    let link = ResolvedRound { header, state: Arc::new(state), chain: Vec::new() };
                     archive.missing(&link, &archive.listing(numbers)?)?.is_empty()
                 }
                 Err(_) => false,
             };
             let has_child = || -> Result<bool> {
-                let headers = archive.headers(numbers, &self.common.known)?;
+                let headers = archive.headers(numbers, &self.context.cache)?;
                 let parent = header.id();
                 Ok(headers.values().flatten().any(|other| other.parent == Some(parent)))
             };
-            if !is_whole && !has_child()? {
+            if !is_complete && !has_child()? {
                 archive.delete(ObjectName::round(header.number))?;
-                self.common.known.lock().retain(|number| number != header.number);
+                self.context.cache.lock().retain(|number| number != header.number);
             }
         }
-        self.doubtful = None;
+        self.in_doubt = None;
         Ok(())
     }
 
-    /// Returns an error to report if the round that was returned last is gone, and was not pruned.
-    fn vanished(&self, numbers: &[u64]) -> Result<Option<Error>> {
-        let Some(own) = self.returned else { return Ok(None) };
-        let is_known = self.common.known.lock().header(own.number) == Some(own);
+    /// Returns an error to report if the round that was returned last has disappeared or was replaced, other than by
+    /// pruning.
+    fn check_vanished(&self, numbers: &[u64]) -> Result<Option<Error>> {
+        let Some(own) = self.last_returned else { return Ok(None) };
+        let is_cached = self.context.cache.lock().header(own.number) == Some(own);
         let is_gone = numbers.last() < Some(&own.number)
-            || !is_known && unless_damaged(self.archive.header(own.number))?.is_ok_and(|found| found != own);
+            || !is_cached && catch_damage(self.archive.header(own.number))?.is_ok_and(|found| found != own);
         if !is_gone {
             return Ok(None);
         }
@@ -370,162 +397,177 @@ impl Writer {
         Ok(Some(self.archive.damaged(ObjectName::round(own.number), why)))
     }
 
-    /// If that is due, looks for the objects that the last round needs. Returns an error to report if some are missing.
-    fn audit(&mut self, end: &mut End, numbers: &[u64]) -> Result<Option<Error>> {
-        if self.audited.is_some() {
+    /// If an audit is due, checks that all objects of the last round exist, and sets `head.lost`. Returns an error to
+    /// report if some are missing.
+    fn audit(&mut self, head: &mut ArchiveHead, numbers: &[u64]) -> Result<Option<Error>> {
+        if self.audited_at.is_some() {
             return Ok(None);
         }
         let now = self.now();
         let listed = self.archive.listing(numbers)?;
         self.sent.forget(|name| !listed.contains(name));
-        self.sent.arrived.extend(listed.iter().filter(|name| name.round > end.number));
-        end.lost = match end.last() {
+        self.sent.uploaded.extend(listed.iter().filter(|name| name.round > head.number));
+        head.lost = match head.last() {
             Some(last) => self.archive.missing(last, &listed)?,
             None => SortedSet::new(),
         };
-        if end.lost.is_empty() {
-            self.audited = Some(now);
+        if head.lost.is_empty() {
+            self.audited_at = Some(now);
         }
-        Ok(end.lost.first().map(|name| {
+        Ok(head.lost.first().map(|name| {
             let why = format!(
                 "it is one of {} objects that are missing, perhaps by a rule of the bucket, so the history before \
                  round {} is not whole; the archiver sends again what the store still has",
-                end.lost.len(),
-                end.number.saturating_add(1)
+                head.lost.len(),
+                head.number.saturating_add(1)
             );
             self.archive.damaged(*name, why)
         }))
     }
 
-    /// Takes a cut. Returns an error if the store may not add it to the archive.
-    fn compare(&mut self, end: &mut End) -> Result<Compared> {
-        let last = end.last().map(|last| Arc::clone(&last.state)).unwrap_or_default();
-        let none = State::default();
-        self.common.held.begin(self.store.env());
-        // Snapshots of another history must not be used.
-        let known = if end.is_compared { &last } else { &none };
+    /// Takes a cut, pins its segments, and compares it with the last round. Returns an error if the store has diverged
+    /// from the archive and may not take it over.
+    fn compare(&mut self, head: &mut ArchiveHead) -> Result<ComparedCut> {
+        let last = head.last().map(|last| Arc::clone(&last.state)).unwrap_or_default();
+        let none = RoundState::default();
+        self.context.held.begin(self.store.env());
+        // Reuse archived producer snapshots only if the archive is known to have the history of this store.
+        let archived = if head.is_compared { &last } else { &none };
         let mut capture = self.store.env().retried_after_skip(|| {
-            let capture = Capture::take(&self.store, &mut self.busy, known)?;
+            let capture = Capture::take(&self.store, &mut self.changing, archived)?;
             let Some((id, error)) = capture.failed.first() else { return Ok(capture) };
-            self.busy.insert(id.key());
+            self.changing.insert(id.key());
             Err(error.clone())
         })?;
-        let is_other = end.store.is_some_and(|store| store != capture.store());
+        let is_other_store = head.store.is_some_and(|store| store != capture.store());
         let held = std::mem::take(&mut capture.held);
-        let mut compared = compare(capture, &last, end.is_compared)?;
-        self.common.held.keep(held);
-        if is_other {
+        let mut compared = compare(capture, &last, head.is_compared)?;
+        self.context.held.keep(held);
+        if is_other_store {
             compared.difference = Some("its last round is of another store".to_owned());
         }
         let archive = self.archive.location.to_string();
         match compared.difference.clone() {
-            Some(_) if self.has_succeeded && !end.is_compared => {
+            Some(_) if self.has_succeeded && !head.is_compared => {
                 Err(ErrorKind::ArchiveTaken { archive }.into())
             }
-            Some(why) if self.has_succeeded || !self.common.config.take_over => {
+            Some(why) if self.has_succeeded || !self.context.config.take_over => {
                 Err(ErrorKind::ArchiveDiverged { archive, why }.into())
             }
             difference => {
-                end.is_compared = difference.is_none();
-                self.note_basis(end);
+                head.is_compared = difference.is_none();
+                self.update_basis(head);
                 Ok(compared)
             }
         }
     }
 
-    fn note_basis(&mut self, end: &End) {
+    fn update_basis(&mut self, head: &ArchiveHead) {
         let writer = self.registration.name().map(str::to_owned);
-        self.basis = end.last().map(|last| Basis { last: last.clone(), writer });
+        self.basis = head.last().map(|last| Basis { last: last.clone(), writer });
     }
 
-    /// Returns the level of a round that can build on the last one, or `None` if that one will do.
-    fn level(&self, end: &End, number: u64, compared: &Compared, wanted: Wanted) -> Option<u8> {
-        let config = &self.common.config;
-        let last = end.last()?.header;
-        let full = end.links.last()?.header;
+    /// Returns the level of the next round, given that it can build on the last one. Returns `None` if no round is
+    /// needed, because the last one satisfies the request.
+    fn level(
+        &self,
+        head: &ArchiveHead,
+        number: u64,
+        compared: &ComparedCut,
+        wanted: RoundKind,
+    ) -> Option<u8> {
+        let config = &self.context.config;
+        let last = head.last()?.header;
+        let full = head.last_by_level.last()?.header;
         let is_due = compared.capture.time_ms.abs_diff(full.time_ms) >= FULL_AFTER_MS
             || number - full.number >= config.period(FULL);
         let is_full = match wanted {
-            Wanted::Any => false,
-            Wanted::Daily => is_due,
-            Wanted::Full => true,
-            Wanted::Resent => return Some(FULL),
+            RoundKind::Any => false,
+            RoundKind::Daily => is_due,
+            RoundKind::Full => true,
+            RoundKind::Resent => return Some(FULL),
         };
         if !compared.is_changed && (!is_full || last.level == FULL) {
             None
-        } else if is_full || end.chain().len() >= CHAIN_MAX {
+        } else if is_full || head.chain().len() >= CHAIN_MAX {
             Some(FULL)
         } else {
             (0..FULL).rfind(|level| number.is_multiple_of(config.period(*level)))
         }
     }
 
+    /// Makes one attempt at the next round: takes a cut, chooses the level, uploads the new bytes, and commits. The
+    /// result is the last round if no new one is needed, and `None` if `pace` has interrupted the upload.
     fn try_round(
         &mut self,
-        end: &mut End,
-        wanted: Wanted,
+        head: &mut ArchiveHead,
+        wanted: RoundKind,
         pace: &dyn Fn() -> Pace,
-    ) -> Result<Attempt<Option<Header>>> {
-        let compared = self.compare(end)?;
+    ) -> Result<RoundAttempt<Option<Header>>> {
+        let compared = self.compare(head)?;
         let number =
-            end.number.checked_add(1).ok_or_else(|| self.archive.refused("it has no free number"))?;
-        let can_build_on_last = end.lost.is_empty() && compared.difference.is_none();
-        let last = if can_build_on_last { end.last().map(|last| last.header) } else { None };
+            head.number.checked_add(1).ok_or_else(|| self.archive.refused("it has no free number"))?;
+        let can_build_on_last = head.lost.is_empty() && compared.difference.is_none();
+        let last = if can_build_on_last { head.last().map(|last| last.header) } else { None };
         let level = match last {
-            Some(_) => match self.level(end, number, &compared, wanted) {
+            Some(_) => match self.level(head, number, &compared, wanted) {
                 Some(level) => level,
-                None => return Ok(Attempt::Done(last)),
+                None => return Ok(RoundAttempt::Done(last)),
             },
             None => FULL,
         };
-        if self.is_unconfirmed && !self.confirm(end)? {
-            return Ok(Attempt::Again);
+        if self.is_confirmation_deferred && !self.confirm(head)? {
+            return Ok(RoundAttempt::Retry);
         }
-        if let Some(error) = &self.unregistered {
+        if let Some(error) = &self.registration_error {
             return Err(error.clone());
         }
-        let Compared { capture, mut known, .. } = compared;
-        let resends = wanted == Wanted::Resent;
-        let full = match end.links.last() {
+        let ComparedCut { capture, mut reusable, .. } = compared;
+        let resends = wanted == RoundKind::Resent;
+        let full = match head.last_by_level.last() {
             Some(full) => full.header.id(),
-            None => RoundId { number: end.number, sum: 0 },
+            None => RoundId { number: head.number, sum: 0 },
         };
+        // Decide which archived extents and earlier uploads can be reused.
         self.sent.begin(full, number, level);
         self.sent.retain(|(id, base)| {
             capture.partitions.get(id).is_some_and(|partition| partition.segments.contains_key(base))
         });
         if resends {
-            known = State::default();
+            reusable = RoundState::default();
             if !self.sent.is_resending {
                 self.sent.is_resending = true;
                 self.sent.forget(|_| true);
             }
-        } else if !end.lost.is_empty() {
-            known.cut_before(&end.lost);
+        } else if !head.lost.is_empty() {
+            reusable.truncate_before(&head.lost);
         }
-        self.remove_leftovers(end.number, false)?;
-        let parent = if level < FULL { end.links.get(usize::from(level)) } else { None };
+        self.remove_leftovers(head.number, Leftovers::Extras)?;
+        let parent = if level < FULL { head.last_by_level.get(usize::from(level)) } else { None };
         let parent_state = parent.map(|parent| Arc::clone(&parent.state)).unwrap_or_default();
-        let planner = Planner { known: &known, parent: &parent_state, sent: &self.sent, level, resends };
+        let planner =
+            Planner { reusable: &reusable, parent: &parent_state, sent: &self.sent, level, resends };
         let (mut state, jobs) = planner.plan(&capture)?;
-        let held = &self.common.held;
+        let held = &self.context.held;
         let env = self.store.env();
+        // Keep only the segments pinned that have bytes to upload.
         held.retain(&jobs.iter().map(|job| job.captured.segment.as_ptr()).collect());
-        let looked = std::cell::Cell::new(self.now());
+        let checked_at = std::cell::Cell::new(self.now());
         let pace = || {
-            if env.is_read_only() && env.clock.monotonic() >= looked.get() + DELETED_INTERVAL {
+            if env.is_read_only() && env.clock.monotonic() >= checked_at.get() + DELETED_INTERVAL {
                 held.release_if_deleted(env);
-                looked.set(env.clock.monotonic());
+                checked_at.set(env.clock.monotonic());
             }
-            // Nothing can go before a round that the archive needs in any case.
+            // Only an optional full round can be interrupted. Without a usable last round, no other round could be made
+            // first.
             if last.is_some() && level == FULL { pace() } else { Pace::Steady }
         };
-        let progress = self.common.config.progress.counter(jobs.iter().map(Job::bytes).sum());
+        let progress = self.context.config.progress.counter(jobs.iter().map(UploadJob::bytes).sum());
         let mut upload =
             Upload::new(&self.archive, &mut self.sent, (number, capture.store()), progress, &pace);
         for job in &jobs {
-            let sent = upload.segment(job).inspect_err(|_| self.busy.extend([job.id.0.key()]))?;
-            let Some(segment) = sent else { return Ok(Attempt::Done(None)) };
+            let sent = upload.upload_segment(job).inspect_err(|_| self.changing.extend([job.id.0.key()]))?;
+            let Some(segment) = sent else { return Ok(RoundAttempt::Done(None)) };
             let partition = Arc::make_mut(state.partitions.entry(job.id.0.clone()).or_default());
             partition.segments.insert(job.id.1, segment);
         }
@@ -544,67 +586,69 @@ impl Writer {
         let round = upload.finish(&mut header, &list)?;
         held.release(env);
         if !self.commit(&header, &round)? {
-            return Ok(Attempt::Again);
+            return Ok(RoundAttempt::Retry);
         }
-        self.remove_unnamed(&header, &state);
-        end.add(header, state);
-        self.common.known.lock().add_last(header, list, end.chain());
-        if !std::mem::take(&mut end.lost).is_empty() {
-            self.audited = Some(self.now());
+        self.remove_unreferenced(&header, &state);
+        head.add(header, state);
+        self.context.cache.lock().add_last(header, list, head.chain());
+        if !std::mem::take(&mut head.lost).is_empty() {
+            self.audited_at = Some(self.now());
         }
         if resends {
             self.sent.is_resending = false;
         }
-        end.is_compared = true;
-        self.note_basis(end);
-        Ok(Attempt::Done(Some(header)))
+        head.is_compared = true;
+        self.update_basis(head);
+        Ok(RoundAttempt::Done(Some(header)))
     }
 
-    /// Puts a round. Returns false if it does not count.
+    /// Commits a round by putting its object. Returns `false` if another writer has taken its number, or if this writer
+    /// was fenced.
     fn commit(&mut self, header: &Header, round: &[u8]) -> Result<bool> {
         let archive = &self.archive;
-        // Without a registration, another archiver takes the new objects for leftovers.
-        if !self.sent.arrived.is_empty() && !self.registration.lasts(archive)? {
+        // Once the registration is gone, another archiver may have deleted the uploaded objects as leftovers.
+        if !self.sent.uploaded.is_empty() && !self.registration.exists(archive)? {
             return Ok(false);
         }
-        self.doubtful = Some(*header);
+        self.in_doubt = Some(*header);
         if !archive.put(ObjectName::round(header.number), round)? && !archive.has_round(header)? {
             self.remove_extra_of_loser(header.number)?;
             return Ok(false);
         }
-        let counts = self.registration.lasts(archive)?;
-        self.doubtful.take_if(|_| counts);
-        Ok(counts)
+        let is_committed = self.registration.exists(archive)?;
+        self.in_doubt.take_if(|_| is_committed);
+        Ok(is_committed)
     }
 
-    /// Deletes the objects that have arrived for a round that this writer has committed, and that it does not name.
-    fn remove_unnamed(&mut self, header: &Header, state: &State) {
+    /// Deletes the objects that were uploaded for the committed round `header`, and that it does not reference.
+    fn remove_unreferenced(&mut self, header: &Header, state: &RoundState) {
         // Another writer may still use a piece, unless the round is full.
         let is_unused = |name: &ObjectName| {
             name.round == header.number && (name.kind == ObjectKind::Extra || header.level == FULL)
         };
         let mut unused: SortedSet<_> =
-            std::mem::take(&mut self.sent.arrived).into_iter().filter(is_unused).collect();
+            std::mem::take(&mut self.sent.uploaded).into_iter().filter(is_unused).collect();
         unused.remove(&ObjectName::round(header.number));
         if !unused.is_empty() {
             for name in state.objects() {
                 unused.remove(&name);
             }
         }
-        // What stays is deleted when the round expires.
+        // Ignore an error, because the remaining objects are deleted when the round expires.
         let _ = self.archive.delete_all(&unused);
     }
 
-    /// Deletes the extra objects that have arrived for a number, and that the round with this number does not name.
+    /// After another writer has won the round `number`: deletes the extra objects that were uploaded for it, and that
+    /// the winner does not reference.
     fn remove_extra_of_loser(&mut self, number: u64) -> Result<()> {
         let is_extra = |name: &ObjectName| (name.kind, name.round) == (ObjectKind::Extra, number);
-        let mut unused: SortedSet<_> = self.sent.arrived.iter().copied().filter(is_extra).collect();
-        self.sent.arrived.retain(|name| !is_extra(name));
+        let mut unused: SortedSet<_> = self.sent.uploaded.iter().copied().filter(is_extra).collect();
+        self.sent.uploaded.retain(|name| !is_extra(name));
         if unused.is_empty() {
             return Ok(());
         }
         let changes = self.archive.header(number).and_then(|header| self.archive.changes(&header));
-        let Ok(changes) = unless_damaged(changes)? else { return Ok(()) };
+        let Ok(changes) = catch_damage(changes)? else { return Ok(()) };
         for change in changes {
             if let Change::Segment(_, Some((_, added))) = change {
                 for extent in &added.extents {
@@ -615,30 +659,32 @@ impl Writer {
         self.archive.delete_all(&unused)
     }
 
-    /// Deletes what earlier attempts have left for the round after `last`, unless another writer may be using it. A
-    /// piece can be of use later, so it goes only `with_pieces`.
-    fn remove_leftovers(&mut self, last: u64, with_pieces: bool) -> Result<()> {
+    /// Deletes the unused objects that earlier attempts have uploaded for rounds after `last`, unless another writer
+    /// may be using them.
+    fn remove_leftovers(&mut self, last: u64, leftovers: Leftovers) -> Result<()> {
+        let with_pieces = leftovers == Leftovers::ExtrasAndPieces;
         let archive = &self.archive;
         let mut unused = self.sent.unused(last);
-        let goes = |kind| kind == ObjectKind::Extra || kind == ObjectKind::Piece && with_pieces;
-        unused.retain(|name| goes(name.kind));
+        let is_deletable = |kind| kind == ObjectKind::Extra || kind == ObjectKind::Piece && with_pieces;
+        unused.retain(|name| is_deletable(name.kind));
         if unused.is_empty()
             || !other_writers(archive, self.registration.name())?.is_empty()
             || archive.numbers()?.last().is_some_and(|found| *found != last)
         {
             return Ok(());
         }
-        // A writer that is just losing its registration can still commit a round with these objects.
-        self.audited = None;
+        // Audit before the next round, because a writer that is just being fenced can still commit a round with these
+        // objects.
+        self.audited_at = None;
         for name in unused {
             archive.delete(name)?;
-            self.sent.arrived.remove(&name);
+            self.sent.uploaded.remove(&name);
         }
         Ok(())
     }
 }
 
-fn is_of_request(error: &Error) -> bool {
+fn is_request_error(error: &Error) -> bool {
     use ErrorKind::{ArchiveDamaged, ArchiveRefused, ArchiveUnavailable};
     matches!(error.kind(), ArchiveUnavailable { .. } | ArchiveRefused { .. } | ArchiveDamaged { .. })
 }

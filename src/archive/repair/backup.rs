@@ -1,10 +1,10 @@
-//! The files of an archive or a checkpoint, in one form.
+//! A common view of a backup, which is an archive or a checkpoint.
 
 use std::path::{Path, PathBuf};
 
 use crate::archive::capture::{Capture, store_id};
 use crate::archive::reader::Archive;
-use crate::archive::state::{ArchivedSegment, Files, PartitionId, State, Summary, Version};
+use crate::archive::state::{ArchivedSegment, Files, PartitionId, RoundState, Summary, Version};
 use crate::error::Result;
 use crate::log::origin;
 use crate::segment::Segment;
@@ -30,16 +30,16 @@ pub(super) struct BackupPartition {
 pub(super) struct BackupSegment {
     pub(super) version: Version,
     pub(super) len: u64,
-    place: Place,
+    source: SegmentSource,
 }
 
 #[derive(Debug)]
-enum Place {
+enum SegmentSource {
     Archive(Archive, Arc<ArchivedSegment>),
     Checkpoint(Arc<Segment>),
 }
 
-/// Bytes of a segment that were fetched, and their position.
+/// A cache for the extent that was fetched last: its position in the segment, and its bytes.
 #[derive(Debug, Default)]
 pub(super) struct Fetched {
     position: u64,
@@ -47,33 +47,35 @@ pub(super) struct Fetched {
 }
 
 impl Backup {
+    /// Describes the last round of an archive. The bytes of segments are fetched on demand.
     pub(super) fn of_archive(archive: &Archive) -> Result<Backup> {
-        let State { files, partitions } = archive.state(&archive.last_header()?)?;
+        let RoundState { files, partitions } = archive.state(&archive.last_header()?)?;
         let partitions = partitions.into_iter().map(|(id, partition)| {
             let segments = partition.segments.iter().map(|(base, segment)| {
-                let place = Place::Archive(archive.clone(), Arc::clone(segment));
-                (*base, BackupSegment { version: segment.version, len: segment.len(), place })
+                let source = SegmentSource::Archive(archive.clone(), Arc::clone(segment));
+                (*base, BackupSegment { version: segment.version, len: segment.len(), source })
             });
             (id, BackupPartition { summary: partition.summary.clone(), segments: segments.collect() })
         });
         Ok(Backup { files, partitions: partitions.collect() })
     }
 
-    /// Partitions that cannot be opened are left out.
+    /// Opens a checkpoint read-only and captures it. Partitions that cannot be opened are left out.
     pub(super) fn of_checkpoint(options: &StoreOptions, dir: &Path) -> Result<Backup> {
         let store = options.clone().open_read_only(dir)?;
-        let capture = Capture::take(&ArchivedStore::of(&store), &mut Default::default(), &State::default())?;
+        let capture =
+            Capture::take(&ArchivedStore::of(&store), &mut Default::default(), &RoundState::default())?;
         let partitions = capture.partitions.into_iter().map(|(id, partition)| {
-            let segments = partition.segments.into_iter().filter_map(|(base, it)| {
-                let place = Place::Checkpoint(it.segment.upgrade()?);
-                Some((base, BackupSegment { version: it.version, len: it.len, place }))
+            let segments = partition.segments.into_iter().filter_map(|(base, captured)| {
+                let source = SegmentSource::Checkpoint(captured.segment.upgrade()?);
+                Some((base, BackupSegment { version: captured.version, len: captured.len, source }))
             });
             (id, BackupPartition { summary: partition.summary, segments: segments.collect() })
         });
         Ok(Backup { files: capture.files, partitions: partitions.collect() })
     }
 
-    /// Returns true if it is a backup of this store, or of one that shares a topic with it.
+    /// Returns whether the backup has the id of `store`, or shares a topic id with it.
     pub(super) fn is_of(&self, store: &ClosedStore) -> bool {
         let storage = store.storage.as_ref();
         let root = &store.root;
@@ -88,20 +90,23 @@ impl Backup {
         metas.any(|(own, saved)| store_id(&own) == store_id(saved)) || self.partitions.keys().any(is_shared)
     }
 
-    /// Returns a partition if it is of the topic with this `partition.metadata`.
+    /// Returns the backup of a partition if its `partition.metadata`, and so its topic id, equals `metadata`.
     pub(super) fn partition(&self, id: &PartitionId, metadata: Option<&[u8]>) -> Option<&BackupPartition> {
         self.partitions.get(id).filter(|found| found.summary.files.get(METADATA).map(Arc::as_ref) == metadata)
     }
 }
 
 impl BackupSegment {
-    /// Fills `into`, which must end inside the segment. `fetched` keeps the last extent for the next call.
+    /// Fills `into` with the bytes from `position` on, which must end inside the segment. `fetched` caches the last
+    /// extent for the next call.
     pub(super) fn read(&self, mut into: &mut [u8], mut position: u64, fetched: &mut Fetched) -> Result<()> {
-        let (archive, segment) = match &self.place {
-            Place::Checkpoint(segment) => return segment.file(Open::Read)?.read_at(into, position).map(drop),
-            Place::Archive(archive, segment) => (archive, segment),
+        let (archive, segment) = match &self.source {
+            SegmentSource::Checkpoint(segment) => {
+                return segment.file(Open::Read)?.read_at(into, position).map(drop);
+            }
+            SegmentSource::Archive(archive, segment) => (archive, segment),
         };
-        for (begin, extent) in segment.placed() {
+        for (begin, extent) in segment.extents_with_positions() {
             if into.is_empty() || position >= begin + u64::from(extent.len) {
                 continue;
             }

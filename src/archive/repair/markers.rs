@@ -1,12 +1,12 @@
-//! Decides how the transactions have ended whose markers may have been in a hole.
+//! Infers the outcome of the transactions whose markers may have been in a hole.
 //!
-//! Without its marker a transaction would end like the next one of its producer. So the marker is put back. An abort is
-//! proven by its entry in a `.txnindex`. That file may be lost too, so a commit needs a proof of its own: each abort
-//! raises the epoch of the producer, and none of those that can be seen was this one.
+//! Without its marker, a transaction would share the outcome of its producer's next one. So the marker is written
+//! again. An abort is proven by its entry in a `.txnindex`. That file may be lost too, so a commit needs its own proof:
+//! each abort raises the producer's epoch, and no visible abort or raised epoch can belong to this transaction.
 
 use std::ops::Range;
 
-use super::survey::{Seen, Survey};
+use super::survey::{ScanItem, Survey};
 use crate::archive::indexes::{marker_in, read_snapshot};
 use crate::error::Result;
 use crate::log::marker;
@@ -19,13 +19,13 @@ use crate::storage::read_small;
 use crate::types::Offset;
 
 /// A transaction that was open at a hole.
-struct Open {
+struct OpenTransaction {
     id: i64,
     entry: ProducerEntry,
     /// From its first record to the hole.
     offsets: Range<Offset>,
-    /// The offsets of the holes before the next batch of its producer.
-    room: Vec<Range<Offset>>,
+    /// The offset ranges of the holes before the next batch of its producer. Its marker can only have been there.
+    holes: Vec<Range<Offset>>,
     has_next_batch: bool,
     /// Whether the next marker of its producer is an abort, and its epoch.
     next_marker: Option<(bool, i16)>,
@@ -38,9 +38,11 @@ pub(super) struct Outcomes {
     /// The transactions that are aborted because their outcome is not known: the producer and the offsets.
     pub(super) unknown: Vec<(i64, Range<Offset>)>,
     /// Whether a transaction needs a marker, and the holes have no free offset.
-    pub(super) lacks_room: bool,
+    pub(super) lacks_free_offset: bool,
 }
 
+/// Decides which markers must be written into the holes of a partition. A transaction whose outcome cannot be proven is
+/// aborted.
 pub(super) fn outcomes(survey: &mut Survey<'_>) -> Result<Outcomes> {
     let open = open_at_holes(survey)?;
     let mut outcomes = Outcomes::default();
@@ -59,53 +61,60 @@ pub(super) fn outcomes(survey: &mut Survey<'_>) -> Result<Outcomes> {
         }
     }
     snapshots.sort_unstable();
-    let mut without_place = Vec::new();
+    let mut unplaced = Vec::new();
     for txn in &open {
         let first = txn.offsets.start;
         let epoch = txn.entry.epoch;
         let later = aborted.iter().filter(|abort| abort.producer_id == txn.id && abort.last_offset > first);
         let next_abort = later.min_by_key(|abort| abort.last_offset);
-        let after = txn.room.last().map_or(first, |room| room.end);
+        let after = txn.holes.last().map_or(first, |hole| hole.end);
         let snapshot =
             snapshots.iter().filter(|at| **at >= after).find_map(|at| read_snapshot(storage, dir, *at));
-        let then = snapshot.as_ref().and_then(|snapshot| snapshot.get(txn.id));
+        let later_entry = snapshot.as_ref().and_then(|snapshot| snapshot.get(txn.id));
         match next_abort {
+            // The index proves the abort, and has the offset of its marker.
             Some(abort) if abort.first_offset <= first => {
-                if txn.room.iter().any(|room| room.contains(&abort.last_offset)) {
+                if txn.holes.iter().any(|hole| hole.contains(&abort.last_offset)) {
                     outcomes.put(survey, txn, ControlType::Abort, Some(abort.last_offset))?;
                 }
             }
+            // The producer's next marker is a commit in the same epoch, and covers this transaction too.
             _ if txn.next_marker == Some((false, epoch)) => {}
-            _ if then.is_some_and(|then| then.txn_first.is_some_and(|begin| begin <= first)) => {}
-            _ if then.is_some_and(|then| then.epoch == epoch) => {
-                without_place.push((txn, ControlType::Commit))
+            // A later snapshot has the transaction still open, so its marker was not in a hole.
+            _ if later_entry
+                .is_some_and(|later_entry| later_entry.txn_first.is_some_and(|begin| begin <= first)) => {}
+            // The epoch is unchanged in a later snapshot, so nothing was aborted.
+            _ if later_entry.is_some_and(|later_entry| later_entry.epoch == epoch) => {
+                unplaced.push((txn, ControlType::Commit))
             }
+            // The next known abort is of a later transaction, and the epoch shows no sign of another one.
             Some(_) if txn.next_marker.is_none_or(|(_, next)| next <= epoch.saturating_add(1)) => {
-                without_place.push((txn, ControlType::Commit));
+                unplaced.push((txn, ControlType::Commit));
             }
             _ => {
                 outcomes.unknown.push((txn.id, txn.offsets.clone()));
-                without_place.push((txn, ControlType::Abort));
+                unplaced.push((txn, ControlType::Abort));
             }
         }
     }
-    for (txn, kind) in without_place {
-        let free = txn.room.iter().cloned().flatten().find(|offset| !outcomes.markers.contains_key(offset));
+    for (txn, kind) in unplaced {
+        let free = txn.holes.iter().cloned().flatten().find(|offset| !outcomes.markers.contains_key(offset));
         outcomes.put(survey, txn, kind, free)?;
     }
     Ok(outcomes)
 }
 
 impl Outcomes {
+    /// Adds a marker for `txn` at `offset`. Without an offset, records that the holes have no free one.
     fn put(
         &mut self,
         survey: &Survey<'_>,
-        txn: &Open,
+        txn: &OpenTransaction,
         kind: ControlType,
         offset: Option<Offset>,
     ) -> Result<()> {
         let Some(offset) = offset else {
-            self.lacks_room = true;
+            self.lacks_free_offset = true;
             return Ok(());
         };
         let ProducerEntry { epoch, coordinator_epoch, last_timestamp, .. } = txn.entry;
@@ -119,16 +128,17 @@ impl Outcomes {
     }
 }
 
-fn open_at_holes(survey: &mut Survey<'_>) -> Result<Vec<Open>> {
+/// Scans the partition, and returns the transactions that were open at the start of a hole, with what follows them.
+fn open_at_holes(survey: &mut Survey<'_>) -> Result<Vec<OpenTransaction>> {
     let facts = survey.facts;
     let start = survey.start;
-    let mut open = Vec::<Open>::new();
+    let mut open = Vec::<OpenTransaction>::new();
     let mut producers = ProducerState::default();
     for segment in &mut survey.segments {
         producers = read_snapshot(facts.storage, facts.dir, segment.base).unwrap_or(producers);
         segment.scan(&facts, |seen| {
             match seen {
-                Seen::Batch(_, header, batch) => {
+                ScanItem::Batch(_, header, batch) => {
                     let marker = marker_in(header, batch);
                     for txn in open.iter_mut().filter(|txn| txn.id == header.producer_id) {
                         txn.has_next_batch = true;
@@ -141,18 +151,18 @@ fn open_at_holes(survey: &mut Survey<'_>) -> Result<Vec<Open>> {
                         producers.forget_closed(|_| false);
                     }
                 }
-                Seen::Hole(hole) if hole.offsets.is_empty() => {}
-                Seen::Hole(hole) => {
+                ScanItem::Hole(hole) if hole.offsets.is_empty() => {}
+                ScanItem::Hole(hole) => {
                     for (first, id) in Vec::from_iter(producers.open_transactions(start)) {
                         let is_new = !open
                             .iter()
                             .any(|txn| txn.id == id && txn.offsets.start == first && !txn.has_next_batch);
                         if is_new && let Some(entry) = producers.get(id) {
-                            open.push(Open {
+                            open.push(OpenTransaction {
                                 id,
                                 entry: entry.clone(),
                                 offsets: first..hole.offsets.start,
-                                room: Vec::new(),
+                                holes: Vec::new(),
                                 has_next_batch: false,
                                 next_marker: None,
                             });
@@ -161,7 +171,7 @@ fn open_at_holes(survey: &mut Survey<'_>) -> Result<Vec<Open>> {
                     }
                     for txn in &mut open {
                         if !txn.has_next_batch {
-                            txn.room.push(hole.offsets.clone());
+                            txn.holes.push(hole.offsets.clone());
                         }
                     }
                 }

@@ -1,13 +1,13 @@
 //! Repairs a closed store with the bytes of an archive or a checkpoint.
 //!
-//! `Store::verify` names the partitions to look at. For each of them [`survey`] finds the holes and what the backup
-//! has for them, and [`partition`] writes the files. What can be computed needs no backup. At last the store is opened
-//! once, which writes the offset files, and verified again.
+//! `Store::verify` finds the damaged partitions. For each of them [`survey`] finds the holes and the bytes that the
+//! backup has for them, and [`partition`] writes the files. Derived files need no backup. Finally the store is opened
+//! once, which writes the offset checkpoints, and is verified again.
 //!
 //! Invariants:
-//! - A `.log` is never changed in place. Its successor is synced and checked before it gets the name.
-//! - Bytes come only from the same version of a segment, so nothing comes back that was erased or compacted.
-//! - Records are given up only on request, and the file that had them is kept.
+//! - A `.log` is never changed in place. Its replacement is synced and verified before it is renamed.
+//! - Bytes come only from the same version of a segment, so erased or compacted records never reappear.
+//! - Records are given up only on request, and the file that had them is quarantined.
 //! - After a crash the store is no worse than before, and the repair can be repeated.
 
 mod backup;
@@ -37,7 +37,7 @@ use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicId, TopicState};
 use crate::types::Offset;
 use backup::Backup;
 use partition::{PartitionRepair, is_exchanging};
-use survey::Facts;
+use survey::PartitionFacts;
 
 /// Repairs a store that is not open: puts damaged bytes back from an archive or a checkpoint, and builds damaged
 /// indexes again. Records that are newer than the backup stay. This needs no keys.
@@ -134,6 +134,7 @@ impl RepairReport {
         self.lost.is_empty() && self.remaining.is_empty()
     }
 
+    /// Adds a repaired place to the report.
     fn note(&mut self, file: PathBuf, position: u64, how: impl Into<String>) {
         self.repaired.push(Finding { file, position, why: how.into() });
     }
@@ -206,11 +207,11 @@ impl Repair {
         if !store.is_checkpoint()? {
             let opened = store.open()?;
             if self.accept_loss {
-                // Damage to the journal stays on record until this is called.
+                // Damage to the journal stays on record until the recovery report was requested.
                 opened.recovery_report();
             }
             for topic in opened.topics() {
-                // What cannot be opened is found below.
+                // Open each partition, so that it is recovered. The verification below reports those that fail.
                 let partitions =
                     (0..topic.partitions().cast_signed()).filter_map(|number| topic.partition(number).ok());
                 for partition in partitions {
@@ -219,17 +220,19 @@ impl Repair {
             }
             opened.close()?;
         }
+        // Replace the predicted damage by what a verification finds now.
         report.remaining.retain(|finding| finding.why == survey::OTHER_HISTORY);
         report.remaining.extend(self.verify(&store)?.damaged);
         report.repaired.retain(|repaired| {
             !report
                 .remaining
                 .iter()
-                .any(|left| left.file == repaired.file && left.position == repaired.position)
+                .any(|finding| finding.file == repaired.file && finding.position == repaired.position)
         });
         Ok(report)
     }
 
+    /// Verifies the store, and reports the progress against the total size of its segments.
     fn verify(&self, store: &ClosedStore) -> Result<VerifyReport> {
         let storage = store.storage.as_ref();
         let dirs = storage
@@ -237,9 +240,11 @@ impl Repair {
             .into_iter()
             .filter_map(|dir| storage.list(&store.root.join(dir.name)).ok());
         let total = dirs.flatten().filter(|file| file.name.ends_with(".log")).map(|file| file.len).sum();
-        store.verify(&|done| self.progress.tell(done, total))
+        store.verify(&|done| self.progress.report(done, total))
     }
 
+    /// Repairs the files of the root directory, and then each partition that is damaged or may lack records of the
+    /// backup. Without `writes`, only the report is made.
     fn run(&self, store: &ClosedStore, writes: bool) -> Result<RepairReport> {
         let backup = match &self.source {
             Some(Source::Archive(archive)) => Backup::of_archive(archive)?,
@@ -262,9 +267,9 @@ impl Repair {
         }
         let mut verified = self.verify(store)?;
         let mut root = RootRepair { store, backup: &backup, verified: &verified, writes, report };
-        let catalog = root.catalog()?;
-        let names = root.names()?;
-        let is_same_store = root.meta()?;
+        let catalog = root.repair_catalog()?;
+        let names = root.repair_names()?;
+        let is_same_store = root.repair_meta_properties()?;
         let storage = store.storage.as_ref();
         let mut report = root.finish(self.accept_loss);
         let offsets = |name| read_offsets(storage, &store.root.join(name)).unwrap_or_default();
@@ -275,7 +280,7 @@ impl Repair {
             verified = self.verify(store)?;
         }
         for finding in verified.damaged.extract_if(.., |finding| finding.why == LEFT_OPEN) {
-            // The store is opened after each repair that has something to report.
+            // `execute` opens the store whenever the report is not empty, and that ends the transaction.
             report.note(finding.file, 0, "the transaction that was left open is ended");
         }
         let of_broker = TopicConfig::default();
@@ -287,7 +292,7 @@ impl Repair {
                 Some(topic_id) => Some(topic_id.metadata().into_bytes()),
                 None => read_small(storage, &dir.join(METADATA)).ok().flatten(),
             };
-            let facts = Facts {
+            let facts = PartitionFacts {
                 storage,
                 dir: &dir,
                 topic_id,
@@ -312,8 +317,8 @@ impl Repair {
     }
 }
 
-/// Completes or reverts the interrupted compactions of damaged partitions, as a recovery does. Returns true if there
-/// were any. What was found in these partitions is then of other files.
+/// Completes or rolls back the interrupted compactions of damaged partitions, as a recovery does. Returns whether there
+/// were any. If so, `verified` describes outdated files, and the caller must verify again.
 fn end_compactions(
     store: &ClosedStore,
     catalog: &Catalog,
@@ -325,7 +330,7 @@ fn end_compactions(
     for id in partitions(store, catalog)? {
         let dir = store.root.join(id.to_string());
         let is_ours = catalog.topics.get(&id.topic).is_some_and(|entry| entry.state == TopicState::Ready);
-        // If it cannot be ended, the damage is reported as remaining.
+        // If that fails, the damage is later reported as remaining.
         if verified.damaged.iter().any(|finding| finding.file.starts_with(&dir))
             && is_exchanging(storage, &dir)
             && compact::settle(storage, &dir, is_ours, &mut Vec::new()).is_ok()
@@ -336,7 +341,7 @@ fn end_compactions(
     Ok(report.repaired.len() > before)
 }
 
-/// Returns the partitions of the catalog, and those of a broker.
+/// Returns the partitions to check: all of each ready topic in the catalog, and those of a broker's topics.
 fn partitions(store: &ClosedStore, catalog: &Catalog) -> Result<SortedSet<PartitionId>> {
     let mut found = store.partitions(catalog)?;
     for (name, entry) in &catalog.topics {
@@ -372,8 +377,9 @@ impl RootRepair<'_> {
         self.verified.damaged.iter().any(|finding| finding.file == self.store.root.join(name))
     }
 
-    /// Writes a file of the backup under the name `to`. Returns its content, if the backup has it.
-    fn copy(&mut self, name: &str, to: &str) -> Result<Option<&[u8]>> {
+    /// Writes the backup's file `name` to the root directory as `to`. Returns its content, or `None` if the backup
+    /// lacks it.
+    fn restore_file(&mut self, name: &str, to: &str) -> Result<Option<&[u8]>> {
         let Some(bytes) = self.backup.files.get(name) else { return Ok(None) };
         self.report.note(self.store.root.join(name), 0, "it is taken from the backup");
         if self.writes {
@@ -382,8 +388,9 @@ impl RootRepair<'_> {
         Ok(Some(bytes))
     }
 
-    /// Returns the catalog, with the settings of the backup for topics that have lost theirs.
-    fn catalog(&mut self) -> Result<Catalog> {
+    /// Returns the catalog, after restoring the lost settings of topics from the backup. Returns an error if the
+    /// catalog is damaged and cannot be restored.
+    fn repair_catalog(&mut self) -> Result<Catalog> {
         let storage = self.store.storage.as_ref();
         let root = &self.store.root;
         let mut catalog = match Catalog::read(storage, root) {
@@ -426,26 +433,27 @@ impl RootRepair<'_> {
         Ok(catalog)
     }
 
-    /// Returns the names of producers. If both of their files are lost, the second one is taken from the backup. Its
-    /// epochs may be old, so each name gets a new id.
-    fn names(&mut self) -> Result<ProducerNames> {
+    /// Reads the names of producers. If both of their files are lost, the spare file is restored from the backup. Its
+    /// epochs may be outdated, so each name then gets a new producer id.
+    fn repair_names(&mut self) -> Result<ProducerNames> {
         let storage = self.store.storage.as_ref();
         let names = ProducerNames::default();
         let is_read = names.read(storage, &self.store.root).is_ok();
-        let is_there =
+        let exists =
             read_small(storage, &self.store.root.join(names::FILE_NAME)).is_ok_and(|file| file.is_some());
         if names.text().is_none()
-            && !(is_read && is_there)
-            && self.copy(names::FILE_NAME, names::SPARE_NAME)?.is_some()
+            && !(is_read && exists)
+            && self.restore_file(names::FILE_NAME, names::SPARE_NAME)?.is_some()
         {
-            // The error says that the first file is lost.
+            // Ignore the error, which only says that the main file is lost.
             let _ = names.read(storage, &self.store.root);
         }
         Ok(names)
     }
 
-    /// Returns true if the backup is of this very store, and not only of one with the same past.
-    fn meta(&mut self) -> Result<bool> {
+    /// Restores `meta.properties` from the backup if it is missing or damaged. Returns whether the backup then has the
+    /// same store id, and does not merely share a history with the store.
+    fn repair_meta_properties(&mut self) -> Result<bool> {
         let path = self.store.root.join(origin::FILE_NAME);
         let own = read_small(self.store.storage.as_ref(), &path).ok().flatten();
         if let Some(own) = own
@@ -454,18 +462,18 @@ impl RootRepair<'_> {
             let saved = self.backup.files.get(origin::FILE_NAME);
             return Ok(saved.is_some_and(|saved| store_id(saved) == store_id(&own)));
         }
-        Ok(self.copy(origin::FILE_NAME, origin::FILE_NAME)?.is_some())
+        Ok(self.restore_file(origin::FILE_NAME, origin::FILE_NAME)?.is_some())
     }
 
-    /// Adds the other damaged files of the root directory to the report. Opening the store writes them again.
+    /// Adds the other damaged files of the root directory to the report. Opening the store rewrites them.
     fn finish(mut self, accept_loss: bool) -> RepairReport {
         let root = Some(self.store.root.as_path());
-        let is_file = |finding: &&Finding| {
-            // The names of partitions end with their numbers.
+        let is_root_file = |finding: &&Finding| {
+            // Exclude the directories of partitions, whose names end with a digit.
             finding.file.parent() == root
                 && !finding.file.to_string_lossy().ends_with(|c: char| c.is_ascii_digit())
         };
-        for finding in self.verified.damaged.iter().filter(is_file) {
+        for finding in self.verified.damaged.iter().filter(is_root_file) {
             if finding.file.ends_with(journal::DIR_NAME) {
                 if accept_loss {
                     self.report.note(finding.file.clone(), 0, "the commits that it has lost are given up");

@@ -1,10 +1,10 @@
-//! Repairs one partition by its survey: the small files, then the segments, then what follows from their batches.
+//! Repairs one partition according to its survey: the small files, then the segments, then the derived files.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::markers::{Outcomes, outcomes};
-use super::survey::{Facts, OTHER_HISTORY, PlannedSegment, Seen, Survey};
+use super::survey::{OTHER_HISTORY, PartitionFacts, PlannedSegment, ScanItem, Survey};
 use super::{Loss, RepairReport, earlier};
 use crate::archive::indexes::{Indexer, LogFile};
 use crate::archive::state::{PartitionId, Version};
@@ -42,7 +42,8 @@ pub(super) struct PartitionRepair<'r> {
 }
 
 impl PartitionRepair<'_> {
-    pub(super) fn run(mut self, facts: Facts<'_>) -> Result<()> {
+    /// Surveys the partition, reports its losses, and repairs its files.
+    pub(super) fn run(mut self, facts: PartitionFacts<'_>) -> Result<()> {
         let Some(mut survey) = self.survey(facts)? else {
             self.report.remaining.extend(self.findings.into_iter().cloned());
             return Ok(());
@@ -50,38 +51,39 @@ impl PartitionRepair<'_> {
         let has_losses =
             survey.segments.iter().flat_map(|segment| &segment.holes).any(|hole| !hole.offsets.is_empty());
         let outcomes = if has_losses { outcomes(&mut survey)? } else { Outcomes::default() };
-        self.list_losses(&survey, &outcomes);
+        self.report_losses(&survey, &outcomes);
         if !survey.is_end_known && !self.accept_loss {
-            // A new record could get the offset of a lost one.
+            // Leave the partition damaged, because a new record could reuse the offset of a lost one.
             self.report.remaining.extend(self.findings.into_iter().cloned());
             return Ok(());
         }
-        if self.accept_loss && outcomes.lacks_room {
+        if self.accept_loss && outcomes.lacks_free_offset {
             let (topic, partition) = self.id.key();
             let why = "more transactions may have ended in its lost offsets than markers fit there, so the loss cannot \
                        be accepted";
             return Err(ErrorKind::Damaged { topic, partition, why: why.to_owned() }.into());
         }
-        let Facts { storage, dir, .. } = survey.facts;
+        let PartitionFacts { storage, dir, .. } = survey.facts;
         if self.writes && survey.entries.is_empty() {
             storage.create_dir(dir)?;
             storage.sync_dir(dir.parent().unwrap_or(dir))?;
         }
-        self.small_files(&survey)?;
-        let logs = self.segments(&mut survey, outcomes.markers)?;
-        self.other_files(&survey, &logs)
+        self.repair_small_files(&survey)?;
+        let logs = self.repair_segments(&mut survey, outcomes.markers)?;
+        self.write_derived_files(&survey, &logs)
     }
 
-    /// Returns `None` if the partition is in a state that only its recovery can handle.
-    fn survey<'f>(&mut self, facts: Facts<'f>) -> Result<Option<Survey<'f>>> {
-        let Facts { storage, dir, .. } = facts;
+    /// Surveys the partition, without the backup if that has another history. Returns `None` if an interrupted
+    /// compaction cannot be completed or rolled back.
+    fn survey<'f>(&mut self, facts: PartitionFacts<'f>) -> Result<Option<Survey<'f>>> {
+        let PartitionFacts { storage, dir, .. } = facts;
         if is_exchanging(storage, dir)
             && compact::settle(storage, dir, facts.topic_id.is_some(), &mut Vec::new()).is_err()
         {
             return Ok(None);
         }
         if let Some(mut survey) = Survey::take(facts)? {
-            // The last one first, because later records tell which of the earlier ones were compacted.
+            // Go backwards, because the later records determine which earlier ones were compacted away.
             if facts.backup.is_some() {
                 for at in (0..survey.segments.len()).rev() {
                     earlier::fill(&facts, &mut survey.segments, at, survey.cleaned.sparse_below)?;
@@ -94,14 +96,15 @@ impl PartitionRepair<'_> {
             position: 0,
             why: OTHER_HISTORY.to_owned(),
         });
-        Survey::take(Facts { backup: None, ..facts })
+        Survey::take(PartitionFacts { backup: None, ..facts })
     }
 
-    fn list_losses(&mut self, survey: &Survey<'_>, outcomes: &Outcomes) {
+    /// Adds the lost offsets to the report, with adjacent ranges merged, and the transactions whose outcome is unknown.
+    fn report_losses(&mut self, survey: &Survey<'_>, outcomes: &Outcomes) {
         let mut lost: Vec<Range<Offset>> = Vec::new();
         let holes =
             survey.segments.iter().flat_map(|segment| &segment.holes).map(|hole| hole.offsets.clone());
-        let unknown_end = if survey.is_end_known { None } else { Some(survey.end..Offset::MAX) };
+        let unknown_end = (!survey.is_end_known).then_some(survey.end..Offset::MAX);
         for offsets in holes.chain(unknown_end) {
             match lost.last_mut() {
                 _ if offsets.is_empty() => {}
@@ -120,9 +123,10 @@ impl PartitionRepair<'_> {
         self.findings.iter().any(|finding| finding.file == path)
     }
 
-    fn small_files(&mut self, survey: &Survey<'_>) -> Result<()> {
-        let Facts { storage, dir, topic_id, backup, .. } = survey.facts;
-        let own = |name: &str| read_small(storage, &dir.join(name)).ok().flatten();
+    /// Computes the right content of the partition's small files, and rewrites or removes those that differ.
+    fn repair_small_files(&mut self, survey: &Survey<'_>) -> Result<()> {
+        let PartitionFacts { storage, dir, topic_id, backup, .. } = survey.facts;
+        let read_own = |name: &str| read_small(storage, &dir.join(name)).ok().flatten();
         // `None` removes a file.
         let mut wanted: Vec<(&str, Option<Vec<u8>>)> = Vec::new();
         if let Some(id) = topic_id {
@@ -133,7 +137,7 @@ impl PartitionRepair<'_> {
         }
         let saved_start =
             survey.facts.backup_of_store().and_then(|backup| backup.summary.files.get(start::FILE_NAME));
-        let own_start = own(start::FILE_NAME);
+        let own_start = read_own(start::FILE_NAME);
         let start_files = own_start.as_deref().into_iter().chain(saved_start.map(|saved| &**saved));
         let records_end = start_files.map(|file| start::records_end_in(file, survey.start)).min();
         let without_records = records_end.unwrap_or(survey.start)..survey.start;
@@ -148,12 +152,12 @@ impl PartitionRepair<'_> {
         wanted.push((compact::FILE_NAME, cleaned));
         for file @ &SmallFile { name, scope, .. } in SmallFile::of_topic() {
             let saved = backup.and_then(|backup| backup.summary.files.get(name));
-            let has_remedy = saved.is_some() || scope == Scope::Topic { is_replaceable: true };
-            if has_remedy && own(name).is_none_or(|own| check_sum(&own).is_err()) {
+            let is_repairable = saved.is_some() || scope == Scope::Topic { is_replaceable: true };
+            if is_repairable && read_own(name).is_none_or(|own| check_sum(&own).is_err()) {
                 wanted.push((name, saved.map(|saved| file.of_stale_copy(saved))));
             }
         }
-        for (name, bytes) in wanted.into_iter().filter(|(name, bytes)| own(name) != *bytes) {
+        for (name, bytes) in wanted.into_iter().filter(|(name, bytes)| read_own(name) != *bytes) {
             self.report.note(dir.join(name), 0, "it is written again");
             match bytes {
                 _ if !self.writes => {}
@@ -166,8 +170,9 @@ impl PartitionRepair<'_> {
         Ok(())
     }
 
-    /// Repairs the `.log` files. Returns them as they are then.
-    fn segments(
+    /// Repairs the `.log` files, and returns them as they are afterwards. A segment with remaining holes is rewritten
+    /// without them, and with `markers` in their place, if the loss is accepted or no offsets are lost.
+    fn repair_segments(
         &mut self,
         survey: &mut Survey<'_>,
         mut markers: SortedMap<Offset, Sealed>,
@@ -175,28 +180,28 @@ impl PartitionRepair<'_> {
         let facts = survey.facts;
         let end = survey.end;
         let mut logs = Vec::<LogFile>::new();
-        let Facts { storage, dir, .. } = facts;
+        let PartitionFacts { storage, dir, .. } = facts;
         for segment in &mut survey.segments {
             let base = segment.base;
             let path = dir.join(name::log(segment.base));
-            self.describe(segment, &path);
+            self.report_patches(segment, &path);
             if self.writes && !segment.has_digest {
                 remove_if_there(storage, &dir.join(name::digest(base)))?;
             }
-            let gives_up = !segment.holes.is_empty()
+            let drops_holes = !segment.holes.is_empty()
                 && (self.accept_loss || segment.holes.iter().all(|hole| hole.offsets.is_empty()));
-            if !gives_up {
-                let is_whole = segment.holes.is_empty();
-                // Bytes after the last batch of the last segment are for recovery to judge.
-                let len = if is_whole && !segment.is_last { segment.data_len } else { segment.file.len };
+            if !drops_holes {
+                let is_intact = segment.holes.is_empty();
+                // Keep the bytes after the last batch of the last segment, because recovery decides about those.
+                let len = if is_intact && !segment.is_last { segment.data_len } else { segment.file.len };
                 let is_patched = !segment.file.patches.is_empty() || !segment.file.fields.is_empty();
                 if is_patched
-                    || is_whole
+                    || is_intact
                         && (segment.file.own.is_none() || len < segment.own_len && self.is_damaged(&path))
                 {
                     self.replace_log(&facts, segment, len)?;
                 }
-                if !is_whole {
+                if !is_intact {
                     self.report.remaining.extend(segment.holes.iter().map(|hole| Finding {
                         file: path.clone(),
                         position: hole.bytes.start,
@@ -206,7 +211,7 @@ impl PartitionRepair<'_> {
                 logs.push(LogFile {
                     base,
                     version: segment.version,
-                    len: if is_whole { Some(segment.data_len) } else { None },
+                    len: is_intact.then_some(segment.data_len),
                 });
                 continue;
             }
@@ -214,7 +219,13 @@ impl PartitionRepair<'_> {
             if self.writes {
                 let next_base = if segment.is_last { end } else { segment.end };
                 let later = markers.split_off(&next_base);
-                let len = give_up(&facts, segment, std::mem::replace(&mut markers, later), next_base, &logs)?;
+                let len = rewrite_without_holes(
+                    &facts,
+                    segment,
+                    std::mem::replace(&mut markers, later),
+                    next_base,
+                    &logs,
+                )?;
                 logs.push(LogFile { base, version: Version::Compacted(0), len: Some(len) });
                 if segment.is_last {
                     logs.push(LogFile { base: end, version: Version::Contiguous, len: Some(0) });
@@ -224,11 +235,12 @@ impl PartitionRepair<'_> {
         Ok(logs)
     }
 
-    fn describe(&mut self, segment: &PlannedSegment<'_>, path: &Path) {
-        let is_of_use = |patch: &&Range<u64>| {
+    /// Reports the bytes of a segment that come from the backup, and the header fields that are corrected.
+    fn report_patches(&mut self, segment: &PlannedSegment<'_>, path: &Path) {
+        let is_effective = |patch: &&Range<u64>| {
             !segment.holes.iter().any(|hole| hole.bytes.start <= patch.start && patch.end <= hole.bytes.end)
         };
-        for patch in segment.file.patches.iter().rev().filter(is_of_use) {
+        for patch in segment.file.patches.iter().rev().filter(is_effective) {
             let how = format!("{} bytes are taken from the backup", patch.end - patch.start);
             self.report.note(path.to_owned(), patch.start, how);
         }
@@ -241,8 +253,14 @@ impl PartitionRepair<'_> {
         }
     }
 
-    /// Replaces a `.log` by the first `len` of its planned bytes.
-    fn replace_log(&mut self, facts: &Facts<'_>, segment: &mut PlannedSegment<'_>, len: u64) -> Result<()> {
+    /// Replaces a `.log` by the first `len` bytes of its patched content. The copy is read back and verified before the
+    /// rename. If it is shorter, the old file is quarantined.
+    fn replace_log(
+        &mut self,
+        facts: &PartitionFacts<'_>,
+        segment: &mut PlannedSegment<'_>,
+        len: u64,
+    ) -> Result<()> {
         let storage = facts.storage;
         let path = facts.dir.join(name::log(segment.base));
         if segment.file.patches.is_empty() && segment.file.fields.is_empty() {
@@ -273,10 +291,11 @@ impl PartitionRepair<'_> {
         storage.sync_dir(facts.dir)
     }
 
-    /// Writes the indexes and the committed end, and removes indexes by key that know lost records.
-    fn other_files(&mut self, survey: &Survey<'_>, logs: &[LogFile]) -> Result<()> {
-        let Facts { storage, dir, topic_id, .. } = survey.facts;
-        let is_whole = |base| {
+    /// Reports the findings that are not dealt with yet. Then writes the indexes and the committed end, and removes the
+    /// key indexes if records were given up.
+    fn write_derived_files(&mut self, survey: &Survey<'_>, logs: &[LogFile]) -> Result<()> {
+        let PartitionFacts { storage, dir, topic_id, .. } = survey.facts;
+        let is_intact = |base| {
             survey
                 .segments
                 .iter()
@@ -294,8 +313,9 @@ impl PartitionRepair<'_> {
                     | SegmentFile::TimeIndex(base)
                     | SegmentFile::TransactionIndex(base)
                     | SegmentFile::Digest(base),
-                ) if is_whole(base) => self.report.note(finding.file.clone(), 0, "it is built again"),
-                // These are written from the survey. They can be right, and only contradict a missing segment.
+                ) if is_intact(base) => self.report.note(finding.file.clone(), 0, "it is built again"),
+                // These were rewritten from the survey if necessary. They can be right, and merely contradict a missing
+                // segment.
                 _ if topic_id.is_some() && [LEADER_EPOCHS, start::FILE_NAME].contains(&name.as_ref()) => {}
                 _ if finding.file == dir => {}
                 _ => self.report.remaining.push(finding.clone()),
@@ -332,13 +352,14 @@ pub(super) fn is_exchanging(storage: &dyn Storage, dir: &Path) -> bool {
         || storage.list(dir).is_ok_and(|files| files.iter().any(|file| is_swap(&file.name)))
 }
 
-/// Returns the name under which a file is written. If a crash leaves it, the next open removes it.
+/// Returns the temporary name under which a file is written. If a crash leaves it behind, the next open removes it.
 fn draft_of(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(CLEANED);
     name.into()
 }
 
+/// Gives the draft the modification time of the original, syncs it, and drops it from the page cache.
 fn finish_draft(segment: &PlannedSegment<'_>, draft: &dyn File) -> Result<()> {
     // Retention uses this time if records have no timestamps.
     if let Ok(ms) = segment.file.modified_ms() {
@@ -348,8 +369,8 @@ fn finish_draft(segment: &PlannedSegment<'_>, draft: &dyn File) -> Result<()> {
     draft.drop_cache()
 }
 
-/// Keeps the bytes of a segment under a name that is not read.
-fn quarantine(facts: &Facts<'_>, segment: &PlannedSegment<'_>) -> Result<()> {
+/// Copies the bytes of a segment to a `quarantine-...` file, which the store never reads.
+fn quarantine(facts: &PartitionFacts<'_>, segment: &PlannedSegment<'_>) -> Result<()> {
     if segment.own_len == 0 {
         return Ok(());
     }
@@ -362,16 +383,16 @@ fn quarantine(facts: &Facts<'_>, segment: &PlannedSegment<'_>) -> Result<()> {
     storage.sync_dir(facts.dir)
 }
 
-/// Replaces a segment by one with its whole batches and these markers, as a compaction does. `before` are the segments
-/// before it. Returns the new length.
-fn give_up(
-    facts: &Facts<'_>,
+/// Replaces a segment by one with only its valid batches and `markers`, using the swap protocol of compaction. `before`
+/// are the segments that precede it. Returns the new length.
+fn rewrite_without_holes(
+    facts: &PartitionFacts<'_>,
     segment: &mut PlannedSegment<'_>,
     mut markers: SortedMap<Offset, Sealed>,
     next_base: Offset,
     before: &[LogFile],
 ) -> Result<u64> {
-    let Facts { storage, dir, .. } = *facts;
+    let PartitionFacts { storage, dir, .. } = *facts;
     let base = segment.base;
     let create = |name: String| storage.open(&draft_of(&dir.join(name)), Open::Truncate);
     let file = create(name::log(base))?;
@@ -389,8 +410,8 @@ fn give_up(
         Ok(())
     };
     segment.scan(facts, |seen| match seen {
-        Seen::Batch(_, _, batch) => push(batch),
-        Seen::Hole(hole) => {
+        ScanItem::Batch(_, _, batch) => push(batch),
+        ScanItem::Hole(hole) => {
             let later = markers.split_off(&hole.offsets.end);
             let in_hole = std::mem::replace(&mut markers, later);
             for marker in in_hole.values() {
@@ -407,9 +428,10 @@ fn give_up(
     quarantine(facts, segment)?;
     segment.file.close();
     if segment.is_last {
-        // A rewritten segment does not grow.
+        // A rewritten segment cannot be appended to, so start a new active segment.
         write_new(storage, &dir.join(name::log(next_base)), &[])?;
     }
+    // The log now counts as compacted up to here, so earlier segments need a digest that says that they have no gaps.
     for log in before.iter().filter(|log| log.version == Version::Contiguous) {
         Digested::write_without_gaps(storage, dir, log.base)?;
     }

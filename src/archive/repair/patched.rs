@@ -1,5 +1,5 @@
-//! A segment as it will be after its repair: its own bytes, and in some ranges those of the backup. It is read like a
-//! file, so the plan is checked with the code that checks segments, before anything is written.
+//! A segment as it will be after its repair: its own bytes, overlaid in some ranges with those of the backup. It is
+//! read like a file, so the normal segment checks validate the plan before anything is written.
 
 use std::ops::Range;
 
@@ -8,11 +8,11 @@ use crate::error::Result;
 use crate::storage::{Contents, File};
 use crate::sync::{Arc, Mutex};
 
-/// What a device reads at once. If that fails, only these bytes are lost.
+/// The unit in which a device reads. An unreadable block loses only this many bytes.
 const BLOCK_BYTES: u64 = 4096;
 
 #[derive(Debug)]
-pub(super) struct Patched<'p> {
+pub(super) struct PatchedSegment<'p> {
     /// `None` if the file is missing.
     pub(super) own: Option<Arc<dyn File>>,
     pub(super) len: u64,
@@ -27,10 +27,10 @@ pub(super) struct Patched<'p> {
     fetched: Mutex<Fetched>,
 }
 
-impl Patched<'_> {
+impl PatchedSegment<'_> {
     pub(super) fn new(own: Option<Arc<dyn File>>, len: u64) -> Self {
         let (patches, rebuilt, fields) = Default::default();
-        Patched { own, len, backup: None, patches, rebuilt, fields, fetched: Mutex::default() }
+        PatchedSegment { own, len, backup: None, patches, rebuilt, fields, fetched: Mutex::default() }
     }
 
     /// Adds a patch with a batch that was made from another version of the segment.
@@ -49,18 +49,19 @@ impl Patched<'_> {
         }
     }
 
-    /// Frees the memory for reading from the backup.
+    /// Frees the cached extent of the backup.
     pub(super) fn forget_fetched(&self) {
         *self.fetched.lock() = Fetched::default();
     }
 
-    /// Closes the own file, so that it can be replaced.
+    /// Closes the store's file, so that it can be replaced.
     pub(super) fn close(&mut self) {
         self.own = None;
         self.forget_fetched();
     }
 
-    /// Reads the own file. What it lacks or cannot read is zeros.
+    /// Reads from the store's file. After a read error it retries block by block, and fills the unreadable blocks with
+    /// zeros.
     fn read_own(&self, into: &mut [u8], position: u64) -> Result<()> {
         let Some(file) = &self.own else { return Ok(()) };
         match file.read_at(into, position) {
@@ -82,8 +83,9 @@ impl Patched<'_> {
     }
 }
 
-/// Returns the part of a buffer for `position` that is in a range, and its position.
-fn part_in(buffer: &mut [u8], position: u64, range: Range<u64>) -> Option<(&mut [u8], u64)> {
+/// `buffer` holds the file's bytes from `position` on. Returns the part of it that lies in `range`, and the file
+/// position of that part.
+fn overlap(buffer: &mut [u8], position: u64, range: Range<u64>) -> Option<(&mut [u8], u64)> {
     let start = range.start.max(position);
     let end = range.end.min(position + buffer.len() as u64);
     if start >= end {
@@ -93,7 +95,7 @@ fn part_in(buffer: &mut [u8], position: u64, range: Range<u64>) -> Option<(&mut 
     Some((part, start))
 }
 
-impl Contents for Patched<'_> {
+impl Contents for PatchedSegment<'_> {
     fn size(&self) -> u64 {
         self.len
     }
@@ -102,13 +104,14 @@ impl Contents for Patched<'_> {
         self.own.as_deref()
     }
 
+    /// Reads the store's bytes, and overlays the patches from the backup, the rebuilt batches and the corrected fields.
     fn read(&self, into: &mut [u8], position: u64) -> Result<usize> {
-        let Some((into, _)) = part_in(into, position, 0..self.len) else { return Ok(0) };
+        let Some((into, _)) = overlap(into, position, 0..self.len) else { return Ok(0) };
         into.fill(0);
         self.read_own(into, position)?;
         if let Some(backup) = &self.backup {
             for patch in &self.patches {
-                if let Some((part, at)) = part_in(into, position, patch.clone()) {
+                if let Some((part, at)) = overlap(into, position, patch.clone()) {
                     // Only one thread reads, so no other waits for this lock.
                     backup.read(part, at, &mut self.fetched.lock_apart())?;
                 }
@@ -116,7 +119,7 @@ impl Contents for Patched<'_> {
         }
         let rebuilt = self.patches.iter().zip(&self.rebuilt).map(|(patch, bytes)| (patch.start, &bytes[..]));
         for (begin, bytes) in rebuilt.chain(self.fields.iter().map(|(begin, bytes)| (*begin, &bytes[..]))) {
-            if let Some((part, at)) = part_in(into, position, begin..begin + bytes.len() as u64) {
+            if let Some((part, at)) = overlap(into, position, begin..begin + bytes.len() as u64) {
                 for (to, from) in part.iter_mut().zip(bytes.iter().skip((at - begin) as usize)) {
                     *to = *from;
                 }

@@ -1,14 +1,14 @@
-//! Finds out which segments a partition should have, where they have holes, and what the backup has for these. Nothing
-//! is written.
+//! Determines which segments a partition should have, where they have holes, and which of these the backup can fill.
+//! Nothing is written.
 //!
 //! The backup fills a hole if it has the same version of the segment, and the same batches before and after the hole.
-//! If it is not of this very store, there must be such a batch after the hole, or a digest.
+//! If it has another store id, a matching batch after the hole or a digest is required.
 
 use std::ops::Range;
 use std::path::Path;
 
 use super::backup::{BackupPartition, BackupSegment, Fetched};
-use super::patched::Patched;
+use super::patched::PatchedSegment;
 use crate::archive::capture::compacted;
 use crate::archive::state::{LastBatch, Version};
 use crate::error::Result;
@@ -32,21 +32,21 @@ const EPOCH_POSITION: u64 = 12;
 
 /// What is known about a partition before its directory is read.
 #[derive(Clone, Copy)]
-pub(super) struct Facts<'f> {
+pub(super) struct PartitionFacts<'f> {
     pub(super) storage: &'f dyn Storage,
     pub(super) dir: &'f Path,
     /// `None` for a topic of a broker.
     pub(super) topic_id: Option<TopicId>,
-    /// From the store's offset files.
+    /// The log start and the recovery point from the store's offset checkpoints.
     pub(super) start: Option<Offset>,
     pub(super) end: Option<Offset>,
-    /// Whether the store was closed in order.
+    /// Whether the store was closed cleanly.
     pub(super) is_clean: bool,
     pub(super) is_same_store: bool,
     pub(super) backup: Option<&'f BackupPartition>,
 }
 
-/// Bytes that are no batches, or offsets that are missing.
+/// A range of bytes that are no valid batches, or of offsets that are missing.
 #[derive(Clone, Debug)]
 pub(super) struct Hole {
     /// Ends at `u64::MAX` if no batch follows in the segment.
@@ -56,8 +56,8 @@ pub(super) struct Hole {
     after: Option<u64>,
 }
 
-/// What a scan of a segment finds.
-pub(super) enum Seen<'b> {
+/// An item that the scan of a segment yields: a batch with its position, or a hole.
+pub(super) enum ScanItem<'b> {
     Batch(u64, &'b BatchHeader, &'b [u8]),
     Hole(&'b Hole),
 }
@@ -68,11 +68,11 @@ pub(super) struct PlannedSegment<'f> {
     pub(super) end: Offset,
     pub(super) is_last: bool,
     pub(super) version: Version,
-    /// The length with which a compaction has written it.
+    /// The length of the segment when a compaction wrote it.
     pub(super) compacted_len: Option<u64>,
-    /// Whether its digest is valid, and that of this version.
+    /// Whether it has a valid digest that belongs to this version.
     pub(super) has_digest: bool,
-    pub(super) file: Patched<'f>,
+    pub(super) file: PatchedSegment<'f>,
     pub(super) own_len: u64,
     /// The results of the last scan: the holes, and the position and the offset after the last batch.
     pub(super) holes: Vec<Hole>,
@@ -81,20 +81,21 @@ pub(super) struct PlannedSegment<'f> {
 }
 
 pub(super) struct Survey<'f> {
-    pub(super) facts: Facts<'f>,
+    pub(super) facts: PartitionFacts<'f>,
     pub(super) entries: Vec<Entry>,
     pub(super) start: Offset,
     pub(super) end: Offset,
-    /// False if no file says where the partition has ended.
+    /// Whether any file records where the partition ended.
     pub(super) is_end_known: bool,
     pub(super) cleaned: Cleaned,
-    /// Whether the backup has seen the same compactions.
+    /// Whether the backup has the same compaction state as the store.
     is_same_compaction: bool,
     pub(super) epochs: Vec<(i32, Offset)>,
     pub(super) segments: Vec<PlannedSegment<'f>>,
 }
 
-impl<'f> Facts<'f> {
+impl<'f> PartitionFacts<'f> {
+    /// Reads the marks of the partition as recovery would. A missing directory gives empty marks.
     fn marks(&self) -> Result<Marks> {
         let hints = OpenHints {
             recovery_point: self.end,
@@ -118,7 +119,8 @@ impl<'f> Facts<'f> {
         if self.is_same_store { self.backup } else { None }
     }
 
-    /// Returns true if the backup has records of which no file of the store knows.
+    /// Returns whether the backup reaches beyond the proven end of the partition, so the store may have lost its last
+    /// records.
     pub(super) fn may_lack_end(&self) -> Result<bool> {
         let Some(saved) = self.backup_end() else { return Ok(false) };
         Ok(saved > self.marks()?.proven_end.unwrap_or(0))
@@ -126,8 +128,8 @@ impl<'f> Facts<'f> {
 }
 
 impl<'f> Survey<'f> {
-    /// Returns `None` if the backup has another history.
-    pub(super) fn take(facts: Facts<'f>) -> Result<Option<Survey<'f>>> {
+    /// Surveys a partition, and plans the patches from the backup. Returns `None` if the backup has another history.
+    pub(super) fn take(facts: PartitionFacts<'f>) -> Result<Option<Survey<'f>>> {
         let marks = facts.marks()?;
         let logs: SortedMap<Offset, u64> = marks.logs.iter().copied().collect();
         let mut survey = Survey {
@@ -148,31 +150,36 @@ impl<'f> Survey<'f> {
         let first = logs.range(..=survey.start).next_back().map_or(0, |(base, _)| *base);
         for (&base, &len) in logs.range(first..) {
             let file = facts.storage.open(&facts.dir.join(name::log(base)), Open::Read)?;
-            survey.segments.push(survey.segment(base, Patched::new(Some(file), len))?);
+            survey.segments.push(survey.plan_segment(base, PatchedSegment::new(Some(file), len))?);
         }
         survey.scan_own()?;
         survey.add_missing(&marks, &logs)?;
-        if survey.patch()? { Ok(Some(survey)) } else { Ok(None) }
+        Ok(survey.patch()?.then_some(survey))
     }
 
     fn is_ours(&self) -> bool {
         self.facts.topic_id.is_some()
     }
 
+    /// Determines the log start from the marks, the backup and the first segment.
     fn find_start(&mut self, marks: &Marks) {
         let offset_file = self.facts.start;
         let first = marks.logs.first().map(|(base, _)| *base);
-        // One file alone can say that segments are lost, but not that records were deleted.
+        // A start that only one file records can show that segments are lost, but is not trusted to delete records. So
+        // it is capped at the first segment.
         let first_epoch = self.epochs.first().map(|(_, start)| *start);
-        let alone = first_epoch.or(offset_file).map(|alone| alone.min(first.unwrap_or(alone)));
+        let unconfirmed =
+            first_epoch.or(offset_file).map(|unconfirmed| unconfirmed.min(first.unwrap_or(unconfirmed)));
         let saved = self.facts.backup_of_store().map(|backup| backup.summary.start);
-        self.start = marks.start.or(alone).max(saved).or(first).unwrap_or(0);
+        self.start = marks.start.or(unconfirmed).max(saved).or(first).unwrap_or(0);
         if !self.is_ours() {
             self.start = self.start.max(first.unwrap_or(0));
         }
         self.end = self.end.max(self.start);
     }
 
+    /// Determines how far the log is compacted, from `logstead-cleaned` of the store or the backup, and from the
+    /// digests.
     fn find_compactions(&mut self, marks: &Marks, logs: &SortedMap<Offset, u64>) {
         let saved = self.facts.backup_of_store().map(|backup| {
             let file = backup.summary.files.get(compact::FILE_NAME);
@@ -180,7 +187,7 @@ impl<'f> Survey<'f> {
         });
         let is_lost = self.entries.is_empty() || marks.error_of(compact::FILE_NAME).is_some();
         let own = if is_lost { None } else { Some(marks.cleaned) };
-        // An older file is of no use.
+        // Ignore the store's file if it is older than that of the backup.
         let own = own.filter(|own| saved.is_none_or(|saved| saved.exchanges <= own.exchanges));
         self.cleaned = own.or(saved).unwrap_or_default();
         self.is_same_compaction = saved == Some(self.cleaned);
@@ -198,9 +205,10 @@ impl<'f> Survey<'f> {
         Digested::read(self.facts.storage, self.facts.dir, base, len).unwrap_or_default()
     }
 
-    /// Returns the version and the length that a valid digest gives a segment.
+    /// Returns the version of a segment and, if it is compacted, its length, according to its digest. Returns `None`
+    /// without a valid digest.
     fn digested(&self, base: Offset, len: u64) -> Result<Option<(Version, Option<u64>)>> {
-        let Facts { storage, dir, .. } = self.facts;
+        let PartitionFacts { storage, dir, .. } = self.facts;
         Ok(match self.digest(base, len) {
             Some(Digested::WithoutGaps) if self.is_ours() => Some((Version::Contiguous, None)),
             Some(Digested::Compacted(len))
@@ -215,15 +223,15 @@ impl<'f> Survey<'f> {
         })
     }
 
-    /// Determines the version of a segment, and whether the backup has it.
-    fn segment(&self, base: Offset, mut file: Patched<'f>) -> Result<PlannedSegment<'f>> {
+    /// Determines the version of a segment, and attaches the backup's segment if it has the same version.
+    fn plan_segment(&self, base: Offset, mut file: PatchedSegment<'f>) -> Result<PlannedSegment<'f>> {
         let saved = self.facts.backup.and_then(|backup| backup.segments.get(&base));
         let of_backup = saved.filter(|saved| self.is_same_compaction && saved.version != Version::Sparse);
-        // A digest that names another length is itself the old file, if the backup has the length of the segment.
-        let is_old = |len: Option<u64>| {
+        // The digest is stale if its length differs from the file's, while the backup's length agrees with the file.
+        let is_stale = |len: Option<u64>| {
             len.is_some_and(|len| len != file.len) && of_backup.is_some_and(|saved| saved.len == file.len)
         };
-        let digested = self.digested(base, file.len)?.filter(|(_, len)| !is_old(*len));
+        let digested = self.digested(base, file.len)?.filter(|(_, len)| !is_stale(*len));
         let (version, compacted_len) = match (digested, of_backup) {
             (Some(digested), _) => digested,
             _ if self.is_ours() && base >= self.cleaned.sparse_below => (Version::Contiguous, None),
@@ -258,17 +266,18 @@ impl<'f> Survey<'f> {
         }
     }
 
-    /// Scans the store's own files. If no batch has the epoch that their file says, the batches are believed.
+    /// Scans the store's own segments, and determines the leader epochs. If neither a batch nor the backup confirms the
+    /// epoch checkpoint, the epochs in the batches are used.
     fn scan_own(&mut self) -> Result<()> {
         self.set_ends();
-        let mut seen = Vec::<(i32, Offset)>::new();
+        let mut batch_epochs = Vec::<(i32, Offset)>::new();
         let mut is_confirmed = false;
         for segment in &mut self.segments {
             segment.scan(&self.facts, |found| {
-                if let Seen::Batch(_, header, _) = found {
+                if let ScanItem::Batch(_, header, _) = found {
                     is_confirmed |= epoch_at(&self.epochs, header.base_offset) == Some(header.leader_epoch);
-                    if seen.last().map_or(-1, |last| last.0) < header.leader_epoch {
-                        seen.push((header.leader_epoch, header.base_offset));
+                    if batch_epochs.last().map_or(-1, |last| last.0) < header.leader_epoch {
+                        batch_epochs.push((header.leader_epoch, header.base_offset));
                     }
                 }
                 Ok(())
@@ -279,7 +288,7 @@ impl<'f> Survey<'f> {
         let last_epoch = |epochs: &[(i32, Offset)]| epochs.last().map(|(epoch, _)| *epoch);
         let is_saved = !saved.is_empty() && last_epoch(&saved) == last_epoch(&self.epochs);
         if !is_confirmed && !is_saved {
-            let others = [seen, std::mem::take(&mut self.epochs), saved];
+            let others = [batch_epochs, std::mem::take(&mut self.epochs), saved];
             self.epochs =
                 others.into_iter().find(|epochs| !epochs.is_empty()).unwrap_or_else(|| vec![(0, 0)]);
         }
@@ -290,7 +299,7 @@ impl<'f> Survey<'f> {
         Ok(())
     }
 
-    /// Adds the segments whose `.log` is missing, as far as the other files and the backup know of them.
+    /// Adds the segments whose `.log` is missing, as far as the other files and the backup show that they existed.
     fn add_missing(&mut self, marks: &Marks, logs: &SortedMap<Offset, u64>) -> Result<()> {
         if !self.is_ours() {
             return Ok(());
@@ -305,11 +314,11 @@ impl<'f> Survey<'f> {
         if let Some(backup) = self.facts.backup {
             let ends = backup.segments.keys().skip(1).chain([&backup.summary.end]);
             for (&base, &end) in backup.segments.keys().zip(ends) {
-                let is_there =
+                let is_same_version =
                     base >= sparse_below || self.is_same_compaction || self.digest(base, 0).is_some();
                 let has_start = first.is_none_or(|first| first > self.start) && end > self.start;
                 let is_reached = self.facts.is_same_store || base < self.end;
-                if is_there && is_reached && (base >= self.start || has_start) {
+                if is_same_version && is_reached && (base >= self.start || has_start) {
                     missing.insert(base);
                 }
             }
@@ -323,18 +332,19 @@ impl<'f> Survey<'f> {
             missing.insert(self.start);
         }
         for base in missing {
-            self.segments.push(self.segment(base, Patched::new(None, 0))?);
+            self.segments.push(self.plan_segment(base, PatchedSegment::new(None, 0))?);
         }
         sort_by_key(&mut self.segments, |segment| segment.base);
         Ok(())
     }
 
-    /// Fills the holes from the backup. Returns false if it has another history.
+    /// Plans the patches that fill the holes from the backup, and the corrections of header fields. Returns `false` if
+    /// a batch next to a hole differs from the backup, which then has another history.
     fn patch(&mut self) -> Result<bool> {
         let before = Vec::from_iter(self.segments.iter().map(|segment| (segment.end, segment.is_last)));
         self.set_ends();
-        // Whether the backup has the first batch of the next segment.
-        let mut has_next = None;
+        // Go backwards, so that a hole at the end of a segment can be checked against the first batch of the next one.
+        let mut next_segment = None;
         for (segment, before) in self.segments.iter_mut().zip(before).rev() {
             if before != (segment.end, segment.is_last) || segment.file.own.is_none() {
                 segment.scan(&self.facts, |_| Ok(()))?;
@@ -342,11 +352,13 @@ impl<'f> Survey<'f> {
             let mut is_confirmed = true;
             for hole in segment.holes.clone().iter().rev() {
                 let after = match hole.bytes.end {
-                    u64::MAX => has_next.map_or(Ok(None), |next: Next<'_>| next.agrees())?,
-                    position => segment.agrees(position)?,
+                    u64::MAX => {
+                        next_segment.map_or(Ok(None), |next: NextSegment<'_>| next.matches_backup())?
+                    }
+                    position => segment.matches_backup(position)?,
                 };
                 if after == Some(false)
-                    || hole.after.map_or(Ok(None), |at| segment.agrees(at))? == Some(false)
+                    || hole.after.map_or(Ok(None), |at| segment.matches_backup(at))? == Some(false)
                 {
                     return Ok(false);
                 }
@@ -361,20 +373,21 @@ impl<'f> Survey<'f> {
                 }
             }
             let begins_with_hole = segment.holes.first().is_some_and(|hole| hole.bytes.start == 0);
-            has_next = match segment.file.backup {
+            next_segment = match segment.file.backup {
                 Some(saved) if !begins_with_hole && segment.data_len > 0 => {
-                    Some(Next::Compare(segment.header(0)?, saved))
+                    Some(NextSegment::Compare(segment.header(0)?, saved))
                 }
-                Some(_) if begins_with_hole && is_confirmed => Some(Next::Confirmed),
+                Some(_) if begins_with_hole && is_confirmed => Some(NextSegment::Confirmed),
                 _ => None,
             };
         }
+        // Scan the patched segments, and correct the leader epoch and the format, which Kafka's CRC does not cover.
         let is_ours = self.is_ours();
         let epochs = &self.epochs;
         for segment in &mut self.segments {
             let mut fields = Vec::new();
             segment.scan(&self.facts, |found| {
-                if let Seen::Batch(position, header, _) = found
+                if let ScanItem::Batch(position, header, _) = found
                     && is_ours
                     && let epoch = epoch_at(epochs, header.base_offset).unwrap_or(header.leader_epoch)
                     && (header.leader_epoch, header.magic) != (epoch, 2)
@@ -384,7 +397,7 @@ impl<'f> Survey<'f> {
                 }
                 Ok(())
             })?;
-            // A digest has confirmed these fields.
+            // In a compacted segment the digest has already confirmed these fields.
             segment.file.fields = if segment.compacted_len.is_some() { Vec::new() } else { fields };
         }
         self.end = self.segments.last().map_or(self.end, |last| last.end.max(last.next));
@@ -392,25 +405,26 @@ impl<'f> Survey<'f> {
     }
 }
 
-/// What the segment after a hole says about the backup.
+/// How the segment after a trailing hole confirms that the backup has the same history.
 #[derive(Clone, Copy)]
-enum Next<'f> {
-    /// The store's first batch there, and the segment of the backup.
+enum NextSegment<'f> {
+    /// Compare the header of the store's first batch with the start of the backup's segment.
     Compare([u8; LastBatch::SUMMED_BYTES], &'f BackupSegment),
+    /// That segment begins with a hole, for which the backup is already confirmed.
     Confirmed,
 }
 
-impl Next<'_> {
-    fn agrees(self) -> Result<Option<bool>> {
+impl NextSegment<'_> {
+    fn matches_backup(self) -> Result<Option<bool>> {
         match self {
-            Next::Compare(header, saved) => has_header(saved, 0, header),
-            Next::Confirmed => Ok(Some(true)),
+            NextSegment::Compare(header, saved) => backup_has_header(saved, 0, header),
+            NextSegment::Confirmed => Ok(Some(true)),
         }
     }
 }
 
-/// Returns whether the backup has this batch at a position, or `None` if it ends before.
-fn has_header(
+/// Returns whether the backup has the batch header `own` at `position`, or `None` if the backup ends before that.
+fn backup_has_header(
     saved: &BackupSegment,
     position: u64,
     own: [u8; LastBatch::SUMMED_BYTES],
@@ -420,7 +434,7 @@ fn has_header(
         return Ok(None);
     }
     saved.read(&mut header, position, &mut Fetched::default())?;
-    // The leader epoch and the format may be what is damaged.
+    // Ignore the leader epoch and the format, because they may be the damaged fields.
     let covered = |header: [u8; LastBatch::SUMMED_BYTES]| {
         (header.first_chunk::<12>().copied(), header.last_chunk::<4>().copied())
     };
@@ -442,7 +456,7 @@ fn parse_epochs(text: &[u8]) -> Vec<(i32, Offset)> {
 impl<'f> PlannedSegment<'f> {
     /// Returns a segment of the backup, so that it can be scanned.
     pub(super) fn of_backup(offsets: Range<Offset>, saved: &'f BackupSegment) -> Self {
-        let mut file = Patched::new(None, saved.len);
+        let mut file = PatchedSegment::new(None, saved.len);
         file.backup = Some(saved);
         file.patches.push(0..saved.len);
         PlannedSegment {
@@ -466,29 +480,30 @@ impl<'f> PlannedSegment<'f> {
         Ok(header)
     }
 
-    fn agrees(&self, position: u64) -> Result<Option<bool>> {
+    fn matches_backup(&self, position: u64) -> Result<Option<bool>> {
         let Some(saved) = self.file.backup else { return Ok(None) };
-        has_header(saved, position, self.header(position)?)
+        backup_has_header(saved, position, self.header(position)?)
     }
 
-    /// Reads the planned bytes, calls `visit` for the batches and the holes in their order, and notes the results.
+    /// Scans the patched content, and calls `visit` for each batch and each hole in order. Updates `holes`, `data_len`
+    /// and `next`.
     pub(super) fn scan(
         &mut self,
-        facts: &Facts<'_>,
-        mut visit: impl FnMut(Seen<'_>) -> Result<()>,
+        facts: &PartitionFacts<'_>,
+        mut visit: impl FnMut(ScanItem<'_>) -> Result<()>,
     ) -> Result<()> {
         let base = self.base;
         let end = self.end;
         let contiguous = self.version == Version::Contiguous;
-        let knows = match self.compacted_len {
+        let digest = match self.compacted_len {
             Some(len) if self.has_digest => digest_reader(facts.storage, facts.dir, base, len)?,
             _ => None,
         };
-        let next_base = if self.is_last { None } else { Some(end) };
+        let next_base = (!self.is_last).then_some(end);
         let range = OffsetRange { base, contiguous, next_base, end: Some(end) };
         let scan = Scan::new(&self.file, 0, self.file.len);
         let scan = if facts.topic_id.is_some() { scan } else { scan.of_broker(base) };
-        let check = knows.map(|reader| Box::new(reader) as BatchCheck<'_>);
+        let check = digest.map(|reader| Box::new(reader) as BatchCheck<'_>);
         let mut batches = Batches::new(scan, range, check, base, true);
         let mut holes = Vec::new();
         let mut last = None;
@@ -497,7 +512,7 @@ impl<'f> PlannedSegment<'f> {
         let mut is_damaged = false;
         loop {
             match batches.next()? {
-                // A crash has left this, and recovery decides about it.
+                // Invalid bytes after the known end are a torn write, which recovery handles.
                 Found::Damage { .. } if self.is_last && next >= end => break,
                 Found::Damage { .. } => is_damaged = true,
                 Found::Batch { position, header } => {
@@ -507,10 +522,10 @@ impl<'f> PlannedSegment<'f> {
                             offsets: next..header.base_offset,
                             after: last,
                         };
-                        visit(Seen::Hole(&hole))?;
+                        visit(ScanItem::Hole(&hole))?;
                         holes.push(hole);
                     }
-                    visit(Seen::Batch(position, &header, batches.batch(position, &header)?))?;
+                    visit(ScanItem::Batch(position, &header, batches.batch(position, &header)?))?;
                     last = Some(position);
                     data_len = position + header.size() as u64;
                     next = header.next_offset();
@@ -519,14 +534,14 @@ impl<'f> PlannedSegment<'f> {
             }
         }
         drop(batches);
-        let is_short = match self.compacted_len {
+        let has_trailing_hole = match self.compacted_len {
             Some(len) => data_len != len,
             None if contiguous || self.is_last => next < end,
             None => next < end && (is_damaged || self.file.own.is_none()),
         };
-        if is_short {
+        if has_trailing_hole {
             let hole = Hole { bytes: data_len..u64::MAX, offsets: next..end.max(next), after: last };
-            visit(Seen::Hole(&hole))?;
+            visit(ScanItem::Hole(&hole))?;
             holes.push(hole);
         }
         self.holes = holes;
