@@ -1,8 +1,10 @@
-//! Carries out a request with the ordinary calls of a store.
+//! Executes a request with the ordinary calls of a store.
 
 use std::collections::{HashMap, HashSet};
 
-use super::format::{Answer, Move, NewOffset, Op, Outcome, Place, Request, Target, refused};
+use super::format::{
+    Answer, NewOffset, OffsetAdvance, Op, Outcome, Request, Target, TargetPartition, refused,
+};
 use super::records;
 use super::repeat::{self, Repeat};
 use crate::error::{Error, ErrorKind, Result};
@@ -12,12 +14,13 @@ use crate::topic::TopicInner;
 use crate::types::TopicRole;
 use crate::{Group, ProducerConfig, Store, TopicConfig};
 
+/// Executes a request and classifies its outcome. A repeated request is first checked against the current state.
 pub(super) fn carry_out(store: &Store, request: &Request) -> Outcome {
     let mut may_be_done = false;
     if request.is_repeat {
         match repeat::decide(store, request) {
             Ok(Repeat::AsFirst) => {}
-            Ok(Repeat::Again) => may_be_done = true,
+            Ok(Repeat::MayBeDone) => may_be_done = true,
             Ok(Repeat::Done) => return Outcome::Done { answer: Answer::Done },
             Err(error) => return Outcome::InDoubt { error },
         }
@@ -38,6 +41,7 @@ pub(super) fn carry_out(store: &Store, request: &Request) -> Outcome {
     }
 }
 
+/// Returns whether `op` can have taken effect although it has returned `error`, so that its outcome is in doubt.
 fn may_have_changed(op: &Op, error: &Error) -> bool {
     use ErrorKind::{Closed, Full, Io, LockLost, Panicked, Poisoned, ReadOnly, TimedOut, TooManyOpenFiles};
     match error.kind() {
@@ -49,6 +53,7 @@ fn may_have_changed(op: &Op, error: &Error) -> bool {
     }
 }
 
+/// Executes any operation other than `Op::Send`.
 fn administer(store: &Store, op: &Op) -> Result<Answer> {
     Ok(match op {
         Op::Send { .. } => unreachable!("records are not administered"),
@@ -84,7 +89,7 @@ fn administer(store: &Store, op: &Op) -> Result<Answer> {
             Answer::Found { was_found: store.cancel_timer(&topic.find(store)?, id)? }
         }
         Op::Abort { id } => {
-            // Another process sees only the producer id of a transaction that is not being committed.
+            // A read-only store knows an ongoing transaction only by its producer id, so accept that as the id too.
             let open = store.transactions()?;
             let found = open.iter().find(|one| one.producer_id.to_string() == *id);
             Answer::Found {
@@ -98,6 +103,7 @@ fn administer(store: &Store, op: &Op) -> Result<Answer> {
     })
 }
 
+/// Commits offsets for a group. A forced commit is refused for the group of a stream application.
 fn commit(group: &Group, by_force: bool, offsets: &[NewOffset]) -> Result<()> {
     let store = group.store();
     if by_force && store.topic(&TopicRole::StreamProgress.name(group.id())).is_ok() {
@@ -112,16 +118,19 @@ fn commit(group: &Group, by_force: bool, offsets: &[NewOffset]) -> Result<()> {
 }
 
 /// Returns the topics of these partitions, or an error if one was deleted.
-fn topics_of<'p>(group: &Group, places: impl Iterator<Item = &'p Place>) -> Result<Vec<Arc<TopicInner>>> {
+fn topics_of<'p>(
+    group: &Group,
+    places: impl Iterator<Item = &'p TargetPartition>,
+) -> Result<Vec<Arc<TopicInner>>> {
     let store = group.store();
     let mut topics = Vec::from_iter(places.map(|place| &place.topic));
     topics.dedup_by(|one, other| one.name == other.name);
     topics.iter().map(|topic| Ok(topic.find(&store)?.inner)).collect()
 }
 
-/// Commits the positions of a consumer, except where the group has an offset that the consumer has not seen. So neither
-/// a reset nor a later commit is undone.
-fn advance(group: &Group, moves: &[Move]) -> Result<()> {
+/// Commits the positions of a consumer, except in partitions whose committed offset is not the one that the consumer
+/// has seen. So it undoes neither a reset nor a later commit.
+fn advance(group: &Group, moves: &[OffsetAdvance]) -> Result<()> {
     let topics = topics_of(group, moves.iter().map(|one| &one.place))?;
     let committed = group.committed()?;
     let now: HashMap<_, _> =
@@ -130,12 +139,13 @@ fn advance(group: &Group, moves: &[Move]) -> Result<()> {
         let topic = &*one.place.topic.name;
         let partition = one.place.partition;
         let committed = now.get(&(topic, partition)).copied();
-        if one.is_due(committed) { Some((topic, partition, one.position.into())) } else { None }
+        one.is_due(committed).then(|| (topic, partition, one.position.into()))
     });
     group.commit_whole(&topics, offsets, false)
 }
 
-/// Gives a name its next epoch, which fences earlier producers, and returns what these have stored.
+/// Opens the producer `name` with its next epoch, which fences earlier ones. Returns its id and epoch, and the last
+/// offset and sequence number that the name has stored in each partition of the topic.
 fn open_producer(store: &Store, name: &str, topic: &Target) -> Result<Answer> {
     let topic = topic.find(store)?;
     let producer = store.producer_with(ProducerConfig::default().producer_name(name))?;

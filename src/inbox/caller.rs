@@ -1,7 +1,7 @@
-//! The caller's side: it brings a request to the writer and waits for the answer, or opens the store itself.
+//! The client side of the inbox: submits a request to the writer and waits for the answer, or opens the store itself.
 //!
 //! Invariant: a call returns [`ErrorKind::RequestInDoubt`] unless the request is done, or no attempt can have been
-//! carried out. An attempt can have been, unless the caller has removed its file before it was claimed.
+//! executed. An attempt counts as possibly executed unless the caller has removed its file before it was claimed.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -19,19 +19,19 @@ use crate::sync::{Mutex, callback};
 use crate::sys::now_ms;
 use crate::{Store, StoreOptions};
 
-/// How long a caller waits for an unknown holder of the lock, which may not have written its note yet.
-const NOTE_TIME: Duration = Duration::from_millis(250);
+/// How long a caller waits for an unknown holder of the store's lock, which may not have written its description yet.
+const UNKNOWN_HOLDER_WAIT: Duration = Duration::from_millis(250);
 
-/// How often a waiting caller checks that the writer is still there.
+/// How often a waiting caller checks that the writer is still alive.
 const PAUSE_MAX: Duration = Duration::from_millis(20);
 
-/// After this time a command says what it waits for.
+/// After this time the command line tool prints what it is waiting for.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// A request is at least this long, so that its file has room for an error.
+/// A request file is padded to this size, so that an error answer fits into it without allocating space.
 const FILE_BYTES_MIN: usize = 1_024;
 
-/// How many waiting calls get a watch. The system has few for all programs, so further calls look at intervals.
+/// How many waiting calls get a file system watch. Watches are a scarce resource of the system, so further calls poll.
 const WATCHES_MAX: usize = 8;
 
 const NO_INBOX: &str =
@@ -45,16 +45,17 @@ pub(super) struct Caller {
     pub(super) options: StoreOptions,
     /// How long to wait for a program without an inbox.
     pub(super) lock_timeout: Duration,
-    /// Tells the user of a command what it waits for. With this, a call waits beyond its timeout for a request that is
-    /// being carried out.
+    /// Prints a message about a long wait, for the command line tool. If it is set, a call also waits beyond its
+    /// timeout for a request that is being executed.
     pub(super) tell: Option<fn(String)>,
     /// See [`Caller::check_not_replaced`].
     store_id: Mutex<Option<(u64, u64)>>,
-    /// The watches that no call uses. `None` is one that was not needed yet.
+    /// The pool of idle watches. `None` stands for one that was not created yet.
     watches: Mutex<Vec<Option<Box<dyn Watch>>>>,
 }
 
-/// The end of a call. The writer goes by the system's clock, which may be set back.
+/// The deadline of a call. `at_ms` is on the system clock, which the writer compares too. That clock can be set back,
+/// so `latest` is a monotonic upper bound.
 pub(super) struct Deadline {
     at_ms: i64,
     latest: Option<Instant>,
@@ -75,11 +76,11 @@ impl Deadline {
 }
 
 /// How an attempt has ended.
-enum Attempt {
+enum AttemptResult {
     Answered(Outcome),
-    /// Nobody has read it.
+    /// The request was removed before the writer claimed it.
     Withdrawn,
-    /// It may have been carried out.
+    /// The request was claimed, but its answer is lost. It may have been executed.
     Lost,
     /// The writer is still working on it.
     Running,
@@ -88,7 +89,7 @@ enum Attempt {
 impl Caller {
     pub(super) fn new(options: StoreOptions, root: &Path) -> Result<Caller> {
         let closed = ClosedStore::new(&options, root)?;
-        let lock_timeout = closed.lock_timeout().max(NOTE_TIME);
+        let lock_timeout = closed.lock_timeout().max(UNKNOWN_HOLDER_WAIT);
         let mut options = options.maintenance(Maintenance::Manual).lock_timeout(Duration::ZERO);
         options.inbox = InboxRole::Visitor;
         options.opener = Opener::Tool { may_create: false };
@@ -105,53 +106,60 @@ impl Caller {
         })
     }
 
-    /// `id` is that of an attempt that may still be running.
+    /// Submits a request until it has a definite outcome or the timeout expires. An attempt whose answer is lost is
+    /// repeated. If the outcome stays unknown, the error carries a ticket for [`Caller::call_again`]. `id` identifies
+    /// an earlier attempt that may still be running, which is awaited first.
     pub(super) fn call(&self, mut request: Request, id: Option<u128>, timeout: Duration) -> Result<Answer> {
         callback::check_outside("a call of Inbox")?;
         self.dir.storage.check_process()?;
         let mut running = id;
         let mut deadline = Deadline::after(timeout);
         let start = Instant::now();
-        let mut full = None;
+        let mut queue_full = None;
         loop {
             request.expires_ms = deadline.at_ms;
             let attempt = match running {
                 Some(id) => Ok(self.wait(id, &deadline)),
                 None => self.attempt(&request, &deadline, &mut running),
             };
+            // Each arm returns, retries, or yields the error with which the request stays in doubt.
             let (error, is_running) = match attempt {
-                Ok(Attempt::Answered(Outcome::Done { answer })) => return Ok(answer),
-                // Only a running program can have readers that make room.
-                Ok(Attempt::Answered(Outcome::Refused { error }))
+                Ok(AttemptResult::Answered(Outcome::Done { answer })) => return Ok(answer),
+                // Retry on a full queue only if a running program has answered, because only its consumers can free
+                // space.
+                Ok(AttemptResult::Answered(Outcome::Refused { error }))
                     if matches!(error.kind(), ErrorKind::QueueFull { .. })
                         && running.is_some()
                         && !deadline.is_over() =>
                 {
                     running = None;
-                    full = Some(error);
+                    queue_full = Some(error);
                     std::thread::sleep(crate::log::room_pause(start.elapsed()));
                     continue;
                 }
-                Ok(Attempt::Answered(Outcome::Refused { error })) => return Err(error),
-                Ok(Attempt::Answered(Outcome::Unread { error })) | Err(error) if !request.is_repeat => {
-                    return Err(match full {
-                        Some(full) if deadline.is_over() => full,
+                Ok(AttemptResult::Answered(Outcome::Refused { error })) => return Err(error),
+                Ok(AttemptResult::Answered(Outcome::NotExecuted { error })) | Err(error)
+                    if !request.is_repeat =>
+                {
+                    return Err(match queue_full {
+                        Some(queue_full) if deadline.is_over() => queue_full,
                         _ => error,
                     });
                 }
-                Ok(Attempt::Answered(Outcome::Unread { error })) | Err(error) => (error, false),
-                Ok(Attempt::Answered(Outcome::InDoubt { error }))
+                Ok(AttemptResult::Answered(Outcome::NotExecuted { error })) | Err(error) => (error, false),
+                Ok(AttemptResult::Answered(Outcome::InDoubt { error }))
                     if !matches!(error.kind(), ErrorKind::Closed) =>
                 {
                     (error, false)
                 }
-                Ok(Attempt::Running) if self.tell.is_some() => {
+                Ok(AttemptResult::Running) if self.tell.is_some() => {
                     deadline = Deadline::after(timeout);
                     continue;
                 }
-                Ok(Attempt::Running) => (refused("the program has not finished it in time"), true),
+                Ok(AttemptResult::Running) => (refused("the program has not finished it in time"), true),
+                // The attempt was withdrawn, lost, or interrupted by the store's close.
                 Ok(other) => {
-                    if !matches!(other, Attempt::Withdrawn) {
+                    if !matches!(other, AttemptResult::Withdrawn) {
                         request.is_repeat = true;
                     }
                     running = None;
@@ -178,11 +186,17 @@ impl Caller {
         self.call(request, running, timeout)
     }
 
-    /// After an error nothing was carried out.
-    fn attempt(&self, request: &Request, deadline: &Deadline, posted: &mut Option<u128>) -> Result<Attempt> {
+    /// Makes one attempt: executes the request directly if the store can be opened, or else writes it to the inbox and
+    /// waits. Stores the id of the file in `posted`. If this returns an error, nothing was executed.
+    fn attempt(
+        &self,
+        request: &Request,
+        deadline: &Deadline,
+        posted: &mut Option<u128>,
+    ) -> Result<AttemptResult> {
         if let Some(store) = self.reach(&self.options, deadline, true)? {
-            // What is done is durable, so an error of closing does not concern the caller.
-            return Ok(Attempt::Answered(apply::carry_out(&store, request)));
+            // The result is already durable, so an error from closing the store does not concern the caller.
+            return Ok(AttemptResult::Answered(apply::carry_out(&store, request)));
         }
         let mut bytes = format::encode(REQUEST, request);
         if bytes.len() > REQUEST_BYTES_MAX {
@@ -196,20 +210,20 @@ impl Caller {
             Err(error) => {
                 let _ = self.dir.remove(id, Stage::New);
                 // The writer is closing or opening the store.
-                if error.is_not_found() { Ok(Attempt::Withdrawn) } else { Err(error) }
+                if error.is_not_found() { Ok(AttemptResult::Withdrawn) } else { Err(error) }
             }
         }
     }
 
-    /// Returns the number of requests in the inbox, if a writer serves it.
-    fn served(&self) -> Result<Option<usize>> {
+    /// Returns the number of files in the inbox, or `None` if no writer is serving it.
+    fn pending_if_served(&self) -> Result<Option<usize>> {
         let listing = self.dir.list()?;
         let is_served = listing.is_open && state::is_in_use(self.dir.storage.as_ref(), &self.root);
-        Ok(if is_served { Some(listing.files.len()) } else { None })
+        Ok(is_served.then_some(listing.files.len()))
     }
 
-    /// Returns an error if another store has taken the place of the one that this caller knows. It may be a copy that
-    /// is not complete yet, which a recovery would cut.
+    /// Returns an error if the store was replaced by another one that no program has open. That may be an incomplete
+    /// copy, which opening it would truncate.
     fn check_not_replaced(&self) -> Result<()> {
         let known = *self.store_id.lock();
         if known.is_none()
@@ -222,8 +236,8 @@ impl Caller {
         Err(ErrorKind::NotAStore { path: self.root.clone(), why: why.to_owned() }.into())
     }
 
-    /// Waits until a writer takes requests, and returns `None`, or opens the store. With `may_ask`, a command that
-    /// would keep the store is asked to close it.
+    /// Waits until either a writer accepts requests, and returns `None`, or the store can be opened, and returns it.
+    /// With `may_ask`, a command that holds the store until it is wanted is asked to close it.
     pub(super) fn reach(
         &self,
         options: &StoreOptions,
@@ -231,11 +245,12 @@ impl Caller {
         may_ask: bool,
     ) -> Result<Option<Store>> {
         let began = Instant::now();
-        let mut noted = Instant::now();
+        let mut unknown_since = Instant::now();
         let mut asking = self.dir.asking();
         let mut tell = self.tell;
         while !deadline.is_over() {
-            match self.served() {
+            match self.pending_if_served() {
+                // The inbox is full.
                 Ok(Some(INBOX_FILES_MAX..)) => {}
                 Ok(Some(_)) => {
                     if let Ok(id) = store_id(&self.dir) {
@@ -243,7 +258,8 @@ impl Caller {
                     }
                     return Ok(None);
                 }
-                // Opening says better what is wrong with the directory of the store.
+                // Try to open the store before returning an error of the listing, because the error of the open is more
+                // precise.
                 served => {
                     self.check_not_replaced()?;
                     let opened = options.clone().open(&self.root);
@@ -254,12 +270,14 @@ impl Caller {
                     if let Some(tell) = tell.take_if(|_| began.elapsed() >= SILENCE_MAX) {
                         tell(format!("waiting for {}, which is in use by {holder}", self.root.display()));
                     }
+                    // `lock_timeout` runs only while the holder is not known to serve the inbox or to release the store
+                    // soon.
                     if may_ask && InboxRole::is_stand_in(holder) {
                         asking.ask()?;
-                        noted = Instant::now();
+                        unknown_since = Instant::now();
                     } else if InboxRole::is_server(holder) || InboxRole::is_visitor(holder) {
-                        noted = Instant::now();
-                    } else if noted.elapsed() >= self.lock_timeout {
+                        unknown_since = Instant::now();
+                    } else if unknown_since.elapsed() >= self.lock_timeout {
                         let path = path.clone();
                         let holder = holder.clone();
                         return Err(Error::with_advice(ErrorKind::Locked { path, holder }, NO_INBOX));
@@ -271,7 +289,9 @@ impl Caller {
         Err(ErrorKind::RequestTimedOut { path: self.dir.path.clone() }.into())
     }
 
-    fn wait(&self, id: u128, deadline: &Deadline) -> Attempt {
+    /// Waits for the answer to the request `id`, with a watch on the inbox if one is available, and otherwise by
+    /// polling.
+    fn wait(&self, id: u128, deadline: &Deadline) -> AttemptResult {
         let idle = self.watches.lock().pop();
         let watch = idle.map(|idle| idle.unwrap_or_else(|| self.dir.storage.watch()));
         let began = Instant::now();
@@ -283,12 +303,16 @@ impl Caller {
             }
             let watching = watch.as_ref().filter(|watch| watch.watch_renames(&self.dir.path).is_some());
             let is_due = checked.elapsed() >= PAUSE_MAX;
-            let is_gone = is_due && matches!(self.served(), Ok(None));
+            let is_gone = is_due && matches!(self.pending_if_served(), Ok(None));
             checked = if is_due { Instant::now() } else { checked };
             let is_over = deadline.is_over();
-            match if is_due || is_over { self.look(id, is_gone, is_over) } else { self.take_answer(id) } {
+            match if is_due || is_over {
+                self.check_request(id, is_gone, is_over)
+            } else {
+                self.take_answer(id)
+            } {
                 Ok(Some(attempt)) => break attempt,
-                Err(error) if is_over => break Attempt::Answered(Outcome::InDoubt { error }),
+                Err(error) if is_over => break AttemptResult::Answered(Outcome::InDoubt { error }),
                 Ok(None) | Err(_) => {}
             }
             let pause = (began.elapsed() / 4).clamp(Duration::from_micros(100), PAUSE_MAX);
@@ -303,39 +327,44 @@ impl Caller {
         attempt
     }
 
-    /// Looks for the file in the order of the stages, so that a rename cannot hide it. Returns `None` to wait on.
-    fn look(&self, id: u128, is_writer_gone: bool, is_over: bool) -> Result<Option<Attempt>> {
+    /// Determines the stage of the request `id`, and withdraws an unclaimed one if the writer is gone or the deadline
+    /// is over. Returns `None` if the caller should keep waiting.
+    ///
+    /// The stages are checked in the order of the renames, so that a concurrent rename cannot hide the file.
+    fn check_request(&self, id: u128, is_writer_gone: bool, is_over: bool) -> Result<Option<AttemptResult>> {
         let open = |stage| if_there(self.dir.storage.open(&self.dir.file(id, stage), Open::Read));
         if is_writer_gone || is_over {
             if self.dir.remove(id, Stage::Request)? {
-                return Ok(Some(Attempt::Withdrawn));
+                return Ok(Some(AttemptResult::Withdrawn));
             }
         } else if open(Stage::Request)?.is_some() {
             return Ok(None);
         }
         if open(Stage::Claimed)?.is_some() {
-            // A writer that closes its store still answers. Only the next one removes the files of a dead one.
-            let is_dead = is_writer_gone && !state::is_in_use(self.dir.storage.as_ref(), &self.root);
-            if is_dead {
-                return Ok(Some(Attempt::Lost));
+            // A writer that is closing its store still answers. The claimed files of a dead one stay until the next
+            // writer starts.
+            let is_writer_dead = is_writer_gone && !state::is_in_use(self.dir.storage.as_ref(), &self.root);
+            if is_writer_dead {
+                return Ok(Some(AttemptResult::Lost));
             }
-            return Ok(if is_over { Some(Attempt::Running) } else { None });
+            return Ok(is_over.then_some(AttemptResult::Running));
         }
-        Ok(Some(self.take_answer(id)?.unwrap_or(Attempt::Lost)))
+        Ok(Some(self.take_answer(id)?.unwrap_or(AttemptResult::Lost)))
     }
 
-    fn take_answer(&self, id: u128) -> Result<Option<Attempt>> {
+    /// Reads and removes the answer to the request `id`, if it exists. An answer that cannot be decoded counts as lost.
+    fn take_answer(&self, id: u128) -> Result<Option<AttemptResult>> {
         let path = self.dir.file(id, Stage::Answer);
         let Some(file) = if_there(self.dir.storage.open(&path, Open::Read))? else { return Ok(None) };
         let bytes = format::read(file.as_ref())?;
         drop(file);
         // If this fails, the writer removes the file later.
         let _ = self.dir.remove(id, Stage::Answer);
-        Ok(Some(format::decode(ANSWER, &bytes, &path).map_or(Attempt::Lost, Attempt::Answered)))
+        Ok(Some(format::decode(ANSWER, &bytes, &path).map_or(AttemptResult::Lost, AttemptResult::Answered)))
     }
 }
 
-/// Returns the id of a file that a store never replaces.
+/// Returns the file id of `meta.properties`, which identifies the store because a store never replaces that file.
 fn store_id(dir: &InboxDir) -> Result<Option<(u64, u64)>> {
     Ok(if_there(dir.storage.open(&dir.path.with_file_name(origin::FILE_NAME), Open::Read))?
         .map(|file| file.id()))

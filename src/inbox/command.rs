@@ -1,4 +1,4 @@
-//! For the command line tool, which opens a store for itself if it can, and otherwise uses the inbox.
+//! Support for the command line tool, which opens a store for writing if it can, and otherwise uses the inbox.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -16,10 +16,11 @@ use crate::sys::now_ms;
 use crate::topic::partitioner::partition_of;
 use crate::{Compression, Offset, Record, Store, StoreOptions, Topic};
 
-/// A [`Feed`] makes a request before it has more bytes than this.
+/// A [`Feed`] sends a request before its buffer exceeds this size.
 const FEED_BYTES: usize = 4 << 20;
 
-/// A request takes at most the limit of a queue divided by this, so that it fits before the queue is empty.
+/// A request to a queue is limited to the queue's size limit divided by this, so that it fits without the queue being
+/// empty.
 const QUEUE_PARTS: u64 = 4;
 
 /// Returns a partition for rows without a key. It is chosen at random. In a queue, emptier ones are preferred.
@@ -27,7 +28,7 @@ pub fn any_partition(topic: &Topic) -> i32 {
     super::records::any_partition(topic, random_turn())
 }
 
-/// If the system has no random numbers, the time will do.
+/// Returns a random number for choosing a partition, or the time if the system has no random numbers.
 fn random_turn() -> u32 {
     getrandom::u32().unwrap_or(now_ms() as u32)
 }
@@ -39,15 +40,16 @@ pub enum Stay {
     Short,
     /// Until [`Inbox::is_wanted`].
     UntilWanted,
-    /// The same, but it takes the store from no other command. Two that never end would take it in turn for ever.
+    /// Like `UntilWanted`, but does not ask another command for the store. Two commands that never end would otherwise
+    /// take it from each other for ever.
     UntilWantedIfFree,
-    /// As long as it likes.
+    /// Until the command closes it.
     Long,
 }
 
 #[doc(hidden)]
 impl StoreOptions {
-    /// Keeps what a recovery finds for the program of the store.
+    /// Opens the store as a tool, which keeps the findings of a recovery for the store's own program.
     #[must_use]
     pub fn for_command(mut self, may_create: bool) -> Self {
         self.opener = Opener::Tool { may_create };
@@ -57,8 +59,8 @@ impl StoreOptions {
 
 #[doc(hidden)]
 impl Inbox {
-    /// Opens or creates the store, unless a program with an inbox has it. The calls wait as long as that program works
-    /// on them.
+    /// Opens or creates the store, unless a program with an inbox has it open. Then calls are sent to that program, and
+    /// wait as long as it works on them.
     #[deprecated(note = "use `for_command_with`")]
     pub fn for_command(
         options: StoreOptions,
@@ -69,7 +71,7 @@ impl Inbox {
         Inbox::for_command_with(options, dir, maintenance, stay, drop)
     }
 
-    /// Like `for_command`, and `tell` gets a text about each long wait.
+    /// Like `for_command`. `tell` is called with a message about each long wait.
     pub fn for_command_with(
         options: StoreOptions,
         dir: &Path,
@@ -118,7 +120,8 @@ impl Inbox {
         self.call(Op::ForgetProducer { name: name.to_owned() }).map(drop)
     }
 
-    /// Returns a producer for a topic. With a name, it fences earlier ones and knows what they have stored.
+    /// Returns a producer for a topic. With a name, it fences earlier producers of that name and knows their last
+    /// records.
     pub fn feed(&self, topic: &Topic, name: Option<&str>, compression: Compression) -> Result<Feed> {
         super::records::check_topic(topic)?;
         let answer = match name {
@@ -147,15 +150,17 @@ impl Inbox {
     }
 }
 
-/// Sends records through an inbox like a producer with a name: in order, and none after one that has failed.
+/// Sends records through an inbox like a named producer: in order, and none after one that has failed.
 pub struct Feed {
     inbox: Inbox,
     topic: Topic,
     id: i64,
     epoch: i16,
+    /// The number of partitions over which keys are distributed.
     among: u32,
     /// Only a producer with a name keeps its number of partitions when the topic grows.
     is_named: bool,
+    /// For each partition, the offset and the sequence number of the last record of this name.
     last: Vec<Option<(Offset, i32)>>,
     compression: Compression,
     outgoing: Outgoing,
@@ -190,7 +195,7 @@ impl Feed {
         self.sequences.get(&(self.topic.name().to_owned(), partition)).copied().unwrap_or(0)
     }
 
-    /// Collects a record, and sends the earlier ones if there are enough.
+    /// Buffers a record. If it would not fit into the request, the buffered records are sent first.
     pub fn send(&mut self, mut record: Record<'_>) -> Result<()> {
         let bytes = BatchBuilder::size_bound(record.key, record.value, record.all_headers());
         if self.outgoing.bytes + bytes > self.request_bytes()
@@ -212,7 +217,8 @@ impl Feed {
         }
     }
 
-    /// Commits the records that were collected. They must be of one topic.
+    /// Sends the buffered records and waits for their commit. They must be of one topic. After a failure, each call
+    /// returns that error.
     pub fn flush(&mut self) -> Result<()> {
         if self.failure.is_none() && self.outgoing.count > 0 {
             self.failure = self.request().err();
@@ -223,6 +229,7 @@ impl Feed {
         }
     }
 
+    /// Sends the buffered records as one request, and updates the sequence numbers and the last offsets.
     fn request(&mut self) -> Result<()> {
         let mut ends = Vec::new();
         let sequences = &mut self.sequences;

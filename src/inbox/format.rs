@@ -1,13 +1,13 @@
-//! Requests and answers, and their bytes.
+//! Requests and answers, and their wire format.
 //!
 //! ```text
 //! kind: "LSRQ" or "LSAN" | version: i32 | length of the body: u32 | CRC-32C of the body: u32 | body | any bytes
 //! ```
-//! Numbers are big-endian. In the body, a text or a list follows its length, and a variant follows its number. A new
-//! variant needs no new version, because a reader refuses numbers that it does not know. Nor does a field at the end
-//! of the body, because a reader ignores what follows the fields that it knows.
+//! Numbers are big-endian. In the body, a text or a list is prefixed with its length, and a variant with its tag. A new
+//! variant needs no new version, because a reader refuses unknown tags. Nor does a new field at the end of the body,
+//! because a reader ignores trailing bytes.
 //!
-//! Invariant: decoding allocates by the bytes that it has read, never by a length that they claim.
+//! Invariant: decoding allocates in proportion to the bytes that it has read, never by a length field.
 
 use std::io;
 use std::ops::Range;
@@ -59,19 +59,20 @@ pub enum Answer {
 
 #[derive(Debug)]
 pub(super) struct Request {
-    /// An earlier attempt may have been carried out.
+    /// Whether an earlier attempt may have been executed.
     pub(super) is_repeat: bool,
-    /// The time of the first attempt, and the time from which this one is refused, by the system's clock.
+    /// The time of the first attempt, on the system clock.
     pub(super) begun_ms: i64,
+    /// From this time on, the writer refuses this attempt.
     pub(super) expires_ms: i64,
     pub(super) op: Op,
-    pub(super) seen: Seen,
+    pub(super) seen: ObservedState,
 }
 
-/// Holds the state that the caller read from the store before its first attempt. Earlier versions do not send it.
+/// The state that the caller read from the store before its first attempt. Earlier versions do not send it.
 #[derive(Debug, Default)]
-pub(super) struct Seen {
-    /// The topics in which it has chosen partitions by keys.
+pub(super) struct ObservedState {
+    /// The topics in which it has partitioned records by key, with their partition counts.
     pub(super) keyed: Vec<SeenTopic>,
     /// For the creation of a topic.
     pub(super) catalog: Option<SeenCatalog>,
@@ -92,7 +93,7 @@ pub(super) struct SeenCatalog {
     pub(super) deletions: u32,
 }
 
-/// A topic, and no later one with the same name.
+/// A reference to a topic by name and id, so that it does not match a later topic with the same name.
 #[derive(Clone, Debug)]
 pub(super) struct Target {
     pub(super) name: String,
@@ -108,6 +109,7 @@ impl Target {
         Target { name: topic.name.as_str().to_owned(), id: topic.id().map(|id| id.to_string()) }
     }
 
+    /// Returns the topic, or [`ErrorKind::TopicDeleted`] if it no longer exists or has another id.
     pub(super) fn find(&self, store: &Store) -> Result<Topic> {
         match store.topic(&self.name) {
             Ok(topic) if topic.id() == self.id => Ok(topic),
@@ -133,17 +135,17 @@ pub(super) enum Op {
     Retention,
     OpenProducer { name: String, topic: Target },
     ForgetProducer { name: String },
-    Advance { group: String, moves: Vec<Move> },
+    Advance { group: String, moves: Vec<OffsetAdvance> },
 }
 
 /// A partition of a [`Target`].
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct TargetPartition {
     pub(super) topic: Target,
     pub(super) partition: i32,
 }
 
-impl Place {
+impl TargetPartition {
     pub(super) fn is(&self, topic: &str, partition: i32) -> bool {
         self.topic.name == topic && self.partition == partition
     }
@@ -151,26 +153,26 @@ impl Place {
 
 #[derive(Debug)]
 pub(super) struct NewOffset {
-    pub(super) place: Place,
+    pub(super) place: TargetPartition,
     pub(super) offset: OffsetAndMetadata,
 }
 
-/// The position of a consumer, which is to replace the committed offset that it has seen.
+/// A compare-and-set of a committed offset: the consumer's `position` replaces the offset that it has `seen`.
 #[derive(Debug)]
-pub(super) struct Move {
-    pub(super) place: Place,
+pub(super) struct OffsetAdvance {
+    pub(super) place: TargetPartition,
     pub(super) seen: Option<Offset>,
     pub(super) position: Offset,
 }
 
-impl Move {
-    /// Returns true if the position replaces the offset that the group has now.
+impl OffsetAdvance {
+    /// Returns whether `position` must be committed, given the group's current offset `now`.
     pub(super) fn is_due(&self, now: Option<Offset>) -> bool {
         now.is_none_or(|now| Some(now) == self.seen && now != self.position)
     }
 }
 
-/// An error keeps this data for [`Inbox::ask_again`](super::Inbox::ask_again).
+/// The data that an in-doubt error carries for [`Inbox::ask_again`](super::Inbox::ask_again).
 pub(super) struct Ticket {
     /// The id of an attempt that may still be running.
     pub(super) running: Option<u128>,
@@ -183,19 +185,19 @@ pub(super) struct Batches {
     pub(super) producer_id: i64,
     pub(super) epoch: i16,
     pub(super) compression: Compression,
-    pub(super) parts: Vec<Part>,
+    pub(super) parts: Vec<PartitionBatch>,
 }
 
 /// The records for one partition.
 #[derive(Debug)]
-pub(super) struct Part {
+pub(super) struct PartitionBatch {
     pub(super) topic: Target,
     pub(super) partition: i32,
-    /// The partition did not end below this offset before the first attempt.
+    /// A lower bound for the log end before the first attempt. A repeat searches the log from here.
     pub(super) since: Offset,
     /// The sequence number of the first record.
     pub(super) sequence: i32,
-    /// A batch without compression. The offset of a record is its place among all records of the request.
+    /// An uncompressed batch. The offset of each record is its index among all records of the request.
     pub(super) batch: Bytes,
 }
 
@@ -207,14 +209,15 @@ pub(super) enum Outcome {
     Done {
         answer: Answer,
     },
-    /// No attempt was carried out.
+    /// No attempt of the request was executed.
     Refused {
         error: Error,
     },
-    /// This attempt was not carried out. Nothing is known of earlier ones.
-    Unread {
+    /// This attempt was not executed, because it was unreadable or had expired. Nothing is known about earlier ones.
+    NotExecuted {
         error: Error,
     },
+    /// The request may or may not have taken effect.
     InDoubt {
         error: Error,
     },
@@ -224,6 +227,8 @@ pub(super) fn refused(why: impl Into<String>) -> Error {
     ErrorKind::RequestRefused { why: why.into() }.into()
 }
 
+/// Encodes a request or an answer, with a header that has its `kind`, the version, and the length and checksum of the
+/// body.
 pub(super) fn encode(kind: [u8; 4], value: &impl Wire) -> Vec<u8> {
     let mut out = Writer(vec![0; HEADER_BYTES]);
     value.put(&mut out);
@@ -235,13 +240,14 @@ pub(super) fn encode(kind: [u8; 4], value: &impl Wire) -> Vec<u8> {
     out.0
 }
 
-/// Reads a file, or as much of it as the limit allows.
+/// Reads a file, but at most [`REQUEST_BYTES_MAX`] bytes.
 pub(super) fn read(file: &dyn File) -> Result<Vec<u8>> {
     let mut bytes = vec![0; file.len()?.min(REQUEST_BYTES_MAX as u64) as usize];
     file.read_at(&mut bytes, 0)?;
     Ok(bytes)
 }
 
+/// Verifies the header and the checksum of a file of this `kind`, and decodes its body. `path` is for the errors.
 pub(super) fn decode<T: Wire>(kind: [u8; 4], bytes: &[u8], path: &Path) -> Result<T> {
     let bad = |why: &str| Error::bad_file(path, why);
     let newer = || bad("it is from another version of logstead; use the same version in both programs");
@@ -269,7 +275,7 @@ pub(super) trait Wire: Sized {
     fn get(from: &mut Reader<'_>) -> Decoded<Self>;
 }
 
-/// Each line has a type, how it is written, and how it is read.
+/// Implements [`Wire`]. Each line has a type, the expression that writes it, and the expression that reads it.
 macro_rules! values {
     ($($type:ty: |$value:ident, $out:ident| $put:expr, |$from:ident| $get:expr;)*) => {$(
         impl Wire for $type {
@@ -310,35 +316,38 @@ values! {
     io::ErrorKind: |value, out| format!("{value:?}").put(out), |from| io_kind(&String::get(from)?);
     TopicPartition: |value, out| (value.topic.to_string(), value.partition).put(out),
         |from| TopicPartition::new(String::get(from)?.as_str(), from.number()?);
-    Seen: |value, out| { value.keyed.put(out); value.catalog.put(out); value.commits.put(out) },
+    ObservedState: |value, out| { value.keyed.put(out); value.catalog.put(out); value.commits.put(out) },
         |from| Wire::get(from)
-            .and_then(|(keyed, catalog)| Ok(Seen { keyed, catalog, commits: Wire::get(from)? }))
+            .and_then(|(keyed, catalog)| Ok(ObservedState { keyed, catalog, commits: Wire::get(from)? }))
             .unwrap_or_default();
     QueueHolder: |value, out| (value.group.clone(), value.offset).put(out),
         |from| QueueHolder { group: String::get(from)?, offset: from.number()? };
-    RefusedLetter: |value, out| { (value.partition, value.offset).put(out); put_early_kind(&value.error, out) },
+    RefusedLetter: |value, out| { (value.partition, value.offset).put(out); put_compatible_kind(&value.error, out) },
         |from| RefusedLetter { partition: from.number()?, offset: from.number()?, error: ErrorKind::get(from)?.into() };
 }
 
-/// The kinds of errors with numbers up to this one are known to all versions.
-const EARLY_KINDS: i16 = 24;
+/// All versions know the error kinds with tags up to this one.
+const COMPATIBLE_KINDS_MAX: i16 = 24;
 
-/// Writes a kind that all versions know. Returns false if it only has the text of the error.
-fn put_early_kind(error: &Error, out: &mut Writer) -> bool {
+/// Writes the kind of `error` if all versions know it, and returns `true`. Otherwise writes `RequestRefused` with the
+/// text of the error.
+fn put_compatible_kind(error: &Error, out: &mut Writer) -> bool {
     let start = out.0.len();
     error.kind().put(out);
-    let is_early = i16::get(&mut Reader::new(&out.0[start..])).is_ok_and(|number| number <= EARLY_KINDS);
-    if !is_early {
+    let is_compatible =
+        i16::get(&mut Reader::new(&out.0[start..])).is_ok_and(|number| number <= COMPATIBLE_KINDS_MAX);
+    if !is_compatible {
         out.0.truncate(start);
         refused(error.to_string()).kind().put(out);
     }
-    is_early
+    is_compatible
 }
 
-/// An error must be the last field of a body: a later kind follows one that earlier versions can read.
+/// An error must be the last field of a body, because a newer kind is appended after a fallback that earlier versions
+/// can read.
 impl Wire for Error {
     fn put(&self, out: &mut Writer) {
-        if !put_early_kind(self, out) {
+        if !put_compatible_kind(self, out) {
             self.kind().put(out);
             self.resume_at().map(|(partition, _)| partition).put(out);
         }
@@ -348,8 +357,9 @@ impl Wire for Error {
     }
 
     fn get(from: &mut Reader<'_>) -> Decoded<Self> {
-        let early = ErrorKind::get(from)?;
-        let (mut kind, partition): (_, Option<TopicPartition>) = Wire::get(from).unwrap_or((early, None));
+        let compatible = ErrorKind::get(from)?;
+        let (mut kind, partition): (_, Option<TopicPartition>) =
+            Wire::get(from).unwrap_or((compatible, None));
         if let ErrorKind::QueueFull { holder, .. } = &mut kind {
             // Earlier versions do not send it.
             *holder = Wire::get(from).unwrap_or(None);
@@ -358,7 +368,8 @@ impl Wire for Error {
     }
 }
 
-/// The standard library has no list of its kinds, but most of them have a code of the system.
+/// Returns the `io::ErrorKind` with this name. The standard library cannot list its kinds, so they are collected from
+/// the system's error codes.
 fn io_kind(name: &str) -> io::ErrorKind {
     use io::ErrorKind::{InvalidData, Other, UnexpectedEof, WriteZero};
     let of_codes = (1..2_000).map(|code| io::Error::from_raw_os_error(code).kind());
@@ -366,7 +377,8 @@ fn io_kind(name: &str) -> io::ErrorKind {
     kinds.find(|kind| format!("{kind:?}") == name).unwrap_or(Other)
 }
 
-/// Some fields of errors are static texts. These are kept for ever, up to a limit.
+/// Interns a text for the `&'static str` fields of errors. The texts are leaked, so their number and length are
+/// limited.
 fn interned(text: String) -> &'static str {
     static KNOWN: Mutex<Vec<&'static str>> = Mutex::new(Vec::new());
     let mut known = KNOWN.lock();
@@ -408,7 +420,7 @@ impl<T: Wire> Wire for Option<T> {
 
     fn get(from: &mut Reader<'_>) -> Decoded<Self> {
         let is_some = bool::get(from)?;
-        if is_some { Ok(Some(T::get(from)?)) } else { Ok(None) }
+        is_some.then(|| T::get(from)).transpose()
     }
 }
 
@@ -423,7 +435,7 @@ impl<A: Wire, B: Wire> Wire for (A, B) {
     }
 }
 
-/// The fields are stored in the order in which they are listed.
+/// Implements [`Wire`] for structs. The fields are stored in the order in which they are listed.
 macro_rules! structs {
     ($($type:ident { $($field:ident),* })*) => {
         values! {$(
@@ -438,12 +450,12 @@ structs! {
     SeenTopic { name, partitions }
     SeenCatalog { has_topic, deletions }
     Setting { name, value, is_named, is_set }
-    Place { topic, partition }
+    TargetPartition { topic, partition }
     NewOffset { place, offset }
-    Move { place, seen, position }
+    OffsetAdvance { place, seen, position }
     Target { name, id }
     Batches { producer_id, epoch, compression, parts }
-    Part { topic, partition, since, sequence, batch }
+    PartitionBatch { topic, partition, since, sequence, batch }
     OffsetAndMetadata { offset, metadata, leader_epoch }
     Receipt { partition, offset, timestamp_ms, durability }
     SendBackReport { sent, sent_before, refused, unreadable }
@@ -455,8 +467,8 @@ structs! {
     }
 }
 
-/// A variant that is not listed is stored as the one after `else`.
-/// A field after a semicolon is optional, and is not part of its variant's bytes.
+/// Implements [`Wire`] for an enum. A variant that is not listed is stored as the value after `else`. A field after a
+/// semicolon is optional, and is not part of its variant's bytes.
 macro_rules! variants {
     (
         $type:ident { $($tag:literal $variant:ident { $($field:ident),* $(; $later:ident)? })* }
@@ -495,7 +507,7 @@ variants!(Op {
     15 Advance { group, moves }
 });
 
-variants!(Outcome { 1 Done { answer } 2 Refused { error } 3 Unread { error } 4 InDoubt { error } });
+variants!(Outcome { 1 Done { answer } 2 Refused { error } 3 NotExecuted { error } 4 InDoubt { error } });
 
 variants!(Answer {
     1 Done {}

@@ -1,4 +1,4 @@
-//! Requests and answers from any bytes.
+//! The fuzz target for requests and answers.
 
 use std::path::Path;
 
@@ -7,11 +7,11 @@ use super::format::{ANSWER, Outcome, REQUEST, Request, Wire, decode, encode};
 use crate::record::fields::Reader;
 use crate::{Maintenance, Record, SimDisk, Store, TopicConfig};
 
-/// Stands for the id of the topic, which is random.
+/// A placeholder in the input for the id of the topic, which is random.
 const ID: &[u8; 22] = b"the-id-of-the-topic---";
 
-/// Reads the input as a file of an inbox, as an answer, and as a request that a store carries out twice. Nothing may
-/// panic, each answer can be read, and a repeat stores no record again.
+/// Parses the input as a file of an inbox, as an answer, and as a request that a store executes twice. Nothing may
+/// panic, each answer must be decodable, and the repeat must store no record again.
 pub fn inbox(data: &[u8]) {
     let path = Path::new("file");
     let _ = (decode::<Request>(REQUEST, data, path), Outcome::get(&mut Reader::new(data)));

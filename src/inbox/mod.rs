@@ -3,8 +3,8 @@
 //! The program opens its store with [`StoreOptions::inbox`], and other processes use an [`Inbox`]. See
 //! [`guide::inbox`](crate::guide::inbox).
 
-// A request is a file whose name says how far it is (`store/inbox.rs`). `caller` writes it, `server` claims and answers
-// it, and `apply` and `records` carry it out. `repeat` has the rules for a second attempt.
+// A request is a file whose name encodes its stage (`store/inbox.rs`). `caller` writes it, `server` claims and answers
+// it, and `apply` and `records` execute it. `repeat` has the rules for a second attempt.
 
 mod apply;
 mod caller;
@@ -32,12 +32,15 @@ use crate::types::TopicRole;
 use crate::{Compression, Consumer, Offset, Receipt, Record, Store, StoreOptions, TopicConfig};
 use caller::Caller;
 pub use format::Answer;
-use format::{Batches, Move, NewOffset, Op, Outcome, Place, Request, Seen, SeenCatalog, Target, refused};
+use format::{
+    Batches, NewOffset, ObservedState, OffsetAdvance, Op, Outcome, Request, SeenCatalog, Target,
+    TargetPartition, refused,
+};
 use records::{Outgoing, too_large};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Takes the field out of the answer that a call expects.
+/// Extracts the field of the expected variant of an answer. Any other variant is an error.
 macro_rules! expect {
     ($answer:expr, $variant:ident { $field:ident }) => {
         match $answer {
@@ -92,9 +95,9 @@ pub struct Inbox {
 #[derive(Debug)]
 struct Shared {
     caller: Caller,
-    /// For looking up topics. It is read-only, unless the command has opened the store for itself.
+    /// For looking up topics. It is read-only, unless the command line tool has opened the store for writing.
     store: Store,
-    /// The id and the next epoch of each producer that no call is using. Each request has an epoch of its own.
+    /// The id and the next epoch of each idle producer. Each request uses a new epoch.
     producers: Mutex<Vec<(i64, i16)>>,
 }
 
@@ -138,25 +141,29 @@ impl Inbox {
         self
     }
 
+    /// Executes `op`. For a change of a group it first records the end of the group's commits.
     fn call(&self, op: Op) -> Result<Answer> {
         let commits = match &op {
-            // Without this, a repeat stays in doubt more often.
+            // A repeat uses this offset to detect later commits. Without it, it stays in doubt more often.
             Op::Commit { group, .. } | Op::Advance { group, .. } | Op::DeleteGroup { group } => {
                 self.shared.store.group(group).end_of_commits().ok()
             }
             _ => None,
         };
-        self.call_with(op, Seen { commits, ..Seen::default() })
+        self.call_with(op, ObservedState { commits, ..ObservedState::default() })
     }
 
-    fn call_with(&self, op: Op, seen: Seen) -> Result<Answer> {
+    /// Sends a request to the writer, or executes it directly if this process has the store open for writing.
+    fn call_with(&self, op: Op, seen: ObservedState) -> Result<Answer> {
         let request = Request { is_repeat: false, begun_ms: now_ms(), expires_ms: 0, op, seen };
         if self.shared.store.is_read_only() {
             return self.shared.caller.call(request, None, self.timeout);
         }
         match apply::carry_out(&self.shared.store, &request) {
             Outcome::Done { answer } => Ok(answer),
-            Outcome::Refused { error } | Outcome::Unread { error } | Outcome::InDoubt { error } => Err(error),
+            Outcome::Refused { error } | Outcome::NotExecuted { error } | Outcome::InDoubt { error } => {
+                Err(error)
+            }
         }
     }
 
@@ -197,10 +204,11 @@ impl Inbox {
                 (new.id, new.epoch)
             }
         };
-        let records = limited(records.into_iter().map(Ok))?;
+        let records = collect_limited(records.into_iter().map(Ok))?;
         let now_ms = now_ms();
+        // Varies the partition for records without a key from one request to the next.
         let turn = (producer_id as u32).wrapping_add(epoch as u32);
-        let mut outdated = Vec::new();
+        let mut rejected_keyed = Vec::new();
         let answer = loop {
             let mut outgoing = Outgoing::default();
             for record in &records {
@@ -212,15 +220,22 @@ impl Inbox {
                 break Answer::Sent { receipts: Vec::new() };
             }
             let send = Batches { producer_id, epoch, compression: Compression::None, parts };
-            match self.call_with(Op::Send { send }, Seen { keyed: keyed.clone(), ..Seen::default() }) {
-                // A topic has got more partitions while the request waited.
-                Err(error) if matches!(error.kind(), ErrorKind::KeysMoved { .. }) && keyed != outdated => {
-                    outdated = keyed
+            match self.call_with(
+                Op::Send { send },
+                ObservedState { keyed: keyed.clone(), ..ObservedState::default() },
+            ) {
+                // A topic has grown while the request waited. Partition the keys again, unless the same counts were
+                // rejected before.
+                Err(error)
+                    if matches!(error.kind(), ErrorKind::KeysMoved { .. }) && keyed != rejected_keyed =>
+                {
+                    rejected_keyed = keyed
                 }
                 answer => break answer?,
             }
         };
-        // After an error the producer is not used again, because a later epoch would fence the repeat.
+        // Return the producer to the pool only after a success. After an error, its next epoch would fence a repeat of
+        // this request.
         producers.lock().extend(epoch.checked_add(1).map(|next| (producer_id, next)));
         expect!(answer, Sent { receipts })
     }
@@ -235,11 +250,12 @@ impl Inbox {
     /// one with its name, and [`ErrorKind::NoGroup`] if the consumer belongs to no group. See also [`Inbox`].
     pub fn commit(&self, consumer: &mut Consumer) -> Result<()> {
         consumer.commit_through(|group, advances| {
-            let moves = advances.iter().map(|one| {
-                let place = Place { topic: Target::of_inner(one.topic), partition: one.partition };
-                Ok(Move { place, seen: one.committed, position: one.position })
+            let moves = advances.iter().map(|advance| {
+                let place =
+                    TargetPartition { topic: Target::of_inner(advance.topic), partition: advance.partition };
+                Ok(OffsetAdvance { place, seen: advance.committed, position: advance.position })
             });
-            self.call(Op::Advance { group: group.to_owned(), moves: limited(moves)? }).map(drop)
+            self.call(Op::Advance { group: group.to_owned(), moves: collect_limited(moves)? }).map(drop)
         })
     }
 
@@ -260,11 +276,11 @@ impl Inbox {
                 _ => self.target(name)?,
             };
             Ok(NewOffset {
-                place: Place { topic: last.insert(topic).clone(), partition },
+                place: TargetPartition { topic: last.insert(topic).clone(), partition },
                 offset: offset.into(),
             })
         });
-        self.call(Op::Commit { group: group.to_owned(), by_force: false, offsets: limited(offsets)? })
+        self.call(Op::Commit { group: group.to_owned(), by_force: false, offsets: collect_limited(offsets)? })
             .map(drop)
     }
 
@@ -273,7 +289,7 @@ impl Inbox {
     /// # Errors
     /// See [`Inbox`].
     pub fn reset(&self, plan: &ResetPlan) -> Result<()> {
-        self.apply(plan, false)
+        self.apply_reset(plan, false)
     }
 
     /// Like [`Inbox::reset`], also if the group has members. With their next poll they give the partitions back as in a
@@ -283,21 +299,23 @@ impl Inbox {
     /// Returns [`ErrorKind::RequestRefused`] for the group of a stream application, whose offsets belong to its state.
     /// See also [`Inbox`].
     pub fn force_reset(&self, plan: &ResetPlan) -> Result<()> {
-        self.apply(plan, true)
+        self.apply_reset(plan, true)
     }
 
-    fn apply(&self, plan: &ResetPlan, by_force: bool) -> Result<()> {
+    /// Commits the offsets of a reset plan. With `by_force` the group may have members.
+    fn apply_reset(&self, plan: &ResetPlan, by_force: bool) -> Result<()> {
         let (group, topic) = plan.subject();
         let topic = Target::of(&topic);
-        let offsets = plan.moves.iter().map(|one| {
-            let name = &*one.partition.topic;
+        let offsets = plan.moves.iter().map(|planned| {
+            let name = &*planned.partition.topic;
             let topic = if name == topic.name { topic.clone() } else { self.target(name)? };
             Ok(NewOffset {
-                place: Place { topic, partition: one.partition.partition },
-                offset: one.to.into(),
+                place: TargetPartition { topic, partition: planned.partition.partition },
+                offset: planned.to.into(),
             })
         });
-        self.call(Op::Commit { group: group.to_owned(), by_force, offsets: limited(offsets)? }).map(drop)
+        self.call(Op::Commit { group: group.to_owned(), by_force, offsets: collect_limited(offsets)? })
+            .map(drop)
     }
 
     /// Deletes a group without members, like [`Group::delete`](crate::Group::delete).
@@ -315,12 +333,12 @@ impl Inbox {
     pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<()> {
         let store = &self.shared.store;
         let op = Op::CreateTopic { name: name.to_owned(), settings: config.to_settings()? };
-        // Without this, a repeat stays in doubt.
+        // A repeat uses the state of the catalog to rule out a deletion of the topic. Without it, it stays in doubt.
         let catalog = store
             .deletions_checksum()
             .ok()
             .map(|deletions| SeenCatalog { has_topic: store.topic(name).is_ok(), deletions });
-        self.call_with(op, Seen { catalog, ..Seen::default() }).map(drop)
+        self.call_with(op, ObservedState { catalog, ..ObservedState::default() }).map(drop)
     }
 
     /// Changes the settings that `config` names, like [`Store::update_topic`].
@@ -374,7 +392,8 @@ impl Inbox {
         topic: &str,
         mut is_chosen: impl FnMut(&DeadLetter) -> bool,
     ) -> Result<SendBackReport> {
-        // The files that a store has read stay open, also after the writer has deleted them.
+        // Use a temporary store, because the files that a store has read stay open even after the writer has deleted
+        // them.
         let store = self.shared.caller.options.clone().open_read_only(&self.shared.store.env().root)?;
         let target = Target::of(&store.topic(topic)?);
         let chosen = store.dead_letters(topic)?.list()?.filter_map(|letter| match letter {
@@ -382,12 +401,12 @@ impl Inbox {
                 Some(Ok((letter.record().partition(), letter.record().offset())))
             }
             Ok(_) => None,
-            // The writer meets the same damage, and reports it.
+            // Skip damage. The writer finds it too, and reports it.
             Err(error) if error.is_corrupt() => None,
             Err(error) => Some(Err(error)),
         });
         expect!(
-            self.call(Op::SendBack { topic: target, letters: Some(limited(chosen)?) })?,
+            self.call(Op::SendBack { topic: target, letters: Some(collect_limited(chosen)?) })?,
             SentBack { report }
         )
     }
@@ -428,8 +447,8 @@ impl Inbox {
     }
 }
 
-/// Collects the items of a request.
-fn limited<T>(items: impl Iterator<Item = Result<T>>) -> Result<Vec<T>> {
+/// Collects the items of a request. Returns an error if there are more than [`REQUEST_ITEMS_MAX`].
+fn collect_limited<T>(items: impl Iterator<Item = Result<T>>) -> Result<Vec<T>> {
     let items = items.take(REQUEST_ITEMS_MAX + 1).collect::<Result<Vec<_>>>()?;
     if items.len() > REQUEST_ITEMS_MAX { Err(too_large()) } else { Ok(items) }
 }

@@ -1,10 +1,10 @@
-//! Records in a request: how a caller collects them, and how the writer stores each of them once.
+//! The records of a request: how a caller buffers them, and how the writer stores each of them exactly once.
 //!
-//! The id, the epoch and the sequence numbers of a producer identify the records of a request. A partition remembers
-//! only the last batches of a limited number of producers. So for a repeat the writer searches the log itself, from an
-//! offset that the caller has noted before its first attempt.
+//! The producer id, the epoch and the sequence numbers identify the records of a request. A partition caches only the
+//! last batches of a limited number of producers. So for a repeat the writer scans the log, from an offset that the
+//! caller has recorded before its first attempt.
 
-use super::format::{Answer, Batches, Bytes, Outcome, Part, Request, SeenTopic, Target, refused};
+use super::format::{Answer, Batches, Bytes, Outcome, PartitionBatch, Request, SeenTopic, Target, refused};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::{BATCH_HEADER_BYTES, GATHER_BYTES, REQUEST_BYTES_MAX, REQUEST_ITEMS_MAX};
 use crate::log::offset_files::{RECOVERY_POINTS, read_offsets};
@@ -31,8 +31,8 @@ pub(super) fn check_topic(topic: &Topic) -> Result<()> {
     topic.inner.check_user_topic().and_then(|()| check_destination(topic))
 }
 
-/// Returns a partition for records without a key. `turn` spreads them. In a queue it is the next one that is at most
-/// half full. If there is none, it is the smallest one.
+/// Returns a partition for records without a key, starting at `turn` modulo the number of partitions. In a queue it is
+/// the next partition that is at most half full, or else the smallest one.
 pub(super) fn any_partition(topic: &Topic, turn: u32) -> i32 {
     let count = topic.partitions().max(1);
     let first = turn % count;
@@ -42,7 +42,7 @@ pub(super) fn any_partition(topic: &Topic, turn: u32) -> i32 {
     for step in 0..count {
         let number = ((first + step) % count) as i32;
         let Ok(partition) = topic.partition(number) else { continue };
-        // This also takes over what the writer has appended and deleted.
+        // In a read-only store this call also refreshes the partition from the writer's files.
         if partition.try_log_start_offset().is_err() {
             continue;
         }
@@ -64,14 +64,15 @@ pub(super) struct Outgoing {
     topics: SortedMap<String, (Topic, SortedMap<i32, BatchBuilder>)>,
     /// The partition of each topic for the records without a key.
     keyless: SortedMap<String, i32>,
-    /// The topics in which keys have chosen partitions.
+    /// The topics in which records were partitioned by key, with their partition counts.
     pub(super) keyed: Vec<SeenTopic>,
     pub(super) count: usize,
     pub(super) bytes: usize,
 }
 
 impl Outgoing {
-    /// `turn` chooses the partition for records that have neither a key nor a partition.
+    /// Adds a record to the batch of its partition. `turn` chooses the partition for records that have neither a key
+    /// nor a partition.
     pub(super) fn push(&mut self, store: &Store, record: &Record<'_>, now_ms: i64, turn: u32) -> Result<()> {
         let key = record.key;
         let value = record.value;
@@ -110,15 +111,17 @@ impl Outgoing {
         Ok(())
     }
 
-    /// `sequence` gets a topic, a partition and the number of its records, and returns their first sequence number.
+    /// Seals the batches, one for each partition. `sequence` is called with the topic, the partition and the number of
+    /// records, and returns the first sequence number.
     pub(super) fn into_parts(
         self,
         store: &Store,
         mut sequence: impl FnMut(&str, i32, u32) -> i32,
-    ) -> Result<Vec<Part>> {
+    ) -> Result<Vec<PartitionBatch>> {
         let env = store.env();
-        // Without this file, a repeat searches the whole partition.
-        let synced = read_offsets(env.storage.as_ref(), &env.root.join(RECOVERY_POINTS)).unwrap_or_default();
+        // The recovery point is a lower bound for the log end. Without it, a repeat scans the whole partition.
+        let recovery_points =
+            read_offsets(env.storage.as_ref(), &env.root.join(RECOVERY_POINTS)).unwrap_or_default();
         let mut parts = Vec::new();
         for (name, (topic, batches)) in self.topics {
             for (partition, mut builder) in batches {
@@ -127,8 +130,8 @@ impl Outgoing {
                 let len = batch.bytes().len();
                 let mut batch = batch.into_buffer();
                 batch.truncate(len);
-                let since = synced.get(&(name.clone(), partition)).copied().unwrap_or(0);
-                parts.push(Part {
+                let since = recovery_points.get(&(name.clone(), partition)).copied().unwrap_or(0);
+                parts.push(PartitionBatch {
                     topic: Target::of(&topic),
                     partition,
                     since,
@@ -151,54 +154,68 @@ pub(super) fn too_large() -> Error {
 pub(super) struct Incoming {
     partition: Partition,
     log: Arc<Log>,
-    /// The place of each record in the request, and its timestamp.
+    /// The index of each record in the request, and its timestamp.
     records: Vec<(i32, i64)>,
-    /// The batches that are in the log, and those that follow them.
+    /// The batches that are already in the log.
     stored: Vec<BatchHeader>,
+    /// The batches that must still be appended.
     missing: Vec<Sealed>,
 }
 
-/// Appends the records that no earlier attempt has stored. All are checked before the first is appended.
+/// Appends the records that no earlier attempt has stored, without waiting for their commit. All are validated before
+/// the first is appended.
 pub(super) fn append(store: &Store, request: &Request, send: &Batches) -> Result<Vec<Incoming>, Outcome> {
     let find = |part| Incoming::find(store, request, send, part);
     let mut parts = send.parts.iter().map(find).collect::<Result<Vec<_>>>().map_err(|error| {
         if request.is_repeat { Outcome::InDoubt { error } } else { Outcome::Refused { error } }
     })?;
-    let mut is_begun = false;
-    let mut write = || -> Result<()> {
-        let mut room = REQUEST_ITEMS_MAX;
-        for (incoming, part) in parts.iter_mut().zip(&send.parts) {
-            incoming.build(send, part, &mut room)?;
-        }
-        check_not_grown(store, request)?;
-        // This thread must not wait for space in a queue, because it also handles the commits that free that space.
-        // The process that sent the request waits instead.
-        let _rooms = parts.iter_mut().map(Incoming::take_room).collect::<Result<Vec<_>>>()?;
-        is_begun = true;
-        for incoming in &mut parts {
-            incoming.append()?;
-        }
-        Ok(())
+    let mut has_begun_writing = false;
+    let Err(error) = validate_and_write(store, request, send, &mut parts, &mut has_begun_writing) else {
+        return Ok(parts);
     };
-    let Err(error) = write() else { return Ok(parts) };
-    // Until a sync, a power cut can bring back the batches of a write that was undone.
-    let may_return = |part: &Incoming| is_begun && part.log.sync_all().is_err();
-    if parts.iter().any(|part| !part.stored.is_empty()) || parts.first().is_some_and(may_return) {
+    // A write that was rolled back can reappear after a power cut until the log is synced. So the request counts as
+    // refused only if that sync succeeds.
+    let may_reappear = |part: &Incoming| has_begun_writing && part.log.sync_all().is_err();
+    if parts.iter().any(|part| !part.stored.is_empty()) || parts.first().is_some_and(may_reappear) {
         Err(Outcome::InDoubt { error })
     } else {
         Err(Outcome::Refused { error })
     }
 }
 
-/// Refuses a first attempt whose keys belong to other partitions now, so that its caller places them again. A repeat
-/// keeps its partitions, because only there can it find the records of other attempts.
+/// Builds the missing batches of all `parts`, claims space for them, and appends them. Sets `has_begun_writing` before
+/// the first append.
+fn validate_and_write(
+    store: &Store,
+    request: &Request,
+    send: &Batches,
+    parts: &mut [Incoming],
+    has_begun_writing: &mut bool,
+) -> Result<()> {
+    let mut records_left = REQUEST_ITEMS_MAX;
+    for (incoming, part) in parts.iter_mut().zip(&send.parts) {
+        incoming.build_missing_batches(send, part, &mut records_left)?;
+    }
+    check_not_grown(store, request)?;
+    // This thread must not wait for space in a queue, because it also handles the commits that free that space.
+    // The process that sent the request waits instead.
+    let _claims = parts.iter_mut().map(Incoming::claim_space).collect::<Result<Vec<_>>>()?;
+    *has_begun_writing = true;
+    for incoming in parts {
+        incoming.append()?;
+    }
+    Ok(())
+}
+
+/// Refuses a first attempt if a topic has grown since the caller partitioned its keys, so that the caller partitions
+/// them again. A repeat keeps its partitions, because the records of earlier attempts can only be found there.
 fn check_not_grown(store: &Store, request: &Request) -> Result<()> {
     if request.is_repeat {
         return Ok(());
     }
     for seen in &request.seen.keyed {
         let topic = store.topic(&seen.name)?;
-        // This waits for a growth that has begun.
+        // Wait for a growth that is in progress.
         topic.inner.ticket();
         let before = seen.partitions;
         let partitions = topic.partitions();
@@ -224,22 +241,22 @@ pub(super) fn answer(parts: &[Incoming]) -> Outcome {
         if let Err(error) = part.log.wait_committed(part.end(), None) {
             return Outcome::InDoubt { error };
         }
-        // An error concerns later records.
+        // Ignore an error, because it affects only later records.
         let _ = part.log.bound_unsynced();
         let partition = part.partition.number();
         let durability = Some(part.log.durability(part.end()));
-        let places = part.stored.iter().flat_map(|batch| {
+        let offsets = part.stored.iter().flat_map(|batch| {
             let has_append_time = batch.timestamp_type() == TimestampType::LogAppendTime;
-            let time = if has_append_time { Some(batch.max_timestamp) } else { None };
+            let time = has_append_time.then_some(batch.max_timestamp);
             (batch.base_offset..batch.next_offset()).map(move |offset| (offset, time))
         });
-        for ((offset, time), (place, own_time)) in places.zip(&part.records) {
+        for ((offset, time), (index, own_time)) in offsets.zip(&part.records) {
             let timestamp_ms = time.unwrap_or(*own_time);
-            receipts.push((*place, Receipt { partition, offset, timestamp_ms, durability }));
+            receipts.push((*index, Receipt { partition, offset, timestamp_ms, durability }));
         }
     }
     if parts.len() > 1 {
-        sort_by_key(&mut receipts, |(place, _)| *place);
+        sort_by_key(&mut receipts, |(index, _)| *index);
     }
     Outcome::Done {
         answer: Answer::Sent { receipts: receipts.into_iter().map(|(_, receipt)| receipt).collect() },
@@ -247,7 +264,9 @@ pub(super) fn answer(parts: &[Incoming]) -> Outcome {
 }
 
 impl Incoming {
-    fn find(store: &Store, request: &Request, send: &Batches, part: &Part) -> Result<Incoming> {
+    /// Checks that the producer is valid and not fenced, and opens the partition of `part`. For a repeat, also finds
+    /// the batches that are already stored.
+    fn find(store: &Store, request: &Request, send: &Batches, part: &PartitionBatch) -> Result<Incoming> {
         if send.producer_id < 0 || send.epoch < 0 || part.sequence < 0 {
             return Err(refused("its producer is invalid"));
         }
@@ -265,20 +284,22 @@ impl Incoming {
         let mut incoming =
             Incoming { partition, log, records: Vec::new(), stored: Vec::new(), missing: Vec::new() };
         if request.is_repeat {
-            incoming.search(send, part, crate::sys::now_ms().abs_diff(request.begun_ms))?;
+            incoming.find_earlier_attempts(send, part, crate::sys::now_ms().abs_diff(request.begun_ms))?;
         }
         Ok(incoming)
     }
 
-    /// Finds the batches of earlier attempts. Returns an error if some may have been stored and deleted since.
-    fn search(&mut self, send: &Batches, part: &Part, age_ms: u64) -> Result<()> {
+    /// Scans the log for the batches of earlier attempts, and adds them to `stored`. Returns an error if some may have
+    /// been stored and deleted since. `age_ms` is the time since the first attempt.
+    fn find_earlier_attempts(&mut self, send: &Batches, part: &PartitionBatch, age_ms: u64) -> Result<()> {
         let log = &self.log;
         let id = send.producer_id;
-        let remembered = match log.producers.last_offset_of(&[id])? {
+        let next_sequence = match log.producers.last_offset_of(&[id])? {
             Some(_) => Some(log.producers.next_sequence(id, send.epoch)?),
             None => None,
         };
-        if remembered == Some(part.sequence) {
+        // The log still expects the first sequence number, so nothing was stored.
+        if next_sequence == Some(part.sequence) {
             return Ok(());
         }
         let end = log.log_end();
@@ -303,31 +324,38 @@ impl Incoming {
             next = batches.next_offset().unwrap_or(end);
         }
         let expiration_ms = self.partition.topic().inner.env.producers.expiration_ms;
-        let may_be_forgotten =
+        let may_be_evicted =
             || log.producers.describe().map(|all| all.len() >= CLOSED_MAX || age_ms >= expiration_ms);
-        match remembered {
+        // The scan is complete if it agrees with the producer's state. Without such a state, it is complete unless
+        // records were deleted and the state may have been evicted.
+        match next_sequence {
             Some(next) if next == sequence => Ok(()),
-            None if !has_gaps || !may_be_forgotten()? => Ok(()),
+            None if !has_gaps || !may_be_evicted()? => Ok(()),
             _ => Err(refused("its records may have been stored and deleted since")),
         }
     }
 
-    /// Checks the records as a producer does, and makes batches of those that are not stored. `room` is how many more
-    /// records the request may have.
-    fn build(&mut self, send: &Batches, part: &Part, room: &mut usize) -> Result<()> {
+    /// Validates the records as a producer does, and builds batches of those that are not stored yet. `records_left` is
+    /// how many more records the request may have.
+    fn build_missing_batches(
+        &mut self,
+        send: &Batches,
+        part: &PartitionBatch,
+        records_left: &mut usize,
+    ) -> Result<()> {
         let topic = self.partition.topic();
         check_topic(topic)?;
         let header = BatchHeader::parse(&part.batch.0)?;
         let section = part.batch.0.get(BATCH_HEADER_BYTES..).unwrap_or_default();
         check_records(&header, section)?;
-        *room = room.checked_sub(header.count as usize).ok_or_else(too_large)?;
+        *records_left = records_left.checked_sub(header.count as usize).ok_or_else(too_large)?;
         let config = ProducerConfig::default().compression(send.compression);
         let (codec, largest) = topic.inner.codec_and_largest_batch(&config);
         let largest = largest.min(GATHER_BYTES);
         let stored: Offset = self.stored.iter().map(|batch| batch.next_offset() - batch.base_offset).sum();
         let mut sequence = increment_sequence(part.sequence, stored as i32);
         let mut builder = BatchBuilder::new(largest.min(part.batch.0.len()));
-        let mut close = |builder: &mut BatchBuilder| {
+        let mut seal_batch = |builder: &mut BatchBuilder| {
             builder.producer(send.producer_id, send.epoch, sequence);
             let batch = seal(builder, codec, &mut Vec::new())?;
             sequence = increment_sequence(batch.header().last_sequence(), 1);
@@ -347,14 +375,14 @@ impl Incoming {
             if !builder.is_empty()
                 && builder.bytes() + BatchBuilder::size_bound(raw.key, raw.value, headers) > largest
             {
-                close(&mut builder)?;
+                seal_batch(&mut builder)?;
             }
             builder.push(timestamp, raw.key, raw.value, headers)?;
         }
-        if builder.is_empty() { Ok(()) } else { close(&mut builder) }
+        if builder.is_empty() { Ok(()) } else { seal_batch(&mut builder) }
     }
 
-    fn take_room(&mut self) -> Result<Option<Room>> {
+    fn claim_space(&mut self) -> Result<Option<Room>> {
         self.log.space().take_room_for(&self.missing, Purpose::Records)
     }
 

@@ -1,36 +1,37 @@
-//! Decides what becomes of a request whose earlier attempt may have been carried out.
+//! Decides how to handle a repeated request, whose earlier attempt may have been executed.
 //!
-//! Invariant: a repeat replaces nothing that the program has stored since the first attempt. If that cannot be ruled
-//! out, it is not carried out, and stays in doubt.
+//! Invariant: a repeat overwrites nothing that the program has stored since the first attempt. If that cannot be ruled
+//! out, it is not executed, and stays in doubt.
 
-use super::format::{Move, NewOffset, Op, Request, refused};
+use super::format::{NewOffset, OffsetAdvance, Op, Request, refused};
 use crate::error::{ErrorKind, Result};
 use crate::{Group, Store, TopicConfig};
 
 pub(super) enum Repeat {
-    /// The store is as the request wants it.
+    /// The store already has the requested state.
     Done,
-    /// It is carried out, and its errors mean what they mean for a first attempt.
+    /// Execute it, and treat its errors like those of a first attempt.
     AsFirst,
-    /// It is carried out. After an error it stays in doubt, because an earlier attempt may have succeeded.
-    Again,
+    /// Execute it. After an error it stays in doubt, because an earlier attempt may have succeeded.
+    MayBeDone,
 }
 
-/// After an error the request stays in doubt.
+/// Compares a repeated request with the current state of the store, and decides whether to execute it. An error means
+/// that the request stays in doubt.
 pub(super) fn decide(store: &Store, request: &Request) -> Result<Repeat> {
     Ok(match &request.op {
-        // It leaves out the records that it finds in the log.
-        Op::Send { .. } => Repeat::Again,
+        // Sending is idempotent: it skips the records that it finds in the log.
+        Op::Send { .. } => Repeat::MayBeDone,
         Op::Advance { group, moves } => {
             let group = store.group(group);
             let now = group.committed()?;
-            let is_due = |one: &&Move| {
+            let is_due = |one: &&OffsetAdvance| {
                 let found = now.iter().find(|(at, _)| one.place.is(&at.topic, at.partition));
                 one.is_due(found.map(|(_, now)| now.offset))
             };
             let due = moves.iter().filter(is_due);
             check_unchanged(&group, request, due.map(|one| (&*one.place.topic.name, one.place.partition)))?;
-            Repeat::Again
+            Repeat::MayBeDone
         }
         Op::Commit { group, offsets, .. } => {
             let group = store.group(group);
@@ -44,14 +45,14 @@ pub(super) fn decide(store: &Store, request: &Request) -> Result<Repeat> {
             }
             let due = offsets.iter().filter(|new| !is_committed(new));
             check_unchanged(&group, request, due.map(|new| (&*new.place.topic.name, new.place.partition)))?;
-            Repeat::Again
+            Repeat::MayBeDone
         }
         Op::DeleteGroup { group } if !store.group_names()?.contains(group) => Repeat::Done,
         Op::DeleteGroup { group } => {
             let group = store.group(group);
             let now = group.committed()?;
             check_unchanged(&group, request, now.iter().map(|(at, _)| (&*at.topic, at.partition)))?;
-            Repeat::Again
+            Repeat::MayBeDone
         }
         Op::CreateTopic { name, settings } => match (store.topic(name), &request.seen.catalog) {
             (Ok(_), Some(seen)) if seen.has_topic => Repeat::AsFirst,
@@ -65,10 +66,10 @@ pub(super) fn decide(store: &Store, request: &Request) -> Result<Repeat> {
         Op::UpdateTopic { topic, settings } => {
             let now = topic.find(store)?.config();
             match now.updated(&TopicConfig::from_settings(settings)?)? {
-                new if new == now => Repeat::Again,
-                // No topic loses partitions, so no attempt was carried out.
+                new if new == now => Repeat::MayBeDone,
+                // A topic never loses partitions, so no earlier attempt has taken effect.
                 new if new.partitions > now.partitions => Repeat::AsFirst,
-                // Even the values from before the first attempt can be a later choice of the program.
+                // The settings differ. Even the old values can be a later choice of the program.
                 _ => {
                     return Err(refused(
                         "the topic has other settings, which the program may have set since",
@@ -82,7 +83,7 @@ pub(super) fn decide(store: &Store, request: &Request) -> Result<Repeat> {
             Ok(_) => Repeat::AsFirst,
         },
         Op::DeleteRecords { topic, partition, before } => match topic.find(store)?.partition(*partition) {
-            Ok(partition) if partition.try_log_start_offset()? >= *before => Repeat::Again,
+            Ok(partition) if partition.try_log_start_offset()? >= *before => Repeat::MayBeDone,
             _ => Repeat::AsFirst,
         },
         Op::CancelTimer { .. } | Op::Abort { .. } => {
@@ -90,10 +91,10 @@ pub(super) fn decide(store: &Store, request: &Request) -> Result<Repeat> {
                 "the program may have used the id again since; look whether it is still there",
             ));
         }
-        // These do what is due at the time, and can be partly done after any error.
+        // These do whatever is due when they run, and can be partly done after any error.
         Op::SendBack { .. } | Op::Compact { .. } | Op::Retention => Repeat::AsFirst,
-        // The names are those of the command.
-        Op::OpenProducer { .. } | Op::ForgetProducer { .. } => Repeat::Again,
+        // Only the command line tool uses these names, so nothing of the program is overwritten.
+        Op::OpenProducer { .. } | Op::ForgetProducer { .. } => Repeat::MayBeDone,
     })
 }
 
@@ -107,7 +108,8 @@ fn check_unchanged<'t>(
     let is_unchanged = match request.seen.commits {
         Some(end) => group.is_unchanged_since(end, &partitions)?,
         None => {
-            // The times of another clock cannot be compared with that of the request.
+            // The timestamps of commits can be compared with that of the request only if the store uses the system
+            // clock.
             let begun_ms = if group.store().has_system_clock() { request.begun_ms } else { i64::MIN };
             group.has_committed_before(begun_ms, &partitions)?
         }

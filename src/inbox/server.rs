@@ -1,10 +1,10 @@
-//! The writer's side: it claims requests, carries them out, and answers them.
+//! The writer's side of the inbox: it claims requests, executes them, and answers them.
 //!
 //! Invariants:
 //! - A request is claimed before it is read, and its expiry is checked after that. So a caller that has removed an
-//!   expired request knows that it is not carried out, also on Windows, where two renames of a file can both succeed.
+//!   expired request knows that it is not executed, also on Windows, where two renames of a file can both succeed.
 //! - An answer overwrites its request, so a short one needs no space on a full disk.
-//! - Each claimed file becomes an answer or is removed, and then its caller repeats the request.
+//! - Each claimed file either becomes an answer, or is removed so that its caller repeats the request.
 
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,13 +22,13 @@ use crate::store::inbox::{InboxDir, InboxRole, InboxServer, Listing, Stage};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering, spawn};
 use crate::{Store, StoreOptions};
 
-/// How often an idle inbox is looked at.
+/// The polling interval for an idle inbox.
 const IDLE_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long closing a store waits for callers to take their answers.
 const CLOSING_TIME: Duration = Duration::from_millis(250);
 
-/// The thread that serves the inbox, and those for long requests.
+/// The limit on threads: one serves the inbox, and the others run long requests.
 const THREADS_MAX: usize = 5;
 
 impl StoreOptions {
@@ -52,33 +52,35 @@ struct Server {
     watch: Option<Box<dyn Watch>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     is_stopped: AtomicBool,
-    /// The thread that serves takes it out.
-    state: Mutex<Option<State>>,
+    /// `None` while a thread is serving the inbox.
+    state: Mutex<Option<ServerState>>,
 }
 
 #[derive(Default)]
-struct State {
-    /// The files of earlier writers are removed.
+struct ServerState {
+    /// Whether the folder is set up, and the files of earlier writers are removed.
     is_open: bool,
-    /// When each file was first seen that waits for its caller.
+    /// When each file that its caller must rename or remove was first seen. The key is the id, and whether the stage is
+    /// `New`.
     waiting: HashMap<(u128, bool), Duration>,
 }
 
+/// Opens the inbox folder, and starts the serving thread if the store has threads.
 fn start(store: &Store) -> Result<Arc<dyn InboxServer>> {
     let env = store.env();
     let dir = InboxDir::new(&env.storage, &env.root);
     let is_open = match dir.open() {
-        // On a full disk the store opens nevertheless. The next round tries again.
+        // A full disk must not prevent the store from opening. The next round retries.
         Err(error) if error.is_full() => false,
         opened => opened.map(|()| true)?,
     };
     let server = Arc::new(Server {
         store: store.without_ownership(),
         dir,
-        watch: if store.has_threads() { Some(env.storage.watch()) } else { None },
+        watch: store.has_threads().then(|| env.storage.watch()),
         threads: Mutex::default(),
         is_stopped: AtomicBool::new(false),
-        state: Mutex::new(Some(State { is_open, ..State::default() })),
+        state: Mutex::new(Some(ServerState { is_open, ..ServerState::default() })),
     });
     // After an error the first round tries again.
     if is_open && let Ok(listing) = server.dir.list() {
@@ -90,10 +92,11 @@ fn start(store: &Store) -> Result<Arc<dyn InboxServer>> {
         let failed = |error| Error::io(&server.dir.path, "start thread", &error);
         server.threads.lock().push(thread.map_err(failed).inspect_err(|_| server.dir.delete())?);
     }
-    Ok(store.attached(0, || Ok(Running(server)))?)
+    Ok(store.attached(0, || Ok(RunningServer(server)))?)
 }
 
 impl Server {
+    /// The body of the serving thread. Without a working watch it polls, more slowly the longer it has been idle.
     fn run(self: &Arc<Self>) {
         let Some(watch) = &self.watch else { return };
         let mut last_work = Instant::now();
@@ -111,37 +114,38 @@ impl Server {
         }
     }
 
-    fn report<T>(&self, place: &str, result: &Result<T>) {
-        // Stopping shuts the folder, which a running round may notice.
+    fn report<T>(&self, activity: &str, result: &Result<T>) {
+        // Stopping shuts the folder, which can make a running round fail. Such errors are not reported.
         if !self.is_stopped.load(Ordering::SeqCst) {
-            self.store.failures().report(Work::Inbox, place, result);
+            self.store.failures().report(Work::Inbox, activity, result);
         }
     }
 
+    /// Restores the reserve file, which a caller may have released to write its request on a full disk.
     fn keep_reserve(&self, listing: &Listing) {
-        // A request may need the space that its caller has freed.
+        // Wait until the inbox is empty, because a request may still need the space that its caller has freed.
         if listing.files.is_empty() {
             self.report("spare file", &self.store.env().reserve.keep_for_inbox());
         }
     }
 
-    /// Does one round. Returns true if it has claimed a request.
+    /// Serves the pending requests once. Returns whether it has claimed any.
     fn serve(self: &Arc<Self>) -> Result<bool> {
         let now = self.store.env().clock.monotonic();
         let Some(mut state) = self.state.lock().take() else { return Ok(false) };
-        let requests = self.look(&mut state, now);
+        let requests = self.scan_inbox(&mut state, now);
         let served = requests.map(|requests| self.serve_all(&requests));
         *self.state.lock() = Some(state);
         served
     }
 
-    /// Returns the requests that wait, and removes the files of callers that have died.
-    fn look(&self, state: &mut State, now: Duration) -> Result<Vec<u128>> {
+    /// Returns the ids of the pending requests, and removes the files that dead callers have left.
+    fn scan_inbox(&self, state: &mut ServerState, now: Duration) -> Result<Vec<u128>> {
         let listing = self.dir.list()?;
         if self.is_stopped.load(Ordering::SeqCst) {
             return Ok(Vec::new());
         }
-        // Somebody may have removed the folder.
+        // Recreate the folder if it was never opened or has been removed.
         if !(state.is_open && listing.is_open) {
             state.is_open = false;
             self.dir.open()?;
@@ -154,12 +158,13 @@ impl Server {
         let mut removed = Ok(true);
         for (id, stage) in listing.files {
             let key = (id, stage == Stage::New);
-            let seen = before.get(&key).copied().unwrap_or(now);
+            let first_seen = before.get(&key).copied().unwrap_or(now);
             match stage {
                 Stage::Request => requests.push(id),
+                // A claimed file may belong to a long request that is still running.
                 Stage::Claimed if self.threads.lock().iter().skip(1).any(|job| !job.is_finished()) => {}
-                Stage::New | Stage::Answer if now.saturating_sub(seen) < INBOX_KEEP_TIME => {
-                    state.waiting.insert(key, seen);
+                Stage::New | Stage::Answer if now.saturating_sub(first_seen) < INBOX_KEEP_TIME => {
+                    state.waiting.insert(key, first_seen);
                 }
                 _ => removed = removed.and(self.dir.remove(id, stage)),
             }
@@ -168,6 +173,8 @@ impl Server {
         Ok(requests)
     }
 
+    /// Claims and executes the requests `ids`, up to [`REQUEST_BYTES_MAX`] in total. The records of all sends share one
+    /// round of syncs, and long requests get their own threads. Returns whether it has claimed any.
     fn serve_all(self: &Arc<Self>, ids: &[u128]) -> bool {
         let store = &self.store;
         let mut sends = Vec::new();
@@ -179,7 +186,7 @@ impl Server {
                 break;
             }
             if let Err(error) = self.dir.rename(id, Stage::Request, Stage::Claimed) {
-                // A caller can withdraw its request.
+                // A missing file is no error, because a caller can withdraw its request.
                 if !error.is_not_found() {
                     claimed = Err(error);
                 }
@@ -187,9 +194,9 @@ impl Server {
             }
             has_claimed = true;
             match self.read(id, &mut bytes) {
-                Err(error) => self.answer(id, &Outcome::Unread { error }),
+                Err(error) => self.answer(id, &Outcome::NotExecuted { error }),
                 Ok(request) => match &request.op {
-                    Op::Send { send } => match guarded(|| records::append(store, &request, send)) {
+                    Op::Send { send } => match catch_panic(|| records::append(store, &request, send)) {
                         Ok(Ok(parts)) => sends.push((id, parts)),
                         Ok(Err(outcome)) | Err(outcome) => self.answer(id, &outcome),
                     },
@@ -199,7 +206,7 @@ impl Server {
                         let own = Arc::clone(&request);
                         match spawn("logstead-request", move || server.carry_out(id, &own)) {
                             Ok(job) => self.threads.lock().push(job),
-                            // The other requests wait, as they do when all threads are busy.
+                            // Run it on this thread. The other requests wait, as they do when all threads are busy.
                             Err(_) => self.carry_out(id, &request),
                         }
                     }
@@ -209,11 +216,11 @@ impl Server {
         }
         self.report("requests", &claimed);
         if !sends.is_empty() {
-            // The answers have the errors.
-            let _ = guarded(|| records::commit(store, sends.iter().flat_map(|(_, parts)| parts)));
+            // `records::answer` reports a failed commit for each request.
+            let _ = catch_panic(|| records::commit(store, sends.iter().flat_map(|(_, parts)| parts)));
         }
         for (id, parts) in &sends {
-            self.answer(*id, &guarded(|| records::answer(parts)).unwrap_or_else(|panicked| panicked));
+            self.answer(*id, &catch_panic(|| records::answer(parts)).unwrap_or_else(|panicked| panicked));
         }
         has_claimed
     }
@@ -224,7 +231,7 @@ impl Server {
         self.watch.is_some() && threads.len() < THREADS_MAX
     }
 
-    /// Reads a claimed request, and adds its size to `total`.
+    /// Reads a claimed request, and adds its size to `total`. Returns an error if it has expired.
     fn read(&self, id: u128, total: &mut usize) -> Result<Request> {
         let path = self.dir.file(id, Stage::Claimed);
         let bytes = format::read(self.dir.storage.open(&path, Open::Read)?.as_ref())?;
@@ -238,13 +245,14 @@ impl Server {
     }
 
     fn carry_out(&self, id: u128, request: &Request) {
-        let outcome = guarded(|| apply::carry_out(&self.store, request));
+        let outcome = catch_panic(|| apply::carry_out(&self.store, request));
         self.answer(id, &outcome.unwrap_or_else(|panicked| panicked));
     }
 
+    /// Overwrites the claimed request with its answer, and renames the file so that the caller finds it.
     fn answer(&self, id: u128, outcome: &Outcome) {
         let file = self.dir.storage.open(&self.dir.file(id, Stage::Claimed), Open::Write);
-        // After an error the caller finds no valid answer in the file, or no file.
+        // After an error the caller finds no file or no valid answer, and repeats the request.
         let written = file.and_then(|file| file.write_at(&format::encode(ANSWER, outcome), 0));
         let renamed = self.dir.rename(id, Stage::Claimed, Stage::Answer);
         if renamed.is_err() {
@@ -255,27 +263,28 @@ impl Server {
     }
 }
 
-/// The program's clock, keyring and other functions can panic.
-fn guarded<T>(work: impl FnOnce() -> T) -> Result<T, Outcome> {
+/// Turns a panic of user code, such as the clock or the keyring, into an in-doubt outcome.
+fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, Outcome> {
     let error = || ErrorKind::Panicked { work: "carried out a request" }.into();
     catch_unwind(AssertUnwindSafe(work)).map_err(|_| Outcome::InDoubt { error: error() })
 }
 
-struct Running(Arc<Server>);
+struct RunningServer(Arc<Server>);
 
-impl Attachment for Running {
+impl Attachment for RunningServer {
     fn maintain(&self) -> Result<Option<Duration>> {
         if self.0.watch.is_some() {
             return Ok(None);
         }
-        // A caller that has got its answer often has a next request.
+        // Poll again soon after a request, because its caller often sends another one.
         Ok(Some(if self.0.serve()? { Duration::from_millis(1) } else { IDLE_PAUSE }))
     }
 }
 
-impl InboxServer for Running {
+impl InboxServer for RunningServer {
+    /// Stops accepting requests, and gives the callers up to [`CLOSING_TIME`] to take their answers.
     fn stop(&self) {
-        let Running(server) = self;
+        let RunningServer(server) = self;
         let began = Instant::now();
         server.is_stopped.store(true, Ordering::SeqCst);
         if let Some(watch) = &server.watch {
@@ -288,10 +297,12 @@ impl InboxServer for Running {
         }
     }
 
+    /// Joins the threads and deletes the inbox folder.
     fn finish(&self) {
         let next = || self.0.threads.lock().pop();
         while let Some(thread) = next() {
-            // The program's clock or keyring can drop the last handle on one of these threads.
+            // Do not join the current thread. The user's clock or keyring can drop the last store handle on one of
+            // these threads.
             if thread.thread().id() != std::thread::current().id() {
                 let _ = thread.join();
             }
