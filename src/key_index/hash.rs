@@ -1,11 +1,11 @@
-//! Hashes of keys and headers: 48 bits of SipHash-1-3 with a secret of the partition, so that nobody can
-//! choose keys that collide and make searches slow.
+//! Hashes of keys and headers: 48 bits of SipHash-1-3 with a secret of the partition, so that an attacker cannot slow
+//! searches down with colliding keys.
 
 use std::hash::Hasher as _;
 
 use siphasher::sip::SipHasher13;
 
-/// Hashes what is indexed.
+/// Hashes keys and headers for the index.
 #[derive(Clone, Debug)]
 pub(crate) struct Hasher {
     pub(crate) secret: [u8; 16],
@@ -16,7 +16,7 @@ pub(crate) struct Hasher {
 impl Hasher {
     pub(crate) fn random() -> Self {
         let mut secret = [0; 16];
-        // If this fails the hashes are as good, but their secret is known.
+        // If this fails, the hashes still work, but their secret is predictable.
         let _ = getrandom::fill(&mut secret);
         Hasher::new(secret)
     }
@@ -36,7 +36,7 @@ impl Hasher {
         self.keys.hash(key) >> 16
     }
 
-    /// Returns the hash of entries that stand for records which could not be read. No header has a name of this length.
+    /// Returns the hash for entries that stand for unreadable records. Its input is a name length that no header has.
     pub(crate) fn unread(&self) -> u64 {
         self.headers.hash(&u64::MAX.to_le_bytes()) >> 16
     }

@@ -1,9 +1,11 @@
-//! The entries that are not in a file yet, with a chain for each hash that leads from its last entry back.
+//! The in-memory entries that are not in a run yet. The entries of each hash form a chain from the newest to the
+//! oldest.
 //!
-//! [`Recent::link`] adds entries to the chains. Most entries of a busy log are in a file before a search needs that.
+//! Entries are added to the chains lazily, by [`Recent::link`]. Most entries of a busy log are flushed before a search
+//! needs that.
 //!
-//! Each entry has a pseudo-random rank, and a second link to the last earlier entry of its chain with a higher rank. As
-//! in a skip list, these links lead to any offset of a long chain in few steps.
+//! Each entry has a pseudo-random rank, and a skip link to the latest earlier entry of its chain with a higher rank. As
+//! in a skip list, these links reach any offset of a long chain in few steps.
 
 use std::ops::Range;
 
@@ -12,18 +14,18 @@ use crate::sys::MappedVec;
 use crate::types::Offset;
 
 #[derive(Clone, Copy, Debug)]
-struct Link {
+struct ChainEntry {
     hash: u64,
     /// The offset, relative to `from`.
     delta: u32,
     position: u32,
     /// The number of the previous entry with this hash, plus one. 0 if there is none.
-    before: u32,
-    /// Like `before`, for the last earlier entry that also has a higher [`rank`].
+    previous: u32,
+    /// Like `previous`, for the last earlier entry that also has a higher [`rank`].
     skip: u32,
 }
 
-/// Mixes the bits of an entry's number.
+/// Returns the pseudo-random rank of the entry with this number.
 fn rank(number: u32) -> u32 {
     let mixed = number.wrapping_mul(0x9e37_79b1);
     (mixed ^ mixed >> 15).wrapping_mul(0x85eb_ca6b)
@@ -35,10 +37,11 @@ pub(crate) struct Recent {
     from: Offset,
     /// One past the last offset that is covered.
     to: Offset,
-    links: MappedVec<Link>,
-    /// How many of them are in the chains.
+    links: MappedVec<ChainEntry>,
+    /// How many of `links` are in the chains.
     linked: usize,
-    /// A hash table with the number of the last entry of each hash, plus one. At most half of it is used.
+    /// An open-addressing hash table with the number, plus one, of the newest entry of each hash. It is at most half
+    /// full.
     last: MappedVec<u32>,
 }
 
@@ -66,7 +69,7 @@ impl Recent {
 
     /// Returns the memory in use.
     pub(crate) fn bytes(&self) -> usize {
-        self.links.capacity() * size_of::<Link>() + self.last.capacity() * size_of::<u32>()
+        self.links.capacity() * size_of::<ChainEntry>() + self.last.capacity() * size_of::<u32>()
     }
 
     /// Removes all entries and continues at `from`. The memory is kept.
@@ -80,7 +83,7 @@ impl Recent {
         self.linked = 0;
     }
 
-    /// Notes that everything below `to` is covered.
+    /// Records that all offsets below `to` are indexed.
     pub(crate) fn cover(&mut self, to: Offset) {
         self.to = to;
     }
@@ -89,10 +92,16 @@ impl Recent {
     /// first offset. It is found after [`Recent::link`].
     pub(crate) fn push(&mut self, entry: Entry) {
         let delta = u32::try_from(entry.offset - self.from).unwrap_or(u32::MAX);
-        self.links.push(Link { hash: entry.hash, delta, position: entry.position, before: 0, skip: 0 });
+        self.links.push(ChainEntry {
+            hash: entry.hash,
+            delta,
+            position: entry.position,
+            previous: 0,
+            skip: 0,
+        });
     }
 
-    /// Removes the entries with some offsets. The others can be found afterwards.
+    /// Removes the entries for whose offsets `is_removed` returns `true`, and rebuilds the chains if there were any.
     #[cfg(any(feature = "events", feature = "encryption"))]
     pub(crate) fn remove(&mut self, is_removed: &dyn Fn(Offset) -> bool) {
         let mut kept = 0;
@@ -110,21 +119,21 @@ impl Recent {
         }
     }
 
-    /// Adds the new entries to the chains.
+    /// Adds the entries that were pushed since the last call to the chains, so that searches find them.
     pub(crate) fn link(&mut self) {
         if self.links.len() > self.last.len() / 2 {
             self.grow();
         }
         for number in self.linked..self.links.len() {
             let slot = self.slot(self.links[number].hash);
-            let before = std::mem::replace(&mut self.last[slot], number as u32 + 1);
-            let mut skip = before;
-            while let Some(earlier) = self.numbered(skip)
+            let previous = std::mem::replace(&mut self.last[slot], number as u32 + 1);
+            let mut skip = previous;
+            while let Some(earlier) = self.by_number(skip)
                 && rank(skip) < rank(number as u32 + 1)
             {
                 skip = earlier.skip;
             }
-            self.links[number].before = before;
+            self.links[number].previous = previous;
             self.links[number].skip = skip;
         }
         self.linked = self.links.len();
@@ -139,7 +148,7 @@ impl Recent {
         }
     }
 
-    /// Returns the place of a hash in the table, or the free one where it belongs.
+    /// Returns the slot of a hash in the table, or the free slot for it, by linear probing.
     fn slot(&self, hash: u64) -> usize {
         let mask = self.last.len().wrapping_sub(1);
         let mut slot = hash as usize & mask;
@@ -151,12 +160,12 @@ impl Recent {
         slot
     }
 
-    fn link_at(&self, slot: usize) -> Option<&Link> {
-        self.numbered(*self.last.get(slot)?)
+    fn link_at(&self, slot: usize) -> Option<&ChainEntry> {
+        self.by_number(*self.last.get(slot)?)
     }
 
-    /// Returns the entry whose number plus one is given.
-    fn numbered(&self, number: u32) -> Option<&Link> {
+    /// Returns the entry with this 1-based number, or `None` for 0.
+    fn by_number(&self, number: u32) -> Option<&ChainEntry> {
         self.links.get(number.checked_sub(1)? as usize)
     }
 
@@ -168,14 +177,14 @@ impl Recent {
     /// Returns the entries with a hash at these offsets, the last one first.
     pub(crate) fn back_within(&self, hash: u64, offsets: Range<Offset>) -> impl Iterator<Item = Entry> + '_ {
         let last = match self.first_link(hash, offsets.end) {
-            Some(behind) => self.numbered(behind.before),
+            Some(following) => self.by_number(following.previous),
             None => self.link_at(self.slot(hash)),
         };
         self.back_from(last).take_while(move |entry| entry.offset >= offsets.start)
     }
 
-    fn back_from<'r>(&'r self, last: Option<&'r Link>) -> impl Iterator<Item = Entry> + 'r {
-        std::iter::successors(last, |link| self.numbered(link.before)).map(|link| self.entry(link))
+    fn back_from<'r>(&'r self, last: Option<&'r ChainEntry>) -> impl Iterator<Item = Entry> + 'r {
+        std::iter::successors(last, |link| self.by_number(link.previous)).map(|link| self.entry(link))
     }
 
     /// Returns the first offset from `from` on that has an entry with this hash.
@@ -183,10 +192,11 @@ impl Recent {
         self.first_link(hash, from).map(|link| self.entry(link).offset)
     }
 
-    fn first_link(&self, hash: u64, from: Offset) -> Option<&Link> {
-        let within = |number| self.numbered(number).filter(|link| self.entry(link).offset >= from);
+    /// Returns the oldest entry with this hash whose offset is at least `from`, using the skip links.
+    fn first_link(&self, hash: u64, from: Offset) -> Option<&ChainEntry> {
+        let within = |number| self.by_number(number).filter(|link| self.entry(link).offset >= from);
         let last = within(*self.last.get(self.slot(hash))?);
-        std::iter::successors(last, |link| within(link.skip).or_else(|| within(link.before))).last()
+        std::iter::successors(last, |link| within(link.skip).or_else(|| within(link.previous))).last()
     }
 
     /// Returns all entries in the order in which they were added.
@@ -194,7 +204,7 @@ impl Recent {
         self.links.iter().map(|link| self.entry(link))
     }
 
-    fn entry(&self, link: &Link) -> Entry {
+    fn entry(&self, link: &ChainEntry) -> Entry {
         Entry { hash: link.hash, offset: self.from + Offset::from(link.delta), position: link.position }
     }
 }

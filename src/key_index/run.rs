@@ -1,4 +1,4 @@
-//! A file with the entries of a range of offsets, sorted by hash and then by offset. It never changes.
+//! A run: an immutable file with the entries of a range of offsets, sorted by hash and then by offset.
 //!
 //! ```text
 //! head        64 bytes: magic, range of offsets, number of entries, last batch, secret of the hashes,
@@ -8,8 +8,8 @@
 //! entries     12 bytes each: offset minus the first one, the other 32 bits of the hash, position of the batch
 //! checksums   CRC-32C of each 4 KiB of directory and entries
 //! ```
-//! All numbers are little-endian. A new file is not synced. If a power failure leaves only a part of it, the
-//! checksums show that, and the caller indexes the records again.
+//! All numbers are little-endian. A new file is not synced. If a power cut leaves it incomplete, the checksums detect
+//! that, and the caller indexes the records again.
 
 use std::ops::Range;
 use std::path::Path;
@@ -29,7 +29,7 @@ pub(super) const BLOCK_BYTES: usize = 4096;
 pub(super) const BUCKETS: usize = 1 << 16;
 const SUM_BYTES: usize = 4;
 
-/// The size of a directory with a number for each bucket.
+/// The size of a full directory, which has the index of the first entry of each bucket.
 const FULL_DIRECTORY_BYTES: usize = (BUCKETS + 1) * 4;
 
 const PREFIX: &str = "keys-";
@@ -45,7 +45,7 @@ pub(crate) fn range_of(name: &str) -> Option<Range<Offset>> {
     if range.is_empty() { None } else { Some(range) }
 }
 
-/// The last batch that was indexed. As long as the log has it, the log also has what was indexed before it.
+/// Identifies the last batch that was indexed. As long as the log has it, it also has all batches indexed before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub(crate) base_offset: Offset,
@@ -65,7 +65,7 @@ pub(crate) struct Head {
     pub(crate) count: u32,
     pub(crate) last: Mark,
     pub(crate) secret: [u8; 16],
-    /// A checksum of the settings that say what is indexed.
+    /// A checksum of the settings that determine what is indexed.
     pub(crate) settings: u32,
 }
 
@@ -107,14 +107,15 @@ impl Head {
         };
         let sum = crc32c::crc32c(&bytes[..HEAD_BYTES - SUM_BYTES]);
         let is_range = 0 <= head.from && head.from < head.to;
-        if magic == MAGIC && rest == sum.to_le_bytes() && is_range { Some(head) } else { None }
+        (magic == MAGIC && rest == sum.to_le_bytes() && is_range).then_some(head)
     }
 
     pub(crate) fn name(&self) -> String {
         format!("{PREFIX}{:020}-{:020}", self.from, self.to)
     }
 
-    /// Whether the directory has a number for each bucket.
+    /// Returns whether the directory has the start of each bucket. A small run instead stores the 16-bit bucket of each
+    /// entry, which takes less space.
     pub(super) fn has_full_directory(&self) -> bool {
         self.count as usize * 2 > FULL_DIRECTORY_BYTES
     }
@@ -140,7 +141,7 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
 }
 
 #[derive(Debug)]
-enum Source {
+enum RunSource {
     /// The whole file, mapped, or in memory if it could not be written.
     Region(Region),
     /// Blocks are read when they are needed, because the file cannot be mapped.
@@ -151,8 +152,8 @@ enum Source {
 #[derive(Debug)]
 pub(crate) struct Run {
     pub(crate) head: Head,
-    source: Source,
-    /// One bit for each block of the region whose checksum was correct.
+    source: RunSource,
+    /// One bit for each block of the region whose checksum is already verified.
     checked: Box<[AtomicU64]>,
 }
 
@@ -175,18 +176,18 @@ impl Run {
             map.publish(len);
             Region::map(map, 0..len)
         });
-        Ok(Some(Run::new(head, map.map_or(Source::File(file), Source::Region))))
+        Ok(Some(Run::new(head, map.map_or(RunSource::File(file), RunSource::Region))))
     }
 
     /// Creates a run that exists only in memory. `bytes` are those of a file.
     pub(crate) fn in_memory(head: Head, bytes: Vec<u8>) -> Run {
-        Run::new(head, Source::Region(Region::heap(bytes)))
+        Run::new(head, RunSource::Region(Region::heap(bytes)))
     }
 
-    fn new(head: Head, source: Source) -> Run {
+    fn new(head: Head, source: RunSource) -> Run {
         let blocks = match &source {
-            Source::Region(_) => head.body_bytes().div_ceil(BLOCK_BYTES),
-            Source::File(_) => 0,
+            RunSource::Region(_) => head.body_bytes().div_ceil(BLOCK_BYTES),
+            RunSource::File(_) => 0,
         };
         Run { head, source, checked: (0..blocks.div_ceil(64)).map(|_| AtomicU64::new(0)).collect() }
     }
@@ -194,7 +195,7 @@ impl Run {
     /// Returns the memory that the run occupies besides mapped files.
     pub(crate) fn memory_bytes(&self) -> usize {
         match &self.source {
-            Source::Region(region) if !region.is_mapped() => region.len(),
+            RunSource::Region(region) if !region.is_mapped() => region.len(),
             _ => 0,
         }
     }
@@ -204,7 +205,7 @@ impl Run {
         self.head.file_bytes() as u64
     }
 
-    /// Returns the numbers of the entries with this hash whose offsets are in `offsets`. Their offsets rise.
+    /// Returns the indexes of the entries with this hash whose offsets are in `offsets`. They are sorted by offset.
     pub(crate) fn find(&self, hash: u64, offsets: &Range<Offset>) -> Result<Range<usize>> {
         let Head { from, to, .. } = self.head;
         let start = offsets.start.clamp(from, to);
@@ -213,32 +214,32 @@ impl Run {
             return Ok(0..0);
         }
         let bucket = self.bucket((hash >> 32) as usize % BUCKETS)?;
-        // An entry begins with its hash and its offset, as one number.
-        let number = |offset: Offset| {
+        // A bucket is sorted by one number: the low 32 bits of the hash, followed by the relative offset.
+        let sort_key = |offset: Offset| {
             let delta = ((offset - from) as u64).min(1 << 32);
             (u64::from(hash as u32) << 32).saturating_add(delta)
         };
-        let begin = self.first_from(number(start), bucket.clone())?;
-        // Most values have few entries.
+        let begin = self.lower_bound(sort_key(start), bucket.clone())?;
+        // Most values have few entries, so try a short linear scan before the binary search for the end.
         for next in begin..bucket.end.min(begin + 8) {
-            if self.read_entry(next)?.0 >= number(end) {
+            if self.read_entry(next)?.0 >= sort_key(end) {
                 return Ok(begin..next);
             }
         }
-        Ok(begin..self.first_from(number(end), begin..bucket.end)?)
+        Ok(begin..self.lower_bound(sort_key(end), begin..bucket.end)?)
     }
 
     /// Returns an entry without the first 16 bits of its hash.
     pub(crate) fn entry(&self, index: usize) -> Result<Entry> {
-        let (number, position) = self.read_entry(index)?;
-        let offset = self.head.from + (number & u64::from(u32::MAX)) as Offset;
-        Ok(Entry { hash: number >> 32, offset, position })
+        let (sort_key, position) = self.read_entry(index)?;
+        let offset = self.head.from + (sort_key & u64::from(u32::MAX)) as Offset;
+        Ok(Entry { hash: sort_key >> 32, offset, position })
     }
 
-    /// Returns the first entry in `among` whose number is at least `least`.
-    fn first_from(&self, least: u64, among: Range<usize>) -> Result<usize> {
-        let mut low = among.start;
-        let mut high = among.end;
+    /// Returns the index of the first of `entries` whose sort key is at least `least`, by binary search.
+    fn lower_bound(&self, least: u64, entries: Range<usize>) -> Result<usize> {
+        let mut low = entries.start;
+        let mut high = entries.end;
         while low < high {
             let middle = low + (high - low) / 2;
             if self.read_entry(middle)?.0 < least { low = middle + 1 } else { high = middle }
@@ -246,6 +247,7 @@ impl Run {
         Ok(low)
     }
 
+    /// Returns the indexes of the entries in a bucket, which is given by the top 16 bits of their hashes.
     fn bucket(&self, bucket: usize) -> Result<Range<usize>> {
         let mut copy = Vec::new();
         let count = self.head.count as usize;
@@ -260,11 +262,11 @@ impl Run {
         Ok(begin..self.first_in_bucket(bucket + 1, begin)?)
     }
 
-    /// Returns the first entry from `low` on whose hash begins with `bucket` or more, if the directory has
-    /// these bits of each entry.
+    /// For a run without a full directory: returns the index of the first entry from `low` on whose bucket is at least
+    /// `bucket`.
     fn first_in_bucket(&self, bucket: usize, mut low: usize) -> Result<usize> {
-        // Hashes are spread evenly, so the distance to a bucket can be estimated. That fails beside a key with many
-        // entries, and then the rest is bisected.
+        // Hashes are uniform, so begin with an interpolation search. That converges slowly next to a key with many
+        // entries, so switch to bisection after a few steps.
         const ESTIMATES: usize = 8;
         let count = self.head.count as usize;
         let entries_of = |buckets: usize| (buckets as u64 * count as u64 / BUCKETS as u64) as usize;
@@ -288,24 +290,24 @@ impl Run {
         Ok(low)
     }
 
-    /// Returns the number of an entry, by which a bucket is sorted, and its position.
+    /// Returns the sort key of an entry, and the position of its batch.
     fn read_entry(&self, index: usize) -> Result<(u64, u32)> {
         let at = self.head.directory_bytes() + index * ENTRY_BYTES;
         let mut copy = Vec::new();
         let mut bytes = self.body(at..at + ENTRY_BYTES, &mut copy)?;
-        let number = take(&mut bytes).map_or(0, u64::from_le_bytes);
-        Ok((number, take(&mut bytes).map_or(0, u32::from_le_bytes)))
+        let sort_key = take(&mut bytes).map_or(0, u64::from_le_bytes);
+        Ok((sort_key, take(&mut bytes).map_or(0, u32::from_le_bytes)))
     }
 
-    /// Returns the number of entries before each bucket, and before the end.
+    /// Returns the index of the first entry of each bucket, followed by the number of entries.
     pub(super) fn directory(&self) -> Result<MappedVec<u32>> {
         let mut copy = Vec::new();
         let bytes = self.body(0..self.head.directory_bytes(), &mut copy)?;
         if self.head.has_full_directory() {
             let starts = MappedVec::of(bytes.as_chunks().0.iter().map(|start| u32::from_le_bytes(*start)));
-            let is_right =
+            let is_valid =
                 starts.is_sorted() && starts.first() == Some(&0) && starts.last() == Some(&self.head.count);
-            return if is_right { Ok(starts) } else { Err(self.damaged()) };
+            return if is_valid { Ok(starts) } else { Err(self.damaged()) };
         }
         let mut starts = MappedVec::filled(0, BUCKETS + 1);
         for bits in bytes.as_chunks().0 {
@@ -326,7 +328,7 @@ impl Run {
         Ok(())
     }
 
-    /// Checks all blocks.
+    /// Verifies the checksums of all blocks.
     pub(crate) fn check(&self) -> Result<()> {
         let mut copy = Vec::new();
         let mut at = 0;
@@ -338,12 +340,12 @@ impl Run {
         Ok(())
     }
 
-    /// Returns a part of the directory and the entries, from blocks whose checksums are correct. `copy` is
-    /// used if the file is not mapped.
+    /// Returns a byte range of the body (the directory and the entries), after verifying the checksums of its blocks. A
+    /// mapped block is verified only once. `copy` is the buffer if the file is not mapped.
     fn body<'b>(&'b self, range: Range<usize>, copy: &'b mut Vec<u8>) -> Result<&'b [u8]> {
         let blocks = range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES);
         let found = match &self.source {
-            Source::Region(region) => {
+            RunSource::Region(region) => {
                 for block in blocks {
                     let word = self.checked.get(block / 64);
                     let bit = 1 << (block % 64);
@@ -352,14 +354,14 @@ impl Run {
                     }
                     let inside = self.block(block);
                     let sum = region.bytes().get(self.sum_at(block)..).and_then(<[u8]>::first_chunk);
-                    self.compare(region.bytes().get(inside), sum)?;
+                    self.verify_block(region.bytes().get(inside), sum)?;
                     if let Some(word) = word {
                         word.fetch_or(bit, Ordering::Relaxed);
                     }
                 }
                 region.bytes().get(HEAD_BYTES + range.start..HEAD_BYTES + range.end)
             }
-            Source::File(file) => {
+            RunSource::File(file) => {
                 let first = blocks.start * BLOCK_BYTES;
                 let end = blocks.end * BLOCK_BYTES;
                 copy.resize(end.min(self.head.body_bytes()).saturating_sub(first), 0);
@@ -369,7 +371,7 @@ impl Run {
                 let mut sums = vec![0; blocks.len() * SUM_BYTES];
                 file.read_at(&mut sums, self.sum_at(blocks.start) as u64)?;
                 for (bytes, sum) in copy.chunks(BLOCK_BYTES).zip(sums.as_chunks().0) {
-                    self.compare(Some(bytes), Some(sum))?;
+                    self.verify_block(Some(bytes), Some(sum))?;
                 }
                 copy.get(range.start - first..range.end - first)
             }
@@ -377,20 +379,20 @@ impl Run {
         found.ok_or_else(|| self.damaged())
     }
 
-    /// Returns where a block lies in the file.
+    /// Returns the byte range of a block in the file.
     fn block(&self, block: usize) -> Range<usize> {
         let at = |block: usize| HEAD_BYTES + (block * BLOCK_BYTES).min(self.head.body_bytes());
         at(block)..at(block + 1)
     }
 
-    /// Returns where the checksum of a block lies in the file.
+    /// Returns the position of a block's checksum in the file.
     fn sum_at(&self, block: usize) -> usize {
         HEAD_BYTES + self.head.body_bytes() + block * SUM_BYTES
     }
 
-    fn compare(&self, block: Option<&[u8]>, sum: Option<&[u8; SUM_BYTES]>) -> Result<()> {
-        let is_right = block.is_some_and(|block| Some(&crc32c::crc32c(block).to_le_bytes()) == sum);
-        if is_right { Ok(()) } else { Err(self.damaged()) }
+    fn verify_block(&self, block: Option<&[u8]>, sum: Option<&[u8; SUM_BYTES]>) -> Result<()> {
+        let is_valid = block.is_some_and(|block| Some(&crc32c::crc32c(block).to_le_bytes()) == sum);
+        if is_valid { Ok(()) } else { Err(self.damaged()) }
     }
 
     #[cold]

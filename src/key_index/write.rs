@@ -1,4 +1,4 @@
-//! Writes runs: from entries in memory, and from neighbouring runs.
+//! Writes runs, from entries in memory or by merging adjacent runs.
 
 use std::ops::Range;
 use std::path::Path;
@@ -15,20 +15,20 @@ use crate::types::Offset;
 const BUFFER_BYTES: usize = 64 * 1024;
 
 /// How many entries of each run a merge reads at once.
-const PIECE: usize = 1024;
+const READ_ENTRIES: usize = 1024;
 
-/// The file of a run that is being written. The head comes last, so that no reader takes it for complete.
-struct Output {
+/// The file of a run that is being written. The head is written last, so that an incomplete file is never valid.
+struct RunWriter {
     file: Arc<dyn File>,
     buffer: Vec<u8>,
     position: usize,
     sums: Vec<u8>,
 }
 
-impl Output {
-    fn new(file: &Arc<dyn File>) -> Output {
+impl RunWriter {
+    fn new(file: &Arc<dyn File>) -> RunWriter {
         let buffer = Vec::with_capacity(BUFFER_BYTES + ENTRY_BYTES);
-        Output { file: Arc::clone(file), buffer, position: HEAD_BYTES, sums: Vec::new() }
+        RunWriter { file: Arc::clone(file), buffer, position: HEAD_BYTES, sums: Vec::new() }
     }
 
     fn put(&mut self, bytes: &[u8]) -> Result<()> {
@@ -43,7 +43,7 @@ impl Output {
     fn flush(&mut self, len: usize) -> Result<()> {
         let bytes = &self.buffer[..len];
         self.sums.extend(sums(bytes));
-        // These bytes may be lost, so they do not count as unsynced.
+        // An index can be rebuilt, so these bytes do not count as unsynced data.
         self.file.write_hint(bytes, self.position as u64)?;
         self.position += len;
         self.buffer.drain(..len);
@@ -57,17 +57,17 @@ impl Output {
     }
 }
 
-/// Returns the checksums of bytes that begin with a block.
+/// Returns the checksum of each block of `bytes`, which must begin at a block boundary.
 fn sums(bytes: &[u8]) -> impl Iterator<Item = u8> + '_ {
     bytes.chunks(BLOCK_BYTES).flat_map(|block| crc32c::crc32c(block).to_le_bytes())
 }
 
-/// Fills in the directory. `starts` has the number of entries before each bucket, and before the end.
+/// Writes the directory. `starts` has the index of the first entry of each bucket, followed by the number of entries.
 fn fill_directory(directory: &mut [u8], head: &Head, starts: &[u32]) {
     if head.has_full_directory() {
-        let places = directory.as_chunks_mut().0.iter_mut();
-        for (place, start) in places.zip(starts) {
-            *place = start.to_le_bytes();
+        let slots = directory.as_chunks_mut().0.iter_mut();
+        for (slot, start) in slots.zip(starts) {
+            *slot = start.to_le_bytes();
         }
         return;
     }
@@ -76,15 +76,15 @@ fn fill_directory(directory: &mut [u8], head: &Head, starts: &[u32]) {
     }
 }
 
-/// Returns the bytes of an entry. `number` is that by which its bucket is sorted.
-fn entry(number: u64, position: u32) -> [u8; ENTRY_BYTES] {
+/// Encodes an entry.
+fn entry(sort_key: u64, position: u32) -> [u8; ENTRY_BYTES] {
     let mut bytes = [0; ENTRY_BYTES];
-    bytes[..8].copy_from_slice(&number.to_le_bytes());
+    bytes[..8].copy_from_slice(&sort_key.to_le_bytes());
     bytes[8..].copy_from_slice(&position.to_le_bytes());
     bytes
 }
 
-/// Returns the number and the position of an entry.
+/// Decodes an entry into its sort key and its position.
 fn parse(entry: &[u8; ENTRY_BYTES]) -> (u64, u32) {
     let [a, b, c, d, e, f, g, h, position @ ..] = *entry;
     (u64::from_le_bytes([a, b, c, d, e, f, g, h]), u32::from_le_bytes(position))
@@ -104,16 +104,16 @@ fn create(storage: &dyn Storage, dir: &Path, head: &Head) -> Result<Arc<dyn File
 }
 
 impl Run {
-    /// Creates a run of entries, which may be in any order, and writes it to a file in the given directory. If
-    /// there is none, or if that fails, for example because the disk is full, the run exists only in memory.
+    /// Creates a run from entries in any order, and writes it to a file in the directory `location`. Without a
+    /// directory, or if the write fails, for example on a full disk, the run exists only in memory.
     pub(crate) fn write(
-        place: Option<(&dyn Storage, &Path)>,
+        location: Option<(&dyn Storage, &Path)>,
         mut head: Head,
         entries: impl ExactSizeIterator<Item = Entry> + Clone,
     ) -> Result<Run> {
         head.count = u32::try_from(entries.len()).unwrap_or(u32::MAX);
         let bytes = encode(&head, entries);
-        if let Some((storage, dir)) = place
+        if let Some((storage, dir)) = location
             && let Ok(file) = create(storage, dir, &head)
         {
             let written = file.write_hint(&bytes, 0).and_then(|()| Run::open(storage, dir, &head.name()));
@@ -126,8 +126,8 @@ impl Run {
         Ok(Run::in_memory(head, bytes.to_vec()))
     }
 
-    /// Merges neighbours into one run, which is read from a new file. The file is synced if `sync` is set.
-    /// Returns [`ErrorKind::Closed`] if `stop` returns `true`.
+    /// Merges adjacent runs into a new file, and opens it. The file is synced if `sync` is set. Returns
+    /// [`ErrorKind::Closed`] if `stop` returns `true`.
     pub(crate) fn merge(
         storage: &dyn Storage,
         dir: &Path,
@@ -141,7 +141,7 @@ impl Run {
         let marks = runs.iter().rev().map(|run| run.head.last);
         let mark = marks.into_iter().find(|mark| *mark != Mark::NONE).unwrap_or(Mark::NONE);
         let head = Head { from: first.head.from, last: mark, ..last.head };
-        let inputs = runs.iter().map(|run| Input::new(run, head.from)).collect::<Result<_>>()?;
+        let inputs = runs.iter().map(|run| MergeInput::new(run, head.from)).collect::<Result<_>>()?;
         Run::of_inputs(storage, dir, head, inputs, sync, stop)
     }
 
@@ -156,9 +156,9 @@ impl Run {
         stop: &dyn Fn() -> bool,
     ) -> Result<Run> {
         let mut head = self.head;
-        let mut inputs = vec![Input::new(self, head.from)?.without(offsets)?];
+        let mut inputs = vec![MergeInput::new(self, head.from)?.without(offsets)?];
         for part in parts {
-            inputs.push(Input::new(part, head.from)?);
+            inputs.push(MergeInput::new(part, head.from)?);
             if offsets.end == head.to && part.head.last != Mark::NONE {
                 head.last = part.head.last;
             }
@@ -166,11 +166,12 @@ impl Run {
         Run::of_inputs(storage, dir, head, inputs, true, stop)
     }
 
+    /// Merges `inputs` into a new file with this `head`, and opens it. After an error the file is removed.
     fn of_inputs(
         storage: &dyn Storage,
         dir: &Path,
         mut head: Head,
-        inputs: Vec<Input<'_>>,
+        inputs: Vec<MergeInput<'_>>,
         sync: bool,
         stop: &dyn Fn() -> bool,
     ) -> Result<Run> {
@@ -191,7 +192,8 @@ impl Run {
     }
 }
 
-/// Returns the bytes of a run's file.
+/// Returns the bytes of a run's file. The entries are distributed to their buckets by a counting sort, and each bucket
+/// is then sorted.
 fn encode(head: &Head, entries: impl Iterator<Item = Entry> + Clone) -> MappedVec<u8> {
     let bucket = |entry: &Entry| (entry.hash >> 32) as usize % BUCKETS;
     let starts = &mut *MappedVec::filled(0, BUCKETS + 1);
@@ -202,19 +204,20 @@ fn encode(head: &Head, entries: impl Iterator<Item = Entry> + Clone) -> MappedVe
         starts[bucket + 1] += starts[bucket];
     }
     file_of(head, |body| {
-        let (directory, places) = body.split_at_mut(head.directory_bytes());
+        let (directory, slots) = body.split_at_mut(head.directory_bytes());
         fill_directory(directory, head, starts);
-        let places = places.as_chunks_mut().0;
+        let slots = slots.as_chunks_mut().0;
+        // Each start is used as the write cursor of its bucket, so it ends up as the bucket's end.
         let ends = starts;
         for found in entries {
             let end = &mut ends[bucket(&found)];
-            places[*end as usize] = entry(number(found.hash, found.offset - head.from), found.position);
+            slots[*end as usize] = entry(sort_key(found.hash, found.offset - head.from), found.position);
             *end += 1;
         }
         let mut start = 0;
         for end in ends.iter().map(|end| *end as usize) {
             if end - start > 1 {
-                places[start..end].sort_unstable_by_key(parse);
+                slots[start..end].sort_unstable_by_key(parse);
             }
             start = end;
         }
@@ -227,8 +230,8 @@ fn file_of(head: &Head, fill: impl FnOnce(&mut [u8])) -> MappedVec<u8> {
     bytes[..HEAD_BYTES].copy_from_slice(&head.encode());
     let (body, rest) = bytes[HEAD_BYTES..].split_at_mut(head.body_bytes());
     fill(body);
-    for (place, byte) in rest.iter_mut().zip(sums(body)) {
-        *place = byte;
+    for (slot, byte) in rest.iter_mut().zip(sums(body)) {
+        *slot = byte;
     }
     bytes
 }
@@ -238,87 +241,94 @@ impl Head {
     /// Returns a file with correct checksums, whose directory and entries begin with any bytes.
     pub(crate) fn file_with(&self, bytes: &[u8]) -> Vec<u8> {
         let file = file_of(self, |body| {
-            for (place, byte) in body.iter_mut().zip(bytes) {
-                *place = *byte;
+            for (slot, byte) in body.iter_mut().zip(bytes) {
+                *slot = *byte;
             }
         });
         file.to_vec()
     }
 }
 
-/// Returns the number by which the entries of a bucket are sorted.
-fn number(hash: u64, delta: i64) -> u64 {
+/// Returns the key by which the entries of a bucket are sorted: the low 32 bits of the hash, then the relative offset.
+fn sort_key(hash: u64, delta: i64) -> u64 {
     u64::from(hash as u32) << 32 | u64::from(u32::try_from(delta).unwrap_or(u32::MAX))
 }
 
 /// A run that is being merged.
-struct Input<'r> {
+struct MergeInput<'r> {
     run: &'r Run,
-    /// The number of entries before each bucket.
+    /// The index of the first entry of each bucket.
     starts: MappedVec<u32>,
     /// The difference between the first offsets of this run and of the merged one.
     shift: u64,
     next: usize,
-    piece: Vec<u8>,
-    /// The first entry in `piece`.
-    piece_at: usize,
-    /// The offsets whose entries are left out, and what `starts` would be without them.
-    left_out: Option<(Range<Offset>, MappedVec<u32>)>,
+    chunk: Vec<u8>,
+    /// The index of the first entry in `chunk`.
+    chunk_start: usize,
+    /// The offsets whose entries are dropped, and the values of `starts` without those entries.
+    excluded: Option<(Range<Offset>, MappedVec<u32>)>,
 }
 
-impl<'r> Input<'r> {
+impl<'r> MergeInput<'r> {
     /// `from` is the first offset of the merged run.
     fn new(run: &'r Run, from: Offset) -> Result<Self> {
         let starts = run.directory()?;
         let shift = (run.head.from - from) as u64;
-        Ok(Input { run, starts, shift, next: 0, piece: Vec::new(), piece_at: 0, left_out: None })
+        Ok(MergeInput { run, starts, shift, next: 0, chunk: Vec::new(), chunk_start: 0, excluded: None })
     }
 
-    /// Leaves out the entries of these offsets. The merged run must begin where this one does.
+    /// Excludes the entries of these offsets from the merge. The merged run must begin where this one does.
     fn without(mut self, offsets: &Range<Offset>) -> Result<Self> {
-        self.left_out = Some((offsets.clone(), MappedVec::new()));
+        self.excluded = Some((offsets.clone(), MappedVec::new()));
         let mut kept = MappedVec::filled(0, BUCKETS + 1);
         for bucket in 0..BUCKETS {
             kept[bucket + 1] = kept[bucket];
-            while let Some((number, _)) = self.peek(bucket)? {
-                kept[bucket + 1] += u32::from(self.keeps(number));
+            while let Some((sort_key, _)) = self.peek(bucket)? {
+                kept[bucket + 1] += u32::from(self.keeps(sort_key));
                 self.next += 1;
             }
         }
-        Ok(Input { next: 0, piece: Vec::new(), piece_at: 0, left_out: Some((offsets.clone(), kept)), ..self })
+        Ok(MergeInput {
+            next: 0,
+            chunk: Vec::new(),
+            chunk_start: 0,
+            excluded: Some((offsets.clone(), kept)),
+            ..self
+        })
     }
 
-    /// Returns how many entries it adds before each bucket.
+    /// Returns the bucket starts of the entries that this input contributes.
     fn kept(&self) -> &[u32] {
-        self.left_out.as_ref().map_or(&self.starts, |(_, kept)| kept)
+        self.excluded.as_ref().map_or(&self.starts, |(_, kept)| kept)
     }
 
-    fn keeps(&self, number: u64) -> bool {
-        let offset = self.run.head.from.saturating_add(Offset::from(number as u32));
-        self.left_out.as_ref().is_none_or(|(offsets, _)| !offsets.contains(&offset))
+    fn keeps(&self, sort_key: u64) -> bool {
+        let offset = self.run.head.from.saturating_add(Offset::from(sort_key as u32));
+        self.excluded.as_ref().is_none_or(|(offsets, _)| !offsets.contains(&offset))
     }
 
-    /// Returns the next entry if it belongs to the bucket.
+    /// Returns the sort key, rebased to the merged run, and the position of the next entry. Returns `None` at the end
+    /// of `bucket`.
     fn peek(&mut self, bucket: usize) -> Result<Option<(u64, u32)>> {
         if self.next >= self.starts[bucket + 1] as usize {
             return Ok(None);
         }
-        if self.next >= self.piece_at + self.piece.len() / ENTRY_BYTES {
-            let end = (self.next + PIECE).min(self.run.head.count as usize);
-            self.run.copy_entries(self.next..end, &mut self.piece)?;
-            self.piece_at = self.next;
+        if self.next >= self.chunk_start + self.chunk.len() / ENTRY_BYTES {
+            let end = (self.next + READ_ENTRIES).min(self.run.head.count as usize);
+            self.run.copy_entries(self.next..end, &mut self.chunk)?;
+            self.chunk_start = self.next;
         }
-        let entry = self.piece.as_chunks::<ENTRY_BYTES>().0.get(self.next - self.piece_at);
-        let (number, position) = entry.map(parse).ok_or_else(|| self.run.damaged())?;
-        Ok(Some((number.wrapping_add(self.shift), position)))
+        let entry = self.chunk.as_chunks::<ENTRY_BYTES>().0.get(self.next - self.chunk_start);
+        let (sort_key, position) = entry.map(parse).ok_or_else(|| self.run.damaged())?;
+        Ok(Some((sort_key.wrapping_add(self.shift), position)))
     }
 }
 
-/// Merges in a fixed amount of memory, whatever the number of entries.
+/// Writes the k-way merge of `inputs` to `file`, bucket by bucket. The memory does not depend on the number of entries.
 fn merge_into(
     file: &Arc<dyn File>,
     head: &Head,
-    mut inputs: Vec<Input<'_>>,
+    mut inputs: Vec<MergeInput<'_>>,
     stop: &dyn Fn() -> bool,
 ) -> Result<()> {
     let mut starts = MappedVec::filled(0, BUCKETS + 1);
@@ -329,9 +339,9 @@ fn merge_into(
     }
     let mut directory = MappedVec::filled(0, head.directory_bytes());
     fill_directory(&mut directory, head, &starts);
-    let mut output = Output::new(file);
-    for piece in directory.chunks(BUFFER_BYTES) {
-        output.put(piece)?;
+    let mut output = RunWriter::new(file);
+    for chunk in directory.chunks(BUFFER_BYTES) {
+        output.put(chunk)?;
     }
     for bucket in 0..BUCKETS {
         if bucket % 256 == 0 && stop() {
@@ -346,9 +356,9 @@ fn merge_into(
                     least = Some((entry, i));
                 }
             }
-            let Some(((number, position), i)) = least else { break };
-            if inputs[i].keeps(number) {
-                output.put(&entry(number, position))?;
+            let Some(((sort_key, position), i)) = least else { break };
+            if inputs[i].keeps(sort_key) {
+                output.put(&entry(sort_key, position))?;
             }
             inputs[i].next += 1;
         }
