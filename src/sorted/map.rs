@@ -19,26 +19,28 @@ pub(crate) struct SortedMap<K, V> {
     len: usize,
 }
 
-/// Where an entry is, or where it would be inserted.
+/// The position of an entry, or the position at which it would be inserted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct EntryPosition {
     chunk: usize,
     index: usize,
 }
 
-impl Place {
-    const fn start_of(chunk: usize) -> Place {
-        Place { chunk, index: 0 }
+impl EntryPosition {
+    const fn start_of(chunk: usize) -> EntryPosition {
+        EntryPosition { chunk, index: 0 }
     }
 
-    /// Returns the place of the entry that follows this many others of its chunk, which has `len` entries.
-    fn skip(self, count: usize, len: usize) -> Place {
+    /// Returns the position `count` entries later in a chunk of `len` entries, or the start of the next chunk if that
+    /// is past its end.
+    fn skip(self, count: usize, len: usize) -> EntryPosition {
         let index = self.index + count;
-        if index < len { Place { index, ..self } } else { Place::start_of(self.chunk + 1) }
+        if index < len { EntryPosition { index, ..self } } else { EntryPosition::start_of(self.chunk + 1) }
     }
 }
 
-/// A split moves the later chunks. So chunks get longer in a large map, which makes splits rarer and cheaper.
+/// Returns whether a chunk with this many `entries` must be split. A split shifts the later chunks, so chunks may grow
+/// longer in a large map, which makes splits rarer.
 fn is_too_long(entries: usize, chunks: usize) -> bool {
     entries > CHUNK_ENTRIES && entries > chunks.isqrt()
 }
@@ -61,11 +63,15 @@ impl<K, V> SortedMap<K, V> {
     }
 
     pub(crate) fn iter(&self) -> Iter<'_, K, V> {
-        Iter { entries: self.whole(), len: self.len }
+        Iter { entries: self.full_range(), len: self.len }
     }
 
-    fn whole(&self) -> Range<'_, K, V> {
-        Range { chunks: &self.chunks, front: Place::start_of(0), back: Place::start_of(self.chunks.len()) }
+    fn full_range(&self) -> Range<'_, K, V> {
+        Range {
+            chunks: &self.chunks,
+            front: EntryPosition::start_of(0),
+            back: EntryPosition::start_of(self.chunks.len()),
+        }
     }
 
     pub(crate) fn iter_mut(&mut self) -> IterMut<'_, K, V> {
@@ -73,11 +79,11 @@ impl<K, V> SortedMap<K, V> {
     }
 
     pub(crate) fn keys(&self) -> Keys<'_, K, V> {
-        Keys(self.whole())
+        Keys(self.full_range())
     }
 
     pub(crate) fn values(&self) -> impl DoubleEndedIterator<Item = &V> + Clone {
-        self.whole().map(|(_, value)| value)
+        self.full_range().map(|(_, value)| value)
     }
 
     pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
@@ -93,96 +99,101 @@ impl<K, V> SortedMap<K, V> {
     }
 
     pub(crate) fn first_key_value(&self) -> Option<(&K, &V)> {
-        self.whole().next()
+        self.full_range().next()
     }
 
     pub(crate) fn last_key_value(&self) -> Option<(&K, &V)> {
-        self.whole().next_back()
+        self.full_range().next_back()
     }
 
     pub(crate) fn pop_first(&mut self) -> Option<(K, V)> {
-        if self.is_empty() { None } else { Some(self.remove_at(Place::start_of(0))) }
+        if self.is_empty() { None } else { Some(self.remove_at(EntryPosition::start_of(0))) }
     }
 
     pub(crate) fn pop_last(&mut self) -> Option<(K, V)> {
         let index = self.chunks.last()?.len() - 1;
-        Some(self.remove_at(Place { chunk: self.chunks.len() - 1, index }))
+        Some(self.remove_at(EntryPosition { chunk: self.chunks.len() - 1, index }))
     }
 
     pub(crate) fn retain(&mut self, mut keep: impl FnMut(&K, &mut V) -> bool) {
-        self.retain_shared(&mut keep);
+        self.retain_dyn(&mut keep);
     }
 
-    /// This is compiled once for all closures.
+    /// Takes a `dyn` closure, so that it is compiled once for all closures.
     #[inline(never)]
-    fn retain_shared(&mut self, keep: &mut dyn FnMut(&K, &mut V) -> bool) {
+    fn retain_dyn(&mut self, keep: &mut dyn FnMut(&K, &mut V) -> bool) {
         self.chunks.retain_mut(|chunk| {
             chunk.retain_mut(|(key, value)| {
                 let is_kept = keep(key, value);
                 self.len -= usize::from(!is_kept);
                 is_kept
             });
-            release_room(chunk);
+            shrink_if_sparse(chunk);
             !chunk.is_empty()
         });
     }
 
-    fn at(&self, place: Place) -> &(K, V) {
-        &self.chunks[place.chunk][place.index]
+    fn at(&self, position: EntryPosition) -> &(K, V) {
+        &self.chunks[position.chunk][position.index]
     }
 
-    fn value_at(&mut self, place: Place) -> &mut V {
-        &mut self.chunks[place.chunk][place.index].1
+    fn value_at(&mut self, position: EntryPosition) -> &mut V {
+        &mut self.chunks[position.chunk][position.index].1
     }
 
-    /// Returns the place that the entry has afterwards.
+    /// Inserts an entry, and splits its chunk if it has become too long. Returns the final position of the entry.
     #[inline(never)]
-    fn insert_at(&mut self, place: Place, entry: (K, V)) -> Place {
+    fn insert_at(&mut self, position: EntryPosition, entry: (K, V)) -> EntryPosition {
         if self.chunks.is_empty() {
             self.chunks.insert(0, Vec::new());
         }
         let count = self.chunks.len();
-        let chunk = &mut self.chunks[place.chunk];
-        chunk.insert(place.index, entry);
+        let chunk = &mut self.chunks[position.chunk];
+        chunk.insert(position.index, entry);
         self.len += 1;
         if !is_too_long(chunk.len(), count) {
-            return place;
+            return position;
         }
         let half = chunk.len() / 2;
         let later = chunk.split_off(half);
-        release_room(chunk);
-        self.chunks.insert(place.chunk + 1, later);
-        if place.index < half { place } else { Place { chunk: place.chunk + 1, index: place.index - half } }
+        shrink_if_sparse(chunk);
+        self.chunks.insert(position.chunk + 1, later);
+        if position.index < half {
+            position
+        } else {
+            EntryPosition { chunk: position.chunk + 1, index: position.index - half }
+        }
     }
 
     #[inline(never)]
-    fn remove_at(&mut self, place: Place) -> (K, V) {
-        let chunk = &mut self.chunks[place.chunk];
-        let entry = chunk.remove(place.index);
+    fn remove_at(&mut self, position: EntryPosition) -> (K, V) {
+        let chunk = &mut self.chunks[position.chunk];
+        let entry = chunk.remove(position.index);
         self.len -= 1;
         if chunk.is_empty() {
-            self.chunks.remove(place.chunk);
+            self.chunks.remove(position.chunk);
         } else {
-            release_room(chunk);
+            shrink_if_sparse(chunk);
         }
         entry
     }
 
-    /// Returns the place of a key, or as the error the place for inserting it.
+    /// Searches for a key. Like `slice::binary_search`, returns its position, or in `Err` the position for inserting
+    /// it.
     #[inline(never)]
-    fn find<Q: Ord + ?Sized>(&self, key: &Q) -> Result<Place, Place>
+    fn find<Q: Ord + ?Sized>(&self, key: &Q) -> Result<EntryPosition, EntryPosition>
     where
         K: Borrow<Q>,
     {
         if self.is_empty() {
-            return Err(Place::start_of(0));
+            return Err(EntryPosition::start_of(0));
         }
         // The key belongs to the last chunk that does not begin after it, or else to the first.
         let mut chunk = 0;
         let mut end = self.chunks.len();
         while end - chunk > 1 {
             let middle = (chunk + end) / 2;
-            match self.at(Place::start_of(middle)).0.borrow().cmp(key) {
+            match self.at(EntryPosition::start_of(middle)).0.borrow().cmp(key) {
                 Ordering::Greater => end = middle,
                 _ => chunk = middle,
             }
@@ -190,25 +201,26 @@ impl<K, V> SortedMap<K, V> {
         let mut index = 0;
         let mut end = self.chunks[chunk].len();
         while index < end {
-            let middle = Place { chunk, index: (index + end) / 2 };
+            let middle = EntryPosition { chunk, index: (index + end) / 2 };
             match self.at(middle).0.borrow().cmp(key) {
                 Ordering::Less => index = middle.index + 1,
                 Ordering::Equal => return Ok(middle),
                 Ordering::Greater => end = middle.index,
             }
         }
-        Err(Place { chunk, index })
+        Err(EntryPosition { chunk, index })
     }
 
-    /// Returns the place of the first entry from a key on, or after it, for a [`Range`].
-    fn seek<Q: Ord + ?Sized>(&self, key: &Q, is_after: bool) -> Place
+    /// Returns the position of the first entry whose key is at least `key`, or with `is_after` greater than `key`. It
+    /// is normalized for use in a [`Range`].
+    fn seek<Q: Ord + ?Sized>(&self, key: &Q, is_after: bool) -> EntryPosition
     where
         K: Borrow<Q>,
     {
         match self.find(key) {
-            Err(place) if self.is_empty() => place,
-            Err(place) => place.skip(0, self.chunks[place.chunk].len()),
-            Ok(place) => place.skip(is_after.into(), self.chunks[place.chunk].len()),
+            Err(position) if self.is_empty() => position,
+            Err(position) => position.skip(0, self.chunks[position.chunk].len()),
+            Ok(position) => position.skip(is_after.into(), self.chunks[position.chunk].len()),
         }
     }
 
@@ -223,24 +235,24 @@ impl<K, V> SortedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let Ok(place) = self.find(key) else { return None };
-        Some(&self.at(place).1)
+        let Ok(position) = self.find(key) else { return None };
+        Some(&self.at(position).1)
     }
 
     pub(crate) fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
     where
         K: Borrow<Q>,
     {
-        let Ok(place) = self.find(key) else { return None };
-        Some(self.value_at(place))
+        let Ok(position) = self.find(key) else { return None };
+        Some(self.value_at(position))
     }
 
     pub(crate) fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
     {
-        let Ok(place) = self.find(key) else { return None };
-        Some(self.remove_at(place).1)
+        let Ok(position) = self.find(key) else { return None };
+        Some(self.remove_at(position).1)
     }
 
     /// A range that ends before it begins is empty.
@@ -248,7 +260,7 @@ impl<K, V> SortedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let mut entries = self.whole();
+        let mut entries = self.full_range();
         match range.start_bound() {
             Bound::Included(key) => entries.front = self.seek(key, false),
             Bound::Excluded(key) => entries.front = self.seek(key, true),
@@ -263,8 +275,8 @@ impl<K, V> SortedMap<K, V> {
     }
 }
 
-/// Gives memory back if a chunk uses only a small part of it.
-fn release_room<T>(chunk: &mut Vec<T>) {
+/// Shrinks a chunk that uses only a small part of its capacity.
+fn shrink_if_sparse<T>(chunk: &mut Vec<T>) {
     if chunk.capacity() > 3 * chunk.len() + 4 {
         chunk.shrink_to(2 * chunk.len());
     }
@@ -273,9 +285,9 @@ fn release_room<T>(chunk: &mut Vec<T>) {
 impl<K: Ord, V> SortedMap<K, V> {
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
         match self.find(&key) {
-            Ok(place) => Some(std::mem::replace(self.value_at(place), value)),
-            Err(place) => {
-                self.insert_at(place, (key, value));
+            Ok(position) => Some(std::mem::replace(self.value_at(position), value)),
+            Err(position) => {
+                self.insert_at(position, (key, value));
                 None
             }
         }
@@ -287,7 +299,7 @@ impl<K: Ord, V> SortedMap<K, V> {
 
     /// Removes the entries from a key on, and returns them.
     pub(crate) fn split_off(&mut self, key: &K) -> Self {
-        let Place { chunk, index } = self.seek(key, false);
+        let EntryPosition { chunk, index } = self.seek(key, false);
         let mut chunks = self.chunks.split_off(chunk + usize::from(index > 0));
         if index > 0 {
             chunks.insert(0, self.chunks[chunk].split_off(index));
@@ -301,16 +313,16 @@ impl<K: Ord, V> SortedMap<K, V> {
 pub(crate) struct Entry<'m, K, V> {
     map: &'m mut SortedMap<K, V>,
     key: K,
-    found: Result<Place, Place>,
+    found: Result<EntryPosition, EntryPosition>,
 }
 
 impl<'m, K, V> Entry<'m, K, V> {
     pub(crate) fn or_insert_with(self, value: impl FnOnce() -> V) -> &'m mut V {
-        let place = match self.found {
-            Ok(place) => place,
-            Err(place) => self.map.insert_at(place, (self.key, value())),
+        let position = match self.found {
+            Ok(position) => position,
+            Err(position) => self.map.insert_at(position, (self.key, value())),
         };
-        self.map.value_at(place)
+        self.map.value_at(position)
     }
 
     pub(crate) fn or_insert(self, value: V) -> &'m mut V {
@@ -341,8 +353,8 @@ impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for SortedMap<K, V> {
 
 impl<K: PartialEq, V: PartialEq> PartialEq for SortedMap<K, V> {
     fn eq(&self, other: &Self) -> bool {
-        let mut others = other.whole();
-        self.len == other.len && self.whole().all(|entry| Some(entry) == others.next())
+        let mut others = other.full_range();
+        self.len == other.len && self.full_range().all(|entry| Some(entry) == others.next())
     }
 }
 
@@ -380,11 +392,12 @@ impl<K: Ord, V, const N: usize> From<[(K, V); N]> for SortedMap<K, V> {
 
 // ───────── iterators
 
-/// The entries from `front` to before `back`. Each of the two is the place of an entry, or follows the last chunk.
+/// The entries from `front` up to, but not including, `back`. Each of the two is the position of an entry, or the
+/// position after the last chunk.
 pub(crate) struct Range<'m, K, V> {
     chunks: &'m [Vec<(K, V)>],
-    front: Place,
-    back: Place,
+    front: EntryPosition,
+    back: EntryPosition,
 }
 
 impl<K, V> Clone for Range<'_, K, V> {

@@ -1,8 +1,8 @@
 //! A sorted map, a sorted set and a sort that are cheap to compile.
 //!
-//! The compiler generates `BTreeMap` again for each type of key and value, and the standard sort for each closure. With
-//! those, the first debug build of a program (`benches/first-build.sh`) takes a fifth more processor time. Take them
-//! only where a benchmark shows a difference, or where a program gets the map.
+//! The compiler instantiates `BTreeMap` for each type of key and value, and the standard sort for each closure. With
+//! those, the first debug build of a program (`benches/first-build.sh`) takes a fifth more processor time. Use the
+//! standard ones only where a benchmark shows a difference, or where the public API returns the map.
 
 mod map;
 mod set;
@@ -22,7 +22,7 @@ pub(crate) fn sort_by_key<T, K: Ord>(items: &mut [T], key: impl Fn(&T) -> K) {
     sort_by(items, |one, other| key(one).cmp(&key(other)));
 }
 
-/// Equal items keep their order.
+/// A stable sort.
 pub(crate) fn sort_by<T>(items: &mut [T], compare: impl Fn(&T, &T) -> Ordering) {
     for (one, other) in swaps(items.len(), &|one, other| compare(&items[one], &items[other])) {
         items.swap(one, other);
@@ -35,11 +35,12 @@ fn swaps(len: usize, compare: &dyn Fn(usize, usize) -> Ordering) -> Vec<(usize, 
     if (1..len).all(|index| compare(index - 1, index).is_le()) {
         return swaps;
     }
-    // For each place, the index of the item that belongs there.
+    // For each position, the index of the item that belongs there.
     let mut sources: Vec<usize> = (0..len).collect();
     sources.sort_by(|one, other| compare(*one, *other));
     for start in 0..len {
-        // Each swap puts one item in its place, and passes the item from `start` on.
+        // Follow one cycle of the permutation. Each swap puts one item in its final position, and carries the item from
+        // `start` along.
         let mut place = start;
         while sources[place] != start {
             let source = std::mem::replace(&mut sources[place], place);
