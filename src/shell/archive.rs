@@ -17,13 +17,13 @@ use crate::shell::failure::{Done, Failure, Problems, not_a_store, warn};
 use crate::shell::output::{self, count, size};
 use crate::shell::when::{self, Point, Times};
 
-/// How often `archive --follow` looks for something to print.
+/// How often `archive --follow` polls the archiver's statistics.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// Returns the objects of an archive whose name is no directory, such as `s3://bucket`.
 pub type Remote = fn(&str) -> Result<Arc<dyn Objects>, String>;
 
-/// What the commands need of the program.
+/// The settings that the program passes to the commands.
 #[derive(Debug)]
 pub struct Context<'c> {
     pub dir: &'c Path,
@@ -33,6 +33,7 @@ pub struct Context<'c> {
 }
 
 impl Context<'_> {
+    /// Returns the objects of the archive at `place`, which is a URL or a directory. Refuses the directory of a store.
     fn objects(&self, place: &Path) -> Result<Arc<dyn Objects>, Failure> {
         match place.to_str().filter(|place| place.contains("://")) {
             Some(url) => (self.remote)(url).map_err(Failure::Usage),
@@ -52,7 +53,7 @@ fn is_store(dir: &Path) -> bool {
     ["meta.properties", "logstead-topics"].iter().any(|file| dir.join(file).exists())
 }
 
-/// Returns a progress bar, and a function that moves it.
+/// Returns a progress bar, and the callback that updates it.
 fn progress(doing: &'static str) -> (ProgressBar, impl Fn(u64, u64) + Send + Sync + use<>) {
     let bar = output::progress(1, doing);
     let moved = bar.clone();
@@ -122,6 +123,7 @@ pub struct AddRounds {
 }
 
 impl AddRounds {
+    /// Adds one round and prints it, or with `--follow` keeps archiving until a signal arrives.
     fn run(&self, context: &Context<'_>) -> Done {
         let is_ended = Arc::new(AtomicBool::new(false));
         if self.follow {
@@ -181,7 +183,7 @@ impl AddRounds {
     }
 }
 
-/// Says how much history an archiver has deleted, if any.
+/// Returns a message about the rounds that an archiver has pruned, if there are any.
 fn removed(stats: &ArchiveStats) -> Option<String> {
     if stats.rounds_removed == 0 {
         return None;
@@ -199,9 +201,10 @@ fn warn_of_removed(stats: &ArchiveStats) {
     }
 }
 
-/// Prints each round, and each error once. Returns after the last round, or when the archiver cannot succeed any more.
+/// The loop of `archive --follow`: prints each new round, and warns once for each kind of error. Returns after the
+/// final round once `is_ended` is set, or with an error that no later round can overcome.
 fn follow(context: &Context<'_>, archiver: Archiver, bar: &ProgressBar, is_ended: &AtomicBool) -> Done {
-    // The archiving goes on if nobody reads the output any more.
+    // Ignore errors of the output, so that archiving continues after the pipe was closed.
     let say = |text: String, object: Value| {
         let _ = if context.json { output::json_line(&object) } else { output::line(text) };
     };
@@ -217,8 +220,9 @@ fn follow(context: &Context<'_>, archiver: Archiver, bar: &ProgressBar, is_ended
             bar.finish_and_clear();
             say(format!("round {number}"), json!({ "round": number }));
         }
+        // Report only the rounds that were pruned since the last iteration.
         stats.rounds_removed -= std::mem::replace(&mut pruned, stats.rounds_removed);
-        // Standard output has only the rounds.
+        // Use standard error, because standard output has only the rounds.
         warn_of_removed(&stats);
         if let Some(last) = last {
             return Ok(last.map(drop)?);
@@ -258,6 +262,7 @@ pub struct History {
 }
 
 impl History {
+    /// Prints the rounds, or the partitions of one round, and then any damage.
     fn run(&self, context: &Context<'_>) -> Done {
         let archive = context.archive(&self.archive)?;
         if let Some(number) = self.round {
@@ -284,6 +289,7 @@ impl History {
     }
 }
 
+/// Prints the partitions of one round, as a table or as JSON.
 fn partitions(context: &Context<'_>, archive: &Archive, round: u64) -> Done {
     let partitions = archive.partitions(round)?.into_iter();
     if context.json {
@@ -343,6 +349,7 @@ fn time(text: &str) -> Result<i64, String> {
 }
 
 impl Restore {
+    /// Restores the store, warns about lost and expiring records, and prints a summary.
     fn run(&self, context: &Context<'_>) -> Done {
         let mut what = match (self.to, self.round) {
             (Some(ms), _) => archive::Restore::at_ms(ms),
@@ -409,6 +416,7 @@ pub struct Repair {
 }
 
 impl Repair {
+    /// Plans or executes the repair and prints its report. Fails if damage remains, or a loss that was not accepted.
     fn run(&self, context: &Context<'_>) -> Done {
         let repair = match &self.from {
             Some(dir) if is_store(dir) => archive::Repair::from_checkpoint(dir),
@@ -437,6 +445,7 @@ impl Repair {
         })
     }
 
+    /// Prints the report as text. `is_mended` means that no damage and no unaccepted loss remains.
     fn print(&self, report: &RepairReport, is_mended: bool) -> Done {
         let (repaired, lost) = match (self.execute, self.accept_loss) {
             (true, true) => ("repaired", "given up"),
@@ -483,7 +492,7 @@ fn losses_json(lost: &[Loss]) -> Value {
     lost.iter().map(object).collect()
 }
 
-/// Returns the warning for a topic that has come back with records that are older than its retention.
+/// Returns the warning for a restored topic that has records older than its retention.
 pub fn expiring(dir: &Path, topic: &str) -> String {
     format!(
         "retention deletes records of {topic} as soon as a program opens the store; to keep them, run \

@@ -9,7 +9,7 @@ use crate::{Error, ErrorKind};
 
 use crate::shell::output::text;
 
-/// How a command ends.
+/// The result of a command.
 pub type Done = Result<(), Failure>;
 
 #[derive(Debug)]
@@ -20,7 +20,7 @@ pub enum Failure {
     Usage(String),
     /// Something is wrong with the data.
     Data(String),
-    /// Something is wrong with the data, and the command has already printed what.
+    /// Something is wrong with the data, and the command has already printed the details.
     Told,
     /// Writing to standard output failed.
     Output(io::Error),
@@ -54,13 +54,15 @@ pub fn warn(line: impl fmt::Display) {
     let _ = writeln!(io::stderr(), "logstead: {}", text(line.to_string().as_bytes()));
 }
 
-/// Errors after which a command continues. Each is printed at once, and the exit code tells that there were some.
+/// Collects the errors after which a command continues. Each is printed at once, and any of them makes the command fail
+/// at its end.
 #[derive(Debug, Default)]
 pub struct Problems {
     last: Option<String>,
 }
 
 impl Problems {
+    /// Prints an error, unless it is the same as the previous one.
     pub fn tell(&mut self, problem: impl Into<Failure>) {
         let text = problem.into().to_string();
         if self.last.as_ref() != Some(&text) {
@@ -69,7 +71,7 @@ impl Problems {
         self.last = Some(text);
     }
 
-    /// Returns the value, or tells the error.
+    /// Returns the value of `result`, or prints its error.
     pub fn ok<T>(&mut self, result: crate::Result<T>) -> Option<T> {
         result.map_err(|error| self.tell(error)).ok()
     }
@@ -162,7 +164,7 @@ fn explain(error: &Error) -> (String, u8) {
     (text, USAGE)
 }
 
-/// Advice of the library, and what a shell user can do instead.
+/// Pairs of advice in the library's error messages and its replacement for a shell user.
 pub const COMMANDS: [(&str, &str); 15] = [
     ("find out with Inbox::ask_again", "look at the store before you repeat the command"),
     ("call Store::recover, or open the store again", "repeat the command, which recovers the partition"),
@@ -184,7 +186,8 @@ pub const COMMANDS: [(&str, &str); 15] = [
     ("change them with Store::update_topic", "change them with \"logstead alter\""),
 ];
 
-/// Puts commands in the place of the library's calls, and leaves out advice for which there is none.
+/// Rewrites an error message for the shell: replaces calls of the library by commands, and drops advice that has no
+/// such replacement.
 fn for_the_shell(text: &str) -> String {
     let text = COMMANDS.iter().fold(text.to_owned(), |text, (call, command)| text.replace(call, command));
     let mut parts = text.split("; ");

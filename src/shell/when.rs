@@ -29,7 +29,8 @@ impl FromStr for Point {
 }
 
 impl Point {
-    /// Refuses an offset that is beyond the end of its topic and can be read as a time, which was probably meant.
+    /// Returns an error if this is an offset beyond `end` that can also be read as a time, because the user probably
+    /// meant the time.
     pub fn check(self, topic: &str, end: i64) -> Result<(), String> {
         let Point::Offset(number) = self else { return Ok(()) };
         match as_time(number) {
@@ -42,8 +43,9 @@ impl Point {
     }
 }
 
-/// Returns the time for which a number may stand, as it must be written. That is a time without separators, from a year
-/// to nanoseconds, or a time of the years 2001 to 2036 in seconds or smaller units since 1970.
+/// If `number` can be read as a time, returns that time in the notation that the command accepts. The number can be a
+/// date and time without separators, from a bare year down to nanoseconds, or a Unix time of the years 2001 to 2036 in
+/// seconds or a smaller unit.
 fn as_time(number: i64) -> Option<String> {
     let digits = number.to_string();
     if let 10 | 13 | 16 | 19 = digits.len()
@@ -55,6 +57,7 @@ fn as_time(number: i64) -> Option<String> {
     as_date(&digits).map(|time| time.to_string())
 }
 
+/// Parses digits of the form `YYYY[MM[DD[hh[mm[ss]]]]]`, with a year from 1970 to 2099. Further digits are ignored.
 fn as_date(digits: &str) -> Option<DateTime> {
     let part = |at: usize, default: i8| match digits.get(at..at + 2) {
         Some(part) => part.parse().ok(),
@@ -79,7 +82,8 @@ fn local_zone() -> Option<TimeZone> {
     if is_utc { Some(TimeZone::UTC) } else { None }
 }
 
-/// Returns true if the text has the form of a time, even if it names no single moment.
+/// Returns whether the text has the form of a date and time, even if that is ambiguous or does not exist in the time
+/// zone.
 pub fn is_date(text: &str) -> bool {
     text.trim().parse::<DateTime>().is_ok()
 }
@@ -112,6 +116,8 @@ pub fn time(text: &str, now: Timestamp, zone: Option<TimeZone>) -> Result<i64, S
         .to_owned())
 }
 
+/// Converts a local time in `zone` to milliseconds since 1970. Refuses a time that a clock change makes ambiguous or
+/// skips.
 fn in_zone(time: DateTime, zone: &TimeZone, name: &str) -> Result<i64, String> {
     let why = || {
         format!("in {name} this time occurs twice or not at all, because the clocks change; {WITH_OFFSET}")

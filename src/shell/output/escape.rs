@@ -8,7 +8,7 @@ pub fn is_plain(bytes: &[u8]) -> bool {
     // There is no branch for each byte, so the compiler can compare the bytes of a chunk at once.
     let are = |bytes: &[u8]| bytes.iter().fold(true, |plain, byte| plain & (byte.wrapping_sub(b' ') < 95));
     match bytes.last_chunk::<16>() {
-        // The last chunk begins inside the one before.
+        // The last chunk overlaps the previous one, and covers the remainder.
         Some(last) => bytes.as_chunks::<16>().0.iter().all(|chunk| are(chunk)) && are(last),
         None => are(bytes),
     }
@@ -31,10 +31,10 @@ pub fn text(bytes: &[u8]) -> Cow<'_, str> {
     shown.into()
 }
 
-/// Escapes the control characters that JSON allows in its strings. The values stay the same.
+/// Escapes the control characters U+007F to U+009F, which JSON allows unescaped in strings. The values stay the same.
 pub fn json_text(json: &str) -> Cow<'_, str> {
     let is_control = |c: char| ('\u{7f}'..='\u{9f}').contains(&c);
-    // Their UTF-8 begins with one of these bytes.
+    // The UTF-8 encoding of each of them begins with one of these bytes.
     if !json.as_bytes().contains(&0x7f) && !json.as_bytes().contains(&0xc2) {
         return json.into();
     }

@@ -14,12 +14,13 @@ use crate::shell::failure::Done;
 
 pub use escape::{is_plain, json_text, text};
 
-/// For commands that print records, and end when the reader has closed the pipe.
+/// Returns buffered standard output, for commands that print records and end when the reader closes the pipe.
 pub fn out() -> BufWriter<StdoutLock<'static>> {
     BufWriter::with_capacity(1 << 16, io::stdout().lock())
 }
 
-/// If the reader has closed the pipe, the command goes on, so that its exit code still tells the result.
+/// Writes to standard output. A closed pipe is ignored, so that the command continues and its exit code reports the
+/// result.
 pub fn bytes(bytes: &[u8]) -> Done {
     let mut out = io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
@@ -41,7 +42,7 @@ pub fn json_line(value: &Value) -> Done {
     bytes(json_text(&format!("{value}\n")).as_bytes())
 }
 
-/// Prints what a command has done, for people or for programs.
+/// Prints the result of a command: `value` if `is_json` is set, and otherwise `text`.
 pub fn said(is_json: bool, text: impl std::fmt::Display, value: &Value) -> Done {
     if is_json { json(value) } else { line(text) }
 }
@@ -73,7 +74,7 @@ pub fn table<const N: usize>(names: [&str; N], rows: impl IntoIterator<Item = [S
     bytes(String::from_iter(table.lines().map(|line| format!("{}\n", line.trim_end()))).as_bytes())
 }
 
-/// Returns the beginning of a text that is too long for a message.
+/// Truncates a text that is too long for a message.
 pub fn short(text: &str) -> Cow<'_, str> {
     const CHARS_MAX: usize = 240;
     text.char_indices().nth(CHARS_MAX).map_or(text.into(), |(end, _)| format!("{}…", &text[..end]).into())
