@@ -1,11 +1,11 @@
-//! The key or the value of a record: a codec, and what a missing one means.
+//! The key or the value of a typed record: its codec, and how a missing one is handled.
 
 use std::sync::Arc;
 
 use crate::codec::{self, Codec, CodecError, Fixed};
 
 pub(crate) trait Field<T>: Send + Sync {
-    /// Appends the bytes. Returns `false` if the record gets no such field.
+    /// Appends the encoded value to `out`. Returns `false` if the record's key or value is to be null.
     fn write(&self, value: &T, out: &mut Vec<u8>) -> Result<bool, CodecError>;
 
     fn read(&self, bytes: Option<&[u8]>) -> Result<T, CodecError>;

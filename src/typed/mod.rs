@@ -36,7 +36,7 @@ use crate::codec::{self, Codec, CodecError};
 use crate::{Delivery, Error, ErrorKind, Producer, Record, RecordRef, Records, Result};
 use field::{Absent, Field, Optional, Required};
 
-/// A larger buffer is not kept for the next record.
+/// The largest encoding buffer that a thread keeps for its next record.
 const BUFFER_MAX: usize = 64 * 1024;
 
 /// The name of a topic, with the types of its keys and values. It is cheap to clone, and belongs to no store.
@@ -117,7 +117,7 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
         let encoded = self.encode_into(BUFFER.try_with(Cell::take).unwrap_or_default(), key, value)?;
         let sent = producer.send(encoded.record());
         if encoded.bytes.capacity() <= BUFFER_MAX {
-            // This fails only in a thread that is ending.
+            // This fails only while the thread is exiting.
             let _ = BUFFER.try_with(|buffer| buffer.set(encoded.bytes));
         }
         sent
@@ -132,6 +132,7 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
         self.encode_into(Vec::new(), key, value)
     }
 
+    /// Encodes the key and then the value into `bytes`, whose memory is reused.
     fn encode_into(&self, mut bytes: Vec<u8>, key: &K, value: &V) -> Result<EncodedRecord> {
         let failed = |part: &str, why: CodecError| {
             Error::from(ErrorKind::Unencodable {
@@ -141,7 +142,7 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
         };
         bytes.clear();
         let has_key = self.keys.write(key, &mut bytes).map_err(|why| failed("key", why))?;
-        let key = if has_key { Some(bytes.len()) } else { None };
+        let key = has_key.then_some(bytes.len());
         let has_value = self.values.write(value, &mut bytes).map_err(|why| failed("value", why))?;
         Ok(EncodedRecord { topic: Arc::clone(&self.name), bytes, key, has_value })
     }
@@ -179,7 +180,8 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
             .map(|record| self.decode(record))
     }
 
-    /// Returns `true` for a forgotten record, which has no value of this type, and for the end of an erasure.
+    /// Returns whether typed readers skip a record: one whose key was deleted, unless values are optional, and the
+    /// empty record that ends an erasure.
     pub(crate) fn skips(&self, record: &RecordRef<'_>) -> bool {
         record.is_erased() && !self.values.is_optional() || record.marks_erasure()
     }
