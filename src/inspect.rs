@@ -73,7 +73,7 @@ pub fn encode_headers<N: AsRef<[u8]>, V: AsRef<[u8]>>(headers: &[(N, Option<V>)]
         }
         out.push(zigzag as u8);
     }
-    // The attributes, the two deltas, and the lengths of the key and the value.
+    // The attributes, the timestamp and offset deltas, and the lengths of a null key and value (-1 in zigzag encoding).
     let mut body = vec![0, 0, 0, 1, 1];
     length(&mut body, Some(headers.len()));
     for (name, value) in headers {
@@ -114,8 +114,8 @@ fn header_of(bytes: &[u8]) -> Option<BatchHeader> {
     BatchHeader::parse(bytes).ok().or_else(|| parse_zeroed(bytes))
 }
 
-/// Appends the lines about a whole batch to `lines`. `position` is its position in the file. Returns `false`
-/// if the batch is damaged.
+/// Appends the `kafka-dump-log` lines for a whole batch to `lines`. `position` is its position in the file. Returns
+/// `false` if the batch is damaged.
 pub fn describe_batch(bytes: &[u8], position: u64, detail: Detail, lines: &mut Vec<u8>) -> bool {
     let Some(header) = header_of(bytes) else { return false };
     let is_sound = verify_crc(bytes, &header).is_ok();
@@ -207,6 +207,7 @@ pub fn batch_json(bytes: &[u8], position: u64, detail: Detail) -> Value {
     batch
 }
 
+/// Describes one record as JSON. Its key and value are included only with [`Detail::Contents`].
 fn record_json(header: &BatchHeader, record: &RawRecord<'_>, detail: Detail) -> Value {
     let names: Vec<_> = record.headers.iter_bytes().map(|(name, _)| String::from_utf8_lossy(name)).collect();
     let mut described = json!({
@@ -235,7 +236,8 @@ fn describe_records(header: &BatchHeader, bytes: &[u8], detail: Detail, lines: &
     checked.is_ok()
 }
 
-/// Calls `see` for the records of a batch. If they are damaged, it returns how many it has left out, and the cause.
+/// Calls `see` for each readable record of a batch. If the records are damaged, returns the number that could not be
+/// read, and the cause.
 fn each_record(
     header: &BatchHeader,
     bytes: &[u8],
@@ -257,7 +259,7 @@ fn each_record(
     checked.map(drop).map_err(|why| (left, why.to_string()))
 }
 
-/// Returns how a control record ends its transaction.
+/// Returns the type of a transaction marker, as `kafka-dump-log` prints it.
 fn marker(record: &RawRecord<'_>) -> Option<&'static str> {
     match record.key.map(ControlType::parse) {
         Some(Ok(ControlType::Abort)) => Some("ABORT"),
@@ -275,6 +277,7 @@ fn sequence(header: &BatchHeader, offset_delta: i32) -> i32 {
     }
 }
 
+/// Appends the `kafka-dump-log` line for one record to `lines`.
 fn describe_record(header: &BatchHeader, record: &RawRecord<'_>, detail: Detail, lines: &mut Vec<u8>) {
     let size =
         |bytes: Option<&[u8]>| bytes.map_or(-1, |bytes| i64::try_from(bytes.len()).unwrap_or(i64::MAX));
@@ -305,8 +308,8 @@ fn describe_record(header: &BatchHeader, record: &RawRecord<'_>, detail: Detail,
     lines.push(b'\n');
 }
 
-/// Decodes bytes as Java does. Half of a surrogate pair is not valid UTF-8. Java replaces it by one
-/// replacement character, but Rust replaces each of its bytes.
+/// Decodes bytes as UTF-8 the way Java does. The two differ for an encoded surrogate, which is invalid: Java replaces
+/// it by one replacement character, but Rust replaces each of its bytes.
 fn text(bytes: &[u8]) -> String {
     let mut text = Vec::with_capacity(bytes.len());
     let mut rest = bytes;

@@ -37,7 +37,7 @@ impl Create {
         if !config.is_set("num.partitions") {
             config = config.partitions(self.partitions);
         }
-        // A refusal must not leave a new store.
+        // Validate first, so that a refused topic does not leave a newly created store behind.
         inspect::check_new_topic(&self.topic, &config)?;
         let inbox = common.inbox_with(Maintenance::Manual, Stay::Short, true)?;
         inbox.create_topic(&self.topic, config)?;
@@ -67,6 +67,7 @@ pub(crate) struct Alter {
 }
 
 impl Alter {
+    /// Applies the settings, the number of partitions and the unset names as one update of the topic.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let mut config = parse(&self.settings)?;
         if let Some(partitions) = self.partitions
@@ -89,7 +90,7 @@ impl Alter {
     }
 }
 
-/// Returns the name if it is that of a setting.
+/// Returns `name` if it is a topic setting, and otherwise an error that lists all settings.
 fn known(name: &str) -> Result<&str, Failure> {
     let names = inspect::topic_setting_names();
     if names.contains(&name) {
@@ -99,7 +100,8 @@ fn known(name: &str) -> Result<&str, Failure> {
     }
 }
 
-/// Returns a configuration that names these settings. Each has the form `NAME=VALUE`.
+/// Parses arguments of the form `NAME=VALUE` into a configuration with only these settings. The last value of a name
+/// wins.
 fn parse(settings: &[String]) -> Result<TopicConfig, Failure> {
     let mut properties = Vec::new();
     for setting in settings {
@@ -146,6 +148,7 @@ pub(crate) struct Delete {
 const KEY_TOPICS: [&str; 2] = [TopicRole::PassphraseKey.text(), TopicRole::SubjectKeys.text()];
 
 impl Delete {
+    /// Deletes the topic, or with `--before` its old records, and then prints the new start of each partition.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let inbox = common.inbox()?;
         let topic = inbox.store().topic(&self.topic)?;
@@ -165,7 +168,7 @@ impl Delete {
         let numbers =
             if self.partition.is_empty() { partitions(&topic).collect() } else { self.partition.clone() };
         check_point(before, &topic, &numbers)?;
-        // All partitions are checked first, so that a refusal has deleted nothing.
+        // Resolve the offsets of all partitions first, so that an error there leaves all records in place.
         let mut starts = Vec::new();
         for number in numbers {
             let partition = topic.partition(number)?;
@@ -205,6 +208,7 @@ pub(crate) struct Compact {
 }
 
 impl Compact {
+    /// Compacts the topic, and prints the records and bytes of each partition before and after.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let inbox = common.inbox()?;
         let is_append_only =

@@ -119,7 +119,7 @@ pub(crate) struct FromKafka {
 
 impl FromKafka {
     pub(crate) fn run(&self, common: &Common) -> Done {
-        // This returns an error if the topic does not exist, before a new store is created.
+        // Read the source first, so that a missing topic is reported before a new store is created.
         let config = open_with_topic(&self.log_dir, &self.topic)?.topic(&self.topic)?.config();
         let copied = take(common, &self.topic, |store| {
             common.waiting(|| store.take_from_broker(&self.log_dir, &self.topic, config.clone()))
@@ -145,6 +145,7 @@ pub(crate) struct RestoreTopic {
 impl RestoreTopic {
     pub(crate) fn run(&self, common: &Common) -> Done {
         let from = open_with_topic(&self.from, &self.topic)?;
+        // Fail if the store does not exist, instead of creating it.
         drop(common.open_read_only()?);
         take(common, &self.topic, |store| {
             store.restore_topic(&self.topic, &from)?;
@@ -155,7 +156,7 @@ impl RestoreTopic {
     }
 }
 
-/// Opens another store or a broker's directory, which must have a topic.
+/// Opens another store or a broker's directory read-only, and checks that it has `topic`.
 fn open_with_topic(dir: &Path, topic: &str) -> Result<Store, Failure> {
     let opened = Store::open_read_only(dir).and_then(|store| store.topic(topic).map(|_| store));
     opened.map_err(|error| match error.kind() {
@@ -167,7 +168,8 @@ fn open_with_topic(dir: &Path, topic: &str) -> Result<Store, Failure> {
     })
 }
 
-/// Copies a topic into the store. This deletes none of its records, and warns if retention is going to.
+/// Opens or creates the store, calls `copy` to import `topic` into it, and closes it. Retention does not run meanwhile,
+/// but a warning is printed if it is going to delete records of the topic.
 fn take<T>(
     common: &Common,
     topic: &str,
@@ -184,6 +186,7 @@ fn take<T>(
     Ok(copied)
 }
 
+/// Prints the result of a transfer to or from a broker, with a warning if partitions may be missing.
 fn told(common: &Common, copied: &logstead::Transfer, text: String) -> Done {
     if copied.may_lack_partitions {
         warn(format_args!(

@@ -36,6 +36,8 @@ pub(crate) struct DeadLetters {
 }
 
 impl DeadLetters {
+    /// Lists or sends back the selected letters. Selected records without an origin are no dead letters, and are
+    /// counted and reported as a problem.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let mut problems = Problems::default();
         let mut others = 0;
@@ -65,6 +67,7 @@ impl DeadLetters {
         }
     }
 
+    /// Returns whether a letter passes the filters `--offset` and `--cause`.
     fn takes(&self, letter: &DeadLetter) -> bool {
         let has = |text: &String| {
             [letter.cause(), letter.detail("exception.stacktrace")]
@@ -76,6 +79,8 @@ impl DeadLetters {
             && self.cause.as_ref().is_none_or(has)
     }
 
+    /// Prints the letters that `is_chosen` accepts. Unreadable ones go to `problems`, but a missing key ends the
+    /// command.
     fn list(
         &self,
         common: &Common,
@@ -124,6 +129,8 @@ impl DeadLetters {
         output::table([">PARTITION", ">OFFSET", "FROM", "TIME", "GROUP", "SENT BACK", "CAUSE"], rows)
     }
 
+    /// Sends the letters that `is_chosen` accepts back to their topics, and reports those that are unreadable or
+    /// refused.
     fn send(
         &self,
         common: &Common,
@@ -133,6 +140,7 @@ impl DeadLetters {
         let inbox = common.inbox()?;
         let letters = self.letters(inbox.store())?;
         let is_meant = |partition| self.partition.is_empty() || self.partition.contains(&partition);
+        // If another program has the store open, it sends the letters on a request through its inbox.
         let report = if inbox.is_beside() {
             inbox.send_back_if(&self.topic, |letter| {
                 is_meant(letter.record().partition()) && is_chosen(letter)

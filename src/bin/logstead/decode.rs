@@ -1,7 +1,7 @@
-//! Turns keys and values into what people read: text, JSON, numbers, and the windows of stream applications.
+//! Decodes keys and values for display: as text, JSON, numbers, or the windowed keys of stream applications.
 //!
 //! A topic does not know the types of its records, so the user names them. The changelog of a table is the exception:
-//! the description of its application tells whether it has windows, and whether it counts.
+//! the stored description of its application says whether it is windowed, and whether its values are counts.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -58,7 +58,7 @@ enum Type {
     F64,
 }
 
-/// Where a key has the times of its window.
+/// The layout of a windowed key.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Window {
     /// In a topic with results: the key and the start.
@@ -84,7 +84,8 @@ fn key_type(text: &str) -> Result<(Option<Window>, Type), String> {
 }
 
 impl Window {
-    /// Returns the key of the records, the start, and the end if the bytes tell it.
+    /// Splits a windowed key into the inner key, the start of the window, and its end if that is stored or follows from
+    /// the size.
     fn split(self, bytes: &[u8]) -> Option<(&[u8], i64, Option<i64>)> {
         fn last_time(bytes: &[u8]) -> Option<(&[u8], i64)> {
             bytes.split_last_chunk().map(|(rest, time)| (rest, i64::from_be_bytes(*time)))
@@ -108,7 +109,8 @@ impl Window {
         }
     }
 
-    /// Reads a description such as `KSTREAM-AGGREGATE count in windows of 600000 ms every 600000 ms`.
+    /// Parses the window from the description of a table, such as `KSTREAM-AGGREGATE count in windows of 600000 ms
+    /// every 600000 ms`.
     fn of(meaning: &str) -> Option<Window> {
         let size = |before: &str| meaning.split_once(before)?.1.split(' ').next()?.parse().ok();
         if let Some(size) = size(" in windows of ") {
@@ -138,6 +140,7 @@ pub(crate) enum Decoded<'b> {
 }
 
 impl Type {
+    /// Decodes `bytes` as this type. Returns `None` if they have the wrong length or are no valid JSON.
     fn decode(self, bytes: &[u8]) -> Option<Decoded<'_>> {
         macro_rules! number {
             ($number:ty) => {
@@ -179,7 +182,7 @@ impl Decoded<'_> {
         }
     }
 
-    /// Returns a JSON value, and what kind it is.
+    /// Returns the value as JSON text, and the name of its representation for the field `..._as`.
     pub(crate) fn json(&self) -> (String, &'static str) {
         let quoted = |text: &str| Value::from(text).to_string();
         match self {
@@ -213,6 +216,7 @@ pub(crate) struct Decoder {
 }
 
 impl Decoder {
+    /// Creates a decoder from the user's options and, for a changelog, from the description of its table.
     pub(crate) fn new(store: &Store, topic: &str, asked: &Decoding) -> Decoder {
         let meaning = meaning_of_changelog(store, topic);
         let counts = meaning.as_ref().is_some_and(|meaning| meaning.split(' ').nth(1) == Some("count"));
@@ -237,7 +241,7 @@ impl Decoder {
         self.asked() != (false, false)
     }
 
-    /// Returns true if a value is printed as its bytes.
+    /// Returns whether values are printed without decoding.
     pub(crate) fn keeps_values(&self) -> bool {
         !self.is_changelog && !self.asked().1
     }
@@ -253,7 +257,7 @@ impl Decoder {
         decoded.unwrap_or_else(|| self.other_type(bytes))
     }
 
-    /// Returns true if a key has these bytes, or is printed as this text without its window.
+    /// Returns whether the key `bytes` equals `text`, either raw or as it is printed without its window.
     pub(crate) fn is_key(&self, bytes: &[u8], text: &str) -> bool {
         bytes == text.as_bytes()
             || match self.key(bytes) {
@@ -263,7 +267,7 @@ impl Decoder {
     }
 
     pub(crate) fn value<'b>(&self, mut bytes: &'b [u8]) -> Decoded<'b> {
-        // The time has seven bits in each byte, and the highest bit is set in all bytes but its last.
+        // Skip the row's time, which is a varint: its last byte is the first one without the highest bit.
         if self.is_changelog
             && let Some(last) = bytes.iter().position(|byte| *byte < 0x80)
         {
@@ -276,6 +280,7 @@ impl Decoder {
         }
     }
 
+    /// The fallback for bytes that do not have the expected type: returns them undecoded, and warns once.
     fn other_type<'b>(&self, bytes: &'b [u8]) -> Decoded<'b> {
         if !self.has_warned.replace(true) {
             warn("warning: some keys or values have another type, and are printed as they are stored");

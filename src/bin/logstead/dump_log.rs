@@ -83,6 +83,8 @@ impl DumpLog {
         if sound { Ok(()) } else { Err(Failure::Told) }
     }
 
+    /// Prints one `.log`, `.index` or `.timeindex` file, whose name must be its base offset. Returns `false` if it is
+    /// damaged.
     fn dump(&self, file: &Path, out: &mut Lines) -> Result<bool, Failure> {
         let unusable = |why: String| Failure::Usage(format!("{}: {why}", file.display()));
         let name = file.file_name().and_then(|name| name.to_str()).and_then(|name| name.split_once('.'));
@@ -115,6 +117,8 @@ impl DumpLog {
         Ok(true)
     }
 
+    /// Prints the batches of a `.log` file. Returns `false` if a batch is damaged, or if invalid bytes follow the last
+    /// one.
     fn batches(&self, file: &Path, input: &mut impl Read, out: &mut Lines) -> Result<bool, Failure> {
         let detail = match (self.print_data_log, self.deep_iteration) {
             (true, _) => Detail::Contents,
@@ -130,7 +134,7 @@ impl DumpLog {
             let missing = HEADER_BYTES.saturating_sub(batch.len() as u64);
             input.by_ref().take(missing).read_to_end(&mut batch).map_err(unreadable)?;
             let Some(size) = batch_size(&batch) else { break };
-            // The buffer grows with the bytes that the file has, because the size in the header may be wrong.
+            // Let the buffer grow with the bytes that are actually read, because the size in the header may be corrupt.
             let rest = size.saturating_sub(batch.len()) as u64;
             input.by_ref().take(rest).read_to_end(&mut batch).map_err(unreadable)?;
             if batch.len() < size {
@@ -161,11 +165,11 @@ impl DumpLog {
     }
 }
 
-/// The size of a batch is in its header.
+/// The length of a batch header, which is enough to determine the size of the batch.
 const HEADER_BYTES: u64 = 61;
 
-/// Prints the entries of an index file. `describe` returns the offset of one, its line and its JSON. A broker can leave
-/// zeros after the last entry, which are not printed.
+/// Prints the entries of an index file, each `N` bytes long. `describe` returns the offset, the line and the JSON of an
+/// entry. The zeros that a broker can leave after the last entry are not printed.
 fn entries<const N: usize>(
     base: i64,
     input: &mut impl Read,

@@ -44,6 +44,7 @@ pub(crate) struct Events {
 }
 
 impl Events {
+    /// Lists the streams if no filter is given, and otherwise prints the matching events.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_with_vault(self.vault.as_deref())?;
         let events = open_event_store(&store, &self.name)?;
@@ -64,6 +65,7 @@ impl Events {
         };
         let takes =
             |event: &logstead::Result<Recorded>| event.as_ref().map_or(true, |event| self.takes(event));
+        // For `--last`, read backwards to find the position of the first event to print.
         let from = match self.last {
             None => 0,
             Some(last) => {
@@ -83,7 +85,7 @@ impl Events {
         Ok(out.flush()?)
     }
 
-    /// A query has either a stream, or kinds and tags.
+    /// Returns whether an event passes `--kind` and `--tag`. The query for a stream does not include these filters.
     fn takes(&self, event: &Recorded) -> bool {
         (self.kind.is_empty() || self.kind.iter().any(|kind| kind == event.kind()))
             && self.tag.iter().all(|tag| event.tags().any(|own| own == tag))
@@ -99,6 +101,7 @@ pub(crate) fn open_event_store(store: &Store, name: &str) -> Result<events::Even
     Ok(events::Events::open(store, name)?)
 }
 
+/// Formats an event as tab-separated fields: position, time, stream, version, kind, tags, data and headers.
 fn event_line(event: &Recorded, decoder: &Decoder, times: &Times) -> String {
     let tags = event.tags().collect::<Vec<_>>().join(",");
     let [stream, kind, tags] =
@@ -137,6 +140,7 @@ struct Last {
     kind: String,
 }
 
+/// Prints each stream with its last event. This reads all events, newest first.
 fn streams(common: &Common, events: &events::Events) -> Done {
     let mut streams = BTreeMap::new();
     for event in events.read(&Query::all(), ..)?.rev() {

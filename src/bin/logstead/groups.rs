@@ -60,7 +60,7 @@ pub(crate) fn topics_of(lag: &GroupLag) -> Vec<String> {
     topics
 }
 
-/// Returns `None` if the lag in some partition is not known.
+/// Returns the total lag of a group, or `None` if the lag in some partition is unknown.
 pub(crate) fn total(lag: &GroupLag) -> Option<u64> {
     if unavailable(lag).next().is_some() { None } else { Some(lag.total) }
 }
@@ -177,6 +177,7 @@ impl FromStr for Target {
 }
 
 impl Reset {
+    /// Plans the new offsets for each topic, applies them with `--execute`, and prints the moves.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let inbox = if self.execute { Some(common.inbox()?) } else { None };
         let store = match &inbox {
@@ -193,7 +194,7 @@ impl Reset {
             let group = self.group.clone();
             return Err(logstead::Error::from(ErrorKind::UnknownGroup { group }).into());
         }
-        // All topics are checked first, so that a refusal has changed nothing.
+        // Validate all topics first, so that an error leaves all offsets unchanged.
         if let ResetTo::Offset(offset) = self.to.0 {
             for topic in &topics {
                 check_point(Point::Offset(offset), &store.topic(topic)?, &self.partition)?;
@@ -209,7 +210,7 @@ impl Reset {
         let mut moves = Vec::new();
         for mut plan in plans {
             let is_meant = |partition| self.partition.is_empty() || self.partition.contains(&partition);
-            // Members can be ahead of the committed offset.
+            // With `--force`, keep a move to the committed offset too, because running members can be ahead of it.
             let moves_it = |planned: &OffsetMove| self.force || planned.from != Some(planned.to);
             plan.moves.retain(|planned| is_meant(planned.partition.partition) && moves_it(planned));
             moves.extend(plan.moves.iter().cloned());

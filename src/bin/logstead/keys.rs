@@ -8,11 +8,11 @@ use logstead::encryption::Key;
 
 use crate::failure::Failure;
 
-/// Reads the keys of a file, which has one on each line.
+/// Reads a key file, which has one key of 64 hexadecimal digits on each line.
 pub(crate) fn read(file: &Path) -> Result<Vec<Key>, Failure> {
     let unusable = |why: String| Failure::Usage(format!("{}: {why}", file.display()));
     let bytes = fs::read(file).map_err(|error| match key(file.to_string_lossy().trim()) {
-        // The message must not repeat a secret.
+        // The user has passed a key instead of a file name. Do not print that secret in the error.
         Some(_) => {
             Failure::Usage("--key-file and LOGSTEAD_KEY_FILE take the name of a file, not a key".to_owned())
         }
@@ -34,6 +34,7 @@ pub(crate) fn read(file: &Path) -> Result<Vec<Key>, Failure> {
     if keys.is_empty() { Err(unusable("the file has no keys".to_owned())) } else { Ok(keys) }
 }
 
+/// Parses a key of 64 hexadecimal digits.
 fn key(line: &str) -> Option<Key> {
     let mut secret = [0; 32];
     let digits: Vec<u32> = line.chars().map(|digit| digit.to_digit(16)).collect::<Option<_>>()?;

@@ -110,7 +110,8 @@ impl Common {
         })
     }
 
-    /// Repeats a call that locks another directory than the store's, for as long as `--wait` allows.
+    /// Retries `call` while it fails with `Locked`, for as long as `--wait` allows. This is for calls that lock a
+    /// directory other than the store's.
     fn waiting<T>(&self, call: impl Fn() -> logstead::Result<T>) -> logstead::Result<T> {
         let began = Instant::now();
         let wait = self.wait.unwrap_or_default();
@@ -144,7 +145,8 @@ impl Common {
         let Some(vault) = vault else { return self.open_read_only() };
         let keys = self.options()?.open_read_only(vault).and_then(|store| SubjectKeys::open(&store));
         let keys = keys.map_err(|error| match error.kind() {
-            // The topic with the keys does not exist, and cannot be made here.
+            // A read-only store returns `ReadOnly` if the topic with the keys does not exist, because it cannot create
+            // it.
             ErrorKind::NotAStore { .. } | ErrorKind::ReadOnly { .. } => Failure::Usage(format!(
                 "{} has no keys of subjects; name their store with --vault",
                 vault.display()
@@ -171,13 +173,15 @@ impl Common {
             .inspect(warn_of_recovery)?)
     }
 
-    /// Like `open_existing`, or uses the inbox of the program that has the store.
+    /// Returns an inbox for an existing store. It opens the store for writing, or sends requests to the program that
+    /// has it open.
     fn inbox(&self) -> Result<Inbox, Failure> {
         drop(self.open_read_only()?);
         self.inbox_with(Maintenance::Manual, Stay::Short, false)
     }
 
-    /// Like `inbox`, for a command that may stay longer or create the store.
+    /// Like `inbox`, with a choice of the maintenance, of how long the command keeps the store, and of whether it may
+    /// create it.
     fn inbox_with(&self, maintenance: Maintenance, stay: Stay, may_create: bool) -> Result<Inbox, Failure> {
         let options = self.options()?.for_command(may_create);
         let inbox = Inbox::for_command_with(options, &self.dir, maintenance, stay, failure::warn);
@@ -196,9 +200,10 @@ impl Common {
     }
 }
 
+/// Warns of the findings of a recovery that can mean lost data: an unfinished refresh, and a damaged journal.
 fn warn_of_recovery(store: &Store) {
     let events = store.recovery_report().partitions.iter().flat_map(|partition| &partition.events);
-    // From now on `verify` cannot tell this any more.
+    // Warn now, because after this open `verify` can no longer detect it.
     for event in events {
         if *event == RecoveryEvent::RefreshUnfinished {
             failure::warn(event);
@@ -275,7 +280,7 @@ fn main() -> ExitCode {
     let Cli { common, command } = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) if error.use_stderr() => error.exit(),
-        // The help or the version.
+        // clap returns the help and the version as errors that go to standard output.
         Err(text) => {
             let printed = text.print().and_then(|()| std::io::stdout().flush());
             return printed.map_or_else(|error| Failure::from(error).tell(), |()| ExitCode::SUCCESS);

@@ -1,4 +1,5 @@
-//! Tells from the names and settings of topics which of them belong to an application, an event store or another topic.
+//! Infers from the names and settings of topics which of them belong to an application, an event store or another
+//! topic.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +16,7 @@ const OF_THE_STORE: [TopicRole; 4] =
 pub(crate) enum Owner {
     /// The topic has the records of a program.
     User,
-    /// The command keeps a position in it, for the topic with this name.
+    /// The topic stores a position of this tool for the topic with this name.
     Topic(String),
     /// It has the events, a view or the snapshots of this event store.
     EventStore(String),
@@ -42,6 +43,8 @@ impl Owners {
         }
     }
 
+    /// Returns the owner of a topic. If its name fits several, the store comes first, then an event store, an
+    /// application, and another topic.
     pub(crate) fn owner(&self, topic: &str) -> Owner {
         // Of the names `shop` and `shop-eu`, the longer one owns `shop-eu-totals-changelog`.
         let longest = |names: &[String], roles: &[TopicRole]| {
@@ -62,7 +65,8 @@ impl Owners {
     }
 }
 
-/// Returns how the rows of a table are computed, if the topic is its changelog and the description can be read.
+/// If `topic` is the changelog of a table, returns the description of how its rows are computed. Both the application's
+/// and the table's name can contain dashes, so each split of the name is tried.
 pub(crate) fn meaning_of_changelog(store: &Store, topic: &str) -> Option<String> {
     let name = TopicRole::Changelog.stem(topic)?;
     name.rmatch_indices('-').find_map(|(at, _)| {
@@ -72,6 +76,7 @@ pub(crate) fn meaning_of_changelog(store: &Store, topic: &str) -> Option<String>
     })
 }
 
+/// Returns the last committed description that a stream application has stored in its progress topic.
 fn description(store: &Store, application: &str) -> Option<Value> {
     let partition = store.topic(&TopicRole::StreamProgress.name(application)).ok()?.partition(0).ok()?;
     let partition = partition.isolation_level(IsolationLevel::ReadCommitted);

@@ -79,7 +79,7 @@ pub(crate) struct Read {
     vault: Option<PathBuf>,
 }
 
-/// A follower looks this often for new partitions.
+/// How often `--follow` checks for new partitions.
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
 /// The offsets of a partition that are read: the first, and one past the last.
@@ -95,7 +95,7 @@ struct Reader<'r> {
     level: IsolationLevel,
     decoder: &'r Decoder,
     problems: Problems,
-    /// The number of partitions before the first one was opened.
+    /// The number of partitions that were already considered. `--follow` adds those from this number on.
     known: i32,
 }
 
@@ -135,6 +135,8 @@ impl Read {
 }
 
 impl Reader<'_> {
+    /// Returns the range to read in each selected partition. An unknown partition is an error, and other errors go to
+    /// `problems`.
     fn ranges(&mut self, topic: &Topic) -> Result<Vec<Range>, Failure> {
         let chosen: Vec<_> = match self.options.partition.as_slice() {
             [] => present_partitions(topic).collect(),
@@ -152,6 +154,7 @@ impl Reader<'_> {
         Ok(ranges)
     }
 
+    /// Returns the offsets to read in one partition, from `--from`, `--to` and the isolation level.
     fn range(&self, partition: Partition) -> logstead::Result<Range> {
         let partition = partition.isolation_level(self.level);
         let start = partition.try_log_start_offset()?;
@@ -162,18 +165,19 @@ impl Reader<'_> {
         let from = match self.options.from {
             None => start,
             Some(Point::Offset(offset)) => offset.clamp(start, end),
-            // No record before this one is late enough. If damage prevents the search, reading finds and tells it.
+            // Start at the first record that is late enough. If damage prevents the search, start at the beginning, and
+            // the read reports the damage.
             Some(Point::Time(ms)) => {
                 partition.offset_for_time(ms).map_or(start, |found| found.map_or(end, |(offset, _)| offset))
             }
         };
-        // A record with an earlier time can come at any offset.
+        // A time in `--to` does not limit the offsets, because timestamps need not be in order.
         let to =
             if let Some(Point::Offset(offset)) = self.options.to { offset.clamp(start, end) } else { end };
         Ok(Range { partition, from, to })
     }
 
-    /// Says where an open transaction has ended the reading.
+    /// Warns for each partition in which an open transaction has ended the read before the high watermark.
     fn tell_held_back(&self, ranges: &[Range]) {
         if self.level != IsolationLevel::ReadCommitted {
             return;
@@ -192,6 +196,7 @@ impl Reader<'_> {
         }
     }
 
+    /// Returns whether a record passes the filters for time, key and text.
     fn takes(&self, record: &RecordRef<'_>) -> bool {
         let Read { key, grep, from, to, .. } = self.options;
         let has = |bytes: Option<&[u8]>, text: &str| {
@@ -203,7 +208,8 @@ impl Reader<'_> {
             && grep.as_ref().is_none_or(|text| has(record.value(), text) || has(record.key(), text))
     }
 
-    /// Calls `see` for the records of a range that match the filters. It continues after damaged records.
+    /// Calls `see` for each record at the offsets `from..to` that passes the filters. Damage is reported and skipped,
+    /// but a missing key is an error.
     fn each(
         &mut self,
         partition: &Partition,
@@ -234,13 +240,13 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Prints the last records of all partitions, sorted by time. Records of the same partition keep their
-    /// order.
+    /// Prints the last `count` records of all partitions together, merged by time. Records of the same partition keep
+    /// their order.
     fn print_last(&mut self, count: usize, ranges: &[Range], printer: &mut Printer<'_>) -> Done {
         let mut all: Vec<(i64, usize, SharedRecord)> = Vec::new();
         for (at, Range { partition, from, to }) in ranges.iter().enumerate() {
-            // Without a filter, this begins as many offsets before the end as records are wanted, or further
-            // back if offsets are missing.
+            // With a filter, scan the whole range. Without one, start `count` offsets before the end, and double that
+            // distance while gaps leave too few records.
             let filtered =
                 self.options.key.is_some() || self.options.grep.is_some() || self.options.to.is_some();
             let mut back = i64::try_from(count).unwrap_or(i64::MAX);
@@ -259,6 +265,7 @@ impl Reader<'_> {
                 }
                 back = back.saturating_mul(2);
             };
+            // Sort by the running maximum of the timestamps, which preserves the order within a partition.
             let mut newest = i64::MIN;
             all.extend(last.into_iter().map(|record| {
                 newest = newest.max(record.record().timestamp_ms());
@@ -277,6 +284,8 @@ impl Reader<'_> {
         Ok(())
     }
 
+    /// Prints new records from the end of `ranges` on, until an error occurs. Also follows partitions that are added
+    /// meanwhile.
     fn follow(&mut self, store: &Store, ranges: Vec<Range>, printer: &mut Printer<'_>) -> Done {
         let name = self.options.topic.as_str();
         let mut consumer = store.consumer_with(ConsumerConfig::default().isolation_level(self.level))?;
@@ -316,7 +325,7 @@ impl Reader<'_> {
                 continue;
             }
             looked = Instant::now();
-            // This call notices the changes of another process.
+            // Looking the topic up again picks up the partitions that the writer has added.
             let now = store.topic(name)?;
             for number in self.known..partitions(&now).end {
                 if self.options.partition.is_empty()
@@ -331,7 +340,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Moves the consumer behind damaged records. Returns other errors.
+    /// Reports damage and seeks the consumer past it. Returns any other error.
     fn go_past(&mut self, error: logstead::Error, consumer: &mut Consumer) -> Done {
         let Some((at, offset)) = error.resume_at() else { return Err(error.into()) };
         self.problems.tell(error);

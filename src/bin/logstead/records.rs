@@ -33,12 +33,12 @@ pub(crate) enum Field {
     All,
 }
 
-/// Whether a record counts.
+/// The transactional state of a record.
 #[derive(Clone, Copy, PartialEq)]
 enum State {
     Committed,
     Aborted,
-    /// It belongs to an open transaction, or comes behind one.
+    /// It is at or after the last stable offset: in an open transaction, or behind one.
     Waiting,
 }
 
@@ -128,6 +128,8 @@ impl<'d> Printer<'d> {
         }
     }
 
+    /// Prints a record as one line: its state if that is given, the fields of `--show`, and the value, separated by
+    /// tabs.
     fn text(&mut self, record: &RecordRef<'_>, state: Option<State>) -> Done {
         if let Some(state) = state {
             write!(self.out, "{}\t", state.name())?;
@@ -151,8 +153,8 @@ impl<'d> Printer<'d> {
         Ok(self.out.write_all(b"\n")?)
     }
 
-    /// Prints the same lines as `examples/dump.rs`. The tests compare those with the output of Kafka's own
-    /// classes.
+    /// Prints a record as one JSON line, in the same form as `examples/dump.rs`. The tests compare that with the output
+    /// of Kafka's own classes.
     fn json(&mut self, batch: &BatchRef<'_>, record: &RecordRef<'_>, committed: bool) -> Done {
         let line = &mut self.line;
         line.clear();
@@ -188,6 +190,7 @@ impl<'d> Printer<'d> {
         Ok(self.out.write_all(output::json_text(line).as_bytes())?)
     }
 
+    /// Returns whether the record at `offset` is committed, aborted, or held back by an open transaction.
     fn state(&mut self, partition: &Partition, batch: &BatchRef<'_>, offset: i64) -> Result<State, Failure> {
         let committed = match &mut self.committed {
             Some(committed) if committed.partition.number() == partition.number() => committed,
@@ -220,7 +223,7 @@ impl<'d> Printer<'d> {
     }
 }
 
-/// Returns the text of a cell. Tabs and line ends stay, and other control characters become escapes.
+/// Converts bytes to the text of a CSV cell. Tabs and line ends are kept, and other control characters are escaped.
 fn cell(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for piece in bytes.split_inclusive(|byte| matches!(byte, b'\n' | b'\t')) {
@@ -251,7 +254,8 @@ fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// Appends a key or a value as base64, or decoded and followed by a field that says as what.
+/// Appends a key or a value to a JSON line. If `decode` returns it decoded, a field `<name>_as` with its representation
+/// follows. Otherwise it is written as base64.
 fn push_field<'b>(
     line: &mut String,
     name: &str,
@@ -278,12 +282,13 @@ fn encode(line: &mut String, bytes: Option<&[u8]>) {
     }
 }
 
-/// Finds out which records of a partition are committed. It must be asked about them in the order of their
-/// offsets.
+/// Determines which records of a partition are committed, by reading them again with `ReadCommitted`. It must be
+/// queried in offset order.
 struct Committed {
     partition: Partition,
+    /// The last stable offset, as last seen.
     stable: i64,
-    /// The offsets of these records, up to `next`.
+    /// The offsets of the committed records that were read last, up to `next`.
     offsets: Vec<i64>,
     next: i64,
 }
@@ -296,6 +301,8 @@ impl Committed {
         Ok(Committed { stable: partition.last_stable_offset()?, partition, offsets: Vec::new(), next: from })
     }
 
+    /// Returns whether the record at `offset` is committed. A transactional record is committed if a `ReadCommitted`
+    /// read returns it.
     fn has(&mut self, offset: i64, transactional: bool) -> Result<bool, Failure> {
         if offset >= self.stable {
             self.stable = self.partition.last_stable_offset()?;

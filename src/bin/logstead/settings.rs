@@ -1,4 +1,4 @@
-//! What the settings of a topic mean for a command: what kind of topic it is, and which records it accepts.
+//! Interprets the settings of a topic for the commands: what kind of topic it is, and which records it accepts.
 
 use logstead::inspect::decode_headers;
 use logstead::{Compression, ProducerConfig, TopicConfig};
@@ -45,7 +45,7 @@ impl Settings {
     }
 }
 
-/// Returns settings with which a producer takes every row that its topic accepts.
+/// Returns a producer configuration whose request size admits every row that a topic can accept.
 pub(crate) fn producer_config(compression: Compression) -> ProducerConfig {
     ProducerConfig::default().compression(compression).max_request_size(4 * ROW_BYTES_MAX)
 }
@@ -63,6 +63,7 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
+    /// Derives the limits from the settings of a topic, and from the compression of the producer.
     pub(crate) fn of(config: &TopicConfig, compression: Compression) -> Limits {
         const ENVELOPE_BYTES: usize = 128;
         let settings = Settings::of(config);
@@ -83,7 +84,7 @@ impl Limits {
         }
     }
 
-    /// Leaves room for a header that the command adds to each record.
+    /// Allows for a header of this size that the command adds to each record.
     pub(crate) fn with_header(self, bytes: usize) -> Limits {
         Limits { growth: self.growth + bytes, ..self }
     }
@@ -94,7 +95,7 @@ impl Limits {
                 && self.after_ms.is_none_or(|limit| time_ms.saturating_sub(now_ms()) <= limit)
     }
 
-    /// Returns the reason if the topic would refuse the row.
+    /// Returns the reason if the topic would refuse the row: for a missing key, its size, its time or its partition.
     pub(crate) fn check(&self, row: &Row<'_>) -> Result<(), String> {
         if self.needs_key && row.key.is_none() {
             return Err(
@@ -124,9 +125,10 @@ impl Limits {
     }
 }
 
-/// Returns the size of a batch that has only this row.
+/// Returns the encoded size of an uncompressed batch that contains only this row.
 fn batch_bytes(row: &Row<'_>) -> usize {
     const BATCH_HEADER_BYTES: usize = 61;
+    // The size of a length as a zigzag varint.
     let digits = |length: usize| (2 * length).max(1).ilog2() as usize / 7 + 1;
     let field = |bytes: Option<&[u8]>| bytes.map_or(1, |bytes| digits(bytes.len()) + bytes.len());
     let headers = row.headers.and_then(decode_headers).map_or(1, |headers| {

@@ -57,6 +57,7 @@ impl TimersArguments {
     }
 }
 
+/// Prints, for each name of timers, how many are waiting and when the next one is due.
 fn overview(store: &Store, common: &Common) -> Done {
     let mut problems = Problems::default();
     let times = Times::local();
@@ -82,6 +83,7 @@ fn overview(store: &Store, common: &Common) -> Done {
     problems.end()
 }
 
+/// Prints up to `count` waiting timers, as a table or as JSON.
 fn list(timers: &Timers, count: usize, common: &Common) -> Done {
     let mut problems = Problems::default();
     let times = Times::local();

@@ -32,12 +32,13 @@ pub(crate) struct Topics {
 const OPENED: u32 = 1_000;
 
 impl Topics {
+    /// Lists the topics. Offsets and sizes are shown only for topics whose partitions could all be opened.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_read_only()?;
         let rows = store.topics();
         let sized = self.sizes || rows.iter().map(Topic::partitions).sum::<u32>() <= OPENED;
         let mut problems = Problems::default();
-        // The figures are complete only for partitions that are open.
+        // Open all partitions of a topic, because the statistics are complete only for open ones.
         let is_whole = |topic: &&Topic| {
             let all = present_partitions(topic).map(|partition| check_start(partition?)).collect::<Vec<_>>();
             let count = all.len();
@@ -48,7 +49,7 @@ impl Topics {
         if !sized {
             tell_missing(&store, &mut problems);
         }
-        // Even without opening partitions, the figures need a listing of each directory.
+        // Skip the statistics if no sizes are shown, because they need a listing of each partition's directory.
         let stats = if sized { Some(store.stats()) } else { None };
         let total = |name: &str| {
             if !known.contains(&name) {
@@ -82,7 +83,7 @@ impl Topics {
             )?;
         }
         if rows.is_empty() && !common.json {
-            // Maybe the command was started in another directory than the one with the store.
+            // The user may have named the wrong directory.
             warn(format_args!(
                 "there are no topics in {}; --dir names another directory",
                 common.dir.display()
@@ -92,7 +93,7 @@ impl Topics {
     }
 }
 
-/// Names the partitions that are found to be unusable without opening them.
+/// Reports the partitions that the open of the store has found damaged, without opening any.
 pub(crate) fn tell_missing(store: &Store, problems: &mut Problems) {
     for report in &store.recovery_report().partitions {
         for event in &report.events {
@@ -120,6 +121,8 @@ pub(crate) struct Describe {
 }
 
 impl Describe {
+    /// Prints the settings of a topic, and the figures of each partition. A partition that cannot be read is reported,
+    /// and has no figures.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_read_only()?;
         let topic = store.topic(&self.topic)?;
@@ -191,7 +194,8 @@ let (oldest, newest) = age(p); let known = if p.opened { Some(p) } else { None }
     }
 }
 
-/// Says which records a compaction compares with each other. Returns `None` if the topic is not compacted.
+/// Returns a text that says whether compaction works across partitions or within each. Returns `None` if the topic is
+/// not compacted.
 fn compaction_rule(topic: &logstead::Topic) -> logstead::Result<Option<&'static str>> {
     let compacting = [logstead::CleanupPolicy::COMPACT, logstead::CleanupPolicy::COMPACT_DELETE];
     if !compacting.contains(&topic.config().get_cleanup_policy()) {
@@ -201,10 +205,11 @@ fn compaction_rule(topic: &logstead::Topic) -> logstead::Result<Option<&'static 
     Ok(Some(if is_across { "across partitions" } else { "each partition alone" }))
 }
 
-/// Returns an error if the first records are lost. The offsets of a partition do not show that, even if all are.
+/// Reads the first record, and returns an error if the start of the log is lost. The offsets of a partition do not
+/// reveal such a loss.
 fn check_start(partition: Partition) -> logstead::Result<Partition> {
     match without_values(partition.clone()).read(partition.try_log_start_offset()?, 1) {
-        // The writer has deleted them meanwhile.
+        // `OffsetOutOfRange` is no loss: the writer has deleted these records meanwhile.
         Err(error) if !matches!(error.kind(), ErrorKind::OffsetOutOfRange { .. }) => Err(error),
         _ => Ok(partition),
     }
@@ -265,6 +270,7 @@ impl Stats {
     }
 }
 
+/// Prints one row for each topic with its size, the time of its next deletion and why its data is kept, and a total.
 fn topics_table(reports: &[RetentionReport]) -> Done {
     let times = Times::local();
     let total = reports.iter().map(bytes_of).sum();
@@ -293,6 +299,7 @@ fn topics_table(reports: &[RetentionReport]) -> Done {
     output::table(["TOPIC", ">SIZE", ">SEGMENTS", "NEXT GOES", "WHY IT IS KEPT"], rows.chain([sum]))
 }
 
+/// Prints one row for each segment, with the time at which retention deletes it and why it is kept.
 fn segments_table(reports: &[RetentionReport]) -> Done {
     let times = Times::local();
     let time = |ms: Option<i64>| or_dash(ms.map(|ms| times.show_seconds(ms)));
@@ -337,11 +344,12 @@ pub(crate) fn partitions(topic: &Topic) -> std::ops::Range<i32> {
     0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX)
 }
 
-/// Checks an argument that is an offset or a time against the end of these partitions, or of all if none is named.
+/// Returns an error if `point` is an offset beyond the end of these partitions that was probably meant as a time. An
+/// empty `numbers` means all partitions.
 pub(crate) fn check_point(point: Point, topic: &Topic, numbers: &[i32]) -> Done {
     let Point::Offset(_) = point else { return Ok(()) };
     let chosen = partitions(topic).filter(|number| numbers.is_empty() || numbers.contains(number));
-    // The command itself tells the error of a partition.
+    // Skip a partition that cannot be opened. The calling command reports that error.
     let ends = chosen.filter_map(|number| topic.partition(number).ok()?.try_high_watermark().ok());
     let Some(end) = ends.max() else { return Ok(()) };
     point.check(topic.name(), end).map_err(Failure::Usage)
@@ -355,7 +363,7 @@ pub(crate) fn open_partition(topic: &Topic, number: i32) -> logstead::Result<Opt
     }
 }
 
-/// Opens the partitions that belong in this directory.
+/// Opens the partitions of a topic, except those that a broker keeps in another directory.
 pub(crate) fn present_partitions(topic: &Topic) -> impl Iterator<Item = logstead::Result<Partition>> {
     partitions(topic).filter_map(|number| open_partition(topic, number).transpose())
 }

@@ -41,6 +41,8 @@ impl Transactions {
     }
 }
 
+/// Aborts the transaction with this transactional id or producer id. `before` are the open transactions that a
+/// read-only store has listed.
 fn abort(common: &Common, id: &str, before: &[TransactionDescription]) -> Done {
     let is_it =
         |open: &&TransactionDescription| open.transactional_id == id || open.producer_id.to_string() == id;
@@ -49,7 +51,8 @@ fn abort(common: &Common, id: &str, before: &[TransactionDescription]) -> Done {
     })?;
     let inbox = common.inbox()?;
     let is_aborted = inbox.abort_transaction(&found.transactional_id)?;
-    // Beside a program, the reader sees the abort a moment later, and the id may be in use again.
+    // Check that it has ended, unless another program has confirmed the abort: the read-only store sees that only a
+    // moment later, and the id may be in use again.
     let is_open =
         !(is_aborted && inbox.is_beside()) && inbox.store().transactions()?.iter().any(|open| is_it(&open));
     inbox.close()?;

@@ -99,6 +99,8 @@ impl Views {
         }
     }
 
+    /// Encodes the key arguments as the codec `Ordered` does. A single text is used as it is, and the parts of a tuple
+    /// are encoded by the types in `--key-as`.
     fn key_bytes(&self) -> Result<Vec<u8>, Failure> {
         let types =
             if self.key_as.is_empty() { vec![Part::Text; self.key.len()] } else { self.key_as.clone() };
@@ -121,6 +123,7 @@ impl Views {
         Ok(bytes)
     }
 
+    /// Prints the row of the view `name` that has the key of the arguments.
     fn row(&self, common: &Common, store: &Store, events: &Events, name: &str) -> Done {
         let status = events.view_status(name)?;
         let config = ViewConfig::<Vec<u8>, Vec<u8>>::with_keys(Plain, Plain).version(status.version);
@@ -147,6 +150,7 @@ impl Views {
     }
 }
 
+/// Prints the version, the position and the lag of each view of `stores`, or only of the view `only`.
 fn list(common: &Common, stores: &[Events], only: Option<&String>) -> Done {
     let mut problems = Problems::default();
     let mut all = Vec::new();

@@ -1,4 +1,4 @@
-//! The charts of the report: how many records have their times in each of several equal periods.
+//! The charts of the report: histograms of the timestamps of records.
 
 use std::fmt::Write as _;
 
@@ -19,25 +19,27 @@ const DAY: i64 = 24 * HOUR;
 #[derive(Default)]
 pub(super) struct Sample {
     times: Vec<i64>,
-    /// For how many records each time stands.
+    /// How many records each sampled time represents.
     weight: u64,
     /// How many records of the sample have no timestamp, or one in the future, which would stretch the axis.
     pub(super) outside: u64,
 }
 
 impl Sample {
+    /// Samples the timestamps of about `size` records, at a fixed step through the offsets of all partitions.
     pub(super) fn of(partitions: &[Partition], size: i64) -> logstead::Result<Sample> {
         let range = |p: &Partition| Ok(p.try_log_start_offset()?..p.try_high_watermark()?);
         let ranges = partitions.iter().map(range).collect::<logstead::Result<Vec<_>>>()?;
         let all: i64 = ranges.iter().map(|range| range.end - range.start).sum();
-        // With an even step, small transactions could give only their markers.
+        // Make the step odd. With an even step, transactions of one record could yield only their markers.
         let step = ((all - 1) / size + 1) | 1;
         let mut sample = Sample { times: Vec::new(), weight: step.unsigned_abs(), outside: 0 };
-        // How many offsets of the next partition come before its first one that is taken.
+        // The offsets to skip at the start of the next partition, so that the step continues across partitions.
         let mut skipped = 0;
         let now = now_ms();
         for (partition, range) in partitions.iter().zip(ranges) {
             let first = range.start + skipped;
+            // Rounds an offset up to the next sampled one.
             let behind = |offset: i64| offset + (first - offset).rem_euclid(step);
             let mut next = first;
             while next < range.end {
@@ -67,7 +69,8 @@ pub(super) struct Axis {
 }
 
 impl Axis {
-    /// Returns an axis for the times of all these samples, or `None` if they have none.
+    /// Returns an axis that covers the times of all `samples` with columns of a round width, or `None` if they have no
+    /// times.
     pub(super) fn over<'s>(samples: impl Iterator<Item = &'s Sample> + Clone) -> Option<Axis> {
         const ROUND: [i64; 10] = [
             SECOND,
@@ -86,11 +89,12 @@ impl Axis {
         let newest = times.max()?;
         let needed = (newest - oldest) / (COLUMNS - 1) + 1;
         let column_ms = ROUND.into_iter().find(|ms| *ms >= needed).unwrap_or((needed + DAY - 1) / DAY * DAY);
-        // The spare columns are on both sides, so that no record is at the very edge.
+        // Distribute the spare columns to both sides, so that no record is at the very edge.
         let spare = (COLUMNS - 1 - (newest / column_ms - oldest / column_ms)) / 2;
         Some(Axis { start: (oldest / column_ms - spare) * column_ms, column_ms })
     }
 
+    /// Returns the estimated number of records in each column.
     pub(super) fn columns(&self, sample: &Sample) -> Vec<u64> {
         let mut columns = vec![0; COLUMNS as usize];
         for time in &sample.times {
@@ -103,7 +107,7 @@ impl Axis {
         columns
     }
 
-    /// Returns the labels of round times, each at its place.
+    /// Returns the HTML of the axis, with a label at each round time.
     pub(super) fn labels(&self, times: &Times) -> String {
         let mut labels = "<div class=\"axis\">".to_owned();
         for (percent, label) in self.ticks(times).unwrap_or_default() {
@@ -112,13 +116,14 @@ impl Axis {
         labels + "</div>"
     }
 
-    /// Returns up to four round times, each with its place in percent.
+    /// Returns up to four ticks at round times, each as its position on the axis in percent and its label.
     fn ticks(&self, times: &Times) -> Option<Vec<(f64, String)>> {
         let length = self.column_ms * COLUMNS;
         let start = times.zone().to_datetime(Timestamp::from_millisecond(self.start).ok()?);
         let day = DateTime::from(start.date());
         let year = DateTime::from(Date::new(start.year() / 20 * 20, 1, 1).ok()?);
-        // Each step has its usual length in milliseconds, its span, the time that it counts from, and a format.
+        // Each candidate step has its nominal length in milliseconds, its calendar span, its origin, and the format of
+        // its labels.
         let seconds = [15, 30].map(|n| (n * SECOND, Span::new().seconds(n), day, "%H:%M:%S"));
         let minutes =
             [1, 2, 5, 15, 30, 60, 120, 240].map(|n| (n * MINUTE, Span::new().minutes(n), day, "%H:%M"));
@@ -127,7 +132,7 @@ impl Axis {
         let months = [1, 2, 3, 6].map(|n| (n * 30 * DAY, Span::new().months(n), year, "%b %Y"));
         let years = [1, 2, 5, 10, 20].map(|n| (n * 365 * DAY, Span::new().years(n), year, "%Y"));
         let mut steps = [&seconds[..], &minutes, &hours, &days, &months, &years].concat().into_iter();
-        // The shortest step of which four cover the chart without its edges.
+        // Take the shortest step for which four ticks cover 90% of the axis.
         let (_, step, first, format) = steps.find(|(ms, ..)| length * 9 / 10 <= 4 * ms)?;
         let ticks = first.series(step).filter_map(|time| {
             let ms = times.zone().to_timestamp(time).ok()?.as_millisecond();
@@ -139,7 +144,7 @@ impl Axis {
         Some(inside.map(|(percent, time)| (percent, time.strftime(format).to_string())).collect())
     }
 
-    /// Returns the start and the end, and how long a column is.
+    /// Returns a text with the start and the end of the axis, and the duration of a column.
     pub(super) fn describe(&self, times: &Times) -> String {
         let units = [(DAY, "day"), (HOUR, "hour"), (MINUTE, "minute"), (SECOND, "second")];
         let (ms, unit) =
@@ -154,11 +159,11 @@ impl Axis {
     }
 }
 
-/// Draws columns. One with `highest` records has the full height.
+/// Returns an SVG bar chart of `columns`. A column with `highest` records has the full height.
 pub(super) fn svg(columns: &[u64], highest: u64) -> String {
     let mut svg = format!("<svg viewBox=\"0 0 {} 100\" preserveAspectRatio=\"none\">", columns.len() * 10);
     for (column, records) in columns.iter().enumerate().filter(|(_, records)| **records > 0) {
-        // A column with few records stays visible.
+        // Give each column a minimum height, so that one with few records stays visible.
         let height = (*records as f64 / highest.max(1) as f64 * 100.0).max(8.0);
         let x = column * 10;
         let y = 100.0 - height;

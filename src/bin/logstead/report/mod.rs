@@ -46,9 +46,9 @@ pub(crate) struct Report {
     archive: Option<PathBuf>,
 }
 
-/// The number of topics that are listed at once. The smaller ones are folded away.
+/// How many topics are listed directly. The smaller ones are in a collapsed section.
 const LISTED: usize = 100;
-/// The size of the sample of a listed topic, and that of any other.
+/// How many timestamps are sampled from a listed topic, and from any other.
 const SAMPLED_IF_LISTED: i64 = 5_000;
 const SAMPLED_OTHERWISE: i64 = 200;
 /// How many records of a topic are shown.
@@ -73,6 +73,7 @@ struct ArchiveView {
 }
 
 impl ArchiveView {
+    /// Compares the last round of an archive with the store, and counts the offsets that it lacks.
     fn new(store: &Store, archive: &Archive) -> logstead::Result<ArchiveView> {
         let round = archive.latest()?;
         let mut lacks = 0;
@@ -126,7 +127,7 @@ impl TopicView {
 }
 
 impl Facts {
-    /// Returns the value, or notes the error.
+    /// Returns the value of `result`, or adds its error to the problems.
     fn ok<T>(&mut self, result: logstead::Result<T>) -> Option<T> {
         let problem = result.as_ref().err().map(|error| Failure::from(error.clone()).to_string());
         self.problems.extend(problem.filter(|problem| !self.problems.contains(problem)));
@@ -184,6 +185,8 @@ impl Report {
         if facts.problems.is_empty() { Ok(()) } else { Err(Failure::Told) }
     }
 
+    /// Collects the figures of all topics, largest first. With `reads_records` it also samples their timestamps and
+    /// reads their newest records.
     fn topics(&self, store: &Store, facts: &mut Facts, reads_records: bool) -> Vec<TopicView> {
         let topics = store.topics();
         let owners = Owners::of(&topics);
@@ -218,7 +221,8 @@ impl Report {
     }
 }
 
-/// Returns the committed records with the latest times among the last ones of each partition.
+/// Returns the newest committed records of a topic, as text. Only the last [`NEWEST`] records of each partition are
+/// considered.
 fn newest(store: &Store, topic: &Topic, partitions: Vec<Partition>) -> logstead::Result<Vec<Shown>> {
     let decoder = Decoder::new(store, topic.name(), &Decoding::default());
     let settings = Settings::of(&topic.config());

@@ -29,10 +29,11 @@ struct Page<'f> {
     html: String,
     facts: &'f Facts,
     times: Times,
-    /// All small charts have this time axis, and this many records at their full height.
+    /// The scale that all small charts share: their time axis, and the number of records at their full height.
     scale: Option<(Axis, u64)>,
 }
 
+/// Returns the whole HTML page. `is_verified` means that every byte of the store was checked.
 pub(super) fn write(dir: &Path, facts: &Facts, is_verified: bool) -> String {
     let scale = Axis::over(facts.topics.iter().map(|view| &view.sample)).map(|axis| {
         let highest = facts.topics.iter().flat_map(|view| axis.columns(&view.sample)).max().unwrap_or(0);
@@ -59,6 +60,7 @@ pub(super) fn write(dir: &Path, facts: &Facts, is_verified: bool) -> String {
 }
 
 impl<'f> Page<'f> {
+    /// Writes the head of the page, the totals of the store, and the list of problems.
     fn top(&mut self, dir: &Path, is_verified: bool) {
         let Facts { topics, groups, problems, .. } = self.facts;
         let dir = html(&std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()).display().to_string());
@@ -96,6 +98,7 @@ impl<'f> Page<'f> {
         }
     }
 
+    /// Writes the section on the archive, if one was named: its last round, and how far it is behind.
     fn archive(&mut self) {
         let Some(ArchiveView { location, round, age_ms, lacks }) = &self.facts.archive else { return };
         let age = HumanDuration(Duration::from_millis(u64::try_from(*age_ms).unwrap_or(0)));
@@ -129,6 +132,7 @@ impl<'f> Page<'f> {
         self.facts.topics.iter().filter(|view| view.owner == *owner).collect()
     }
 
+    /// Writes the section with the user's topics, and explains the scale of the small charts.
     fn topics(&mut self) {
         self.html += "<h2>Topics</h2>\n";
         if let Some((axis, highest)) = &self.scale {
@@ -143,7 +147,8 @@ impl<'f> Page<'f> {
         self.card(&Owner::User);
     }
 
-    /// Writes event stores or applications, each with its topics and with the groups that say how far it is.
+    /// Writes the section for event stores or for applications. Each has its topics, and the lag of the groups that
+    /// belong to it.
     fn owners(&mut self, heading: &str, owners: Vec<(&String, &Owner)>) {
         if !owners.is_empty() {
             let _ = writeln!(self.html, "<h2>{heading}</h2>");
@@ -168,14 +173,14 @@ impl<'f> Page<'f> {
         }
     }
 
-    /// Writes the topics of one owner.
+    /// Writes the list of the topics of one owner. Those after the first [`LISTED`] are collapsed.
     fn card(&mut self, owner: &Owner) {
         let mut views = self.owned_by(owner);
         if views.is_empty() {
             self.html += "<p class=\"soft\">There are none.</p>\n";
             return;
         }
-        // The events come before what follows from them.
+        // Put the topic of the events before its views and snapshots.
         views.sort_by_key(|view| !matches!(owner, Owner::EventStore(name) if name == view.topic.name()));
         let labels = self.scale.as_ref().map(|(axis, _)| axis.labels(&self.times)).unwrap_or_default();
         let _ = writeln!(
@@ -204,6 +209,8 @@ impl<'f> Page<'f> {
         self.html += "</div>\n";
     }
 
+    /// Writes the expandable row of one topic, with its settings, chart, newest records and segments. The topics that
+    /// it owns follow.
     fn topic(&mut self, view: &TopicView) {
         let partitions = view.content.as_ref().map(|(_, retention)| retention.partitions.as_slice());
         let why = partitions.map_or("a partition is damaged".to_owned(), |partitions| {
@@ -242,6 +249,7 @@ impl<'f> Page<'f> {
         }
     }
 
+    /// Writes the large chart of one topic, which has its own scale.
     fn chart(&mut self, view: &TopicView) {
         if let Some(axis) = Axis::over([&view.sample].into_iter()) {
             let columns = axis.columns(&view.sample);
@@ -280,7 +288,7 @@ impl<'f> Page<'f> {
         }
     }
 
-    /// Draws a bar for each segment. The partition with `largest` bytes has the full width.
+    /// Draws the segments of a partition as a row of bars. A partition with `largest` bytes has the full width.
     fn segments(&mut self, partition: &PartitionRetention, largest: u64) {
         let page = &mut self.html;
         let bytes = bytes_of(partition);
@@ -308,6 +316,7 @@ impl<'f> Page<'f> {
         *page += "</div></div></div>";
     }
 
+    /// Writes the section on consumer groups, each with its lag in each partition.
     fn groups(&mut self) {
         if self.facts.groups.is_empty() {
             return;
@@ -348,6 +357,7 @@ fn table_row(cells: &[String]) -> String {
     cells.iter().fold("<tr>".to_owned(), |row, cell| row + "<td>" + &html(cell)) + "</tr>"
 }
 
+/// Returns the CSS class that colours a segment by the reason for which it is kept.
 fn class(fate: &Fate) -> &'static str {
     match fate {
         Fate::Young => "time",

@@ -1,20 +1,20 @@
-//! Finds rows of a table that are probably no data: units or dashes below the header, and totals at the end. They are
-//! stored like all others, because only the user can know.
+//! Detects rows of a table that are probably not data: units or dashes below the header, and totals at the end. They
+//! cause a warning but are stored like all others, because only the user can decide.
 
 use super::header::is_figure;
 
 const TOTALS: [&str; 7] = ["total", "totals", "grand total", "subtotal", "sum", "summe", "gesamt"];
 
-/// What stands for a missing number.
+/// Placeholders for a missing number.
 const MISSING: [&str; 8] = ["", "-", "?", "na", "n/a", "nan", "null", "none"];
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Doubts {
-    /// The line of the row below the header, and what it looks like.
+    /// The line of a suspicious row directly below the header, and what it looks like.
     below_header: Option<(u64, &'static str)>,
-    /// The line of the row of totals.
+    /// The line of the latest row, if it looks like totals.
     totals: Option<u64>,
-    /// The row below the header and its line, until the next row has come.
+    /// The first row and its line, if it has only text. It is kept for comparison with the second row.
     first: Option<(u64, String)>,
     has_rows: bool,
     /// Whether the first field of a row was empty.
@@ -22,11 +22,12 @@ pub(crate) struct Doubts {
 }
 
 impl Doubts {
-    /// `row` is standard CSV. `may_be_units` is true if the first row is right below a header.
+    /// Checks the next row, which is standard CSV. `may_be_units` is set if the table's first row is directly below a
+    /// header.
     #[inline]
     pub(super) fn see(&mut self, line: u64, row: &[u8], may_be_units: bool) {
         self.totals = None;
-        // Most rows need no closer look.
+        // The fast path: a row of totals begins with a comma or with the first letter of a word in `TOTALS`.
         let may_be_totals =
             matches!(row.first().map(u8::to_ascii_lowercase), Some(b',' | b't' | b's' | b'g'));
         if may_be_totals || !self.has_rows || self.first.is_some() {
@@ -34,6 +35,8 @@ impl Doubts {
         }
     }
 
+    /// Checks the first row for dashes, and the first two for units: text above a number. Also checks whether the row
+    /// looks like totals: it is named so, or is the first one that has numbers but no name.
     fn examine(&mut self, line: u64, row: &str, may_be_units: bool) {
         if !self.has_rows {
             self.has_rows = true;
@@ -83,7 +86,7 @@ fn is_dashes(row: &str) -> bool {
     row.contains(DASHES) && row.chars().all(|c| DASHES.contains(&c) || ",: \t\"".contains(c))
 }
 
-/// The quotes are those around a number with a decimal comma.
+/// Returns whether a field is a number, ignoring the quotes that a decimal comma puts around it.
 fn is_number(field: &str) -> bool {
     is_figure(field.trim_matches('"')) && field.trim_matches('"').parse::<f64>().is_ok()
 }

@@ -4,12 +4,14 @@ use std::io::{self, BufRead, BufReader, Cursor, Read};
 
 use super::{Refused, refused};
 
-/// Returns the text as UTF-8 without a byte-order mark. Text that is not converted is checked when its rows are read.
+/// Returns a reader that yields the input as UTF-8 with line feeds and without a byte-order mark. Input that needs no
+/// conversion is validated later, when its rows are read.
 pub(super) fn decoded(input: impl Read + 'static) -> Result<Box<dyn Read>, Refused> {
     let mut text = utf_8(input)?;
     Ok(if is_old_mac(text.fill_buf()?) { Box::new(OldMac(text)) } else { text })
 }
 
+/// Detects the encoding from the first bytes, skips a byte-order mark, and converts UTF-16 to UTF-8.
 fn utf_8(input: impl Read + 'static) -> Result<Box<dyn BufRead>, Refused> {
     let mut input = BufReader::with_capacity(1 << 16, input);
     let little = u16::from_le_bytes as fn([u8; 2]) -> u16;
@@ -59,12 +61,13 @@ impl<R: Read> Read for OldMac<R> {
 struct Utf16<R> {
     input: R,
     unit: fn([u8; 2]) -> u16,
-    /// The beginning of a character whose other bytes have not arrived.
+    /// The bytes of an incomplete character, whose rest has not arrived yet.
     bytes: Vec<u8>,
     text: Cursor<Vec<u8>>,
 }
 
 impl<R: BufRead> Read for Utf16<R> {
+    /// Returns converted text. When that is used up, converts the next buffer of the input.
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let invalid =
             || io::Error::new(io::ErrorKind::InvalidData, "the text is not valid UTF-16: save it as UTF-8");
@@ -82,7 +85,7 @@ impl<R: BufRead> Read for Utf16<R> {
             self.input.consume(taken);
             let mut units: Vec<u16> =
                 self.bytes.as_chunks().0.iter().map(|pair| (self.unit)(*pair)).collect();
-            // The first half of a surrogate pair waits for the second.
+            // Keep the first half of a surrogate pair until the second has arrived.
             units.pop_if(|last| (0xd800..0xdc00).contains(last));
             self.bytes.drain(..2 * units.len());
             self.text = Cursor::new(String::from_utf16(&units).map_err(|_| invalid())?.into_bytes());

@@ -25,6 +25,7 @@ pub(super) struct Export {
 }
 
 impl Export {
+    /// Returns the next exported record and its line. Skips empty lines, and records that are uncommitted or erased.
     pub(super) fn next(
         &mut self,
         lines: &mut Lines,
@@ -45,7 +46,8 @@ impl Export {
         Ok(None)
     }
 
-    /// Returns `false` if the record is left out.
+    /// Parses one exported line into `self`. Returns `false`, and counts the record in `notes`, if it must be skipped
+    /// because it is uncommitted or erased.
     fn read(&mut self, line: &str, notes: &mut Notes) -> Result<bool, String> {
         let names = [
             "key",
@@ -64,7 +66,7 @@ impl Export {
             return Err("its key or value is decoded; export it without --readable, --key-as and --value-as"
                 .to_owned());
         }
-        // A missing value must not count as null, which deletes a key.
+        // A missing field must not be taken for null, which would be a tombstone.
         let value = value
             .ok_or("it has no field \"value\"; --format records takes what \"read --format json\" prints")?;
         self.key = bytes("key", parse("key", key, "base64 or null")?)?;
@@ -112,7 +114,8 @@ fn partition_of(json: Option<&str>) -> Result<Option<i32>, String> {
     }
 }
 
-/// Each header is its name, its value, and the bytes of the name if they are not UTF-8.
+/// Converts the exported headers to the form of `encode_headers`. Each is a list of its name, its value in base64, and
+/// the name in base64 if that is not UTF-8.
 fn encoded(list: Option<AtMost<AtMost<Option<String>, 3>, HEADERS_MAX>>) -> Result<Option<Vec<u8>>, String> {
     let header = |AtMost(parts): AtMost<Option<String>, 3>| {
         let mut parts = parts.into_iter();

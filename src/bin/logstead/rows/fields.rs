@@ -1,7 +1,7 @@
 //! Splits a row of CSV into its fields, and joins fields to a row.
 //!
-//! Lenient CSV readers continue after a quote in the wrong place, and so join rows or drop characters. This one
-//! returns an error there.
+//! Lenient CSV readers continue after a misplaced quote, and so join rows or drop characters. This one returns an error
+//! instead.
 
 use super::ROW_BYTES_MAX;
 
@@ -39,7 +39,8 @@ impl Fields {
         self.is_in_quotes = false;
     }
 
-    /// Adds a line with its end. Returns `false` if the row continues in the next line.
+    /// Parses one line, including its line end, into fields of the current row. Returns `false` if a quoted field
+    /// continues in the next line.
     pub(super) fn add_line(&mut self, mut rest: &[u8]) -> Result<bool, String> {
         if self.text.len() + rest.len() > ROW_BYTES_MAX {
             return Err(format!(
@@ -47,6 +48,7 @@ impl Fields {
             ));
         }
         loop {
+            // Each iteration parses one field. Spaces before an opening quote are skipped.
             if !self.is_in_quotes && self.has_quotes {
                 let spaces = rest.iter().take_while(|byte| **byte == b' ' && self.separator != b' ').count();
                 if let [b'"', inside @ ..] = &rest[spaces..] {
@@ -60,6 +62,7 @@ impl Fields {
                 self.text.extend_from_slice(inside);
                 match behind {
                     None => return Ok(false),
+                    // A doubled quote stands for one quote.
                     Some([b'"', behind @ ..]) => {
                         self.text.push(b'"');
                         rest = behind;
@@ -74,7 +77,7 @@ impl Fields {
         }
     }
 
-    /// `outside` is the part of the field that is not in quotes.
+    /// Validates and completes the current field. `outside` is its text outside of quotes.
     fn end_field(&mut self, outside: &[u8], is_quoted: bool) -> Result<(), String> {
         let number = self.ends.len() + 1;
         if is_quoted && !outside.is_empty() {
@@ -112,7 +115,7 @@ impl Fields {
     }
 }
 
-/// Returns the bytes before the first `byte`, and those behind it if there is one.
+/// Splits `bytes` at the first occurrence of `byte`. The second part is `None` if there is none.
 fn split(bytes: &[u8], byte: u8) -> (&[u8], Option<&[u8]>) {
     const LONG_LINE_BYTES: usize = 128;
     // For a long line `contains` is many times faster than the loop.

@@ -1,7 +1,7 @@
-//! Finds the separator and the header of a table in its first lines.
+//! Detects the separator and the header of a table from its first lines.
 //!
-//! The header is the first row, unless there is evidence for a title above it. If the lines can be read in two ways,
-//! the input is refused, and the error names the option that decides.
+//! The header is the first row, unless there is evidence for a title above it. Ambiguous input is refused, and the
+//! error names the option that resolves it.
 
 use super::fields::Fields;
 use super::lines::Lines;
@@ -17,7 +17,7 @@ const HEADER_WITHIN: usize = 30;
 const NAME_BYTES: usize = 1_024;
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
 
-/// What the user has said about a table. The rest is found out.
+/// The user's options for a table. Whatever is not set is detected.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Dialect {
     pub(crate) separator: Option<u8>,
@@ -27,7 +27,7 @@ pub(crate) struct Dialect {
     pub(crate) no_quotes: bool,
 }
 
-/// A row of the first lines that is not empty.
+/// A non-empty row among the first lines.
 struct Seen {
     /// Its first line, and the one after its last.
     line: u64,
@@ -44,6 +44,8 @@ impl Seen {
         self.fields.iter().rposition(|field| !field.is_empty()).map_or(0, |last| last + 1)
     }
 
+    /// Returns the index of the column `name`. Without an exact match, case and the difference between spaces, dashes
+    /// and underscores are ignored.
     fn column(&self, name: &str) -> Option<usize> {
         let plain = |name: &str| name.trim().to_lowercase().replace([' ', '-'], "_");
         let exact = self.fields.iter().position(|field| field == name);
@@ -61,7 +63,7 @@ pub(super) fn is_figure(field: &str) -> bool {
         && field.chars().all(|c| c.is_ascii_digit() || " .,:/+-%TZeE".contains(c))
 }
 
-/// The first lines, split at one of the separators.
+/// The first lines, parsed with one candidate separator.
 struct Split {
     separator: u8,
     rows: Vec<Seen>,
@@ -70,6 +72,7 @@ struct Split {
 }
 
 impl Split {
+    /// Parses the lines that were read ahead, from the index `from` on, with `separator`. Empty rows are dropped.
     fn new(lines: &Lines, from: usize, separator: u8, dialect: &Dialect) -> Split {
         let mut fields = Fields::new(separator, !dialect.no_quotes);
         let mut rows = Vec::new();
@@ -97,7 +100,7 @@ impl Split {
     }
 }
 
-/// A row that may be the first one of the table.
+/// A candidate for the first row of the table, with the rows above and below it.
 #[derive(Clone, Copy)]
 struct Start<'s> {
     separator: u8,
@@ -108,7 +111,7 @@ struct Start<'s> {
 }
 
 impl<'s> Start<'s> {
-    /// Returns the first row that `is_it` accepts.
+    /// Returns the first row that `is_it` accepts, among those that can be the start of the table.
     fn first(split: &'s Split, reading: &Reading, is_it: impl Fn(&Seen) -> bool) -> Option<Start<'s>> {
         let has_header = reading.dialect.has_header != Some(false);
         let within = if has_header && reading.skip_lines.is_none() { HEADER_WITHIN } else { 1 };
@@ -118,12 +121,13 @@ impl<'s> Start<'s> {
         Some(Start { separator: split.separator, above, row, below, width })
     }
 
-    /// Returns true if all rows below have as many fields.
+    /// Returns whether all rows below have this row's width, apart from empty fields at their ends.
     fn fits(&self) -> bool {
         self.below.iter().all(|row| row.fields.len() >= self.width && row.filled() <= self.width)
     }
 
-    /// Returns true if the row is a header below a title, and not a row of a table with one column.
+    /// Returns whether this row is certainly a header below a title, and not a row of a table with one column: the rows
+    /// below fit it, and it follows an empty row or has a column of numbers or dates below it.
     fn is_below_title(&self) -> bool {
         let has_figures = |column: usize| {
             let mut fields =
@@ -135,6 +139,7 @@ impl<'s> Start<'s> {
             && (self.row.is_below_empty_row || (0..self.width).any(has_figures))
     }
 
+    /// Returns the error for a row that may or may not be the header. `option` is further advice.
     fn unsure(&self, option: &str) -> Refused {
         let why = format!(
             "it is not certain whether this is the header, and the lines above are a title; add --skip-lines {} if \
@@ -145,7 +150,8 @@ impl<'s> Start<'s> {
     }
 }
 
-/// Reads up to the first row of the table. For a stream it decides as soon as the lines that have arrived allow it.
+/// Detects the layout of a table, and consumes its title and header. For a stream it decides as soon as the lines that
+/// have arrived allow it, instead of blocking for more.
 pub(super) fn read(
     lines: &mut Lines,
     reading: &Reading,
@@ -175,7 +181,7 @@ pub(super) fn read(
     Ok(layout)
 }
 
-/// Returns the layout, and the line in which the rows begin.
+/// Detects the layout from the lines that were read ahead. Also returns the line of the first data row.
 fn find(lines: &Lines, reading: &Reading) -> Result<(Layout, u64), Refused> {
     let dialect = &reading.dialect;
     // Spreadsheets accept a first line that names the separator.
@@ -222,7 +228,7 @@ fn find(lines: &Lines, reading: &Reading) -> Result<(Layout, u64), Refused> {
     Ok((Layout { separator, width, key, time, line: row.line, names }, first_line))
 }
 
-/// Finds the first row that has the wanted columns.
+/// Finds the header as the first row that has all `wanted` column names. A row with at least two columns is preferred.
 fn by_names<'s>(splits: &'s [Split], reading: &Reading, wanted: &[&str]) -> Result<Start<'s>, Refused> {
     let found = |row: &Seen| wanted.iter().filter(|name| row.column(name).is_some()).count();
     let starts = |columns: usize| {
@@ -244,11 +250,12 @@ fn by_names<'s>(splits: &'s [Split], reading: &Reading, wanted: &[&str]) -> Resu
             )
         })?,
     };
-    // A field of a row can have the same text as the name of a column.
+    // If a row above is just as wide, this one may be a data row that happens to contain the names.
     if start.above.iter().any(|row| row.filled() >= start.width) { Err(start.unsure("")) } else { Ok(start) }
 }
 
-/// Finds the first row of a table from the numbers of fields.
+/// Finds the first row of a table from the numbers of fields, when no column names are given. It tries the first row
+/// with several fields, then a header below a title, and last a table with one column.
 fn by_shape<'s>(splits: &'s [Split], reading: &Reading) -> Result<Start<'s>, Refused> {
     let firsts = splits.iter().filter_map(|split| Start::first(split, reading, |_| true));
     let firsts: Vec<Start<'_>> = firsts.filter(|start| start.row.fault.is_none()).collect();
@@ -258,7 +265,7 @@ fn by_shape<'s>(splits: &'s [Split], reading: &Reading) -> Result<Start<'s>, Ref
     }
     let lower = splits.iter().filter_map(|split| Start::first(split, reading, |row| row.filled() > 1));
     let lower: Vec<Start<'_>> = lower.collect();
-    // Lines that cannot be split are no title if another separator makes a table of them.
+    // Lines that this separator cannot parse are no title if another separator makes a table of them.
     let is_in_table = |start: &Start<'_>| {
         let has_row =
             |other: &Start<'_>| other.below.first().is_some_and(|row| row.fields.len() >= other.width);
@@ -291,7 +298,8 @@ fn by_shape<'s>(splits: &'s [Split], reading: &Reading) -> Result<Start<'s>, Ref
     }
 }
 
-/// Returns the one of several separators with which all rows have the same number of fields.
+/// Chooses among candidates with different separators: the only one, else the only one whose rows have a consistent
+/// width, else the one that the file name suggests. Returns an error if that leaves several.
 fn choose<'s>(starts: &[Start<'s>], reading: &Reading) -> Result<Option<Start<'s>>, Refused> {
     let likely = starts.iter().find(|start| Some(start.separator) == reading.dialect.likely_separator);
     // The first row may be data whose last fields are empty.

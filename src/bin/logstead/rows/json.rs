@@ -34,6 +34,7 @@ impl Objects {
         Ok(Some((lines.number(), row)))
     }
 
+    /// Makes a row of a JSON object. Its value is the whole line, and its key and time come from the named fields.
     fn row<'a>(&'a mut self, value: &'a str) -> Result<Row<'a>, String> {
         let [key_name, time_name] = self.names.each_ref().map(Option::as_deref);
         let [key, time] = fields(value, [key_name, time_name].map(Option::unwrap_or_default))?;
@@ -45,7 +46,8 @@ impl Objects {
     }
 }
 
-/// Returns the content of a string, nothing for `null`, and the JSON text of other values.
+/// Converts a JSON value to the text of a key or a time: the content of a string, an empty text for `null`, and compact
+/// JSON for other values.
 fn text_of(json: &str) -> Result<String, String> {
     /// A floating-point number keeps this many decimal digits.
     const EXACT_DIGITS: usize = 15;
@@ -58,7 +60,8 @@ fn text_of(json: &str) -> Result<String, String> {
     if !is_exact {
         return Ok(compact(json));
     }
-    // Decoding gives equal values the same text, such as 1.10 and 1.1.
+    // Normalize by decoding, so that equal values such as 1.10 and 1.1 get the same text. This is safe because no
+    // number is long enough to lose digits.
     Ok(match serde_json::from_str(json) {
         Ok(Value::Null) => String::new(),
         Ok(value) => value.to_string(),
@@ -104,6 +107,7 @@ pub(super) fn fields<'t, const N: usize>(
     })
 }
 
+/// A visitor that extracts the raw JSON of the fields with these names, and skips the others.
 struct Wanted<'n, const N: usize>([&'n str; N]);
 
 impl<'t, const N: usize> Visitor<'t> for Wanted<'_, N> {

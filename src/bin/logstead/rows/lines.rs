@@ -5,7 +5,8 @@ use std::io::{BufRead, BufReader, Read};
 
 use super::{Refused, refused};
 
-/// Without a limit, input without line ends or with an open quote would be read into memory as a whole.
+/// The limit on the size of a row. Without it, input without line ends or with an unclosed quote would be read into
+/// memory as a whole.
 pub(crate) const ROW_BYTES_MAX: usize = 32 << 20;
 
 pub(super) struct Lines {
@@ -35,7 +36,8 @@ impl Lines {
         Ok(!self.line.is_empty())
     }
 
-    /// Moves to the next line that has more than white space, and counts the others.
+    /// Moves to the next line that is not blank, and adds the skipped ones to `empty`. Returns `false` if there is
+    /// none.
     pub(super) fn advance_to_text(&mut self, empty: &mut u64) -> Result<bool, Refused> {
         while self.advance()? {
             if !self.text()?.trim().is_empty() {
@@ -61,7 +63,7 @@ impl Lines {
         &self.ahead
     }
 
-    /// Returns true if reading one more line may have to wait for the input.
+    /// Returns whether reading one more line may block.
     pub(super) fn may_wait(&self) -> bool {
         !self.reader.buffer().contains(&b'\n')
     }

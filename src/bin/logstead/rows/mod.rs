@@ -1,7 +1,7 @@
-//! Reads input as people save it: lines, CSV, one JSON object a line, and exported records.
+//! Parses the input of `write` into rows: lines, CSV, JSON lines, and exported records.
 //!
-//! Each row is returned, or the input is refused with the line and the cause. What is no row, such as a title or an
-//! empty line, is counted in [`Notes`], so that the command can name it.
+//! Each row is either returned, or the input is refused with the line and the cause. Lines that are no rows, such as a
+//! title or an empty line, are counted in [`Notes`] for the command's summary.
 
 mod doubts;
 mod encoding;
@@ -41,7 +41,7 @@ pub(crate) enum Format {
     Records,
 }
 
-/// What the user has said about the input.
+/// The user's options for parsing the input.
 #[derive(Clone, Debug)]
 pub(crate) struct Reading {
     pub(crate) format: Format,
@@ -65,7 +65,7 @@ pub(crate) struct Row<'a> {
 }
 
 impl<'a> Row<'a> {
-    /// A key that is empty is no key.
+    /// Creates a row from text. An empty key becomes `None`.
     fn of_text(value: &'a str, key: Option<&'a str>, time_ms: Option<i64>) -> Row<'a> {
         let key = key.filter(|key| !key.is_empty()).map(str::as_bytes);
         Row { key, value: Some(value.as_bytes()), time_ms, ..Row::default() }
@@ -129,17 +129,17 @@ impl Rows {
         Rows::begin(Lines::new(encoding::decoded(input)?, 0), reading, false)
     }
 
-    /// Reads the output of a program that continues to write. This waits for no more lines than it needs.
+    /// Reads the output of a program that is still writing. It blocks for no more lines than it needs.
     pub(crate) fn of_stream(input: impl Read + 'static, reading: &Reading) -> Result<Rows, Refused> {
         Rows::begin(Lines::new(encoding::decoded(input)?, 0), reading, true)
     }
 
-    /// Reads the first part of a file in UTF-8.
+    /// Reads the first chunk of a UTF-8 file, including its title and header.
     pub(crate) fn of_first_part(part: Vec<u8>, reading: &Reading) -> Result<Rows, Refused> {
         Rows::begin(Lines::new(Box::new(Cursor::new(part)), 0), reading, false)
     }
 
-    /// Reads a part that follows after `above` lines. `layout` is that of the first part.
+    /// Reads a later chunk of a file, which is preceded by `above` lines. `layout` is that of the first chunk.
     pub(crate) fn of_later_part(
         part: Vec<u8>,
         above: u64,
@@ -153,6 +153,7 @@ impl Rows {
         )
     }
 
+    /// Skips the lines of `--skip-lines` and, for CSV, detects and consumes the header.
     fn begin(mut lines: Lines, reading: &Reading, is_stream: bool) -> Result<Rows, Refused> {
         let mut notes = Notes::default();
         while lines.number() < reading.skip_lines.unwrap_or(0) && lines.advance()? {

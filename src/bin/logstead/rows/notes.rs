@@ -1,4 +1,4 @@
-//! What the summary of `write` says about the input: how it was read, and which lines are no records.
+//! The notes on the input for the summary of `write`: how it was parsed, and which lines were not stored.
 
 use serde_json::{Map, Value, json};
 
@@ -15,9 +15,10 @@ pub(crate) struct Notes {
     pub(super) lines_above: u64,
     pub(super) titles: Vec<String>,
     pub(super) empty_rows: u64,
-    /// The number of rows with line ends in quotes, and the line of the first. Two stray quotes look the same.
+    /// The number of rows that span several lines, and the line of the first. They are reported because two stray
+    /// quotes have the same effect.
     pub(super) joined: Option<(u64, u64)>,
-    /// Exported records that no reader of committed records has seen, and those that have lost their content.
+    /// The numbers of exported records that were skipped because they are uncommitted, or erased.
     pub(super) uncommitted: u64,
     pub(super) erased: u64,
 }
@@ -51,7 +52,7 @@ impl Notes {
         lines
     }
 
-    /// Returns what the summary says about rows, for input that has no end.
+    /// Returns only the lines of the summary that concern rows, for input that is followed without end.
     pub(crate) fn lines_about_rows(&self) -> impl Iterator<Item = String> {
         self.joined_line().into_iter().chain(self.left_out())
     }
@@ -71,6 +72,7 @@ impl Notes {
         counts.map(|(rows, what)| format!("left out: {what}: {}", count(rows)))
     }
 
+    /// Returns the notes as the fields of the JSON summary.
     pub(crate) fn json(&self) -> Map<String, Value> {
         let mut fields = Map::new();
         if let Some(Layout { separator, line, names, .. }) = &self.layout {

@@ -20,6 +20,7 @@ impl Table {
         Table { layout, fields, value: Vec::new(), times }
     }
 
+    /// Returns the next row that is not blank, and its first line. A row with quoted line ends spans several lines.
     pub(super) fn next<'a>(
         &'a mut self,
         lines: &'a mut Lines,
@@ -47,7 +48,8 @@ impl Table {
         Ok(None)
     }
 
-    /// Returns true if the line is a row that can be used as it stands. Most lines are.
+    /// Returns whether the line is already a row in standard CSV, with the right number of fields and no quotes or
+    /// padding. This is the fast path, which most lines take.
     fn is_standard(&self, line: &[u8]) -> bool {
         let has_no_padding = |text: &str| {
             !text.contains(['"', '\r']) && text.split(',').all(|field| field.trim().len() == field.len())
@@ -64,13 +66,14 @@ impl Table {
         Ok(Row::of_text(value, field(key), self.times.read(field(time))?))
     }
 
+    /// Validates the parsed fields, and joins them to a row in standard CSV. Unquoted fields are trimmed.
     fn row(&mut self) -> Result<Row<'_>, String> {
         let Table { layout, fields, value, times } = self;
         for (column, field) in fields.iter().enumerate() {
             str::from_utf8(field)
                 .map_err(|error| format!("field {} is {}", column + 1, not_utf_8(error.valid_up_to())))?;
         }
-        // Exports put an empty column at the end of each row.
+        // Allow extra fields if they are blank, because exports often end each row with an empty column.
         if fields.len() < layout.width || !fields.iter().skip(layout.width).all(is_blank) {
             return Err(layout.other_width(fields.len()));
         }
@@ -93,17 +96,18 @@ fn is_blank(field: &[u8]) -> bool {
 /// Returns true if a line consists of visible ASCII characters without quotes. Many lines do, and then there are no
 /// spaces around their fields.
 fn is_plain(line: &[u8]) -> bool {
-    // Such loops without branches compare many bytes at once.
+    // This loop has no branches, so the compiler can vectorize it.
     line.iter().fold(true, |plain, byte| plain & byte.is_ascii_graphic() & (*byte != b'"'))
 }
 
 fn commas(line: &[u8]) -> usize {
-    // The sum of a chunk fits into a byte, so that many bytes are counted at once.
+    // The count of a chunk fits into a byte, so the compiler can vectorize it.
     let count = |chunk: &[u8]| chunk.iter().fold(0_u8, |sum, byte| sum + u8::from(*byte == b','));
     line.chunks(128).map(|chunk| usize::from(count(chunk))).sum()
 }
 
-/// Returns a field of a line without quotes. The search begins at the nearer end of the line.
+/// Returns the field `column` of a line that has `width` fields and no quotes. The search begins at the nearer end of
+/// the line.
 fn plain_field(line: &str, width: usize, column: usize) -> Option<&str> {
     let behind = width.checked_sub(column + 1)?;
     if column < behind {

@@ -12,7 +12,7 @@ const FUTURE_MS: i64 = 13_569_465_600_000;
 /// The column with the times of a table.
 pub(super) struct TimeColumn {
     name: String,
-    /// Some of the last texts with their times. In most files many rows have the same one.
+    /// A direct-mapped cache of recently parsed texts and their times. In most files many rows have the same time.
     last: [(String, i64); 16],
 }
 
@@ -33,8 +33,8 @@ impl TimeColumn {
     }
 }
 
-/// Returns the time in a column in milliseconds since 1970. A time without an offset is in the user's time
-/// zone.
+/// Parses the time `text` into milliseconds since 1970, and checks that it is plausible. `column` is named in errors. A
+/// time without an offset is in the user's time zone.
 pub(super) fn time_of(column: &str, text: &str) -> Result<i64, String> {
     match parse_time(text) {
         Some(FUTURE_MS..) if text.trim().parse::<i64>().is_ok() => Err(format!(

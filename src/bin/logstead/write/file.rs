@@ -1,8 +1,8 @@
-//! Stores a file as a whole.
+//! Stores a whole file.
 //!
-//! The file is checked before anything is stored. Its rows are kept in memory meanwhile. If they are too large for
-//! that, the file is read a second time. The check also computes the name of the producer from the content. If a
-//! run is interrupted, the same command therefore uses the same name, and continues after the last rows that were
+//! The file is validated before anything is stored. Its rows are buffered in memory meanwhile. If they are too large
+//! for that, the file is read a second time. The validation also derives the name of the producer from the content.
+//! After an interruption the same command therefore uses the same name, and continues after the last rows that were
 //! stored under it. When everything is stored, the name is removed, so that the same file can be stored again.
 
 use std::fs::File;
@@ -33,10 +33,11 @@ const PIPE_BYTES: usize = 192 << 20;
 const PIPE_IS_TOO_LARGE: &str = "the rows of this pipe need more than 192 MiB, so they cannot be checked first; pass them \
                                  as standard input, which is stored as it arrives, or save them in a file";
 
-/// The command looks whether a program wants the store each time it has sent about this many bytes.
+/// After sending about this many bytes, the command checks whether another process wants the store.
 const LOOK_BYTES: usize = 1 << 20;
 
-/// How far this run has come. It closes the store for a program with an inbox, and continues beside that program.
+/// The progress of this run. For a handover it closes the store, and then continues through the inbox of the program
+/// that has taken it.
 #[derive(Default)]
 struct Run {
     can_hand_over: bool,
@@ -51,7 +52,8 @@ struct Stop {
     done: Vec<u64>,
 }
 
-/// Fails when its limit is used up. Empty lines need no memory, so without this they could go on for ever.
+/// A reader that fails when its limit is reached. Empty lines are not buffered, so the limit on rows alone would never
+/// end a pipe of them.
 struct Pipe<R>(io::Take<R>);
 
 impl<R: io::Read> io::Read for Pipe<R> {
@@ -78,12 +80,13 @@ struct Checked {
     oldest_ms: Option<i64>,
     last_partition: Option<i32>,
     has_keys: bool,
-    /// Of the rows and the topic.
+    /// A hash of the rows and the topic, from which the producer's name is derived.
     hash: u128,
     notes: Notes,
     doubts: Doubts,
 }
 
+/// Validates the file, and then stores its rows. After each handover the store is opened again to continue.
 pub(super) fn write(
     command: &Write,
     common: &Common,
@@ -123,7 +126,8 @@ pub(super) fn write(
 }
 
 impl Input<'_> {
-    /// Calls `see` with each row and its line, and shows how far it is. Returns the hash of the rows.
+    /// Reads the file from its start with a progress bar labelled `doing`, and calls `see` with each row and its line.
+    /// Returns the hash of the rows, the notes and the warnings.
     fn pass<E: From<Refused>>(
         &self,
         doing: &'static str,
@@ -146,7 +150,8 @@ impl Input<'_> {
             if self.reading.format == Format::Records {
                 (row.key, row.value, row.headers, row.time_ms, row.partition).hash(&mut hasher);
             } else {
-                // The key and the time follow from the value and the columns. No text has the byte that ends the value.
+                // The key and the time are derived from the value and the columns. The terminator 0xff never occurs in
+                // UTF-8.
                 hasher.write(row.value.unwrap_or_default());
                 hasher.write_u8(0xff);
             }
@@ -155,7 +160,8 @@ impl Input<'_> {
         Ok((hasher.finish128().as_u128(), rows.notes().clone(), rows.doubts))
     }
 
-    /// Reads all rows without storing them.
+    /// The first pass: validates all rows against `limits` without storing them, and buffers them if they fit into
+    /// memory.
     fn check(&self, limits: &Limits) -> Result<Checked, Refused> {
         let kept = Some(Kept::new(if self.bytes.is_some() { KEPT_BYTES } else { PIPE_BYTES }));
         let mut checked = Checked { kept, ..Checked::default() };
@@ -174,14 +180,14 @@ impl Input<'_> {
         Ok(Checked { hash, notes, doubts, ..checked })
     }
 
-    /// Stores the rows, or those up to a handover.
+    /// Stores the rows that no earlier run has stored. If a handover interrupts that, `run.stop` is set.
     fn store(&self, inbox: &Inbox, topic: &Topic, checked: &Checked, run: &mut Run) -> Done {
         let compression = self.command.compression;
         let stop = run.stop.take();
         if stop.as_ref().is_some_and(|stop| stop.topic_id != topic.id()) {
             return Err(Failure::Store(ErrorKind::TopicDeleted { topic: topic.name().to_owned() }.into()));
         }
-        // Exported records get no further header, so they do not tell how far a run has come.
+        // Exported records get no header with their row number, so their progress is saved in a position topic.
         if self.reading.format == Format::Records {
             let mut position = Position::open(inbox, topic, checked.hash as u64, String::new(), compression)?;
             self.send(inbox, checked, &mut position.sender, run)?;
@@ -200,20 +206,22 @@ impl Input<'_> {
         Ok(())
     }
 
+    /// Sends all rows, from memory or by reading the file again, and flushes them. If another process wants the store,
+    /// stops early and records the progress in `run.stop`.
     fn send(&self, inbox: &Inbox, checked: &Checked, sender: &mut Sender, run: &mut Run) -> Done {
         let mut bytes = 0;
         let mut is_wanted = false;
         let mut send = |row: &Row<'_>| {
             sender.send(row)?;
             bytes += ROW_HEADER_BYTES + row.value.map_or(0, <[u8]>::len);
-            // Rows that were stored before are no progress.
+            // Do not count skipped rows, so that a handover happens only after real progress.
             if sender.sent == 0 {
                 bytes = 0;
             } else if bytes >= LOOK_BYTES {
                 bytes = 0;
                 is_wanted = run.can_hand_over && inbox.is_wanted();
             }
-            // This error only ends the pass.
+            // This error only aborts the pass, and is discarded below.
             if is_wanted { Err(Failure::Told) } else { Ok(()) }
         };
         let sent = match &checked.kept {

@@ -1,7 +1,7 @@
-//! Stores the lines of a file while it grows, each of them once.
+//! Stores the lines of a growing file, each of them exactly once.
 //!
-//! The place in the file is saved after each part, and before the first row of another file is sent. So the rows that
-//! an interrupted run has stored behind its last saved place are all from the file of that place.
+//! The read position is saved after each chunk, and before the first row of another file is sent. So the rows that an
+//! interrupted run has stored after its last saved position are all from the file of that position.
 
 use std::fs::{self, File};
 use std::hash::Hasher as _;
@@ -29,15 +29,15 @@ const POLL: Duration = Duration::from_millis(100);
 const PART_BYTES: usize = 1 << 20;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
-/// What is saved between runs.
+/// The state that is saved between runs.
 struct State {
-    /// `None` before the first file, and after one that is gone.
+    /// The read position. `None` before the first file, and after one that has disappeared.
     place: Option<Place>,
-    /// Whether the file of the place has been rotated and read to its end.
+    /// Whether the file of `place` has been rotated and read to its end.
     is_rotated: bool,
-    /// Rotated files that were last changed up to this time are done.
+    /// Rotated files that were last modified up to this time are completely read.
     after: i64,
-    /// Whether the place is inside a line that is left out, because it is too long.
+    /// Whether the position is inside a line that is being skipped because it is too long.
     is_skipping: bool,
     /// The header of the last table.
     header: Option<String>,
@@ -63,7 +63,7 @@ impl State {
     }
 }
 
-/// The result of reading at the place.
+/// The result of reading at the current position.
 #[derive(PartialEq)]
 enum Step {
     Advanced,
@@ -79,7 +79,7 @@ struct Follower<'a> {
     limits: Limits,
     /// The settings of the topic, until the command has warned of its retention.
     retention: Option<Settings>,
-    /// About the rows of the current file.
+    /// The warnings about the rows of the current file.
     doubts: Doubts,
     log: Log,
     position: Position,
@@ -92,6 +92,7 @@ struct Follower<'a> {
     has_caught_up: bool,
 }
 
+/// Follows the file until an error occurs. After each handover it opens the store again and continues.
 pub(super) fn write(command: &Write, common: &Common, path: &Path, reading: &Reading) -> Done {
     follow(command, common, path, reading, true)?;
     loop {
@@ -100,7 +101,8 @@ pub(super) fn write(command: &Write, common: &Common, path: &Path, reading: &Rea
     }
 }
 
-/// Follows the file until another process wants the store.
+/// Opens the store, restores the saved position, and follows the file until another process wants the store. `is_first`
+/// is `false` after a handover.
 fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading, is_first: bool) -> Done {
     let unusable = |why: &dyn std::fmt::Display| Failure::Usage(format!("{}: {why}", path.display()));
     let log = Log::new(path).map_err(|error| unusable(&error))?;
@@ -108,7 +110,8 @@ fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading, is_f
     if found.as_ref().is_ok_and(|found| !found.is_file()) {
         return Err(unusable(&"--follow needs a regular file; pass a pipe as standard input"));
     }
-    // The file is missing for a moment while it is rotated. Without rotated files its name is probably misspelt.
+    // A missing file is normal during a rotation. Only if there are no rotated files either is its name probably
+    // misspelt.
     let after = log.last_rotation().map_err(|error| unusable(&error))?;
     if let Err(error) = found
         && after == i64::MIN
@@ -167,6 +170,7 @@ fn unreadable(error: io::Error) -> Failure {
 }
 
 impl Follower<'_> {
+    /// Prints where it starts, and then stores new lines until another process wants the store.
     fn run(&mut self, inbox: &Inbox) -> Done {
         self.find()?;
         let lines = self.state.place.as_ref().map_or(0, |place| place.lines);
@@ -197,7 +201,8 @@ impl Follower<'_> {
         if state == self.position.place { Ok(()) } else { self.position.save(state) }
     }
 
-    /// Opens the file that has the rest of the lines.
+    /// Opens the file that has the rest of the lines after the saved position, even if it was renamed or copied. If
+    /// there is none, continues without a current file.
     fn find(&mut self) -> Done {
         let State { place: Some(place), is_rotated, after, .. } = &mut self.state else { return self.save() };
         match self.log.find(place, *is_rotated, *after).map_err(unreadable)? {
@@ -219,7 +224,8 @@ impl Follower<'_> {
         self.begin(None)
     }
 
-    /// While the command runs it is at most a moment behind, so it only warns. After a pause much can be missing.
+    /// Handles lines that may be missing. Once the command has caught up it is at most a moment behind, so this only
+    /// warns. Before that much can be missing, so it is an error without `--skip-missing`.
     fn accept_gap(&self, why: &str) -> Done {
         if !self.has_caught_up && !self.command.skip_missing {
             let next = "put it back uncompressed, or add --skip-missing to continue without it";
@@ -229,7 +235,7 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Called when the file with this inode turns out to be rotated.
+    /// Checks for skipped files, after the file with this inode was found to be rotated.
     fn check_rotation(&self, inode: u64) -> Done {
         if self.log.path.is_symlink() && !self.has_caught_up {
             let path = self.log.path.display();
@@ -243,7 +249,7 @@ impl Follower<'_> {
         }
     }
 
-    /// Leaves the current file.
+    /// Switches to the file `next`, or to none, and saves that position before any of its rows is sent.
     fn begin(&mut self, next: Option<(File, Place)>) -> Done {
         let (file, place) = next.unzip();
         let left = std::mem::replace(&mut self.file, file);
@@ -259,7 +265,8 @@ impl Follower<'_> {
         self.position.save(self.state.json())
     }
 
-    /// At the end of a file: goes to the next one if this one was rotated. Returns `false` if there is nothing to read.
+    /// At the end of the current file: switches to the next one if this one was rotated. Returns `false` if there is
+    /// nothing to read yet.
     fn move_on(&mut self) -> Result<bool, Failure> {
         if self.previous.take_if(|(file, read)| file.metadata().is_ok_and(|now| now.len() > *read)).is_some()
         {
@@ -283,7 +290,7 @@ impl Follower<'_> {
                 self.file = Some(named);
                 return Ok(true);
             }
-            // The program writes to a renamed file until it opens the new one.
+            // Wait until the renamed file is quiet, because the program writes to it until it has opened the new one.
             if !is_quiet(current) {
                 return Ok(false);
             }
@@ -301,6 +308,7 @@ impl Follower<'_> {
             }
             Next::Compressed(entry) => {
                 self.accept_gap(&format!("the rotated file {} is compressed", entry.name))?;
+                // Before each switch, store the rest of the current file, including a last line without a line end.
                 while self.step(true)? == Step::Advanced {}
                 self.state.after = entry.modified;
                 self.begin(None)?;
@@ -313,15 +321,17 @@ impl Follower<'_> {
         Ok(true)
     }
 
-    /// Stores the next rows. A line without an end waits for the rest, unless the file `is_complete`.
+    /// Reads the next chunk, stores its rows, and saves the position. A line without a line end waits for its rest,
+    /// unless the file `is_complete`.
     fn step(&mut self, is_complete: bool) -> Result<Step, Failure> {
         let Some(mut place) = self.state.place.clone() else { return Ok(Step::AtEnd) };
+        // If a normal chunk has no complete row, retry with the size of the largest row.
         for size in [PART_BYTES, ROW_BYTES_MAX] {
             let Some(file) = &self.file else { break };
             let Some(part) = place.read(file, size).map_err(unreadable)? else { return Ok(Step::Replaced) };
             let bytes = part.bytes();
             let is_all = part.bytes().len() < size;
-            // A truncated file begins with zeros if its program does not append, but writes at its old offset.
+            // A truncated file begins with zeros if its program does not append, but keeps writing at its old offset.
             let padding = match place.lines {
                 0 if bytes.starts_with(BYTE_ORDER_MARK) => BYTE_ORDER_MARK.len(),
                 0 => bytes.iter().take_while(|byte| **byte == 0).count(),
@@ -329,6 +339,7 @@ impl Follower<'_> {
             };
             let is_end = is_complete && is_all;
             let text = if is_end { bytes } else { whole_lines(bytes) };
+            // The number of the last consumed line, and the bytes of this chunk that are consumed.
             let mut read = (place.lines, padding);
             let mut stopped = Ok(());
             if self.state.is_skipping {
@@ -347,7 +358,7 @@ impl Follower<'_> {
             if read.1 > 0 {
                 place.advance(&part, read.1, read.0);
                 self.state.place = Some(place);
-                // If a row was not stored, the place must stay where it is.
+                // After an error of the store a row may not be stored, so the saved position must not advance.
                 if !matches!(stopped, Err(Failure::Store(_))) {
                     self.save()?;
                 }
@@ -361,11 +372,12 @@ impl Follower<'_> {
         Ok(Step::AtEnd)
     }
 
-    /// Sends the rows of `text`, which is at `place`. `read` gets the last line that is done, and the bytes up to it.
+    /// Parses and sends the rows of `text`, which begins at `place`. Sets `read` to the last consumed line and the
+    /// bytes up to its end. `is_end` means that no more text follows in the file.
     fn send(&mut self, text: &[u8], is_end: bool, place: &Place, read: &mut (u64, usize)) -> Done {
         let mut rows = match place.lines {
             0 => {
-                // A header needs a row below it, to be told from a title.
+                // Wait for a row below the header, which is needed to distinguish the header from a title.
                 let needed = self.reading.skip_lines.unwrap_or(0) + 1;
                 let needed =
                     needed + u64::from(self.reading.format == Format::Csv && !self.command.no_header);
@@ -396,6 +408,8 @@ impl Follower<'_> {
         sent
     }
 
+    /// Sends the valid rows, and updates `read` after each. A row whose quote is still open waits for more text, unless
+    /// `is_end`.
     fn send_rows(&mut self, rows: &mut Rows, is_end: bool, read: &mut (u64, usize)) -> Done {
         loop {
             *read = rows.read_so_far();
@@ -422,7 +436,8 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Names a row that cannot be stored and ends in the line `last`. That is an error without `--skip-invalid`.
+    /// Handles an invalid row that ends in the line `last`: warns with `--skip-invalid`, and otherwise returns an
+    /// error.
     fn leave_out(&self, why: &Refused, last: u64) -> Done {
         if !self.command.skip_invalid {
             let next = "the lines before it are stored, and --skip-invalid continues behind it";
@@ -432,7 +447,8 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// A program whose file was truncated writes no new header, and its first row must not be taken for one.
+    /// Records and prints the layout of a new file. Returns an error if its header differs from the previous file's: a
+    /// program whose file was truncated writes no new header, and its first row must not be taken for one.
     fn check_header(&mut self, rows: &Rows) -> Done {
         self.layout.clone_from(&rows.notes().layout);
         let header = self.layout.as_ref().and_then(|layout| Some(layout.names.as_ref()?.join(", ")));
@@ -457,7 +473,8 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Returns the layout of a table. A run that continues in a file finds it in the lines that were read before.
+    /// Returns the layout of the table. A run that resumes in the middle of a file detects it again from the start of
+    /// the file.
     fn layout(&mut self, place: &Place) -> Result<Option<Layout>, Failure> {
         if self.layout.is_none()
             && self.reading.format == Format::Csv

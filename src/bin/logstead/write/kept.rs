@@ -1,14 +1,14 @@
-//! The rows of a file in memory, between its check and the time when they are sent.
+//! Buffers the rows of a file in memory, between their validation and their sending.
 
 use crate::rows::Row;
 
 /// Blocks of this size are filled one after the other, because one growing buffer would need twice the memory.
 const BLOCK_BYTES: usize = 1 << 20;
 
-/// Each row is a byte that says which parts it has, and these parts. Those of varying size follow their lengths.
+/// Each row is encoded as one byte with a bit for each part that it has, followed by these parts, each with its length.
 pub(super) struct Kept {
     blocks: Vec<Vec<u8>>,
-    /// How many more bytes may be added.
+    /// The remaining capacity in bytes.
     room: usize,
 }
 
@@ -17,7 +17,7 @@ impl Kept {
         Kept { blocks: Vec::new(), room }
     }
 
-    /// Returns `false`, and keeps nothing, if the row does not fit.
+    /// Appends a row. Returns `false` and adds nothing if it exceeds the remaining capacity.
     pub(super) fn add(&mut self, row: &Row<'_>) -> bool {
         let time = row.time_ms.map(i64::to_le_bytes);
         let partition = row.partition.map(i32::to_le_bytes);
@@ -54,6 +54,7 @@ impl Kept {
     }
 }
 
+/// Decodes the row at the start of `rest`, and advances `rest` past it.
 fn take_row<'b>(rest: &mut &'b [u8]) -> Option<Row<'b>> {
     let present = *rest.split_off_first()?;
     let mut part = |bit: u8| {

@@ -134,15 +134,17 @@ struct Written {
 /// The most partitions that a topic can have.
 const PARTITIONS_MAX: u32 = 10_000;
 
-/// How long the command leaves the store to the process that has asked for it, before it looks for the store again.
+/// After a handover, how long the command waits before it opens the store again, so that the other process can take it.
 const HANDOVER_TIME: Duration = Duration::from_millis(100);
 
-/// Returns true if the command can continue through an inbox, so that it can hand the store over.
+/// Returns whether the command may hand the store over to another process. It must be able to continue through that
+/// process's inbox, which refuses encrypted topics and event stores.
 fn can_hand_over(settings: &Settings) -> bool {
     !settings.is_on(ENCRYPTED) && !settings.is_event_store()
 }
 
 impl Write {
+    /// Stores the input by the method for its kind, and prints a summary.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let file = self.file.as_deref().filter(|file| *file != Path::new("-"));
         let reading = self.reading(file)?;
@@ -173,6 +175,7 @@ impl Write {
         Ok(())
     }
 
+    /// Derives the parsing options from the arguments and the file's extension, and refuses contradictory ones.
     fn reading(&self, file: Option<&Path>) -> Result<Reading, Failure> {
         let extension = file.and_then(Path::extension).unwrap_or_default().to_ascii_lowercase();
         let is_table = self.separator.is_some() || self.header || self.no_header || self.no_quotes;
@@ -207,13 +210,14 @@ impl Write {
         })
     }
 
-    /// Returns the settings of the topic, or those that `--create` would give it, and its limits. This changes nothing.
+    /// Returns the settings and limits of the topic, or those that `--create` would give it. Opens the store read-only,
+    /// so nothing is changed.
     fn look(&self, common: &Common) -> Result<(Settings, Limits), Failure> {
         let existing =
             common.options()?.open_read_only(&common.dir).and_then(|store| store.topic(&self.topic));
         let config = match (existing, self.create) {
             (Ok(topic), _) => topic.config(),
-            // An export tells how many partitions it needs.
+            // Assume the most partitions for now, because an export determines how many it needs.
             (Err(error), Some(_)) if is_missing(&error) => self.new_config(common, PARTITIONS_MAX),
             (Err(error), None) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => {
                 let why = format!("there is no topic {:?}; add --create to create it", self.topic);
@@ -238,18 +242,18 @@ impl Write {
         Ok((settings, Limits::of(&config, self.compression)))
     }
 
-    /// `partitions` applies if `--create` has no number.
+    /// Returns the configuration of a topic for `--create`. `partitions` applies if that option has no number.
     fn new_config(&self, common: &Common, partitions: u32) -> TopicConfig {
         // The rows may be old, and with the default retention of seven days they would be deleted at once.
         let config = TopicConfig::keep_all().partitions(self.create.flatten().unwrap_or(partitions));
         if common.key_file.is_some() { config.encrypted() } else { config }
     }
 
-    /// Opens the store and the topic. `partitions` is for a new topic. It is `None` after a handover, so nothing is
-    /// created again that was deleted meanwhile.
+    /// Opens the store and the topic, and with `--create` creates them. `partitions` is the default for a new topic. It
+    /// is `None` after a handover, so that a topic that was deleted meanwhile is not created again.
     fn open(&self, common: &Common, partitions: Option<u32>, stay: Stay) -> Result<(Inbox, Topic), Failure> {
         let new = self.create.and(partitions).map(|partitions| self.new_config(common, partitions));
-        // A refusal must not leave a new store.
+        // Validate first, so that a refused topic does not leave a newly created store behind.
         if let Some(config) = &new {
             inspect::check_new_topic(&self.topic, config)?;
         }
@@ -258,7 +262,7 @@ impl Write {
             && inbox.store().topic(&self.topic).is_err_and(|error| is_missing(&error))
         {
             match inbox.create_topic(&self.topic, config) {
-                // Beside a program, another command can be faster.
+                // When requests go through an inbox, another command may have created the topic first.
                 Err(error) if matches!(error.kind(), ErrorKind::TopicExists { .. }) => {}
                 created => created?,
             }

@@ -1,4 +1,5 @@
-//! Where `write` sends its records: to a producer if the command has the store, and otherwise to the program's inbox.
+//! The destination of the records of `write`: a producer if the command has the store open, and otherwise the inbox of
+//! the program that has.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -46,7 +47,8 @@ impl Outlet {
         }
     }
 
-    /// Commits a record in another topic, after a flush. Beside a program it is refused if a later run has begun.
+    /// Commits a record to the partition `to` of another topic. Call it after a flush. Through an inbox it is refused
+    /// if a later run has fenced this one.
     pub(super) fn note(&self, to: &Partition, record: Record<'_>) -> Result<()> {
         match self {
             Outlet::Own(_) => to.append([record], None, Acks::All).map(drop),
@@ -68,8 +70,8 @@ impl Outlet {
         }
     }
 
-    /// Returns an offset between the records that were flushed and the next ones. Beside a program, it also returns the
-    /// next sequence number, because the program's records can lie between those of the command.
+    /// Returns an offset that separates the flushed records from the next ones. Through an inbox it also returns the
+    /// next sequence number, because the program's own records can be interleaved with those of the command.
     pub(super) fn mark(&self, topic: &Topic, partition: i32) -> Result<(i64, Option<i32>)> {
         let Outlet::Beside(feed) = self else {
             return Ok((topic.partition(partition)?.try_log_end_offset()?, None));
@@ -78,7 +80,8 @@ impl Outlet {
         Ok((feed.last(partition).map_or(0, |(offset, _)| offset + 1), Some(feed.next_sequence(partition))))
     }
 
-    /// Returns how many records the earlier run has stored after its mark. It does not matter whether they still exist.
+    /// Returns how many records an earlier run has stored in a partition after its [`Outlet::mark`], even if they were
+    /// deleted since.
     pub(super) fn stored_since(
         &self,
         store: &Store,
@@ -97,6 +100,7 @@ impl Outlet {
             }
             Outlet::Beside(feed) => lock(feed).last(partition).map(|(_, sequence)| sequence),
         };
+        // Sequence numbers wrap around after `i32::MAX`.
         Ok(last.map_or(0, |last| u64::from((last.wrapping_sub(first) & i32::MAX).unsigned_abs()) + 1))
     }
 }

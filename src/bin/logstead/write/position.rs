@@ -1,9 +1,9 @@
-//! How far `write` has come in its input, for records that do not say from which row they are.
+//! The saved progress of `write` in its input, for records that do not carry their row number.
 //!
-//! The position is saved in a topic of its own before the rows behind it are sent, together with the end of each
-//! partition. After an interruption the named producer tells how many records it has stored behind these ends. The
-//! next run reads from the saved position, and leaves out that many rows. A transaction would be simpler, but consumers
-//! with the default settings also read aborted records, and would get rows twice.
+//! The position is saved in its own topic, together with the end of each partition, before the rows after it are sent.
+//! After an interruption, the state of the named producer shows how many records it has stored after these ends. The
+//! next run reads from the saved position, and skips that many rows. A transaction would be simpler, but consumers with
+//! the default settings also read aborted records, and would get rows twice.
 
 use logstead::inbox::Inbox;
 use logstead::inspect::TopicRole;
@@ -16,7 +16,8 @@ use crate::failure::{Done, Failure, lacks_key, warn};
 use crate::settings::{ENCRYPTED, Settings};
 use crate::topics::partitions;
 
-/// The topic with a position is named after that of the rows. A longer name is cut, so that the rest fits.
+/// The position topic is named after the topic of the rows. That name is truncated to this length, so that the suffix
+/// fits.
 const NAME_BYTES_MAX: usize = 200;
 
 pub(super) struct Position {
@@ -25,11 +26,11 @@ pub(super) struct Position {
     /// The options that decide to which partition a row goes.
     options: String,
     pub(super) sender: Sender,
-    /// The place in the input at the last save, or null.
+    /// The position in the input at the last save, or null.
     pub(super) place: Value,
 }
 
-/// The last record of the topic.
+/// A saved position: the last record of the position topic.
 struct Saved {
     /// For each partition its end, and how many of its next rows were stored already.
     partitions: Vec<(i64, u64)>,
@@ -46,7 +47,8 @@ struct Saved {
 }
 
 impl Position {
-    /// `input` identifies the input.
+    /// Loads the position for the input with the id `input`, and creates its topic if necessary. Opens the named
+    /// producer, which fences earlier runs, and computes how many rows each partition must skip.
     pub(super) fn open(
         inbox: &Inbox,
         topic: &Topic,
@@ -60,19 +62,19 @@ impl Position {
         let config = if Settings::of(&topic.config()).is_on(ENCRYPTED) { config.encrypted() } else { config };
         let store = inbox.store();
         if store.topic(&name).is_err() {
-            // A topic that takes no rows through an inbox gets no position.
+            // Fail before creating the position topic if the topic accepts no rows through an inbox.
             Outlet::open(inbox, topic, None, compression)?;
             inbox.create_topic(&name, config)?;
         }
         let saved_in = store.topic(&name)?.partition(0)?;
         let mut saved = Saved::read(&saved_in)?.unwrap_or_else(|| Saved::new(topic));
 
-        // A name keeps the number of partitions with which it began, so another number needs another name.
+        // A named producer keeps the partition count with which it began, so the count is part of the name.
         let name_for = |partitions: usize| format!("write-{input:016x}-{partitions}");
         let open = |name: &str| Outlet::open(inbox, topic, Some(name), compression);
         let mut producer_name = name_for(saved.partitions.len());
         let mut producer = open(&producer_name)?;
-        // Beside a program, an earlier run can save until its producer is fenced.
+        // Read the position again: through an inbox, an earlier run could still save until its producer was fenced.
         saved = Saved::read(&saved_in)?.unwrap_or(saved);
         if !saved.is_of(topic, &producer, &name)? {
             saved = Saved::new(topic);
@@ -104,7 +106,8 @@ impl Position {
         Ok(position)
     }
 
-    /// Commits the rows that were sent, and saves the place behind them.
+    /// Flushes the rows that were sent, and saves `place`, the position after them, with the current end of each
+    /// partition.
     pub(super) fn save(&mut self, place: Value) -> Done {
         let Sender { producer, topic, done, number, .. } = &self.sender;
         producer.flush()?;
@@ -160,8 +163,9 @@ impl Saved {
         last_value(saved_in)?.map(parse).transpose()
     }
 
-    /// Returns false if the topic was deleted and created again, so that it has none of the rows. Returns an error if
-    /// it was restored, and it is not known which rows it has. `name` is that of the topic with the position.
+    /// Returns whether this position applies to `topic`. It does not if the topic was deleted and created again, and so
+    /// has none of the rows. Returns an error if the topic was restored and it is unknown which rows it has. `name` is
+    /// the name of the position topic.
     fn is_of(&self, topic: &Topic, producer: &Outlet, name: &str) -> Result<bool, Failure> {
         if self.topic_id == json!(topic.id()) {
             return Ok(true);
@@ -180,7 +184,7 @@ impl Saved {
             has_all &= end_now >= 0 && last >= saved.unwrap_or(Some(end - 1).filter(|last| *last >= 0));
             has_same_ends &= end_now == *end;
         }
-        // Another store does not know the producer.
+        // A topic that was restored into another store has no state of the producer, so only its ends can be compared.
         match (is_known, self.restored_id == json!(topic.id())) {
             (false, false) => Ok(false),
             (true, _) if has_all => Ok(true),
@@ -207,7 +211,7 @@ impl Saved {
     }
 }
 
-/// Returns the last position, or null if it is no JSON.
+/// Returns the last record of the position topic as JSON, or null if it is not valid JSON.
 fn last_value(saved_in: &Partition) -> logstead::Result<Option<Value>> {
     let parse = |bytes: Option<&[u8]>| serde_json::from_slice(bytes.unwrap_or_default()).unwrap_or_default();
     Ok(saved_in.last(1)?.iter().next().map(|record| parse(record.value())))
@@ -217,7 +221,8 @@ fn record<'r>(saved_in: &'r Partition, saved: &'r str) -> Record<'r> {
     Record::to(saved_in.topic()).key("position").value(saved)
 }
 
-/// After a topic was restored from another store, replaces its positions by those that it had there.
+/// After `topic` was restored from the store `from`, restores its position topics too, and records the topic's new id
+/// in them.
 pub(crate) fn restore_positions(store: &Store, topic: &str, from: &Store) -> logstead::Result<()> {
     let old_id = json!(from.topic(topic)?.id());
     let new_id = store.topic(topic)?.id();

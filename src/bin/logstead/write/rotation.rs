@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 
 use crate::when::now_ms;
 
-/// A file is recognized by this much of its first line, and by this many bytes before the place.
+/// A file is identified by up to this many bytes of its first line, and by this many bytes before the read position.
 const MARK_BYTES: usize = 1_024;
 /// A rotated file counts as complete if it has not changed for this long.
 const QUIET: Duration = Duration::from_secs(1);
-/// A log is truncated within this time after it was copied.
+/// A copy-and-truncate rotation is assumed to truncate the log within this time after the copy.
 const TRUNCATED_WITHIN: Duration = Duration::from_secs(60);
-/// The rest of a file is looked for in this many of the oldest new files.
+/// The limit on the files that are searched for the rest of a rotated file. The oldest are tried first.
 const CANDIDATES_MAX: usize = 16;
 const COMPRESSED: [&str; 5] = [".gz", ".zst", ".xz", ".bz2", ".zip"];
 
@@ -31,7 +31,7 @@ fn mark(bytes: &[u8]) -> Mark {
     Mark { len: bytes.len(), sum: crc32c::crc32c(bytes) }
 }
 
-/// How far a file was read, and how it is recognized.
+/// A read position in a file, with the fingerprints that identify the file after a rename or a copy.
 #[derive(Clone, Debug)]
 pub(super) struct Place {
     inode: u64,
@@ -42,7 +42,7 @@ pub(super) struct Place {
 }
 
 impl Place {
-    /// Returns the start of a file, or `None` if it is empty and so cannot be recognized.
+    /// Returns the position at the start of a file, or `None` if the file is empty and so has no fingerprint.
     fn start_of(file: &File) -> io::Result<Option<Place>> {
         let bytes = read_at(file, 0, MARK_BYTES)?;
         let Some(line) = bytes.split_inclusive(|byte| *byte == b'\n').next() else { return Ok(None) };
@@ -53,7 +53,8 @@ impl Place {
         Ok(mark(&read_at(file, 0, self.head.len)?) == self.head)
     }
 
-    /// Reads up to `bytes` from here. Returns `None` if the file has another content than the one that was read.
+    /// Reads up to `bytes` from this position. Returns `None` if the fingerprints do not match, so the file's content
+    /// was replaced.
     pub(super) fn read(&self, file: &File, bytes: usize) -> io::Result<Option<Part>> {
         let bytes = read_at(file, self.offset.saturating_sub(self.tail.len as u64), self.tail.len + bytes)?;
         let is_same =
@@ -61,7 +62,7 @@ impl Place {
         Ok(if is_same { Some(Part { bytes, start: self.tail.len }) } else { None })
     }
 
-    /// Moves behind the first bytes of a part that was read here.
+    /// Advances past the first `bytes` of a `part` that was read at this position. `lines` is the new line count.
     pub(super) fn advance(&mut self, part: &Part, bytes: usize, lines: u64) {
         let end = part.start + bytes;
         self.tail = mark(&part.bytes[end.saturating_sub(MARK_BYTES)..end]);
@@ -69,12 +70,12 @@ impl Place {
         self.lines = lines;
     }
 
-    /// Returns the same file before anything was read.
+    /// Returns the position at the start of the same file.
     pub(super) fn rewound(&self) -> Place {
         Place { tail: mark(&[]), offset: 0, lines: 0, ..*self }
     }
 
-    /// Returns true if the file has what was read, and makes it the file of this place.
+    /// Returns whether `file` matches the fingerprints. If so, this position refers to that file from now on.
     pub(super) fn move_to(&mut self, file: &File) -> io::Result<bool> {
         let is_there = self.read(file, 0)?.is_some();
         if is_there {
@@ -102,7 +103,7 @@ impl Place {
     }
 }
 
-/// Bytes behind a place, with some of those before it.
+/// The bytes that were read at a position, preceded by those of its fingerprint.
 pub(super) struct Part {
     bytes: Vec<u8>,
     start: usize,
@@ -114,7 +115,7 @@ impl Part {
     }
 }
 
-/// Reads with one call, so that the bytes are not partly from before a truncation and partly from after it.
+/// Reads with a single system call, so that the result does not mix bytes from before and after a truncation.
 fn read_at(file: &File, offset: u64, limit: usize) -> io::Result<Vec<u8>> {
     let left = usize::try_from(file.metadata()?.len().saturating_sub(offset)).unwrap_or(usize::MAX);
     let mut bytes = vec![0; left.min(limit)];
@@ -135,17 +136,19 @@ pub(super) fn modified(file: &FileInfo) -> i64 {
     file.modified_ns.clamp(i64::MIN.into(), i64::MAX.into()) as i64
 }
 
+/// Returns whether a file has not been modified for [`QUIET`].
 pub(super) fn is_quiet(file: &FileInfo) -> bool {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let age = now.as_nanos().cast_signed() - file.modified_ns;
-    // A time in the future says nothing, and waiting for it could take for ever.
+    // A time in the future counts as quiet, because waiting for it could take for ever.
     !(0..QUIET.as_nanos().cast_signed()).contains(&age)
 }
 
-/// Returns `false` if a rotated file may be a copy that is still being made, or whose lines are still in the log.
+/// Returns whether a rotated file is safe to read. It is not while it may be an unfinished copy, or while the log
+/// (`named`) still has the same lines because it is not truncated yet.
 fn is_settled(rotated: &File, named: Option<&File>) -> io::Result<bool> {
     let info = info_of(rotated)?;
-    // Two files can also begin with the same lines, so this does not wait for ever.
+    // Two different files can have the same lines too, so wait for the truncation only for a limited time.
     let is_new = (now_ms() / 1_000).abs_diff(info.changed_s) < TRUNCATED_WITHIN.as_secs();
     if !is_quiet(&info) {
         return Ok(false);
@@ -178,7 +181,8 @@ impl Entry {
         COMPRESSED.iter().any(|end| self.name.ends_with(end))
     }
 
-    /// Returns the counter or the date that a rotation has put between these parts of the name.
+    /// Returns the counter or the date that a rotation has inserted between `start` and `end` of the name, or `None` if
+    /// the name has another form.
     fn number(&self, (start, end): (&str, &str)) -> Option<String> {
         let name = COMPRESSED.iter().find_map(|end| self.name.strip_suffix(end)).unwrap_or(&self.name);
         let number = name.strip_prefix(start)?.strip_suffix(end)?.strip_prefix(['.', '-', '_'])?;
@@ -188,10 +192,10 @@ impl Entry {
     }
 }
 
-/// Where the rest of a file is.
+/// The result of searching for the file of a read position.
 pub(super) enum Found {
     In(File),
-    /// A copy, made at this time, ends before the place. So all of it was read.
+    /// A copy with this modification time ends before the position, so all of it was read already.
     ShorterCopy(i64),
     Nowhere,
 }
@@ -234,8 +238,8 @@ impl Log {
         self.name.split_at(self.name.rfind('.').filter(|dot| *dot > 0).unwrap_or(self.name.len()))
     }
 
-    /// Lists the files with a similar name or with this inode. A rotation renames several files, so the listing is
-    /// repeated until no name has changed meanwhile.
+    /// Lists the files whose names begin with the log's stem, and the one with this inode. A rotation renames several
+    /// files, so the listing is repeated until two in a row agree.
     fn list(&self, inode: Option<u64>) -> io::Result<Vec<Entry>> {
         let once = || {
             let mut entries = Vec::new();
@@ -281,8 +285,9 @@ impl Log {
         Ok(rotated.into_iter().map(|(_, entry)| entry).collect())
     }
 
-    /// Checks the counter of the rotated file with this inode, which follows a file that was changed at `after`.
-    /// Returns the reason if the file with the next lower counter may be passed although it was not read.
+    /// Checks for a gap in the rotation counters after the rotated file with this inode. Returns a message if the file
+    /// with the next lower counter is missing, or would be skipped unread because of its modification time. `after` is
+    /// the modification time of the file that was read before.
     pub(super) fn check_counters(&self, inode: u64, after: i64) -> io::Result<Option<String>> {
         let check = || -> io::Result<Option<String>> {
             let rotated = self.rotated(Some(inode))?;
@@ -312,7 +317,7 @@ impl Log {
         if check()?.is_none() {
             return Ok(None);
         }
-        // A rotation renames one file after the other.
+        // A rotation in progress renames one file after the other, so wait and check again.
         std::thread::sleep(QUIET);
         check()
     }
@@ -322,13 +327,14 @@ impl Log {
         Ok(self.rotated(None)?.last().map_or(i64::MIN, |entry| entry.modified))
     }
 
-    /// Finds the file of a place. `is_rotated` says that it is known not to have the name of the log any more. The file
-    /// before it was changed at `after`.
+    /// Finds the file that contains `place`: the renamed file, a copy of it, or the log itself. `is_rotated` means that
+    /// it is known not to be the log any more. `after` is the modification time of the file that was read before it.
     pub(super) fn find(&self, place: &mut Place, is_rotated: bool, after: i64) -> io::Result<Found> {
         let named = if is_rotated { None } else { self.open()? };
         let mut shorter = None;
         for (entry, file) in self.candidates(place.inode, after)? {
-            // Files can begin with the same lines. So a copy counts, unless the log still has all that is in it.
+            // Skip a copy while the log still has all of its content, because it is not truncated yet. Also skip copies
+            // if the file is known to be rotated, because other files can begin with the same lines.
             let is_copy = entry.inode != place.inode;
             if is_copy && (is_rotated || named.as_ref().map_or(Ok(false), |named| continues(named, &file))?) {
                 continue;
@@ -346,7 +352,8 @@ impl Log {
         }
     }
 
-    /// Opens the file with this inode if it was renamed, and then the rotated files that are newer than `after`.
+    /// Opens the candidates for [`Log::find`]: the file with this inode if it was renamed, and then the rotated files
+    /// that were modified later than `after`. Starts again if a file is renamed meanwhile.
     fn candidates(&self, inode: u64, after: i64) -> io::Result<Vec<(Entry, File)>> {
         loop {
             let mut entries = self.list(Some(inode))?;
@@ -370,9 +377,10 @@ impl Log {
         Ok(if inode == entry.inode { Some(file) } else { None })
     }
 
-    /// Returns the oldest file with content that is newer than the one with this inode, which was changed at `after`.
+    /// Returns the file to read after the one with this inode, whose modification time is `after`: the oldest newer
+    /// rotated file that is not empty, or else the log itself.
     pub(super) fn next(&self, inode: Option<u64>, after: i64) -> io::Result<Next> {
-        // If the log is rotated after this, the listing shows it.
+        // Open the log before listing the directory, so that a rotation in between shows in the listing.
         let named = self.open()?;
         let start = named.as_ref().map(Place::start_of).transpose()?.flatten();
         let rotated = self.rotated(inode)?;

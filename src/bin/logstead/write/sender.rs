@@ -1,7 +1,7 @@
-//! Sends rows with a named producer, and leaves out those that an interrupted run has stored.
+//! Sends rows with a named producer, and skips those that an interrupted run has stored.
 //!
 //! The partition of a row depends only on the row and its number, so a later run computes the same one. And a named
-//! producer leaves no gap in a partition. So it is enough to know how far the earlier run came in each partition.
+//! producer leaves no gap in a partition. So it is enough to know how far the earlier run got in each partition.
 
 use std::fmt::Write as _;
 
@@ -34,14 +34,14 @@ pub(crate) fn record<'r>(topic: &'r Topic, row: &Row<'r>) -> Record<'r> {
 pub(super) struct Sender {
     pub(super) producer: Outlet,
     pub(super) topic: Topic,
-    /// For each partition, how many of its next rows are stored already. With `digits`, it is the number of the first
-    /// row that is not stored there.
+    /// For each partition, how many of its next rows are already stored. If the records get the header [`ROW`], it is
+    /// instead the number of the first row that is not stored there.
     pub(super) done: Vec<u64>,
     /// The number of the next row.
     pub(super) number: u64,
-    /// For the header [`ROW`], if the records get it.
+    /// The buffer for the value of the header [`ROW`]. `None` if the records do not get it.
     digits: Option<String>,
-    /// A run of rows, and the partition for those without a key.
+    /// The number of the current run of [`RUN`] rows, and the partition for its rows without a key.
     keyless: Option<(u64, i32)>,
     pub(super) sent: u64,
 }
@@ -51,8 +51,9 @@ impl Sender {
         Sender { producer, topic: topic.clone(), done, number, digits: None, keyless: None, sent: 0 }
     }
 
-    /// Returns a sender that gives each record the number of its row, and continues after the last ones. If
-    /// retention has deleted these, it goes by `known`, which is how far this run had come before a handover.
+    /// Returns a sender that adds the row number to each record as a header, and resumes after the producer's last
+    /// record in each partition. If retention has deleted that record, it falls back to `known`, the progress of this
+    /// run before a handover.
     pub(super) fn numbering(producer: Outlet, topic: &Topic, known: &[u64]) -> Result<Sender, Failure> {
         let next = |partition: i32| {
             let Some(last) = producer.last_offset(topic, partition)? else { return Ok(0) };
@@ -73,8 +74,8 @@ impl Sender {
         Ok(Sender { digits: Some(String::new()), ..Sender::new(producer, topic, done, 0) })
     }
 
-    /// Lets a short file without keys go to any partition. Otherwise all such files would go to the same one. Its rows
-    /// stay together, so a later run finds their partition.
+    /// Sends a short file without keys to a random partition, because all such files would otherwise go to the same
+    /// one. Its rows stay together, so a later run continues in the partition that already has some.
     pub(super) fn spread_if_short(&mut self, rows: u64) {
         if rows > RUN {
             return;
@@ -86,13 +87,14 @@ impl Sender {
         self.keyless = Some((0, partition));
     }
 
+    /// Chooses the partition of the next row, and sends the row unless an earlier run has stored it there.
     pub(super) fn send(&mut self, row: &Row<'_>) -> logstead::Result<()> {
         let number = self.number;
         let run = self.number / RUN;
         let partition_of = |key: &[u8]| self.producer.partition_for_key(&self.topic, key);
         let partition = match (row.partition, row.key, self.keyless) {
             (Some(partition), ..) => Some(partition),
-            // If there is nothing to leave out, the producer chooses the same partitions by itself, and faster.
+            // With nothing to skip, let the producer partition by key. It chooses the same partitions, and is faster.
             (None, Some(_), _) if self.digits.is_some() && self.done.iter().all(|next| *next == 0) => None,
             (None, Some(key), _) => Some(partition_of(key)?),
             (None, None, Some((known, partition))) if known == run => Some(partition),

@@ -1,5 +1,5 @@
 //! Stores the rows of standard input as they arrive. If another process wants the store, the command closes it, and
-//! looks for it again when the next row comes.
+//! opens it or its inbox again when the next row arrives.
 
 use std::io;
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -19,19 +19,19 @@ use crate::output::count;
 use crate::rows::{Notes, Reading, Row, Rows, refused};
 use crate::settings::{Limits, Settings};
 
-/// How long a row waits for others before it goes to an inbox, and how often the command looks whether the store is
+/// The interval at which buffered rows are flushed to an inbox, and at which the command checks whether the store is
 /// wanted.
 const LINGER: Duration = Duration::from_millis(20);
 
-/// What has become of the records that were sent.
+/// The delivery results of the records that were sent.
 #[derive(Default)]
 struct Delivered {
     stored: Mutex<u64>,
-    /// The input may never end, so the command must not learn of an error only when it closes the producer.
+    /// The first delivery error. The input may never end, so it must be noticed before the producer is closed.
     error: OnceLock<Error>,
 }
 
-/// The store, from its opening to a handover or to the end of the input.
+/// The open store, until a handover or the end of the input.
 struct Session {
     inbox: Inbox,
     topic: Topic,
@@ -49,6 +49,8 @@ struct Stream<'a> {
     sent: u64,
 }
 
+/// Stores the rows of standard input until it ends, while a second thread calls [`Stream::tick`]. An error says how
+/// many rows were stored.
 pub(super) fn write(command: &Write, common: &Common, reading: &Reading) -> Result<Written, Failure> {
     let (settings, limits) = command.look(common)?;
     let stay = if can_hand_over(&settings) { Stay::UntilWanted } else { Stay::Long };
@@ -83,6 +85,7 @@ pub(super) fn write(command: &Write, common: &Common, reading: &Reading) -> Resu
     Ok(Written { stored: stream.sent, stored_before: 0, notes })
 }
 
+/// Validates and sends each row of standard input, and prints the warnings about them.
 fn send_rows(
     stream: &Mutex<Stream<'_>>,
     reading: &Reading,
@@ -109,6 +112,8 @@ fn send_rows(
 }
 
 impl Stream<'_> {
+    /// Opens the store, the topic and a producer. After a handover it first waits, so that the other process can take
+    /// the store.
     fn open(&self) -> Result<Session, Failure> {
         if let Some(closed_at) = self.closed_at {
             std::thread::sleep(HANDOVER_TIME.saturating_sub(closed_at.elapsed()));
@@ -131,6 +136,7 @@ impl Stream<'_> {
         Ok(Session { inbox, topic, outlet })
     }
 
+    /// Sends one row, and reopens the store if it was handed over. Returns the error of an earlier delivery first.
     fn send(&mut self, row: &Row<'_>) -> Done {
         if let Some(error) = self.delivered.error.get() {
             return Err(error.clone().into());
@@ -139,10 +145,11 @@ impl Stream<'_> {
             Some(session) => session,
             None => self.session.insert(self.open()?),
         };
-        // The limits allow this only in a topic that was just created without a number of partitions.
+        // Add partitions for an exported record. It has passed the limits only if the topic was just created without a
+        // partition count.
         if let Some(partition) = row.partition.map(i32::unsigned_abs).filter(|p| *p >= topic.partitions()) {
             inbox.update_topic(topic.name(), TopicConfig::default().partitions(partition + 1))?;
-            // A read-only store learns of the change here.
+            // Look the topic up again, so that a read-only store notices the new partitions.
             inbox.store().topic(topic.name())?;
         }
         outlet.send(record(topic, row))?;
@@ -150,9 +157,11 @@ impl Stream<'_> {
         Ok(())
     }
 
+    /// Runs every [`LINGER`]: flushes the rows that are buffered for an inbox, or closes the store if another process
+    /// wants it.
     fn tick(&mut self) {
         match &self.session {
-            // The next send returns the error.
+            // Ignore an error, which the next send returns.
             Some(Session { outlet: outlet @ Outlet::Beside(_), .. }) => {
                 let _ = outlet.flush();
             }
@@ -161,7 +170,7 @@ impl Stream<'_> {
         }
     }
 
-    /// Commits the rows that were sent, and closes the store. `delivered` gets the error.
+    /// Commits the rows that were sent, and closes the store. An error is recorded in `delivered`.
     fn close(&mut self) {
         let Some(Session { inbox, outlet, .. }) = self.session.take() else { return };
         let committed = match outlet {
