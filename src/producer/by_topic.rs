@@ -59,7 +59,7 @@ impl TopicQueues {
     /// Sends a record that may go to any partition. It changes the partition only between batches, or if the current
     /// one is a full queue.
     #[inline]
-    pub(super) fn send_anywhere(&self, record: Incoming<'_>) -> Result<Delivery> {
+    pub(super) fn send_anywhere(&self, record: &Incoming<'_>) -> Result<Delivery> {
         match self.send_to_current(record) {
             Err(full) if is_queue_full(&full) && record.wait.is_some() => self.send_to_other(record, full),
             sent => sent,
@@ -68,7 +68,7 @@ impl TopicQueues {
 
     /// Tries the other partitions in turn. Returns `full` if none has room.
     #[cold]
-    fn send_to_other(&self, record: Incoming<'_>, full: Error) -> Result<Delivery> {
+    fn send_to_other(&self, record: &Incoming<'_>, full: Error) -> Result<Delivery> {
         let partitions = self.topic.partitions();
         let current = self.sticky.current();
         for step in 1..partitions {
@@ -88,7 +88,7 @@ impl TopicQueues {
     }
 
     #[inline]
-    fn send_to_current(&self, record: Incoming<'_>) -> Result<Delivery> {
+    fn send_to_current(&self, record: &Incoming<'_>) -> Result<Delivery> {
         // If the record does not fit into the batch, it begins one in the partition to which `sticky` has moved.
         for sticky in [Some(&self.sticky), None] {
             if let Some(queue) = self.queue(self.sticky.current())

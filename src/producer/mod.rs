@@ -217,11 +217,11 @@ impl Producer {
     /// - [`ErrorKind::KeysMoved`] if the producer has a name, continues after a restart, and the topic got
     ///   more partitions since
     pub fn send(&self, record: Record<'_>) -> Result<Delivery> {
-        self.send_as(record, None)
+        self.send_as(&record, None)
     }
 
     #[inline(always)]
-    fn send_as(&self, record: Record<'_>, task: Option<&RoomWait>) -> Result<Delivery> {
+    fn send_as(&self, record: &Record<'_>, task: Option<&RoomWait>) -> Result<Delivery> {
         self.0.shared.env.check_process()?;
         self.0.shared.taken.note_send(&self.1);
         match record.to {
@@ -451,7 +451,12 @@ impl fmt::Debug for Producer {
 
 impl ProducerInner {
     #[inline]
-    fn send(&self, topic: &Arc<TopicInner>, record: Record<'_>, task: Option<&RoomWait>) -> Result<Delivery> {
+    fn send(
+        &self,
+        topic: &Arc<TopicInner>,
+        record: &Record<'_>,
+        task: Option<&RoomWait>,
+    ) -> Result<Delivery> {
         let shared = &self.shared;
         if shared.closed.load(Ordering::Relaxed) {
             return Err(shared.closed_error());
@@ -469,29 +474,17 @@ impl ProducerInner {
             }
         };
         let timestamp = record.timestamp_ms.unwrap_or_else(|| shared.clock.now_ms());
-        topic.check_record(&record)?;
-        let key = record.key;
-        let value = record.value;
-        let headers = record.all_headers();
-        let purpose = topic.purpose_of(&record);
-        let mut incoming = Incoming {
-            timestamp,
-            key,
-            value,
-            headers,
-            bytes,
-            ticket: None,
-            is_hashed: false,
-            purpose,
-            wait: task,
-        };
+        topic.check_record(record)?;
+        let purpose = topic.purpose_of(record);
+        let mut incoming =
+            Incoming { record, timestamp, bytes, ticket: None, is_hashed: false, purpose, wait: task };
         loop {
             let partition = match (record.partition, record.key) {
                 (Some(partition), _) => partition,
                 _ if shared.config.partitioner.is_some() => {
                     incoming.ticket = Some(topic.ticket());
                     queues.partition_counts.check(shared, topic)?;
-                    self.ask_partitioner(topic, &record)
+                    self.ask_partitioner(topic, record)
                 }
                 (None, Some(key)) if !shared.config.partitioner_ignore_keys => {
                     incoming.ticket = Some(topic.ticket());
@@ -499,12 +492,12 @@ impl ProducerInner {
                     incoming.is_hashed = true;
                     partition_of(key, topic.partitions()) as i32
                 }
-                (None, _) => return shared.send_or_wait(incoming, |record| queues.send_anywhere(record)),
+                (None, _) => return shared.send_or_wait(&incoming, |record| queues.send_anywhere(record)),
             };
             let queue = u32::try_from(partition).ok().and_then(|p| queues.queue(p));
             let queue = queue.ok_or_else(|| topic.unknown(partition))?;
             // Without a delivery, the topic has begun to grow since the partition was chosen.
-            if let Some(delivery) = shared.send_or_wait(incoming, |record| queue.send(record, None))? {
+            if let Some(delivery) = shared.send_or_wait(&incoming, |record| queue.send(record, None))? {
                 return Ok(delivery);
             }
         }

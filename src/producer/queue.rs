@@ -16,12 +16,12 @@ use super::senders::Senders;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::{Log, Purpose, Room, RoomWait};
-use crate::record::{BatchBuilder, HeadersIn};
+use crate::record::BatchBuilder;
 use crate::sync::{Arc, AtomicBool, AtomicU64, Condvar, Mutex, MutexGuard, Ordering, Rank, Task, callback};
-use crate::topic::TopicInner;
 use crate::topic::appender::{Appender, Codec, seal};
 use crate::topic::growth::pause::Ticket;
 use crate::topic::partitioner::Sticky;
+use crate::topic::{Record, TopicInner};
 use crate::types::{Acks, Offset};
 
 /// The batches of one producer for one partition.
@@ -133,7 +133,7 @@ pub(super) struct OpenBatch {
 impl OpenBatch {
     /// Returns true if the batch can take the record. It reserves more memory and room if that is possible at once.
     #[inline]
-    fn fits(&mut self, record: Incoming<'_>, shared: &ProducerShared) -> bool {
+    fn fits(&mut self, record: &Incoming<'_>, shared: &ProducerShared) -> bool {
         let bytes = self.builder.bytes() + record.bytes;
         if let Some(room) = &self.owner.room
             && self.builder.is_empty()
@@ -166,13 +166,13 @@ impl OpenBatch {
     }
 }
 
-/// The parts of a record, its timestamp, and an upper bound of its encoded size.
+/// A record that is being sent, and what the producer has derived from it. It is passed by reference: a copy would stall
+/// on the stores that have just built it.
 #[derive(Clone, Copy)]
 pub(super) struct Incoming<'a> {
+    pub(super) record: &'a Record<'a>,
     pub(super) timestamp: i64,
-    pub(super) key: Option<&'a [u8]>,
-    pub(super) value: Option<&'a [u8]>,
-    pub(super) headers: HeadersIn<'a>,
+    /// An upper bound of the encoded size.
     pub(super) bytes: usize,
     /// Set if the partition was chosen by the number of partitions.
     pub(super) ticket: Option<Ticket>,
@@ -181,6 +181,15 @@ pub(super) struct Incoming<'a> {
     pub(super) purpose: Purpose<'a>,
     /// `None` in the first attempt of a thread, which usually finds room.
     pub(super) wait: Option<&'a RoomWait>,
+}
+
+impl Incoming<'_> {
+    /// Encodes the record, and returns its index in the batch.
+    #[inline(always)]
+    fn push_to(&self, builder: &mut BatchBuilder) -> Result<u32> {
+        let record = self.record;
+        builder.push(self.timestamp, record.key, record.value, record.all_headers()).map_err(Error::from)
+    }
 }
 
 impl PartitionQueue {
@@ -210,7 +219,7 @@ impl PartitionQueue {
     #[inline]
     pub(super) fn send(
         self: &Arc<Self>,
-        record: Incoming<'_>,
+        record: &Incoming<'_>,
         sticky: Option<&Sticky>,
     ) -> Result<Option<Delivery>> {
         // A new batch is prepared with the queue unlocked. So usually the queue is locked only once.
@@ -247,10 +256,7 @@ impl PartitionQueue {
             state.senders.add_current();
         }
         let Some(open) = &mut state.open else { return Err(ErrorKind::Closed.into()) };
-        let index = open
-            .builder
-            .push(record.timestamp, record.key, record.value, record.headers)
-            .map_err(Error::from)?;
+        let index = record.push_to(&mut open.builder)?;
         if !record.purpose.leads_to_free_space() {
             // A batch that began with a tombstone must not take new records into the reserve.
             open.owner.purpose = Purpose::Records;
@@ -315,7 +321,7 @@ impl PartitionQueue {
     /// Returns the locked state with an open batch that has room for the record. If necessary, this queues
     /// the current batch and reserves memory for a new one. Returns `None` if the ticket of the record is outdated.
     #[cold]
-    fn open_batch(self: &Arc<Self>, record: Incoming<'_>) -> Result<Option<MutexGuard<'_, QueueState>>> {
+    fn open_batch(self: &Arc<Self>, record: &Incoming<'_>) -> Result<Option<MutexGuard<'_, QueueState>>> {
         if self.is_named()
             && let Some(stopped) = &self.state.lock().stopped
         {
@@ -392,9 +398,9 @@ impl PartitionQueue {
     /// Rejects a record that the log would not accept even in a batch of its own. Used for producers with a
     /// name: if they accepted such a record, they could store nothing after it.
     #[cold]
-    fn check_storable(&self, log: &Log, record: Incoming<'_>, codec: Codec) -> Result<()> {
+    fn check_storable(&self, log: &Log, record: &Incoming<'_>, codec: Codec) -> Result<()> {
         let mut builder = BatchBuilder::new(record.bytes);
-        builder.push(record.timestamp, record.key, record.value, record.headers).map_err(Error::from)?;
+        record.push_to(&mut builder)?;
         log.check_size(&seal(&mut builder, codec, &mut Vec::new())?)
     }
 

@@ -35,7 +35,7 @@ impl Producer {
         let mut is_first = true;
         poll_fn(|cx| {
             wait.prepare_task(cx.waker());
-            let full = match self.send_as(record, Some(&wait)) {
+            let full = match self.send_as(&record, Some(&wait)) {
                 Err(full) if full.is_full() => full,
                 sent => return Poll::Ready(sent),
             };
@@ -52,7 +52,7 @@ impl Producer {
 
 impl PartitionQueue {
     /// Makes one attempt to reserve space for a batch of one record.
-    pub(super) fn take_room(&self, log: &Arc<Log>, bytes: usize, record: Incoming<'_>) -> Result<Room> {
+    pub(super) fn take_room(&self, log: &Arc<Log>, bytes: usize, record: &Incoming<'_>) -> Result<Room> {
         let space = log.space();
         let bytes = space.stored_bound(bytes, 1);
         space.check_fits_queue(bytes)?;
@@ -106,8 +106,8 @@ impl ProducerShared {
     #[inline(always)]
     pub(super) fn send_or_wait<T>(
         &self,
-        record: Incoming<'_>,
-        send: impl Fn(Incoming<'_>) -> Result<T>,
+        record: &Incoming<'_>,
+        send: impl Fn(&Incoming<'_>) -> Result<T>,
     ) -> Result<T> {
         match send(record) {
             Err(full) if full.is_full() && record.wait.is_none() => self.wait_and_send(record, &send),
@@ -116,9 +116,13 @@ impl ProducerShared {
     }
 
     #[cold]
-    fn wait_and_send<T>(&self, record: Incoming<'_>, send: &dyn Fn(Incoming<'_>) -> Result<T>) -> Result<T> {
+    fn wait_and_send<T>(
+        &self,
+        record: &Incoming<'_>,
+        send: &dyn Fn(&Incoming<'_>) -> Result<T>,
+    ) -> Result<T> {
         let wait = RoomWait::of_thread(self.config.room_wait());
-        wait.repeat(|| send(Incoming { wait: Some(&wait), ..record }))
+        wait.repeat(|| send(&Incoming { wait: Some(&wait), ..*record }))
     }
 
     /// Appends the batches that wait, without a sync. They have reserved more than they need, and readers cannot get
