@@ -3,6 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
+use super::in_flight::AppendsInFlight;
 use super::journal::Copies;
 use super::producers::state::continues_sequence;
 use super::producers::{FirstBatch, refusal};
@@ -28,6 +29,7 @@ const NAME_AGE_MS: u64 = 1_000;
 pub(super) struct LogWriter {
     tail: Mutex<Tail>,
     rolled: Condvar,
+    pub(super) in_flight: AppendsInFlight,
     /// The wall-clock time of the last successful [`Log::check_not_moved`].
     found_at_ms: AtomicI64,
 }
@@ -68,6 +70,7 @@ impl LogWriter {
         LogWriter {
             tail: Mutex::ranked(Rank::LogEnd, tail),
             rolled: Condvar::new(),
+            in_flight: AppendsInFlight::default(),
             found_at_ms: AtomicI64::new(i64::MIN),
         }
     }
@@ -210,9 +213,13 @@ impl Log {
         expected_end: Option<Offset>,
         purpose: Purpose<'_>,
     ) -> Result<usize> {
-        self.prepare_change()?;
         let env = &self.env;
-        let stored = env.reserve.write(purpose, || self.stamp_and_append(batches, expected_end));
+        // The clock is the user's code, so it is read before a close or another append has to wait for this one.
+        let now_ms = env.clock.now_ms();
+        let _in_flight = self.writer.in_flight.begin();
+        self.check_writable()?;
+        self.prepare_change()?;
+        let stored = env.reserve.write(purpose, || self.stamp_and_append(batches, expected_end, now_ms));
         if stored.as_ref().is_err_and(Error::is_full) {
             env.quota.measure_disk_soon();
             env.cleaner.request(CleanerWork::FreeSpace);
@@ -231,17 +238,20 @@ impl Log {
     }
 
     /// Sets the append time and encrypts the batches if the topic is configured so, and appends them.
-    fn stamp_and_append(&self, batches: &mut [Sealed], expected_end: Option<Offset>) -> Result<usize> {
+    fn stamp_and_append(
+        &self,
+        batches: &mut [Sealed],
+        expected_end: Option<Offset>,
+        now_ms: i64,
+    ) -> Result<usize> {
         self.producers.prepare_to_write()?;
         self.placement.record(self, batches)?;
-        // Done before the tail is locked, because the clock is the user's, and new timestamps need a new
-        // checksum.
-        let now_ms = self.env.clock.now_ms();
         if now_ms.abs_diff(self.writer.found_at_ms.load(Ordering::Relaxed)) >= NAME_AGE_MS {
             self.check_not_moved()?;
             self.writer.found_at_ms.store(now_ms, Ordering::Relaxed);
         }
         if self.settings.gives_timestamps() {
+            // New timestamps need a new checksum, so they are set before the tail is locked.
             for batch in batches.iter_mut() {
                 batch.stamp_append_time(now_ms);
             }

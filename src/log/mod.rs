@@ -28,6 +28,7 @@ mod ends;
 pub(crate) mod env;
 pub(crate) mod flush;
 mod follower;
+mod in_flight;
 pub(crate) mod journal;
 pub(crate) mod key_index;
 mod maxima;
@@ -219,8 +220,8 @@ impl Log {
         if self.env.is_read_only() || !self.health.close() {
             return Ok(());
         }
+        self.writer.in_flight.wait();
         let active = self.writer.wait_for_roll();
-
         self.wait_for_maintenance();
         // A handle can outlive the store. The next recovery would have to copy each file that is still mapped, which a
         // full disk refuses.

@@ -614,7 +614,8 @@ impl Store {
     /// One attempt of [`Store::delete_records`]. In a grown, compacted topic it first removes the older records of the
     /// deleted keys from the other partitions.
     fn delete_records_once(&self, topic: &str, partition: i32, before: Offset) -> Result<Offset> {
-        self.shared().check_writable()?;
+        // The reserve and the offset files are written outside of the log.
+        let _running = self.shared().begin_change()?;
         let inner = self.shared().topics.get(topic)?;
         let log = inner.log(partition)?;
         if let Some(before) = log.retention().check_before(before)? {

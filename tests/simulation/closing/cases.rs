@@ -1,6 +1,7 @@
 //! Single moments of a close, and stores that the close of an earlier version has left with an open transaction.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
@@ -67,6 +68,61 @@ fn no_transaction_begins_while_a_close_appends_the_last_records() {
     assert!(store.recovery_report().clean);
     assert_eq!(committed(&store, "t", 0), ["earlier"; 4]);
     assert_eq!(committed(&store, "t", 1), ["last"]);
+}
+
+/// Closes a store while the first append of its run is stopped before its `nth` file operation. Returns false if the
+/// append has fewer operations.
+fn close_beside_stopped_append(closed: &SimDisk, nth: u64) -> bool {
+    // A close that does not wait for the append ends within this time. One that waits is not disturbed by it.
+    const CHANCE_TO_OVERTAKE: Duration = Duration::from_millis(100);
+    let disk = closed.kill();
+    let store = on(&disk).open(DIR).unwrap();
+    let partition = store.topic("t").unwrap().partition(0).unwrap();
+    assert_eq!(partition.try_log_end_offset().unwrap(), 1);
+
+    let (is_stopped, stopped) = channel();
+    let (is_closed, close_has_ended) = channel();
+    let close_has_ended = Mutex::new(close_has_ended);
+    let appender = std::thread::current().id();
+    let operations = AtomicU64::new(0);
+    let is_stopped_too = is_stopped.clone();
+    disk.observe(move |_| {
+        if std::thread::current().id() == appender && operations.fetch_add(1, Ordering::SeqCst) == nth {
+            is_stopped_too.send(true).unwrap();
+            let _ = close_has_ended.lock().unwrap().recv_timeout(CHANCE_TO_OVERTAKE);
+        }
+    });
+    let observed = disk.clone();
+    let closing = std::thread::spawn(move || {
+        let was_stopped = stopped.recv().unwrap();
+        store.close().unwrap();
+        let operations_at_close = observed.op_count();
+        let _ = is_closed.send(());
+        (was_stopped, operations_at_close)
+    });
+    let appended = partition.append([to(0, "second")], None, Acks::Leader);
+    let _ = is_stopped.send(false);
+    let (was_stopped, operations_at_close) = closing.join().unwrap();
+
+    assert_eq!(
+        disk.op_count(),
+        operations_at_close,
+        "a file was changed after the close, at operation {nth}"
+    );
+    let store = on(&disk.kill()).open(DIR).unwrap();
+    assert!(store.recovery_report().clean);
+    assert_eq!(committed(&store, "t", 0).len(), if appended.is_ok() { 2 } else { 1 });
+    was_stopped
+}
+
+#[test]
+fn a_close_waits_for_what_an_append_writes_before_its_records() {
+    let disk = SimDisk::new(1);
+    let store = store_with_topic(&disk, DIR);
+    store.producer().unwrap().send_all([to(0, "first")]).unwrap();
+    store.close().unwrap();
+    let stops = (0..).take_while(|nth| close_beside_stopped_append(&disk, *nth)).count();
+    assert!(stops >= 4, "the marker, its directory, the committed file and the segment are changed");
 }
 
 /// Puts the state of `source` into [`DIR`] as a store that an earlier version has closed: its logs are complete, but
