@@ -9,7 +9,7 @@ use super::producers::state::continues_sequence;
 use super::producers::{FirstBatch, refusal};
 use super::purpose::Purpose;
 use super::roll::{RollCheck, should_roll, time_left};
-use super::sizes::{RollLimits, is_overfull_buffer, span_ms};
+use super::sizes::{BufferBounds, RollLimits, span_ms};
 use super::{Log, LogCore};
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
@@ -46,8 +46,8 @@ pub(super) struct Tail {
     fill: Fill,
     /// Set while a thread creates the next segment with the tail unlocked.
     rolling: bool,
-    /// Whether a writer has applied retention since the active segment began.
-    is_trimmed: bool,
+    /// Whether a writer has applied retention without freeing a segment, since the active segment began.
+    is_trimming_futile: bool,
     /// In-memory copies of the latest batches, for the next frame of the journal.
     copies: Copies,
 }
@@ -64,7 +64,7 @@ impl LogWriter {
             segment_ms,
             fill,
             rolling: false,
-            is_trimmed: false,
+            is_trimming_futile: false,
             copies: Copies::default(),
         };
         LogWriter {
@@ -362,6 +362,8 @@ impl Log {
                     return Ok(1);
                 }
                 FirstBatch::Append if !tail.is_full_for(&[], batch, limits, now_ms) => {
+                    let allowed_count = self.count_within_buffer(&tail, batches);
+                    let batches = batches.get_mut(..allowed_count).unwrap_or_default();
                     let count = self.assign_offsets(&tail, batches, limits, now_ms);
                     let group = batches.get(..count).unwrap_or_default();
                     if group.is_empty() {
@@ -376,35 +378,65 @@ impl Log {
                             .active
                             .write(&many.iter().map(Sealed::bytes).collect::<Vec<_>>(), limits.bytes),
                     };
-                    return self.publish(&mut tail, written, group, |active| producers.apply(active, group));
+                    let was_trimmable = self.is_trimmable(&tail);
+                    self.publish(&mut tail, written, group, move |active| producers.apply(active, group))?;
+                    if !was_trimmable && self.is_trimmable(&tail) {
+                        drop(tail);
+                        self.env.cleaner.request_check(self.key(), Duration::ZERO);
+                    }
+                    return Ok(count);
                 }
                 // The batch does not fit into the active segment: roll, and try again.
                 FirstBatch::Append => drop(producers),
             }
-            if self.must_sync_before_roll() || self.must_trim(&tail) {
+            if self.must_sync_before_roll() {
                 return Ok(0);
             }
             tail = self.roll_with(tail)?;
         }
     }
 
-    /// Returns true if the topic is a size-limited buffer whose retention has fallen behind the writers, so that
-    /// retention must run before the next roll.
-    fn must_trim(&self, tail: &Tail) -> bool {
-        let bytes = self.segments.closed_bytes() + tail.active.written();
-        !tail.is_trimmed && is_overfull_buffer(&tail.config, bytes) && !callback::is_inside()
+    /// Returns how many of the batches may be appended before retention has to run, which is all of them unless the
+    /// topic is a buffer. The result is 0 if retention has fallen behind the writers.
+    fn count_within_buffer(&self, tail: &Tail, batches: &[Sealed]) -> usize {
+        let Some(bounds) = BufferBounds::of(&tail.config) else { return batches.len() };
+        let mut bytes = self.segments.closed_bytes() + tail.active.written();
+        let mut count = 0;
+        for batch in batches {
+            bytes += batch.bytes().len() as u64;
+            if bytes > bounds.ceiling_bytes {
+                break;
+            }
+            count += 1;
+        }
+        // A batch exceeds the ceiling if waiting for retention would not help.
+        if self.must_trim(tail) { count } else { count.max(1) }
     }
 
-    /// Applies retention if [`Log::must_trim`] blocks appends. It is tried once for each segment, so a failure of
-    /// retention blocks no writer.
+    /// Returns true if the topic is a buffer whose hold is complete without its oldest segment.
+    #[inline]
+    fn is_trimmable(&self, tail: &Tail) -> bool {
+        let Some(bounds) = BufferBounds::of(&tail.config) else { return false };
+        self.segments.closed_bytes() + tail.active.written() >= bounds.trimmable_bytes
+    }
+
+    /// Returns true if an append that reaches the ceiling of a buffer has to apply retention first.
+    fn must_trim(&self, tail: &Tail) -> bool {
+        !tail.is_trimming_futile && self.is_trimmable(tail) && !callback::is_inside()
+    }
+
+    /// Applies retention to a buffer that [has to be trimmed](Log::must_trim). If that frees nothing, it is not tried
+    /// again before the next roll, so a failure of retention blocks no writer.
     pub(super) fn trim_if_overfull(&self) {
-        let must_trim = self.must_trim(&self.writer.tail.lock());
-        if must_trim {
-            if let Some(store) = self.env.hooks() {
-                store.apply_retention(self.topic(), self.partition);
-            }
-            let mut tail = self.writer.tail.lock();
-            tail.is_trimmed = self.must_trim(&tail) || tail.is_trimmed;
+        let first_base = self.segments.first_base();
+        if !self.must_trim(&self.writer.tail.lock()) {
+            return;
+        }
+        if let Some(store) = self.env.hooks() {
+            store.apply_retention(self.topic(), self.partition);
+        }
+        if self.segments.first_base() == first_base {
+            self.writer.tail.lock().is_trimming_futile = true;
         }
     }
 
@@ -523,7 +555,7 @@ impl Log {
         if let Ok(new) = &rolled {
             tail.active = Arc::clone(new);
             tail.fill = new.fill();
-            tail.is_trimmed = false;
+            tail.is_trimming_futile = false;
             tail.forget_copies();
             tail.segment_ms = jittered_segment_ms(&config);
         } else {

@@ -17,8 +17,12 @@ use crate::types::TopicRole;
 /// A limit is divided into this many segments, so it is exceeded by at most one such part.
 const PARTS: u64 = 4;
 
-/// The size limit of a store, or of a buffer, is divided into this many segments.
+/// The size limit of a store, or of a hold, is divided into this many segments.
 const FINE_PARTS: u64 = 16;
+
+/// The hold of a buffer is divided into this many segments. Each costs nine syncs from its creation to its deletion, so
+/// they are as large as the size of the buffer allows.
+const BUFFER_PARTS: u64 = 8;
 
 /// A queue is divided into this many segments. Its readers may exceed it by a little more than one.
 const QUEUE_PARTS: u64 = 20;
@@ -62,8 +66,9 @@ fn within_limits(config: &TopicConfig, store_scale: Option<u64>, closed_bytes: u
     let hold = &config.retention.hold;
     // A hold can keep much more than `retention.bytes`. Segments sized by that setting alone would split the held
     // records into thousands of files.
+    let hold_parts = if BufferBounds::of(config).is_some() { BUFFER_PARTS } else { FINE_PARTS };
     let of_held =
-        (closed_bytes / PARTS).max(WORTH_CLOSING).min(hold.max_bytes.unwrap_or(u64::MAX) / FINE_PARTS);
+        (closed_bytes / PARTS).max(WORTH_CLOSING).min(hold.max_bytes.unwrap_or(u64::MAX) / hold_parts);
     let of_held = if hold.groups.is_empty() { 0 } else { of_held };
     let mut largest = config.segment_bytes;
     let mut limit_to = |bytes: u64| largest = largest.min(bytes.max(BYTES_MIN));
@@ -101,11 +106,28 @@ fn roll_bytes(config: &TopicConfig, store_scale: Option<u64>, closed_bytes: u64)
     within_limits(config, store_scale, closed_bytes).min(of_state).min(of_queue)
 }
 
-/// Returns true if `config` is that of a buffer, and a partition of `bytes` exceeds the size of its hold by more than
-/// two segments. With one more segment it would exceed the buffer's size: see [`TopicConfig::buffer_for`].
-pub(super) fn is_overfull_buffer(config: &TopicConfig, bytes: u64) -> bool {
-    let is_buffer = config.cleanup.delete && config.retention.bytes == Some(0);
-    is_buffer && config.retention.hold.max_bytes.is_some_and(|held| bytes > held + 2 * (held / FINE_PARTS))
+/// The sizes of a partition at which a [buffer](TopicConfig::buffer_for) drops unread records.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BufferBounds {
+    /// From this size on, the hold is complete without the oldest segment, so retention can delete that.
+    pub(super) trimmable_bytes: u64,
+    /// An append waits for retention rather than exceed this size, which leaves a twentieth of the buffer for indexes.
+    pub(super) ceiling_bytes: u64,
+}
+
+impl BufferBounds {
+    /// Returns `None` unless these are the settings of a buffer.
+    #[inline]
+    pub(super) fn of(config: &TopicConfig) -> Option<BufferBounds> {
+        if !config.cleanup.delete || config.retention.bytes != Some(0) {
+            return None;
+        }
+        let held_bytes = config.retention.hold.max_bytes?;
+        let segment_bytes = held_bytes / BUFFER_PARTS;
+        let trimmable_bytes = held_bytes.saturating_add(segment_bytes);
+        let ceiling_bytes = trimmable_bytes.saturating_add(segment_bytes / 2);
+        Some(BufferBounds { trimmable_bytes, ceiling_bytes })
+    }
 }
 
 /// Returns the largest segment of a queue with this limit, whatever `segment.bytes` is.
@@ -227,12 +249,12 @@ mod tests {
     }
 
     #[test]
-    fn segments_of_a_buffer_grow_with_its_backlog_up_to_a_twentieth_of_its_size() {
+    fn segments_of_a_buffer_grow_with_its_backlog_up_to_a_tenth_of_its_size() {
         let buffer = |bytes| TopicConfig::buffer_for("g", bytes);
-        assert_eq!(roll_bytes(&buffer(10 * MIB), None, 0), MIB / 2);
+        assert_eq!(roll_bytes(&buffer(5 * MIB), None, 0), MIB / 2);
         assert_eq!(roll_bytes(&buffer(1_000 * MIB), None, 0), MIB);
         assert_eq!(roll_bytes(&buffer(1_000 * MIB), None, 40 * MIB), 10 * MIB);
-        assert_eq!(roll_bytes(&buffer(1_000 * MIB), None, 800 * MIB), 50 * MIB);
+        assert_eq!(roll_bytes(&buffer(1_000 * MIB), None, 800 * MIB), 100 * MIB);
     }
 
     #[test]

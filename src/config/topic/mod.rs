@@ -267,7 +267,8 @@ impl TopicConfig {
     /// With the default, the lowest of these sizes counts:
     ///
     /// - With `retention.bytes` or `logstead.hold.max.bytes`, a quarter of the lower limit, and at least 16 KiB. With a
-    ///   hold, segments grow with the unread records, up to a sixteenth of the hold's limit.
+    ///   hold, segments grow with the unread records, up to a sixteenth of the hold's limit, and in a
+    ///   [buffer](TopicConfig::buffer_for) up to an eighth.
     /// - With `max_store_bytes`, a sixteenth of that, and at least 16 KiB, unless the topic is append-only.
     /// - On a disk with less than 768 MiB free, a sixteenth of what the store may grow to, and at most 40 MiB.
     /// - With compaction, a quarter of the closed segments, at least 1 MiB and at most 64 MiB.
