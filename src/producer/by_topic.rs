@@ -56,10 +56,40 @@ impl TopicQueues {
         })
     }
 
+    /// Adds a record to the open batch of a partition, or of the sticky one: see
+    /// [`PartitionQueue::try_send_to_open_batch`].
+    #[inline(always)]
+    pub(super) fn try_send_to_open_batch(
+        &self,
+        partition: Option<i32>,
+        record: &Incoming<'_>,
+    ) -> Option<Delivery> {
+        let index = match partition {
+            Some(partition) => u32::try_from(partition).ok()?,
+            None => self.sticky.current(),
+        };
+        let delivery = self.queues.get(index as usize)?.try_send_to_open_batch(record)?;
+        if partition.is_none() {
+            self.sticky.count(record.bytes);
+        }
+        Some(delivery)
+    }
+
+    /// Sends a record to a partition, or to any if it has none. If necessary, this opens a batch and waits for space.
+    /// Returns `None` if the topic has begun to grow since the partition was chosen.
+    #[inline(never)]
+    pub(super) fn send(&self, partition: Option<i32>, record: Incoming<'_>) -> Result<Option<Delivery>> {
+        let Some(partition) = partition else {
+            return self.shared.send_or_wait(&record, |record| self.send_anywhere(record)).map(Some);
+        };
+        let queue = u32::try_from(partition).ok().and_then(|partition| self.queue(partition));
+        let queue = queue.ok_or_else(|| self.topic.unknown(partition))?;
+        self.shared.send_or_wait(&record, |record| queue.send(record, None))
+    }
+
     /// Sends a record that may go to any partition. It changes the partition only between batches, or if the current
     /// one is a full queue.
-    #[inline]
-    pub(super) fn send_anywhere(&self, record: &Incoming<'_>) -> Result<Delivery> {
+    fn send_anywhere(&self, record: &Incoming<'_>) -> Result<Delivery> {
         match self.send_to_current(record) {
             Err(full) if is_queue_full(&full) && record.wait.is_some() => self.send_to_other(record, full),
             sent => sent,
@@ -87,7 +117,6 @@ impl TopicQueues {
         Err(full)
     }
 
-    #[inline]
     fn send_to_current(&self, record: &Incoming<'_>) -> Result<Delivery> {
         // If the record does not fit into the batch, it begins one in the partition to which `sticky` has moved.
         for sticky in [Some(&self.sticky), None] {

@@ -100,15 +100,19 @@ impl BatchCell {
         BatchCell { route, log, hook, has_hook, fate, tasks, base_timestamp, far_timestamps }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn delivery(self: &Arc<Self>, index: u32, timestamp: i64) -> Delivery {
         let near =
             i32::try_from(timestamp.wrapping_sub(self.base_timestamp)).ok().filter(|delta| *delta != FAR);
-        let timestamp_delta = near.unwrap_or_else(|| {
-            self.far_timestamps.lock().push((index, timestamp));
-            FAR
-        });
+        let timestamp_delta = near.unwrap_or_else(|| self.store_far_timestamp(index, timestamp));
         Delivery { cell: Arc::clone(self), index, timestamp_delta }
+    }
+
+    /// Stores a timestamp that a delivery cannot hold, and returns the marker for the delivery.
+    #[cold]
+    fn store_far_timestamp(&self, index: u32, timestamp: i64) -> i32 {
+        self.far_timestamps.lock().push((index, timestamp));
+        FAR
     }
 
     /// Stores the result of an append.

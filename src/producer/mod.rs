@@ -216,18 +216,23 @@ impl Producer {
     ///   could not be stored
     /// - [`ErrorKind::KeysMoved`] if the producer has a name, continues after a restart, and the topic got
     ///   more partitions since
+    #[inline]
     pub fn send(&self, record: Record<'_>) -> Result<Delivery> {
         self.send_as(&record, None)
     }
 
-    #[inline(always)]
     fn send_as(&self, record: &Record<'_>, task: Option<&RoomWait>) -> Result<Delivery> {
         self.0.shared.env.check_process()?;
         self.0.shared.taken.note_send(&self.1);
-        match record.to {
-            TopicRef::Handle(topic) => self.0.send(&topic.inner, record, task),
-            TopicRef::Name(name) => self.0.send(&self.0.topics.get(name)?, record, task),
-        }
+        let found;
+        let topic = match record.to {
+            TopicRef::Handle(topic) => &topic.inner,
+            TopicRef::Name(name) => {
+                found = self.0.topics.get(name)?;
+                &found
+            }
+        };
+        self.0.send(topic, record, task)
     }
 
     /// Sends records and waits for all of them. Returns one receipt per record, in order.
@@ -480,24 +485,25 @@ impl ProducerInner {
             Incoming { record, timestamp, bytes, ticket: None, is_hashed: false, purpose, wait: task };
         loop {
             let partition = match (record.partition, record.key) {
-                (Some(partition), _) => partition,
+                (Some(partition), _) => Some(partition),
                 _ if shared.config.partitioner.is_some() => {
                     incoming.ticket = Some(topic.ticket());
                     queues.partition_counts.check(shared, topic)?;
-                    self.ask_partitioner(topic, record)
+                    Some(self.ask_partitioner(topic, record))
                 }
                 (None, Some(key)) if !shared.config.partitioner_ignore_keys => {
                     incoming.ticket = Some(topic.ticket());
                     queues.partition_counts.check(shared, topic)?;
                     incoming.is_hashed = true;
-                    partition_of(key, topic.partitions()) as i32
+                    Some(partition_of(key, topic.partitions()) as i32)
                 }
-                (None, _) => return shared.send_or_wait(&incoming, |record| queues.send_anywhere(record)),
+                (None, _) => None,
             };
-            let queue = u32::try_from(partition).ok().and_then(|p| queues.queue(p));
-            let queue = queue.ok_or_else(|| topic.unknown(partition))?;
+            if let Some(delivery) = queues.try_send_to_open_batch(partition, &incoming) {
+                return Ok(delivery);
+            }
             // Without a delivery, the topic has begun to grow since the partition was chosen.
-            if let Some(delivery) = shared.send_or_wait(&incoming, |record| queue.send(record, None))? {
+            if let Some(delivery) = queues.send(partition, incoming)? {
                 return Ok(delivery);
             }
         }

@@ -132,7 +132,7 @@ pub(super) struct OpenBatch {
 
 impl OpenBatch {
     /// Returns true if the batch can take the record. It reserves more memory and room if that is possible at once.
-    #[inline]
+    #[inline(always)]
     fn fits(&mut self, record: &Incoming<'_>, shared: &ProducerShared) -> bool {
         let bytes = self.builder.bytes() + record.bytes;
         if let Some(room) = &self.owner.room
@@ -151,6 +151,20 @@ impl OpenBatch {
             Some(room) => room.grow_to(bytes, self.builder.count() + 1, record.purpose),
             None => true,
         }
+    }
+
+    /// Encodes a record that [fits](OpenBatch::fits). After an error the batch is unchanged.
+    #[inline(always)]
+    fn push(&mut self, record: &Incoming<'_>) -> Result<Delivery> {
+        let index = record.push_to(&mut self.builder)?;
+        if !record.purpose.leads_to_free_space() {
+            // A batch that began with a tombstone must not take new records into the reserve.
+            self.owner.purpose = Purpose::Records;
+        }
+        if record.is_hashed {
+            self.builder.mark_last_as_hashed();
+        }
+        Ok(self.owner.cell.delivery(index, record.timestamp))
     }
 
     /// Reserves memory for at least `bytes`. The amount doubles, like the buffer of the builder.
@@ -210,13 +224,44 @@ impl PartitionQueue {
         self.topic.log(self.partition)
     }
 
+    /// The fast path of [`PartitionQueue::send`], which most records take: the open batch has space for the record, and
+    /// nothing else is due. In every other case, errors included, this adds nothing and returns `None`.
+    #[inline(always)]
+    pub(super) fn try_send_to_open_batch(&self, record: &Incoming<'_>) -> Option<Delivery> {
+        if !self.has_open.load(Ordering::Relaxed) {
+            return None;
+        }
+        let state = &mut *self.state.lock();
+        let shared = &*self.shared;
+        if self.topic.is_outdated(record.ticket)
+            || shared.is_closed()
+            || state.is_worth_a_write(shared.gather_bytes)
+        {
+            return None;
+        }
+        let open = state.open.as_mut()?;
+        let may_fill_batch = open.builder.bytes() + record.bytes >= open.batch_size;
+        if may_fill_batch || !open.fits(record, shared) {
+            return None;
+        }
+        self.note_sender(&mut state.senders);
+        open.push(record).ok()
+    }
+
+    /// Registers this thread for the errors of the queue. A transaction has one outcome for all its threads instead.
+    #[inline(always)]
+    fn note_sender(&self, senders: &mut Senders) {
+        if self.shared.slot.is_none() {
+            senders.add_current();
+        }
+    }
+
     /// Adds a record to the open batch. When the batch is full, it is queued and appended with others.
     ///
     /// `sticky` is given for a record that may go to any partition. If the record does not fit into the
     /// batch, it is not added, this returns `None`, and `sticky` moves to another partition. The same happens
     /// before a new batch if the earlier ones add up to `batch.size`. `sticky` also moves when the record fills the
     /// batch. A record whose ticket is outdated is not added either.
-    #[inline]
     pub(super) fn send(
         self: &Arc<Self>,
         record: &Incoming<'_>,
@@ -251,20 +296,9 @@ impl PartitionQueue {
             let Some(with_room) = self.open_batch(record)? else { return Ok(None) };
             state = with_room;
         }
-        // A transaction has one outcome for all its threads.
-        if self.shared.slot.is_none() {
-            state.senders.add_current();
-        }
+        self.note_sender(&mut state.senders);
         let Some(open) = &mut state.open else { return Err(ErrorKind::Closed.into()) };
-        let index = record.push_to(&mut open.builder)?;
-        if !record.purpose.leads_to_free_space() {
-            // A batch that began with a tombstone must not take new records into the reserve.
-            open.owner.purpose = Purpose::Records;
-        }
-        if record.is_hashed {
-            open.builder.mark_last_as_hashed();
-        }
-        let delivery = open.owner.cell.delivery(index, record.timestamp);
+        let delivery = open.push(record)?;
         if open.builder.bytes() >= open.batch_size {
             if let Some(sticky) = sticky {
                 sticky.leave(self.partition.unsigned_abs(), self.topic.partitions());
@@ -602,6 +636,7 @@ impl QueueState {
         self.draining || self.due().is_some() || has_error() || uncommitted()
     }
 
+    #[inline]
     fn is_worth_a_write(&self, gather_bytes: usize) -> bool {
         let enough = if self.is_drain_queued { AHEAD_BYTES } else { gather_bytes };
         !self.draining && !self.full.is_empty() && self.full_bytes >= enough

@@ -67,15 +67,21 @@ impl Senders {
         self.0.iter().position(|sender| sender.thread.as_ptr() == Arc::as_ptr(thread))
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn add_current(&mut self) {
-        // This fails only while the thread ends.
+        // The thread-local is missing only while the thread ends.
         let _ = THREAD.try_with(|thread| {
             if self.index_of(thread).is_none() {
-                self.0.retain(|sender| sender.thread.strong_count() > 0);
-                self.0.push(Sender { thread: Arc::downgrade(thread), error: None });
+                self.add(thread);
             }
         });
+    }
+
+    /// Adds a thread, and removes those that have ended.
+    #[cold]
+    fn add(&mut self, thread: &Arc<()>) {
+        self.0.retain(|sender| sender.thread.strong_count() > 0);
+        self.0.push(Sender { thread: Arc::downgrade(thread), error: None });
     }
 
     /// Removes the current thread, and returns the error that was kept for it.

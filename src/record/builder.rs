@@ -191,7 +191,7 @@ impl BatchBuilder {
         if headers.is_empty() {
             writer.varint(0);
         } else {
-            write_headers(&mut writer, &headers);
+            writer = write_headers(writer, headers);
         }
         let len = writer.len();
         self.chosen_keys += u32::from(key.is_some());
@@ -491,13 +491,13 @@ fn oversize(bytes: usize) -> Invalid {
 #[inline(always)]
 fn payload_size(key: Option<&[u8]>, value: Option<&[u8]>, headers: &HeadersIn<'_>) -> usize {
     let fields = nullable_size(key).saturating_add(nullable_size(value));
-    let headers = if headers.is_empty() { 1 } else { headers_size(headers) };
+    let headers = if headers.is_empty() { 1 } else { headers_size(*headers) };
     fields.saturating_add(headers)
 }
 
 /// Returns the encoded size of the header count and of all headers.
 #[inline(never)]
-fn headers_size(headers: &HeadersIn<'_>) -> usize {
+fn headers_size(headers: HeadersIn<'_>) -> usize {
     let copied = len_size(headers.len()).saturating_add(headers.copied.stored().0.len());
     headers.more.iter().fold(copied, |size, header| {
         size.saturating_add(nullable_size(Some(header.key.as_bytes())))
@@ -505,12 +505,14 @@ fn headers_size(headers: &HeadersIn<'_>) -> usize {
     })
 }
 
+/// Takes and returns the writer by value, so that the caller can keep it in registers.
 #[inline(never)]
-fn write_headers(writer: &mut Writer<'_>, headers: &HeadersIn<'_>) {
+fn write_headers<'w>(mut writer: Writer<'w>, headers: HeadersIn<'_>) -> Writer<'w> {
     writer.varint(headers.len() as i32);
     writer.bytes(headers.copied.stored().0);
     for header in headers.more {
-        write_nullable(writer, Some(header.key.as_bytes()));
-        write_nullable(writer, header.value);
+        write_nullable(&mut writer, Some(header.key.as_bytes()));
+        write_nullable(&mut writer, header.value);
     }
+    writer
 }

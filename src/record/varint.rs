@@ -6,6 +6,9 @@ pub(super) const MAX_32: usize = 5;
 /// The size of the longest 64-bit varint.
 pub(super) const MAX_64: usize = 10;
 
+/// The varint of a length below this has one or two bytes.
+const SHORT_LEN_END: usize = 1 << 13;
+
 #[inline(always)]
 fn zigzag_32(n: i32) -> u32 {
     ((n << 1) ^ (n >> 31)) as u32
@@ -148,7 +151,8 @@ pub(super) fn unzigzag_64(u: u64) -> i64 {
 #[inline(always)]
 fn short(u: u64) -> (u64, u32) {
     let long = u64::from(u >= 0x80);
-    (u & 0x7f | long << 7 | u >> 7 << 8, 1 + long as u32)
+    // Adding the upper seven bits once more moves them into the second byte.
+    (u + (u & !0x7f) + (long << 7), 1 + long as u32)
 }
 
 /// Writes a record's fields into a slice. The slice must be [`OVERSHOOT`](Writer::OVERSHOOT) bytes longer than the
@@ -190,7 +194,7 @@ impl<'a> Writer<'a> {
             let ((timestamp, timestamp_len), (offset, offset_len)) = (short(timestamp), short(offset));
             let deltas = timestamp | offset << (8 * timestamp_len);
             let body = 1 + timestamp_len as usize + offset_len as usize + payload;
-            let (length, length_len) = short(u64::from(zigzag_32(body as i32)));
+            let (length, length_len) = short((body as u64) << 1);
             // The byte between the length and the deltas is the attributes, which are 0.
             let word = length | deltas << (8 * length_len + 8);
             self.into[self.at..self.at + 8].copy_from_slice(&word.to_le_bytes());
@@ -212,19 +216,8 @@ impl<'a> Writer<'a> {
             self.into[self.at..self.at + 2].copy_from_slice(&(word as u16).to_le_bytes());
             self.at += len as usize;
         } else {
-            self.write_long(u);
+            self.at += write_long(&mut self.into[self.at..], u);
         }
-    }
-
-    #[cold]
-    fn write_long(&mut self, mut u: u64) {
-        while u >= 0x80 {
-            self.into[self.at] = u as u8 | 0x80;
-            self.at += 1;
-            u >>= 7;
-        }
-        self.into[self.at] = u as u8;
-        self.at += 1;
     }
 
     #[inline(always)]
@@ -241,6 +234,19 @@ impl<'a> Writer<'a> {
     }
 }
 
+/// Writes a varint of any size, and returns that size. It takes no [`Writer`], so that one can stay in registers.
+#[cold]
+fn write_long(into: &mut [u8], mut u: u64) -> usize {
+    let mut at = 0;
+    while u >= 0x80 {
+        into[at] = u as u8 | 0x80;
+        at += 1;
+        u >>= 7;
+    }
+    into[at] = u as u8;
+    at + 1
+}
+
 #[inline(always)]
 pub(super) fn nullable_size(field: Option<&[u8]>) -> usize {
     match field {
@@ -252,7 +258,7 @@ pub(super) fn nullable_size(field: Option<&[u8]>) -> usize {
 /// Returns the size of a length field. A length that is too large for any batch counts as the longest field.
 #[inline(always)]
 pub(super) fn len_size(len: usize) -> usize {
-    i32::try_from(len).map_or(MAX_32, len_32)
+    if len < SHORT_LEN_END { 1 + usize::from(len >= 0x40) } else { i32::try_from(len).map_or(MAX_32, len_32) }
 }
 
 #[inline(always)]
@@ -260,7 +266,8 @@ pub(super) fn write_nullable(writer: &mut Writer<'_>, field: Option<&[u8]>) {
     match field {
         None => writer.varint(-1),
         Some(bytes) => {
-            writer.varint(bytes.len() as i32);
+            // The zigzag form of a length is its double.
+            writer.write((bytes.len() as u64) << 1);
             writer.bytes(bytes);
         }
     }

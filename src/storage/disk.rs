@@ -286,8 +286,8 @@ impl Storage for RawDisk {
         self.pool.access.copies.add(dir);
     }
 
-    fn check_process(&self) -> Result<()> {
-        self.pool.writer.check_process()
+    fn fork_mark(&self) -> Option<&Arc<super::ForkMark>> {
+        Some(&self.pool.writer.mark)
     }
 
     fn may_be_locked(&self, path: &Path) -> bool {

@@ -153,7 +153,7 @@ impl Storage for SnapshotStorage {
         fn sync_dir(dir: &Path) -> Result<()>;
         fn has_restarted_since(written_ms: i64) -> bool;
         fn has_windows_rules() -> bool;
-        fn check_process() -> Result<()>;
+        fn fork_mark() -> Option<&Arc<super::ForkMark>>;
         fn open_files() -> usize;
         fn max_open_files() -> usize;
         fn watch() -> Box<dyn Watch>;

@@ -20,7 +20,7 @@ const MOVED: &str = "the directory was moved, deleted or replaced while it was o
 
 /// Detects, by reading one byte, whether this process was forked from the one that created the mark.
 #[derive(Debug)]
-struct ForkMark {
+pub(crate) struct ForkMark {
     page: Option<WipedPage>,
     /// The process that created the mark. Its id is compared if the system offers no `page`.
     process: Process,
@@ -31,12 +31,18 @@ impl ForkMark {
     fn is_forked(&self) -> bool {
         self.page.as_ref().map_or_else(|| !self.process.is_current(), WipedPage::is_wiped)
     }
+
+    /// Returns an error in a forked process.
+    #[inline]
+    pub(crate) fn check_process(&self) -> Result<()> {
+        if self.is_forked() { Err(self.process.refusal()) } else { Ok(()) }
+    }
 }
 
 /// The locked directories of a disk, and whether it may still be written to.
 #[derive(Debug)]
 pub(super) struct Writer {
-    mark: ForkMark,
+    pub(super) mark: Arc<ForkMark>,
     locks: RwLock<Vec<Weak<DirLock>>>,
     /// The directory of the store, which is the first one that was locked.
     store_dir: OnceLock<PathBuf>,
@@ -47,7 +53,7 @@ pub(super) struct Writer {
 impl Writer {
     pub(super) fn new() -> Writer {
         Writer {
-            mark: ForkMark { page: WipedPage::new(), process: Process::current() },
+            mark: Arc::new(ForkMark { page: WipedPage::new(), process: Process::current() }),
             locks: RwLock::ranked(Rank::DirLocks, Vec::new()),
             store_dir: OnceLock::new(),
             is_fenced: AtomicBool::new(false),
@@ -73,7 +79,7 @@ impl Writer {
     /// Returns an error in a forked process.
     #[inline]
     pub(super) fn check_process(&self) -> Result<()> {
-        if self.mark.is_forked() { Err(self.mark.process.refusal()) } else { Ok(()) }
+        self.mark.check_process()
     }
 
     /// Returns an error if this process may not write. Called before every write.

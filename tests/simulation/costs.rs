@@ -411,3 +411,28 @@ fn a_restart_point_gives_the_answers_of_the_log_also_if_files_are_damaged() -> R
     }
     Ok(())
 }
+
+#[test]
+fn a_full_buffer_costs_at_most_five_syncs_for_each_megabyte() -> Result<()> {
+    const RECORD_BYTES: usize = 100_000;
+    const MEGABYTES: u64 = 40;
+    let disk = SimDisk::in_memory();
+    let store = options(&disk).open(DIR)?;
+    let config = TopicConfig::buffer_for("g", 20_000_000).durability(logstead::Durability::PageCache);
+    let partition = store.create_topic("t", config)?.partition(0)?;
+    let value = vec![7; RECORD_BYTES];
+    let write = |megabytes: u64| -> Result<u64> {
+        let before = totals(disk.counts())[0];
+        for _ in 0..megabytes * 1_000_000 / RECORD_BYTES as u64 {
+            partition.append([Record::to("t").value(&value)], None, Acks::Leader)?;
+            store.maintain()?;
+        }
+        Ok(totals(disk.counts())[0] - before)
+    };
+    write(MEGABYTES)?;
+    let syncs = write(MEGABYTES)?;
+    assert!((MEGABYTES..=5 * MEGABYTES).contains(&syncs), "{syncs}");
+    // With maintenance after each append, the oldest segment is deleted as soon as the hold is complete without it.
+    assert!((16_000_000..=18_200_000).contains(&store.stats().total().bytes));
+    Ok(())
+}

@@ -272,7 +272,7 @@ impl Storage for JournalView {
         fn has_windows_rules() -> bool;
         fn foreign_owner(dir: &Path) -> Result<Option<(u32, u32)>>;
         fn use_for_copy(dir: &Path);
-        fn check_process() -> Result<()>;
+        fn fork_mark() -> Option<&Arc<crate::storage::ForkMark>>;
         fn open_files() -> usize;
         fn max_open_files() -> usize;
         fn watch() -> Box<dyn Watch>;

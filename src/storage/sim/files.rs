@@ -130,8 +130,8 @@ impl Storage for SimDisk {
     }
 
     /// A forked process has a copy of the disk, which it may change.
-    fn check_process(&self) -> Result<()> {
-        Ok(())
+    fn fork_mark(&self) -> Option<&Arc<crate::storage::ForkMark>> {
+        None
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
