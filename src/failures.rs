@@ -105,7 +105,7 @@ impl Display for Work {
 
 /// The location of a failure. It is printed as [`Failure::place`].
 #[derive(Clone, Copy)]
-pub(crate) enum Place<'a> {
+pub(crate) enum FailureSite<'a> {
     Partition {
         topic: &'a str,
         partition: i32,
@@ -124,24 +124,26 @@ pub(crate) enum Place<'a> {
     Other(&'a dyn Display),
 }
 
-impl Place<'_> {
+impl FailureSite<'_> {
     fn partition(self) -> Option<(String, i32)> {
         match self {
-            Place::Partition { topic, partition } | Place::Hold { topic, partition, .. } => {
+            FailureSite::Partition { topic, partition } | FailureSite::Hold { topic, partition, .. } => {
                 Some((topic.to_owned(), partition))
             }
-            Place::SkippedDamage { .. } | Place::Other(_) => None,
+            FailureSite::SkippedDamage { .. } | FailureSite::Other(_) => None,
         }
     }
 }
 
-impl Display for Place<'_> {
+impl Display for FailureSite<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Place::Partition { topic, partition } => write!(f, "{topic}-{partition}"),
-            Place::Hold { topic, partition, group } => write!(f, "{topic}-{partition} for group {group:?}"),
-            Place::SkippedDamage { group } => write!(f, "{group}: damaged records"),
-            Place::Other(place) => place.fmt(f),
+            FailureSite::Partition { topic, partition } => write!(f, "{topic}-{partition}"),
+            FailureSite::Hold { topic, partition, group } => {
+                write!(f, "{topic}-{partition} for group {group:?}")
+            }
+            FailureSite::SkippedDamage { group } => write!(f, "{group}: damaged records"),
+            FailureSite::Other(place) => place.fmt(f),
         }
     }
 }
@@ -221,21 +223,21 @@ impl Failures {
     /// Records the result of an attempt at some work: an error begins or continues its failure, and a success ends it.
     /// Work that has stopped because its store was closed or its topic deleted does not count as failed.
     #[inline]
-    pub(crate) fn report_at<T>(&self, work: Work, place: Place<'_>, result: &Result<T>) {
+    pub(crate) fn report_at<T>(&self, work: Work, place: FailureSite<'_>, result: &Result<T>) {
         if result.is_err() || self.may_have(work) {
             self.update(work, place, result.as_ref().err());
         }
     }
 
-    /// Like [`Failures::report_at`], for a [`Place::Other`].
+    /// Like [`Failures::report_at`], for a [`FailureSite::Other`].
     #[inline]
     pub(crate) fn report<T>(&self, work: Work, place: impl Display, result: &Result<T>) {
-        self.report_at(work, Place::Other(&place), result);
+        self.report_at(work, FailureSite::Other(&place), result);
     }
 
     /// The slow path of [`Failures::report_at`]. A failure is logged only when it begins and when it ends.
     #[cold]
-    fn update(&self, work: Work, place: Place<'_>, error: Option<&Error>) {
+    fn update(&self, work: Work, place: FailureSite<'_>, error: Option<&Error>) {
         let key = (work, place.to_string());
         self.with_state(|state| {
             let Some(error) = error else { return state.end(&key) };
@@ -250,7 +252,7 @@ impl Failures {
                 Failure { work, place: key.1.clone(), since_ms: SystemClock.now_ms(), error: error.clone() };
             state.add(Level::Warn, format!("{} has failed: {}", failure.subject(), error.without_data()));
             let partition = if work.ends_with_partition() { place.partition() } else { None };
-            let is_damage = work == Work::Reading || matches!(place, Place::SkippedDamage { .. });
+            let is_damage = work == Work::Reading || matches!(place, FailureSite::SkippedDamage { .. });
             state.current.insert(key, ActiveFailure { failure, partition, is_damage });
         });
     }

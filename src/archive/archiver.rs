@@ -332,7 +332,7 @@ impl Archiver {
     fn start(&self, writer: Writer) -> Result<Arc<Oneshot<Result<()>>>> {
         let store = ArchivedStore::of(&self.store);
         let checked = Arc::new(Oneshot::default());
-        let mut threads = self.shared.threads.lock_apart();
+        let mut threads = self.shared.threads.lock_unordered();
         store.add(Arc::clone(&self.shared) as Arc<dyn StoreArchiver>)?;
         let mut spawn = |name: &str, run: Box<ThreadBody>| {
             let shared = Arc::clone(&self.shared);
@@ -597,7 +597,7 @@ impl Shared {
         // Unfinished objects can contain old records too. List them before the round: after it, this archiver is
         // writing none of them any more, so they can be deleted.
         let unfinished =
-            if wanted == RoundKind::Full { self.pruner.lock_apart().unfinished()? } else { Vec::new() };
+            if wanted == RoundKind::Full { self.pruner.lock_unordered().unfinished()? } else { Vec::new() };
         let mut outcome = self.wait(wanted, Duration::MAX);
         // If the archive is full, prune first and retry.
         if outcome.as_ref().is_err_and(is_full) {
@@ -621,7 +621,7 @@ impl Shared {
             if self
                 .with_pruner(store, |pruner, now, basis| pruner.prune(now, basis, before, Urgency::Routine))?
             {
-                return self.pruner.lock_apart().delete(&unfinished).map(|()| header);
+                return self.pruner.lock_unordered().delete(&unfinished).map(|()| header);
             }
             // Objects of the last round are lost, or another archiver has pruned them. Make the writer check them, and
             // retry.
@@ -646,7 +646,7 @@ impl Shared {
         let done = without_panic(|| {
             let now = store.env().checked_now();
             let basis = self.control.lock().basis.clone();
-            let mut pruner = self.pruner.lock_apart();
+            let mut pruner = self.pruner.lock_unordered();
             let done = match basis {
                 Some(basis) => work(&mut pruner, now, &basis),
                 None => Ok(false),
@@ -702,7 +702,7 @@ impl StoreArchiver for Shared {
 
     fn join(&self) -> Result<()> {
         // The threads catch their panics.
-        for thread in self.threads.lock_apart().drain(..) {
+        for thread in self.threads.lock_unordered().drain(..) {
             let _ = thread.join();
         }
         match &self.control.lock().final_outcome {

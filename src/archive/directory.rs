@@ -145,7 +145,7 @@ impl Inner {
         if self.storage.hard_link(file, path)? {
             return Ok(());
         }
-        let _one_thread = self.renaming.lock_apart();
+        let _one_thread = self.renaming.lock_unordered();
         let _one_process = self.storage.lock(&self.root.join(LOCK_FILE))?;
         match self.storage.open(path, Open::Read) {
             Err(error) if error.is_not_found() => self.storage.rename(file, path),

@@ -14,9 +14,9 @@ use crate::log::producers::snapshot;
 use crate::log::producers::state::ProducerState;
 use crate::record::{BatchHeader, EndMarker};
 use crate::segment::{
-    DigestDraft, Digested, IndexDraft, Origin, Scan, SegmentConfig, Step, digest_reader, name, txn_index,
+    DigestDraft, Digested, IndexDraft, Origin, Scan, ScanStep, SegmentConfig, digest_reader, name, txn_index,
 };
-use crate::storage::{Open, Storage, read_small, remove_if_there, write_new};
+use crate::storage::{Open, Storage, read_small, remove_if_exists, write_new};
 use crate::types::Offset;
 
 /// The `.log` of a segment.
@@ -98,13 +98,13 @@ impl Indexer<'_> {
         let mut scan = Scan::new(file.as_ref(), 0, len).of_broker(base);
         loop {
             let (position, header) = match scan.next(false)? {
-                Step::Batch { position, header } => (position, header),
-                Step::Bad { position, why } => {
+                ScanStep::Batch { position, header } => (position, header),
+                ScanStep::Bad { position, why } => {
                     return Err(
                         ErrorKind::BadFile { file: path, why: format!("at byte {position}: {why}") }.into()
                     );
                 }
-                Step::End => break,
+                ScanStep::End => break,
             };
             index.note(position, &header);
             let batch =
@@ -128,7 +128,7 @@ impl Indexer<'_> {
         match producers {
             None => Ok(()),
             Some(_) if aborted.is_empty() => {
-                remove_if_there(self.storage, &self.dir.join(name::txn_index(base))).map(drop)
+                remove_if_exists(self.storage, &self.dir.join(name::txn_index(base))).map(drop)
             }
             Some(_) => self.put(name::txn_index(base), &txn_index::encoded(&aborted)),
         }
@@ -162,7 +162,7 @@ impl Indexer<'_> {
             Ok(None) => {}
             // Unlink the old file instead of overwriting it, because a reader in another process may have mapped it.
             _ => {
-                remove_if_there(self.storage, &path)?;
+                remove_if_exists(self.storage, &path)?;
             }
         }
         write_new(self.storage, &path, bytes)

@@ -24,7 +24,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::log::flush::committed_file::{self, Committed};
 use crate::log::offset_files::{HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, write_offsets};
 use crate::log::producers::names::ProducerNames;
-use crate::segment::{Scan, Step, name};
+use crate::segment::{Scan, ScanStep, name};
 use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{File, Open, is_device_name, write_new};
 use crate::store::{ClosedStore, PartitionRetention, StoreOptions};
@@ -502,9 +502,9 @@ impl Restorer<'_> {
             let mut scan = Scan::new(file.as_ref(), position, position + len).of_broker(base);
             loop {
                 match scan.next(true)? {
-                    Step::Batch { .. } => {}
-                    Step::Bad { .. } => break,
-                    Step::End => break fill_as_lost(file.as_ref(), position..position + len)?,
+                    ScanStep::Batch { .. } => {}
+                    ScanStep::Bad { .. } => break,
+                    ScanStep::End => break fill_as_lost(file.as_ref(), position..position + len)?,
                 }
             }
         }

@@ -23,7 +23,7 @@ use super::sent::{SegmentId, SentObjects, SentPieces};
 use super::state::{ArchivedSegment, Extent, LastBatch, ObjectKind, ObjectName, len_of};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::ARCHIVE_LIST_BYTES_MAX;
-use crate::segment::{Found, name};
+use crate::segment::{BatchOrDamage, name};
 use crate::storage::Buffer;
 use crate::storage::Open;
 use crate::sync::Arc;
@@ -181,7 +181,7 @@ impl<'u> Upload<'u> {
         let mut batches = batches.below(Some(end)).reading_ahead();
         loop {
             match batches.next()? {
-                Found::Batch { position, header } => {
+                BatchOrDamage::Batch { position, header } => {
                     if !self.batches.is_empty() && self.batches.len() + header.size() > Buffer::usual_bytes()
                     {
                         return Ok(Some(position));
@@ -192,13 +192,13 @@ impl<'u> Upload<'u> {
                     let next_offset = header.next_offset();
                     self.last = LastBatch { len, sum: LastBatch::sum_of(batch), next_offset };
                 }
-                Found::Damage { position, why } => {
+                BatchOrDamage::Damage { position, why } => {
                     let path = segment.path();
                     return Err(
                         job.damaged(format!("{} is damaged at byte {position}: {why}", path.display()))
                     );
                 }
-                Found::End => return Ok(None),
+                BatchOrDamage::End => return Ok(None),
             }
         }
     }

@@ -279,7 +279,7 @@ impl ProducerConfig {
     }
 
     /// Returns how long a sender waits for free space in a queue.
-    pub(crate) fn room_wait(&self) -> std::time::Duration {
+    pub(crate) fn space_wait(&self) -> std::time::Duration {
         std::time::Duration::from_millis(self.space_wait_ms.unwrap_or(self.max_block_ms))
     }
 

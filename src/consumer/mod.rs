@@ -698,13 +698,13 @@ impl Consumer {
     fn record_ends(&mut self) {
         let Some(first) = self.assigned.first() else { return };
         let env = Arc::clone(&first.topic.env);
-        let published = env.producers.outcomes.shown();
+        let published = env.producers.outcomes.publish_count();
         // A partition that is read to its end keeps its position as its end, without asking the log. That is right if
         // no commit is published until the other ends are read: the markers of every published transaction are then
         // below all ends, and the records of all others are above them. If one is published meanwhile, ask every log.
         self.assigned.activate_changed();
         self.record_ends_of(&env, |assigned| !assigned.is_at_end());
-        if env.producers.outcomes.shown() != published {
+        if env.producers.outcomes.publish_count() != published {
             self.assigned.all_mut();
             self.record_ends_of(&env, |_| true);
         }

@@ -19,7 +19,7 @@ use super::{Key, KeyId, KeyLookup, Keyring, KeyringError, json_key};
 use crate::cipher::{fingerprint, random};
 use crate::failures::{Failures, Work};
 use crate::sync::{Arc, Mutex, Rank, RwLock, ThreadPool};
-use crate::topic::internal::{Cursor, Found, Purpose};
+use crate::topic::internal::{Cursor, CursorItem, Purpose};
 use crate::{
     Acks, CleanupPolicy, ErrorKind, IsolationLevel, Offset, Partition, Record, RecordRef, Result, Store,
     TopicConfig,
@@ -333,7 +333,7 @@ impl SubjectKeysInner {
         while let Some(found) = log.advance(&mut cursor, IsolationLevel::ReadUncommitted)? {
             let mut known = self.known.write();
             match found {
-                Found::Records(records) => {
+                CursorItem::Records(records) => {
                     // Another thread may have read some of them.
                     let next = known.next;
                     for record in &records {
@@ -342,8 +342,8 @@ impl SubjectKeysInner {
                         }
                     }
                 }
-                Found::Damage(_, error) => return Err(error),
-                Found::Gap(_) | Found::Reopened => {}
+                CursorItem::Damage(_, error) => return Err(error),
+                CursorItem::Gap(_) | CursorItem::Reopened => {}
             }
             known.next = known.next.max(cursor.next);
         }

@@ -252,7 +252,7 @@ impl Error {
         ErrorKind::BadFile { file: file.to_owned(), why: why.into() }.into()
     }
 
-    pub(crate) fn is_already_there(&self) -> bool {
+    pub(crate) fn is_already_exists_error(&self) -> bool {
         matches!(self.kind(), ErrorKind::Io { kind: std::io::ErrorKind::AlreadyExists, .. })
     }
 

@@ -251,7 +251,7 @@ pub fn offsets(data: &[u8]) {
         builder.push(0, Some(&key), value, &[]).expect("pushed");
         let batch = builder.seal(Compression::None, None, &mut Vec::new()).expect("sealed");
         let log = topic.inner.log(0).expect("opened");
-        log.append_making_room(&mut [batch], None, crate::log::Purpose::Records)
+        log.append_blocking(&mut [batch], None, crate::log::Purpose::Records)
             .and_then(|_| log.sync_all())
             .expect("appended");
     }

@@ -183,9 +183,9 @@ impl Groups {
         cell.wait_for_queued();
         // Commits are never refused for the size limit, so from time to time they try to free space themselves.
         if self.env.quota.take_excess() {
-            self.env.prepare_room(1);
+            self.env.free_space_before_write(1);
         }
-        self.env.with_room(|| {
+        self.env.retry_on_full_disk(|| {
             let Appended { end, refused } = self.append_commit(cell, by, offsets, None)?;
             if let Some((log, end)) = &end {
                 if sync {

@@ -107,7 +107,7 @@ impl Groups {
         if self.env.is_read_only() || callback::is_inside() {
             return;
         }
-        let (opened, up_to) = self.env.opened.fresh();
+        let (opened, up_to) = self.env.opened.unchecked();
         if opened.is_empty() && self.maintenance.lock().uncompared.is_empty() {
             return;
         }
@@ -115,7 +115,7 @@ impl Groups {
         // If this fails, for example on a full disk, the maintenance retries and reports it. Until then no offset of
         // the group is returned.
         let _ = self.write_moved(None);
-        self.env.opened.settled(up_to);
+        self.env.opened.mark_checked(up_to);
     }
 
     /// Reports which offsets of a partition were moved back since the last report, also by other threads.
@@ -143,7 +143,7 @@ impl Groups {
             }
         }
         for partition in 0..partitions {
-            let replay = topic.log_as_it_is(partition).and_then(|log| {
+            let replay = topic.log_without_offset_check(partition).and_then(|log| {
                 if again && log.high_watermark() < log.log_end() {
                     log.wait_committed(log.log_end(), None)?;
                 }

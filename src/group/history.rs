@@ -3,7 +3,7 @@
 use super::Group;
 use super::codec::Key;
 use crate::error::Result;
-use crate::log::{Cursor, Found, ReadOptions};
+use crate::log::{Cursor, CursorItem, ReadOptions};
 use crate::types::Offset;
 
 impl Group {
@@ -31,10 +31,10 @@ impl Group {
         let mut cursor = Cursor::at(end);
         while let Some(found) = cursor.advance(&log, options)? {
             match found {
-                Found::Records(records)
+                CursorItem::Records(records)
                     if !records.iter().filter_map(|record| record.key()).any(is_change) => {}
-                Found::Gap(_) => {}
-                Found::Records(_) | Found::Damage(..) | Found::Reopened => return Ok(false),
+                CursorItem::Gap(_) => {}
+                CursorItem::Records(_) | CursorItem::Damage(..) | CursorItem::Reopened => return Ok(false),
             }
         }
         // No change was found. But a compaction can have removed a deletion, so without offsets the range must be

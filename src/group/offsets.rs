@@ -217,7 +217,7 @@ impl Groups {
     /// Returns the log that stores a group's records.
     pub(super) fn log_of(&self, group: &str) -> Result<Option<Arc<Log>>> {
         let Some(topic) = self.offsets_topic()? else { return Ok(None) };
-        topic.log_as_it_is(partition_of(group, topic.partitions())).map(Some)
+        topic.log_without_offset_check(partition_of(group, topic.partitions())).map(Some)
     }
 
     /// Returns the offset of a group for a partition, if it was appended and is not durable yet.

@@ -19,7 +19,7 @@ use std::path::PathBuf;
 
 use super::codec::{AWAITED, GroupValue, Key, OffsetValue};
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::{Cursor, Found, Log, ReadOptions, Records, RecoveryEvent};
+use crate::log::{Cursor, CursorItem, Log, ReadOptions, Records, RecoveryEvent};
 use crate::record::ControlType;
 use crate::record::fields::Malformed;
 use crate::sorted::SortedMap;
@@ -128,21 +128,21 @@ impl Replay {
         loop {
             let from = self.cursor.next;
             match self.cursor.replay(log, ReadOptions::for_replay())? {
-                Some(Found::Records(records)) => {
+                Some(CursorItem::Records(records)) => {
                     self.note_missing(
                         log,
                         from..records.batches().next().map_or(from, |first| first.base_offset()),
                     );
                     self.apply_batches(&records);
                 }
-                Some(Found::Gap(offsets)) => self.note_missing(log, offsets),
-                Some(Found::Damage(offsets, error)) => self.damage.push(match error.kind() {
+                Some(CursorItem::Gap(offsets)) => self.note_missing(log, offsets),
+                Some(CursorItem::Damage(offsets, error)) => self.damage.push(match error.kind() {
                     ErrorKind::Corrupt { file, position, .. } => {
                         Damage::new(file.clone(), *position, offsets)
                     }
                     _ => Damage::in_directory(log, offsets),
                 }),
-                Some(Found::Reopened) => *self = Replay::new(self.partition),
+                Some(CursorItem::Reopened) => *self = Replay::new(self.partition),
                 None => return Ok(()),
             }
         }

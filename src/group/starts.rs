@@ -153,7 +153,7 @@ impl Groups {
             });
             Ok(changes.collect())
         };
-        self.env.with_room(|| self.rewrite_as_written(cell, decide).map(drop))
+        self.env.retry_on_full_disk(|| self.rewrite_as_written(cell, decide).map(drop))
     }
 
     /// Returns `true` if the member has exactly the partitions that the group and its topics give it now.

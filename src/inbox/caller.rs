@@ -14,7 +14,7 @@ use crate::limits::{INBOX_FILES_MAX, REQUEST_BYTES_MAX};
 use crate::log::{origin, state};
 use crate::storage::{Open, Watch};
 use crate::store::ClosedStore;
-use crate::store::inbox::{InboxDir, InboxRole, Opener, Stage, if_there};
+use crate::store::inbox::{InboxDir, InboxRole, Opener, Stage, unless_not_found};
 use crate::sync::{Mutex, callback};
 use crate::sys::now_ms;
 use crate::{Store, StoreOptions};
@@ -134,7 +134,7 @@ impl Caller {
                 {
                     running = None;
                     queue_full = Some(error);
-                    std::thread::sleep(crate::log::room_pause(start.elapsed()));
+                    std::thread::sleep(crate::log::poll_interval(start.elapsed()));
                     continue;
                 }
                 Ok(AttemptResult::Answered(Outcome::Refused { error })) => return Err(error),
@@ -332,7 +332,7 @@ impl Caller {
     ///
     /// The stages are checked in the order of the renames, so that a concurrent rename cannot hide the file.
     fn check_request(&self, id: u128, is_writer_gone: bool, is_over: bool) -> Result<Option<AttemptResult>> {
-        let open = |stage| if_there(self.dir.storage.open(&self.dir.file(id, stage), Open::Read));
+        let open = |stage| unless_not_found(self.dir.storage.open(&self.dir.file(id, stage), Open::Read));
         if is_writer_gone || is_over {
             if self.dir.remove(id, Stage::Request)? {
                 return Ok(Some(AttemptResult::Withdrawn));
@@ -355,7 +355,7 @@ impl Caller {
     /// Reads and removes the answer to the request `id`, if it exists. An answer that cannot be decoded counts as lost.
     fn take_answer(&self, id: u128) -> Result<Option<AttemptResult>> {
         let path = self.dir.file(id, Stage::Answer);
-        let Some(file) = if_there(self.dir.storage.open(&path, Open::Read))? else { return Ok(None) };
+        let Some(file) = unless_not_found(self.dir.storage.open(&path, Open::Read))? else { return Ok(None) };
         let bytes = format::read(file.as_ref())?;
         drop(file);
         // If this fails, the writer removes the file later.
@@ -366,7 +366,7 @@ impl Caller {
 
 /// Returns the file id of `meta.properties`, which identifies the store because a store never replaces that file.
 fn store_id(dir: &InboxDir) -> Result<Option<(u64, u64)>> {
-    Ok(if_there(dir.storage.open(&dir.path.with_file_name(origin::FILE_NAME), Open::Read))?
+    Ok(unless_not_found(dir.storage.open(&dir.path.with_file_name(origin::FILE_NAME), Open::Read))?
         .map(|file| file.id()))
 }
 

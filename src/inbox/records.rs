@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::limits::{BATCH_HEADER_BYTES, GATHER_BYTES, REQUEST_BYTES_MAX, REQUEST_ITEMS_MAX};
 use crate::log::offset_files::{RECOVERY_POINTS, read_offsets};
 use crate::log::producers::state::CLOSED_MAX;
-use crate::log::{Log, Purpose, Room, SyncRequest};
+use crate::log::{CapacityClaim, Log, Purpose, SyncRequest};
 use crate::record::{
     BatchBuilder, BatchHeader, RecordIter, Sealed, TimestampType, check_records, increment_sequence,
 };
@@ -382,13 +382,13 @@ impl Incoming {
         if builder.is_empty() { Ok(()) } else { seal_batch(&mut builder) }
     }
 
-    fn claim_space(&mut self) -> Result<Option<Room>> {
-        self.log.space().take_room_for(&self.missing, Purpose::Records)
+    fn claim_space(&mut self) -> Result<Option<CapacityClaim>> {
+        self.log.space().claim_capacity_for(&self.missing, Purpose::Records)
     }
 
     fn append(&mut self) -> Result<()> {
         while !self.missing.is_empty() {
-            let count = self.log.append_making_room(&mut self.missing, None, Purpose::Records)?;
+            let count = self.log.append_blocking(&mut self.missing, None, Purpose::Records)?;
             self.stored.extend(self.missing.drain(..count).map(|batch| *batch.header()));
         }
         Ok(())

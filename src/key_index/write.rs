@@ -95,7 +95,7 @@ fn parse(entry: &[u8; ENTRY_BYTES]) -> (u64, u32) {
 fn create(storage: &dyn Storage, dir: &Path, head: &Head) -> Result<Arc<dyn File>> {
     let path = dir.join(head.name());
     match storage.open(&path, Open::New) {
-        Err(error) if error.is_already_there() => {
+        Err(error) if error.is_already_exists_error() => {
             storage.remove_file(&path)?;
             storage.open(&path, Open::New)
         }

@@ -34,7 +34,7 @@ impl Log {
             // Publish the written records, unless a sync has failed: the page cache may have lost them then.
             if config.durability == Durability::PageCache && self.failure().is_none() {
                 for segment in self.segments.all() {
-                    segment.show(segment.written());
+                    segment.publish_to_readers(segment.written());
                 }
                 self.ends.high_watermark.fetch_max(next_offset, Ordering::SeqCst);
             }

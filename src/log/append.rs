@@ -89,7 +89,7 @@ impl LogWriter {
     /// Keeps appends waiting until the result is dropped. The order of locks is not checked, so that one thread can
     /// pause several logs.
     pub(super) fn pause(&self) -> impl Sized + '_ {
-        self.tail.lock_apart()
+        self.tail.lock_unordered()
     }
 
     /// Waits until no new segment is being created, and returns the active one.
@@ -137,7 +137,7 @@ impl Log {
     /// A batch that its producer has sent before is not appended again. It gets the offsets that it has in
     /// the log.
     ///
-    /// If the topic or the store has a size limit, the caller must hold a [`Room`](super::Room) for the batches.
+    /// If the topic or the store has a size limit, the caller must hold a [`CapacityClaim`](super::Room) for the batches.
     pub(crate) fn append(
         self: &Arc<Self>,
         batches: &mut [Sealed],
@@ -151,14 +151,14 @@ impl Log {
 
     /// Like [`Log::append`], but appends at least one batch. If necessary it waits for a sync, or frees space on a full
     /// disk.
-    pub(crate) fn append_making_room(
+    pub(crate) fn append_blocking(
         self: &Arc<Self>,
         batches: &mut [Sealed],
         expected_end: Option<Offset>,
         purpose: Purpose<'_>,
     ) -> Result<usize> {
         self.env.measure_if_due();
-        self.env.with_room(|| self.after_syncs(|| self.append(batches, expected_end, purpose)))
+        self.env.retry_on_full_disk(|| self.after_syncs(|| self.append(batches, expected_end, purpose)))
     }
 
     /// Returns the end of the log after the append that is running, if there is one.
@@ -527,7 +527,7 @@ impl Log {
         if self.settings.on_disk() {
             self.flush.unsynced.add(bytes);
         } else {
-            tail.active.show(position + bytes);
+            tail.active.publish_to_readers(position + bytes);
             self.ends.high_watermark.store(tail.next_offset, Ordering::SeqCst);
         }
         Ok(group.len())
@@ -637,9 +637,9 @@ impl Log {
                 self.flush.unsynced.add_unfinished(old.base()..base, &self.env.flush.unsynced);
             // The recovery point checkpoint may already cover the old segment. Recovery would then not repair it, so it
             // must be synced now.
-            if is_checkpointed || old.is_as_found() {
+            if is_checkpointed || old.is_unchanged_since_open() {
                 old.flush_aborted(true).and_then(|()| old.sync()).map_err(fail)?;
-                old.settle_index();
+                old.complete_or_remove_index();
             }
         }
         let new = Segment::create(

@@ -11,7 +11,7 @@ use super::segments::Segments;
 use super::settings::Settings;
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
-use crate::failures::{Place, Work};
+use crate::failures::{FailureSite, Work};
 use crate::metrics::TrafficCounter;
 use crate::segment::name::SegmentFile;
 use crate::segment::{Origin, SegmentConfig};
@@ -189,7 +189,7 @@ impl LogCore {
     pub(crate) fn report<T>(&self, work: Work, result: &Result<T>) {
         self.env.failures.report_at(
             work,
-            Place::Partition { topic: self.topic(), partition: self.partition },
+            FailureSite::Partition { topic: self.topic(), partition: self.partition },
             result,
         );
     }

@@ -17,7 +17,7 @@ pub(crate) struct Cursor {
 }
 
 /// What [`Cursor::advance`] has found.
-pub(crate) enum Found {
+pub(crate) enum CursorItem {
     /// Batches, which may contain only markers. Compaction may have removed offsets before and between them.
     Records(Records),
     /// The log has no batch at these offsets: they were deleted or compacted.
@@ -35,22 +35,22 @@ impl Cursor {
 
     /// Like [`Cursor::advance`], for a reader that keeps the last value of each key and began at offset 0. A compaction
     /// that has passed the cursor may have removed the tombstones of values that the reader has. Then this returns
-    /// [`Found::Reopened`], and the reader must begin again with a new cursor.
-    pub(crate) fn replay(&mut self, log: &Log, options: ReadOptions) -> Result<Option<Found>> {
+    /// [`CursorItem::Reopened`], and the reader must begin again with a new cursor.
+    pub(crate) fn replay(&mut self, log: &Log, options: ReadOptions) -> Result<Option<CursorItem>> {
         let from = self.next;
         let found = self.advance(log, options)?;
         // Loaded after the read, because the read may already have seen the compacted segments.
         let cleaned = log.compaction.cleaned();
         let was_compacted = std::mem::replace(&mut self.exchanges, cleaned.exchanges) != cleaned.exchanges;
         let is_overtaken = was_compacted && 0 < from && from < cleaned.sparse_below;
-        Ok(if is_overtaken { Some(Found::Reopened) } else { found })
+        Ok(if is_overtaken { Some(CursorItem::Reopened) } else { found })
     }
 
     /// Returns the next batches, gap or damaged range, and advances past it. Returns `None` at the end of the log.
     /// After an error the cursor has not moved.
-    pub(crate) fn advance(&mut self, log: &Log, options: ReadOptions) -> Result<Option<Found>> {
+    pub(crate) fn advance(&mut self, log: &Log, options: ReadOptions) -> Result<Option<CursorItem>> {
         if self.instance.replace(log.instance()).is_some_and(|before| before != log.instance()) {
-            return Ok(Some(Found::Reopened));
+            return Ok(Some(CursorItem::Reopened));
         }
         // Taken before the read, so that a gap never covers records that are committed meanwhile.
         let from = self.next;
@@ -60,12 +60,12 @@ impl Cursor {
         }
         let (next, found) = match log.read(from, options) {
             Ok(records) => match records.next_offset() {
-                Some(next) => (next, Found::Records(records)),
-                None => (end, Found::Gap(from..end)),
+                Some(next) => (next, CursorItem::Records(records)),
+                None => (end, CursorItem::Gap(from..end)),
             },
             Err(error) => match (error.resume_at().map(|(_, at)| at.max(from + 1)), log.log_start()) {
-                (_, start) if from < start => (start, Found::Gap(from..start)),
-                (Some(next), _) => (next, Found::Damage(from..next, error)),
+                (_, start) if from < start => (start, CursorItem::Gap(from..start)),
+                (Some(next), _) => (next, CursorItem::Damage(from..next, error)),
                 (None, _) => return Err(error),
             },
         };

@@ -29,7 +29,7 @@ impl AppendsInFlight {
 
     /// Waits until no append is in flight. The log must be closed already, so that later appends change nothing.
     pub(super) fn wait(&self) {
-        let mut guard = self.lock.lock_apart();
+        let mut guard = self.lock.lock_unordered();
         self.count.fetch_or(CLOSE_WAITS, Ordering::SeqCst);
         while self.count.load(Ordering::SeqCst) != CLOSE_WAITS {
             self.ended.wait(&mut guard);
@@ -42,7 +42,7 @@ impl Drop for AppendInFlight<'_> {
     fn drop(&mut self) {
         if self.0.count.fetch_sub(1, Ordering::SeqCst) == CLOSE_WAITS + 1 {
             // No other lock is taken under this one.
-            let _guard = self.0.lock.lock_apart();
+            let _guard = self.0.lock.lock_unordered();
             self.0.ended.notify_all();
         }
     }

@@ -38,7 +38,7 @@ impl Maxima {
         let mut list = self.list.lock();
         let maxima = &mut list.get_or_insert_default().0;
         for segment in segments.iter().skip(maxima.len()) {
-            let Some(youngest) = segment.known_youngest() else { break };
+            let Some(youngest) = segment.cached_max_timestamp() else { break };
             maxima.push(maxima.last().map_or(youngest, |before| youngest.max(*before)));
         }
         // If a segment before `first` has such a timestamp, the list says nothing about later ones.
@@ -48,7 +48,7 @@ impl Maxima {
     fn is_older(&self, segment: &Segment, timestamp: i64) -> bool {
         #[cfg(test)]
         self.asked.fetch_add(1, crate::sync::Ordering::Relaxed);
-        segment.known_youngest().is_some_and(|youngest| youngest < timestamp)
+        segment.cached_max_timestamp().is_some_and(|youngest| youngest < timestamp)
     }
 
     /// Clears the cached maxima. The list of segments must be locked for writing.

@@ -19,6 +19,7 @@
 mod age;
 mod alter;
 mod append;
+mod capacity;
 pub(crate) mod checkpoint;
 pub(crate) mod compact;
 mod core;
@@ -45,7 +46,6 @@ pub(crate) mod recovery;
 pub(crate) mod retention;
 mod retry;
 mod roll;
-mod room;
 mod segments;
 mod settings;
 mod sizes;
@@ -76,9 +76,11 @@ use retention::log_start::Retention;
 
 pub use age::AgeBasis;
 pub(crate) use age::Ages;
+pub(crate) use capacity::CapacityClaim;
+pub(crate) use capacity::wait::{CapacityWait, poll_interval};
 pub(crate) use checkpoint::{LogSnapshot, PendingSnapshot};
 pub use compact::CompactionReport;
-pub(crate) use cursor::{Cursor, Found};
+pub(crate) use cursor::{Cursor, CursorItem};
 pub(crate) use env::opened::OpenedLog;
 pub(crate) use env::{EnvOptions, FEW_COMMITS_INTERVAL, LogEnv, Mode, OFFSET_FILES_INTERVAL};
 pub(crate) use flush::completions::Completion;
@@ -91,7 +93,7 @@ pub(crate) use placement::PlacementWatch;
 pub(crate) use position::{
     bytes_from, deleted_records_end, read_up_to, record_sum, records_end, still_has, sync_below,
 };
-pub(crate) use producers::markers::{Markers, marker, show_commits};
+pub(crate) use producers::markers::{Markers, marker, publish_commits};
 pub(crate) use producers::names::Identity;
 pub(crate) use producers::outcomes::{Decided, Decision};
 pub(crate) use producers::stable_offset::stable_ends;
@@ -103,8 +105,6 @@ pub(crate) use recovery::marks::OpenHints;
 pub(crate) use retention::log_start::{LogStartMove, RemovedSegments};
 pub use retention::{GroupPositions, RetentionDecision};
 pub(crate) use retry::retried;
-pub(crate) use room::Room;
-pub(crate) use room::wait::{RoomWait, room_pause};
 pub(crate) use skip::Skip;
 pub(crate) use stats::LogStats;
 pub use stored::{StoredBatch, StoredBatches};
@@ -124,7 +124,7 @@ pub(crate) struct Log {
     core: LogCore,
     writer: LogWriter,
     flush: LogFlush,
-    demand: room::Demand,
+    demand: capacity::Demand,
     pub(crate) producers: Producers,
     pub(crate) waiters: Arc<Waiters>,
     pub(crate) compaction: compact::CompactionState,
@@ -157,8 +157,8 @@ impl Log {
     }
 
     #[inline]
-    pub(crate) fn space(self: &Arc<Self>) -> room::Space<'_> {
-        room::Space { log: self }
+    pub(crate) fn space(self: &Arc<Self>) -> capacity::Space<'_> {
+        capacity::Space { log: self }
     }
 
     pub(crate) fn compactor(self: &Arc<Self>) -> Compactor<'_> {

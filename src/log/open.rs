@@ -20,7 +20,7 @@ use super::sizes::span_ms;
 use super::{Log, LogCore, LogEnv, RecoveryEvent, compact};
 use crate::config::TopicConfig;
 use crate::error::Result;
-use crate::failures::{Place, Work};
+use crate::failures::{FailureSite, Work};
 use crate::log::env::cleaner::{CHECK_PAUSE, CleanerWork};
 use crate::metrics::TrafficCounter;
 use crate::segment::Segment;
@@ -47,7 +47,7 @@ impl Log {
         }
         env.failures.report_at(
             Work::Partition,
-            Place::Partition { topic: topic.as_str(), partition },
+            FailureSite::Partition { topic: topic.as_str(), partition },
             &opened,
         );
         for event in opened.iter().flat_map(|(_, events)| events).filter(|event| event.is_loss()) {

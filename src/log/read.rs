@@ -143,7 +143,7 @@ impl Log {
             }
             let max_bytes = options.max_bytes.saturating_sub(records.stored_bytes());
             if max_bytes >= LARGE_READ_BYTES {
-                chosen.segment.notice_cut();
+                chosen.segment.disable_map_if_truncated();
             }
             let options_here = ReadOptions { max_bytes, ..options };
             match self.read_segment(cursor, &chosen, at, end, options_here, &mut records) {
@@ -343,7 +343,7 @@ impl Log {
                 // The next search skips this segment, so its index need not stay in memory.
                 segment.set_complete();
                 if !had_index {
-                    segment.forget_index();
+                    segment.evict_index();
                 }
             }
             return Ok(None);
@@ -501,7 +501,7 @@ impl Log {
         if let Some(error) = self.non_corruption_error(chosen, &fault) {
             return Err(error);
         }
-        let found = match chosen.segment.find_behind_damage(from) {
+        let found = match chosen.segment.find_after_damage(from) {
             Ok(found) => found,
             Err(fault) => return Err(self.error_for_fault(chosen, from, end, fault)),
         };

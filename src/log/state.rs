@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use super::origin;
 use crate::error::Result;
-use crate::storage::{LOCK_FILE, Open, Storage, remove_if_there};
+use crate::storage::{LOCK_FILE, Open, Storage, remove_if_exists};
 
 /// The file in the root of a store that marks a clean shutdown. The next writer removes it before its first change.
 pub(crate) const CLEAN_MARK: &str = ".kafka_cleanshutdown";
@@ -85,7 +85,7 @@ impl<'s> RecoveryMark<'s> {
     /// Removes the file, also if another process has left it. This must succeed before anything is appended.
     pub(crate) fn remove(mut self, root: &Path) -> Result<()> {
         if is_being_recovered(self.storage, root)? {
-            remove_if_there(self.storage, &root.join(RECOVERY_MARK))?;
+            remove_if_exists(self.storage, &root.join(RECOVERY_MARK))?;
         }
         self.path = None;
         Ok(())

@@ -21,7 +21,7 @@ use super::schedule::Schedule;
 use super::scheduler::{Counts, Next, Scheduler};
 use super::task::Task;
 use crate::cipher::SharedKeyring;
-use crate::failures::{Failures, Place, Work};
+use crate::failures::{FailureSite, Failures, Work};
 use crate::sorted::SortedMap;
 use crate::sync::{Condvar, Mutex, Turn};
 use crate::time::ClockWatch;
@@ -320,7 +320,7 @@ impl PoolContext {
             Activity::Damage => {
                 return self.failures.report_at(
                     Work::Pool,
-                    Place::SkippedDamage { group: self.group.id() },
+                    FailureSite::SkippedDamage { group: self.group.id() },
                     result,
                 );
             }
@@ -352,7 +352,7 @@ impl PoolContext {
     /// Reports damaged records that the pool has skipped. All such losses share one entry in the list of failures, so
     /// each further one is logged separately.
     pub(super) fn report_damage(&self, error: Error) {
-        let place = Place::SkippedDamage { group: self.group.id() };
+        let place = FailureSite::SkippedDamage { group: self.group.id() };
         if self.failures.has(Work::Pool, place) {
             self.failures.warn(format_args!("pool ({place}) has skipped more: {}", error.without_data()));
         }

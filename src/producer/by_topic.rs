@@ -163,7 +163,7 @@ impl ByTopic {
     /// Returns the queues to a topic, if they exist and no earlier topic had the same place.
     #[inline]
     pub(super) fn get(&self, topic: &Arc<TopicInner>) -> Option<&TopicQueues> {
-        self.first.get(topic.place()).filter(|queues| queues.is_of(topic)).map(|queues| &**queues)
+        self.first.get(topic.table_index()).filter(|queues| queues.is_of(topic)).map(|queues| &**queues)
     }
 
     /// Returns the queues to a topic that [`ByTopic::get`] does not find. Creates them if necessary.
@@ -189,7 +189,7 @@ impl ByTopic {
         // used.
         let now_ms = shared.clock.now_ms();
         let new = || Arc::new(TopicQueues::new(shared, topic, now_ms));
-        let first = self.first.get_or_init(topic.place(), new).ok_or(ErrorKind::Closed)?;
+        let first = self.first.get_or_init(topic.table_index(), new).ok_or(ErrorKind::Closed)?;
         if first.is_of(topic) {
             return Ok(Arc::clone(first));
         }

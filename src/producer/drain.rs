@@ -20,7 +20,7 @@ use super::appended::Appended;
 use super::delivery::{BatchCell, BatchQueue, Refused};
 use super::queue::{BatchOwner, Batches, Drained, OpenBatch, PartitionQueue, QueueState};
 use crate::error::{Error, ErrorKind, Result};
-use crate::failures::{Place, Work};
+use crate::failures::{FailureSite, Work};
 use crate::log::{Completion, Log, Purpose};
 use crate::record::Sealed;
 use crate::sync::{Arc, MutexGuard, callback};
@@ -63,7 +63,7 @@ impl PartitionQueue {
             Some(Err(_)) | None => self.try_drain(which),
         };
         loop {
-            match self.shared.env.with_room(&mut drain) {
+            match self.shared.env.retry_on_full_disk(&mut drain) {
                 Ok(Drained::Done) => return Ok(true),
                 Ok(Drained::NotBegun) => return Ok(false),
                 Ok(Drained::NeedsSync) => {
@@ -244,7 +244,8 @@ impl PartitionQueue {
         }
         // The commit of a transaction returns the error.
         if self.shared.slot.is_none() {
-            let place = Place::Partition { topic: self.topic.name.as_str(), partition: self.partition() };
+            let place =
+                FailureSite::Partition { topic: self.topic.name.as_str(), partition: self.partition() };
             self.shared.env.failures.report_at::<()>(Work::Delivery, place, &Err(error.clone()));
         }
         work.failed.push(cell.fail(error));

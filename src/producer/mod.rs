@@ -6,6 +6,7 @@
 mod appended;
 mod awaited;
 mod by_topic;
+mod capacity;
 mod delivery;
 mod drain;
 mod hook;
@@ -13,7 +14,6 @@ mod lingering;
 mod memory;
 mod queue;
 mod resume;
-mod room;
 #[cfg(all(test, logstead_shuttle))]
 mod schedules;
 mod senders;
@@ -34,7 +34,7 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use crate::config::ProducerConfig;
 use crate::error::{Error, ErrorKind, Result, each};
 use crate::limits::GATHER_BYTES;
-use crate::log::{Identity, Log, RoomWait, SyncRequest};
+use crate::log::{CapacityWait, Identity, Log, SyncRequest};
 use crate::record::BatchBuilder;
 use crate::sorted::SortedMap;
 use crate::sync::{Arc, AtomicBool, AtomicUsize, Condvar, Mutex, Ordering, Rank, Weak, callback};
@@ -221,7 +221,7 @@ impl Producer {
         self.send_as(&record, None)
     }
 
-    fn send_as(&self, record: &Record<'_>, task: Option<&RoomWait>) -> Result<Delivery> {
+    fn send_as(&self, record: &Record<'_>, task: Option<&CapacityWait>) -> Result<Delivery> {
         self.0.shared.env.check_process()?;
         self.0.shared.taken.note_send(&self.1);
         let found;
@@ -460,7 +460,7 @@ impl ProducerInner {
         &self,
         topic: &Arc<TopicInner>,
         record: &Record<'_>,
-        task: Option<&RoomWait>,
+        task: Option<&CapacityWait>,
     ) -> Result<Delivery> {
         let shared = &self.shared;
         if shared.closed.load(Ordering::Relaxed) {

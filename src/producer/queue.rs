@@ -15,7 +15,7 @@ use super::delivery::{BatchCell, BatchQueue, Delivery, Refused};
 use super::senders::Senders;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
-use crate::log::{Log, Purpose, Room, RoomWait};
+use crate::log::{CapacityClaim, CapacityWait, Log, Purpose};
 use crate::record::BatchBuilder;
 use crate::sync::{Arc, AtomicBool, AtomicU64, Condvar, Mutex, MutexGuard, Ordering, Rank, Task, callback};
 use crate::topic::appender::{Appender, Codec, seal};
@@ -107,7 +107,7 @@ pub(super) struct BatchOwner {
     pub(super) cell: Arc<BatchCell>,
     pub(super) reserved_bytes: usize,
     /// Its space, if the topic or the store has a limit.
-    pub(super) room: Option<Room>,
+    pub(super) room: Option<CapacityClaim>,
     /// That of its first record.
     pub(super) purpose: Purpose<'static>,
 }
@@ -194,7 +194,7 @@ pub(super) struct Incoming<'a> {
     pub(super) is_hashed: bool,
     pub(super) purpose: Purpose<'a>,
     /// `None` in the first attempt of a thread, which usually finds room.
-    pub(super) wait: Option<&'a RoomWait>,
+    pub(super) wait: Option<&'a CapacityWait>,
 }
 
 impl Incoming<'_> {
@@ -375,8 +375,11 @@ impl PartitionQueue {
         if with_header > largest && (self.is_named() || self.shared.config.checks_sizes) {
             self.check_storable(&log, record, codec)?;
         }
-        let room =
-            if log.space().is_limited() { Some(self.take_room(&log, with_header, record)?) } else { None };
+        let room = if log.space().is_limited() {
+            Some(self.claim_capacity(&log, with_header, record)?)
+        } else {
+            None
+        };
         let (mut state, now, reserved_bytes) = loop {
             // The clock may be the user's code, so the queue must not be locked.
             let now = self.shared.clock.monotonic();

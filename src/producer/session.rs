@@ -61,7 +61,7 @@ impl IdleSessions {
         drop(queues);
         let Some(session) = first else { return Ok(None) };
         if is_full {
-            session.slot.settle()?;
+            session.slot.sync_for_reuse()?;
         }
         match session.slot.prepare_next()? {
             Awaits::Markers => self.0.lock().committed.push_back(session),

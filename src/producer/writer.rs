@@ -6,7 +6,7 @@ use super::appended::Appended;
 use crate::config::ProducerConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::{BATCH_HEADER_BYTES, GATHER_BYTES};
-use crate::log::{Identity, Log, Purpose, Room};
+use crate::log::{CapacityClaim, Identity, Log, Purpose};
 use crate::record::BatchBuilder;
 use crate::sync::{Arc, Ordering, callback};
 use crate::time::Clock;
@@ -46,9 +46,9 @@ pub struct Writer {
     codec: Codec,
     builder: BatchBuilder,
     /// Full batches that are being collected for one write, or that could not be written yet.
-    appender: Appender<Option<Room>>,
+    appender: Appender<Option<CapacityClaim>>,
     /// The space of the open batch, if the topic or the store has a limit.
-    room: Option<Room>,
+    room: Option<CapacityClaim>,
     /// One past the last record that was appended.
     end: Offset,
     appended: Appended,
@@ -133,7 +133,8 @@ impl Writer {
             self.partition.topic().inner.env.check_process()?;
             // First, so that a store that is being closed either sees the record or refuses it.
             self.set_unflushed(true);
-            if let Err(error) = self.partition.log().and_then(|log| self.take_room(&log, bytes, purpose)) {
+            if let Err(error) = self.partition.log().and_then(|log| self.claim_capacity(&log, bytes, purpose))
+            {
                 self.note_flushed();
                 return Err(error);
             }
@@ -151,15 +152,15 @@ impl Writer {
     }
 
     /// Reserves space for a batch that begins with a record of this size.
-    fn take_room(&mut self, log: &Arc<Log>, bytes: usize, purpose: Purpose<'_>) -> Result<()> {
+    fn claim_capacity(&mut self, log: &Arc<Log>, bytes: usize, purpose: Purpose<'_>) -> Result<()> {
         self.room = None;
         if log.space().is_limited() {
             let bytes = log.space().stored_bound(bytes + BATCH_HEADER_BYTES, 1);
-            self.room = log.space().try_room(bytes, purpose, None);
+            self.room = log.space().try_claim(bytes, purpose, None);
             if self.room.is_none() {
                 // Readers can only make room for records that they get.
                 self.append()?;
-                self.room = Some(log.space().take_room(bytes, purpose, self.config.room_wait())?);
+                self.room = Some(log.space().claim_capacity(bytes, purpose, self.config.space_wait())?);
             }
         }
         Ok(())
@@ -239,7 +240,7 @@ impl Writer {
             self.appended.leave_all_but(&log)?;
             self.appender.follow(&log, self.identity.as_ref())?;
             let appended =
-                self.appender.append(|batches| log.append_making_room(batches, None, Purpose::Records));
+                self.appender.append(|batches| log.append_blocking(batches, None, Purpose::Records));
             let count = match appended {
                 Err(error) if concerns_one(&error) => {
                     // This batch will never be accepted, and would block all later ones.

@@ -9,7 +9,7 @@
 //! All code that skips damage uses this module: reads, searches, recovery, verification, and rebuilding
 //! indexes.
 
-use super::scan::{Scan, Step};
+use super::scan::{Scan, ScanStep};
 use crate::error::Result;
 use crate::record::{BatchHeader, Invalid};
 use crate::types::Offset;
@@ -31,7 +31,7 @@ pub(crate) struct Range {
 
 /// The result of [`Batches::next`].
 #[derive(Debug)]
-pub(crate) enum Found {
+pub(crate) enum BatchOrDamage {
     Batch {
         position: u64,
         header: BatchHeader,
@@ -124,23 +124,23 @@ impl<'f> Batches<'f> {
     }
 
     /// Returns the next batch or the next damage. Checksums are verified.
-    pub(crate) fn next(&mut self) -> Result<Found> {
+    pub(crate) fn next(&mut self) -> Result<BatchOrDamage> {
         self.resume()?;
         let (position, why, intact_len) = match self.scan.next(true)? {
-            Step::End => return Ok(Found::End),
-            Step::Bad { position, why } => (position, why, None),
-            Step::Batch { position, header } => match self.check_sequence(position, &header)? {
+            ScanStep::End => return Ok(BatchOrDamage::End),
+            ScanStep::Bad { position, why } => (position, why, None),
+            ScanStep::Batch { position, header } => match self.check_sequence(position, &header)? {
                 Ok(()) => {
                     self.next_offset = header.next_offset();
                     self.is_next_offset_exact = true;
-                    return Ok(Found::Batch { position, header });
+                    return Ok(BatchOrDamage::Batch { position, header });
                 }
                 Err(why) => (position, why, Some(header.size() as u64)),
             },
         };
         self.scan.move_to(position);
         self.damage = Some(Damage { position, intact_len });
-        Ok(Found::Damage { position, why })
+        Ok(BatchOrDamage::Damage { position, why })
     }
 
     /// Skips the damage that was reported last, if any. Returns `false` if no valid batch follows it.
@@ -213,11 +213,11 @@ impl<'f> Batches<'f> {
     fn probe(&mut self, position: u64) -> Result<Probe> {
         self.scan.move_to(position);
         let found = match self.scan.next(true)? {
-            Step::Batch { header, .. } => match self.check_sequence(position, &header)? {
+            ScanStep::Batch { header, .. } => match self.check_sequence(position, &header)? {
                 Ok(()) => Probe::Valid,
                 Err(_) => Probe::OutOfSequence { len: header.size() as u64 },
             },
-            Step::End | Step::Bad { .. } => Probe::NoBatch,
+            ScanStep::End | ScanStep::Bad { .. } => Probe::NoBatch,
         };
         self.scan.move_to(position);
         Ok(found)
@@ -284,7 +284,7 @@ impl<'f> Batches<'f> {
     fn is_intact(&mut self, position: u64) -> Result<bool> {
         let saved_position = self.scan.position();
         self.scan.move_to(position);
-        let is_intact = matches!(self.scan.next(true)?, Step::Batch { .. });
+        let is_intact = matches!(self.scan.next(true)?, ScanStep::Batch { .. });
         self.scan.move_to(saved_position);
         Ok(is_intact)
     }

@@ -10,9 +10,9 @@ use std::ops::Range;
 
 use super::index::{Index, IndexBytes};
 use super::offset_index::OffsetIndex;
-use super::scan::Step;
+use super::scan::ScanStep;
 use super::time_index::TimeIndex;
-use super::{Found, IndexDraft, Segment};
+use super::{BatchOrDamage, IndexDraft, Segment};
 use crate::error::Result;
 use crate::storage::{File, Open, ReadOnce};
 use crate::types::Offset;
@@ -47,20 +47,20 @@ impl Segment {
             let mut batches = self.batches(file, bytes, next, true)?.below(Some(end)).reading_ahead();
             loop {
                 match batches.next()? {
-                    Found::Batch { position, header } => {
+                    BatchOrDamage::Batch { position, header } => {
                         pass.reach(position);
                         index.note(position, &header);
                         next = header.next_offset();
                         has_markers |= header.is_control();
                     }
-                    Found::Damage { position, why } => {
+                    BatchOrDamage::Damage { position, why } => {
                         let path = self.path();
                         damage.get_or_insert(format!(
                             "{} is damaged at byte {position}: {why}",
                             path.display()
                         ));
                     }
-                    Found::End => break,
+                    BatchOrDamage::End => break,
                 }
             }
         }
@@ -78,9 +78,9 @@ impl Segment {
         let mut scan = self.scan(copy, 0, len);
         loop {
             match scan.next(true)? {
-                Step::Batch { .. } => {}
-                Step::Bad { .. } => return Ok(true),
-                Step::End => return Ok(false),
+                ScanStep::Batch { .. } => {}
+                ScanStep::Bad { .. } => return Ok(true),
+                ScanStep::End => return Ok(false),
             }
         }
     }
@@ -109,7 +109,7 @@ impl Segment {
         let from = offsets.last().map_or(0, |last| u64::from(last.position));
         let mut scan = self.scan(self.file(Open::Read)?.as_ref(), from, position);
         let mut max_time_entry = (-1, self.base);
-        while let Step::Batch { header, .. } = scan.next(false)? {
+        while let ScanStep::Batch { header, .. } = scan.next(false)? {
             if header.max_timestamp > max_time_entry.0 {
                 max_time_entry = (header.max_timestamp, header.last_offset());
             }

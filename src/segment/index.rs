@@ -8,9 +8,9 @@
 //! - A file that has not changed since it was synced, in this run or before a clean stop, is not synced again.
 //! - An index that was built from a damaged log is marked as incomplete.
 
-use super::batches::Found;
+use super::batches::BatchOrDamage;
 use super::offset_index::{self, OffsetIndex};
-use super::scan::Step;
+use super::scan::ScanStep;
 use super::time_index::{self, TimeIndex};
 use super::{Fault, Segment, SegmentConfig, UNKNOWN_TIME, name};
 use crate::error::Result;
@@ -198,7 +198,7 @@ impl Segment {
     }
 
     /// Evicts the indexes of a sealed segment from memory. They are loaded again when they are needed.
-    pub(crate) fn forget_index(&self) {
+    pub(crate) fn evict_index(&self) {
         if self.is_sealed() {
             *self.index.entries.write() = Index::NotLoaded;
             self.forget_aborted();
@@ -207,7 +207,7 @@ impl Segment {
 
     /// Writes the index of a sealed segment to its files, and evicts it from memory if that succeeds.
     pub(crate) fn close_index(&self) {
-        if self.settle_index() {
+        if self.complete_or_remove_index() {
             *self.index.entries.write() = Index::NotLoaded;
         }
     }
@@ -244,7 +244,7 @@ impl Segment {
 
     /// Makes the index files complete and durable, including the last time entry, and returns true. If that fails,
     /// removes them and returns false: a missing index is rebuilt, but an incomplete one would be trusted.
-    pub(crate) fn settle_index(&self) -> bool {
+    pub(crate) fn complete_or_remove_index(&self) -> bool {
         self.end_index();
         let is_written = self.sync_index().is_ok();
         if !is_written {
@@ -317,7 +317,7 @@ impl Segment {
         };
         if !is_synced.times {
             let file = self.write_index(&name::time_index(self.base), &times, flushed.times)?;
-            storage::sync_or_forget(file.as_ref())?;
+            storage::sync_or_evict(file.as_ref())?;
         }
         if !is_synced.offsets {
             self.write_index(&name::offset_index(self.base), &offsets, flushed.offsets)?;
@@ -367,7 +367,7 @@ impl Segment {
             return Ok(());
         }
         let file = self.storage.open(&self.dir.join(name::offset_index(self.base)), Open::Write)?;
-        storage::sync_or_forget(file.as_ref())?;
+        storage::sync_or_evict(file.as_ref())?;
         if let Index::Growing(growing) = &mut *self.index.entries.write() {
             growing.synced.offsets = Some(growing.flushed.offsets);
         }
@@ -435,7 +435,7 @@ impl Segment {
             self.age.youngest.store(youngest, Ordering::Relaxed);
         }
         if !was_loaded {
-            self.forget_index();
+            self.evict_index();
         }
         Ok(youngest)
     }
@@ -446,7 +446,7 @@ impl Segment {
     }
 
     /// Returns the cached largest timestamp, if there is one and no records are missing. Never reads from the disk.
-    pub(crate) fn known_youngest(&self) -> Option<i64> {
+    pub(crate) fn cached_max_timestamp(&self) -> Option<i64> {
         let youngest = self.age.youngest.load(Ordering::Relaxed);
         (youngest != UNKNOWN_TIME && self.age.complete.load(Ordering::Relaxed)).then_some(youngest)
     }
@@ -584,7 +584,7 @@ impl Segment {
             *self.index.entries.write() = Index::Growing(growing);
             if self.sync_index_if_unchanged().unwrap_or(false) {
                 self.index.lacks_files.store(false, Ordering::Release);
-                self.forget_index();
+                self.evict_index();
             } else {
                 // Unlink the old files instead of overwriting them, because a reader in another process may have mapped
                 // them.
@@ -605,9 +605,9 @@ impl Segment {
         let mut batches = self.batches(file.as_ref(), 0..self.visible(), self.base, true)?;
         loop {
             match batches.next()? {
-                Found::Batch { position, header } => growing.note(position, &header),
-                Found::Damage { .. } => self.set_damaged(),
-                Found::End => break,
+                BatchOrDamage::Batch { position, header } => growing.note(position, &header),
+                BatchOrDamage::Damage { .. } => self.set_damaged(),
+                BatchOrDamage::End => break,
             }
         }
         growing.times.append_last(growing.max_timestamp, growing.max_timestamp_offset);
@@ -622,9 +622,9 @@ impl Segment {
         let mut scan = self.scan(self.file(Open::Read)?.as_ref(), from, self.visible());
         loop {
             match scan.next(false)? {
-                Step::Batch { header, .. } if header.max_timestamp <= last_indexed_timestamp => {}
-                Step::End => return Ok(true),
-                Step::Batch { .. } | Step::Bad { .. } => return Ok(false),
+                ScanStep::Batch { header, .. } if header.max_timestamp <= last_indexed_timestamp => {}
+                ScanStep::End => return Ok(true),
+                ScanStep::Batch { .. } | ScanStep::Bad { .. } => return Ok(false),
             }
         }
     }
@@ -724,8 +724,8 @@ impl Segment {
         // Verify the checksum, because the caller's scan starts at the end of this batch and its length may be damaged.
         let header =
             match self.scan(self.file(Open::Read)?.as_ref(), u64::from(last.position), len).next(true)? {
-                Step::Batch { header, .. } if header.last_offset() == last.offset => header,
-                Step::Batch { .. } | Step::Bad { .. } | Step::End => return Ok(None),
+                ScanStep::Batch { header, .. } if header.last_offset() == last.offset => header,
+                ScanStep::Batch { .. } | ScanStep::Bad { .. } | ScanStep::End => return Ok(None),
             };
         // After a clean stop, the last time entry may come after the last offset entry. After a crash such entries are
         // dropped.
@@ -778,7 +778,7 @@ impl Segment {
 
     /// Adds a batch that recovery has found to the growing index.
     pub(crate) fn note(&self, position: u64, header: &BatchHeader) {
-        self.ends_before(header.next_offset());
+        self.set_next_offset(header.next_offset());
         if let Index::Growing(growing) = &mut *self.index.entries.write() {
             growing.note(position, header);
         }

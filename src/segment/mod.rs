@@ -41,14 +41,14 @@ use preallocation::Preallocation;
 use read::LogMap;
 use txn_index::{Aborted, Findings};
 
-pub(crate) use batches::{BatchCheck, Batches, Found, Range as OffsetRange};
+pub(crate) use batches::{BatchCheck, BatchOrDamage, Batches, Range as OffsetRange};
 pub(crate) use digest::{
     DigestDraft, Digested, entries as digest_entries, reader as digest_reader, sum_of as digest_sum,
 };
 pub(crate) use index::IndexBytes;
 pub(crate) use index::{Fill, IndexDraft};
 pub(crate) use read::{CheckedBatch, RecordStart};
-pub(crate) use scan::{Scan, Step};
+pub(crate) use scan::{Scan, ScanStep};
 pub(crate) use txn_index::AbortedTxn;
 pub(crate) use verify::{Disagreement, IndexCheck};
 
@@ -312,7 +312,7 @@ impl Segment {
     }
 
     /// Makes the segment read its `.log` from this temporary path, which the file has during a swap of segments.
-    pub(crate) fn standing_in(mut self, log: Option<PathBuf>) -> Self {
+    pub(crate) fn with_temporary_path(mut self, log: Option<PathBuf>) -> Self {
         self.temporary_path = log.map(PathBuf::into_boxed_path);
         self
     }
@@ -333,7 +333,7 @@ impl Segment {
     /// For a segment in the compacted part of a log: returns the base offset that needs a "no gaps" marker file
     /// ([`Digested::write_without_gaps`]). That is the segment's own base if it has no gaps, or else the base of a lost
     /// segment that followed it.
-    pub(crate) fn base_to_note(&self) -> Option<Offset> {
+    pub(crate) fn base_needing_no_gaps_marker(&self) -> Option<Offset> {
         if self.is_contiguous() { Some(self.base) } else { self.lost_from().filter(|from| *from > self.base) }
     }
 
@@ -361,7 +361,7 @@ impl Segment {
     }
 
     /// Returns true if nothing was written since the segment was opened.
-    pub(crate) fn is_as_found(&self) -> bool {
+    pub(crate) fn is_unchanged_since_open(&self) -> bool {
         self.ends.found.load(Ordering::Acquire) == self.written()
     }
 
@@ -408,16 +408,16 @@ impl Segment {
         self.ends.found.store(end, Ordering::Release);
         self.ends.written.store(end, Ordering::Release);
         self.ends.synced.store(end, Ordering::Release);
-        self.show(end);
+        self.publish_to_readers(end);
     }
 
     /// Records the offset after the segment's last batch.
-    pub(crate) fn ends_before(&self, next_offset: Offset) {
+    pub(crate) fn set_next_offset(&self, next_offset: Offset) {
         self.ends.next_offset.store(next_offset, Ordering::Release);
     }
 
     /// Publishes the bytes below `end` to readers. The visible end never decreases.
-    pub(crate) fn show(&self, end: u64) {
+    pub(crate) fn publish_to_readers(&self, end: u64) {
         self.ends.visible.fetch_max(end, Ordering::AcqRel);
     }
 
@@ -473,7 +473,7 @@ impl Segment {
     }
 
     /// Registers batches that were written at `position`: adds them to the indexes, then advances the written length.
-    /// Returns how full the indexes are. Readers see the batches only after [`Segment::show`].
+    /// Returns how full the indexes are. Readers see the batches only after [`Segment::publish_to_readers`].
     pub(crate) fn publish<'h>(
         &self,
         position: u64,
@@ -485,7 +485,7 @@ impl Segment {
             for header in headers {
                 growing.note(at, header);
                 at += header.size() as u64;
-                self.ends_before(header.next_offset());
+                self.set_next_offset(header.next_offset());
             }
         }
         self.ends.written.store(at, Ordering::Release);
@@ -688,7 +688,7 @@ impl Segment {
 
     /// Like [`Segment::find`], but verifies checksums and the order of offsets, and skips damage.
     /// `expected_base` is set only if there is no damage between the batch and the previous one.
-    pub(crate) fn find_behind_damage(&self, offset: Offset) -> Result<Option<FoundBatch>, Fault> {
+    pub(crate) fn find_after_damage(&self, offset: Offset) -> Result<Option<FoundBatch>, Fault> {
         let visible = self.visible();
         let map = self.map(visible)?;
         let (start, base, is_next_offset_exact) = match self.hint(map.as_ref(), offset, visible)? {
@@ -700,12 +700,12 @@ impl Segment {
         loop {
             let expected_base = batches.expected();
             match batches.next()? {
-                Found::Batch { position, header } if header.last_offset() >= offset => {
+                BatchOrDamage::Batch { position, header } if header.last_offset() >= offset => {
                     let header = self.with_base(position, header)?;
                     return Ok(Some(FoundBatch { position, header, expected_base }));
                 }
-                Found::Batch { .. } | Found::Damage { .. } => {}
-                Found::End => return Ok(None),
+                BatchOrDamage::Batch { .. } | BatchOrDamage::Damage { .. } => {}
+                BatchOrDamage::End => return Ok(None),
             }
         }
     }
@@ -806,12 +806,12 @@ impl Segment {
         loop {
             match batches.next()? {
                 // The scan accepts this batch, but the caller has found it to be damaged, so skip it.
-                Found::Batch { position: at, .. } if at == position => {}
-                Found::Batch { position, header } => {
+                BatchOrDamage::Batch { position: at, .. } if at == position => {}
+                BatchOrDamage::Batch { position, header } => {
                     return Ok(Some((position, self.with_base(position, header)?.base_offset)));
                 }
-                Found::Damage { .. } => {}
-                Found::End => return Ok(None),
+                BatchOrDamage::Damage { .. } => {}
+                BatchOrDamage::End => return Ok(None),
             }
         }
     }

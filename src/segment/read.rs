@@ -298,7 +298,7 @@ impl Segment {
 
     /// Disables the map if the file was truncated after it was mapped. Accessing a missing part of a map would kill the
     /// process, whereas reads from the file report it as damage.
-    pub(crate) fn notice_cut(&self) {
+    pub(crate) fn disable_map_if_truncated(&self) {
         let published = self.map.map.read().as_ref().map(|map| map.published());
         if let Some(published) = published
             && self.file(Open::Read).and_then(|file| file.len()).is_ok_and(|len| len < published)
@@ -311,7 +311,7 @@ impl Segment {
     /// them.
     pub(crate) fn unmap(&self) {
         self.unmap_log();
-        self.forget_index();
+        self.evict_index();
     }
 
     /// Drops the map of the `.log` and creates no new one. Unlike [`Segment::unmap`], it keeps the indexes.

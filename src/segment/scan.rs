@@ -19,7 +19,7 @@ const SEGMENT_OFFSETS: Offset = 1 << 31;
 
 /// The result of [`Scan::next`].
 #[derive(Debug)]
-pub(crate) enum Step {
+pub(crate) enum ScanStep {
     Batch {
         position: u64,
         header: BatchHeader,
@@ -80,12 +80,12 @@ impl<'f> Scan<'f> {
 
     /// Returns the next batch, and advances if it is valid. Without `verify_checksum` only its header is read, except
     /// for a message of an old format, which is always verified.
-    pub(crate) fn next(&mut self, verify_checksum: bool) -> Result<Step> {
+    pub(crate) fn next(&mut self, verify_checksum: bool) -> Result<ScanStep> {
         let position = self.position;
         if self.ends_at(position)? {
-            return Ok(Step::End);
+            return Ok(ScanStep::End);
         }
-        let bad = |why| Ok(Step::Bad { position, why });
+        let bad = |why| Ok(ScanStep::Bad { position, why });
         let left = usize::try_from(self.end - position).unwrap_or(usize::MAX);
         let header = match BatchHeader::parse(self.bytes(position, BATCH_HEADER_BYTES)?) {
             Ok(header) => header,
@@ -104,7 +104,7 @@ impl<'f> Scan<'f> {
             }
         }
         self.position = position + header.size() as u64;
-        Ok(Step::Batch { position, header })
+        Ok(ScanStep::Batch { position, header })
     }
 
     /// Returns the bytes of the batch that was found last.

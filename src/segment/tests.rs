@@ -52,7 +52,7 @@ impl Bench {
         let header = BatchHeader::parse(bytes).unwrap();
         let position = self.segment.write(&[bytes], u64::MAX).unwrap();
         self.segment.publish(position, [&header]);
-        self.segment.show(position + bytes.len() as u64);
+        self.segment.publish_to_readers(position + bytes.len() as u64);
     }
 
     /// Returns the first offset of the batch where a read of `offset` begins.
@@ -94,13 +94,13 @@ fn three_batches_and_a_partial_one_are_three_batches() {
             let mut scan = Scan::new(file.as_ref(), 0, end + k as u64);
             for expected in 0..3 {
                 assert!(
-                    matches!(scan.next(true).unwrap(), Step::Batch { header, .. } if header.base_offset == expected)
+                    matches!(scan.next(true).unwrap(), ScanStep::Batch { header, .. } if header.base_offset == expected)
                 );
             }
             // This is not a disk error: the scan reports the incomplete batch.
             match scan.next(true).unwrap() {
-                Step::End => assert_eq!(k, 0),
-                Step::Bad { position, why: Invalid::Short { have, .. } } => {
+                ScanStep::End => assert_eq!(k, 0),
+                ScanStep::Bad { position, why: Invalid::Short { have, .. } } => {
                     assert_eq!((position, have), (end, k));
                 }
                 other => panic!("{k} bytes behind the end: {other:?}"),
@@ -159,10 +159,10 @@ fn an_index_that_is_durable_is_not_synced_again_when_it_is_closed() {
     };
     for first in [0, 10] {
         (first..first + 10).for_each(|offset| bench.append(&batch(&[(offset, offset)])));
-        assert_eq!(syncs_of(&|segment| assert!(segment.settle_index())), 2);
+        assert_eq!(syncs_of(&|segment| assert!(segment.complete_or_remove_index())), 2);
     }
     bench.segment.remove_index_files();
-    assert_eq!(syncs_of(&|segment| assert!(segment.settle_index())), 2);
+    assert_eq!(syncs_of(&|segment| assert!(segment.complete_or_remove_index())), 2);
     assert_eq!(syncs_of(&Segment::close_index), 0);
     assert_eq!(bench.bytes_of(&name::offset_index(0)).len(), 19 * offset_index::ENTRY_BYTES);
 }
@@ -298,7 +298,9 @@ fn the_next_offset_follows_the_last_batch() {
         bench.append(&run(50..53));
         let mut scan =
             Scan::new(bench.segment.file(Open::Read).unwrap().as_ref(), 0, bench.segment.written());
-        assert!(matches!(scan.next(true).unwrap(), Step::Batch { header, .. } if header.next_offset() == 53));
+        assert!(
+            matches!(scan.next(true).unwrap(), ScanStep::Batch { header, .. } if header.next_offset() == 53)
+        );
     });
 }
 
@@ -399,7 +401,7 @@ fn the_search_for_the_next_batch_reads_every_byte_about_once() {
         assert_eq!(scan.resync().unwrap(), Some(at));
         let reads = disk.counts().reads - before;
         assert!(reads < 3 * ZEROS / (256 * 1024), "{reads} reads");
-        assert!(matches!(scan.next(true).unwrap(), Step::Batch { position, .. } if position == at));
+        assert!(matches!(scan.next(true).unwrap(), ScanStep::Batch { position, .. } if position == at));
         assert_eq!(scan.resync().unwrap(), None);
     }
 }

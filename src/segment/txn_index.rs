@@ -110,7 +110,7 @@ impl Aborted {
 
 /// Records of a transaction that is in doubt, because its marker may have been in a damaged part of the log.
 #[derive(Clone, Debug)]
-pub(crate) struct Doubt {
+pub(crate) struct InDoubtTransaction {
     pub(crate) producer_id: i64,
     pub(crate) epoch: i16,
     pub(crate) offsets: Range<Offset>,
@@ -124,7 +124,7 @@ pub(crate) struct Doubt {
 pub(crate) struct Findings {
     /// The first offsets, producers and epochs of the transactions that are open at its end, if they are known.
     pub(crate) open: Option<Vec<(Offset, i64, i16)>>,
-    pub(crate) doubts: Vec<Doubt>,
+    pub(crate) doubts: Vec<InDoubtTransaction>,
 }
 
 /// The largest `.txnindex` of a sealed segment that is cached although no reader has searched it.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 use redb::{BackendError, StorageBackend};
 
-use crate::storage::{File, Open, remove_if_there};
+use crate::storage::{File, Open, remove_if_exists};
 use crate::sync::Arc;
 use crate::topic::internal::PartitionDirectory;
 use crate::{Error, ErrorKind, Partition, Result};
@@ -42,7 +42,7 @@ pub(crate) fn remove_unused(partition: &Partition) -> Result<()> {
     if leased.contains(&id(partition)) {
         return Ok(());
     }
-    let removed = remove_if_there(dir.storage.as_ref(), &dir.path.join(FILE_NAME));
+    let removed = remove_if_exists(dir.storage.as_ref(), &dir.path.join(FILE_NAME));
     drop(leased);
     removed.and_then(|_| dir.storage.sync_dir(&dir.path))
 }
@@ -72,7 +72,7 @@ impl FileLease {
 
     pub(super) fn remove(&self) -> Result<()> {
         self.dir.check_writable()?;
-        remove_if_there(self.dir.storage.as_ref(), &self.path).map(drop)
+        remove_if_exists(self.dir.storage.as_ref(), &self.path).map(drop)
     }
 
     pub(super) fn failure(&self) -> Option<Error> {

@@ -65,7 +65,7 @@ pub(crate) fn read_small(storage: &dyn Storage, path: &Path) -> Result<Option<Ve
 
 /// Syncs a file whose content a later run trusts without checking. If the sync fails, the file is evicted from the page
 /// cache. Reads would otherwise keep returning the changes, although no later sync would write them.
-pub(crate) fn sync_or_forget(file: &dyn File) -> Result<()> {
+pub(crate) fn sync_or_evict(file: &dyn File) -> Result<()> {
     let synced = file.sync_data();
     if synced.is_err() {
         // The error of the sync is the one that matters.
@@ -75,7 +75,7 @@ pub(crate) fn sync_or_forget(file: &dyn File) -> Result<()> {
 }
 
 /// Removes a file if it exists. Returns whether it did.
-pub(crate) fn remove_if_there(storage: &dyn Storage, path: &Path) -> Result<bool> {
+pub(crate) fn remove_if_exists(storage: &dyn Storage, path: &Path) -> Result<bool> {
     match storage.remove_file(path) {
         Err(error) if error.is_not_found() => Ok(false),
         removed => removed.map(|()| true),

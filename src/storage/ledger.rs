@@ -17,7 +17,7 @@
 
 use std::path::Path;
 
-use super::{Open, Storage, read_small, replace, sync_or_forget};
+use super::{Open, Storage, read_small, replace, sync_or_evict};
 use crate::error::{Error, Result, unless_lost};
 use crate::limits::SMALL_FILE_BYTES_MAX;
 
@@ -104,7 +104,7 @@ impl Ledger {
             file.sync_data()?;
             return Err(error);
         }
-        sync_or_forget(file.as_ref())?;
+        sync_or_evict(file.as_ref())?;
         self.end = Some(FileEnd { len, sum, ..end });
         Ok(true)
     }

@@ -51,7 +51,7 @@ use crate::sync::Arc;
 
 pub use crate::sys::transfer::SendTarget;
 pub(crate) use atomic::{
-    copy_range, cut, detach, read_small, remove_if_there, replace, replace_name, sum_of, sync_or_forget,
+    copy_range, cut, detach, read_small, remove_if_exists, replace, replace_name, sum_of, sync_or_evict,
     write_new,
 };
 pub(crate) use buffer::Buffer;

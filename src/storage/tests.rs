@@ -143,7 +143,7 @@ fn hard_links_share_a_file_until_one_is_opened_for_writing() {
         first.write_at(b"shared", 0).unwrap();
         assert!(disk.hard_link(&dir.join("none"), &b).unwrap_err().is_not_found());
         assert!(disk.hard_link(&a, &b).unwrap());
-        assert!(disk.hard_link(&a, &b).unwrap_err().is_already_there());
+        assert!(disk.hard_link(&a, &b).unwrap_err().is_already_exists_error());
         let entries = disk.list(dir).unwrap();
         assert!(
             entries.iter().all(|entry| entry.links == 2 && entry.file == entries[0].file && entry.len == 6)

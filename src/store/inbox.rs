@@ -254,13 +254,13 @@ impl InboxDir {
 
     /// Returns false if the file does not exist.
     pub(crate) fn remove(&self, id: u128, stage: Stage) -> Result<bool> {
-        Ok(if_there(self.storage.remove_file(&self.file(id, stage)))?.is_some())
+        Ok(unless_not_found(self.storage.remove_file(&self.file(id, stage)))?.is_some())
     }
 
     /// Lists the markers and the requests in the folder. Ignores files with other names, and requests with several hard
     /// links.
     pub(crate) fn list(&self) -> Result<Listing> {
-        let mut entries = if_there(self.storage.list(&self.path))?.unwrap_or_default();
+        let mut entries = unless_not_found(self.storage.list(&self.path))?.unwrap_or_default();
         entries.retain(|entry| entry.kind == EntryKind::File);
         sort_by_key(&mut entries, |entry| entry.modified_ms);
         let parse = |name: &str| {
@@ -314,12 +314,12 @@ impl InboxDir {
     fn create(&self, name: &str) -> Result<()> {
         self.storage.create_dir(&self.path)?;
         // The holder of the lock may be removing the folder. The caller then retries.
-        if_there(self.storage.open(&self.path.join(name), Open::Truncate)).map(drop)
+        unless_not_found(self.storage.open(&self.path.join(name), Open::Truncate)).map(drop)
     }
 
     /// Removes the marker, which makes callers withdraw their requests.
     pub(crate) fn shut(&self) -> Result<()> {
-        if_there(self.storage.remove_file(&self.path.join(MARKER))).map(drop)
+        unless_not_found(self.storage.remove_file(&self.path.join(MARKER))).map(drop)
     }
 
     /// Removes the markers and all requests. The spare file of an earlier version becomes a reserve file if possible.
@@ -329,10 +329,10 @@ impl InboxDir {
         self.shut()?;
         let spare = self.path.join(EARLIER_SPARE);
         if listing.has_earlier_spare && !self.reserve().adopt(&spare) {
-            if_there(self.storage.remove_file(&spare))?;
+            unless_not_found(self.storage.remove_file(&spare))?;
         }
         if listing.is_wanted {
-            if_there(self.storage.remove_file(&self.path.join(WANTED)))?;
+            unless_not_found(self.storage.remove_file(&self.path.join(WANTED)))?;
         }
         each(listing.files.into_iter().map(|(id, stage)| self.remove(id, stage).map(drop)))
     }
@@ -353,7 +353,7 @@ impl InboxDir {
 }
 
 /// Returns `None` for the error of a missing file.
-pub(crate) fn if_there<T>(result: Result<T>) -> Result<Option<T>> {
+pub(crate) fn unless_not_found<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.is_not_found() => Ok(None),
         result => result.map(Some),

@@ -15,7 +15,7 @@ use crate::failures::Work;
 use crate::log::{LogEnv, PartitionReport, RecoveryEvent};
 use crate::record::fields::{Malformed, Reader, Writer};
 use crate::record::frame;
-use crate::storage::{read_small, remove_if_there, replace};
+use crate::storage::{read_small, remove_if_exists, replace};
 
 const FILE_NAME: &str = "logstead-recovery";
 const VERSION: i16 = 1;
@@ -61,7 +61,7 @@ pub(super) fn remove(env: &LogEnv) {
     env.failures.report(
         Work::Files,
         FILE_NAME,
-        &remove_if_there(env.storage.as_ref(), &env.root.join(FILE_NAME)),
+        &remove_if_exists(env.storage.as_ref(), &env.root.join(FILE_NAME)),
     );
 }
 

@@ -618,7 +618,7 @@ impl StoreHandle {
         // The logger may write to this store.
         self.shared.env.failures.flush();
         // Closing calls delivery hooks, which may use other stores. They cannot close this one.
-        let mut open = self.open.lock_apart();
+        let mut open = self.open.lock_unordered();
         if let Some(resources) = open.resources.take() {
             open.outcome = resources.close(&self.shared);
         }
@@ -710,7 +710,7 @@ impl StoreInner {
         let bytes = || partition_bytes(&handle, partition);
         let before = bytes();
         let recovered = reopen(&handle);
-        if let Ok(log) = handle.log_as_it_is(partition) {
+        if let Ok(log) = handle.log_without_offset_check(partition) {
             // The coordinator retries after an error.
             let _ = self.coordinator.reopened(&log);
         }
@@ -783,7 +783,7 @@ impl StoreInner {
         failures.report(
             Work::Close,
             "the names of producers",
-            &producers.names.settle(storage.as_ref(), root),
+            &producers.names.rewrite_appended(storage.as_ref(), root),
         );
         let closed = self.topics.close();
         self.env.flush.unsynced.clear();

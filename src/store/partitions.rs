@@ -144,7 +144,7 @@ impl<'c> TopicDirs<'c> {
         write_new(storage, &dir.join(LEADER_EPOCHS), epochs_text(&[(0, 0)]).as_bytes())?;
         for name in crate::log::first_segment_files() {
             match storage.open(&dir.join(name), Open::New) {
-                Err(error) if !error.is_already_there() => return Err(error),
+                Err(error) if !error.is_already_exists_error() => return Err(error),
                 _ => {}
             }
         }

@@ -113,7 +113,7 @@ impl Producer {
         // Check again: a newer producer with the same name fences this one and then aborts its transactions, so it may
         // have missed the one that has just begun.
         if let Err(closed) = self.check_open() {
-            let _ = session.slot.abort(&closed, false);
+            let _ = session.slot.abort_if_open(&closed);
             return Err(closed);
         }
         let producer = self.clone();
@@ -263,7 +263,7 @@ impl Transaction {
         if let Err(refused) = offsets.check(self.began) {
             // Committing the records without their offsets would process the input twice. If the abort cannot write a
             // marker, the store retries.
-            let _ = self.session()?.slot.abort(&refused, false);
+            let _ = self.session()?.slot.abort_if_open(&refused);
             return Err(refused);
         }
         let mut all = self.offsets.lock();
@@ -340,7 +340,7 @@ impl Transaction {
         match committed {
             Ok(()) => self.producer.keep_session(session),
             // The abort does nothing if the transaction is in doubt. If it cannot write a marker, the store retries.
-            Err(error) => drop(session.slot.abort(error, true)),
+            Err(error) => drop(session.slot.abort_as_owner(error)),
         }
     }
 
@@ -383,7 +383,7 @@ impl Transaction {
         let Some(session) = self.session.take() else { return Ok(()) };
         let why = "it was dropped, or Transaction::abort was called".to_owned();
         let transactional_id = session.slot.id.clone();
-        session.slot.abort(&ErrorKind::TransactionAborted { transactional_id, why }.into(), false)
+        session.slot.abort_if_open(&ErrorKind::TransactionAborted { transactional_id, why }.into())
     }
 }
 
@@ -405,7 +405,7 @@ impl StoreInner {
     /// Frees space for the state records of a transaction, and reopens `__transaction_state` if it has failed. No lock
     /// may be held.
     fn prepare_for_states(&self) {
-        self.env.prepare_room(STATES_BYTES);
+        self.env.free_space_before_write(STATES_BYTES);
         self.recover_decisions();
     }
 }
@@ -558,7 +558,7 @@ impl Store {
         shared.check_open()?;
         let live =
             shared.coordinator.list().into_iter().map(|listed| TransactionDescription::new(listed, true));
-        let left = shared.coordinator.list_left()?;
+        let left = shared.coordinator.list_orphans()?;
         let left = left.into_iter().map(|listed| TransactionDescription::new(listed, false));
         let mut all: Vec<_> = live.chain(left).collect();
         sort_by_key(&mut all, |description| std::cmp::Reverse(description.age));
@@ -575,7 +575,7 @@ impl Store {
         callback::check_outside("Store::abort_transaction")?;
         let shared = self.shared();
         shared.check_writable()?;
-        Ok(shared.coordinator.abort(id)? || shared.coordinator.abort_left(id)?)
+        Ok(shared.coordinator.abort(id)? || shared.coordinator.abort_orphan(id)?)
     }
 
     /// Creates a session: a transactional id, and an internal producer with the settings of `parent` that writes under

@@ -34,7 +34,7 @@ impl<T> Mutex<T> {
 
     /// Like [`lock`](Self::lock), but exempt from the check of the lock order, both for this lock and for those that
     /// are taken while it is held. The caller must know why this cannot end in a deadlock.
-    pub(crate) fn lock_apart(&self) -> MutexGuard<'_, T> {
+    pub(crate) fn lock_unordered(&self) -> MutexGuard<'_, T> {
         MutexGuard { raw: self.raw.lock(), _held: Held::nothing(), order: self.order }
     }
 

@@ -14,7 +14,7 @@ use super::index::Index;
 use super::queue::{Entry, IdHash};
 use super::timer::{self, Change, Timer};
 use crate::sync::{Arc, Condvar, Mutex, MutexGuard, Turn};
-use crate::topic::internal::{Cursor, Found, OpenedPartition};
+use crate::topic::internal::{Cursor, CursorItem, OpenedPartition};
 use crate::{
     Clock, Error, ErrorKind, IsolationLevel, Offset, Partition, Producer, ProducerConfig, Records, Result,
     Store, Topic,
@@ -115,12 +115,12 @@ impl SharedTimers {
     /// cancelling write records, so they need free space before they can release any.
     pub(super) fn check_free_space(&self, changes: &[Change]) -> Result<()> {
         let bytes: usize = changes.iter().filter_map(Change::timer_bytes).sum();
-        if bytes == 0 { Ok(()) } else { self.topic.check_room(bytes as u64, 16) }
+        if bytes == 0 { Ok(()) } else { self.topic.check_free_space(bytes as u64, 16) }
     }
 
     /// Returns the free space of the store in bytes, or `usize::MAX` if it has no limit.
     pub(super) fn free_space(&self) -> usize {
-        self.topic.room().and_then(|room| room.try_into().ok()).unwrap_or(usize::MAX)
+        self.topic.free_bytes().and_then(|bytes| bytes.try_into().ok()).unwrap_or(usize::MAX)
     }
 
     // ───────── the state
@@ -199,9 +199,9 @@ impl SharedTimers {
             // Another thread may have read the same records.
             if (index.instance, index.position) == (Some(log.instance()), position) {
                 match found {
-                    Found::Records(records) => self.apply(index, &records),
-                    Found::Damage(offsets, error) => index.damage = Some((offsets.end, error)),
-                    Found::Gap(_) | Found::Reopened => {}
+                    CursorItem::Records(records) => self.apply(index, &records),
+                    CursorItem::Damage(offsets, error) => index.damage = Some((offsets.end, error)),
+                    CursorItem::Gap(_) | CursorItem::Reopened => {}
                 }
                 index.advance(cursor.next);
             }

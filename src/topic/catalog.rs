@@ -27,7 +27,7 @@ use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::journal::{CATALOG_LINE as JOURNAL_LINE, CATALOG_NAME};
 use crate::sorted::SortedMap;
-use crate::storage::{Ledger, Storage, read_small, remove_if_there};
+use crate::storage::{Ledger, Storage, read_small, remove_if_exists};
 use crate::types::TopicName;
 
 pub(crate) const FILE_NAME: &str = CATALOG_NAME;
@@ -360,7 +360,7 @@ impl Catalog {
             self.copy.file.replace(storage, &path, text)?;
             self.copy.ids = Some(ids(&self.topics));
         } else if self.copy.ids.is_some() {
-            remove_if_there(storage, &path)?;
+            remove_if_exists(storage, &path)?;
             storage.sync_dir(&self.root)?;
             self.copy.ids = None;
         }

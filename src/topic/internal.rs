@@ -24,7 +24,7 @@ use crate::{
 use crate::{error::ErrorKind, storage::Storage, sync::Weak};
 
 pub(crate) use crate::log::compact::Removal;
-pub(crate) use crate::log::{Cursor, Found, Handling, JobSource, Purpose};
+pub(crate) use crate::log::{Cursor, CursorItem, Handling, JobSource, Purpose};
 #[cfg(feature = "events")]
 pub(crate) use crate::log::{SearchTerm, record_sum};
 
@@ -68,18 +68,18 @@ impl Topic {
     }
 
     /// Returns how many bytes the store can still take, if it has a limit.
-    pub(crate) fn room(&self) -> Option<u64> {
-        self.inner.env.quota.room()
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        self.inner.env.quota.remaining_capacity()
     }
 
     /// Returns an error unless the store can take these bytes and keep `1 / share` of its limit free. Retention may
     /// free space first.
-    pub(crate) fn check_room(&self, bytes: u64, share: u64) -> Result<()> {
+    pub(crate) fn check_free_space(&self, bytes: u64, share: u64) -> Result<()> {
         let env = &self.inner.env;
         env.measure_if_due();
         let Some(scale) = env.quota.scale() else { return Ok(()) };
         let needed = bytes + scale / share;
-        env.prepare_room(needed);
+        env.free_space_before_write(needed);
         env.quota.admit(needed)
     }
 }
@@ -333,7 +333,7 @@ impl OpenedPartition {
         &self,
         cursor: &mut Cursor,
         isolation_level: IsolationLevel,
-    ) -> Result<Option<Found>> {
+    ) -> Result<Option<CursorItem>> {
         cursor.advance(&self.0, ReadOptions { isolation_level, ..ReadOptions::for_replay() })
     }
 }

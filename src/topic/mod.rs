@@ -28,7 +28,7 @@ use std::path::Path;
 
 use crate::config::{IsolationLevel, TopicConfig};
 use crate::error::{Error, ErrorKind, Result};
-use crate::failures::{Place, Work};
+use crate::failures::{FailureSite, Work};
 use crate::log::{Log, LogEnv, OpenHints, PartitionReport, RecoveryEvent, UnopenedStats, open_snapshot};
 use crate::metrics::span;
 use crate::storage::read_small;
@@ -94,8 +94,8 @@ impl HotConfig {
 pub(crate) struct TopicInner {
     /// A number that no other topic has had since the store was opened.
     pub(crate) index: usize,
-    /// A small index for tables. See [`TopicInner::place`].
-    place: AtomicU32,
+    /// A small index for tables. See [`TopicInner::table_index`].
+    table_index: AtomicU32,
     pub(crate) name: TopicName,
     pub(crate) env: Arc<LogEnv>,
     /// `None` for a topic that was created by a broker. Its id is read from a file.
@@ -128,7 +128,7 @@ impl TopicInner {
         let growth = growth::GrowthState::new(&env, &name, id, hints.len() as u32);
         let topic = TopicInner {
             index,
-            place: AtomicU32::new(0),
+            table_index: AtomicU32::new(0),
             name,
             env,
             id,
@@ -147,8 +147,8 @@ impl TopicInner {
     /// A small number for use as an index in tables. When the topic is deleted, a later topic can get the
     /// same number.
     #[inline]
-    pub(crate) fn place(&self) -> usize {
-        self.place.load(Ordering::Relaxed) as usize
+    pub(crate) fn table_index(&self) -> usize {
+        self.table_index.load(Ordering::Relaxed) as usize
     }
 
     /// Adds partitions, one for each element of `hints`. `None` stands for a partition that this directory lacks.
@@ -478,7 +478,7 @@ impl TopicInner {
 
     /// Like [`TopicInner::log`], but skips the check of group offsets against the ends of newly opened logs. That check
     /// itself reads the internal topics through this method.
-    pub(crate) fn log_as_it_is(&self, partition: i32) -> Result<Arc<Log>> {
+    pub(crate) fn log_without_offset_check(&self, partition: i32) -> Result<Arc<Log>> {
         match self.opened_log(partition) {
             _ if self.env.is_read_only() => self.log(partition),
             Some(log) => Ok(log),
@@ -535,7 +535,7 @@ impl TopicInner {
                 PartitionState::NotOpened(hints) => OpenHints { clean: false, ..(**hints).clone() },
                 _ => OpenHints::default(),
             };
-            let place = Place::Partition { topic: self.name.as_str(), partition };
+            let place = FailureSite::Partition { topic: self.name.as_str(), partition };
             let error = Error::from(ErrorKind::Damaged { topic, partition, why });
             self.env.failures.report_at::<()>(Work::Partition, place, &Err(error.clone()));
             *state = PartitionState::Damaged(error, Box::new(hints));

@@ -8,7 +8,7 @@ use super::{Record, Topic};
 use crate::config::IsolationLevel;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
-use crate::log::{Cursor, Found, Log, Purpose, ReadOptions, Records, SharedRecord, StoredBatches};
+use crate::log::{Cursor, CursorItem, Log, Purpose, ReadOptions, Records, SharedRecord, StoredBatches};
 use crate::record::{BatchBuilder, Compression};
 use crate::sync::{Arc, callback};
 use crate::types::{Acks, Durability, Offset};
@@ -192,8 +192,8 @@ impl Partition {
         let codec = topic.codec(Compression::None, None);
         let mut batch = seal(&mut builder, codec, &mut Vec::new())?;
         let log = self.log()?;
-        let claim = log.space().take_room_for(std::slice::from_ref(&batch), purpose)?;
-        let appended = log.append_making_room(std::slice::from_mut(&mut batch), expected_end, purpose);
+        let claim = log.space().claim_capacity_for(std::slice::from_ref(&batch), purpose)?;
+        let appended = log.append_blocking(std::slice::from_mut(&mut batch), expected_end, purpose);
         drop(claim);
         appended.or_else(|error| {
             if let ErrorKind::OffsetMismatch { actual, .. } = error.kind()
@@ -465,7 +465,7 @@ pub struct Scan {
 impl Scan {
     /// Reads the next records, gap or damage. Returns an error if the scan's position is outside of the log, unless
     /// `skips_deleted` is set.
-    fn step(&mut self) -> Result<Option<Found>> {
+    fn step(&mut self) -> Result<Option<CursorItem>> {
         let log = self.partition.log()?;
         let from = self.cursor.next;
         // Decrypted records are copies. In small steps, each step reuses the memory of the one before.
@@ -473,7 +473,7 @@ impl Scan {
         let options = ReadOptions { records_at_once, ..self.partition.read_options(SCAN_BYTES) };
         let found = self.cursor.advance(&log, options)?;
         let valid = log.log_start()..log.high_watermark();
-        let has_no_records = matches!(found, None | Some(Found::Gap(_)));
+        let has_no_records = matches!(found, None | Some(CursorItem::Gap(_)));
         if has_no_records && !valid.contains(&from) && !self.skips_deleted {
             return Err(log.out_of_range(from, valid));
         }
@@ -488,8 +488,8 @@ impl Iterator for Scan {
     fn next(&mut self) -> Option<Result<Records>> {
         while self.failure.is_none() && self.cursor.next < self.end {
             match self.step().transpose()? {
-                Ok(Found::Records(records)) if !records.is_empty() => return Some(Ok(records)),
-                Ok(Found::Damage(_, error)) => return Some(Err(error)),
+                Ok(CursorItem::Records(records)) if !records.is_empty() => return Some(Ok(records)),
+                Ok(CursorItem::Damage(_, error)) => return Some(Err(error)),
                 Ok(_) => {}
                 Err(error) => (self.failure, self.cursor.next) = (Some(error), self.end),
             }

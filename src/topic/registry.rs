@@ -80,7 +80,7 @@ impl Topics {
     pub(crate) fn internal_logs(topic: Option<Arc<TopicInner>>) -> impl Iterator<Item = Result<Arc<Log>>> {
         let logs = topic
             .into_iter()
-            .flat_map(|topic| (0..topic.partitions() as i32).map(move |p| topic.log_as_it_is(p)));
+            .flat_map(|topic| (0..topic.partitions() as i32).map(move |p| topic.log_without_offset_check(p)));
         logs.filter(|log| {
             !log.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::UnknownPartition { .. }))
         })
@@ -107,16 +107,16 @@ impl Topics {
     pub(crate) fn remove(&self, name: &str) {
         let removed = self.by_name.write().remove(name);
         if let Some(topic) = removed {
-            self.table_indexes.lock().free.push_back(topic.place.load(Ordering::Relaxed));
+            self.table_indexes.lock().free.push_back(topic.table_index.load(Ordering::Relaxed));
         }
         self.version.fetch_add(1, Ordering::SeqCst);
     }
 
     pub(crate) fn insert(&self, topic: &Arc<TopicInner>) {
-        topic.place.store(self.table_indexes.lock().take(), Ordering::Relaxed);
+        topic.table_index.store(self.table_indexes.lock().take(), Ordering::Relaxed);
         let replaced = self.by_name.write().insert(topic.name.shared(), Arc::clone(topic));
         if let Some(before) = replaced {
-            self.table_indexes.lock().free.push_back(before.place.load(Ordering::Relaxed));
+            self.table_indexes.lock().free.push_back(before.table_index.load(Ordering::Relaxed));
         }
         self.version.fetch_add(1, Ordering::SeqCst);
         topic.request_check();

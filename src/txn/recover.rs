@@ -19,7 +19,7 @@ use super::{Coordinator, Listed};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::producers::names::is_for_transactions;
 use crate::log::producers::state::ProducerEntry;
-use crate::log::{Log, Markers, retried, show_commits};
+use crate::log::{Log, Markers, publish_commits, retried};
 use crate::record::ControlType;
 use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::{Arc, Mutex, Ordering, in_parallel};
@@ -99,7 +99,7 @@ impl Coordinator {
         let known = self.states.read().inspect_err(|error| outcomes.set_unreadable(Some(error.clone())))?;
         let unfinished = self.unfinished(&known);
         let commits = unfinished.values().map(|(_, state)| state).filter(|state| state.is_our_commit());
-        show_commits(&self.env, commits.map(|state| (state.producer_id, state.epoch)), &[]);
+        publish_commits(&self.env, commits.map(|state| (state.producer_id, state.epoch)), &[]);
         outcomes.set_unreadable(None);
         // Open the partitions that may need markers. `unmarked` collects those that could not get them.
         let mut logs: SortedMap<PartitionKey, Arc<Log>> = SortedMap::new();
@@ -160,7 +160,7 @@ impl Coordinator {
     /// Returns the log of a partition, or `None` if its topic does not exist.
     fn log_of(&self, (topic, partition): &PartitionKey) -> Result<Option<Arc<Log>>> {
         match self.states.topics.known(topic) {
-            Ok(topic) => topic.log_as_it_is(*partition).map(Some),
+            Ok(topic) => topic.log_without_offset_check(*partition).map(Some),
             Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => Ok(None),
             Err(error) => Err(error),
         }
@@ -240,7 +240,7 @@ impl Coordinator {
 
     /// Returns the transactions of earlier processes that are still open in some partition, and that no producer can
     /// end any more.
-    pub(crate) fn list_left(&self) -> Result<Vec<Listed>> {
+    pub(crate) fn list_orphans(&self) -> Result<Vec<Listed>> {
         let known = self.states.read()?;
         let states = by_producer(&known);
         let ids: SortedMap<i64, &String> =
@@ -284,10 +284,10 @@ impl Coordinator {
         Ok(left.into_values().collect())
     }
 
-    /// Aborts the transaction of [`Coordinator::list_left`] whose transactional id or producer id is `id`. Returns
+    /// Aborts the transaction of [`Coordinator::list_orphans`] whose transactional id or producer id is `id`. Returns
     /// false if there is none, or if it is committed.
-    pub(crate) fn abort_left(&self, id: &str) -> Result<bool> {
-        let mut left = self.list_left()?;
+    pub(crate) fn abort_orphan(&self, id: &str) -> Result<bool> {
+        let mut left = self.list_orphans()?;
         left.retain(|listed| listed.state.status != Status::PrepareCommit);
         let has_producer_id = |listed: &&Listed| listed.state.producer_id.to_string() == id;
         let found = left.iter().find(|listed| listed.id == id).or_else(|| left.iter().find(has_producer_id));

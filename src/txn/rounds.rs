@@ -22,7 +22,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use super::slot::TxnSlot;
 use super::{Coordinator, StateValue};
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::{Log, LogEnv, Markers, SyncRequest, show_commits};
+use crate::log::{Log, LogEnv, Markers, SyncRequest, publish_commits};
 use crate::record::ControlType;
 use crate::sorted::{SortedMap, sort_by_key};
 use crate::sync::{Arc, Condvar, Mutex};
@@ -268,7 +268,7 @@ fn write_commit_markers(env: &LogEnv, commits: &[&Arc<Commit>]) {
         .filter_map(|(log, producers)| Markers::write(&log, &producers, ControlType::Commit, 0).ok());
     let written: Vec<Markers> = written.collect();
     let producers = commits.iter().map(|commit| (commit.slot.identity.id, commit.slot.identity.epoch));
-    show_commits(env, producers, &written);
+    publish_commits(env, producers, &written);
     let mut ends: HashMap<u64, Offset> = HashMap::new();
     for Markers { log, end, .. } in &written {
         // A marker that could not be written is retried by `TxnSlot::advance`.

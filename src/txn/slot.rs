@@ -337,7 +337,7 @@ impl TxnSlot {
 
     /// Aborts the transaction and writes its markers, unless it has ended. Once its commit has begun, this does nothing
     /// unless `by_owner` is set. An error means that a marker is missing, which maintenance retries.
-    pub(crate) fn abort(&self, why: &Error, by_owner: bool) -> Result<()> {
+    fn abort(&self, why: &Error, by_owner: bool) -> Result<()> {
         {
             let mut state = self.state.lock();
             match state.phase {
@@ -542,7 +542,7 @@ impl TxnSlot {
     }
 
     /// Syncs what the id waits for before its next transaction: first the markers, then `CompleteCommit`.
-    pub(crate) fn settle(&self) -> Result<()> {
+    pub(crate) fn sync_for_reuse(&self) -> Result<()> {
         for log in self.unsynced() {
             log.sync_all()?;
         }
@@ -728,7 +728,10 @@ impl TxnPartition {
         if self.log.is_in_use() {
             return Ok(Some(Arc::clone(&self.log)));
         }
-        match topics.known(self.log.topic()).and_then(|topic| topic.log_as_it_is(self.log.partition())) {
+        match topics
+            .known(self.log.topic())
+            .and_then(|topic| topic.log_without_offset_check(self.log.partition()))
+        {
             Ok(log) => Ok(Some(log)),
             Err(error) => match error.kind() {
                 ErrorKind::UnknownTopic { .. }

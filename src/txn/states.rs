@@ -6,7 +6,7 @@
 
 use super::codec::{self, StateValue};
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::{Cursor, Found, Log, LogEnv, Purpose, ReadOptions};
+use crate::log::{Cursor, CursorItem, Log, LogEnv, Purpose, ReadOptions};
 use crate::record::fields::{Malformed, partition_of};
 use crate::record::{BatchBuilder, Compression, Sealed, header};
 use crate::sorted::SortedMap;
@@ -135,7 +135,7 @@ impl States {
             Err(error) => return StatesWritten { outcome: Err(error), ..written },
         };
         while let Some(rest) = batches.get_mut(written.count..).filter(|rest| !rest.is_empty()) {
-            match log.append_making_room(rest, None, Purpose::Commit) {
+            match log.append_blocking(rest, None, Purpose::Commit) {
                 Ok(count) => {
                     written.count += count;
                     written.end = rest.get(count - 1).map_or(written.end, |last| last.header().next_offset());
@@ -155,7 +155,7 @@ impl States {
                 builder.push(now_ms, Some(&codec::key(id)), None, &[]).map_err(Error::from)?;
             }
             let batch = builder.seal(Compression::None, None, &mut Vec::new())?;
-            log.append_making_room(&mut [batch], None, Purpose::Commit)?;
+            log.append_blocking(&mut [batch], None, Purpose::Commit)?;
         }
         Ok(())
     }
@@ -194,8 +194,8 @@ pub(super) fn read_states(
 ) -> Result<bool> {
     let mut is_damaged = false;
     while let Some(found) = cursor.advance(log, ReadOptions::for_replay())? {
-        is_damaged |= matches!(found, Found::Damage(..));
-        let Found::Records(records) = found else { continue };
+        is_damaged |= matches!(found, CursorItem::Damage(..));
+        let CursorItem::Records(records) = found else { continue };
         for record in records.batches().flat_map(|batch| batch.records()) {
             let Some(Ok(id)) = record.key().map(codec::decode_key) else { continue };
             let mut state = record.value().map(StateValue::decode);

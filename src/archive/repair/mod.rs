@@ -333,7 +333,7 @@ fn end_compactions(
         // If that fails, the damage is later reported as remaining.
         if verified.damaged.iter().any(|finding| finding.file.starts_with(&dir))
             && is_exchanging(storage, &dir)
-            && compact::settle(storage, &dir, is_ours, &mut Vec::new()).is_ok()
+            && compact::recover_swaps(storage, &dir, is_ours, &mut Vec::new()).is_ok()
         {
             report.note(dir, 0, "its interrupted compaction is completed or reverted");
         }

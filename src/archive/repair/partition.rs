@@ -22,7 +22,7 @@ use crate::segment::name::{self, SegmentFile};
 use crate::segment::{DigestDraft, Digested};
 use crate::sorted::SortedMap;
 use crate::storage::{
-    File, Open, Storage, check_sum, copy_range, read_small, remove_if_there, replace, sum_of, write_new,
+    File, Open, Storage, check_sum, copy_range, read_small, remove_if_exists, replace, sum_of, write_new,
 };
 use crate::store::{METADATA, Scope, SmallFile};
 use crate::types::Offset;
@@ -78,7 +78,7 @@ impl PartitionRepair<'_> {
     fn survey<'f>(&mut self, facts: PartitionFacts<'f>) -> Result<Option<Survey<'f>>> {
         let PartitionFacts { storage, dir, .. } = facts;
         if is_exchanging(storage, dir)
-            && compact::settle(storage, dir, facts.topic_id.is_some(), &mut Vec::new()).is_err()
+            && compact::recover_swaps(storage, dir, facts.topic_id.is_some(), &mut Vec::new()).is_err()
         {
             return Ok(None);
         }
@@ -163,7 +163,7 @@ impl PartitionRepair<'_> {
                 _ if !self.writes => {}
                 Some(bytes) => replace(storage, &dir.join(name), &bytes)?,
                 None => {
-                    remove_if_there(storage, &dir.join(name))?;
+                    remove_if_exists(storage, &dir.join(name))?;
                 }
             }
         }
@@ -186,7 +186,7 @@ impl PartitionRepair<'_> {
             let path = dir.join(name::log(segment.base));
             self.report_patches(segment, &path);
             if self.writes && !segment.has_digest {
-                remove_if_there(storage, &dir.join(name::digest(base)))?;
+                remove_if_exists(storage, &dir.join(name::digest(base)))?;
             }
             let drops_holes = !segment.holes.is_empty()
                 && (self.accept_loss || segment.holes.iter().all(|hole| hole.offsets.is_empty()));
@@ -328,7 +328,7 @@ impl PartitionRepair<'_> {
             self.accept_loss && survey.segments.iter().any(|segment| !segment.holes.is_empty());
         if has_given_up {
             for entry in survey.entries.iter().filter(|entry| range_of(&entry.name).is_some()) {
-                remove_if_there(storage, &dir.join(&entry.name))?;
+                remove_if_exists(storage, &dir.join(&entry.name))?;
             }
         }
         Indexer { storage, dir, config: self.config, is_ours: topic_id.is_some(), names: self.names }

@@ -113,7 +113,7 @@ impl Contents for PatchedSegment<'_> {
             for patch in &self.patches {
                 if let Some((part, at)) = overlap(into, position, patch.clone()) {
                     // Only one thread reads, so no other waits for this lock.
-                    backup.read(part, at, &mut self.fetched.lock_apart())?;
+                    backup.read(part, at, &mut self.fetched.lock_unordered())?;
                 }
             }
         }

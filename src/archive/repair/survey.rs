@@ -18,7 +18,7 @@ use crate::log::recovery::marks::{Listing, Marks, OpenHints, without_log};
 use crate::log::recovery::start::epochs_from;
 use crate::record::BatchHeader;
 use crate::segment::name;
-use crate::segment::{BatchCheck, Batches, Digested, Found, OffsetRange, Scan, digest_reader};
+use crate::segment::{BatchCheck, BatchOrDamage, Batches, Digested, OffsetRange, Scan, digest_reader};
 use crate::sorted::{SortedMap, SortedSet, sort_by_key};
 use crate::storage::{Entry, File, Open, Storage};
 use crate::topic::catalog::TopicId;
@@ -513,9 +513,9 @@ impl<'f> PlannedSegment<'f> {
         loop {
             match batches.next()? {
                 // Invalid bytes after the known end are a torn write, which recovery handles.
-                Found::Damage { .. } if self.is_last && next >= end => break,
-                Found::Damage { .. } => is_damaged = true,
-                Found::Batch { position, header } => {
+                BatchOrDamage::Damage { .. } if self.is_last && next >= end => break,
+                BatchOrDamage::Damage { .. } => is_damaged = true,
+                BatchOrDamage::Batch { position, header } => {
                     if std::mem::take(&mut is_damaged) {
                         let hole = Hole {
                             bytes: data_len..position,
@@ -530,7 +530,7 @@ impl<'f> PlannedSegment<'f> {
                     data_len = position + header.size() as u64;
                     next = header.next_offset();
                 }
-                Found::End => break,
+                BatchOrDamage::End => break,
             }
         }
         drop(batches);

@@ -14,7 +14,7 @@ use crate::events::Events;
 use crate::state::{KeyRange, OrderedStore, StateStorage, Usage, Visit};
 use crate::store::Attachment;
 use crate::sync::Arc;
-use crate::topic::internal::{Cursor, Found};
+use crate::topic::internal::{Cursor, CursorItem};
 use crate::{IsolationLevel, Offset, Partition, Records, Result, Topic};
 
 /// A database commits after it has applied this many bytes of the topic.
@@ -155,9 +155,9 @@ impl Replica {
         let mut cursor = Cursor::at(self.next);
         while let Some(found) = log.advance(&mut cursor, IsolationLevel::ReadUncommitted)? {
             let records = match found {
-                Found::Records(records) => records,
-                Found::Damage(_, error) => return Err(error),
-                Found::Gap(_) | Found::Reopened => Records::default(),
+                CursorItem::Records(records) => records,
+                CursorItem::Damage(_, error) => return Err(error),
+                CursorItem::Gap(_) | CursorItem::Reopened => Records::default(),
             };
             let has_gap = usize::try_from(cursor.next - self.next) != Ok(records.len());
             if has_gap && self.may_miss_deletion()? {

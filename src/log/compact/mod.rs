@@ -53,8 +53,8 @@ use plan::{CleanerView, SegmentInfo};
 use progress::Progress;
 pub(crate) use read_mark::{ReadMark, Removal};
 pub(crate) use swap::{
-    CLEANED, Cleaned, FILE_NAME, SWAP, Swap, Unsettled, apply_exchange_to_listing, exchange_for, readable,
-    settle,
+    CLEANED, Cleaned, FILE_NAME, SWAP, Swap, SwapRecoveryError, apply_exchange_to_listing, exchange_for,
+    readable, recover_swaps,
 };
 
 #[derive(Clone, Copy)]
@@ -156,7 +156,7 @@ impl CompactionState {
     }
 
     /// Makes background passes yield until the guard is dropped, so that the caller can compact the segments itself.
-    pub(crate) fn reserve(&self) -> CompactionClaim<'_> {
+    pub(crate) fn claim(&self) -> CompactionClaim<'_> {
         self.claims.fetch_add(1, Ordering::SeqCst);
         CompactionClaim(self)
     }

@@ -522,7 +522,7 @@ impl<'p> CompactionPass<'p> {
         let log = self.log;
         let sparse_below = self.log.compaction.cleaned().sparse_below;
         for segment in self.closed.segments.iter().take(count) {
-            let base = segment.base_to_note();
+            let base = segment.base_needing_no_gaps_marker();
             if let Some(base) =
                 base.filter(|base| *base >= sparse_below && *base >= log.segments.first_base().unwrap_or(0))
             {

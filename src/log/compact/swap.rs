@@ -27,7 +27,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::log::recovery::classify::RecoveryEvent;
 use crate::record::BatchHeader;
 use crate::segment::name::{self, SegmentFile};
-use crate::segment::{Digested, Scan, Step};
+use crate::segment::{Digested, Scan, ScanStep};
 use crate::sorted::{SortedSet, sort};
 use crate::storage::{Entry, EntryKind, Open, Storage, TextFile, replace, sum_of, write_new};
 use crate::types::Offset;
@@ -364,12 +364,12 @@ fn roll_back(storage: &dyn Storage, dir: &Path, swap: Swap) -> Result<bool> {
 /// Rolls an interrupted exchange forward, or back if the new segment is damaged, when a log is opened for writing.
 /// `is_created_here` is true if only compactions can have left gaps in the log. If neither the old nor the new segments
 /// are complete, returns an error and changes nothing.
-pub(crate) fn settle(
+pub(crate) fn recover_swaps(
     storage: &dyn Storage,
     dir: &Path,
     is_created_here: bool,
     events: &mut Vec<RecoveryEvent>,
-) -> Result<Cleaned, Unsettled> {
+) -> Result<Cleaned, SwapRecoveryError> {
     let mut cleaned = match Cleaned::read(storage, dir) {
         Err(error) if error.is_corrupt() => {
             events.push(RecoveryEvent::Rot {
@@ -399,7 +399,7 @@ pub(crate) fn settle(
             let why = "the compacted segment is damaged".to_owned();
             events.push(RecoveryEvent::SwapUndone { file: log, why });
         } else {
-            return Err(Unsettled::Neither(format!(
+            return Err(SwapRecoveryError::Neither(format!(
                 "{} was being compacted, and both the old and the new files are damaged; restore them from a backup",
                 log.display()
             )));
@@ -414,15 +414,15 @@ pub(crate) fn settle(
 
 /// Why an interrupted exchange could not be completed.
 #[derive(Debug)]
-pub(crate) enum Unsettled {
+pub(crate) enum SwapRecoveryError {
     Disk(crate::error::Error),
     /// Neither the old nor the new segments are complete.
     Neither(String),
 }
 
-impl From<crate::error::Error> for Unsettled {
+impl From<crate::error::Error> for SwapRecoveryError {
     fn from(error: crate::error::Error) -> Self {
-        Unsettled::Disk(error)
+        SwapRecoveryError::Disk(error)
     }
 }
 
@@ -442,11 +442,11 @@ fn scan_spans(storage: &dyn Storage, path: &Path, base: Offset) -> Result<(Vec<S
     let mut spans: Vec<Span> = Vec::new();
     loop {
         match scan.next(true)? {
-            Step::End => return Ok((spans, true)),
-            Step::Batch { header, .. } if spans.last().is_none_or(|last| last.1 < span(&header).0) => {
+            ScanStep::End => return Ok((spans, true)),
+            ScanStep::Batch { header, .. } if spans.last().is_none_or(|last| last.1 < span(&header).0) => {
                 spans.push(span(&header));
             }
-            Step::Batch { .. } | Step::Bad { .. } => return Ok((spans, false)),
+            ScanStep::Batch { .. } | ScanStep::Bad { .. } => return Ok((spans, false)),
         }
     }
 }
@@ -460,7 +460,7 @@ fn recover_broker_swaps(
     is_created_here: bool,
     cleaned: &mut Cleaned,
     events: &mut Vec<RecoveryEvent>,
-) -> Result<(), Unsettled> {
+) -> Result<(), SwapRecoveryError> {
     let names = listed(storage, dir)?;
     let all = 0..Offset::MAX;
     let swaps: Vec<Offset> = ending(&names, SWAP, all.clone())
@@ -490,7 +490,7 @@ fn recover_broker_swaps(
             continue;
         }
         if !whole && !old_exists {
-            return Err(Unsettled::Neither(format!(
+            return Err(SwapRecoveryError::Neither(format!(
                 "{log}{SWAP} is left from an interrupted compaction and damaged, and the original files are \
                  gone; restore the partition from a backup"
             )));

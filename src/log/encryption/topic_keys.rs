@@ -17,7 +17,7 @@ use crate::cipher::{KeyId, KeyLookup, LogCipher, key_ids};
 use crate::error::{ErrorKind, Result};
 use crate::log::{Log, LogCore, LogEnv, LogSnapshot};
 use crate::segment::name::SegmentFile;
-use crate::segment::{self, Scan, Step};
+use crate::segment::{self, Scan, ScanStep};
 use crate::sorted::{SortedSet, sort_by};
 use crate::storage::{Open, Storage, TextFile};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
@@ -84,16 +84,16 @@ pub(crate) fn keys_in_use(log: &Arc<Log>) -> Result<SortedSet<KeyId>> {
         let mut batches = segment.batches(file.as_ref(), 0..len, segment.base(), true)?.reading_ahead();
         loop {
             match batches.next()? {
-                segment::Found::Batch { position, header } => {
+                segment::BatchOrDamage::Batch { position, header } => {
                     key_ids(&header, batches.batch(position, &header)?, |id| ids.extend([id]))?;
                 }
-                segment::Found::Damage { position, why } => {
+                segment::BatchOrDamage::Damage { position, why } => {
                     let path = segment.path();
                     return Err(
                         snapshot.damaged(format!("{} is damaged at byte {position}: {why}", path.display()))
                     );
                 }
-                segment::Found::End => break,
+                segment::BatchOrDamage::End => break,
             }
         }
     }
@@ -180,7 +180,7 @@ impl KeySearch<'_> {
                 file => file?,
             };
             let mut scan = Scan::new(file.as_ref(), 0, file.len()?);
-            while let Step::Batch { position, header } = scan.next(true)? {
+            while let ScanStep::Batch { position, header } = scan.next(true)? {
                 let mut ids = SortedSet::new();
                 key_ids(&header, scan.batch(position, &header)?, |id| ids.extend([id]))?;
                 let is_enough = !ids.is_empty() && (i + 1 < logs.len() || self.unknown.len() >= UNKNOWN_MAX);

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use crate::error::Result;
 use crate::log::state::CLEAN_MARK;
 use crate::storage::{
-    Entry, File, HintMap, LockGuard, Map, Open, SendTarget, Storage, Watch, forward, remove_if_there,
+    Entry, File, HintMap, LockGuard, Map, Open, SendTarget, Storage, Watch, forward, remove_if_exists,
 };
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
 
@@ -58,7 +58,7 @@ impl CleanMark {
     fn remove_once(&self) -> Result<()> {
         self.disk.check_process()?;
         // Exempt from the lock order: only the storage layer's locks are taken under this one.
-        let mut sync_failed = self.sync_failed.lock_apart();
+        let mut sync_failed = self.sync_failed.lock_unordered();
         let path = self.root.join(CLEAN_MARK);
         if self.is_kept() {
             if *sync_failed {
@@ -66,7 +66,7 @@ impl CleanMark {
                 // dirty again.
                 self.disk.open(&path, Open::Truncate)?;
             }
-            remove_if_there(self.disk.as_ref(), &path)?;
+            remove_if_exists(self.disk.as_ref(), &path)?;
             self.disk.sync_dir(&self.root).inspect_err(|error| *sync_failed |= !error.is_transient())?;
             self.is_kept.store(false, Ordering::Release);
         }

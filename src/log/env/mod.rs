@@ -14,6 +14,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::Log;
+use super::capacity::wait::WaitingSenders;
 use super::flush::multi_log::{SyncRequest, SyncRounds};
 use super::flush::unsynced::UnsyncedLogs;
 use super::follower::watcher::Watcher;
@@ -21,7 +22,6 @@ use super::journal::{Journal, JournalOptions, JournalView};
 use super::key_index::IndexMemory;
 use super::producers::names::ProducerNames;
 use super::producers::outcomes::{DecisionWindow, Outcomes};
-use super::room::wait::WaitingSenders;
 use crate::cipher::SharedKeyring;
 use crate::error::{Error, ErrorKind, Result};
 use crate::failures::{Failures, Work};
@@ -308,7 +308,7 @@ impl LogEnv {
 
     /// Calls `write`, and retries it after a full disk for as long as this thread or another one frees space.
     /// Concurrent writes may take that space first, so there can be several retries. Only for callers that may block.
-    pub(crate) fn with_room<T>(&self, mut write: impl FnMut() -> Result<T>) -> Result<T> {
+    pub(crate) fn retry_on_full_disk<T>(&self, mut write: impl FnMut() -> Result<T>) -> Result<T> {
         loop {
             let removals = self.quota.removals();
             let written = write();
@@ -323,7 +323,7 @@ impl LogEnv {
 
     /// Frees space before a write of about `bytes`, if the store is nearly full or its disk is full. Returns true if
     /// space was freed. Only for callers that may block.
-    pub(crate) fn prepare_room(&self, bytes: u64) -> bool {
+    pub(crate) fn free_space_before_write(&self, bytes: u64) -> bool {
         self.measure_if_due();
         self.confirm_lack_of_space(bytes);
         let need = if self.reserve.is_short() {
@@ -350,18 +350,18 @@ impl LogEnv {
         if self.quota.disk_has_capacity(bytes) {
             return;
         }
-        self.ask_disk();
+        self.measure_disk();
         if !self.quota.disk_has_capacity(bytes) && !callback::is_inside() && self.quota.take_removals() {
             self.storage.settle_free_bytes(&self.root);
-            self.ask_disk();
+            self.measure_disk();
         }
     }
 
     /// Queries the free space of the disk, and updates the size limit that follows from it.
     #[cold]
-    pub(crate) fn ask_disk(&self) {
+    pub(crate) fn measure_disk(&self) {
         let count_records = || self.hooks().map(|store| store.record_bytes());
-        self.quota.ask_disk(&|| self.storage.free_bytes(&self.root), &count_records);
+        self.quota.measure_disk(&|| self.storage.free_bytes(&self.root), &count_records);
         if !self.quota.is_disk_tight() {
             self.failures.report(Work::Files, FREE_SPACE, &Ok(()));
         }
@@ -371,7 +371,7 @@ impl LogEnv {
     #[inline]
     pub(crate) fn measure_if_due(&self) {
         if self.quota.is_disk_measurement_due() && !callback::is_inside() {
-            self.ask_disk();
+            self.measure_disk();
         }
         if self.quota.limit().is_some()
             && !callback::is_inside()

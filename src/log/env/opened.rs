@@ -54,15 +54,15 @@ impl OpenedLogs {
         self.pending.load(Ordering::Acquire)
     }
 
-    /// Returns the logs that are not checked yet, and a sequence number for [`OpenedLogs::settled`]. Several threads
+    /// Returns the logs that are not checked yet, and a sequence number for [`OpenedLogs::mark_checked`]. Several threads
     /// may get the same logs.
-    pub(crate) fn fresh(&self) -> (Vec<OpenedLog>, usize) {
+    pub(crate) fn unchecked(&self) -> (Vec<OpenedLog>, usize) {
         let fresh = self.fresh.lock();
         (fresh.logs.clone(), fresh.before + fresh.logs.len())
     }
 
-    /// Marks the logs as checked that [`OpenedLogs::fresh`] has returned together with `up_to`.
-    pub(crate) fn settled(&self, up_to: usize) {
+    /// Marks the logs as checked that [`OpenedLogs::unchecked`] has returned together with `up_to`.
+    pub(crate) fn mark_checked(&self, up_to: usize) {
         let mut fresh = self.fresh.lock();
         let done = up_to.saturating_sub(fresh.before).min(fresh.logs.len());
         fresh.logs.drain(..done);
@@ -91,12 +91,15 @@ mod tests {
     fn noted_ends_stay_until_they_are_settled_and_reopening_is_marked() {
         let opened = OpenedLogs::default();
         opened.note("t".into(), 0, 5);
-        let (first, up_to) = opened.fresh();
+        let (first, up_to) = opened.unchecked();
         assert_eq!(first, [OpenedLog { topic: "t".into(), partition: 0, end: 5, again: false }]);
         opened.note("t".into(), 0, 3);
-        opened.settled(up_to);
-        opened.settled(up_to);
-        assert_eq!(opened.fresh().0, [OpenedLog { topic: "t".into(), partition: 0, end: 3, again: true }]);
+        opened.mark_checked(up_to);
+        opened.mark_checked(up_to);
+        assert_eq!(
+            opened.unchecked().0,
+            [OpenedLog { topic: "t".into(), partition: 0, end: 3, again: true }]
+        );
         assert_eq!((opened.end_of("t", 0), opened.end_of("t", 1)), (Some(3), None));
         opened.forget("t");
         assert_eq!(opened.end_of("t", 0), None);

@@ -203,7 +203,7 @@ impl Quota {
     }
 
     /// Returns how many bytes of new records the store can still take.
-    pub(crate) fn room(&self) -> Option<u64> {
+    pub(crate) fn remaining_capacity(&self) -> Option<u64> {
         self.lowest(Limit::remaining)
     }
 
@@ -406,7 +406,7 @@ impl Quota {
 
     /// Queries `free_bytes` and updates the limit of the disk. The first call near the headroom needs the size of all
     /// records, and does nothing if `count_records` returns `None`.
-    pub(in crate::log) fn ask_disk(
+    pub(in crate::log) fn measure_disk(
         &self,
         free_bytes: &dyn Fn() -> Option<u64>,
         count_records: &dyn Fn() -> Option<u64>,
@@ -520,7 +520,7 @@ mod tests {
         };
         while quota.used() < bytes_max {
             if quota.is_disk_measurement_due() {
-                quota.ask_disk(&free_bytes, &count_records);
+                quota.measure_disk(&free_bytes, &count_records);
             }
             if !quota.has_capacity(4_096) {
                 break;

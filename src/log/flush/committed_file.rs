@@ -320,7 +320,7 @@ impl CommittedFile {
     #[cold]
     pub(in crate::log) fn touch(&self) {
         // Exempt from the lock order: only the storage layer's locks are taken under this one.
-        let mut found = self.found.lock_apart();
+        let mut found = self.found.lock_unordered();
         if let Some(slot) = found.take() {
             self.write_slot(slot);
         }

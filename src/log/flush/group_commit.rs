@@ -278,7 +278,7 @@ impl Log {
         let proven = if active_too { end } else { active.base() };
         if commits {
             for segment in &covered.sealed {
-                segment.show(segment.written());
+                segment.publish_to_readers(segment.written());
             }
             self.flush.committed_file.write(&active, position, end);
         }
@@ -327,7 +327,7 @@ impl Log {
         let before = point.fetch_max(end, Ordering::AcqRel);
         let bytes = self.flush.unsynced.end();
         if let Some((active, position)) = committed {
-            active.show(position);
+            active.publish_to_readers(position);
             self.ends.high_watermark.fetch_max(end, Ordering::SeqCst);
             self.waiters.notify();
         }

@@ -34,7 +34,7 @@ use super::{Log, LogEnv, OpenHints, checkpoint, compact};
 use crate::error::{Error, ErrorKind, Result};
 use crate::record::BatchHeader;
 use crate::segment::name::{self, SegmentFile};
-use crate::segment::{Fault, Segment, Step};
+use crate::segment::{Fault, ScanStep, Segment};
 use crate::storage::{Entry, File, Open, read_small};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
 use crate::types::{Durability, Offset, ReadVisibility};
@@ -330,7 +330,7 @@ impl<'l> Follower<'l> {
         }
         state.last = scanned.last.or(state.last);
         active.set_end(to);
-        active.ends_before(committed.end_offset);
+        active.set_next_offset(committed.end_offset);
         self.publish(committed.end_offset);
         Ok(None)
     }
@@ -389,7 +389,9 @@ impl<'l> Follower<'l> {
         let mut scan = active.scan(active.file(Open::Read)?.as_ref(), bytes.start, bytes.end);
         loop {
             match scan.next(verify_crcs)? {
-                Step::Batch { position, header } if self.follows(active, &header, scanned.next_offset) => {
+                ScanStep::Batch { position, header }
+                    if self.follows(active, &header, scanned.next_offset) =>
+                {
                     active.note(position, &header);
                     scanned = NewBatches {
                         end: scan.position(),
@@ -687,7 +689,7 @@ impl<'l> Follower<'l> {
         if recent.len() > INDEXES_MAX
             && let Some(oldest) = recent.pop_front()
         {
-            oldest.forget_index();
+            oldest.evict_index();
         }
     }
 }

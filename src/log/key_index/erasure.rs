@@ -6,7 +6,7 @@
 use super::KeyIndex;
 use super::files::{ERASURE_MARK, may_write_index, remove_unused};
 use crate::error::Result;
-use crate::storage::{Open, remove_if_there};
+use crate::storage::{Open, remove_if_exists};
 use crate::sync::{Arc, Ordering};
 use crate::types::Offset;
 
@@ -43,7 +43,7 @@ impl KeyIndex<'_> {
         log.check_writable()?;
         remove_unused(log, &runs())?;
         keys.is_erasing.store(false, Ordering::Relaxed);
-        remove_if_there(log.env.storage.as_ref(), &log.dir.join(ERASURE_MARK)).map(drop)
+        remove_if_exists(log.env.storage.as_ref(), &log.dir.join(ERASURE_MARK)).map(drop)
     }
 
     /// Loads the index. Returns `false` if the log has no index that this store writes.

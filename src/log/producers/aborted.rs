@@ -18,8 +18,8 @@ use super::state::{ProducerEntry, ProducerState};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::segments::LocatedSegment;
 use crate::record::{BatchHeader, EndMarker};
-use crate::segment::txn_index::{Doubt, Findings};
-use crate::segment::{AbortedTxn, Fault, Found, FoundBatch, Segment};
+use crate::segment::txn_index::{Findings, InDoubtTransaction};
+use crate::segment::{AbortedTxn, BatchOrDamage, Fault, FoundBatch, Segment};
 use crate::sorted::sort;
 use crate::storage::{Open, ReadOnce};
 use crate::types::Offset;
@@ -30,12 +30,12 @@ pub(in crate::log) struct TxnEnds {
     /// The producers, first offsets and markers of aborted transactions, sorted. Those of a producer do not overlap.
     aborted: Vec<(i64, Offset, Offset)>,
     /// The transactions that are in doubt.
-    doubts: Vec<Doubt>,
+    doubts: Vec<InDoubtTransaction>,
 }
 
 impl TxnEnds {
     /// Sorts the aborted transactions for binary search, and merges overlapping ones of the same producer.
-    fn new(aborted: &[AbortedTxn], doubts: Vec<Doubt>) -> TxnEnds {
+    fn new(aborted: &[AbortedTxn], doubts: Vec<InDoubtTransaction>) -> TxnEnds {
         let mut aborted: Vec<_> =
             aborted.iter().map(|txn| (txn.producer_id, txn.first_offset, txn.last_offset)).collect();
         sort(&mut aborted);
@@ -66,7 +66,7 @@ impl TxnEnds {
 
 /// Returns the error for reading `offsets` of a transaction that is in doubt.
 #[cold]
-fn in_doubt_error(doubt: &Doubt, offsets: Range<Offset>) -> Error {
+fn in_doubt_error(doubt: &InDoubtTransaction, offsets: Range<Offset>) -> Error {
     let why =
         "the end of the transaction with these offsets may have been there, so it is not known whether they \
                are committed"
@@ -81,7 +81,7 @@ fn in_doubt_error(doubt: &Doubt, offsets: Range<Offset>) -> Error {
 #[derive(Debug, Default)]
 pub(super) struct SegmentTransactions {
     aborted: Vec<AbortedTxn>,
-    doubts: Vec<Doubt>,
+    doubts: Vec<InDoubtTransaction>,
     /// The entries of the segment's `.txnindex`, loaded on first use.
     listed: Option<Vec<AbortedTxn>>,
     /// The offset of the last marker of each producer, in a segment with gaps.
@@ -155,7 +155,7 @@ impl SegmentTransactions {
             } else {
                 let offsets = first..lost.start;
                 let file = segment.path();
-                self.doubts.push(Doubt { producer_id, epoch, offsets, file, position });
+                self.doubts.push(InDoubtTransaction { producer_id, epoch, offsets, file, position });
             }
         }
         self.aborted.extend(listed);
@@ -189,7 +189,7 @@ impl Producers {
         &self,
         offsets: Range<Offset>,
         is_read_once: bool,
-    ) -> Result<(Vec<AbortedTxn>, Vec<Doubt>)> {
+    ) -> Result<(Vec<AbortedTxn>, Vec<InDoubtTransaction>)> {
         self.prepare()?;
         let overlaps = |range: Range<Offset>| range.start < offsets.end && range.end > offsets.start;
         let matters =
@@ -348,8 +348,8 @@ impl Producers {
                 pass.reach(batches.position());
             }
             match batches.next()? {
-                Found::Batch { header, .. } if header.base_offset < from => damage = None,
-                Found::Batch { position, header } => {
+                BatchOrDamage::Batch { header, .. } if header.base_offset < from => damage = None,
+                BatchOrDamage::Batch { position, header } => {
                     if let Some(position) = damage.take() {
                         transactions.skip_lost(
                             segment,
@@ -373,8 +373,8 @@ impl Producers {
                     next = header.next_offset();
                     self.bound(state);
                 }
-                Found::Damage { position, .. } => damage = damage.or(Some(position)),
-                Found::End => {
+                BatchOrDamage::Damage { position, .. } => damage = damage.or(Some(position)),
+                BatchOrDamage::End => {
                     let is_short = *next_base != Offset::MAX && segment.lacks_end(next, *next_base);
                     if is_short {
                         damage = damage.or(Some(bytes));

@@ -75,14 +75,14 @@ pub(crate) fn marker(
 /// must be final, although a crash may still remove the markers.
 pub(crate) fn publish_outcomes(markers: &[Markers]) {
     if let Some(first) = markers.first() {
-        show_commits(&first.log.env, [], markers);
+        publish_commits(&first.log.env, [], markers);
     }
 }
 
 /// Like [`publish_outcomes`], and in the same atomic step publishes the transactions of `producers` (ids and epochs) as
 /// committed in all their partitions, even where no marker is written yet. Then wakes the readers of the logs with
 /// markers.
-pub(crate) fn show_commits(
+pub(crate) fn publish_commits(
     env: &LogEnv,
     producers: impl IntoIterator<Item = (i64, i16)>,
     markers: &[Markers],

@@ -32,7 +32,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::record::{EndMarker, Sealed};
 use crate::segment::{AbortedTxn, Segment, name};
 use crate::sorted::{SortedSet, sort_by_key};
-use crate::storage::{Open, read_small, remove_if_there, replace};
+use crate::storage::{Open, read_small, remove_if_exists, replace};
 use crate::sync::{Arc, AtomicBool, Mutex, MutexGuard, Ordering, Rank};
 use crate::types::Offset;
 use aborted::SegmentTransactions;
@@ -551,7 +551,7 @@ impl Producers {
         // The removals are not synced: a snapshot that a crash brings back is still valid.
         for at in old {
             self.forget_snapshot(at);
-            remove_if_there(self.env.storage.as_ref(), &self.dir.join(name::snapshot(at)))?;
+            remove_if_exists(self.env.storage.as_ref(), &self.dir.join(name::snapshot(at)))?;
         }
         Ok(())
     }

@@ -267,7 +267,7 @@ impl ProducerNames {
     }
 
     /// Rewrites the files that have appended lines, which older versions cannot read.
-    pub(crate) fn settle(&self, storage: &dyn Storage, root: &Path) -> Result<()> {
+    pub(crate) fn rewrite_appended(&self, storage: &dyn Storage, root: &Path) -> Result<()> {
         let Files { main, spare } = &mut *self.files.lock();
         for (file, name) in [(main, FILE_NAME), (spare, SPARE_NAME)] {
             if file.has_changes() {
@@ -498,7 +498,7 @@ mod tests {
             assert!(written < 2 * 102 * 60, "{written} bytes for 102 changes of {count} names");
             for settled in [false, true] {
                 if settled {
-                    names.settle(&disk, root).unwrap();
+                    names.rewrite_appended(&disk, root).unwrap();
                 }
                 let again = ProducerNames::default();
                 again.read(&disk, root).unwrap();

@@ -87,7 +87,7 @@ impl Default for Outcomes {
 
 impl Outcomes {
     /// Returns a number that changes whenever outcomes of transactions are published.
-    pub(crate) fn shown(&self) -> u64 {
+    pub(crate) fn publish_count(&self) -> u64 {
         self.publish_count.load(Ordering::SeqCst)
     }
 

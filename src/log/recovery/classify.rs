@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use crate::error::Result;
 use crate::record::BatchHeader;
-use crate::segment::{Scan, Segment, Step, name};
+use crate::segment::{Scan, ScanStep, Segment, name};
 use crate::storage::{File, Open, Storage};
 use crate::types::Offset;
 
@@ -311,13 +311,13 @@ pub(in crate::log) fn last_valid(
     let mut whole = None;
     loop {
         match scan.next(true)? {
-            Step::Batch { header, .. } if can_belong_to(base, &header, expected) => {
+            ScanStep::Batch { header, .. } if can_belong_to(base, &header, expected) => {
                 whole = Some(ValidBatches { end: scan.position(), next_offset: header.next_offset() });
             }
-            Step::Batch { .. } => {}
-            Step::End => return Ok(whole),
-            Step::Bad { .. } if scan.resync()?.is_none() => return Ok(whole),
-            Step::Bad { .. } => {}
+            ScanStep::Batch { .. } => {}
+            ScanStep::End => return Ok(whole),
+            ScanStep::Bad { .. } if scan.resync()?.is_none() => return Ok(whole),
+            ScanStep::Bad { .. } => {}
         }
     }
 }
@@ -330,7 +330,7 @@ fn can_belong_to(base: Offset, header: &BatchHeader, expected: Offset) -> bool {
 /// Returns true if these bytes begin with the batch that has the base offset `expected`.
 pub(in crate::log) fn is_whole(segment: &Segment, bytes: Range<u64>, expected: Offset) -> Result<bool> {
     let mut scan = segment.scan(segment.file(Open::Read)?.as_ref(), bytes.start, bytes.end);
-    Ok(matches!(scan.next(true)?, Step::Batch { header, .. } if header.base_offset == expected))
+    Ok(matches!(scan.next(true)?, ScanStep::Batch { header, .. } if header.base_offset == expected))
 }
 
 /// Copies the bytes from `position` to `len` of a segment to a quarantine file, durably, before they are truncated.

@@ -17,7 +17,7 @@ use crate::log::flush::committed_file::{self, Committed, Stop};
 use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS, RECOVERY_POINTS, read_epochs};
 use crate::log::state::is_marked_clean;
 use crate::segment::name::{self, SegmentFile};
-use crate::segment::{Scan, Step};
+use crate::segment::{Scan, ScanStep};
 use crate::sorted::{SortedSet, sort};
 use crate::storage::{Entry, EntryKind, Open, Storage};
 use crate::types::Offset;
@@ -345,7 +345,7 @@ impl Marks {
         }
         let rest = storage.open(&self.dir.join(name::log(base)), Open::Read);
         let step = rest.and_then(|file| Scan::new(file.as_ref(), position, len).next(false));
-        Ok(matches!(unless_lost(step)?, Some(Step::End)))
+        Ok(matches!(unless_lost(step)?, Some(ScanStep::End)))
     }
 
     /// Sets `proven_end` to an end that has a checksum and matches the last segment. A higher recovery point is

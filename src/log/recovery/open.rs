@@ -15,7 +15,7 @@ use std::path::Path;
 
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::compact::{self, Unsettled};
+use crate::log::compact::{self, SwapRecoveryError};
 use crate::log::flush::committed_file::{self, may_be_stale, sync_unproven};
 use crate::log::flush::late_index::LATE_BYTES_MAX;
 use crate::log::offset_files::LEADER_EPOCHS;
@@ -27,7 +27,7 @@ use crate::log::recovery::marks::{Listing, Marks, OpenHints};
 use crate::log::{LogCore, LogEnv};
 use crate::metrics::Pins;
 use crate::record::Invalid;
-use crate::segment::{Found, Segment, SegmentConfig, name};
+use crate::segment::{BatchOrDamage, Segment, SegmentConfig, name};
 use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{Open, detach};
 use crate::sync::{Arc, in_parallel};
@@ -108,7 +108,7 @@ fn read_marks(
     dir: &Path,
     hints: &OpenHints,
     events: &mut Vec<RecoveryEvent>,
-) -> Result<Marks, Unsettled> {
+) -> Result<Marks, SwapRecoveryError> {
     let storage = env.storage.as_ref();
     if env.is_read_only() {
         let marks = Marks::read(storage, dir, &hints.now(env)?, Listing::BesideWriter)?;
@@ -128,7 +128,7 @@ fn read_marks(
         storage.sync_dir(dir)?;
     }
     if marks.has_exchange() || marks.error_of(compact::FILE_NAME).is_some() {
-        compact::settle(storage, dir, hints.is_created_here, events)?;
+        compact::recover_swaps(storage, dir, hints.is_created_here, events)?;
         marks = Marks::read(storage, dir, hints, Listing::Once)?;
     }
     Ok(marks)
@@ -163,8 +163,10 @@ impl<'c> Opening<'c> {
             env.has_visibility(ReadVisibility::Committed) && may_be_stale(env.storage.as_ref(), &dir)?;
         let mut events = Vec::new();
         let marks = read_marks(env, &dir, &hints, &mut events).map_err(|unsettled| match unsettled {
-            Unsettled::Disk(error) => error,
-            Unsettled::Neither(why) => ErrorKind::Damaged { topic: topic.to_string(), partition, why }.into(),
+            SwapRecoveryError::Disk(error) => error,
+            SwapRecoveryError::Neither(why) => {
+                ErrorKind::Damaged { topic: topic.to_string(), partition, why }.into()
+            }
         })?;
         let proven = match marks.proven_end {
             // A close syncs everything.
@@ -264,7 +266,7 @@ impl<'c> Opening<'c> {
                 let next_base = found.get(i + 1).map(|next| next.0);
                 segment.set_end(len);
                 if let Some(next) = next_base {
-                    segment.ends_before(next);
+                    segment.set_next_offset(next);
                 }
                 segment.seal();
                 if self.may_lack_index(base, next_base) {
@@ -283,7 +285,7 @@ impl<'c> Opening<'c> {
             let mut scanned = self.scan_segment(&segment, len, later)?;
             next_offset = scanned.next_offset;
             segment.set_end(scanned.end);
-            segment.ends_before(next_offset);
+            segment.set_next_offset(next_offset);
             if !scanned.cut && next_base.is_some_and(|next| segment.is_contiguous() && next != next_offset) {
                 scanned.cut = self.ends_before_gap(&segment, &scanned, later)?;
             }
@@ -426,7 +428,7 @@ impl<'c> Opening<'c> {
         let segment = Segment::existing(&self.env.storage, &self.dir, base, config, &self.pins);
         let stand_in = self.marks.stand_in.as_ref().filter(|(of, _)| *of == base);
         let segment = segment.compacted_to(self.compacted.changed.get(&base).copied());
-        Arc::new(segment.standing_in(stand_in.map(|(_, log)| self.dir.join(log))))
+        Arc::new(segment.with_temporary_path(stand_in.map(|(_, log)| self.dir.join(log))))
     }
 
     /// Returns true if a compaction may have left gaps between the offsets of a segment. If the partition's
@@ -491,7 +493,7 @@ impl<'c> Opening<'c> {
         }
         let next_base = later.first().map(|next| next.0);
         if let Some(end) = next_base.or_else(|| self.known_end(segment, len)) {
-            segment.ends_before(end);
+            segment.set_next_offset(end);
         }
         let (position, mut expected) =
             if is_recovering && next_base.is_some() && self.proven <= segment.base() {
@@ -519,14 +521,14 @@ impl<'c> Opening<'c> {
                 });
             }
             match batches.next()? {
-                Found::Batch { position, header } => {
+                BatchOrDamage::Batch { position, header } => {
                     segment.note(position, &header);
                     expected = header.next_offset();
                     bad_end = 0..0;
                     self.seen_epoch = self.seen_epoch.max(header.leader_epoch);
                     self.has_markers |= header.is_control();
                 }
-                Found::Damage { position, why } => {
+                BatchOrDamage::Damage { position, why } => {
                     if last_valid.is_none_or(|last: ValidBatches| last.end <= position) {
                         last_valid = last_valid_after(segment, position..len, expected)?;
                     }
@@ -542,7 +544,7 @@ impl<'c> Opening<'c> {
                     rotten = true;
                     bad_end = position..len;
                 }
-                Found::End => {
+                BatchOrDamage::End => {
                     // A valid batch after the damage may really have the offsets that it claims, even if that cannot be
                     // confirmed. So they are not reused.
                     let claimed = match last_valid {

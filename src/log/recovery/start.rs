@@ -28,7 +28,7 @@ use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS, epochs_text};
 use crate::log::recovery::classify::RecoveryEvent;
 use crate::log::recovery::open::Opening;
 use crate::segment::{Segment, name};
-use crate::storage::{Storage, TextFile, remove_if_there, replace};
+use crate::storage::{Storage, TextFile, remove_if_exists, replace};
 use crate::sync::Arc;
 use crate::types::Offset;
 
@@ -153,7 +153,7 @@ impl Opening<'_> {
             for file in
                 found.iter().flat_map(|(base, _)| name::files_of(*base)).map(|name| self.dir.join(name))
             {
-                if remove_if_there(storage.as_ref(), &file)? {
+                if remove_if_exists(storage.as_ref(), &file)? {
                     self.events.push(RecoveryEvent::LeftoverRemoved { file });
                 }
             }

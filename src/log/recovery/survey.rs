@@ -14,7 +14,7 @@ use crate::record::Invalid;
 use crate::segment::Segment;
 use crate::segment::name::{self, SegmentFile};
 use crate::sorted::SortedSet;
-use crate::storage::{EntryKind, Open, read_small, remove_if_there};
+use crate::storage::{EntryKind, Open, read_small, remove_if_exists};
 use crate::sync::Arc;
 use crate::types::Offset;
 
@@ -195,7 +195,7 @@ impl Opening<'_> {
 
     fn remove_indexes(&self, base: Offset) -> Result<()> {
         for name in [name::offset_index(base), name::time_index(base), name::txn_index(base)] {
-            remove_if_there(self.env.storage.as_ref(), &self.dir.join(name))?;
+            remove_if_exists(self.env.storage.as_ref(), &self.dir.join(name))?;
         }
         Ok(())
     }

@@ -267,7 +267,7 @@ impl<'l> Retention<'l> {
         let env = &self.log.env;
         let needed_bytes = active.written().saturating_mul(SPARE_SEGMENTS);
         let on_disk = env.storage.free_bytes(&self.log.dir);
-        on_disk.into_iter().chain(env.quota.room()).any(|free_bytes| free_bytes < needed_bytes)
+        on_disk.into_iter().chain(env.quota.remaining_capacity()).any(|free_bytes| free_bytes < needed_bytes)
     }
 
     /// Rolls the active segment if records before this offset are to be deleted from it, so that its space can be

@@ -53,7 +53,7 @@ fn fields(entries: &[Entry<'_>], timestamp: i64, fields: BatchFields) -> Sealed 
 
 fn put(log: &Arc<Log>, batch: Sealed) -> Offset {
     let mut batches = [batch];
-    assert_eq!(log.append_making_room(&mut batches, None, crate::log::Purpose::Records).unwrap(), 1);
+    assert_eq!(log.append_blocking(&mut batches, None, crate::log::Purpose::Records).unwrap(), 1);
     let offset = batches[0].header().base_offset;
     log.producers.publish_outcomes(&[offset]);
     offset
@@ -1117,7 +1117,7 @@ fn a_background_pass_leaves_a_reserved_log_to_the_caller() {
         let (log, _) = bench.open(&compacted());
         let pass = |wait| log.compactor().compact(&CompactOptions { wait, ..options(&|| false) }).unwrap();
         puts(&log, &["0", "1", "0"]);
-        let reserved = log.compaction.reserve();
+        let reserved = log.compaction.claim();
         log.roll_active().unwrap();
         assert_eq!(pass(false), None);
         assert_eq!(pass(true).unwrap().records_before, 3);

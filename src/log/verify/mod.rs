@@ -12,7 +12,7 @@ mod transactions;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use super::compact::{self, Cleaned, Unsettled};
+use super::compact::{self, Cleaned, SwapRecoveryError};
 use super::flush::committed_file::Committed;
 use super::origin;
 use super::recovery::classify::{
@@ -26,7 +26,7 @@ use crate::error::{ErrorKind, Result};
 use crate::record::{BatchHeader, Compression, Invalid, check_records, decompress, unpack};
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{
-    BatchCheck, Batches, Digested, Disagreement, Found, IndexCheck, OffsetRange, Scan, digest_reader,
+    BatchCheck, BatchOrDamage, Batches, Digested, Disagreement, IndexCheck, OffsetRange, Scan, digest_reader,
 };
 use crate::storage::{DryRun, EntryKind, File, Open, ReadOnce, Storage};
 use crate::sync::Arc;
@@ -133,11 +133,11 @@ fn verify_after_swap_recovery(
     report: &mut VerifyReport,
 ) -> Result<()> {
     let storage = DryRun::new(Arc::clone(disk));
-    match compact::settle(&storage, dir, claims.hints.is_created_here, &mut Vec::new()) {
+    match compact::recover_swaps(&storage, dir, claims.hints.is_created_here, &mut Vec::new()) {
         Ok(_) => {}
-        Err(Unsettled::Disk(error)) if !error.is_unreadable() => return Err(error),
-        Err(Unsettled::Disk(error)) => report.damage(dir, 0, error.to_string()),
-        Err(Unsettled::Neither(why)) => report.damage(dir, 0, why),
+        Err(SwapRecoveryError::Disk(error)) if !error.is_unreadable() => return Err(error),
+        Err(SwapRecoveryError::Disk(error)) => report.damage(dir, 0, error.to_string()),
+        Err(SwapRecoveryError::Neither(why)) => report.damage(dir, 0, why),
     }
     let marks = Marks::read(&storage, dir, &claims.hints, Listing::Once)?;
     verify_files(&storage, dir, claims, marks, report)
@@ -477,12 +477,12 @@ impl Verifying<'_> {
                 found => found?,
             };
             let (position, why) = match found {
-                Found::End => {
+                BatchOrDamage::End => {
                     // The rest is preallocated zeros.
                     self.report.uncommitted_bytes += end.saturating_sub(batches.position());
                     break;
                 }
-                Found::Batch { position, header } => {
+                BatchOrDamage::Batch { position, header } => {
                     match self.batch(&path, position, &header, &mut batches)? {
                         Ok(()) => {
                             if let Some(indexes) = &mut indexes {
@@ -497,7 +497,7 @@ impl Verifying<'_> {
                     (self.floor, self.expected) = (header.next_offset(), Some(header.next_offset()));
                     continue;
                 }
-                Found::Damage { position, why } => (position, why),
+                BatchOrDamage::Damage { position, why } => (position, why),
             };
             // After damage, the rest of the indexes and the transactions cannot be compared.
             (indexes, self.transactions) = (None, None);

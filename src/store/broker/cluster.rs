@@ -8,7 +8,7 @@ use std::path::Path;
 use crate::error::Result;
 use crate::record::{RecordIter, decompress};
 use crate::segment::name::SegmentFile;
-use crate::segment::{Scan, Step};
+use crate::segment::{Scan, ScanStep};
 use crate::sorted::sort_by_key;
 use crate::storage::{Entry, Open, Storage};
 use crate::topic::catalog::TopicId;
@@ -59,9 +59,9 @@ pub(super) fn find(storage: &dyn Storage, root: &Path, topic: &TopicName) -> Res
         let mut scan = Scan::new(file.as_ref(), 0, entry.len);
         loop {
             let (position, header) = match scan.next(true)? {
-                Step::Batch { position, header } => (position, header),
-                Step::End => break,
-                Step::Bad { .. } => return Ok(InCluster::Unknown),
+                ScanStep::Batch { position, header } => (position, header),
+                ScanStep::End => break,
+                ScanStep::Bad { .. } => return Ok(InCluster::Unknown),
             };
             // Skip the batches that the snapshot covers. After a gap in the log, the state is unknown.
             if is_log && header.next_offset() <= next {

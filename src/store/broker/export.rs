@@ -20,7 +20,7 @@ use crate::log::offset_files::{
 use crate::log::{Log, LogSnapshot};
 use crate::segment::Segment;
 use crate::segment::name::{self, SegmentFile};
-use crate::storage::{EntryKind, Open, remove_if_there, write_new};
+use crate::storage::{EntryKind, Open, remove_if_exists, write_new};
 use crate::store::METADATA;
 use crate::store::Store;
 use crate::store::broker::{Broker, BrokerTopic, SegmentCopier, SegmentSource, TransferReport};
@@ -256,7 +256,7 @@ impl Broker<'_> {
     /// Replaces the broker's empty partitions by the prepared copies.
     fn exchange(&self, prepared: &[Prepared]) -> Result<()> {
         // Without the marker of a clean shutdown, the broker checks all files when it starts.
-        remove_if_there(self.storage, &self.root.join(CLEAN_SHUTDOWN))?;
+        remove_if_exists(self.storage, &self.root.join(CLEAN_SHUTDOWN))?;
         self.storage.sync_dir(&self.root)?;
         let starts = prepared.iter().filter(|partition_copy| partition_copy.starts_inside_segment);
         let starts = starts

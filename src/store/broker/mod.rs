@@ -23,7 +23,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::log::offset_files::{HIGH_WATERMARKS, RECOVERY_POINTS, read_offsets};
 use crate::log::{LogEnv, RecoveryEvent};
 use crate::record::move_to_another_cluster;
-use crate::segment::{Scan, Step};
+use crate::segment::{Scan, ScanStep};
 use crate::storage::{Entry, File, LockGuard, Open, Storage, read_small};
 use crate::topic::catalog::{Catalog, TopicId, TopicState};
 use crate::types::{Offset, TopicName};
@@ -283,9 +283,9 @@ impl SegmentCopier<'_> {
         let mut written = 0;
         loop {
             let (position, header) = match scan.next(true)? {
-                Step::Batch { position, header } => (position, header),
-                Step::End => break,
-                Step::Bad { position, why } => return self.damaged(from, position, why),
+                ScanStep::Batch { position, header } => (position, header),
+                ScanStep::End => break,
+                ScanStep::Bad { position, why } => return self.damaged(from, position, why),
             };
             let first = if header.is_legacy() { header.last_offset() } else { header.base_offset };
             if first < next_offset || (from.contiguous && first != next_offset) {

@@ -51,7 +51,7 @@ impl Checkpointer<'_> {
             let catalog = self.store.catalog.lock();
             let topics = self.topics.sorted();
             let mut begin_snapshot = |topic: &TopicInner, partition| {
-                let log = topic.log_as_it_is(partition)?;
+                let log = topic.log_without_offset_check(partition)?;
                 begun.remove(&log.instance()).unwrap_or_else(|| PendingSnapshot::begin(&log))
             };
             let mut pending: Vec<Vec<Result<PendingSnapshot>>> = topics

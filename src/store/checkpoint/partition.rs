@@ -33,7 +33,7 @@ use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Digested, IndexBytes, Segment, txn_index};
 use crate::sorted::SortedSet;
 use crate::storage::{
-    Entry, EntryKind, Open, Storage, check_sum, copy_range, read_small, remove_if_there, write_new,
+    Entry, EntryKind, Open, Storage, check_sum, copy_range, read_small, remove_if_exists, write_new,
 };
 use crate::store::checkpoint::Checkpoint;
 use crate::store::checkpoint::marker::{Marker, Tail};
@@ -400,7 +400,9 @@ impl PartitionCopy<'_, '_> {
 
     /// In the compacted range of the log, records that a segment has no gaps, or that the segment after it is lost.
     fn note_without_gaps(&mut self, segment: &Segment) -> Result<()> {
-        if let Some(base) = segment.base_to_note().filter(|base| *base < self.snapshot.cleaned.sparse_below) {
+        if let Some(base) =
+            segment.base_needing_no_gaps_marker().filter(|base| *base < self.snapshot.cleaned.sparse_below)
+        {
             Digested::write_without_gaps(self.storage(), self.to, base)?;
             self.dirty = true;
         }
@@ -485,7 +487,7 @@ impl PartitionCopy<'_, '_> {
         let tmp = format!("{name}.cleaned");
         let path = self.to.join(&tmp);
         if self.in_copy.contains_key(&tmp) {
-            remove_if_there(self.storage(), &path)?;
+            remove_if_exists(self.storage(), &path)?;
         }
         Ok(path)
     }

@@ -12,7 +12,7 @@ use std::path::Path;
 
 use super::marker::{Marker, Tail};
 use crate::error::{ErrorKind, Result};
-use crate::log::compact::{self, Cleaned, Unsettled};
+use crate::log::compact::{self, Cleaned, SwapRecoveryError};
 use crate::segment::name;
 use crate::storage::Storage;
 use crate::types::Offset;
@@ -75,8 +75,10 @@ pub(in crate::store) fn complete(storage: &dyn Storage, root: &Path, marker: &mu
 
 /// Completes an interrupted exchange of segments in `dir`, and returns the directory's compaction state.
 pub(super) fn finish_exchange(storage: &dyn Storage, dir: &Path) -> Result<Cleaned> {
-    compact::settle(storage, dir, false, &mut Vec::new()).map_err(|unsettled| match unsettled {
-        Unsettled::Disk(error) => error,
-        Unsettled::Neither(why) => ErrorKind::BadFile { file: dir.join(compact::FILE_NAME), why }.into(),
+    compact::recover_swaps(storage, dir, false, &mut Vec::new()).map_err(|error| match error {
+        SwapRecoveryError::Disk(error) => error,
+        SwapRecoveryError::Neither(why) => {
+            ErrorKind::BadFile { file: dir.join(compact::FILE_NAME), why }.into()
+        }
     })
 }

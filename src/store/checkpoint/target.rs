@@ -8,7 +8,7 @@ use crate::log::offset_files::{
     HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets, write_offsets,
 };
 use crate::sorted::{SortedMap, SortedSet};
-use crate::storage::{Storage, read_small, remove_if_there, replace};
+use crate::storage::{Storage, read_small, remove_if_exists, replace};
 use crate::store::dirs::{is_neutral, partition_dirs, remove_partition_dir};
 use crate::store::meta;
 use crate::store::open::CLEAN_SHUTDOWN;
@@ -194,7 +194,7 @@ impl<'s> Target<'s> {
     pub(super) fn remove(&self, stale: &[PathBuf], not_updated: &[String]) -> Result<()> {
         let mut dirs = SortedSet::new();
         for path in stale {
-            remove_if_there(self.storage, path)?;
+            remove_if_exists(self.storage, path)?;
             dirs.extend(path.parent());
         }
         for dir in dirs {

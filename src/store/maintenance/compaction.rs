@@ -157,7 +157,7 @@ impl Store {
         let mut outcome = Ok(());
         for partition in 0..topic.partitions() {
             let compacted = topic.with_log(i32::try_from(partition).unwrap_or(i32::MAX), |log| {
-                let _compacting = log.compaction.reserve();
+                let _compacting = log.compaction.claim();
                 log.roll_active()?;
                 loop {
                     let before = log.size_bytes();
@@ -335,7 +335,7 @@ impl CompactionScheduler {
             return Ok(false);
         }
         log.wait_committed(log.log_end(), None)?;
-        let _compacting = log.compaction.reserve();
+        let _compacting = log.compaction.claim();
         // Compacting a user's topic can fail or free nothing, so it must leave a part of the reserve for commits.
         let purpose = if log.has_commits() { Purpose::Commit } else { Purpose::Tombstones };
         if self.is_worth_rolling(log, need)? {
@@ -430,6 +430,6 @@ impl CompactionScheduler {
 
 /// Returns true if the topic is small enough to remove replaced records before a pass. See `SEARCHED_FIRST_BYTES_MAX`.
 fn is_searched_first(topic: &TopicInner) -> bool {
-    let logs = (0..topic.partitions() as i32).flat_map(|partition| topic.log_as_it_is(partition));
+    let logs = (0..topic.partitions() as i32).flat_map(|partition| topic.log_without_offset_check(partition));
     logs.map(|log| log.size_bytes()).sum::<u64>() <= SEARCHED_FIRST_BYTES_MAX
 }

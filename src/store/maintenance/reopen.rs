@@ -1,7 +1,7 @@
 //! Opens partitions again that a transient error has stopped.
 
 use crate::error::{Result, each};
-use crate::failures::{Place, Work};
+use crate::failures::{FailureSite, Work};
 use crate::store::StoreInner;
 use crate::txn::STATE_TOPIC;
 
@@ -13,7 +13,8 @@ impl StoreInner {
 
     /// Reopens `__transaction_state` now if it has failed, so that the next transaction need not wait for maintenance.
     pub(in crate::store) fn recover_decisions(&self) {
-        if self.env.failures.has(Work::Partition, Place::Partition { topic: STATE_TOPIC, partition: 0 }) {
+        if self.env.failures.has(Work::Partition, FailureSite::Partition { topic: STATE_TOPIC, partition: 0 })
+        {
             // If this fails, the transaction gets the partition's error.
             let _ = self.reopen(STATE_TOPIC, 0);
         }

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use super::compaction::CompactorOptions;
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result, each};
-use crate::failures::{Place, Work};
+use crate::failures::{FailureSite, Work};
 use crate::group::Groups;
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::compact::CompactOptions;
@@ -246,7 +246,7 @@ impl Cleaner {
             self.env.reserve.restore();
         }
         if self.env.quota.is_disk_tight() {
-            self.env.ask_disk();
+            self.env.measure_disk();
         }
     }
 
@@ -373,7 +373,7 @@ impl Cleaner {
         let mut found = Ok(None);
         // This calls the user's code. It must not wait for the store, and a panic must not end this thread.
         callback::run(|| found = self.positions.position(group, topic.name.as_str(), partition));
-        let place = Place::Hold { topic: topic.name.as_str(), partition, group };
+        let place = FailureSite::Hold { topic: topic.name.as_str(), partition, group };
         self.env.failures.report_at(Work::Retention, place, &found);
         found.ok().flatten()
     }

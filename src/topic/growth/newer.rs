@@ -13,7 +13,7 @@ use super::{History, KeyPosition};
 use crate::config::IsolationLevel;
 use crate::error::{Error, Result};
 use crate::log::compact::{CompactOptions, OffsetMap};
-use crate::log::{Cursor, Found, Log, ReadOptions, RecordRef};
+use crate::log::{Cursor, CursorItem, Log, ReadOptions, RecordRef};
 use crate::types::Offset;
 
 /// The key map, the entries of the keys, and the collected offsets each get the memory limit divided by this.
@@ -266,17 +266,17 @@ fn walk(
             return Err(Interrupted::Stopped);
         }
         match found {
-            Found::Records(records) => {
+            CursorItem::Records(records) => {
                 for record in &records {
                     if record.offset() >= offsets.end || !visit(WalkStep::Record(record)) {
                         return Ok(());
                     }
                 }
             }
-            Found::Damage(offsets, _) => {
+            CursorItem::Damage(offsets, _) => {
                 visit(WalkStep::Damage(offsets));
             }
-            Found::Gap(_) | Found::Reopened => {}
+            CursorItem::Gap(_) | CursorItem::Reopened => {}
         }
     }
     Ok(())

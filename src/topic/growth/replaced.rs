@@ -255,7 +255,7 @@ impl TopicInner {
     ) -> Result<ReplacedInTopic, Interrupted> {
         let mut found = ReplacedInTopic::default();
         for partition in 0..history.partitions() as i32 {
-            let log = match self.log_as_it_is(partition) {
+            let log = match self.log_without_offset_check(partition) {
                 Ok(log) => log,
                 // The directory of a broker need not have all partitions.
                 Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => continue,

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use crate::error::Result;
-use crate::storage::{File, Open, Storage, remove_if_there};
+use crate::storage::{File, Open, Storage, remove_if_exists};
 use crate::sync::Arc;
 
 const FILE_NAME: &str = "logstead-reserve";
@@ -62,7 +62,7 @@ impl ReserveFiles {
         if self.has_few_inodes() {
             for number in empty_files_of(part) {
                 match self.storage.open(&self.empty_file(number), Open::New) {
-                    Err(error) if !error.is_already_there() => return Err(error),
+                    Err(error) if !error.is_already_exists_error() => return Err(error),
                     _ => {}
                 }
             }
@@ -132,7 +132,7 @@ impl ReserveFiles {
     fn remove_file(&self, path: &Path) -> bool {
         // A directory or a link with this name is not ours.
         self.storage.open(path, Open::Read).is_ok()
-            && remove_if_there(self.storage.as_ref(), path).is_ok_and(|was_there| was_there)
+            && remove_if_exists(self.storage.as_ref(), path).is_ok_and(|was_there| was_there)
     }
 
     fn has_few_inodes(&self) -> bool {

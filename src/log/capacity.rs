@@ -1,7 +1,7 @@
 //! Admission control: checks records against the size limits of their queue and of the store before they are accepted.
 //!
 //! Invariants:
-//! - A [`Room`] is a claim on capacity, which counts against both limits until its batch is appended. Neither limit
+//! - A [`CapacityClaim`] is a claim on capacity, which counts against both limits until its batch is appended. Neither limit
 //!   refuses that batch later.
 //! - Senders that wait for a queue are served in order: a sender must leave capacity for all earlier waiters.
 //! - The oldest unfinished job of a partition may exceed the limit of its group's queues, because no space is freed
@@ -22,7 +22,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::record::Sealed;
 use crate::sync::{Arc, AtomicU64, Mutex, Ordering, callback};
 use stall::Stall;
-use wait::{PendingRequests, RoomWait};
+use wait::{CapacityWait, PendingRequests};
 
 /// Encryption adds at most this much to a record.
 const ENCRYPTION_BYTES: u64 = 64;
@@ -37,7 +37,7 @@ const OLDEST_JOB_TIMES: u64 = 3;
 /// The bytes that senders have claimed in a log, are waiting for, or were refused.
 #[derive(Debug, Default)]
 pub(super) struct Demand {
-    /// The sum of all live [`Room`]s.
+    /// The sum of all live [`CapacityClaim`]s.
     claimed: AtomicU64,
     /// The senders that wait for capacity, in order.
     requests: PendingRequests,
@@ -102,19 +102,19 @@ impl Allowance {
 
 /// A claim on the capacity of a queue and its store for one batch. Dropping it releases the claim.
 #[derive(Debug)]
-pub(crate) struct Room {
+pub(crate) struct CapacityClaim {
     log: Arc<Log>,
     bytes: u64,
 }
 
-impl Room {
+impl CapacityClaim {
     /// Returns true if the claim covers a batch of this size before compression and encryption.
     #[inline]
     pub(crate) fn holds(&self, bytes: usize, records: u32) -> bool {
         self.log.space().stored_bound(bytes, records) <= self.bytes
     }
 
-    /// Like [`Room::holds`], but enlarges the claim if that is possible without waiting.
+    /// Like [`CapacityClaim::holds`], but enlarges the claim if that is possible without waiting.
     #[inline]
     pub(crate) fn grow_to(&mut self, bytes: usize, records: u32, purpose: Purpose<'_>) -> bool {
         self.holds(bytes, records) || self.grow(self.log.space().stored_bound(bytes, records), purpose)
@@ -135,7 +135,7 @@ impl Room {
 
     /// Claims `bytes` more within the allowance of `purpose`, or else within that of the job that causes the write. It
     /// does not ask the pool whether that job is the oldest.
-    fn add_for(&mut self, bytes: u64, purpose: Purpose<'_>, wait: Option<&RoomWait>) -> bool {
+    fn add_for(&mut self, bytes: u64, purpose: Purpose<'_>, wait: Option<&CapacityWait>) -> bool {
         if self.add(bytes, Allowance::of(purpose), wait) {
             return true;
         }
@@ -144,7 +144,7 @@ impl Room {
     }
 
     /// Claims `bytes` more if `allowance` permits it. Takes no lock: it checks, adds, checks again and rolls back.
-    fn add(&mut self, bytes: u64, allowance: Allowance, wait: Option<&RoomWait>) -> bool {
+    fn add(&mut self, bytes: u64, allowance: Allowance, wait: Option<&CapacityWait>) -> bool {
         let space = self.log.space();
         let batch = self.bytes + bytes;
         if !space.has_capacity(bytes, batch, allowance, wait) {
@@ -161,7 +161,7 @@ impl Room {
     }
 }
 
-impl Drop for Room {
+impl Drop for CapacityClaim {
     fn drop(&mut self) {
         if self.bytes > 0 {
             self.log.space().release(self.bytes);
@@ -177,7 +177,7 @@ pub(crate) struct Space<'l> {
 }
 
 impl Space<'_> {
-    /// Measures the store's size and free space if that is due, and returns true if records need a [`Room`]. No lock
+    /// Measures the store's size and free space if that is due, and returns true if records need a [`CapacityClaim`]. No lock
     /// may be held.
     #[inline]
     pub(crate) fn is_limited(&self) -> bool {
@@ -212,7 +212,13 @@ impl Space<'_> {
 
     /// Returns true if the queue and the store both have capacity for `bytes` more, which belong to a batch of `batch`
     /// bytes.
-    fn has_capacity(&self, bytes: u64, batch: u64, allowance: Allowance, wait: Option<&RoomWait>) -> bool {
+    fn has_capacity(
+        &self,
+        bytes: u64,
+        batch: u64,
+        allowance: Allowance,
+        wait: Option<&CapacityWait>,
+    ) -> bool {
         self.queue_has_capacity(bytes, batch, allowance.in_queue, wait)
             && self.store_has_capacity(bytes, allowance.in_store)
     }
@@ -222,7 +228,7 @@ impl Space<'_> {
         bytes: u64,
         batch: u64,
         allowed: QueueAllowance,
-        wait: Option<&RoomWait>,
+        wait: Option<&CapacityWait>,
     ) -> bool {
         let Some(limit) = self.log.queue_bytes() else { return true };
         let total = self.taken_bytes() + bytes;
@@ -296,26 +302,36 @@ impl Space<'_> {
     // ───────── claiming capacity
 
     /// Claims `bytes` if the capacity is free now. It neither waits nor frees space.
-    pub(crate) fn try_room(&self, bytes: u64, purpose: Purpose<'_>, wait: Option<&RoomWait>) -> Option<Room> {
-        let mut claim = Room { log: Arc::clone(self.log), bytes: 0 };
+    pub(crate) fn try_claim(
+        &self,
+        bytes: u64,
+        purpose: Purpose<'_>,
+        wait: Option<&CapacityWait>,
+    ) -> Option<CapacityClaim> {
+        let mut claim = CapacityClaim { log: Arc::clone(self.log), bytes: 0 };
         claim.add_for(bytes, purpose, wait).then_some(claim)
     }
 
     /// Claims `bytes` with the larger allowance of the oldest unfinished job, if `job` is that one.
-    fn try_claim_for_oldest(&self, bytes: u64, job: &Handling, wait: &RoomWait) -> Option<Room> {
+    fn try_claim_for_oldest(&self, bytes: u64, job: &Handling, wait: &CapacityWait) -> Option<CapacityClaim> {
         if !job.pool.has_oldest(job.worker) {
             return None;
         }
-        let mut claim = Room { log: Arc::clone(self.log), bytes: 0 };
+        let mut claim = CapacityClaim { log: Arc::clone(self.log), bytes: 0 };
         let allowance = Allowance::of_job(job, self.log, QueueAllowance::OldestJob);
         claim.add(bytes, allowance, Some(wait)).then_some(claim)
     }
 
     /// Makes one attempt to claim `bytes`. If the capacity is not free, joins the queue's waiters if waiting can help,
     /// frees space, and tries again. After a refusal, `wait` records whether the sender should wait and retry.
-    pub(crate) fn attempt(&self, bytes: u64, purpose: Purpose<'_>, wait: &RoomWait) -> Result<Room> {
+    pub(crate) fn attempt(
+        &self,
+        bytes: u64,
+        purpose: Purpose<'_>,
+        wait: &CapacityWait,
+    ) -> Result<CapacityClaim> {
         self.check_fits_queue(bytes)?;
-        if let Some(claim) = self.try_room(bytes, purpose, Some(wait)) {
+        if let Some(claim) = self.try_claim(bytes, purpose, Some(wait)) {
             return Ok(claim);
         }
         let job = Handling::of(purpose);
@@ -336,7 +352,7 @@ impl Space<'_> {
             self.free_space(bytes, waits);
         }
         self.log.check_writable()?;
-        if let Some(claim) = self.try_room(bytes, purpose, Some(wait)) {
+        if let Some(claim) = self.try_claim(bytes, purpose, Some(wait)) {
             return Ok(claim);
         }
         // The oldest job exceeds the limit only as a last resort: not while a pending commit or maintenance may free
@@ -354,7 +370,7 @@ impl Space<'_> {
 
     /// Returns true if only the disk's headroom refuses these bytes. A sender to a queue does not wait in that case,
     /// because the queue's readers may be unable to free disk space.
-    fn lacks_only_disk_space(&self, bytes: u64, wait: &RoomWait) -> bool {
+    fn lacks_only_disk_space(&self, bytes: u64, wait: &CapacityWait) -> bool {
         let quota = &self.log.env.quota;
         !quota.disk_has_capacity(bytes)
             && quota.store_has_capacity(bytes)
@@ -367,20 +383,29 @@ impl Space<'_> {
     }
 
     /// Claims `bytes`, and frees space for them if necessary. Waits for up to `timeout` if that can help.
-    pub(crate) fn take_room(&self, bytes: u64, purpose: Purpose<'_>, timeout: Duration) -> Result<Room> {
-        let wait = RoomWait::of_thread(timeout);
+    pub(crate) fn claim_capacity(
+        &self,
+        bytes: u64,
+        purpose: Purpose<'_>,
+        timeout: Duration,
+    ) -> Result<CapacityClaim> {
+        let wait = CapacityWait::of_thread(timeout);
         wait.repeat(|| self.attempt(bytes, purpose, &wait))
     }
 
     /// Claims capacity for sealed batches, without waiting. Returns `None` if no size limit applies.
-    pub(crate) fn take_room_for(&self, batches: &[Sealed], purpose: Purpose<'_>) -> Result<Option<Room>> {
+    pub(crate) fn claim_capacity_for(
+        &self,
+        batches: &[Sealed],
+        purpose: Purpose<'_>,
+    ) -> Result<Option<CapacityClaim>> {
         if batches.is_empty() || !self.is_limited() {
             return Ok(None);
         }
         let bound =
             |batch: &Sealed| self.stored_bound(batch.bytes().len(), batch.header().count.unsigned_abs());
         let bytes = batches.iter().map(bound).sum();
-        self.take_room(bytes, purpose, Duration::ZERO).map(Some)
+        self.claim_capacity(bytes, purpose, Duration::ZERO).map(Some)
     }
 
     /// Frees space for `bytes`: deletes the records that the groups of a queue have committed, and then what a full
@@ -409,7 +434,7 @@ impl Space<'_> {
                 trim();
             }
         }
-        while !env.quota.has_capacity(bytes) && env.prepare_room(bytes) {}
+        while !env.quota.has_capacity(bytes) && env.free_space_before_write(bytes) {}
     }
 
     /// Returns the error for refused records. In a queue it records the refusal, which makes the readers commit early.

@@ -1,4 +1,4 @@
-//! How the senders of a producer get room in a queue, or in a store with a size limit. The rules are in `log::room`.
+//! How the senders of a producer get room in a queue, or in a store with a size limit. The rules are in `log::capacity`.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -7,7 +7,7 @@ use super::delivery::Delivery;
 use super::queue::{Batches, Incoming, PartitionQueue};
 use super::{Producer, ProducerShared};
 use crate::error::{Error, Result};
-use crate::log::{Log, Room, RoomWait};
+use crate::log::{CapacityClaim, CapacityWait, Log};
 use crate::record::BatchHeader;
 use crate::sync::{Arc, Ordering, callback};
 use crate::topic::Record;
@@ -31,7 +31,7 @@ impl Producer {
     /// Returns the errors of [`Producer::send`], also if there is still no room after `max.block.ms`.
     pub async fn send_async(&self, record: Record<'_>) -> Result<Delivery> {
         let shared = &self.0.shared;
-        let wait = RoomWait::of_task(shared.config.room_wait());
+        let wait = CapacityWait::of_task(shared.config.space_wait());
         let mut is_first = true;
         poll_fn(|cx| {
             wait.prepare_task(cx.waker());
@@ -52,16 +52,21 @@ impl Producer {
 
 impl PartitionQueue {
     /// Makes one attempt to reserve space for a batch of one record.
-    pub(super) fn take_room(&self, log: &Arc<Log>, bytes: usize, record: &Incoming<'_>) -> Result<Room> {
+    pub(super) fn claim_capacity(
+        &self,
+        log: &Arc<Log>,
+        bytes: usize,
+        record: &Incoming<'_>,
+    ) -> Result<CapacityClaim> {
         let space = log.space();
         let bytes = space.stored_bound(bytes, 1);
         space.check_fits_queue(bytes)?;
         let is_left_to_maintenance =
-            log.queue_bytes().is_some() && record.wait.is_some_and(RoomWait::is_of_task);
+            log.queue_bytes().is_some() && record.wait.is_some_and(CapacityWait::is_of_task);
         if !is_left_to_maintenance {
-            self.shared.env.prepare_room(0);
+            self.shared.env.free_space_before_write(0);
         }
-        if let Some(room) = space.try_room(bytes, record.purpose, record.wait) {
+        if let Some(room) = space.try_claim(bytes, record.purpose, record.wait) {
             return Ok(room);
         }
         let Some(wait) = record.wait else { return Err(space.refuse(bytes)) };
@@ -121,7 +126,7 @@ impl ProducerShared {
         record: &Incoming<'_>,
         send: &dyn Fn(&Incoming<'_>) -> Result<T>,
     ) -> Result<T> {
-        let wait = RoomWait::of_thread(self.config.room_wait());
+        let wait = CapacityWait::of_thread(self.config.space_wait());
         wait.repeat(|| send(&Incoming { wait: Some(&wait), ..*record }))
     }
 

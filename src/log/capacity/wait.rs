@@ -19,7 +19,7 @@ use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, Notify, OnceLock, Ordering}
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the polling interval for capacity whose arrival wakes no waiter. It grows with the time `waited` so far.
-pub(crate) fn room_pause(waited: Duration) -> Duration {
+pub(crate) fn poll_interval(waited: Duration) -> Duration {
     (waited / 8).clamp(Duration::from_millis(1), Duration::from_millis(100))
 }
 
@@ -35,7 +35,7 @@ struct PendingRequest {
 
 impl PendingRequests {
     /// Returns how many bytes the senders ahead of `wait` are waiting for. A sender that does not wait comes last.
-    pub(super) fn bytes_before(&self, wait: Option<&RoomWait>) -> u64 {
+    pub(super) fn bytes_before(&self, wait: Option<&CapacityWait>) -> u64 {
         let own = wait.and_then(|wait| wait.waiter.get()).map_or(u64::MAX, |waiter| waiter.number);
         let requests = self.0.lock();
         requests.iter().take_while(|request| request.sender < own).map(|request| request.bytes).sum()
@@ -69,7 +69,7 @@ impl Space<'_> {
 
 /// The waiting state of one send call, from its first attempt to its last.
 #[derive(Debug)]
-pub(crate) struct RoomWait {
+pub(crate) struct CapacityWait {
     timeout: Duration,
     is_of_task: bool,
     /// Whether the timeout has expired, so that the current attempt is the last one.
@@ -98,16 +98,16 @@ struct WaiterState {
     due: Option<Instant>,
 }
 
-impl RoomWait {
-    pub(crate) fn of_thread(timeout: Duration) -> RoomWait {
+impl CapacityWait {
+    pub(crate) fn of_thread(timeout: Duration) -> CapacityWait {
         let is_over = AtomicBool::new(timeout.is_zero());
-        RoomWait { timeout, is_of_task: false, is_over, waiter: OnceLock::new() }
+        CapacityWait { timeout, is_of_task: false, is_over, waiter: OnceLock::new() }
     }
 
     /// Creates the wait of an async task. Even with a timeout of zero, it gives maintenance one chance to delete what
     /// was read.
-    pub(crate) fn of_task(timeout: Duration) -> RoomWait {
-        RoomWait { timeout, is_of_task: true, is_over: AtomicBool::new(false), waiter: OnceLock::new() }
+    pub(crate) fn of_task(timeout: Duration) -> CapacityWait {
+        CapacityWait { timeout, is_of_task: true, is_over: AtomicBool::new(false), waiter: OnceLock::new() }
     }
 
     pub(crate) fn is_of_task(&self) -> bool {
@@ -187,7 +187,7 @@ impl RoomWait {
     fn next_retry(&self, waiter: &Waiter) -> Instant {
         let waited = waiter.began.elapsed();
         let is_polling = waiter.log.env.senders.has_own_positions.load(Ordering::Relaxed);
-        let pause = if is_polling { room_pause(waited) } else { RETRY_INTERVAL };
+        let pause = if is_polling { poll_interval(waited) } else { RETRY_INTERVAL };
         Instant::now() + pause.min(self.timeout.saturating_sub(waited))
     }
 
@@ -198,7 +198,7 @@ impl RoomWait {
     }
 }
 
-impl Drop for RoomWait {
+impl Drop for CapacityWait {
     fn drop(&mut self) {
         let Some(waiter) = self.waiter.get() else { return };
         if waiter.log.env.check_process().is_err() {
