@@ -19,21 +19,23 @@ impl Appended {
         self.0.clone()
     }
 
-    /// Forgets the last batch if it went to another log than `now`. If that log had not committed it, this
-    /// returns the log's error, once.
-    pub(super) fn leave_all_but(&mut self, now: &Arc<Log>) -> Result<()> {
-        self.leave(|log| !Arc::ptr_eq(log, now))
+    /// Forgets the last batch if it went to a log other than `current`, which means that the partition was reopened. If
+    /// the old log failed before it committed the batch, this returns that log's error, once.
+    pub(super) fn forget_if_reopened(&mut self, current: &Arc<Log>) -> Result<()> {
+        self.forget_if(|log| !Arc::ptr_eq(log, current))
     }
 
-    /// Forgets the last batch in the same way if its topic was deleted. Otherwise the topic's files would
-    /// stay open.
+    /// Forgets the last batch if its topic was deleted, so that the topic's files are closed. Returns the log's error
+    /// if the batch was not committed.
     pub(super) fn leave_deleted(&mut self) -> Result<()> {
-        self.leave(|log| {
+        self.forget_if(|log| {
             log.failure().is_some_and(|why| matches!(why.kind(), ErrorKind::TopicDeleted { .. }))
         })
     }
 
-    fn leave(&mut self, is_gone: impl Fn(&Arc<Log>) -> bool) -> Result<()> {
+    /// Forgets the last batch if `is_gone` is true for its log. Returns that log's error if it failed before it
+    /// committed the batch.
+    fn forget_if(&mut self, is_gone: impl Fn(&Arc<Log>) -> bool) -> Result<()> {
         let before = self.0.take_if(|(log, _)| is_gone(log));
         if let Some((log, end)) = before
             && log.high_watermark() < end

@@ -1,9 +1,9 @@
 //! The queues of a producer, by topic.
 //!
 //! Invariants:
-//! - A sender finds the queues of a topic without a lock. The exception is a topic whose place in the table
-//!   was used by an earlier topic.
-//! - Memory use depends on the topics that exist now. A new topic reuses the place of a deleted one.
+//! - A sender finds the queues of a topic without a lock. The exception is a topic whose table index was used by an
+//!   earlier topic.
+//! - Memory use depends on the topics that exist now. A new topic reuses the table index of a deleted one.
 
 use std::collections::HashMap;
 
@@ -87,8 +87,8 @@ impl TopicQueues {
         self.shared.send_or_wait(&record, |record| queue.send(record, None))
     }
 
-    /// Sends a record that may go to any partition. It changes the partition only between batches, or if the current
-    /// one is a full queue.
+    /// Sends a record without a partition or key to the sticky partition. If that partition has reached its queue
+    /// limit, a sender that is prepared to wait tries the other partitions first.
     fn send_anywhere(&self, record: &Incoming<'_>) -> Result<Delivery> {
         match self.send_to_current(record) {
             Err(full) if is_queue_full(&full) && record.wait.is_some() => self.send_to_other(record, full),
@@ -96,7 +96,8 @@ impl TopicQueues {
         }
     }
 
-    /// Tries the other partitions in turn. Returns `full` if none has room.
+    /// Tries the partitions after the sticky one in turn, and makes the first that accepts the record the sticky one.
+    /// Returns the error `full` if all have reached their queue limit.
     #[cold]
     fn send_to_other(&self, record: &Incoming<'_>, full: Error) -> Result<Delivery> {
         let partitions = self.topic.partitions();
@@ -117,8 +118,10 @@ impl TopicQueues {
         Err(full)
     }
 
+    /// Sends a record to the sticky partition, in at most two attempts.
     fn send_to_current(&self, record: &Incoming<'_>) -> Result<Delivery> {
-        // If the record does not fit into the batch, it begins one in the partition to which `sticky` has moved.
+        // If the record does not fit into the open batch, the first attempt only moves `sticky` to another partition.
+        // The second passes no `sticky`, so it opens a batch there if necessary.
         for sticky in [Some(&self.sticky), None] {
             if let Some(queue) = self.queue(self.sticky.current())
                 && let Some(delivery) = queue.send(record, sticky)?
@@ -147,9 +150,10 @@ fn is_queue_full(error: &Error) -> bool {
 /// The queues to all topics to which a producer has sent records.
 #[derive(Debug)]
 pub(super) struct ByTopic {
-    /// By the place of the topic. Entries stay as long as the producer exists.
+    /// By [`TopicInner::table_index`]: the first topic that had each index. Entries stay as long as the producer
+    /// exists.
     first: Table<Arc<TopicQueues>>,
-    /// The topics whose place was used by an earlier topic, by their index.
+    /// By `TopicInner::index`: the topics whose entry in `first` belongs to an earlier topic.
     later: RwLock<HashMap<usize, Arc<TopicQueues>>>,
 }
 
@@ -160,7 +164,7 @@ impl Default for ByTopic {
 }
 
 impl ByTopic {
-    /// Returns the queues to a topic, if they exist and no earlier topic had the same place.
+    /// Returns the queues to a topic, if they exist and no earlier topic had the same table index.
     #[inline]
     pub(super) fn get(&self, topic: &Arc<TopicInner>) -> Option<&TopicQueues> {
         self.first.get(topic.table_index()).filter(|queues| queues.is_of(topic)).map(|queues| &**queues)
@@ -194,6 +198,7 @@ impl ByTopic {
             return Ok(Arc::clone(first));
         }
         let mut later = self.later.write();
+        // Before the map grows, remove the entries of deleted topics.
         if later.len() == later.capacity() {
             later.retain(|_, queues| !queues.is_done());
             let more = later.len().max(4);

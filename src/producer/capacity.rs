@@ -1,4 +1,5 @@
-//! How the senders of a producer get room in a queue, or in a store with a size limit. The rules are in `log::capacity`.
+//! How the senders of a producer claim capacity in a queue topic, or in a store with a size limit. The rules are in
+//! `log::capacity`.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -13,10 +14,10 @@ use crate::sync::{Arc, Ordering, callback};
 use crate::topic::Record;
 
 impl Producer {
-    /// Like [`Producer::send`], but awaits room in a full [queue](crate::TopicConfig::queue_for) without blocking the
-    /// thread. If the future is dropped before it is ready, the record is not sent.
+    /// Like [`Producer::send`], but awaits free space in a full [queue](crate::TopicConfig::queue_for) without blocking
+    /// the thread. If the future is dropped before it is ready, the record is not sent.
     ///
-    /// The store's threads make the room and wake the task. With [`Maintenance::Manual`](crate::Maintenance::Manual),
+    /// The store's threads free the space and wake the task. With [`Maintenance::Manual`](crate::Maintenance::Manual),
     /// [`Store::maintain`](crate::Store::maintain) does that.
     ///
     /// ```
@@ -28,7 +29,7 @@ impl Producer {
     /// ```
     ///
     /// # Errors
-    /// Returns the errors of [`Producer::send`], also if there is still no room after `max.block.ms`.
+    /// Returns the errors of [`Producer::send`], also if the queue is still full after `max.block.ms`.
     pub async fn send_async(&self, record: Record<'_>) -> Result<Delivery> {
         let shared = &self.0.shared;
         let wait = CapacityWait::of_task(shared.config.space_wait());
@@ -51,7 +52,9 @@ impl Producer {
 }
 
 impl PartitionQueue {
-    /// Makes one attempt to reserve space for a batch of one record.
+    /// Makes one attempt to claim capacity for a new batch of `bytes` that holds only `record`. If a limit is reached
+    /// and the sender is prepared to wait (`record.wait`), this appends the producer's lingering batches and tries
+    /// again. The caller does the waiting.
     pub(super) fn claim_capacity(
         &self,
         log: &Arc<Log>,
@@ -66,18 +69,20 @@ impl PartitionQueue {
         if !is_left_to_maintenance {
             self.shared.env.free_space_before_write(0);
         }
-        if let Some(room) = space.try_claim(bytes, record.purpose, record.wait) {
-            return Ok(room);
+        if let Some(claim) = space.try_claim(bytes, record.purpose, record.wait) {
+            return Ok(claim);
         }
         let Some(wait) = record.wait else { return Err(space.refuse(bytes)) };
-        self.shared.append_accepted();
-        let taken = space.attempt(bytes, record.purpose, wait);
-        if taken.as_ref().is_err_and(Error::is_full) {
+        self.shared.append_lingering();
+        let claimed = space.attempt(bytes, record.purpose, wait);
+        if claimed.as_ref().is_err_and(Error::is_full) {
             self.check_may_wait(log, bytes).inspect_err(|_| wait.leave(log))?;
         }
-        taken
+        claimed
     }
 
+    /// Returns an error if waiting for `bytes` of capacity is pointless: the producer is closed, or its transaction is
+    /// aborted or too large for the queue.
     fn check_may_wait(&self, log: &Arc<Log>, bytes: u64) -> Result<()> {
         if self.shared.is_closed() {
             return Err(self.shared.closed_error());
@@ -93,7 +98,8 @@ impl PartitionQueue {
         )
     }
 
-    /// Counts a batch that a transaction has appended to a queue.
+    /// Adds an appended batch to `transaction_bytes`, if it is transactional and the topic is a queue. The first batch
+    /// of a transaction resets the count.
     pub(super) fn count_for_transaction(&self, log: &Arc<Log>, batch: &BatchHeader) {
         if batch.is_transactional() && log.queue_bytes().is_some() {
             let first = log.producers.first_of_transaction(batch.producer_id);
@@ -107,7 +113,8 @@ impl PartitionQueue {
 }
 
 impl ProducerShared {
-    /// Calls `send`. If a thread finds no room, this frees space or waits for it, and calls `send` again.
+    /// Calls `send`. If a size limit refuses a thread's first attempt, this frees space or waits for it, and calls
+    /// `send` again.
     #[inline(always)]
     pub(super) fn send_or_wait<T>(
         &self,
@@ -130,9 +137,9 @@ impl ProducerShared {
         wait.repeat(|| send(&Incoming { wait: Some(&wait), ..*record }))
     }
 
-    /// Appends the batches that wait, without a sync. They have reserved more than they need, and readers cannot get
-    /// them yet.
-    fn append_accepted(&self) {
+    /// Appends all lingering batches, without a sync, to help a sender that needs capacity. Until they are appended,
+    /// they claim more capacity than they need, and consumers cannot read them.
+    fn append_lingering(&self) {
         if !callback::may_wait() {
             return;
         }

@@ -1,4 +1,4 @@
-//! The return value of `send`: the place of a record in a batch, with which the caller can wait for it.
+//! The return value of `send`: a record's batch and its index there, with which the caller can wait for the record.
 
 use std::fmt;
 use std::ops::Range;
@@ -44,17 +44,17 @@ struct AppendedBatch {
 #[derive(Clone, Debug)]
 pub(super) struct Refused {
     pub(super) error: Error,
-    /// Whether a delivery has returned the error.
-    told: Arc<AtomicBool>,
+    /// Whether a delivery has returned the error to the user.
+    reported: Arc<AtomicBool>,
 }
 
 impl Refused {
     pub(super) fn new(error: Error) -> Self {
-        Refused { error, told: Arc::default() }
+        Refused { error, reported: Arc::default() }
     }
 
-    pub(super) fn is_told(&self) -> bool {
-        self.told.load(Ordering::Relaxed)
+    pub(super) fn is_reported(&self) -> bool {
+        self.reported.load(Ordering::Relaxed)
     }
 }
 
@@ -67,20 +67,20 @@ pub(super) trait BatchQueue: fmt::Debug + Send + Sync {
     /// Does one step towards appending a batch. `log` is the partition's log at the time when the batch was
     /// opened. Returns `false` on timeout.
     fn drive(self: Arc<Self>, log: &Arc<Log>, deadline: Option<Instant>) -> Result<bool>;
-    /// Has the store's threads append what is there, without waiting for it to linger.
+    /// Asks the store's threads to append the queued batches now, without waiting for `linger.ms`.
     fn append_soon(&self);
 }
 
 /// The result of a batch, shared by its deliveries.
 #[derive(Debug)]
 pub(super) struct BatchCell {
-    route: Arc<dyn BatchQueue>,
+    queue: Arc<dyn BatchQueue>,
     log: Arc<Log>,
     /// Removed when it is called, so that a delivery that the user keeps does not keep the hook in memory.
     hook: Mutex<Hook>,
     has_hook: bool,
     /// Empty until the batch is appended or has failed.
-    fate: OnceLock<Result<AppendedBatch, Refused>>,
+    outcome: OnceLock<Result<AppendedBatch, Refused>>,
     pub(super) tasks: Tasks,
     base_timestamp: i64,
     /// Timestamps that differ too much from the first one for the 32 bits in a delivery.
@@ -91,13 +91,13 @@ pub(super) struct BatchCell {
 const FAR: i32 = i32::MIN;
 
 impl BatchCell {
-    pub(super) fn new(route: Arc<dyn BatchQueue>, log: Arc<Log>, hook: Hook, base_timestamp: i64) -> Self {
-        let fate = OnceLock::new();
+    pub(super) fn new(queue: Arc<dyn BatchQueue>, log: Arc<Log>, hook: Hook, base_timestamp: i64) -> Self {
+        let outcome = OnceLock::new();
         let tasks = Tasks::default();
         let far_timestamps = Mutex::default();
         let has_hook = hook.is_set();
         let hook = Mutex::new(hook);
-        BatchCell { route, log, hook, has_hook, fate, tasks, base_timestamp, far_timestamps }
+        BatchCell { queue, log, hook, has_hook, outcome, tasks, base_timestamp, far_timestamps }
     }
 
     #[inline(always)]
@@ -115,14 +115,14 @@ impl BatchCell {
         FAR
     }
 
-    /// Stores the result of an append.
+    /// Stores the offsets of the appended batch. If async tasks await it, this wakes them or requests the commit.
     pub(super) fn appended(self: &Arc<Self>, log: &Arc<Log>, header: &BatchHeader) {
         let append_time = match header.timestamp_type() {
             TimestampType::CreateTime => None,
             TimestampType::LogAppendTime => Some(header.max_timestamp),
         };
         let offsets = header.base_offset..header.next_offset();
-        let _ = self.fate.set(Ok(AppendedBatch { log: Arc::clone(log), offsets, append_time }));
+        let _ = self.outcome.set(Ok(AppendedBatch { log: Arc::clone(log), offsets, append_time }));
         if self.tasks.any() {
             self.advance();
         }
@@ -131,7 +131,7 @@ impl BatchCell {
     /// Stores the error of a batch that was not appended, and calls the hook.
     pub(super) fn fail(&self, error: Error) -> Refused {
         let refused = Refused::new(error);
-        let _ = self.fate.set(Err(refused.clone()));
+        let _ = self.outcome.set(Err(refused.clone()));
         self.call_hook(&Err(refused.error.clone()));
         if self.tasks.any() {
             self.tasks.wake_all();
@@ -139,9 +139,9 @@ impl BatchCell {
         refused
     }
 
-    /// Whether records that were appended there are delivered, as the producer's `acks` define it.
-    fn is_delivered(&self, placed: &AppendedBatch) -> bool {
-        self.route.acks() != Acks::All || placed.log.high_watermark() >= placed.offsets.end
+    /// Returns true if the appended batch counts as delivered: at once, or with `acks=all` when it is committed.
+    fn is_delivered(&self, appended: &AppendedBatch) -> bool {
+        self.queue.acks() != Acks::All || appended.log.high_watermark() >= appended.offsets.end
     }
 
     pub(super) fn has_hook(&self) -> bool {
@@ -154,9 +154,12 @@ impl BatchCell {
     }
 
     fn receipt(&self, durability: Durability) -> BatchReceipt {
-        let offsets =
-            self.fate.get().and_then(|fate| fate.as_ref().ok()).map_or(-1..-1, |p| p.offsets.clone());
-        BatchReceipt::new(self.route.topic_name(), self.route.partition(), offsets, durability)
+        let offsets = self
+            .outcome
+            .get()
+            .and_then(|outcome| outcome.as_ref().ok())
+            .map_or(-1..-1, |p| p.offsets.clone());
+        BatchReceipt::new(self.queue.topic_name(), self.queue.partition(), offsets, durability)
     }
 }
 
@@ -177,14 +180,15 @@ impl Completion for WakeTasks {
 }
 
 impl BatchCell {
-    /// Has the store's threads take the next step towards the delivery of a batch that tasks await.
+    /// Moves a batch that async tasks await one step towards its delivery, without blocking: requests its append, or
+    /// requests its sync, or wakes the tasks if it is delivered or has failed.
     pub(super) fn advance(self: &Arc<Self>) {
-        match self.fate.get() {
-            None => Arc::clone(&self.route).append_soon(),
-            Some(Ok(placed)) if !self.is_delivered(placed) => {
+        match self.outcome.get() {
+            None => Arc::clone(&self.queue).append_soon(),
+            Some(Ok(appended)) if !self.is_delivered(appended) => {
                 if self.tasks.follow_log() {
-                    placed.log.when_committed(placed.offsets.end, Arc::new(WakeTasks(Arc::clone(self))));
-                    placed.log.ask_for_sync();
+                    appended.log.when_committed(appended.offsets.end, Arc::new(WakeTasks(Arc::clone(self))));
+                    appended.log.ask_for_sync();
                 }
             }
             Some(_) => self.tasks.wake_all(),
@@ -212,7 +216,7 @@ impl Delivery {
     /// ([`ErrorKind::Poisoned`]), and [`ErrorKind::TimedOut`] if the result is not known after
     /// `delivery.timeout.ms`.
     pub fn wait(self) -> Result<Receipt> {
-        let waited = self.cell.route.delivery_timeout();
+        let waited = self.cell.queue.delivery_timeout();
         self.wait_timeout(waited)?.ok_or_else(|| ErrorKind::TimedOut { waited }.into())
     }
 
@@ -232,34 +236,37 @@ impl Delivery {
 
     /// Returns the receipt if the record has been delivered. Does not wait, and does not append the batch.
     pub fn try_receipt(&self) -> Option<Result<Receipt>> {
-        let acks = self.cell.route.acks();
+        let acks = self.cell.queue.acks();
         if acks == Acks::None {
             return Some(Ok(self.receipt(None, None)));
         }
-        let placed = match self.cell.fate.get()? {
-            Ok(placed) => placed,
+        let appended = match self.cell.outcome.get()? {
+            Ok(appended) => appended,
             Err(refused) => {
-                refused.told.store(true, Ordering::Relaxed);
+                refused.reported.store(true, Ordering::Relaxed);
                 return Some(Err(refused.error.clone()));
             }
         };
         if acks == Acks::Leader {
-            return Some(Ok(self.receipt(Some(placed), Some(Durability::PageCache))));
+            return Some(Ok(self.receipt(Some(appended), Some(Durability::PageCache))));
         }
-        if self.cell.is_delivered(placed) {
-            return Some(Ok(self.receipt(Some(placed), Some(placed.log.durability(placed.offsets.end)))));
+        if self.cell.is_delivered(appended) {
+            return Some(Ok(
+                self.receipt(Some(appended), Some(appended.log.durability(appended.offsets.end)))
+            ));
         }
-        placed.log.failure().map(|failure| Err(failure.clone()))
+        appended.log.failure().map(|failure| Err(failure.clone()))
     }
 
+    /// Drives the append of the batch, and then waits for its commit if `acks` requires it. Returns `None` on timeout.
     fn wait_until(&self, deadline: Option<Instant>) -> Result<Option<Receipt>> {
         loop {
             if let Some(done) = self.try_receipt() {
                 return done.map(Some);
             }
-            let in_time = match self.cell.fate.get() {
-                None => Arc::clone(&self.cell.route).drive(&self.cell.log, deadline)?,
-                Some(Ok(placed)) => placed.log.wait_committed(placed.offsets.end, deadline)?,
+            let in_time = match self.cell.outcome.get() {
+                None => Arc::clone(&self.cell.queue).drive(&self.cell.log, deadline)?,
+                Some(Ok(appended)) => appended.log.wait_committed(appended.offsets.end, deadline)?,
                 Some(Err(refused)) => return Err(refused.error.clone()),
             };
             if !in_time {
@@ -268,19 +275,20 @@ impl Delivery {
         }
     }
 
-    fn receipt(&self, placed: Option<&AppendedBatch>, durability: Option<Durability>) -> Receipt {
-        let own_time = || match self.timestamp_delta {
+    /// Builds the receipt of this record. `appended` is `None` with `acks=0`, where the offset is not known.
+    fn receipt(&self, appended: Option<&AppendedBatch>, durability: Option<Durability>) -> Receipt {
+        let sent_timestamp = || match self.timestamp_delta {
             FAR => {
                 let far = self.cell.far_timestamps.lock();
                 far.iter().find(|(index, _)| *index == self.index).map_or(-1, |(_, timestamp)| *timestamp)
             }
             delta => self.cell.base_timestamp + i64::from(delta),
         };
-        let outlives_process = placed.is_some_and(|placed| !placed.log.is_in_memory());
+        let outlives_process = appended.is_some_and(|appended| !appended.log.is_in_memory());
         Receipt {
-            partition: self.cell.route.partition(),
-            offset: placed.map_or(-1, |placed| placed.offsets.start + Offset::from(self.index)),
-            timestamp_ms: placed.and_then(|placed| placed.append_time).unwrap_or_else(own_time),
+            partition: self.cell.queue.partition(),
+            offset: appended.map_or(-1, |appended| appended.offsets.start + Offset::from(self.index)),
+            timestamp_ms: appended.and_then(|appended| appended.append_time).unwrap_or_else(sent_timestamp),
             durability: if outlives_process { durability } else { None },
         }
     }
@@ -289,7 +297,7 @@ impl Delivery {
 impl fmt::Debug for Delivery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Delivery")
-            .field("partition", &self.cell.route.partition())
+            .field("partition", &self.cell.queue.partition())
             .field("receipt", &self.try_receipt())
             .finish()
     }

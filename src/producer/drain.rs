@@ -4,10 +4,10 @@
 //! - Batches of a queue are appended in the order in which they were opened, by one thread at a time
 //!   (`draining`).
 //! - Batches are sealed (compressed, checksummed) and appended with the queue unlocked.
-//! - The thread that has set `draining` does not wait for a sync and does not free space on a full disk,
-//!   because the thread that leads a sync may be waiting for the queue. A batch that needs one of these stays
-//!   in the queue, sealed. A thread that may wait does so after it has drained, and then drains again
-//!   ([`PartitionQueue::append_left`]). Batches that a delivery hook or the leader of a sync left in the queue are
+//! - The thread that has set `draining` does not wait for a sync and does not free space on a full disk, because the
+//!   thread that leads a sync may be waiting for the queue. A batch that needs a sync or free space stays in the queue,
+//!   sealed. A thread that may block syncs or frees space after it has drained, and then drains again
+//!   ([`PartitionQueue::finish_drain`]). Batches that a delivery hook or the leader of a sync left in the queue are
 //!   appended by the timer, or by the next thread that waits, flushes or fills a batch.
 //! - A producer with a name stores the records of a partition without gaps. After a batch has failed, all
 //!   later ones fail too.
@@ -30,7 +30,9 @@ use crate::types::{Acks, Durability, Offset};
 /// The batches and results of the thread that drains.
 struct DrainState {
     appender: Appender<BatchOwner>,
+    /// If set, all batches fail with this error. See `QueueState::stopped`.
     stopped: Option<Error>,
+    /// If set, the batches that are already sealed fail with this error.
     refused: Option<Error>,
     /// The end of the last batch that was appended before this round. Set only for a producer with a name.
     before: Option<Appended>,
@@ -40,26 +42,30 @@ struct DrainState {
 }
 
 impl PartitionQueue {
-    /// Appends all that was sent before the call, for a thread that does not lead a sync. If necessary it first waits
-    /// for a sync or frees space. It also limits the number of files with unsynced data. Returns `false` on
-    /// timeout.
-    pub(super) fn drain_in_bounds(self: &Arc<Self>, deadline: Option<Instant>) -> Result<bool> {
-        let done = self.append_left(self.try_drain(Batches::All(deadline)), Batches::All(deadline))?;
+    /// Appends everything that was sent before the call, and waits for a sync or frees space if that is necessary. Then
+    /// it enforces the store's limit on files with unsynced data. Returns `false` on timeout. The caller must not lead
+    /// a sync.
+    pub(super) fn drain_all(self: &Arc<Self>, deadline: Option<Instant>) -> Result<bool> {
+        let done = self.finish_drain(self.try_drain(Batches::All(deadline)), Batches::All(deadline))?;
         if done {
             self.shared.env.bound_dirty();
         }
         Ok(done)
     }
 
-    /// Waits for a sync or frees space, whichever the `first` attempt needs, and drains again until nothing is left.
-    /// Only for a thread that may wait and does not lead a sync. Returns `false` on timeout. On an error the batches
-    /// stay in the queue.
-    pub(super) fn append_left(self: &Arc<Self>, first: Result<Drained>, which: Batches) -> Result<bool> {
+    /// Completes a drain whose `first` attempt may have left batches in the queue: waits for a sync or frees space, and
+    /// drains again until none is left. If no space can be freed, the sealed batches fail. Returns `false` on timeout.
+    /// On an error the batches stay in the queue.
+    ///
+    /// The calling thread must be allowed to block, and must not lead a sync.
+    pub(super) fn finish_drain(self: &Arc<Self>, first: Result<Drained>, which: Batches) -> Result<bool> {
         let deadline = if let Batches::All(deadline) = which { deadline } else { None };
         let mut first = Some(first);
+        // The first call returns the result of the attempt already made, unless the disk was full and space has been
+        // freed since.
         let mut drain = || match first.take() {
             Some(Err(full)) if !self.has_more_space() => Err(full),
-            Some(Ok(left)) => Ok(left),
+            Some(Ok(outcome)) => Ok(outcome),
             Some(Err(_)) | None => self.try_drain(which),
         };
         loop {
@@ -85,20 +91,22 @@ impl PartitionQueue {
         self.state.lock().removals_at_drain != self.shared.env.quota.removals()
     }
 
-    /// Appends all that was sent, for the last time. What cannot be appended now fails. The call that closes
-    /// the store returns an error that no delivery has returned.
-    pub(super) fn drain_for_good(self: &Arc<Self>) {
-        while let Err(error) = self.drain_in_bounds(None) {
+    /// Appends everything that was sent, when the producer is dropped or shut down. Batches that cannot be appended
+    /// fail. An error that no delivery has returned is kept for `Store::close`.
+    pub(super) fn final_drain(self: &Arc<Self>) {
+        while let Err(error) = self.drain_all(None) {
             self.state.lock().refused = Some(error);
         }
-        // Of an aborted transaction nothing is missed.
-        let is_missed = |_: &Error| self.shared.slot.is_none();
-        if let Some(failure) = self.state.lock().failure.untold().filter(is_missed) {
+        // The records of a transaction are lost only with its abort, so their errors are not kept.
+        let is_outside_transaction = |_: &Error| self.shared.slot.is_none();
+        if let Some(failure) = self.state.lock().failure.unreported().filter(is_outside_transaction) {
             self.shared.env.record_unreported(failure);
         }
     }
 
-    /// Appends batches, the oldest first, until no full or requested batch is left, or until one has to wait.
+    /// Appends batches, the oldest first, until no full or requested batch is left, or until one needs a sync or free
+    /// space. No other thread may be draining. Each round takes the batches out of `state`, appends them with the queue
+    /// unlocked, and stores the results back.
     pub(super) fn drain_locked<'s>(
         self: &'s Arc<Self>,
         mut state: MutexGuard<'s, QueueState>,
@@ -107,7 +115,7 @@ impl PartitionQueue {
         state.removals_at_drain = self.shared.env.quota.removals();
         let _busy = callback::Busy::begin();
         let mut panic = None;
-        let left = loop {
+        let outcome = loop {
             if std::mem::take(&mut state.open_wanted) {
                 self.queue_open(&mut state);
             }
@@ -131,19 +139,19 @@ impl PartitionQueue {
             // The log that took the last batch most likely takes these, too.
             let last_log = state.appended.last().map(|(log, _)| log).filter(|log| log.is_in_use());
             drop(state);
-            let left = catch_unwind(AssertUnwindSafe(|| self.append(&mut batches, &mut work, last_log)));
-            let left = left.unwrap_or_else(|payload| {
+            let outcome = catch_unwind(AssertUnwindSafe(|| self.append(&mut batches, &mut work, last_log)));
+            let outcome = outcome.unwrap_or_else(|payload| {
                 panic = Some(payload);
                 self.stop_after_panic(&mut batches, &mut work)
             });
             state = self.state.lock();
             if state.full.is_empty() {
-                // The next batch uses its memory.
+                // Reuse the allocation of the emptied deque.
                 state.full = batches;
             }
             (state.appender, state.stopped) = (work.appender, work.stopped);
             if let Some((log, end)) = work.end {
-                if let Err(lost) = state.appended.leave_all_but(&log) {
+                if let Err(lost) = state.appended.forget_if_reopened(&log) {
                     state.failure.note(Refused::new(lost));
                 }
                 state.appended.note(log, end);
@@ -152,8 +160,8 @@ impl PartitionQueue {
             for refused in work.failed {
                 state.failure.note(refused);
             }
-            if !matches!(left, Ok(Drained::Done)) {
-                break left;
+            if !matches!(outcome, Ok(Drained::Done)) {
+                break outcome;
             }
             if state.full.is_empty() && !state.open_wanted {
                 break Ok(Drained::Done);
@@ -170,16 +178,16 @@ impl PartitionQueue {
         if let Some(panic) = panic {
             resume_unwind(panic);
         }
-        left
+        outcome
     }
 
-    /// Fails these batches and all later ones. It is not known which sequence numbers the log has seen, so it could
-    /// take a later batch for a duplicate.
+    /// Fails the batches of a drain that has panicked, and all later ones. It is not known which sequence numbers the
+    /// log has seen, so it could take a later batch for a duplicate.
     #[cold]
     fn stop_after_panic(&self, batches: &mut VecDeque<OpenBatch>, work: &mut DrainState) -> Result<Drained> {
         let error: Error = ErrorKind::Panicked { work: "appended records of this producer" }.into();
         work.stopped = Some(error.clone());
-        self.give_up(&error, work);
+        self.fail_sealed(&error, work);
         self.seal(batches, work);
         Ok(Drained::Done)
     }
@@ -193,7 +201,7 @@ impl PartitionQueue {
     ) -> Result<Drained> {
         let log = self.log_to_append_to(work, last_log);
         if let Some(refused) = work.refused.take() {
-            self.give_up(&refused, work);
+            self.fail_sealed(&refused, work);
         }
         self.seal(batches, work);
         while !work.appender.is_empty() {
@@ -206,7 +214,7 @@ impl PartitionQueue {
                     log.report(Work::Delivery, &Ok(()));
                     for (batch, mut owner) in work.appender.take(count) {
                         let end = batch.header().next_offset();
-                        owner.room = None;
+                        owner.capacity_claim = None;
                         self.count_for_transaction(log, batch.header());
                         owner.cell.appended(log, batch.header());
                         self.complete(log, &owner.cell, end);
@@ -215,7 +223,7 @@ impl PartitionQueue {
                     }
                 }
                 Err(full) if full.is_full() => return Err(full),
-                Err(error) => self.give_up(&error, work),
+                Err(error) => self.fail_sealed(&error, work),
             }
         }
         Ok(Drained::Done)
@@ -224,7 +232,7 @@ impl PartitionQueue {
     /// Fails batches that cannot be appended. If the error concerns only the first batch, only that one
     /// fails. Otherwise all fail, because they must not be stored without the earlier ones. A producer with a
     /// name stores nothing after its first failure.
-    fn give_up(&self, error: &Error, work: &mut DrainState) {
+    fn fail_sealed(&self, error: &Error, work: &mut DrainState) {
         let given_up: Vec<_> = if concerns_one(error) && !self.is_named() {
             work.appender.give_up_first().into_iter().collect()
         } else {
@@ -236,7 +244,8 @@ impl PartitionQueue {
         }
     }
 
-    /// Completes the deliveries of a batch with the error.
+    /// Completes the deliveries of a batch with the error, and reports it to the store's list of failures. The first
+    /// failure of a named producer stops this queue.
     fn fail(&self, cell: &Arc<BatchCell>, error: &Error, work: &mut DrainState) {
         let error = work.stopped.clone().unwrap_or_else(|| self.reason_for(error));
         if self.is_named() && work.stopped.is_none() {
@@ -244,9 +253,9 @@ impl PartitionQueue {
         }
         // The commit of a transaction returns the error.
         if self.shared.slot.is_none() {
-            let place =
+            let site =
                 FailureSite::Partition { topic: self.topic.name.as_str(), partition: self.partition() };
-            self.shared.env.failures.report_at::<()>(Work::Delivery, place, &Err(error.clone()));
+            self.shared.env.failures.report_at::<()>(Work::Delivery, site, &Err(error.clone()));
         }
         work.failed.push(cell.fail(error));
     }
@@ -276,10 +285,12 @@ impl PartitionQueue {
     /// Releases the memory of a batch that was appended or has failed.
     fn release(&self, batch: Sealed, owner: &BatchOwner) {
         self.shared.recycle(batch);
-        self.shared.release(owner.reserved_bytes);
+        self.shared.release(owner.claimed_bytes);
     }
 
-    /// Returns the log, after adjusting the sequence numbers of the waiting batches to it.
+    /// Returns the partition's current log, ready for an append: it is enlisted in the transaction, if any, and the
+    /// sequence numbers of the sealed batches are adjusted to it. `last_log` saves the lookup. Fails if the queue is
+    /// stopped.
     fn log_to_append_to(&self, work: &mut DrainState, last_log: Option<Arc<Log>>) -> Result<Arc<Log>> {
         if let Some(stopped) = &work.stopped {
             return Err(stopped.clone());
@@ -287,7 +298,7 @@ impl PartitionQueue {
         let log = last_log.map_or_else(|| self.log(), Ok)?;
         if let Some(before) = &mut work.before {
             // If the previous log lost records, these batches would leave a gap.
-            before.leave_all_but(&log)?;
+            before.forget_if_reopened(&log)?;
         }
         if let Some(slot) = &self.shared.slot {
             slot.enlist(std::slice::from_ref(&log))?;
@@ -306,7 +317,7 @@ impl PartitionQueue {
         for mut batch in batches.drain(..) {
             if batch.builder.is_empty() {
                 // The batch was opened for a record that was then rejected.
-                self.shared.release(batch.owner.reserved_bytes);
+                self.shared.release(batch.owner.claimed_bytes);
                 continue;
             }
             let refused = match work.stopped.clone() {
@@ -322,12 +333,13 @@ impl PartitionQueue {
             };
             if let Some((owner, error)) = refused {
                 self.fail(&owner.cell, &error, work);
-                self.shared.release(owner.reserved_bytes);
+                self.shared.release(owner.claimed_bytes);
             }
         }
     }
 
-    /// Makes sure that the hook is called when the batch is delivered, as `acks` defines it.
+    /// Calls the delivery hook of an appended batch: at once, or with `acks=all` when the log has committed up to
+    /// `end`.
     fn complete(&self, log: &Arc<Log>, cell: &Arc<BatchCell>, end: Offset) {
         if !cell.has_hook() {
             return;
@@ -339,7 +351,8 @@ impl PartitionQueue {
     }
 }
 
-/// Returns the purpose of batches that are appended together. One with new records decides for all.
+/// Returns the purpose of batches that are appended together. If any of them does not help to free space, all count as
+/// ordinary records.
 fn common_purpose(owners: &[BatchOwner]) -> Purpose<'static> {
     match owners.first() {
         Some(first) if owners.iter().all(|owner| owner.purpose.leads_to_free_space()) => first.purpose,

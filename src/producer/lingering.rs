@@ -11,7 +11,7 @@ use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 
 use super::ProducerShared;
-use super::queue::PartitionQueue;
+use super::queue::{Linger, PartitionQueue};
 use crate::sync::{Arc, Mutex, Ordering};
 use crate::topic::weak_list::WeakList;
 
@@ -20,7 +20,8 @@ use crate::topic::weak_list::WeakList;
 pub(crate) struct Lingering(Mutex<WeakList<ProducerShared>>);
 
 impl Lingering {
-    /// Returns the producers with waiting batches, and when the first one is due.
+    /// Returns the producers with lingering batches, each with the time when its first batch is due. Removes the other
+    /// producers from the list.
     pub(crate) fn due(&self) -> Vec<(Arc<ProducerShared>, Duration)> {
         // Holding references to all producers keeps their addresses in `idle` from being reused.
         let producers = self.0.lock().all();
@@ -59,20 +60,21 @@ impl ProducerShared {
         lingering.is_empty() && self.listed.swap(false, Ordering::Relaxed)
     }
 
-    /// Adds a queue whose batch is due at `due`. Called with the queue locked.
+    /// Adds a queue to the producer's list, and the producer to the store's, and makes the timer wake by `due`. Called
+    /// with the queue locked.
     pub(super) fn list(&self, queue: &Arc<PartitionQueue>, now: Duration, due: Duration) {
         {
             let mut lingering = self.lingering.lock();
             lingering.push_back(Arc::clone(queue));
             if !self.listed.swap(true, Ordering::Relaxed) {
-                self.among.push(&queue.shared);
+                self.store_lingering.push(&queue.shared);
             }
         }
         self.env.flush.timer.wake_by(now, due);
     }
 
-    /// Returns a queue with a waiting batch, for a sender that needs its memory. The queues take turns, so this is
-    /// about the one that has waited longest.
+    /// Returns a queue with a lingering batch, which a blocked sender can append to free buffer memory. The list is
+    /// rotated, so this is roughly the queue that has waited longest.
     pub(super) fn next_to_append(&self) -> Option<Arc<PartitionQueue>> {
         let listed = self.lingering.lock().len();
         for _ in 0..listed {
@@ -116,9 +118,9 @@ impl ProducerShared {
         let mut empty = HashSet::new();
         for queue in queues {
             match queue.due_or_delist() {
-                Ok(due) => first = Some(first.map_or(due, |first: Duration| first.min(due))),
-                Err(delisted) if delisted => drop(empty.insert(Arc::as_ptr(queue))),
-                Err(_) => {}
+                Linger::DueAt(due) => first = Some(first.map_or(due, |first: Duration| first.min(due))),
+                Linger::JustDelisted => drop(empty.insert(Arc::as_ptr(queue))),
+                Linger::AlreadyDelisted => {}
             }
         }
         if !empty.is_empty() {

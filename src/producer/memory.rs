@@ -1,8 +1,8 @@
 //! The memory of a producer's batches, which `buffer.memory` limits.
 //!
 //! Invariants:
-//! - A batch has reserved at least the size of its records, from before they are added until it is appended or fails.
-//! - A batch gets no spare buffer of more than twice the size that it has reserved.
+//! - A batch has claimed at least the size of its records, from before they are added until it is appended or fails.
+//! - A batch gets no spare buffer of more than twice the size that it has claimed.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use crate::error::{ErrorKind, Result};
 use crate::record::{BatchBuilder, Sealed};
 use crate::sync::{Ordering, callback};
 
-/// While at most this part of `buffer.memory` is used, a new batch reserves `batch.size`, so it can take any spare
+/// While at most `buffer.memory` divided by this is used, a new batch claims `batch.size`, so it can take any spare
 /// buffer and never has to grow.
 const PLENTY_PART: usize = 8;
 
@@ -19,22 +19,22 @@ const PLENTY_PART: usize = 8;
 const REFILLED_BYTES: usize = 4 * 1024;
 
 impl ProducerShared {
-    /// Returns what a new batch reserves, if the last one of its partition had `last_batch_bytes`. Batches for many
-    /// partitions begin small and grow, so that all of them can be open at the same time.
-    pub(super) fn first_reservation(&self, batch_size: usize, last_batch_bytes: usize) -> usize {
+    /// Returns how much memory a new batch claims, if the last one of its partition had `last_batch_bytes`. When memory
+    /// is scarce, batches begin small and grow, so that many partitions can have an open one at the same time.
+    pub(super) fn initial_claim(&self, batch_size: usize, last_batch_bytes: usize) -> usize {
         if self.buffered_bytes.load(Ordering::Relaxed) <= self.config.buffer_memory / PLENTY_PART {
             return batch_size;
         }
         batch_size.min(last_batch_bytes + last_batch_bytes / 4)
     }
 
-    /// Reserves memory for a batch. Returns `false` if not enough is left.
-    pub(super) fn reserve(&self, bytes: usize) -> bool {
-        let add = |used| if self.has_room(used, bytes) { Some(used + bytes) } else { None };
+    /// Claims `bytes` of `buffer.memory` for a batch. Returns `false` if not enough is left.
+    pub(super) fn try_claim_memory(&self, bytes: usize) -> bool {
+        let add = |used| if self.has_free_memory(used, bytes) { Some(used + bytes) } else { None };
         self.buffered_bytes.fetch_update(Ordering::SeqCst, Ordering::Relaxed, add).is_ok()
     }
 
-    fn has_room(&self, used: usize, bytes: usize) -> bool {
+    fn has_free_memory(&self, used: usize, bytes: usize) -> bool {
         // A single batch always fits, however large it is.
         used == 0 || used + bytes <= self.config.buffer_memory
     }
@@ -47,37 +47,40 @@ impl ProducerShared {
     /// Wakes the senders that wait for memory. It must be called after every change that may help them.
     pub(super) fn notify_blocked_senders(&self) {
         if self.blocked_senders.load(Ordering::SeqCst) > 0 {
-            *self.room.lock() += 1;
-            self.moved.notify_all();
+            *self.memory_events.lock() += 1;
+            self.memory_changed.notify_all();
         }
     }
 
-    /// Waits for memory. As long as batches wait, this appends them.
+    /// Blocks until `bytes` of buffer memory are free, for at most `max.block.ms`. It does not claim them. Inside a
+    /// callback, which must not block, it fails at once.
     #[cold]
-    pub(super) fn make_room(&self, bytes: usize) -> Result<()> {
+    pub(super) fn wait_for_memory(&self, bytes: usize) -> Result<()> {
         if callback::check_outside("send").is_err() {
             return Err(ErrorKind::BufferFull { waited: Duration::ZERO }.into());
         }
         self.blocked_senders.fetch_add(1, Ordering::SeqCst);
-        let found = self.wait_for_room(bytes);
+        let freed = self.drain_until_memory_is_free(bytes);
         self.blocked_senders.fetch_sub(1, Ordering::SeqCst);
-        found
+        freed
     }
 
-    fn wait_for_room(&self, bytes: usize) -> Result<()> {
+    /// Appends lingering batches until `bytes` of buffer memory are free. If no batch lingers, it sleeps until another
+    /// thread releases memory or opens a batch. Returns `BufferFull` after `max.block.ms`.
+    fn drain_until_memory_is_free(&self, bytes: usize) -> Result<()> {
         let start = Instant::now();
         let deadline = start + Duration::from_millis(self.config.max_block_ms);
         loop {
             // Read before the check of the memory, so that any later change is noticed.
-            let seen = *self.room.lock();
-            if self.has_room(self.buffered_bytes.load(Ordering::SeqCst), bytes) {
+            let seen = *self.memory_events.lock();
+            if self.has_free_memory(self.buffered_bytes.load(Ordering::SeqCst), bytes) {
                 return Ok(());
             }
             let in_time = match self.next_to_append() {
-                Some(queue) => queue.drain_in_bounds(Some(deadline))?,
+                Some(queue) => queue.drain_all(Some(deadline))?,
                 None => {
-                    let mut room = self.room.lock();
-                    *room != seen || self.moved.wait_until(&mut room, deadline)
+                    let mut events = self.memory_events.lock();
+                    *events != seen || self.memory_changed.wait_until(&mut events, deadline)
                 }
             };
             if !in_time {
@@ -87,9 +90,9 @@ impl ProducerShared {
     }
 
     /// Returns a builder for the next batch, which reuses the buffer of an earlier one if possible.
-    pub(super) fn builder(&self, capacity: usize, reserved_bytes: usize) -> BatchBuilder {
+    pub(super) fn builder(&self, capacity: usize, claimed_bytes: usize) -> BatchBuilder {
         match self.spare.1.try_recv() {
-            Ok(buffer) if buffer.capacity() / 2 <= reserved_bytes => BatchBuilder::from_buffer(buffer),
+            Ok(buffer) if buffer.capacity() / 2 <= claimed_bytes => BatchBuilder::from_buffer(buffer),
             _ => BatchBuilder::new(capacity),
         }
     }
@@ -98,8 +101,8 @@ impl ProducerShared {
     pub(super) fn recycle(&self, batch: Sealed) {
         let used = batch.bytes().len();
         let mut buffer = batch.into_buffer();
-        // The bytes are now in the cache of the processor that has appended them. A sender would wait for each cache
-        // line in turn. It fills an empty buffer with zeros first, which fetches all lines at once.
+        // The buffer's cache lines now belong to the CPU that appended the batch, so the next sender would miss on each
+        // in turn. A builder fills an empty buffer with zeros first, which fetches all lines at once.
         if used >= REFILLED_BYTES {
             buffer.clear();
         }

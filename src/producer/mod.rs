@@ -1,7 +1,7 @@
 //! The producer: it collects records into batches and appends these to the logs of partitions.
 //!
-//! `send` encodes a record into the open batch of its partition's queue. The queue seals full batches and
-//! appends them to the log. The returned [`Delivery`] waits for that.
+//! `send` encodes a record into the open batch of its partition's queue. The queue seals full batches and appends them
+//! to the log. The returned [`Delivery`] lets the caller wait for the append and the commit.
 
 mod appended;
 mod awaited;
@@ -65,16 +65,16 @@ pub(crate) struct ProducerShared {
     buffered_bytes: AtomicUsize,
     /// The queues that have a batch waiting, approximately in the order in which the batches were opened.
     lingering: Mutex<VecDeque<Arc<PartitionQueue>>>,
-    /// The store's list of producers that have such queues.
-    among: Arc<Lingering>,
-    /// `true` while this producer is in that list. Changed only with `lingering` locked.
+    /// The store's list of producers with lingering queues, which the linger timer scans.
+    store_lingering: Arc<Lingering>,
+    /// `true` while this producer is in `store_lingering`. Changed only with `lingering` locked.
     listed: AtomicBool,
-    /// `blocked_senders` is the number of senders that wait for memory. `room` is a counter that increases when
-    /// memory is released or when a batch is opened that they could append. They wait for `moved`, and then
-    /// check again.
+    /// `blocked_senders` is the number of senders that wait for buffer memory. `memory_events` increases when memory is
+    /// released, or when a batch is opened that they could append to free its memory. They wait on `memory_changed`,
+    /// and then check again.
     blocked_senders: AtomicUsize,
-    room: Mutex<u64>,
-    moved: Condvar,
+    memory_events: Mutex<u64>,
+    memory_changed: Condvar,
     hook: HookSlot,
     taken: senders::TakenErrors,
     /// The producer id and epoch for the batches of an idempotent producer.
@@ -89,8 +89,7 @@ pub(crate) struct ProducerShared {
     queues: Mutex<WeakList<PartitionQueue>>,
     /// The queues that have had a batch since a flush last found nothing to do in them, by topic and partition.
     unflushed: Mutex<SortedMap<(usize, i32), Weak<PartitionQueue>>>,
-    /// Empty buffers for the next batches, as many as one combined write releases. So idle queues need no
-    /// memory.
+    /// Empty buffers for the next batches, at most `SPARE_MAX`. They are shared, so idle queues need no memory.
     spare: (Sender<Vec<u8>>, Receiver<Vec<u8>>),
 }
 
@@ -104,7 +103,7 @@ struct ProducerInner {
     shared: Arc<ProducerShared>,
     topics: Arc<Topics>,
     by_topic: ByTopic,
-    /// For the next transactions.
+    /// Sessions of finished transactions, which the next transactions reuse.
     idle: session::IdleSessions,
     /// Keeps the store open.
     _store: Arc<dyn Any + Send + Sync>,
@@ -141,7 +140,7 @@ impl Producer {
         store: Arc<dyn Any + Send + Sync>,
         identity: Option<Identity>,
         slot: Option<Arc<TxnSlot>>,
-        among: &Arc<Lingering>,
+        store_lingering: &Arc<Lingering>,
     ) -> (Self, Arc<ProducerShared>) {
         // With `linger.ms` = 0 each full batch is written at once.
         let gather_bytes = if config.linger_ms == 0 { 0 } else { GATHER_BYTES };
@@ -152,11 +151,11 @@ impl Producer {
             closed: AtomicBool::new(false),
             buffered_bytes: AtomicUsize::new(0),
             lingering: Mutex::ranked(Rank::Lingering, VecDeque::new()),
-            among: Arc::clone(among),
+            store_lingering: Arc::clone(store_lingering),
             listed: AtomicBool::new(false),
             blocked_senders: AtomicUsize::new(0),
-            room: Mutex::new(0),
-            moved: Condvar::new(),
+            memory_events: Mutex::new(0),
+            memory_changed: Condvar::new(),
             hook: HookSlot::default(),
             taken: Default::default(),
             identity,
@@ -208,7 +207,8 @@ impl Producer {
     /// - [`ErrorKind::InvalidRecord`] if the record has too many headers, or has no key in a topic with
     ///   compaction
     /// - [`ErrorKind::InvalidTimestamp`] or [`ErrorKind::RecordTooLarge`]
-    /// - [`ErrorKind::BufferFull`] or [`ErrorKind::QueueFull`] if there was still no room after `max.block.ms`
+    /// - [`ErrorKind::BufferFull`] or [`ErrorKind::QueueFull`] if the buffer or the queue was still full after
+    ///   `max.block.ms`
     /// - [`ErrorKind::StoreFull`] or [`ErrorKind::Full`] if the store has reached its limit or that of its disk
     /// - [`ErrorKind::Poisoned`], [`ErrorKind::Damaged`] or [`ErrorKind::Closed`]
     /// - [`ErrorKind::ProducerFenced`] if another producer was opened with the same name
@@ -221,6 +221,8 @@ impl Producer {
         self.send_as(&record, None)
     }
 
+    /// Resolves the record's topic and sends the record. `task` is the wait state of an async sender, or `None` for a
+    /// thread, which blocks if a queue is full.
     fn send_as(&self, record: &Record<'_>, task: Option<&CapacityWait>) -> Result<Delivery> {
         self.0.shared.env.check_process()?;
         self.0.shared.taken.note_send(&self.1);
@@ -281,7 +283,7 @@ impl Producer {
             match delivery.wait() {
                 Ok(receipt) => receipts.push(receipt),
                 Err(error) => {
-                    self.take_outcomes(deliveries, &error);
+                    self.wait_for_remaining(deliveries, &error);
                     return Err(error);
                 }
             }
@@ -289,10 +291,11 @@ impl Producer {
         Ok(receipts)
     }
 
-    /// Waits for the deliveries that follow one that has failed with `error`, so that their errors count as returned.
-    /// Together they get one `delivery.timeout.ms`, unless that has passed already.
+    /// Waits for the deliveries that follow one that has failed with `error`, so that their errors count as reported
+    /// and closing the store does not return them. Together they get one `delivery.timeout.ms`, or no time if `error`
+    /// is a timeout itself.
     #[cold]
-    fn take_outcomes(&self, deliveries: impl Iterator<Item = Delivery>, error: &Error) {
+    fn wait_for_remaining(&self, deliveries: impl Iterator<Item = Delivery>, error: &Error) {
         if matches!(error.kind(), ErrorKind::TimedOut { .. }) {
             return;
         }
@@ -367,7 +370,8 @@ impl Producer {
         Ok(queues)
     }
 
-    /// Takes the errors for the caller of a flush.
+    /// Turns the `outcome` of a flush of `queues` into its result: the first timeout, failed batch or failed commit, or
+    /// else an error that another flush has taken since this clone's first send.
     fn end_flush(&self, queues: &[Arc<PartitionQueue>], outcome: FlushOutcome, start: Instant) -> Result<()> {
         let FlushOutcome { written, appended, request } = outcome;
         let flushed = each(queues.iter().zip(written).zip(appended).map(|((queue, written), appended)| {
@@ -381,7 +385,7 @@ impl Producer {
             };
             let failure = request.failure_of(&log).or_else(|| log.failure()).cloned();
             if failure.is_some() {
-                queue.leave_failed();
+                queue.forget_failed_log();
             }
             Err(failure.unwrap_or_else(|| timed_out(start)))
         }));
@@ -396,18 +400,17 @@ impl Producer {
     ) -> FlushOutcome {
         if queues.iter().map(|queue| queue.unwritten_bytes()).sum::<usize>() > SERIAL_BYTES_MAX {
             // The call below returns errors and timeouts.
-            let _ =
-                env.pool.for_each(queues.to_vec(), move |queue| queue.drain_in_bounds(deadline).map(drop));
+            let _ = env.pool.for_each(queues.to_vec(), move |queue| queue.drain_all(deadline).map(drop));
         }
-        let written = queues.iter().map(|queue| queue.drain_in_bounds(deadline)).collect();
+        let written = queues.iter().map(|queue| queue.drain_all(deadline)).collect();
         let appended: Vec<_> = queues.iter().map(|queue| queue.appended()).collect();
         let request = SyncRequest::committed(appended.iter().flatten().cloned());
         env.sync_together(&request, deadline);
         FlushOutcome { written, appended, request }
     }
 
-    /// If records for several partitions wait for a commit, commits all of them with one round of syncs. Otherwise
-    /// their deliveries would sync one partition after the other. Errors are left to the deliveries.
+    /// If records for several partitions wait for a commit, commits all of them with one round of syncs. Waiting for
+    /// their deliveries would sync one partition after the other. Errors are ignored here: the deliveries return them.
     fn commit_together(&self) {
         let shared = &self.0.shared;
         let mut queues = shared.unflushed_queues();
@@ -519,13 +522,13 @@ impl ProducerInner {
 
 impl Drop for ProducerInner {
     fn drop(&mut self) {
-        // This thread may be the one that drains the queue. In that case it appends the rest later, or the
-        // timer or the closing of the store does.
+        // Inside a callback this thread may be draining one of these queues, and must not wait for itself. The
+        // remaining batches are then appended by that drain, by the timer, or when the store is closed.
         if !callback::may_wait() || self.shared.env.check_process().is_err() {
             return;
         }
         for queue in self.by_topic.queues() {
-            queue.drain_for_good();
+            queue.final_drain();
         }
         // The queues refer to the producer and would keep it in memory.
         self.shared.lingering.lock().clear();
@@ -536,7 +539,8 @@ impl Drop for ProducerInner {
 }
 
 impl ProducerInner {
-    /// Has the hook called for the last batches, and drops it. It may own handles that would keep the store open.
+    /// Waits until the last batches are committed and the delivery hook has run for them, and then drops the hook. The
+    /// hook may own handles that would keep the store open.
     fn end_hook(&self) {
         /// How long to wait for a hook that runs on another thread. It may need a lock that this thread holds.
         const HOOK_WAIT: Duration = Duration::from_secs(1);
@@ -544,7 +548,7 @@ impl ProducerInner {
         if config.acks == Acks::All {
             let ends = Vec::from_iter(self.by_topic.queues().iter().filter_map(|queue| queue.appended()));
             let deadline = Instant::now().checked_add(Duration::from_millis(config.delivery_timeout_ms));
-            // The hook gets the errors.
+            // Errors of the sync are passed to the hook.
             env.sync_together(&SyncRequest::committed(ends.iter().cloned()), deadline);
             let deadline = Instant::now() + HOOK_WAIT;
             for (log, end) in ends {
@@ -585,8 +589,7 @@ impl ProducerShared {
         self.queues.lock().all()
     }
 
-    /// Releases the files of a deleted topic. Otherwise they would stay open, because nobody sends to the
-    /// topic or closes it any more.
+    /// Drops the queues' references to the logs of a deleted topic, which would keep its files open.
     pub(crate) fn leave_deleted(&self, topic: &TopicInner) {
         for queue in self.all_queues() {
             queue.leave_deleted(topic);
@@ -600,10 +603,10 @@ impl ProducerShared {
         }
     }
 
-    /// Rejects further records, appends everything that was sent, and drops the user's hook.
+    /// Rejects further records, appends everything that was sent, and drops the delivery hook.
     pub(crate) fn shut(&self) {
         self.close();
-        self.all_queues().iter().for_each(PartitionQueue::drain_for_good);
+        self.all_queues().iter().for_each(PartitionQueue::final_drain);
         self.lingering.lock().clear();
         self.hook.forget();
     }
@@ -636,8 +639,8 @@ impl ProducerShared {
         self.env.senders.wake_at_once();
     }
 
-    /// Checked with a queue locked. The thread that closes the producer locks every queue after it has set this
-    /// flag. So a record is either rejected or appended.
+    /// Returns true if the producer rejects records. Senders check this with their queue locked, and the closing thread
+    /// locks every queue after it has set the flag. So a record is either rejected or appended.
     pub(crate) fn is_closed(&self) -> bool {
         self.closed.load(Ordering::SeqCst)
     }

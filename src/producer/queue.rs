@@ -35,7 +35,7 @@ pub(super) struct PartitionQueue {
     /// The number of the sync during which a waiting thread last appended the batches of this queue.
     appended_during: AtomicU64,
     pub(super) drained: Condvar,
-    /// What the last transaction has appended, if the topic is a queue.
+    /// The bytes that the latest transaction has appended, if the topic is a queue.
     pub(super) transaction_bytes: AtomicU64,
 }
 
@@ -64,7 +64,8 @@ pub(super) struct QueueState {
     pub(super) removals_at_drain: u64,
     /// A thread of the pool was asked to append the full batches, and has not begun to do so.
     is_drain_queued: bool,
-    /// A sender has waited for the draining thread, which has not taken the full batches since. No other one does.
+    /// A sender has already waited for the draining thread, which has not taken the full batches since. Until it does,
+    /// no other sender waits.
     pub(super) is_ahead: bool,
     /// Asks the draining thread to append the open batch too.
     pub(super) open_wanted: bool,
@@ -101,14 +102,25 @@ pub(super) enum Drained {
     NotBegun,
 }
 
-/// The deliveries of a batch, and the memory that was reserved for it.
+/// The result of [`PartitionQueue::due_or_delist`].
+#[derive(Debug)]
+pub(super) enum Linger {
+    /// The oldest batch is due at this time of the monotonic clock.
+    DueAt(Duration),
+    /// The queue has no batch. The caller must remove it from the producer's list of lingering queues.
+    JustDelisted,
+    /// The queue has no batch, and an earlier caller removes it from that list.
+    AlreadyDelisted,
+}
+
+/// The deliveries of a batch, and the buffer memory and capacity that it has claimed.
 #[derive(Debug)]
 pub(super) struct BatchOwner {
     pub(super) cell: Arc<BatchCell>,
-    pub(super) reserved_bytes: usize,
-    /// Its space, if the topic or the store has a limit.
-    pub(super) room: Option<CapacityClaim>,
-    /// That of its first record.
+    pub(super) claimed_bytes: usize,
+    /// The batch's claim on the size limits of the topic and the store, if there are any.
+    pub(super) capacity_claim: Option<CapacityClaim>,
+    /// The purpose of the first record, or `Records` once the batch has a record that does not help to free space.
     pub(super) purpose: Purpose<'static>,
 }
 
@@ -131,24 +143,25 @@ pub(super) struct OpenBatch {
 }
 
 impl OpenBatch {
-    /// Returns true if the batch can take the record. It reserves more memory and room if that is possible at once.
+    /// Returns true if the batch can take the record. Enlarges its claims on buffer memory and capacity if that is
+    /// possible without waiting.
     #[inline(always)]
     fn fits(&mut self, record: &Incoming<'_>, shared: &ProducerShared) -> bool {
         let bytes = self.builder.bytes() + record.bytes;
-        if let Some(room) = &self.owner.room
+        if let Some(claim) = &self.owner.capacity_claim
             && self.builder.is_empty()
         {
-            // A large record must not wait for its room a second time.
-            return room.holds(bytes, 1);
+            // The claim was made for this first record, which may exceed `batch_size`. It must not wait a second time.
+            return claim.holds(bytes, 1);
         }
         if bytes > self.batch_size {
             return false;
         }
-        if bytes > self.owner.reserved_bytes && !self.reserve_more(bytes, shared) {
+        if bytes > self.owner.claimed_bytes && !self.claim_more_memory(bytes, shared) {
             return false;
         }
-        match &mut self.owner.room {
-            Some(room) => room.grow_to(bytes, self.builder.count() + 1, record.purpose),
+        match &mut self.owner.capacity_claim {
+            Some(claim) => claim.grow_to(bytes, self.builder.count() + 1, record.purpose),
             None => true,
         }
     }
@@ -158,7 +171,7 @@ impl OpenBatch {
     fn push(&mut self, record: &Incoming<'_>) -> Result<Delivery> {
         let index = record.push_to(&mut self.builder)?;
         if !record.purpose.leads_to_free_space() {
-            // A batch that began with a tombstone must not take new records into the reserve.
+            // Ordinary records must not use the space that is kept for tombstones, even in a batch that began with one.
             self.owner.purpose = Purpose::Records;
         }
         if record.is_hashed {
@@ -167,15 +180,16 @@ impl OpenBatch {
         Ok(self.owner.cell.delivery(index, record.timestamp))
     }
 
-    /// Reserves memory for at least `bytes`. The amount doubles, like the buffer of the builder.
+    /// Enlarges the batch's claim on buffer memory to at least `bytes`. The claim doubles, like the buffer of the
+    /// builder. Returns `false` if not enough memory is left.
     #[cold]
-    fn reserve_more(&mut self, bytes: usize, shared: &ProducerShared) -> bool {
-        let doubled = self.owner.reserved_bytes.saturating_mul(2);
+    fn claim_more_memory(&mut self, bytes: usize, shared: &ProducerShared) -> bool {
+        let doubled = self.owner.claimed_bytes.saturating_mul(2);
         let wanted = doubled.max(bytes).min(self.batch_size);
-        if !shared.reserve(wanted - self.owner.reserved_bytes) {
+        if !shared.try_claim_memory(wanted - self.owner.claimed_bytes) {
             return false;
         }
-        self.owner.reserved_bytes = wanted;
+        self.owner.claimed_bytes = wanted;
         true
     }
 }
@@ -193,7 +207,7 @@ pub(super) struct Incoming<'a> {
     /// The default partitioner has chosen the partition, by the hash of the key.
     pub(super) is_hashed: bool,
     pub(super) purpose: Purpose<'a>,
-    /// `None` in the first attempt of a thread, which usually finds room.
+    /// The state of the sender's wait for capacity. `None` in the first attempt of a thread, which usually succeeds.
     pub(super) wait: Option<&'a CapacityWait>,
 }
 
@@ -293,8 +307,8 @@ impl PartitionQueue {
                 return Ok(None);
             }
             drop(state);
-            let Some(with_room) = self.open_batch(record)? else { return Ok(None) };
-            state = with_room;
+            let Some(with_new_batch) = self.open_batch(record)? else { return Ok(None) };
+            state = with_new_batch;
         }
         self.note_sender(&mut state.senders);
         let Some(open) = &mut state.open else { return Err(ErrorKind::Closed.into()) };
@@ -305,18 +319,18 @@ impl PartitionQueue {
             }
             self.close_batch(state);
         } else if state.is_worth_a_write(self.shared.gather_bytes) {
-            self.hand_over(state);
+            self.start_drain(state);
         }
         Ok(Some(delivery))
     }
 
-    /// Queues the open batch. If the queue is large enough for one write, it is appended, unless another thread
-    /// does so already. If that thread is too slow, this waits for it, but not for long.
+    /// Moves the open batch to the full ones, and starts their append if they are enough for one write. If another
+    /// thread is draining and has fallen `AHEAD_BYTES` behind, this waits for it for at most `AHEAD_TIME`.
     #[cold]
     fn close_batch(self: &Arc<Self>, mut state: MutexGuard<'_, QueueState>) {
         self.queue_open(&mut state);
         if state.is_worth_a_write(self.shared.gather_bytes) {
-            self.hand_over(state);
+            self.start_drain(state);
         } else if state.draining
             && state.full_bytes >= AHEAD_BYTES
             && !callback::is_inside()
@@ -329,7 +343,7 @@ impl PartitionQueue {
     /// Asks the pool to append the full batches, so that this thread can fill the next batches. This thread appends the
     /// batches itself if the pool has no threads, or if it was asked before and has not begun.
     #[cold]
-    fn hand_over(self: &Arc<Self>, mut state: MutexGuard<'_, QueueState>) {
+    fn start_drain(self: &Arc<Self>, mut state: MutexGuard<'_, QueueState>) {
         let was_asked = std::mem::take(&mut state.is_drain_queued);
         if !was_asked
             && self.shared.gather_bytes > 0
@@ -341,19 +355,21 @@ impl PartitionQueue {
         }
     }
 
-    /// Appends the queue. If necessary, this waits for a sync or frees space.
+    /// Appends the full batches on this thread. Outside of callbacks, this waits for a sync or frees space if
+    /// necessary.
     fn drain_now(self: &Arc<Self>, state: MutexGuard<'_, QueueState>) {
-        let left = self.drain_locked(state);
+        let outcome = self.drain_locked(state);
         // The record was already added to a batch. So an error here is returned by its delivery, by `flush`
         // or for the next batch.
         if !callback::is_inside() {
-            let _ = self.append_left(left, Batches::Full);
+            let _ = self.finish_drain(outcome, Batches::Full);
         }
         let _ = self.log().and_then(|log| log.bound_unsynced());
     }
 
-    /// Returns the locked state with an open batch that has room for the record. If necessary, this queues
-    /// the current batch and reserves memory for a new one. Returns `None` if the ticket of the record is outdated.
+    /// Returns the locked state with an open batch that can take the record. If necessary, this queues the current
+    /// batch and claims capacity and buffer memory for a new one, which may block. Returns `None` if the topic has
+    /// begun to grow since the record's partition was chosen.
     #[cold]
     fn open_batch(self: &Arc<Self>, record: &Incoming<'_>) -> Result<Option<MutexGuard<'_, QueueState>>> {
         if self.is_named()
@@ -375,12 +391,12 @@ impl PartitionQueue {
         if with_header > largest && (self.is_named() || self.shared.config.checks_sizes) {
             self.check_storable(&log, record, codec)?;
         }
-        let room = if log.space().is_limited() {
+        let capacity_claim = if log.space().is_limited() {
             Some(self.claim_capacity(&log, with_header, record)?)
         } else {
             None
         };
-        let (mut state, now, reserved_bytes) = loop {
+        let (mut state, now, claimed_bytes) = loop {
             // The clock may be the user's code, so the queue must not be locked.
             let now = self.shared.clock.monotonic();
             let mut state = self.state.lock();
@@ -395,19 +411,19 @@ impl PartitionQueue {
                 return Ok(Some(state));
             }
             self.queue_open(&mut state);
-            let bytes = self.shared.first_reservation(batch_size, state.last_batch_bytes).max(with_header);
-            if self.shared.reserve(bytes) {
+            let bytes = self.shared.initial_claim(batch_size, state.last_batch_bytes).max(with_header);
+            if self.shared.try_claim_memory(bytes) {
                 break (state, now, bytes);
             }
             drop(state);
-            self.shared.make_room(bytes)?;
+            self.shared.wait_for_memory(bytes)?;
         };
         // A new buffer is filled with zeros, and with many partitions or transactions most batches are small.
-        let capacity = batch_size.min(2 * state.last_batch_bytes).min(reserved_bytes);
-        let builder = self.shared.builder(capacity, reserved_bytes);
+        let capacity = batch_size.min(2 * state.last_batch_bytes).min(claimed_bytes);
+        let builder = self.shared.builder(capacity, claimed_bytes);
         let cell =
             Arc::new(BatchCell::new(Arc::clone(self) as Arc<dyn BatchQueue>, log, hook, record.timestamp));
-        let owner = BatchOwner { cell, reserved_bytes, room, purpose: record.purpose.without_job() };
+        let owner = BatchOwner { cell, claimed_bytes, capacity_claim, purpose: record.purpose.without_job() };
         let due = now + Duration::from_millis(self.shared.config.linger_ms);
         state.open = Some(OpenBatch { builder, owner, codec, limit, batch_size, due });
         self.has_open.store(true, Ordering::Relaxed);
@@ -441,15 +457,15 @@ impl PartitionQueue {
         log.check_size(&seal(&mut builder, codec, &mut Vec::new())?)
     }
 
-    /// Releases the files of a topic that was just deleted. The next flush returns an error if records were
-    /// lost with it.
+    /// If this queue belongs to `topic`, which was just deleted, drops its reference to the log so that the files are
+    /// closed. The next flush returns an error if uncommitted records were lost.
     pub(super) fn leave_deleted(&self, topic: &TopicInner) {
         if std::ptr::eq(Arc::as_ptr(&self.topic), topic) {
             self.state.lock().leave_deleted();
         }
     }
 
-    /// Appends these batches as far as that is possible without a sync and without freeing space.
+    /// Appends the batches that `which` selects, as far as that is possible without a sync and without freeing space.
     pub(super) fn try_drain(self: &Arc<Self>, which: Batches) -> Result<Drained> {
         let mut state = self.state.lock();
         match which {
@@ -473,10 +489,10 @@ impl PartitionQueue {
 
     /// Appends the batches that are due, unless another thread drains.
     pub(super) fn drain_due(self: &Arc<Self>, now: Duration) {
-        let left = self.try_drain(Batches::Due(now));
-        if !matches!(left, Ok(Drained::NotBegun)) {
+        let outcome = self.try_drain(Batches::Due(now));
+        if !matches!(outcome, Ok(Drained::NotBegun)) {
             // Batches that cannot be appended now stay due.
-            let _ = self.append_left(left, Batches::Due(now));
+            let _ = self.finish_drain(outcome, Batches::Due(now));
             self.shared.env.bound_dirty();
         }
     }
@@ -486,7 +502,8 @@ impl PartitionQueue {
         self.state.lock().appended.last()
     }
 
-    /// Returns the first error since the last call. Other threads that have sent records get it from their next call.
+    /// Returns the first error of this queue since the calling thread's last flush. A new error is also kept for the
+    /// next flush of every other thread that has sent records.
     pub(super) fn take_failure(&self) -> Result<()> {
         let state = &mut *self.state.lock();
         let kept = state.senders.remove_current();
@@ -497,11 +514,12 @@ impl PartitionQueue {
         kept.or(new).map_or(Ok(()), Err)
     }
 
-    /// Called after a commit has failed, so that the next flush of this thread does not return the same error again.
-    pub(super) fn leave_failed(&self) {
-        let Ok(now) = self.log() else { return };
+    /// After a failed commit, forgets the last batch if the partition has a new log, so that the next flush of this
+    /// thread does not return the same error again. The other senders still get it.
+    pub(super) fn forget_failed_log(&self) {
+        let Ok(current) = self.log() else { return };
         let state = &mut *self.state.lock();
-        if let Err(lost) = state.appended.leave_all_but(&now) {
+        if let Err(lost) = state.appended.forget_if_reopened(&current) {
             state.senders.keep_for_each(&lost, &self.shared.taken);
         }
     }
@@ -530,11 +548,15 @@ impl PartitionQueue {
         self.state.lock().due()
     }
 
-    /// Returns when the oldest batch is due. Without a batch, the queue is marked as removed from the list of
-    /// queues with waiting batches. The error value `true` tells the caller to remove it there.
-    pub(super) fn due_or_delist(&self) -> Result<Duration, bool> {
+    /// Returns when the oldest batch is due. Without a batch, the queue is marked as no longer in its producer's list
+    /// of lingering queues.
+    pub(super) fn due_or_delist(&self) -> Linger {
         let mut state = self.state.lock();
-        state.due().ok_or_else(|| std::mem::take(&mut state.listed))
+        match state.due() {
+            Some(due) => Linger::DueAt(due),
+            None if std::mem::take(&mut state.listed) => Linger::JustDelisted,
+            None => Linger::AlreadyDelisted,
+        }
     }
 }
 
@@ -565,25 +587,28 @@ impl BatchQueue for PartitionQueue {
         Duration::from_millis(self.shared.config.delivery_timeout_ms)
     }
 
+    /// With `acks=all` on a `Disk` log this takes part in group commit: the thread leads the next sync if it can, and
+    /// otherwise appends or waits for the current leader.
     fn drive(self: Arc<Self>, log: &Arc<Log>, deadline: Option<Instant>) -> Result<bool> {
         // After a recovery the partition has a new log.
         let log = if log.is_in_use() { Arc::clone(log) } else { self.log()? };
         if self.acks() != Acks::All || !log.is_on_disk() {
-            return self.drain_in_bounds(deadline);
+            return self.drain_all(deadline);
         }
         if let Some(lead) = log.try_lead() {
             lead.gather();
-            let left = self.try_drain(Batches::All(deadline));
-            if matches!(left, Ok(Drained::NotBegun)) {
+            let outcome = self.try_drain(Batches::All(deadline));
+            if matches!(outcome, Ok(Drained::NotBegun)) {
                 return Ok(false);
             }
             // The delivery returns the result of the sync.
             let _ = lead.commit();
-            return match left {
-                // The caller calls this again. After the sync there is room for more unsynced data.
+            return match outcome {
+                // The caller calls `drive` again if its batch is not appended yet. After the sync, the log accepts more
+                // unsynced data.
                 Ok(_) => Ok(true),
                 // The thread that leads a sync cannot free space, because that may need a sync itself.
-                Err(_) => self.append_left(left, Batches::All(deadline)),
+                Err(_) => self.finish_drain(outcome, Batches::All(deadline)),
             };
         }
         // Another thread is syncing. The next sync covers everything that is appended now, whichever thread
@@ -591,7 +616,7 @@ impl BatchQueue for PartitionQueue {
         // open batch and are appended together.
         let sync = log.last_lead();
         if self.appended_during.swap(sync, Ordering::Relaxed) != sync {
-            return self.drain_in_bounds(deadline);
+            return self.drain_all(deadline);
         }
         Ok(log.wait_for_leader(deadline))
     }
@@ -612,7 +637,7 @@ pub(super) struct Failure(Option<Refused>);
 
 impl Failure {
     pub(super) fn note(&mut self, refused: Refused) {
-        if self.0.as_ref().is_none_or(Refused::is_told) {
+        if self.0.as_ref().is_none_or(Refused::is_reported) {
             self.0 = Some(refused);
         }
     }
@@ -621,8 +646,8 @@ impl Failure {
         self.0.take().map(|refused| refused.error)
     }
 
-    pub(super) fn untold(&self) -> Option<Error> {
-        self.0.as_ref().filter(|refused| !refused.is_told()).map(|refused| refused.error.clone())
+    pub(super) fn unreported(&self) -> Option<Error> {
+        self.0.as_ref().filter(|refused| !refused.is_reported()).map(|refused| refused.error.clone())
     }
 }
 
@@ -639,6 +664,8 @@ impl QueueState {
         self.draining || self.due().is_some() || has_error() || uncommitted()
     }
 
+    /// Returns true if no thread is draining and the full batches have at least `gather_bytes`, or `AHEAD_BYTES` if the
+    /// pool was already asked to append them.
     #[inline]
     fn is_worth_a_write(&self, gather_bytes: usize) -> bool {
         let enough = if self.is_drain_queued { AHEAD_BYTES } else { gather_bytes };

@@ -20,13 +20,13 @@ use crate::types::Offset;
 pub(super) struct PartitionCounts {
     /// The program has called `last_offset` for this topic, so it resumes.
     resumes: AtomicBool,
-    /// The number of partitions at the last lookup, and the number over which the keys are distributed.
-    found: Mutex<Option<(u32, u32)>>,
+    /// A cache: the topic's number of partitions at the last lookup, and the number over which keys are distributed.
+    cached: Mutex<Option<(u32, u32)>>,
 }
 
 impl Default for PartitionCounts {
     fn default() -> Self {
-        PartitionCounts { resumes: AtomicBool::new(false), found: Mutex::ranked(Rank::Spread, None) }
+        PartitionCounts { resumes: AtomicBool::new(false), cached: Mutex::ranked(Rank::Spread, None) }
     }
 }
 
@@ -35,32 +35,33 @@ impl PartitionCounts {
         self.resumes.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the number of partitions over which this producer distributes keys.
-    pub(super) fn among(&self, shared: &ProducerShared, topic: &TopicInner) -> Result<u32> {
+    /// Returns the number of partitions over which this producer distributes keys. A named producer that a growth of
+    /// the topic has recorded keeps the earlier number. All others use the current one.
+    pub(super) fn for_keys(&self, shared: &ProducerShared, topic: &TopicInner) -> Result<u32> {
         let partitions = topic.partitions();
         let (Some(identity), Some(_name)) = (&shared.identity, &shared.config.name) else {
             return Ok(partitions);
         };
-        let mut found = self.found.lock();
-        if let Some((_, among)) = found.filter(|(of, _)| *of == partitions) {
-            return Ok(among);
+        let mut cached = self.cached.lock();
+        if let Some((_, for_keys)) = cached.filter(|(of, _)| *of == partitions) {
+            return Ok(for_keys);
         }
         let history = topic.history()?;
-        let among = identity.ids().iter().find_map(|id| history.producers.get(id).copied());
-        let among = among.map_or(partitions, |among| among.clamp(1, partitions.max(1)));
-        *found = Some((partitions, among));
-        Ok(among)
+        let for_keys = identity.ids().iter().find_map(|id| history.producers.get(id).copied());
+        let for_keys = for_keys.map_or(partitions, |for_keys| for_keys.clamp(1, partitions.max(1)));
+        *cached = Some((partitions, for_keys));
+        Ok(for_keys)
     }
 
-    /// Returns an error if a resuming producer would choose partitions itself although the topic got more
-    /// partitions since the producer first stored something.
+    /// Returns `KeysMoved` if the producer resumes (it has called `last_offset`) and the topic got more partitions
+    /// since the producer first stored something. Called before a partitioner chooses a partition.
     #[inline]
     pub(super) fn check(&self, shared: &ProducerShared, topic: &TopicInner) -> Result<()> {
         if self.resumes.load(Ordering::Relaxed) { self.check_resumed(shared, topic) } else { Ok(()) }
     }
 
     fn check_resumed(&self, shared: &ProducerShared, topic: &TopicInner) -> Result<()> {
-        let before = self.among(shared, topic)?;
+        let before = self.for_keys(shared, topic)?;
         let partitions = topic.partitions();
         if before == partitions {
             return Ok(());
@@ -148,7 +149,7 @@ impl Producer {
         let topic = self.0.topics.get(topic)?;
         let shared = &self.0.shared;
         let queues = self.0.by_topic.get_or_make(shared, &topic)?;
-        let partition = partition_of(key.as_ref(), queues.partition_counts.among(shared, &topic)?);
+        let partition = partition_of(key.as_ref(), queues.partition_counts.for_keys(shared, &topic)?);
         // The result must stay valid even if the topic gets more partitions before the record is sent.
         // Creating the queue tells `named_producers_of` about this producer.
         queues.queue(partition);
@@ -159,7 +160,7 @@ impl Producer {
     pub(crate) fn partitions_for_keys(&self, topic: &str) -> Result<u32> {
         let shared = &self.0.shared;
         let topic = self.0.topics.get(topic)?;
-        self.0.by_topic.get_or_make(shared, &topic)?.partition_counts.among(shared, &topic)
+        self.0.by_topic.get_or_make(shared, &topic)?.partition_counts.for_keys(shared, &topic)
     }
 }
 
@@ -169,7 +170,7 @@ impl ProducerShared {
         let queues = self.queues.lock().all();
         for queue in queues.iter().filter(|queue| Arc::ptr_eq(&queue.topic, topic)) {
             // The batches stay in the queue, and their deliveries and the next flush return the error.
-            let _ = queue.drain_in_bounds(None);
+            let _ = queue.drain_all(None);
         }
     }
 

@@ -20,7 +20,8 @@ pub(super) struct TakenErrors {
     last: Mutex<Option<Error>>,
 }
 
-/// One more than the number of [`TakenErrors`] at the first send of a clone since its last flush, or 0.
+/// Zero if this clone of the producer has sent nothing since its last flush. Otherwise one more than the count of
+/// [`TakenErrors`] at its first send since then.
 #[derive(Debug, Default)]
 pub(super) struct FirstSend(AtomicU64);
 
@@ -43,7 +44,8 @@ impl TakenErrors {
         }
     }
 
-    /// Returns an error that was taken since the first send of a clone, which has flushed now.
+    /// Ends the flush of a clone and resets its `first`. If any flush has taken an error since the clone's first send,
+    /// returns the latest such error.
     pub(super) fn end_flush(&self, first: &FirstSend) -> Option<Error> {
         let count = self.count.load(Ordering::SeqCst);
         let first = first.0.swap(0, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! The queues of a transaction, which have an id of their own. The next transaction takes them over.
+//! Sessions: a transactional id with the producer queues that write under it. Later transactions reuse a session.
 //!
 //! After a commit, an id waits for two syncs ([`Awaits`]). The next two transactions usually do these syncs anyway, so
 //! a thread that commits one transaction after another uses three sessions in turn.
@@ -53,7 +53,8 @@ impl IdleSessions {
         Ok(())
     }
 
-    /// Returns the first session if it is ready. If there are too many sessions, this syncs what it waits for.
+    /// Takes the first idle session if its id is ready for a new transaction, and otherwise puts it back. With
+    /// `IDLE_MAX` or more idle sessions, this first does the syncs that the id waits for.
     fn take_first(&self) -> Result<Option<Session>> {
         let mut queues = self.0.lock();
         let is_full = queues.committed.len() + queues.complete.len() >= IDLE_MAX;
@@ -85,11 +86,11 @@ impl Session {
     pub(crate) fn write(&self) -> Result<()> {
         let mut queues = self.producer.0.by_topic.queues();
         queues.retain(|queue| queue.needs_flush());
-        // One record names all partitions.
+        // Enlist all partitions at once, so that one `Ongoing` record lists them.
         let logs = queues.iter().map(|queue| queue.log()).collect::<Result<Vec<_>>>()?;
         self.slot.enlist(&logs)?;
         for queue in &queues {
-            queue.drain_in_bounds(None)?;
+            queue.drain_all(None)?;
             queue.take_failure()?;
         }
         Ok(())

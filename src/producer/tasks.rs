@@ -16,6 +16,7 @@ pub(super) struct Tasks {
 }
 
 impl Tasks {
+    /// Registers the waker of the task that awaits the record with this index, in place of an earlier one.
     pub(super) fn add(&self, record: u32, task: &Waker) {
         // Cloning and dropping a waker runs code of the async runtime, so it happens with no lock held.
         let task = task.clone();
@@ -35,12 +36,13 @@ impl Tasks {
         self.any.swap(true, Ordering::AcqRel);
     }
 
-    /// Returns true if a task was added. A task that is added later finds what the caller did before this call.
+    /// Returns true if a task was added. This is a read-modify-write, so a task that is added later sees everything
+    /// that the caller wrote before this call.
     pub(super) fn any(&self) -> bool {
         self.any.fetch_or(false, Ordering::AcqRel)
     }
 
-    /// Returns true for the first caller only.
+    /// Returns true for the first caller only, which must ask the log to report the commit of the batch.
     pub(super) fn follow_log(&self) -> bool {
         !self.follows_log.swap(true, Ordering::AcqRel)
     }

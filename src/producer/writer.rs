@@ -42,13 +42,13 @@ pub struct Writer {
     batch_size: usize,
     /// The size limit of the topic when the open batch began.
     limit: usize,
-    /// The codec of the open batch, for which `batch_size` leaves room.
+    /// The codec of the open batch. `batch_size` allows for its overhead.
     codec: Codec,
     builder: BatchBuilder,
     /// Full batches that are being collected for one write, or that could not be written yet.
     appender: Appender<Option<CapacityClaim>>,
-    /// The space of the open batch, if the topic or the store has a limit.
-    room: Option<CapacityClaim>,
+    /// The open batch's claim on the size limits of the topic and the store, if there are any.
+    capacity_claim: Option<CapacityClaim>,
     /// One past the last record that was appended.
     end: Offset,
     appended: Appended,
@@ -93,7 +93,7 @@ impl Partition {
             is_unflushed: false,
             builder: BatchBuilder::new(config.batch_size),
             appender: Appender::default(),
-            room: None,
+            capacity_claim: None,
             end,
             appended: Appended::default(),
             identity,
@@ -124,14 +124,15 @@ impl Writer {
         let total = self.builder.bytes() + bytes;
         let count = self.builder.count() + 1;
         let fits = total <= self.batch_size
-            && self.room.as_mut().is_none_or(|room| room.grow_to(total, count, purpose));
+            && self.capacity_claim.as_mut().is_none_or(|claim| claim.grow_to(total, count, purpose));
         if !fits && !self.builder.is_empty() {
             self.close_batch()?;
         }
         if self.builder.is_empty() {
             // Once per batch, check that the store is open and read the current settings of the topic.
             self.partition.topic().inner.env.check_process()?;
-            // First, so that a store that is being closed either sees the record or refuses it.
+            // Set before the log is looked up, so that a concurrent close of the store either sees this writer as
+            // unflushed or refuses the record.
             self.set_unflushed(true);
             if let Err(error) = self.partition.log().and_then(|log| self.claim_capacity(&log, bytes, purpose))
             {
@@ -151,21 +152,24 @@ impl Writer {
         Ok(())
     }
 
-    /// Reserves space for a batch that begins with a record of this size.
+    /// Claims capacity for a batch that begins with a record of this size, if the topic or the store has a size limit.
+    /// Waits if the limit is reached.
     fn claim_capacity(&mut self, log: &Arc<Log>, bytes: usize, purpose: Purpose<'_>) -> Result<()> {
-        self.room = None;
+        self.capacity_claim = None;
         if log.space().is_limited() {
             let bytes = log.space().stored_bound(bytes + BATCH_HEADER_BYTES, 1);
-            self.room = log.space().try_claim(bytes, purpose, None);
-            if self.room.is_none() {
-                // Readers can only make room for records that they get.
+            self.capacity_claim = log.space().try_claim(bytes, purpose, None);
+            if self.capacity_claim.is_none() {
+                // Consumers free space only by reading records, so append the sealed batches before waiting.
                 self.append()?;
-                self.room = Some(log.space().claim_capacity(bytes, purpose, self.config.space_wait())?);
+                self.capacity_claim =
+                    Some(log.space().claim_capacity(bytes, purpose, self.config.space_wait())?);
             }
         }
         Ok(())
     }
 
+    /// Sets whether the topic counts this writer among those with records that are not appended.
     fn set_unflushed(&mut self, is_unflushed: bool) {
         let count = &self.partition.topic().inner.unflushed_writers;
         match (std::mem::replace(&mut self.is_unflushed, is_unflushed), is_unflushed) {
@@ -195,6 +199,8 @@ impl Writer {
         flushed
     }
 
+    /// Appends all batches and, with `acks=all`, waits for their commit. Returns this writer's end offset, or the error
+    /// of a batch that was discarded since the last flush.
     fn append_and_wait(&mut self) -> Result<Offset> {
         if self.config.acks == Acks::All {
             callback::check_outside("Writer::flush")?;
@@ -204,15 +210,16 @@ impl Writer {
         if let (Acks::All, Some((log, end))) = (self.config.acks, self.appended.last()) {
             let committed = log.wait_committed(end, None);
             if let (Err(_), Ok(now)) = (&committed, self.partition.log()) {
-                // After a recovery this would only return the same error again.
-                let _ = self.appended.leave_all_but(&now);
+                // If the partition has a new log, forget the old one, so that the next flush does not return this error
+                // again.
+                let _ = self.appended.forget_if_reopened(&now);
             }
             committed?;
         }
         self.discarded.take().map_or(Ok(self.end), Err)
     }
 
-    /// Seals the open batch, so that the next record has room.
+    /// Seals the open batch, so that the next record begins a new one.
     #[cold]
     fn close_batch(&mut self) -> Result<()> {
         if self.appender.bytes() + self.builder.bytes() >= GATHER_BYTES {
@@ -227,8 +234,9 @@ impl Writer {
         if self.builder.is_empty() {
             return Ok(());
         }
-        let room = self.room.take();
-        let sealed = self.appender.seal(&mut self.builder, self.codec, self.identity.as_ref(), room);
+        let capacity_claim = self.capacity_claim.take();
+        let sealed =
+            self.appender.seal(&mut self.builder, self.codec, self.identity.as_ref(), capacity_claim);
         sealed.map(|()| self.appender.accept_last(self.limit)).map_err(|(_, error)| error)
     }
 
@@ -237,7 +245,7 @@ impl Writer {
         self.partition.topic().inner.env.check_process()?;
         while !self.appender.is_empty() {
             let log = self.partition.log()?;
-            self.appended.leave_all_but(&log)?;
+            self.appended.forget_if_reopened(&log)?;
             self.appender.follow(&log, self.identity.as_ref())?;
             let appended =
                 self.appender.append(|batches| log.append_blocking(batches, None, Purpose::Records));
@@ -266,7 +274,7 @@ impl Drop for Writer {
         if self.partition.topic().inner.env.check_process().is_err() {
             return;
         }
-        // Nobody can receive the error here, so closing the store returns it.
+        // `drop` cannot return an error, so it is kept for `Store::close`.
         let appended = self.seal().and_then(|()| self.append());
         if let Some(error) = appended.err().or(self.discarded.take()) {
             self.partition.topic().inner.env.record_unreported(error);
