@@ -261,7 +261,7 @@ impl Archiver {
     /// are deleted. To keep calls from cron short, an archiver's first pruning deletes at most eight expired rounds,
     /// unless one of them expired more than six hours ago.
     ///
-    /// The last round is deleted only after the next full one has arrived. So the storage needs room for both.
+    /// The last round is deleted only after the next full one has arrived. So the storage must hold both.
     ///
     /// # Errors
     /// Returns the errors of [`Archiver::wait`].

@@ -137,7 +137,8 @@ impl Log {
     /// A batch that its producer has sent before is not appended again. It gets the offsets that it has in
     /// the log.
     ///
-    /// If the topic or the store has a size limit, the caller must hold a [`CapacityClaim`](super::Room) for the batches.
+    /// If the topic or the store has a size limit, the caller must hold a [`CapacityClaim`](super::CapacityClaim) for
+    /// the batches.
     pub(crate) fn append(
         self: &Arc<Self>,
         batches: &mut [Sealed],

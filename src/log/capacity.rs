@@ -1,8 +1,8 @@
 //! Admission control: checks records against the size limits of their queue and of the store before they are accepted.
 //!
 //! Invariants:
-//! - A [`CapacityClaim`] is a claim on capacity, which counts against both limits until its batch is appended. Neither limit
-//!   refuses that batch later.
+//! - A [`CapacityClaim`] is a claim on capacity, which counts against both limits until its batch is appended. Neither
+//!   limit refuses that batch later.
 //! - Senders that wait for a queue are served in order: a sender must leave capacity for all earlier waiters.
 //! - The oldest unfinished job of a partition may exceed the limit of its group's queues, because no space is freed
 //!   until it finishes.
@@ -177,8 +177,8 @@ pub(crate) struct Space<'l> {
 }
 
 impl Space<'_> {
-    /// Measures the store's size and free space if that is due, and returns true if records need a [`CapacityClaim`]. No lock
-    /// may be held.
+    /// Measures the store's size and free space if that is due, and returns true if records need a [`CapacityClaim`].
+    /// No lock may be held.
     #[inline]
     pub(crate) fn is_limited(&self) -> bool {
         self.log.env.measure_if_due();

@@ -167,7 +167,7 @@ impl StoreOptions {
     ///
     /// If a write or a sync of the journal fails, the store syncs the partitions instead, and makes no journal for a
     /// minute. If the sync of a partition fails, its committed records in the journal are written again until that
-    /// works. Until then, reading them returns `ErrorKind::Poisoned`. If a replay finds no room for a partition, that
+    /// works. Until then, reading them returns `ErrorKind::Poisoned`. If a replay finds no space for a partition, that
     /// partition returns `ErrorKind::Full` until there is some.
     #[must_use]
     pub fn journal(mut self, on: bool) -> Self {

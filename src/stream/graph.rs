@@ -14,14 +14,14 @@ use crate::Headers;
 use crate::sorted::sort;
 use crate::types::TopicRole;
 
-pub(super) struct Step {
+pub(super) struct GraphStep {
     pub(super) name: String,
     /// The steps whose results this step gets.
     pub(super) parents: Vec<StepId>,
     pub(super) kind: StepKind,
 }
 
-impl Step {
+impl GraphStep {
     /// The name without its number.
     pub(super) fn kind_name(&self) -> &str {
         self.name.rsplit_once('-').map_or("", |(kind, _)| kind)
@@ -184,7 +184,7 @@ type ReleaseTo = dyn Fn(&mut Task, TopicId) -> StepResult + Send + Sync;
 pub(super) struct Graph {
     /// The name of the application.
     pub(super) name: String,
-    pub(super) steps: Vec<Step>,
+    pub(super) steps: Vec<GraphStep>,
     pub(super) sources: Vec<Source>,
     /// The sources that read windows, each with a text that identifies their kind. Applications store this text.
     pub(super) window_sources: Vec<(StepId, String)>,
@@ -214,7 +214,7 @@ impl Graph {
     pub(super) fn step(&mut self, prefix: &str, parents: &[StepId], kind: StepKind) -> StepId {
         let id = self.steps.len();
         let name = format!("{prefix}-{id:010}");
-        self.steps.push(Step { name, parents: parents.to_vec(), kind });
+        self.steps.push(GraphStep { name, parents: parents.to_vec(), kind });
         StepId(id)
     }
 

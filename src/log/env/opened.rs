@@ -54,8 +54,8 @@ impl OpenedLogs {
         self.pending.load(Ordering::Acquire)
     }
 
-    /// Returns the logs that are not checked yet, and a sequence number for [`OpenedLogs::mark_checked`]. Several threads
-    /// may get the same logs.
+    /// Returns the logs that are not checked yet, and a sequence number for [`OpenedLogs::mark_checked`]. Several
+    /// threads may get the same logs.
     pub(crate) fn unchecked(&self) -> (Vec<OpenedLog>, usize) {
         let fresh = self.fresh.lock();
         (fresh.logs.clone(), fresh.before + fresh.logs.len())

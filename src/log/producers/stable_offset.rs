@@ -4,7 +4,7 @@
 //! In a writable store, the outcome of a transaction is published atomically in all its partitions:
 //! [`publish_outcomes`](super::markers::publish_outcomes). A reader of several partitions can get all their ends
 //! atomically, too: [`stable_ends`]. A commit counts even where its marker is missing, for example because the disk is
-//! full: [`publish_commits`](super::markers::show_commits).
+//! full: [`publish_commits`](super::markers::publish_commits).
 //!
 //! A read-only store reads the markers that another process has written. If that process was killed, some may be
 //! missing. So the store also reads which transactions are decided, and does not wait for their markers. If no process
