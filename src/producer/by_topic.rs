@@ -77,14 +77,13 @@ impl TopicQueues {
 
     /// Sends a record to a partition, or to any if it has none. If necessary, this opens a batch and waits for space.
     /// Returns `None` if the topic has begun to grow since the partition was chosen.
-    #[inline(never)]
-    pub(super) fn send(&self, partition: Option<i32>, record: Incoming<'_>) -> Result<Option<Delivery>> {
+    pub(super) fn send(&self, partition: Option<i32>, record: &Incoming<'_>) -> Result<Option<Delivery>> {
         let Some(partition) = partition else {
-            return self.shared.send_or_wait(&record, |record| self.send_anywhere(record)).map(Some);
+            return self.shared.send_or_wait(record, |record| self.send_anywhere(record)).map(Some);
         };
         let queue = u32::try_from(partition).ok().and_then(|partition| self.queue(partition));
         let queue = queue.ok_or_else(|| self.topic.unknown(partition))?;
-        self.shared.send_or_wait(&record, |record| queue.send(record, None))
+        self.shared.send_or_wait(record, |record| queue.send(record, None))
     }
 
     /// Sends a record without a partition or key to the sticky partition. If that partition has reached its queue

@@ -44,7 +44,7 @@ use crate::topic::weak_list::WeakList;
 use crate::topic::{BatchReceipt, Record, TopicInner, TopicRef, Topics};
 use crate::txn::TxnSlot;
 use crate::types::{Acks, Offset};
-use by_topic::ByTopic;
+use by_topic::{ByTopic, TopicQueues};
 use hook::HookSlot;
 use queue::{Incoming, PartitionQueue};
 
@@ -458,7 +458,7 @@ impl fmt::Debug for Producer {
 }
 
 impl ProducerInner {
-    #[inline]
+    #[inline(always)]
     fn send(
         &self,
         topic: &Arc<TopicInner>,
@@ -486,29 +486,56 @@ impl ProducerInner {
         let purpose = topic.purpose_of(record);
         let mut incoming =
             Incoming { record, timestamp, bytes, ticket: None, is_hashed: false, purpose, wait: task };
+        let partition = self.choose_partition(topic, queues, &mut incoming)?;
+        match queues.try_send_to_open_batch(partition, &incoming) {
+            Some(delivery) => Ok(delivery),
+            None => self.send_with_retries(topic, queues, partition, incoming),
+        }
+    }
+
+    /// The slow path of a send. If the topic has begun to grow since `partition` was chosen, this chooses again.
+    // Inlined, the loop would make each send compute in advance what all of its branches need.
+    #[inline(never)]
+    fn send_with_retries(
+        &self,
+        topic: &TopicInner,
+        queues: &TopicQueues,
+        mut partition: Option<i32>,
+        mut incoming: Incoming<'_>,
+    ) -> Result<Delivery> {
         loop {
-            let partition = match (record.partition, record.key) {
-                (Some(partition), _) => Some(partition),
-                _ if shared.config.partitioner.is_some() => {
-                    incoming.ticket = Some(topic.ticket());
-                    queues.partition_counts.check(shared, topic)?;
-                    Some(self.ask_partitioner(topic, record))
-                }
-                (None, Some(key)) if !shared.config.partitioner_ignore_keys => {
-                    incoming.ticket = Some(topic.ticket());
-                    queues.partition_counts.check(shared, topic)?;
-                    incoming.is_hashed = true;
-                    Some(partition_of(key, topic.partitions()) as i32)
-                }
-                (None, _) => None,
-            };
-            if let Some(delivery) = queues.try_send_to_open_batch(partition, &incoming) {
+            if let Some(delivery) = queues.send(partition, &incoming)? {
                 return Ok(delivery);
             }
-            // Without a delivery, the topic has begun to grow since the partition was chosen.
-            if let Some(delivery) = queues.send(partition, incoming)? {
-                return Ok(delivery);
+            partition = self.choose_partition(topic, queues, &mut incoming)?;
+        }
+    }
+
+    /// Returns the partition of a record, or `None` if it may go to any. `incoming` gets the ticket of a choice that
+    /// depends on the number of partitions.
+    #[inline(always)]
+    fn choose_partition(
+        &self,
+        topic: &TopicInner,
+        queues: &TopicQueues,
+        incoming: &mut Incoming<'_>,
+    ) -> Result<Option<i32>> {
+        let shared = &*self.shared;
+        let record = incoming.record;
+        match (record.partition, record.key) {
+            (Some(partition), _) => Ok(Some(partition)),
+            _ if shared.config.partitioner.is_some() => {
+                incoming.ticket = Some(topic.ticket());
+                queues.partition_counts.check(shared, topic)?;
+                Ok(Some(self.ask_partitioner(topic, record)))
             }
+            (None, Some(key)) if !shared.config.partitioner_ignore_keys => {
+                incoming.ticket = Some(topic.ticket());
+                queues.partition_counts.check(shared, topic)?;
+                incoming.is_hashed = true;
+                Ok(Some(partition_of(key, topic.partitions()) as i32))
+            }
+            (None, _) => Ok(None),
         }
     }
 
