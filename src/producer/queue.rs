@@ -166,10 +166,9 @@ impl OpenBatch {
         }
     }
 
-    /// Encodes a record that [fits](OpenBatch::fits). After an error the batch is unchanged.
+    /// Accounts for a record that was just encoded at `index`, and returns its delivery.
     #[inline(always)]
-    fn push(&mut self, record: &Incoming<'_>) -> Result<Delivery> {
-        let index = record.push_to(&mut self.builder)?;
+    fn accept(&mut self, record: &Incoming<'_>, index: u32) -> Delivery {
         if !record.purpose.leads_to_free_space() {
             // Ordinary records must not use the space that is kept for tombstones, even in a batch that began with one.
             self.owner.purpose = Purpose::Records;
@@ -177,7 +176,7 @@ impl OpenBatch {
         if record.is_hashed {
             self.builder.mark_last_as_hashed();
         }
-        Ok(self.owner.cell.delivery(index, record.timestamp))
+        self.owner.cell.delivery(index, record.timestamp)
     }
 
     /// Enlarges the batch's claim on buffer memory to at least `bytes`. The claim doubles, like the buffer of the
@@ -194,8 +193,8 @@ impl OpenBatch {
     }
 }
 
-/// A record that is being sent, and what the producer has derived from it. It is passed by reference: a copy would stall
-/// on the stores that have just built it.
+/// A record that is being sent, and what the producer has derived from it. It is passed by reference: a copy would
+/// stall on the stores that have just built it.
 #[derive(Clone, Copy)]
 pub(super) struct Incoming<'a> {
     pub(super) record: &'a Record<'a>,
@@ -211,13 +210,21 @@ pub(super) struct Incoming<'a> {
     pub(super) wait: Option<&'a CapacityWait>,
 }
 
-impl Incoming<'_> {
-    /// Encodes the record, and returns its index in the batch.
-    #[inline(always)]
-    fn push_to(&self, builder: &mut BatchBuilder) -> Result<u32> {
-        let record = self.record;
-        builder.push(self.timestamp, record.key, record.value, record.all_headers()).map_err(Error::from)
+/// Encodes a record of any kind, and returns its index in the batch. After an error the batch is unchanged.
+#[inline(never)]
+fn encode(builder: &mut BatchBuilder, record: &Record<'_>, timestamp: i64) -> Result<u32> {
+    builder.push(timestamp, record.key, record.value, record.all_headers()).map_err(Error::from)
+}
+
+/// Like [`encode`], but a small record needs no call. Returns `None` in place of an error.
+#[inline(always)]
+fn try_encode(builder: &mut BatchBuilder, record: &Record<'_>, timestamp: i64) -> Option<u32> {
+    if record.all_headers().is_empty()
+        && let Some(index) = builder.try_push_small(timestamp, record.key, record.value)
+    {
+        return Some(index);
     }
+    encode(builder, record, timestamp).ok()
 }
 
 impl PartitionQueue {
@@ -259,7 +266,8 @@ impl PartitionQueue {
             return None;
         }
         self.note_sender(&mut state.senders);
-        open.push(record).ok()
+        let index = try_encode(&mut open.builder, record.record, record.timestamp)?;
+        Some(open.accept(record, index))
     }
 
     /// Registers this thread for the errors of the queue. A transaction has one outcome for all its threads instead.
@@ -312,7 +320,8 @@ impl PartitionQueue {
         }
         self.note_sender(&mut state.senders);
         let Some(open) = &mut state.open else { return Err(ErrorKind::Closed.into()) };
-        let delivery = open.push(record)?;
+        let index = encode(&mut open.builder, record.record, record.timestamp)?;
+        let delivery = open.accept(record, index);
         if open.builder.bytes() >= open.batch_size {
             if let Some(sticky) = sticky {
                 sticky.leave(self.partition.unsigned_abs(), self.topic.partitions());
@@ -453,7 +462,7 @@ impl PartitionQueue {
     #[cold]
     fn check_storable(&self, log: &Log, record: &Incoming<'_>, codec: Codec) -> Result<()> {
         let mut builder = BatchBuilder::new(record.bytes);
-        record.push_to(&mut builder)?;
+        encode(&mut builder, record.record, record.timestamp)?;
         log.check_size(&seal(&mut builder, codec, &mut Vec::new())?)
     }
 

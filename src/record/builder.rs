@@ -8,6 +8,7 @@ use super::control::{self, ControlType};
 use super::header::BatchHeader;
 use super::record::RawRecord;
 use super::sealed::Sealed;
+use super::small;
 use super::varint::{self, Writer, len_size, nullable_size, write_nullable};
 use super::{Compression, Header, Headers, Invalid, TimestampType, compression, layout as at, unpacked};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_HEADER_BYTES, HEADERS_MAX};
@@ -88,7 +89,7 @@ impl HeadersIn<'_> {
     }
 
     #[inline(always)]
-    fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.more.is_empty() && self.copied.are_absent()
     }
 }
@@ -196,6 +197,26 @@ impl BatchBuilder {
         let len = writer.len();
         self.chosen_keys += u32::from(key.is_some());
         Ok(self.finish_record(len, offset_delta, timestamp))
+    }
+
+    /// Like [`BatchBuilder::push`] for a record without headers, but faster. Returns `None`, and adds nothing, for the
+    /// first record of a batch, for one that `small.rs` cannot encode, and where `push` could return an error.
+    #[inline(always)]
+    pub(crate) fn try_push_small(
+        &mut self,
+        timestamp: i64,
+        key: Option<&[u8]>,
+        value: Option<&[u8]>,
+    ) -> Option<u32> {
+        if self.count == 0 || timestamp < 0 || self.end > BATCH_BYTES_MAX / 2 {
+            return None;
+        }
+        let timestamp_delta = timestamp.wrapping_sub(self.base_timestamp).cast_unsigned();
+        let offset_delta = self.last_offset_delta.wrapping_add(1);
+        let spare = self.buffer.get_mut(self.end..)?;
+        let len = small::write_record(spare, timestamp_delta, offset_delta.cast_unsigned(), key, value)?;
+        self.chosen_keys += u32::from(key.is_some());
+        Some(self.finish_record(len, offset_delta, timestamp))
     }
 
     /// Notes that the default partitioner has placed the last record, by the hash of its key.

@@ -30,6 +30,7 @@ mod moved;
 #[allow(clippy::module_inception)]
 mod record;
 mod sealed;
+mod small;
 mod structure;
 #[cfg(test)]
 mod tests;

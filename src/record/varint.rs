@@ -149,7 +149,7 @@ pub(super) fn unzigzag_64(u: u64) -> i64 {
 
 /// Returns the one or two bytes of the varint of `u`, which must be below 2^14, and their number. It has no branches.
 #[inline(always)]
-fn short(u: u64) -> (u64, u32) {
+pub(super) fn short(u: u64) -> (u64, u32) {
     let long = u64::from(u >= 0x80);
     // Adding the upper seven bits once more moves them into the second byte.
     (u + (u & !0x7f) + (long << 7), 1 + long as u32)
