@@ -33,7 +33,7 @@ pub(crate) struct Views {
     key: Vec<String>,
     /// The type of each part of the key [default: text]
     #[arg(long, value_name = "TYPES", value_delimiter = ',', requires = "key")]
-    key_as: Vec<Part>,
+    key_as: Vec<KeyPart>,
     /// The store with the keys of the subjects, if each has a key. --key-file has the keys of that store
     #[arg(long, value_name = "DIR")]
     vault: Option<PathBuf>,
@@ -41,7 +41,7 @@ pub(crate) struct Views {
 
 /// The types that the codec `Ordered` encodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Part {
+enum KeyPart {
     Text,
     Bool,
     U8,
@@ -56,25 +56,25 @@ enum Part {
     I128,
 }
 
-impl Part {
+impl KeyPart {
     /// Appends the bytes of a part of a tuple. Returns `None` if the text is no value of this type.
     fn write(self, text: &str, out: &mut Vec<u8>) -> Option<()> {
         fn write<K: Key + std::str::FromStr>(text: &str, out: &mut Vec<u8>) -> Option<()> {
             text.parse::<K>().ok().map(|key| key.write(out))
         }
         let write = match self {
-            Part::Text => write::<String>,
-            Part::Bool => write::<bool>,
-            Part::U8 => write::<u8>,
-            Part::U16 => write::<u16>,
-            Part::U32 => write::<u32>,
-            Part::U64 => write::<u64>,
-            Part::U128 => write::<u128>,
-            Part::I8 => write::<i8>,
-            Part::I16 => write::<i16>,
-            Part::I32 => write::<i32>,
-            Part::I64 => write::<i64>,
-            Part::I128 => write::<i128>,
+            KeyPart::Text => write::<String>,
+            KeyPart::Bool => write::<bool>,
+            KeyPart::U8 => write::<u8>,
+            KeyPart::U16 => write::<u16>,
+            KeyPart::U32 => write::<u32>,
+            KeyPart::U64 => write::<u64>,
+            KeyPart::U128 => write::<u128>,
+            KeyPart::I8 => write::<i8>,
+            KeyPart::I16 => write::<i16>,
+            KeyPart::I32 => write::<i32>,
+            KeyPart::I64 => write::<i64>,
+            KeyPart::I128 => write::<i128>,
         };
         write(text, out)
     }
@@ -103,7 +103,7 @@ impl Views {
     /// are encoded by the types in `--key-as`.
     fn key_bytes(&self) -> Result<Vec<u8>, Failure> {
         let types =
-            if self.key_as.is_empty() { vec![Part::Text; self.key.len()] } else { self.key_as.clone() };
+            if self.key_as.is_empty() { vec![KeyPart::Text; self.key.len()] } else { self.key_as.clone() };
         if types.len() != self.key.len() {
             let types = types.len();
             let parts = self.key.len();
@@ -111,7 +111,7 @@ impl Views {
                 "--key-as names {types} types for {parts} parts; name one for each"
             )));
         }
-        if let ([Part::Text], [whole]) = (&types[..], &self.key[..]) {
+        if let ([KeyPart::Text], [whole]) = (&types[..], &self.key[..]) {
             return Ok(whole.clone().into_bytes());
         }
         let mut bytes = Vec::new();

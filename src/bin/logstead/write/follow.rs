@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use siphasher::sip::SipHasher13;
 
 use super::position::{Position, unknown_format};
-use super::rotation::{Found, Log, Next, Place, is_quiet, modified};
+use super::rotation::{FilePosition, FileSearch, Log, Next, is_quiet, modified};
 use super::{HANDOVER_TIME, Write, can_hand_over};
 use crate::Common;
 use crate::failure::{Done, Failure, warn};
@@ -32,7 +32,7 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// The state that is saved between runs.
 struct State {
     /// The read position. `None` before the first file, and after one that has disappeared.
-    place: Option<Place>,
+    place: Option<FilePosition>,
     /// Whether the file of `place` has been rotated and read to its end.
     is_rotated: bool,
     /// Rotated files that were last modified up to this time are completely read.
@@ -45,7 +45,7 @@ struct State {
 
 impl State {
     fn json(&self) -> Value {
-        let file = self.place.as_ref().map(Place::json);
+        let file = self.place.as_ref().map(FilePosition::json);
         json!({
             "file": file, "rotated": self.is_rotated, "after": self.after, "skipping": self.is_skipping,
             "header": self.header,
@@ -54,7 +54,11 @@ impl State {
 
     fn from_json(value: &Value) -> Option<State> {
         Some(State {
-            place: if value["file"].is_null() { None } else { Some(Place::from_json(&value["file"])?) },
+            place: if value["file"].is_null() {
+                None
+            } else {
+                Some(FilePosition::from_json(&value["file"])?)
+            },
             is_rotated: value["rotated"].as_bool()?,
             after: value["after"].as_i64()?,
             is_skipping: value["skipping"].as_bool()?,
@@ -65,7 +69,7 @@ impl State {
 
 /// The result of reading at the current position.
 #[derive(PartialEq)]
-enum Step {
+enum ReadOutcome {
     Advanced,
     AtEnd,
     /// The file was truncated or overwritten.
@@ -187,10 +191,10 @@ impl Follower<'_> {
         }
         while !inbox.is_wanted() {
             match self.step(false)? {
-                Step::Advanced => {}
-                Step::Replaced => self.find()?,
-                Step::AtEnd if self.move_on()? => {}
-                Step::AtEnd => std::thread::sleep(POLL),
+                ReadOutcome::Advanced => {}
+                ReadOutcome::Replaced => self.find()?,
+                ReadOutcome::AtEnd if self.move_on()? => {}
+                ReadOutcome::AtEnd => std::thread::sleep(POLL),
             }
         }
         Ok(())
@@ -206,13 +210,13 @@ impl Follower<'_> {
     fn find(&mut self) -> Done {
         let State { place: Some(place), is_rotated, after, .. } = &mut self.state else { return self.save() };
         match self.log.find(place, *is_rotated, *after).map_err(unreadable)? {
-            Found::In(file) => {
+            FileSearch::In(file) => {
                 self.file = Some(file);
                 return self.save();
             }
-            Found::ShorterCopy(modified) => *after = modified,
-            Found::Nowhere if *is_rotated => {}
-            Found::Nowhere => {
+            FileSearch::ShorterCopy(modified) => *after = modified,
+            FileSearch::Nowhere if *is_rotated => {}
+            FileSearch::Nowhere => {
                 let why = format!(
                     "the file that was read up to line {} was truncated, compressed or deleted, and no copy of it is \
                      in the directory",
@@ -250,7 +254,7 @@ impl Follower<'_> {
     }
 
     /// Switches to the file `next`, or to none, and saves that position before any of its rows is sent.
-    fn begin(&mut self, next: Option<(File, Place)>) -> Done {
+    fn begin(&mut self, next: Option<(File, FilePosition)>) -> Done {
         let (file, place) = next.unzip();
         let left = std::mem::replace(&mut self.file, file);
         self.previous = match (left, &self.state.place) {
@@ -309,12 +313,12 @@ impl Follower<'_> {
             Next::Compressed(entry) => {
                 self.accept_gap(&format!("the rotated file {} is compressed", entry.name))?;
                 // Before each switch, store the rest of the current file, including a last line without a line end.
-                while self.step(true)? == Step::Advanced {}
+                while self.step(true)? == ReadOutcome::Advanced {}
                 self.state.after = entry.modified;
                 self.begin(None)?;
             }
             Next::File(file, start) => {
-                while self.step(true)? == Step::Advanced {}
+                while self.step(true)? == ReadOutcome::Advanced {}
                 self.begin(Some((file, start)))?;
             }
         }
@@ -323,12 +327,14 @@ impl Follower<'_> {
 
     /// Reads the next chunk, stores its rows, and saves the position. A line without a line end waits for its rest,
     /// unless the file `is_complete`.
-    fn step(&mut self, is_complete: bool) -> Result<Step, Failure> {
-        let Some(mut place) = self.state.place.clone() else { return Ok(Step::AtEnd) };
+    fn step(&mut self, is_complete: bool) -> Result<ReadOutcome, Failure> {
+        let Some(mut place) = self.state.place.clone() else { return Ok(ReadOutcome::AtEnd) };
         // If a normal chunk has no complete row, retry with the size of the largest row.
         for size in [PART_BYTES, ROW_BYTES_MAX] {
             let Some(file) = &self.file else { break };
-            let Some(part) = place.read(file, size).map_err(unreadable)? else { return Ok(Step::Replaced) };
+            let Some(part) = place.read(file, size).map_err(unreadable)? else {
+                return Ok(ReadOutcome::Replaced);
+            };
             let bytes = part.bytes();
             let is_all = part.bytes().len() < size;
             // A truncated file begins with zeros if its program does not append, but keeps writing at its old offset.
@@ -353,7 +359,7 @@ impl Follower<'_> {
                 let line = place.lines + 1;
                 self.leave_out(&refused(line, "it is longer than 32 MiB, the limit of a row"), line)?;
                 self.state.is_skipping = true;
-                return Ok(Step::Advanced);
+                return Ok(ReadOutcome::Advanced);
             }
             if read.1 > 0 {
                 place.advance(&part, read.1, read.0);
@@ -362,19 +368,19 @@ impl Follower<'_> {
                 if !matches!(stopped, Err(Failure::Store(_))) {
                     self.save()?;
                 }
-                return stopped.map(|()| Step::Advanced);
+                return stopped.map(|()| ReadOutcome::Advanced);
             }
             stopped?;
             if is_all {
                 break;
             }
         }
-        Ok(Step::AtEnd)
+        Ok(ReadOutcome::AtEnd)
     }
 
     /// Parses and sends the rows of `text`, which begins at `place`. Sets `read` to the last consumed line and the
     /// bytes up to its end. `is_end` means that no more text follows in the file.
-    fn send(&mut self, text: &[u8], is_end: bool, place: &Place, read: &mut (u64, usize)) -> Done {
+    fn send(&mut self, text: &[u8], is_end: bool, place: &FilePosition, read: &mut (u64, usize)) -> Done {
         let mut rows = match place.lines {
             0 => {
                 // Wait for a row below the header, which is needed to distinguish the header from a title.
@@ -475,7 +481,7 @@ impl Follower<'_> {
 
     /// Returns the layout of the table. A run that resumes in the middle of a file detects it again from the start of
     /// the file.
-    fn layout(&mut self, place: &Place) -> Result<Option<Layout>, Failure> {
+    fn layout(&mut self, place: &FilePosition) -> Result<Option<Layout>, Failure> {
         if self.layout.is_none()
             && self.reading.format == Format::Csv
             && let Some(file) = &self.file

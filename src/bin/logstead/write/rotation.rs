@@ -33,7 +33,7 @@ fn mark(bytes: &[u8]) -> Mark {
 
 /// A read position in a file, with the fingerprints that identify the file after a rename or a copy.
 #[derive(Clone, Debug)]
-pub(super) struct Place {
+pub(super) struct FilePosition {
     inode: u64,
     head: Mark,
     tail: Mark,
@@ -41,12 +41,18 @@ pub(super) struct Place {
     pub(super) lines: u64,
 }
 
-impl Place {
+impl FilePosition {
     /// Returns the position at the start of a file, or `None` if the file is empty and so has no fingerprint.
-    fn start_of(file: &File) -> io::Result<Option<Place>> {
+    fn start_of(file: &File) -> io::Result<Option<FilePosition>> {
         let bytes = read_at(file, 0, MARK_BYTES)?;
         let Some(line) = bytes.split_inclusive(|byte| *byte == b'\n').next() else { return Ok(None) };
-        Ok(Some(Place { inode: info_of(file)?.id.1, head: mark(line), tail: mark(&[]), offset: 0, lines: 0 }))
+        Ok(Some(FilePosition {
+            inode: info_of(file)?.id.1,
+            head: mark(line),
+            tail: mark(&[]),
+            offset: 0,
+            lines: 0,
+        }))
     }
 
     fn is_beginning_of(&self, file: &File) -> io::Result<bool> {
@@ -55,15 +61,15 @@ impl Place {
 
     /// Reads up to `bytes` from this position. Returns `None` if the fingerprints do not match, so the file's content
     /// was replaced.
-    pub(super) fn read(&self, file: &File, bytes: usize) -> io::Result<Option<Part>> {
+    pub(super) fn read(&self, file: &File, bytes: usize) -> io::Result<Option<FileChunk>> {
         let bytes = read_at(file, self.offset.saturating_sub(self.tail.len as u64), self.tail.len + bytes)?;
         let is_same =
             bytes.get(..self.tail.len).map(mark) == Some(self.tail) && self.is_beginning_of(file)?;
-        Ok(if is_same { Some(Part { bytes, start: self.tail.len }) } else { None })
+        Ok(if is_same { Some(FileChunk { bytes, start: self.tail.len }) } else { None })
     }
 
     /// Advances past the first `bytes` of a `part` that was read at this position. `lines` is the new line count.
-    pub(super) fn advance(&mut self, part: &Part, bytes: usize, lines: u64) {
+    pub(super) fn advance(&mut self, part: &FileChunk, bytes: usize, lines: u64) {
         let end = part.start + bytes;
         self.tail = mark(&part.bytes[end.saturating_sub(MARK_BYTES)..end]);
         self.offset += bytes as u64;
@@ -71,8 +77,8 @@ impl Place {
     }
 
     /// Returns the position at the start of the same file.
-    pub(super) fn rewound(&self) -> Place {
-        Place { tail: mark(&[]), offset: 0, lines: 0, ..*self }
+    pub(super) fn rewound(&self) -> FilePosition {
+        FilePosition { tail: mark(&[]), offset: 0, lines: 0, ..*self }
     }
 
     /// Returns whether `file` matches the fingerprints. If so, this position refers to that file from now on.
@@ -90,7 +96,7 @@ impl Place {
         json!({ "inode": self.inode, "head": head, "tail": tail, "offset": self.offset, "lines": self.lines })
     }
 
-    pub(super) fn from_json(value: &Value) -> Option<Place> {
+    pub(super) fn from_json(value: &Value) -> Option<FilePosition> {
         let mark = |name| {
             let (len, sum) = serde_json::from_value::<(usize, u32)>(value.get(name)?.clone()).ok()?;
             if len <= MARK_BYTES { Some(Mark { len, sum }) } else { None }
@@ -99,17 +105,17 @@ impl Place {
         let inode = number("inode")?;
         let offset = number("offset")?;
         let lines = number("lines")?;
-        Some(Place { inode, head: mark("head")?, tail: mark("tail")?, offset, lines })
+        Some(FilePosition { inode, head: mark("head")?, tail: mark("tail")?, offset, lines })
     }
 }
 
 /// The bytes that were read at a position, preceded by those of its fingerprint.
-pub(super) struct Part {
+pub(super) struct FileChunk {
     bytes: Vec<u8>,
     start: usize,
 }
 
-impl Part {
+impl FileChunk {
     pub(super) fn bytes(&self) -> &[u8] {
         &self.bytes[self.start..]
     }
@@ -193,7 +199,7 @@ impl Entry {
 }
 
 /// The result of searching for the file of a read position.
-pub(super) enum Found {
+pub(super) enum FileSearch {
     In(File),
     /// A copy with this modification time ends before the position, so all of it was read already.
     ShorterCopy(i64),
@@ -202,7 +208,7 @@ pub(super) enum Found {
 
 /// The file that comes next.
 pub(super) enum Next {
-    File(File, Place),
+    File(File, FilePosition),
     Compressed(Entry),
     NotYet,
 }
@@ -329,7 +335,12 @@ impl Log {
 
     /// Finds the file that contains `place`: the renamed file, a copy of it, or the log itself. `is_rotated` means that
     /// it is known not to be the log any more. `after` is the modification time of the file that was read before it.
-    pub(super) fn find(&self, place: &mut Place, is_rotated: bool, after: i64) -> io::Result<Found> {
+    pub(super) fn find(
+        &self,
+        place: &mut FilePosition,
+        is_rotated: bool,
+        after: i64,
+    ) -> io::Result<FileSearch> {
         let named = if is_rotated { None } else { self.open()? };
         let mut shorter = None;
         for (entry, file) in self.candidates(place.inode, after)? {
@@ -340,15 +351,15 @@ impl Log {
                 continue;
             }
             if place.move_to(&file)? {
-                return Ok(Found::In(file));
+                return Ok(FileSearch::In(file));
             }
             if is_copy && entry.bytes < place.offset && place.is_beginning_of(&file)? {
                 shorter = shorter.or(Some(entry.modified));
             }
         }
         match named {
-            Some(named) if place.move_to(&named)? => Ok(Found::In(named)),
-            _ => Ok(shorter.map_or(Found::Nowhere, Found::ShorterCopy)),
+            Some(named) if place.move_to(&named)? => Ok(FileSearch::In(named)),
+            _ => Ok(shorter.map_or(FileSearch::Nowhere, FileSearch::ShorterCopy)),
         }
     }
 
@@ -382,7 +393,7 @@ impl Log {
     pub(super) fn next(&self, inode: Option<u64>, after: i64) -> io::Result<Next> {
         // Open the log before listing the directory, so that a rotation in between shows in the listing.
         let named = self.open()?;
-        let start = named.as_ref().map(Place::start_of).transpose()?.flatten();
+        let start = named.as_ref().map(FilePosition::start_of).transpose()?.flatten();
         let rotated = self.rotated(inode)?;
         let behind = rotated.iter().position(|entry| Some(entry.inode) == inode && entry.modified >= after);
         let is_newer =
@@ -396,7 +407,7 @@ impl Log {
                     Some(file) if is_settled(&file, named.as_ref())? => Some(file),
                     _ => None,
                 };
-                let start = file.as_ref().map(Place::start_of).transpose()?.flatten();
+                let start = file.as_ref().map(FilePosition::start_of).transpose()?.flatten();
                 (file, start)
             }
             _ => (named, start),
