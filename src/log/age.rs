@@ -109,6 +109,7 @@ impl<'a> Ages<'a> {
             return Ok(own);
         }
         let files = self.files()?;
+        // `files` has pairs of base offset and modification time. Take the first one after this segment.
         let later = files.get(files.partition_point(|(other, _)| *other <= base));
         Ok(later.map_or(own, |(_, ms)| Stamp { ms: *ms, by: AgeBasis::LaterFile }))
     }
@@ -125,6 +126,8 @@ impl<'a> Ages<'a> {
         let began_ms = self.began(segment, span_ms)?;
         match self.first_timestamp(segment)? {
             Some(first) => Ok(first.min(began_ms)),
+            // Neither the first timestamp nor the time of the first write is usable, so the age of the segment stands
+            // in.
             None if is_future(began_ms, self.now.now_ms) => {
                 self.youngest(segment).map(|youngest| youngest.ms)
             }
@@ -139,6 +142,8 @@ impl<'a> Ages<'a> {
         if let Some(began_ms) = segment.began_ms() {
             return Ok(self.corrected(began_ms));
         }
+        // `written` is the time of the last write. -1 means "no record timestamp", which makes `judge` use the file's
+        // time. Its basis is other than `File` only if that time is in the future.
         let written = self.judge(segment.base(), Some(-1), || segment.modified_ms())?;
         let claimed = readable(segment.first_timestamp())?.flatten();
         if let Some(claimed) =
@@ -148,6 +153,8 @@ impl<'a> Ages<'a> {
             return Ok(claimed);
         }
         let span = i64::try_from(span_ms).unwrap_or(i64::MAX).max(1);
+        // If the file's own time is not usable, there is nothing to compare the first timestamp with, so it is
+        // accepted.
         let fits = |first: &i64| written.by != AgeBasis::File || written.ms.saturating_sub(*first) <= span;
         // Rounding down gives the same result in each run, however often the segment is written.
         Ok(self.first_timestamp(segment)?.filter(fits).unwrap_or(written.ms - written.ms.rem_euclid(span)))

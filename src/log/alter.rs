@@ -24,8 +24,11 @@ impl Log {
             return;
         }
         let was_indexed = self.config().index.is_on();
+        // `None` if the durability stays as it is.
         let new_durability = Some(config.durability).filter(|new| *new != self.config().durability);
         if new_durability == Some(Durability::Disk) {
+            // Readers in other processes need the committed end in `logstead-committed` before a record waits for a
+            // sync.
             self.flush.committed_file.open(self);
             self.start_committed_file();
         }
@@ -49,6 +52,7 @@ impl Log {
         // Waits for a compaction that is swapping segments. Its next swap sees the new settings.
         drop(self.file_names.lock());
         self.key_index().settings_changed(was_indexed);
+        // Whatever waits under the old settings checks its condition again: syncs, readers, senders and deliveries.
         self.flush.wake_all();
         self.waiters.notify();
         self.env.queues.add(self);

@@ -196,8 +196,9 @@ impl Log {
         let Some(moved) = self.segments.last().filter(|active| active.check_name().is_err()) else {
             return Ok(());
         };
+        // If the log has failed or was closed, that error takes precedence.
         self.check_writable()?;
-        // The sync of a deleted file fails, and poisons the log.
+        // A deleted file of a `Disk` topic needs no error here: its sync fails, and poisons the log.
         if self.settings.on_disk() && moved.file(Open::Write)?.is_unlinked()? {
             return Ok(());
         }
@@ -246,6 +247,7 @@ impl Log {
         now_ms: i64,
     ) -> Result<usize> {
         self.producers.prepare_to_write()?;
+        // In a topic that has grown, durably record first if a sender has chosen the partition of a key.
         self.placement.record(self, batches)?;
         if now_ms.abs_diff(self.writer.found_at_ms.load(Ordering::Relaxed)) >= NAME_AGE_MS {
             self.check_not_moved()?;
@@ -338,12 +340,14 @@ impl Log {
     ) -> Result<usize> {
         let mut tail = self.writer.tail.lock();
         loop {
+            // Validate the batches. The checks are repeated after each roll, because a roll unlocks the tail.
             tail = self.writer.after_roll(tail);
             self.check_writable()?;
             let valid_count = count_within_size_limit(&tail.config, batches)?;
             let batches = batches.get_mut(..valid_count).unwrap_or_default();
             self.check_offsets_left(tail.next_offset, batches)?;
             if self.placement.is_unrecorded(batches) {
+                // The topic has begun to grow since `stamp_and_append` checked that. The caller's retry records it.
                 return Ok(0);
             }
             if let Some(expected) = expected_end
@@ -359,10 +363,13 @@ impl Log {
             let mut producers = self.producers.begin_append();
             match producers.check(batch).map_err(|why| refusal(why, self.topic(), self.partition))? {
                 FirstBatch::Duplicate { base_offset, timestamp } => {
+                    // Nothing is written. The batch gets the offsets of its earlier copy, and counts as appended.
                     batch.place_duplicate(base_offset, self.leader_epoch, timestamp);
                     return Ok(1);
                 }
                 FirstBatch::Append if !tail.is_full_for(&[], batch, limits, now_ms) => {
+                    // The first batch fits into the active segment. `group` becomes the batches that are written with
+                    // it.
                     let allowed_count = self.count_within_buffer(&tail, batches);
                     let batches = batches.get_mut(..allowed_count).unwrap_or_default();
                     let count = self.assign_offsets(&tail, batches, limits, now_ms);
@@ -381,6 +388,7 @@ impl Log {
                     };
                     let was_trimmable = self.is_trimmable(&tail);
                     self.publish(&mut tail, written, group, move |active| producers.apply(active, group))?;
+                    // If this write has filled a buffer topic so far that its oldest segment can go, request retention.
                     if !was_trimmable && self.is_trimmable(&tail) {
                         drop(tail);
                         self.env.cleaner.request_check(self.key(), Duration::ZERO);
@@ -410,7 +418,7 @@ impl Log {
             }
             count += 1;
         }
-        // A batch exceeds the ceiling if waiting for retention would not help.
+        // If waiting for retention would not help, one batch is allowed even beyond the ceiling.
         if self.must_trim(tail) { count } else { count.max(1) }
     }
 
@@ -461,6 +469,7 @@ impl Log {
         let mut count = 0;
         while let Some((pending, [batch, ..])) = batches.split_at_mut_checked(count) {
             bytes += batch.bytes().len() as u64;
+            // `follows`: the batch may be in the same write as the `pending` ones, which have their offsets already.
             let follows =
                 count == 0 || may_follow(pending, batch) && !tail.is_full_for(pending, batch, limits, now_ms);
             // A batch that was accepted under a higher limit can be larger than the window. It is written alone.
@@ -577,9 +586,11 @@ impl Log {
         let Some(span_ms) = span_ms(&self.config()) else { return Ok(None) };
         let active = self.writer.wait_for_roll();
         let now_ms = self.env.clock.now_ms();
+        // `left` below is the time in milliseconds until the roll, and `None` for an empty segment.
         let began_ms = if active.written() > 0 { active.began_ms() } else { None };
         let left = began_ms.map(|began_ms| time_left(began_ms, span_ms, now_ms));
         if left.is_some_and(|left| left <= 0) {
+            // Do not roll if another thread has replaced the segment meanwhile.
             self.roll_active_if(|_| self.segments.last().is_some_and(|last| Arc::ptr_eq(&last, &active)))?;
         }
         // An empty segment can get its first record at any moment.
@@ -610,6 +621,7 @@ impl Log {
         let _lead = self.lead_until(None).ok_or(ErrorKind::Closed)?;
         self.close_late_index();
         let _frozen = self.env.freeze_clock();
+        // `true` waits for the lock.
         let _names = self.lock_file_names(true)?;
         for chosen in self.segments.overlapping(Offset::MIN..offset.saturating_add(1), |_| true) {
             chosen.segment.remove_index_files();
@@ -623,6 +635,7 @@ impl Log {
         span!("roll", topic = %self.topic, partition = self.partition, base);
         self.prepare_change()?;
         old.cut_zeros()?;
+        // A transient error only fails this roll. Any other poisons the log.
         let fail = |error: Error| if error.is_transient() { error } else { self.fail(&error) };
         old.check_name().map_err(fail)?;
         // The producer snapshot and the transaction index describe the existing segments, so they are written before
@@ -632,6 +645,7 @@ impl Log {
                 // All records of the old segment are deleted, so a recovery removes it as soon as the new one exists.
                 self.producers.keep(base)?;
             }
+            // `false` writes without a sync, here and in the next line.
             let _ = self.producers.take_snapshot(false);
             old.flush_aborted(false)?;
             let is_checkpointed =

@@ -146,12 +146,14 @@ impl CapacityClaim {
     /// Claims `bytes` more if `allowance` permits it. Takes no lock: it checks, adds, checks again and rolls back.
     fn add(&mut self, bytes: u64, allowance: Allowance, wait: Option<&CapacityWait>) -> bool {
         let space = self.log.space();
+        // `batch` is the size of the whole claim after this addition.
         let batch = self.bytes + bytes;
         if !space.has_capacity(bytes, batch, allowance, wait) {
             return false;
         }
         space.claim(bytes);
-        // A concurrent sender may have claimed the same capacity since the first check.
+        // A concurrent sender may have claimed the same capacity since the first check. 0 bytes are asked for, because
+        // this sender's own are counted now.
         if !space.has_capacity(0, batch, allowance, wait) {
             space.release(bytes);
             return false;
@@ -223,6 +225,8 @@ impl Space<'_> {
             && self.store_has_capacity(bytes, allowance.in_store)
     }
 
+    /// Returns true if the log is no queue, or can take `bytes` more within the allowance. `batch` is the size in bytes
+    /// of the whole batch to which they belong.
     fn queue_has_capacity(
         &self,
         bytes: u64,
@@ -233,7 +237,9 @@ impl Space<'_> {
         let Some(limit) = self.log.queue_bytes() else { return true };
         let total = self.taken_bytes() + bytes;
         match allowed {
+            // Capacity that earlier waiters have asked for is left to them.
             QueueAllowance::Limit => total + self.log.demand.requests.bytes_before(wait) <= limit,
+            // The limit may be exceeded by one and a quarter segments, or by this batch if that is larger.
             QueueAllowance::OneSegmentMore => total <= limit + batch.max(queue_segment_bytes(limit) / 4 * 5),
             QueueAllowance::OldestJob => total <= limit.saturating_mul(OLDEST_JOB_TIMES),
         }
@@ -286,6 +292,7 @@ impl Space<'_> {
     pub(crate) fn check_transaction_fits(&self, producer_id: i64, own_bytes: u64, bytes: u64) -> Result<()> {
         let first = self.log.producers.first_of_transaction(producer_id)?;
         let Some((limit, first)) = self.log.queue_bytes().zip(first) else { return Ok(()) };
+        // The segments from the transaction's first record on, which cannot be deleted before it ends.
         let kept = self.log.segments.overlapping(first..self.log.log_end(), |_| true);
         if kept.iter().map(|kept| kept.segment.written()).sum::<u64>() + bytes <= limit {
             Ok(())
@@ -335,10 +342,13 @@ impl Space<'_> {
             return Ok(claim);
         }
         let job = Handling::of(purpose);
+        // `is_queue`: the log is a queue, and its readers can free the space that is lacking.
         let is_queue = self.log.queue_bytes().is_some() && !self.lacks_only_disk_space(bytes, wait);
         // The pool is queried before space is freed, so that a commit in between is not missed.
         let awaits_own_commit = job.as_ref().is_some_and(|job| self.awaits_commit_of(job));
         let is_stopped = job.as_ref().is_some_and(|job| job.ends_at_stop && job.pool.is_stop_asked());
+        // Waiting helps only if a commit can free space. A job whose pool is stopping does not wait, nor does a
+        // callback.
         let may_wait = (is_queue || awaits_own_commit) && !is_stopped && !callback::is_inside();
         let was_waiting = wait.has_begun();
         let waits = may_wait && wait.join(self.log, bytes);
@@ -434,6 +444,7 @@ impl Space<'_> {
                 trim();
             }
         }
+        // Free space in the whole store until the bytes fit, or until a round frees nothing.
         while !env.quota.has_capacity(bytes) && env.free_space_before_write(bytes) {}
     }
 

@@ -33,6 +33,7 @@ pub(crate) const INCOMPLETE: &str = "incomplete";
 pub(super) fn is_finished(storage: &dyn Storage, root: &Path) -> Result<Option<bool>> {
     match read_small(storage, &root.join(MARKER)) {
         Ok(bytes) => {
+            // A marker with a wrong checksum counts as finished, like the damaged one below.
             let is_finished = |bytes: Vec<u8>| {
                 check_sum(&bytes).map_or(true, |text| text.lines().nth(1) != Some(INCOMPLETE))
             };
@@ -132,6 +133,7 @@ impl PendingSnapshot {
         // Dropping a segment can close a file, so replaced lists are dropped after the tails are unlocked.
         let mut outdated = Vec::new();
         for (pending, log) in all.iter_mut().zip(&logs) {
+            // Take the segment list again if a roll, retention or compaction has changed it since `begin`.
             let is_last =
                 |last: Arc<Segment>| pending.segments.last().is_some_and(|own| Arc::ptr_eq(own, &last));
             if !(log.segments.last().is_some_and(is_last) && log.segments.contains_run(&pending.segments)) {
@@ -167,10 +169,12 @@ impl PendingSnapshot {
             epochs,
             producers,
         } = self;
+        // `is_final`: the records are synced, and so are the lengths and indexes of all closed segments.
         let is_final = log.is_synced(end) && log.flush.unsynced.first_unfinished().is_none();
         if !log.env.is_read_only() && (!is_final || log.high_watermark() < end) {
             log.sync_all()?;
         }
+        // The value that `begin` has read is stale if the log start has moved since.
         let records_end = if without_records.end == log_start {
             without_records.start
         } else {
@@ -298,10 +302,13 @@ impl LogSnapshot {
         }
         pending.segments.retain(|segment| segment.base() <= end);
         let Cleaned { sparse_below, needed_to, .. } = pending.cleaned;
+        // The state at `end` can be reconstructed if the log still starts at or before `end`, no removed record was
+        // replaced by one at or after `end`, and the segment that contains `end` is not compacted.
         let is_unchanged_since = |last: &&Arc<Segment>| {
             pending.log_start <= end && needed_to <= end && sparse_below <= last.base()
         };
         let Some(last) = pending.segments.last().filter(is_unchanged_since) else { return Ok(None) };
+        // The snapshot ends where the batch at `end` begins, or with the segment if there is no such batch.
         pending.position = match last.find(end) {
             Ok(landing) => landing.map_or(last.written(), |landing| landing.position),
             Err(Fault::Disk(error)) => return Err(error),

@@ -42,6 +42,7 @@ impl Cursor {
         // Loaded after the read, because the read may already have seen the compacted segments.
         let cleaned = log.compaction.cleaned();
         let was_compacted = std::mem::replace(&mut self.exchanges, cleaned.exchanges) != cleaned.exchanges;
+        // A read from offset 0 is the first one, so the reader has no values that could be stale.
         let is_overtaken = was_compacted && 0 < from && from < cleaned.sparse_below;
         Ok(if is_overtaken { Some(CursorItem::Reopened) } else { found })
     }
@@ -58,6 +59,8 @@ impl Cursor {
         if from >= end {
             return Ok(None);
         }
+        // `next` is the new position of the cursor. An error for damage names the offset at which reading can resume;
+        // the cursor advances by at least one. If `from` is below the log start, any error counts as a gap.
         let (next, found) = match log.read(from, options) {
             Ok(records) => match records.next_offset() {
                 Some(next) => (next, CursorItem::Records(records)),

@@ -49,8 +49,12 @@ impl Encryption {
         &self.cipher
     }
 
-    /// Decrypts the records of a batch from `from` to `to`; later records get neither value nor headers. If a record
-    /// cannot be decrypted, returns the records before it and its offset, or its error if it is the first one wanted.
+    /// Decrypts the records of a batch from the offset `from` to `to`; later records get neither value nor headers. If
+    /// a record cannot be decrypted, returns the records before it and its offset, or its error if it is the first one
+    /// wanted.
+    ///
+    /// `section` has the encrypted records. `region` wraps the buffer with the decrypted ones, and `make` builds the
+    /// result from that.
     pub(super) fn open(
         &self,
         header: &BatchHeader,
@@ -140,6 +144,8 @@ impl Log {
             if expected_end.is_none() && appended.as_ref().is_err_and(is_overtaken) {
                 continue;
             }
+            // Copy the offsets, epoch and timestamp of the appended batches to the caller's plain ones. They are no
+            // duplicates; `place_duplicate` just sets these fields.
             for (batch, stored) in batches.iter_mut().zip(&encrypted).take(*appended.as_ref().unwrap_or(&0)) {
                 let stored = stored.header();
                 batch.place_duplicate(stored.base_offset, stored.leader_epoch, stored.max_timestamp);

@@ -36,6 +36,8 @@ impl Maxima {
     /// Returns `first`, or a later index before which all timestamps are smaller than `timestamp`.
     fn search(&self, segments: &[Arc<Segment>], first: usize, timestamp: i64) -> usize {
         let mut list = self.list.lock();
+        // Extend the running maxima over the segments that the list lacks, up to the first whose timestamp is not
+        // cached.
         let maxima = &mut list.get_or_insert_default().0;
         for segment in segments.iter().skip(maxima.len()) {
             let Some(youngest) = segment.cached_max_timestamp() else { break };

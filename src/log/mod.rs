@@ -217,6 +217,7 @@ impl Log {
     /// Commits everything, completes the indexes, and accepts no more appends. Reads still work.
     pub(crate) fn close(self: &Arc<Self>) -> Result<()> {
         self.key_index().save();
+        // A read-only log has nothing to write. `health.close` returns false if the log was closed before.
         if self.env.is_read_only() || !self.health.close() {
             return Ok(());
         }
@@ -228,16 +229,19 @@ impl Log {
         for segment in self.segments.all().iter() {
             segment.unmap_log();
         }
+        // Truncate the zeros that were preallocated after the last batch, and commit all records.
         let synced = active.cut_zeros().and_then(|()| self.sync_everything());
         // Leads the group commit until the end of the function, so that no other thread syncs.
         let _lead = synced?;
         active.check_name()?;
+        // A failure to record the stop does not fail the close. It is reported at the end, with that of the hints.
         let stop = self.flush.committed_file.write_stop(self, &active);
         if self.settings.on_disk() {
             // After a clean shutdown, recovery prefers `logstead-committed` to the recovery point checkpoint, which has
             // no checksum.
             self.flush.committed_file.sync()?;
         }
+        // Complete the index files. `flush_aborted(true)` writes the transaction index and syncs it.
         active.end_index();
         match active.flush_aborted(true).and_then(|()| active.sync_index()) {
             // All records are stored, and the next open rebuilds the index files.
@@ -259,6 +263,7 @@ impl Log {
     /// Writes the optional files that speed up the next open: the producer snapshot, the restart point and the checksum
     /// of the directory listing.
     fn write_last_hints(&self, active: &Segment) -> Result<()> {
+        // Nothing has changed since the last clean close, so the files of that close still apply.
         if self.env.clean_mark.is_kept() && self.flush.committed_file.is_untouched() {
             return Ok(());
         }

@@ -50,7 +50,7 @@ pub(crate) fn offsets_text(offsets: &Offsets) -> String {
     text_of(lines)
 }
 
-/// Reads `epoch start-offset` lines. Both numbers must increase.
+/// Reads `epoch start-offset` lines. The epochs must increase, and the offsets must not decrease.
 pub(crate) fn read_epochs(storage: &dyn Storage, path: &Path) -> Result<Vec<(i32, Offset)>> {
     let mut epochs: Vec<(i32, Offset)> = Vec::new();
     for line in read_lines(storage, path)? {

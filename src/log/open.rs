@@ -41,10 +41,13 @@ impl Log {
         let open = || Log::open_once(env, topic, partition, &config, hints.clone(), Arc::clone(&waiters));
         let replay_and_open =
             || env.journal.open_partition(env, (topic.as_str(), partition), || while_moving(env, open));
+        // Opening can write files. On a full disk it may use the whole reserve, as a commit may.
         let opened = env.reserve.write(Purpose::Commit, replay_and_open);
         if env.is_read_only() {
             return opened;
         }
+        // In a writable store, report the outcome, and register the log with the store. After a transient error,
+        // maintenance tries to open it again.
         env.failures.report_at(
             Work::Partition,
             FailureSite::Partition { topic: topic.as_str(), partition },
@@ -87,6 +90,7 @@ impl Log {
         let active =
             segments.last().cloned().ok_or_else(|| opening.damaged("it has no segment file".to_owned()))?;
         let Opening { dir, hints, mut events, marks, proven, has_markers, .. } = opening;
+        // `slot` is the committed end that `logstead-committed` has, if any. `stop` is its record of the last close.
         let Marks { committed: slot, cleaned, stop, .. } = marks;
         let compaction = compact::CompactionState::new(cleaned, hints.cleaned_to);
         let segments = Arc::new(Segments::new(segments));
@@ -144,7 +148,8 @@ impl Log {
     }
 
     /// Prepares a recovered log for appends, and returns additional events for the recovery report. `may_lack_aborts`
-    /// is true if a crash may have left the indexes of aborted transactions incomplete.
+    /// is true if a crash may have left the indexes of aborted transactions incomplete. `has_committed_end` is true if
+    /// `logstead-committed` contains an end offset.
     fn begin_writing(
         self: &Arc<Self>,
         active: &Arc<Segment>,
@@ -157,7 +162,8 @@ impl Log {
             self.compaction.load_progress(env.storage.as_ref(), &self.dir);
         }
         if active.written() > 0 {
-            // Appends use the wall clock as it is.
+            // Estimate when the active segment got its first record, which decides when it is rolled. Appends use the
+            // wall clock as it is, so no correction for a jump is applied (`ahead_ms: 0`).
             let ages = Ages::new(env, &self.dir, CheckedTime { now_ms: env.clock.now_ms(), ahead_ms: 0 });
             active.set_began(ages.began(active, span_ms(&config).unwrap_or(config.segment_ms))?);
         }

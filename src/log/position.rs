@@ -24,10 +24,12 @@ pub(crate) fn record_sum(record: &RecordRef<'_>) -> u32 {
 /// known to have had no records.
 pub(crate) fn read_up_to(log: &Log, position: Offset, level: IsolationLevel) -> Offset {
     let start = log.log_start();
+    // Deleted records lie between the position and the log start, and the reader has not read them.
     if position < start && position < deleted_records_end(log, start) {
         return position;
     }
     let from = position.max(start);
+    // Fast path: the batch at `from` has a record at each of its offsets, and the reader is sure to get them.
     let is_record = |batch: BatchHeader| {
         let may_be_aborted = batch.is_transactional() && level == IsolationLevel::ReadCommitted;
         batch.is_full() && !batch.is_control() && !may_be_aborted
@@ -35,6 +37,7 @@ pub(crate) fn read_up_to(log: &Log, position: Offset, level: IsolationLevel) -> 
     if from >= log.high_watermark() || batch_with(log, from).is_some_and(is_record) {
         return from;
     }
+    // A search for the smallest timestamp finds the next record that the reader gets, whatever its time.
     let Ok(next) = log.position_from(from, i64::MIN, level) else { return from };
     // If retention has passed `from` meanwhile, the search may have skipped records that were unread.
     if log.log_start() > from {
@@ -88,6 +91,7 @@ pub(crate) fn still_has(log: &Log, offset: Offset, is_same: &dyn Fn(&RecordRef<'
     }
     match log.get(offset, IsolationLevel::ReadUncommitted) {
         Ok(Some(found)) => Ok(found.record().is_erased() || is_same(&found.record())),
+        // No record has the offset. It was compacted away, unless a transaction marker has taken its place.
         Ok(None) => Ok(!batch_with(log, offset).is_some_and(|batch| batch.is_control())),
         Err(_) if (0..log.log_start()).contains(&offset) => Ok(true),
         Err(error) => Err(error),

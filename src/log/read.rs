@@ -138,6 +138,8 @@ impl Log {
                     None => return Err(self.out_of_range(from, self.log_start()..committed)),
                 }
             }
+            // A log of this crate has no gap before a segment, so a segment file is missing. 0 is the byte position to
+            // report.
             if self.is_created_here && at < chosen.segment.base() {
                 return Err(self.missing(&chosen, 0, at..chosen.segment.base().min(end)));
             }
@@ -159,6 +161,7 @@ impl Log {
                 Some(next) if next >= chosen.next_base && records.stored_bytes() < options.max_bytes => {
                     at = next;
                 }
+                // Only batches that compaction has emptied were read so far. Go on, so that the caller gets records.
                 Some(next) if next > at && !options.keeps_stored && records.are_compacted_away() => at = next,
                 Some(_) => break,
             }
@@ -171,6 +174,8 @@ impl Log {
     /// must first be rewritten from the journal are not readable.
     #[inline]
     fn readable_end(&self, offsets: Range<Offset>) -> Result<Offset> {
+        // `waiting` has the offsets that await the rewrite. The branches: none of them is wanted; the first one comes
+        // after some readable offsets; the read begins in them.
         let waiting = self.awaits_rewrite();
         let first = waiting.start.max(offsets.start);
         if first >= waiting.end.min(offsets.end) {
@@ -189,9 +194,11 @@ impl Log {
         isolation_level: IsolationLevel,
     ) -> Result<Option<SharedRecord>> {
         let end = self.high_watermark();
+        // `read` accepts the high watermark as a position, but no record is there.
         if offset == end {
             return Err(self.out_of_range(offset, self.log_start()..end - 1));
         }
+        // The fast path neither filters transactions, nor decrypts, nor checks for offsets that await a rewrite.
         if isolation_level == IsolationLevel::ReadUncommitted
             && self.encryption.is_none()
             && self.failure().is_none()
@@ -203,6 +210,7 @@ impl Log {
         if let Some(chosen) = self.segments.of(offset) {
             chosen.segment.will_read_offset(offset);
         }
+        // A limit of one byte reads exactly one batch. Its first remaining record is a later one if `offset` has none.
         let options = ReadOptions {
             isolation_level,
             decrypt_to: offset.saturating_add(1),
@@ -222,6 +230,7 @@ impl Log {
         }
         let known = record_start(&chosen.segment, position, &header, &section, offset);
         let part = BatchSlice::new(&self.source, (position, header), section, offset, known);
+        // The read metrics count the records from `offset` to the end of the batch.
         self.source.read.add((header.next_offset() - offset) as u64, header.size() as u64);
         Some(SharedRecord::first_of(part))
     }
@@ -303,10 +312,12 @@ impl Log {
             if at >= end {
                 break;
             }
+            // Retention has deleted the segment meanwhile.
             if at < chosen.segment.base() && at < self.log_start() {
                 at = self.log_start();
                 continue;
             }
+            // A log of this crate has no gap before a segment, so a segment file is missing.
             if self.is_created_here && at < chosen.segment.base() {
                 return Err(self.missing(&chosen, 0, at..chosen.segment.base().min(end)));
             }
@@ -318,6 +329,7 @@ impl Log {
                 Err(fault) => return Err(self.error_for_fault(&chosen, at, end, fault)),
             }
         }
+        // Nothing was found. That is no answer if `readable_end` has shortened the range.
         if end < wanted_end { Err(self.not_rewritten()) } else { Ok(None) }
     }
 
@@ -333,6 +345,7 @@ impl Log {
     ) -> Result<Option<(Offset, i64)>, Fault> {
         let segment = &chosen.segment;
         let had_index = segment.has_index_in_memory();
+        // All records of the segment are older, so it is skipped without reading them.
         if segment.youngest()? < timestamp {
             if segment.is_contiguous() || segment.lost_from().is_some() {
                 // The largest timestamp is only reliable if no records are missing at the end. Seeking the last offset
@@ -348,6 +361,7 @@ impl Log {
             }
             return Ok(None);
         }
+        // The time index gives an offset at or before the record. Scan from there, `SEARCH_BYTES` at a time.
         let mut at = chosen.segment.offset_before(timestamp)?.max(start);
         while at < chosen.next_base.min(end) {
             let Some(first_batch) =
@@ -412,6 +426,7 @@ impl Log {
             },
         };
         let next = self.read_from(chosen, first_batch, from, end, options, records)?;
+        // Update a cursor of this segment in place. Otherwise replace it, by `None` if the next position is unknown.
         match (cursor, next) {
             (Some(cursor), Some((position, offset))) if cursor.is_of(&chosen.segment) => {
                 cursor.position = position;
@@ -460,6 +475,8 @@ impl Log {
         let mut walk = self.walk(chosen, first_batch, from, end, options)?;
         let enough = records.stored_bytes().saturating_add(options.max_bytes.max(1));
         let is_mapped = walk.region.is_mapped();
+        // A mapped read can end before `enough` bytes: when it has as many records as the caller uses at once and fills
+        // the CPU's cache, or when it has reached the limit on batches.
         let ends_early = |records: &Records| {
             let fills_cache =
                 records.len() >= options.records_at_once && records.stored_bytes() >= CACHED_BYTES;
@@ -506,6 +523,7 @@ impl Log {
             Err(fault) => return Err(self.error_for_fault(chosen, from, end, fault)),
         };
         let resume_at = match found {
+            // A batch with a valid checksum contains `from`. If reading it fails all the same, resume after it.
             Some(first_batch) if first_batch.header.base_offset <= from => {
                 match self.read_from(chosen, first_batch, from, end, options, records) {
                     Ok(_) => return Ok(()),
@@ -561,6 +579,8 @@ impl Log {
             Fault::Bytes { position, .. } => chosen.segment.resync(position),
             Fault::Disk(_) => Ok(None),
         };
+        // Resume at the next valid batch if its offset is after `from` and in this segment, or else at the next
+        // segment.
         let next_good = match next_good {
             Ok(Some((_, offset))) if (from + 1..chosen.next_base).contains(&offset) => offset,
             Ok(_) => chosen.next_base,
@@ -648,6 +668,7 @@ fn record_start(
         return RecordStart::default();
     }
     let count = u32::try_from(header.count).unwrap_or(0);
+    // `before(n)` returns the position of the record with the index `n` in the batch, or of one shortly before it.
     let before =
         |number| segment.record_before(position + BATCH_HEADER_BYTES as u64, section.bytes(), count, number);
     if header.is_full() {
@@ -732,6 +753,7 @@ impl BatchWalk<'_> {
     /// Parses, verifies, decompresses and decrypts the next batch. Checks that an earlier read of the same mapped bytes
     /// has made are not repeated.
     fn step(&mut self) -> Result<WalkStep, Fault> {
+        // Parse the header, and check its offsets.
         let position = self.first_batch.position + self.at as u64;
         let fault = |why| Fault::Bytes { position, why };
         let rest = self.region.bytes().get(self.at..).unwrap_or_default();
@@ -754,6 +776,7 @@ impl BatchWalk<'_> {
         if let Some(next_header) = following.first() {
             prefetch(next_header);
         }
+        // Verify the checksum and the digest.
         let segment = &self.chosen.segment;
         let is_verified = self.region.is_mapped() && segment.was_checked(position, size);
         if !is_verified {
@@ -762,6 +785,7 @@ impl BatchWalk<'_> {
             }
             segment.check_digest(position, batch)?;
         }
+        // Advance past the batch, and skip it if it is too old or was aborted.
         let start = self.at;
         self.last_at = start;
         self.at = start + size;
@@ -771,6 +795,7 @@ impl BatchWalk<'_> {
         {
             return Ok(WalkStep::Skipped(header.next_offset()));
         }
+        // Unpack the records. `section` has them without the batch header, decompressed.
         let segment = &self.chosen.segment;
         let batch = &self.region.bytes()[start..start + size];
         let (header, section) = if header.is_legacy() {
@@ -785,6 +810,7 @@ impl BatchWalk<'_> {
             (header, Region::pinned(section, &self.log.source.pins))
         };
         if !is_verified {
+            // If this process has written the batch, a correct checksum implies well-formed records.
             if !(self.check_crcs && segment.is_written_here(position)) {
                 check_records(&header, section.bytes()).map_err(fault)?;
             }

@@ -78,10 +78,13 @@ impl BatchSlice {
             position,
             keys: None,
         };
+        // `before` is the number of offsets of the batch that lie below `from`.
         let before = u32::try_from(from.saturating_sub(part.header.base_offset)).unwrap_or(0);
         if before == 0 {
             return part;
         }
+        // Jump to `known`, which is the record with the index `known.number`. From there, a batch without gaps steps
+        // over a count of records; one with compaction gaps compares their offsets.
         let start = u32::try_from(known.position).unwrap_or(u32::MAX);
         let part = BatchSlice { start, len: len - known.number.min(len), ..part };
         if part.header.is_full() {
@@ -122,6 +125,7 @@ impl BatchSlice {
     fn split(self, mut in_front: impl FnMut(&RecordRef<'_>) -> bool) -> (BatchSlice, BatchSlice) {
         let mut records = RecordIter::new(self.bytes());
         let mut count = 0;
+        // `count` records are in front so far, and `rest` bytes follow them. `next` is the offset after the front half.
         let mut rest = records.rest().len();
         let mut next = self.next;
         while count < self.len
@@ -312,6 +316,7 @@ impl Records {
             source.and_then(|source| self.parts.iter().rposition(|part| Arc::ptr_eq(&part.source, source)));
         let added = other.parts.len();
         self.extend(other);
+        // Move the parts that were just appended to directly after the last earlier part of their partition.
         if let Some(last) = last {
             self.parts[last + 1..].rotate_right(added);
         }
@@ -322,6 +327,7 @@ impl Records {
         if count >= self.len {
             return std::mem::take(self);
         }
+        // Count the batches that are taken whole. `remaining` records are then split off the next one.
         let mut whole_parts = 0;
         let mut remaining = count;
         while let Some(left) =
@@ -656,6 +662,7 @@ impl SharedRecord {
         }
         let delta = self.record().raw.offset_delta;
         let ids = self.part.keys.as_ref().map_or(&[][..], |keys| &keys.ids);
+        // `ids` has each offset delta at which the key changes. The last entry at or before the record names its key.
         let Some((_, id)) = ids[..ids.partition_point(|(from, _)| *from <= delta)].last() else {
             return Ok(None);
         };

@@ -60,12 +60,14 @@ pub(super) fn is_automatic(topic: &str, config: &TopicConfig) -> bool {
     }
 }
 
-/// Returns the largest segment that the limits in bytes allow. `closed_bytes` is the size of the other segments.
+/// Returns the largest segment that the limits in bytes allow. `store_scale` is the store's size limit in bytes, if it
+/// has one. `closed_bytes` is the size of the other segments.
 fn within_limits(config: &TopicConfig, store_scale: Option<u64>, closed_bytes: u64) -> u64 {
     let retention = &config.retention;
     let hold = &config.retention.hold;
     // A hold can keep much more than `retention.bytes`. Segments sized by that setting alone would split the held
-    // records into thousands of files.
+    // records into thousands of files. So `of_held` is a size that grows with the log, and `retention.bytes` does not
+    // push segments below it.
     let hold_parts = if BufferBounds::of(config).is_some() { BUFFER_PARTS } else { FINE_PARTS };
     let of_held =
         (closed_bytes / PARTS).max(WORTH_CLOSING).min(hold.max_bytes.unwrap_or(u64::MAX) / hold_parts);
@@ -143,8 +145,9 @@ pub(super) fn retention_span_ms(config: &TopicConfig) -> Option<u64> {
     config.retention.ms.map(|ms| (ms / PARTS).max(SPAN_MS_MIN))
 }
 
-/// Returns how long after its first write a segment is closed, or `None` if nothing depends on that.
+/// Returns how long after its first write a segment is closed, in milliseconds, or `None` if nothing depends on that.
 pub(super) fn span_ms(config: &TopicConfig) -> Option<u64> {
+    // A week is the default of `segment.ms`, and stands for "not set".
     if config.segment_ms != TopicConfig::WEEK_MS {
         return Some(config.roll_ms());
     }

@@ -58,6 +58,7 @@ impl Skip<'_> {
         // A deletion leaves a transaction marker that is not committed yet. Wait for its commit, because only a read
         // can distinguish it from a record.
         log.wait_committed(end, None)?;
+        // The offset of the first record, or the high watermark if no committed record is left.
         let first_record = read_up_to(log, log.log_start(), IsolationLevel::ReadUncommitted);
         let why = if first_record < committed {
             "only a partition without records can skip offsets; call Store::delete_records first"
@@ -98,6 +99,7 @@ impl Skip<'_> {
         let segment = Segment::create(&log.env.storage, &log.dir, to, config, &log.source.pins)?;
         segment.sync()?;
         log.producers.keep_state_of(log.log_end(), to)?;
+        // This commits the skip: the log starts at `to`, and the offsets in the range have had no records.
         write_start(log.env.storage.as_ref(), &log.dir, records_end..to)
     }
 }

@@ -53,6 +53,7 @@ impl StoredBatches {
     pub fn send_to(&self, target: &impl SendTarget) -> io::Result<u64> {
         let mut total = 0;
         for run in self.batches.chunk_by(StoredBatch::is_followed_by) {
+            // A run is a sequence of batches that are adjacent in one mapped file.
             let (Some(first), len) = (run.first(), run.iter().map(StoredBatch::size).sum::<u64>()) else {
                 continue;
             };

@@ -20,9 +20,10 @@ use crate::sync::Arc;
 use crate::types::Offset;
 
 impl Log {
-    /// If a segment spans more time than `config` allows, returns how long its records may stay after they have
-    /// expired. `times` is the range from its first to its newest timestamp, and `written` is the modification time of
-    /// its file. Returns `None` if the records were already old when they were written.
+    /// If a segment spans more time than `config` allows, returns for how many milliseconds its records may stay after
+    /// they have expired. `times` is the range from its first to its newest timestamp, and `written` is the
+    /// modification time of its file. Returns `None` for other segments, and if the records were already old when they
+    /// were written.
     pub(crate) fn expiry_slack_ms(config: &TopicConfig, times: Range<i64>, written: i64) -> Option<u64> {
         let span = span_ms(config)?;
         // A compaction merges segments.
@@ -43,6 +44,8 @@ impl Log {
             // Only a closed segment can be released as a whole while records are appended.
             self.retention().close_before_deleting(input.rules.released)?;
         }
+        // Take the furthest new log start: that of the whole segments, or one inside the next segment by age or by
+        // size. The -1 for "not inside the segment" never wins.
         let plan = match self.expired_inside(input).map(|(to, _)| to).max(self.excess_inside(input)) {
             Some(to) if to > whole.map_or(self.log_start(), |whole| whole.to) => {
                 Some(self.retention().plan_to(to)?)
@@ -61,6 +64,7 @@ impl Log {
             return None;
         }
         let limit = rules.retention_bytes?;
+        // The decisions end with the first segment that retention keeps, so `at` is its index.
         let at = self.retention().decide(input, false).ok()?.len().checked_sub(1)?;
         let segment = input.segments.get(at)?;
         let view = input.views.get(at)?;
@@ -84,6 +88,8 @@ impl Log {
         };
         let mut to = first_within(limit)?;
         if let Some(held) = &rules.held {
+            // A hold keeps the records from its group's position on, but only within its own size limit. Without a
+            // limit, -1 leaves the position alone to decide.
             to = to.min(held.position.max(held.max_bytes.map_or(Some(-1), first_within)?));
         }
         Some(if (view.base + 1..view.end).contains(&to) { to } else { -1 })
@@ -99,6 +105,7 @@ impl Log {
         }
         let ms = rules.retention_ms?;
         let decisions = self.retention().decide(input, false).ok()?;
+        // The decisions end with the first segment that retention keeps, so `at` is its index.
         let at = decisions.len().checked_sub(1)?;
         let decision = decisions.get(at)?;
         let segment = input.segments.get(at)?;
@@ -116,6 +123,7 @@ impl Log {
         if decision.fate != RetentionDecision::Young {
             return None;
         }
+        // Returns the offset of the first record that is at most `ms` old.
         let first_within = |ms: u64| {
             let found =
                 self.find_time(rules.now_ms.saturating_sub_unsigned(ms), IsolationLevel::ReadUncommitted);
@@ -123,6 +131,8 @@ impl Log {
         };
         let mut to = first_within(ms)?;
         if let Some(held) = &rules.held {
+            // A hold keeps the records from its group's position on, but only within its own age limit. Without a
+            // limit, -1 leaves the position alone to decide.
             to = to.min(held.position.max(held.max_ms.map_or(Some(-1), first_within)?));
         }
         // An offset outside of this segment is left to the retention of whole segments.

@@ -51,6 +51,7 @@ impl Space<'_> {
     /// time until the next check, if the queue still has no capacity for a refused sender.
     pub(crate) fn note_holder(&self, held: Option<&Held>) -> Option<Duration> {
         let Some((max_bytes, held)) = self.log.queue_bytes().zip(held) else {
+            // The log is no queue, or no group holds it. Reporting `Ok` clears an earlier stall.
             self.log.report(Work::Queue, &Ok(()));
             return None;
         };

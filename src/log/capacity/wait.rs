@@ -165,11 +165,13 @@ impl CapacityWait {
         }
     }
 
-    /// Parks a task whose attempt was refused, and schedules maintenance to free space for it. Returns false if it must
-    /// not wait, and so will not be woken.
+    /// Parks a task whose attempt was refused, and schedules maintenance to free space for it: at once if this
+    /// `is_first` refusal, and otherwise at the next retry. Returns false if the task must not wait, and so will not be
+    /// woken.
     pub(crate) fn park_task(&self, task: &Waker, is_first: bool) -> bool {
         let Some(waiter) = self.waiter_with_needs() else { return false };
         if is_first {
+            // This registers the waker and does not wake it. Before later attempts, `prepare_task` does that.
             waiter.notify.wake_task(task);
         }
         waiter.serve_by(if is_first { Instant::now() } else { self.next_retry(waiter) });
@@ -201,6 +203,7 @@ impl CapacityWait {
 impl Drop for CapacityWait {
     fn drop(&mut self) {
         let Some(waiter) = self.waiter.get() else { return };
+        // In a forked process, the waiters belong to the parent.
         if waiter.log.env.check_process().is_err() {
             return;
         }
@@ -302,6 +305,7 @@ impl WaitingSenders {
             }
         }
         for (log, bytes) in needs {
+            // `true`: the senders wait, so the queue may be synced for them.
             log.space().free_space(bytes, true);
         }
         for task in tasks {

@@ -52,6 +52,7 @@ impl Compactor<'_> {
     pub(crate) fn erase(&self, call: &'static str, offsets: &[Offset]) -> Result<()> {
         callback::check_outside(call)?;
         let before = self.log.log_start();
+        // The first segment can still store records below the log start. The rewrite must reach those too.
         let has_deleted =
             !self.log.env.is_read_only() && self.log.segments.first_base().is_some_and(|base| base < before);
         let last_deleted = if has_deleted { Some(before - 1) } else { None };
@@ -136,6 +137,7 @@ impl Compactor<'_> {
             _ => WORTH_CLOSING,
         };
         let groups = pass.groups(0..pass.closed.infos.len(), pass.closed.active_base, bytes_max);
+        // The filter only applies `change`. With an empty map, no record counts as replaced by a later one.
         let no_keys = OffsetMap::new(0, 0);
         let mut filter = Filter::new(FilterRules {
             map: &no_keys,
@@ -172,6 +174,7 @@ impl Compactor<'_> {
             // The transaction index of a segment has the transactions whose markers are in it.
             let markers = aborted.iter().filter(|txn| bases.contains(&txn.last_offset));
             let mut transactions = TransactionTracker::with_kept(markers.copied().collect());
+            // The 0 is the horizon for tombstones of old formats, which a change does not use.
             let rewritten = pass.rewrite_group(group.clone(), &mut filter, &mut transactions, 0);
             // `needed_to` is 0: the removal does not depend on later records that replace the removed ones.
             rewritten
@@ -204,6 +207,7 @@ impl CompactionPass<'_> {
                 if !batch.header.is_control()
                     && let Some(first) = RecordIter::new(&batch.section).next()
                 {
+                    // Offsets increase, so the first data record decides.
                     return Ok(batch.header.base_offset + Offset::from(first.offset_delta) < before);
                 }
             }

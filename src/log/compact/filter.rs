@@ -165,11 +165,15 @@ impl<'r> Filter<'r> {
         } else {
             None
         };
+        // Obsolete are the data of an aborted transaction, and the marker of a transaction that has no data left.
         let is_obsolete = transactions.is_obsolete(header, marker);
         let horizon_passed = header.delete_horizon().is_some_and(|horizon| horizon <= self.rules.now_ms);
         let is_own_commit = marker == Some(ControlType::Commit) && is_for_transactions(header.producer_id);
+        // Obsolete data is dropped at once. An obsolete marker stays until its delete horizon has passed, except for a
+        // commit marker of this crate under `drops_commits`.
         let is_dropped = is_obsolete
             && (!header.is_control() || horizon_passed || self.rules.drops_commits && is_own_commit);
+        // The header must outlive the records if it has its producer's state, or marks the end of the log.
         let stays_empty = self.is_last_of_producer(header)
             || header.next_offset() == self.rules.high_watermark && !header.is_legacy();
         self.counted.read += u64::from(header.count.unsigned_abs());
@@ -180,6 +184,7 @@ impl<'r> Filter<'r> {
                 FilterOutcome::Dropped
             });
         }
+        // Decide for each record whether it stays.
         let mut kept = 0_u32;
         let mut tombstone = false;
         self.stays.clear();
@@ -197,6 +202,8 @@ impl<'r> Filter<'r> {
                 FilterOutcome::Dropped
             });
         }
+        // The delete horizon is the time from which tombstones and obsolete markers may go. The first pass that keeps
+        // one sets it.
         let needs_horizon = !header.is_legacy()
             && header.delete_horizon().is_none()
             && (tombstone || is_obsolete && header.is_control());
@@ -211,6 +218,7 @@ impl<'r> Filter<'r> {
             && header.last_offset() <= self.rules.map.latest()
         {
             let recheck_ms = self.rules.now_ms.saturating_add(self.rules.delete_retention_ms.max(RECHECK_MS));
+            // A tombstone that remains after its horizon is needed for another partition, so it is checked again later.
             self.first_horizon = self.first_horizon.min(if horizon_passed { recheck_ms } else { horizon });
         }
         if kept == header.count.unsigned_abs() && !needs_horizon {
@@ -233,6 +241,7 @@ impl<'r> Filter<'r> {
         if self.stays.contains(&true) {
             return self.rewrite(batch, header.delete_horizon()).map(FilterOutcome::Rewritten);
         }
+        // No record remains. The header stays if it has its producer's state, or marks the end of the log.
         let is_needed = self.is_last_of_producer(header) || header.next_offset() == self.rules.high_watermark;
         Ok(if is_needed { FilterOutcome::Emptied(empty_batch(header)) } else { FilterOutcome::Dropped })
     }
@@ -247,6 +256,7 @@ impl<'r> Filter<'r> {
         };
         match last.last_data_offset {
             Some(offset) => header.last_offset() == offset,
+            // The producer has no data batch, so a marker has to preserve its epoch.
             None => header.is_control() && header.producer_epoch == last.epoch,
         }
     }

@@ -235,6 +235,8 @@ impl Table {
     fn put(&mut self, entry: Entry) -> Option<Offset> {
         let at = self.find_slot(entry.hash);
         let before = self.slot(at);
+        // View the bytes as words of 8 bytes, and those as slots. The offset is stored plus one, because 0 marks a free
+        // slot.
         let slots: &mut [Slot] = self.slots.as_chunks_mut().0.as_chunks_mut().0;
         *slots.get_mut(at)? = [entry.hash[0], entry.hash[1], entry.offset as u64 + 1].map(u64::to_ne_bytes);
         self.len += usize::from(before.is_none());

@@ -300,6 +300,8 @@ impl<'l> Compactor<'l> {
             found.and_then(|at| files.get(at)).map_or(0, |file| file.len)
         };
         let ages = Ages::new(&log.env, &log.dir, now);
+        // A segment is dirty if it has offsets from here on, which were not compacted yet. Timestamps can cost I/O, so
+        // they are read only for dirty segments, and only if a lag setting needs them.
         let first_dirty = log.compaction.cleaned_to().unwrap_or(0).min(log.compaction.progress().cleaned_to);
         let next_bases = segments.iter().skip(1).chain([&active]).map(|next| next.base());
         let mut infos = Vec::with_capacity(segments.len());
@@ -320,6 +322,8 @@ impl<'l> Compactor<'l> {
                 info.index_bytes = len(name::offset_index(info.base));
                 info.time_index_bytes = len(name::time_index(info.base));
             }
+            // With retention by age, only segments of one generation are merged: their ages fall into the same period
+            // of `span_ms`, and come from the same source (records or file).
             if for_pass
                 && info.bytes > 0
                 && let Some(span_ms) = retention_span_ms(config)
@@ -387,17 +391,23 @@ impl<'l> Compactor<'l> {
         if !options.wait && self.log.compaction.claims.load(Ordering::SeqCst) > 0 {
             return Ok(None);
         }
+        // This shortens `closed` to the segments whose files are final and durable.
         closed.keep_synced(self.log);
         let mut cleanable = plan::cleanable(&self.view(&closed)?, &config, now.now_ms);
         if cleanable.reset {
+            // The stored end of the last compaction lies outside of the log, so it is replaced.
             self.log.compaction.cleaned_to.store(cleanable.first_dirty, Ordering::Release);
             self.log.env.ask_for_offset_files();
         }
         let mut pass = CompactionPass::new(self.log, options, config, closed, now.now_ms);
         pass.is_needed = self.is_needed;
+        // This progress is assumed for a log that only a broker has compacted. When its tombstones expire is unknown,
+        // so they are scanned for that.
         if cleanable.cleanable_bytes == 0 && self.log.compaction.progress() == Progress::assumed(0, true) {
             pass.find_horizon(&cleanable)?;
         }
+        // There are three reasons for a pass: uncompacted segments, expired tombstones, and empty segments on a full
+        // disk.
         let has_old_tombstones =
             cleanable.clean_bytes > 0 && self.log.compaction.progress().first_horizon <= now.now_ms;
         let merges = options.is_disk_full && pass.can_merge_empty_segments(&cleanable);

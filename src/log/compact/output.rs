@@ -77,6 +77,7 @@ impl<'o> Output<'o> {
         self.digest.note(position, batch)?;
         self.batches += 1;
         if batch.len() >= WRITE_BYTES {
+            // A large batch is written directly, without a copy into the buffer.
             self.flush()?;
             return self.write(batch);
         }

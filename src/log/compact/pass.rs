@@ -163,6 +163,7 @@ impl<'p> CompactionPass<'p> {
             return Err(Stopped::Cancelled);
         }
         log.check_writable()?;
+        // `needs_from` is the base of the first segment that this pass still has to replace.
         if log.log_start() > self.needs_from && log.segments.first_base() > Some(self.needs_from) {
             return Err(Stopped::Overtaken);
         }
@@ -198,6 +199,7 @@ impl<'p> CompactionPass<'p> {
     ) -> Result<(OffsetMap, bool), Stopped> {
         let dirty =
             cleanable.first_dirty..cleanable.paused.map_or(cleanable.first_uncleanable, |paused| paused.end);
+        // If the process has a memory limit, the map takes at most an eighth of it.
         let map_bytes = self.options.map_bytes.min(crate::sys::memory_share(8));
         let mut map = OffsetMap::for_offsets(map_bytes, dirty.clone());
         self.needs_from =
@@ -255,6 +257,7 @@ impl<'p> CompactionPass<'p> {
                         return Ok(true);
                     }
                 }
+                // The map also covers offsets that added no key, such as markers and aborted records.
                 if header.last_offset() >= dirty.start {
                     map.set_latest(header.last_offset().min(dirty.end - 1));
                 }
@@ -284,6 +287,7 @@ impl<'p> CompactionPass<'p> {
         producers: &HashMap<i64, LastOfProducer>,
         report: &mut CompactionReport,
     ) -> Result<(), Stopped> {
+        // Set up the filter. A resumed pass skips the segments that were rewritten before the interruption.
         let first = self.first_to_rewrite(cleanable);
         let end = map.latest() + 1;
         let mut filter = Filter::new(FilterRules {
@@ -308,6 +312,7 @@ impl<'p> CompactionPass<'p> {
         if self.is_space_short(first..count_below_end(&self.closed), cleanable) {
             self.empty_replaced_segments(first, map, &mut filter, report)?;
         }
+        // Counted again, because emptying segments has merged some of them.
         let count = count_below_end(&self.closed);
         for group in self.groups(first..count, cleanable.first_uncleanable, u64::MAX) {
             let base = self.closed.infos.get(group.start).map_or(0, |info| info.base);
@@ -370,10 +375,12 @@ impl<'p> CompactionPass<'p> {
         let mut index = first;
         while self.closed.infos.get(index).is_some_and(|info| info.base <= map.latest()) {
             let group = self.replaced_group(index, map)?;
+            // Advance by one in any case: an empty `group` skips this segment, and another is replaced by a single one.
             index += 1;
             let old = self.closed.infos.get(group.clone()).unwrap_or_default();
             let Some(base) = old.first().map(|info| info.base) else { continue };
             let old_bytes: u64 = old.iter().map(|info| info.bytes).sum();
+            // These segments have no markers and keep no record, so neither transactions nor a horizon (0) matter.
             let rewritten = self.rewrite_group(group.clone(), filter, &mut TransactionTracker::default(), 0);
             let exchanged =
                 rewritten.and_then(|rewritten| self.exchange(group.clone(), rewritten, map.latest() + 1));
@@ -455,6 +462,8 @@ impl<'p> CompactionPass<'p> {
     }
 
     /// Filters the batches of a group of segments, and writes those that remain to one new `.cleaned` segment.
+    /// Tombstones of formats 0 and 1 stay only in segments whose file is newer than `old_horizon`, in milliseconds
+    /// since 1970.
     pub(super) fn rewrite_group(
         &mut self,
         group: Range<usize>,
@@ -465,6 +474,7 @@ impl<'p> CompactionPass<'p> {
         let log = Arc::clone(self.log);
         let base = self.closed.infos.get(group.start).map_or(0, |info| info.base);
         let mut output = Output::create(log.env.storage.as_ref(), &log.dir, base, self.segment_config())?;
+        // The new file gets the modification time of the last old one.
         let mut modified_ms = 0;
         for index in group {
             let Some(segment) = self.closed.segments.get(index).map(Arc::clone) else { break };
@@ -487,6 +497,7 @@ impl<'p> CompactionPass<'p> {
                     };
                     source::damage(&segment, header.base_offset..header.next_offset(), fault)
                 })?;
+                // The bytes written for this batch. The throttle counts them together with those read.
                 let mut written = 0;
                 match outcome {
                     FilterOutcome::Dropped => {}
@@ -558,6 +569,7 @@ impl<'p> CompactionPass<'p> {
         if !self.has_current_settings() || !log.segments.contains_run(old) {
             return Err(Stopped::Overtaken);
         }
+        // Keep the old files open, so that readers of these segments can continue after the swap.
         old.iter().try_for_each(|segment| segment.hold_files())?;
         self.mark_skipped(group.start)?;
         let mut cleaned = log.compaction.cleaned();
@@ -567,11 +579,13 @@ impl<'p> CompactionPass<'p> {
         let exchanged = swap::exchange(files, &mut cleaned, swap, needed_to);
         log.compaction.set_cleaned(cleaned);
         match exchanged {
+            // `left` names old files that could not be removed.
             Ok(left) => log.retention().delete_later(left),
             Err(ExchangeFailure::NotBegun(error)) => return Err(error.into()),
             // The directory may have the old or the new segments. The next open decides.
             Err(ExchangeFailure::Begun(error)) => return Err(log.poison(&error).into()),
         }
+        // The files are swapped. Publish the new segment, and update what refers to the old ones.
         let new =
             Segment::existing(&log.env.storage, &log.dir, swap.base, self.segment_config(), &log.source.pins);
         new.set_end(rewritten.bytes);
@@ -591,6 +605,8 @@ impl<'p> CompactionPass<'p> {
             Some(less) => quota.subtract(less),
             None => quota.add(rewritten.bytes - before),
         }
+        // Each old entry becomes the new segment, which releases the old files and keeps the indexes of later groups
+        // valid.
         self.closed.segments.get_mut(group).unwrap_or_default().fill(Arc::clone(&new));
         Ok(new)
     }

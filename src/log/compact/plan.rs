@@ -105,6 +105,7 @@ fn from_segment(closed: &[SegmentInfo], offset: Offset) -> &[SegmentInfo] {
 /// due. The range ends before the active segment, the last stable offset, and the first segment that is younger than
 /// `min.compaction.lag.ms`.
 pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i64) -> Cleanable {
+    // Find the range. It begins where the last pass ended, or at the log start if that offset is outside of the log.
     let valid_cleaned_to = view.cleaned_to.filter(|at| (view.log_start..=view.log_end).contains(at));
     let first_dirty =
         valid_cleaned_to.map_or(view.log_start, |at| at.min(view.progress.cleaned_to).max(view.log_start));
@@ -123,6 +124,7 @@ pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i6
     } else {
         from_segment(view.closed, bound).first().map_or(view.active_base, |segment| segment.base)
     };
+    // Measure it. `clean` and `cleanable` are numbers of segments.
     let sum = |segments: &[SegmentInfo]| segments.iter().map(|segment| segment.bytes).sum();
     let clean = view.closed.partition_point(|segment| segment.base < first_dirty);
     let cleanable = dirty.partition_point(|segment| segment.base < first_uncleanable.max(first_dirty));
@@ -130,6 +132,7 @@ pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i6
     let oldest = dirty.iter().filter_map(|segment| segment.first_timestamp).filter(|t| *t > 0).min();
     let clean_bytes: u64 = sum(view.closed.get(..clean).unwrap_or_default());
     let cleanable_bytes = sum(dirty.get(..cleanable).unwrap_or_default());
+    // Compute the deadlines, in milliseconds since 1970.
     let max_lag_ends_ms = oldest.map(|oldest| oldest.saturating_add(max_lag).saturating_add(1));
     let tombstones_due_ms =
         view.progress.first_horizon.saturating_add_unsigned(config.delete_retention_ms / TOMBSTONE_PARTS);
@@ -139,6 +142,7 @@ pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i6
     let is_resumable = |paused: &Paused| {
         (view.progress.cleaned_to..=paused.end).contains(&first_dirty) && paused.end <= first_uncleanable
     };
+    // Estimate what a pass would free: each new offset is taken to supersede one compacted record of mean size.
     let record_bytes = record_bytes(view, first_dirty, clean_bytes);
     let replaced_by =
         |from: Offset, to: Offset| u64::try_from(to - from).unwrap_or(0).saturating_mul(record_bytes);
@@ -182,6 +186,7 @@ pub(crate) fn groups(
     let mut rest = 0..closed.len();
     while let Some(first) = rest.next() {
         let Some(head) = closed.get(first) else { break };
+        // The sizes in bytes of the group's `.log` files, offset indexes and time indexes.
         let mut bytes = head.bytes;
         let mut index = head.index_bytes;
         let mut times = head.time_index_bytes;

@@ -38,6 +38,8 @@ pub(super) struct Paused {
 impl Progress {
     /// Returns what is safe to assume without the file, after this many exchanges of segments. `is_compacted` is also
     /// true if only a broker has compacted the log.
+    ///
+    /// After an exchange, all keys are read again from offset 0. In any compacted log, tombstones count as due at once.
     pub(super) fn assumed(exchanges: u64, is_compacted: bool) -> Progress {
         Progress {
             cleaned_to: if exchanges > 0 { 0 } else { Offset::MAX },
@@ -59,6 +61,7 @@ impl Progress {
         if lines.next()? != format!("exchanges {exchanges}") {
             return None;
         }
+        // These two lines are optional, and are searched by name. The others have a fixed order.
         let replaced_to = lines.clone().find_map(|line| line.strip_prefix("replaced-to ")?.parse().ok());
         let record_bytes = lines.clone().find_map(|line| line.strip_prefix("record-bytes ")?.parse().ok());
         let mut field = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ')?.parse::<i64>().ok();

@@ -44,6 +44,7 @@ pub(super) struct BatchReader<'s> {
 impl<'s> BatchReader<'s> {
     /// Starts with the batch that contains `from`, or the first one after it.
     pub(super) fn open(segment: &'s Segment, next_base: Offset, from: Offset) -> Result<BatchReader<'s>> {
+        // `expected` is the lowest offset that the next batch may have. If no batch reaches `from`, start at the end.
         let (position, expected) = if from <= segment.base() {
             (0, segment.base())
         } else {
@@ -54,6 +55,7 @@ impl<'s> BatchReader<'s> {
             }
         };
         let file = if position < segment.visible() { Some(segment.file(Open::Read)?) } else { None };
+        // `pass` tracks this one sequential read of the file, and knows whether the file was in the page cache.
         let pass = file.map(|file| ReadOnce::begin(file.as_ref(), position..segment.visible()));
         Ok(BatchReader {
             segment,
@@ -99,6 +101,7 @@ impl<'s> BatchReader<'s> {
             .map_err(|fault| damage(segment, expected..next_base, fault))?;
         self.position += size as u64;
         self.expected = header.next_offset();
+        // The same bytes are borrowed again, because the first borrow had to end before `self` was updated.
         let bytes = self.slice(position, size);
         let (header, section) = unpacked(bytes).map_err(bad)?;
         Ok(Some(Batch { header, bytes, section }))

@@ -210,6 +210,8 @@ pub(super) fn exchange(
         swap: Some(swap),
     };
     let done = Cleaned { swap: None, ..begun };
+    // Check the new file, and write the manifest of step 5 in advance under a temporary name. The step numbers are
+    // those at the top of this file.
     let mut begin = || {
         // The `.deleted` files of an earlier exchange must not be mistaken for the old segments of this one.
         files.remove_deleted(swap.base..swap.end)?;
@@ -220,6 +222,7 @@ pub(super) fn exchange(
         write_new(storage, &dir.join(DONE_NAME), &done.encode())
     };
     begin().map_err(ExchangeFailure::NotBegun)?;
+    // Step 2: writing this manifest commits the exchange.
     if let Err(error) = begun.write(storage, dir) {
         // If the manifest is unchanged, for example because the disk is full, the exchange has not begun.
         let is_as_before = Cleaned::read(storage, dir).is_ok_and(|found| found == *cleaned);
@@ -230,11 +233,13 @@ pub(super) fn exchange(
         });
     }
     *cleaned = begun;
+    // Steps 3 to 5: rename the files, and put the prepared manifest in place.
     roll_forward(&mut files, swap, false)
         .and_then(|()| storage.rename(&dir.join(DONE_NAME), &dir.join(FILE_NAME)))
         .and_then(|()| storage.sync_dir(dir))
         .map_err(ExchangeFailure::Begun)?;
     *cleaned = done;
+    // A failure is no error, because the caller gets the names that are left.
     let _ = files.remove_deleted(swap.base..swap.end);
     Ok(files.with_suffix(DELETED, swap.base..swap.end))
 }
@@ -307,6 +312,8 @@ fn roll_forward(files: &mut SwapFiles<'_>, swap: Swap, may_be_renamed: bool) -> 
     let storage = files.storage;
     let dir = files.dir;
     let base = swap.base;
+    // Step 3: the new files go from `.cleaned` to `.swap`, and then the old ones become `.deleted`. `plain` is a file
+    // name without such a suffix.
     for plain in files.ending(CLEANED, base..base + 1) {
         files.rename(&format!("{plain}{CLEANED}"), plain + SWAP)?;
     }
@@ -327,6 +334,7 @@ fn roll_forward(files: &mut SwapFiles<'_>, swap: Swap, may_be_renamed: bool) -> 
         let why = "another program removed it while it was being renamed".to_owned();
         return Err(ErrorKind::BadFile { file: dir.join(moving), why }.into());
     }
+    // The rest of step 4: the other new files get their regular names.
     for plain in files.ending(SWAP, base..base + 1) {
         files.rename(&format!("{plain}{SWAP}"), plain)?;
     }
@@ -338,16 +346,19 @@ fn roll_back(storage: &dyn Storage, dir: &Path, swap: Swap) -> Result<bool> {
     let names = listed(storage, dir)?;
     let log = name::log(swap.base);
     let old: Vec<&str> = ending(&names, DELETED, swap.base..swap.end).collect();
+    // The first old `.log` must exist, as `.deleted` or still under its regular name.
     let moved = old.contains(&log.as_str());
     if !moved && !names.contains(&log) {
         return Ok(false);
     }
+    // Each renamed `.log` must consist of valid batches only, which is the second result of `scan_spans`.
     for plain in &old {
         let is_log = matches!(SegmentFile::parse(plain), Some(SegmentFile::Log(_)));
         if is_log && !scan_spans(storage, &dir.join(format!("{plain}{DELETED}")), swap.base)?.1 {
             return Ok(false);
         }
     }
+    // Give the old files their names back, and only then remove the new ones.
     for plain in &old {
         storage.rename(&dir.join(format!("{plain}{DELETED}")), &dir.join(plain))?;
     }
@@ -383,6 +394,7 @@ pub(crate) fn recover_swaps(
     };
     if let Some(swap) = cleaned.swap {
         let log = dir.join(name::log(swap.base));
+        // The new `.log` has one of three names, depending on the step at which the exchange was interrupted.
         let mut whole = false;
         for suffix in [CLEANED, SWAP, ""] {
             let path = dir.join(name::log(swap.base) + suffix);
@@ -472,6 +484,8 @@ fn recover_broker_swaps(
     for base in swaps {
         let log = name::log(base);
         let names = listed(storage, dir)?;
+        // `new` has the offset span of each valid batch of the new segment. `whole` is false if invalid bytes follow
+        // them.
         let (new, whole) = scan_spans(storage, &dir.join(format!("{log}{SWAP}")), base)?;
         let end = new.last().map_or(base, |last| last.1) + 1;
         // A broker renames the first of the old segments first.
@@ -481,6 +495,7 @@ fn recover_broker_swaps(
             None => old_exists || covers(storage, dir, &names, &[(base, base)])?,
         };
         if whole && !old_has_all {
+            // Roll forward. Length and checksum are 0, because the renames use neither.
             roll_forward(&mut SwapFiles::listed(storage, dir)?, Swap { base, end, bytes: 0, sum: 0 }, false)?;
             if is_created_here && cleaned.sparse_below < end {
                 cleaned.sparse_below = end;
@@ -495,6 +510,7 @@ fn recover_broker_swaps(
                  gone; restore the partition from a backup"
             )));
         }
+        // Roll back: remove the new files.
         for plain in ending(&names, SWAP, base..base + 1) {
             storage.remove_file(&dir.join(format!("{plain}{SWAP}")))?;
         }
@@ -531,6 +547,7 @@ fn covers(storage: &dyn Storage, dir: &Path, names: &SortedSet<String>, new: &[S
         .collect();
     sort(&mut logs);
     let from = logs.partition_point(|base| *base <= first.0).saturating_sub(1);
+    // Both sequences are sorted. Tick off the next batch of `new` whenever an old segment has the same span.
     let mut left = new.iter().peekable();
     for base in logs.into_iter().skip(from) {
         for old in scan_spans(storage, &dir.join(name::log(base)), base)?.0 {

@@ -49,6 +49,8 @@ impl TransactionTracker {
         if !header.is_control() {
             return self.is_aborted_data(header);
         }
+        // `is_first`: the pass began in the middle of the log, and this is its first marker of the producer. The data
+        // may lie before the start of the pass, so the marker stays.
         let is_first =
             marker.is_some() && self.ended.as_mut().is_some_and(|ended| ended.insert(header.producer_id));
         match marker {
@@ -61,6 +63,7 @@ impl TransactionTracker {
                 }
                 _ => true,
             },
+            // `committed` has the producer if data of this transaction was seen.
             Some(ControlType::Commit) => !self.committed.remove(&header.producer_id) && !is_first,
             Some(ControlType::Other(_)) => false,
         }

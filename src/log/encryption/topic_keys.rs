@@ -45,10 +45,12 @@ impl Encryption {
             return Ok(());
         }
         cipher.check_keyring()?;
+        // After an earlier refusal the topic's keys are known already, so only they are looked up again.
         let before = checked.unknown.lock().clone();
         let mut search = KeySearch { cipher, unknown: SortedSet::new() };
         let is_known =
             if before.is_empty() { search.topic(&log.env, &log.topic)? } else { search.any_of(before)? };
+        // The keyring is accepted if it knows a key, and also if the search has found no key at all.
         let unknown = if is_known { None } else { search.unknown.first() };
         let Some(key) = unknown.map(KeyId::to_string) else {
             checked.is_accepted.store(true, Ordering::Release);
@@ -137,6 +139,7 @@ struct KeySearch<'s> {
 impl KeySearch<'_> {
     fn any_of(&mut self, ids: impl IntoIterator<Item = KeyId>) -> Result<bool> {
         for id in ids {
+            // `unknown` also serves as the set of keys that were looked up already.
             if self.unknown.insert(id) && !matches!(self.cipher.find(id)?, KeyLookup::Unknown) {
                 return Ok(true);
             }
@@ -183,6 +186,8 @@ impl KeySearch<'_> {
             while let ScanStep::Batch { position, header } = scan.next(true)? {
                 let mut ids = SortedSet::new();
                 key_ids(&header, scan.batch(position, &header)?, |id| ids.extend([id]))?;
+                // In all segments but the last, the first encrypted batch is enough. The last one is read up to the
+                // limit.
                 let is_enough = !ids.is_empty() && (i + 1 < logs.len() || self.unknown.len() >= UNKNOWN_MAX);
                 if self.any_of(ids)? {
                     return Ok(true);

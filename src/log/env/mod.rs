@@ -163,6 +163,7 @@ impl LogEnv {
             Mode::Reader { .. } => None,
         });
         let clean_mark = clean_mark::CleanMark::new(&storage, &root);
+        // A writer reaches its files through a wrapper that removes the mark of a clean stop before the first change.
         let storage = if matches!(mode, Mode::Writer { .. }) { clean_mark.disk() } else { storage };
         let quota = Arc::new(Quota::default());
         let disk = matches!(mode, Mode::Writer { in_memory: false, .. }).then_some(&storage);
@@ -310,6 +311,7 @@ impl LogEnv {
     /// Concurrent writes may take that space first, so there can be several retries. Only for callers that may block.
     pub(crate) fn retry_on_full_disk<T>(&self, mut write: impl FnMut() -> Result<T>) -> Result<T> {
         loop {
+            // A count of deletions, which reveals whether another thread has freed space since this attempt.
             let removals = self.quota.removals();
             let written = write();
             if !is_disk_full(&written) {
@@ -337,6 +339,7 @@ impl LogEnv {
         };
         let has_freed = self.free_space(need);
         self.confirm_lack_of_space(bytes);
+        // If the disk's headroom still refuses the write, put that on the store's list of failures.
         if !has_freed && self.quota.is_disk_tight() && !self.quota.disk_has_capacity(bytes) {
             self.failures.report::<()>(Work::Files, FREE_SPACE, &Err(self.quota.full(bytes)));
         }
@@ -459,6 +462,8 @@ impl LogEnv {
 
     /// Like [`LogEnv::ask_for_offset_files`], but the files are written much later if few bytes were committed.
     pub(super) fn note_committed(&self, bytes: u64) {
+        // At least 1 is added, so that the counter is 0 only while nothing was committed. The first commit wakes the
+        // timer, which then schedules the late write.
         let before = self.flush.committed_bytes.fetch_add(bytes.max(1), Ordering::SeqCst);
         if before + bytes >= FEW_COMMITS_BYTES {
             self.ask_for_offset_files();

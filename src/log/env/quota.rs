@@ -413,6 +413,7 @@ impl Quota {
     ) {
         let Some(headroom) = self.headroom.get() else { return };
         let before = self.record_bytes();
+        // With much free space, or if it is unknown, the disk sets no limit until the next measurement.
         let Some(free) = free_bytes().filter(|free| headroom.is_near_with(*free)) else {
             headroom.set_far();
             self.disk_due.set(self.added() + DISK_STEP_BYTES_MAX);
@@ -426,6 +427,7 @@ impl Quota {
             self.set_records(counted);
             record_bytes = counted;
         }
+        // The next measurement is due after `step` more bytes of records, or earlier if that is many.
         let step = headroom.set_free(free, record_bytes).step();
         self.disk_due.set(self.added() + step.min(DISK_STEP_BYTES_MAX));
     }

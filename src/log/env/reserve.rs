@@ -129,6 +129,8 @@ impl Reserve {
             Purpose::Tombstones => 1,
             Purpose::Commit | Purpose::Deletion => PARTS,
         };
+        // Try to restore the reserve if more of it is missing than this write may use. New records, which may use none,
+        // also do so when a check is due.
         if self.lacks_more_than(usable_parts) || usable_parts == 0 && self.is_check_due() {
             self.restore();
             self.check_lacks_at_most(usable_parts)?;
@@ -162,6 +164,7 @@ impl Reserve {
         let _users = self.users.lock();
         let Some(part) = files.give_up_part(usable_parts) else { return false };
         if self.is_wanted() {
+            // Parts are given up from the highest number down, so this one and all above it are missing now.
             self.missing_parts.fetch_max(PARTS - part, Ordering::SeqCst);
         }
         self.check_soon();
@@ -198,6 +201,7 @@ impl Reserve {
     fn fill(&self, files: &ReserveFiles, part_bytes: u64) -> (u64, Result<()>) {
         for part in 0..PARTS {
             let has_grown = files.fill(part, part_bytes);
+            // The part has grown, or may have grown before an error, so the measured sizes are stale.
             if !matches!(has_grown, Ok(false)) {
                 self.quota.measure_disk_soon();
                 self.quota.measure_files_soon();
@@ -217,6 +221,7 @@ impl Reserve {
         if *users > 0 {
             return Ok(());
         }
+        // Only the error matters here, not the number of complete parts.
         self.fill(files, INBOX_BYTES.max(self.wanted_bytes() / PARTS)).1
     }
 }

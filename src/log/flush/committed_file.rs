@@ -153,6 +153,7 @@ pub(in crate::log) fn sync_unproven(
     if Committed::read(storage, dir)?.is_some_and(|stored| stored.end_offset >= end) {
         return Ok(());
     }
+    // `proven` is the index of the segment that contains the recovery point. Earlier ones are durable.
     let proven = segments.partition_point(|segment| segment.base() <= recovery_point).saturating_sub(1);
     let sync = || {
         for segment in segments.iter().skip(proven).filter(|segment| segment.written() > 0) {
@@ -249,6 +250,7 @@ impl Stop {
                 _ => None,
             }
         });
+        // Without the checksum of the last batch's header, only an empty segment can be proven to be the same.
         let is_proven = self.last != u32::MAX || self.end.position == 0;
         match logs.max() {
             Some((base, len))
@@ -344,6 +346,8 @@ impl CommittedFile {
     /// Writes the committed end.
     pub(in crate::log) fn write(&self, active: &Segment, position: u64, end_offset: Offset) {
         let slot = Committed::at(active, position, end_offset);
+        // A file that has this end from the last clean close is not written, so that a run that only reads changes
+        // nothing.
         if self.is_untouched() {
             if *self.found.lock() == Some(slot) {
                 return;
@@ -398,6 +402,7 @@ impl CommittedFile {
             return Ok(());
         };
         let end = Committed { segment_base: active.base(), position, end_offset: log.log_end() };
+        // `last` is the position of the last batch. If it is unknown, the stop has `u32::MAX` and a checksum of 0.
         let last = match active.find(end.end_offset - 1) {
             Ok(last) => last.and_then(|last| u32::try_from(last.position).ok()),
             Err(Fault::Bytes { .. }) => None,

@@ -90,6 +90,7 @@ impl callback::Listener for Log {
     fn notify(&self) {
         let completions = &self.flush.completions;
         let mut queue = completions.queue.lock();
+        // Another thread is calling completions, and also runs those that are due now.
         if std::mem::replace(&mut queue.running, true) {
             return;
         }

@@ -185,6 +185,7 @@ impl Log {
                     lead.gather();
                     commit(lead)?;
                 }
+                // The other leader is done. Its sync may have covered `end`, so check again.
                 None if self.wait_for_leader(deadline) => {}
                 None => return Ok(self.high_watermark() >= end),
             }
@@ -204,6 +205,7 @@ impl Log {
         if self.flush.unsynced.bytes() <= self.config().flush_bytes && !self.must_sync_before_roll() {
             return Ok(true);
         }
+        // `true` includes the active segment.
         match self.sync(true) {
             Err(error) if self.failure().is_none() => Err(error),
             // If the log failed, the next append returns the error.
@@ -240,6 +242,7 @@ impl Log {
         }
         // Every sync restarts the `flush.ms` timer, so with that setting it must include the active segment.
         let active_too = active_too || self.settings.syncs_page_cache();
+        // Fix what this sync covers, with the tail locked: the end of the log, and the sealed segments in `covered`.
         let ((active, position, end), covered) = self.flush.unsynced.begin(|| {
             let mut tail = self.writer.lock_end();
             if active_too || !self.settings.on_disk() {
@@ -248,6 +251,7 @@ impl Log {
             tail.forget_copies();
             (Arc::clone(tail.active()), tail.active().written(), tail.next_offset())
         });
+        // Sync the files. The duration counts for the statistics only if a file had unsynced bytes.
         let dirty_active = (active_too && active.is_dirty()).then_some(&active);
         let has_dirty_files =
             dirty_active.is_some() || covered.sealed.iter().any(|segment| segment.is_dirty());
@@ -275,6 +279,7 @@ impl Log {
         drop(file_sync_turn);
         // Without the active segment nothing is committed, even if the topic has just become a `Disk` topic.
         let commits = active_too && self.settings.on_disk();
+        // Publish the result. Everything below `proven` is durable now.
         let proven = if active_too { end } else { active.base() };
         if commits {
             for segment in &covered.sealed {
@@ -283,6 +288,7 @@ impl Log {
             self.flush.committed_file.write(&active, position, end);
         }
         let committed = commits.then_some((active.as_ref(), position));
+        // `before` is the previous recovery point, and `bytes` the number of bytes that this sync has covered.
         let (before, bytes) = self.publish_durable(&self.ends.recovery_point, proven, committed);
         if active_too {
             self.write_recovery_hints(&active, bytes);

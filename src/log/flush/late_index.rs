@@ -27,6 +27,7 @@ impl LateIndex {
     /// small and belongs to a `Disk` topic of this crate.
     pub(super) fn add(&self, log: &Log, sealed: &[Arc<Segment>]) {
         for segment in sealed {
+            // Only one segment can be deferred, so complete the previous one first.
             self.close(log);
             let can_wait = log.settings.on_disk()
                 && log.is_created_here

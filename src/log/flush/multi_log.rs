@@ -73,6 +73,7 @@ impl SyncRequest {
     /// Returns true if the request is met or has failed. Once true, the result never changes.
     pub(in crate::log) fn is_over(&self) -> bool {
         if self.failed.get().is_none() && self.targets.iter().all(SyncTarget::is_reached) {
+            // An empty set of errors marks the request as met.
             let _ = self.failed.set(Arc::default());
         }
         self.failed.get().is_some()
@@ -120,6 +121,7 @@ impl SyncRounds {
         if request.is_over() {
             return true;
         }
+        // The commit of a single log needs no round. Its error is stored in the request, which then counts as over.
         if let [target] = request.targets.as_slice()
             && !target.durable
         {
@@ -139,6 +141,7 @@ impl SyncRounds {
                 return is_over;
             }
         }
+        // Lead the next round. Wait briefly for the requests that are expected, and then take all that are queued.
         queue.is_syncing = true;
         let expected = queue.expected;
         let last_round = queue.took;
@@ -187,6 +190,7 @@ impl Drop for SyncRound<'_> {
 /// Syncs the logs of these requests, each log once: with one frame of the journal as far as possible, and the remaining
 /// logs in their own files, in parallel.
 fn sync_all_of(round: &[Arc<SyncRequest>]) -> SyncErrors {
+    // Evaluated anew at each call, so the second one leaves out what the journal has committed.
     let all = || round.iter().flat_map(|request| &request.targets).filter(|target| !target.is_reached());
     let mut logs = Vec::from_iter(all().map(|target| Arc::clone(&target.log)));
     // One request names each log once.
@@ -195,6 +199,7 @@ fn sync_all_of(round: &[Arc<SyncRequest>]) -> SyncErrors {
         logs.dedup_by_key(|log| log.instance());
     }
     let Some(env) = logs.first().map(|log| &log.env) else { return SyncErrors::new() };
+    // A frame replaces the syncs of all these logs by one. If it would often do so, the store gets a journal.
     env.journal.note_extra_syncs(env, logs.len() - 1);
     if logs.len() >= 2 && env.journal.takes_frames() {
         env.commit_in_journal(&logs);

@@ -157,6 +157,7 @@ impl Unsynced {
         // In this order the bytes count twice for a moment. In the other order they would not count at all.
         self.bytes.fetch_add(self.in_sync_bytes.load(Ordering::Relaxed), Ordering::Relaxed);
         self.in_sync_bytes.store(0, Ordering::Relaxed);
+        // Restore the flush deadline, unless a write has set a new one meanwhile.
         let _ = self.since_ms.compare_exchange(0, covered.since_ms, Ordering::SeqCst, Ordering::SeqCst);
     }
 
@@ -184,6 +185,8 @@ impl Log {
 
     /// Returns true if another unsynced segment would keep too many files open.
     pub(in crate::log) fn must_sync_before_roll(&self) -> bool {
+        // Each sealed segment whose sync has not ended holds a clone of this `Arc`. The one subtracted is the store's
+        // own.
         let of_store = Arc::strong_count(&self.env.flush.unsynced.unfinished) - 1;
         let are_too_many = self.flush.unsynced.unfinished.lock().len() >= SEALED_MAX
             || of_store >= self.env.max_open_files() / 4 && self.has_unsynced();
@@ -195,6 +198,7 @@ impl Log {
     /// topic was sealed. Also adds the log to the store's list of unsynced logs.
     pub(in crate::log) fn schedule_sync(self: &Arc<Self>) {
         let is_due = self.settings.flush_ms() > 0 || self.flush.unsynced.sealed_len() > 0;
+        // `is_new`: this call has added the log to the list.
         let is_new = !self.flush.unsynced.listed.load(Ordering::SeqCst) && self.env.flush.unsynced.add(self);
         if !is_due {
             return;
@@ -204,6 +208,8 @@ impl Log {
         }
         let now = self.env.clock.monotonic();
         let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX - 1);
+        // Start the `flush.ms` timer if this is the first write since a sync began. 0 means "no write", so the time is
+        // stored plus one. Maintenance is woken only if it may not know the deadline yet.
         let since_ms = &self.flush.unsynced.since_ms;
         let is_first = since_ms.load(Ordering::SeqCst) == 0
             && since_ms.compare_exchange(0, now_ms + 1, Ordering::SeqCst, Ordering::SeqCst).is_ok();
@@ -253,6 +259,7 @@ impl Log {
     fn sync_due_at(&self) -> Option<Duration> {
         let due = match self.flush.unsynced.since_ms.load(Ordering::SeqCst) {
             0 => return None,
+            // Time 0 has always passed. Other values are stored plus one.
             AT_ONCE => 0,
             since => (since - 1).saturating_add(self.settings.flush_ms()),
         };

@@ -20,6 +20,7 @@ pub(super) struct LastBatch {
 
 impl LastBatch {
     pub(super) fn new(segment: &Segment, position: u64, header: &BatchHeader) -> LastBatch {
+        // The byte position of the checksum in a batch: 12 in formats 0 and 1, and 17 in format 2.
         let crc_at = position + if header.is_legacy() { 12 } else { 17 };
         LastBatch { segment_base: segment.base(), last_offset: header.last_offset(), crc: header.crc, crc_at }
     }
@@ -53,6 +54,7 @@ impl LastBatch {
                 file => !self.is_in(file?.as_ref())?,
             }
         } else if segment.base() < opening.marks.cleaned.sparse_below {
+            // A compaction may have rewritten the batch, so its checksum proves nothing.
             false
         } else {
             match segment.find(self.last_offset) {

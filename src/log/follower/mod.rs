@@ -154,6 +154,7 @@ impl<'l> Follower<'l> {
             return Ok(false);
         }
         let _frozen = env.freeze_clock();
+        // Look at the files again, and retry the read if they were reopened, which `reloads` counts.
         let mut state = self.follow.state.lock();
         let reloads = state.reloads;
         if error.is_moved() {
@@ -164,6 +165,7 @@ impl<'l> Follower<'l> {
         if state.reloads != reloads {
             return Ok(true);
         }
+        // Nothing was reloaded. A retry helps only if a file is missing from a checkpoint that is being refreshed.
         if !(error.is_moved() && state.is_copy && checkpoint::is_unfinished(env)) {
             return Ok(false);
         }
@@ -221,7 +223,7 @@ impl<'l> Follower<'l> {
     }
 
     /// Picks up new batches, lists the directory if the last listing is `names_age` old, and reopens the files if
-    /// either finds that necessary.
+    /// either finds that necessary. Returns an error once the topic was deleted, or replaced by an older copy.
     fn refresh_locked(&self, state: &mut FollowerProgress, names_age: Duration) -> Result<()> {
         if state.gone {
             return Err(self.deleted());
@@ -231,7 +233,7 @@ impl<'l> Follower<'l> {
         }
         let is_listing_due = self.log.env.clock.monotonic().saturating_sub(state.compared_at) >= names_age;
         if is_listing_due || state.is_copy {
-            // The name may now lead to another file.
+            // Close `logstead-committed`, so that it is opened again: the name may now lead to another file.
             state.slot = None;
         }
         let reload = match self.take_new_batches(state) {
@@ -253,6 +255,7 @@ impl<'l> Follower<'l> {
         if !self.log.is_created_here || self.log.env.has_visibility(ReadVisibility::Written) {
             return self.take_written(state);
         }
+        // `slot` is the committed end in `logstead-committed`.
         let is_by_name = state.slot.is_none() && !state.is_copy;
         let slot = self.read_slot(state)?;
         state.has_committed_end = matches!(slot, FileContent::At(_));
@@ -268,6 +271,7 @@ impl<'l> Follower<'l> {
                     active.is_some_and(|active| active.is_outgrown().unwrap_or(false));
                 Ok(None)
             }
+            // The end is torn or damaged, so nothing new is known to be committed.
             FileContent::Unreadable => Ok(None),
             FileContent::Absent | FileContent::Empty => self.take_written(state),
         }
@@ -309,9 +313,11 @@ impl<'l> Follower<'l> {
             return Ok(None);
         }
         let Some(active) = self.log.segments.last() else { return Ok(Some(Reload::Names)) };
+        // The new bytes of the active segment are `from..to`.
         let from = active.written();
         let to = u64::from(committed.position);
-        // A file that is too short for its committed end was replaced by another one.
+        // Reopen if the end is in another segment, or the offset has advanced without the position. A file that is too
+        // short for its committed end was replaced by another one.
         if committed.segment_base != active.base() || to <= from || active.file(Open::Read)?.len()? < to {
             return Ok(Some(Reload::Names));
         }
@@ -346,6 +352,7 @@ impl<'l> Follower<'l> {
         };
         let from = active.written();
         let len = file.len()?;
+        // A file that has shrunk was truncated. One that has grown may have been truncated and written again.
         if len < from || (len > from && self.is_overwritten(state)?) {
             return Ok(Some(Reload::Cut));
         }
@@ -361,6 +368,7 @@ impl<'l> Follower<'l> {
                 self.publish(scanned.next_offset);
             }
         }
+        // A refresh of a checkpoint replaces files under their names, so the open one does not grow.
         if state.is_copy && len == from && self.is_longer_by_name(&active, len)? {
             return Ok(Some(Reload::Names));
         }
@@ -452,6 +460,7 @@ impl<'l> Follower<'l> {
         if self.is_overwritten(state)? {
             return Ok(Some(if state.has_committed_end { Reload::Moved } else { Reload::Cut }));
         }
+        // Adopt a new log start from `logstead-start`, but not beyond the records that are known here.
         if entries.iter().any(|entry| entry.name == start::FILE_NAME) {
             let own = unreadable_is_none(start::read_start(self.log.env.storage.as_ref(), &self.log.dir))?;
             self.log
@@ -465,6 +474,7 @@ impl<'l> Follower<'l> {
         if epochs != state.start_of && self.take_start()? {
             state.start_of = epochs;
         }
+        // Compare the `.log` files with the known segments. `listed` has their bases and lengths.
         let mut listed = Vec::new();
         for entry in entries {
             if let Some(SegmentFile::Log(base)) = SegmentFile::parse(&entry.name) {
@@ -499,6 +509,7 @@ impl<'l> Follower<'l> {
         let epochs = unreadable_is_none(
             read_epochs(self.log.env.storage.as_ref(), &self.log.dir.join(LEADER_EPOCHS)).map(Some),
         )?;
+        // The first leader epoch begins at the log start. Only if that has advanced are the other files read.
         let first = epochs.as_ref().and_then(|epochs| epochs.first()).map_or(0, |(_, start)| *start);
         if first <= self.log.log_start() {
             return Ok(true);
@@ -510,6 +521,8 @@ impl<'l> Follower<'l> {
         let start = marks.start.unwrap_or(0);
         // The new start may be after the last record that is known here.
         self.log.ends.log_start.fetch_max(start.min(self.log.high_watermark()), Ordering::AcqRel);
+        // The files agree if the whole new start was adopted, and the store's offset file has caught up with the
+        // epochs.
         Ok(self.log.log_start() >= start && saved.unwrap_or(0) >= first)
     }
 
@@ -573,6 +586,7 @@ impl<'l> Follower<'l> {
     /// directory again.
     fn reload(&self, state: &mut FollowerProgress, why: Reload) -> Result<()> {
         for _ in 0..ATTEMPTS {
+            // A checkpoint that is being refreshed is incomplete, so the known segments are kept.
             if state.is_copy && checkpoint::is_unfinished(&self.log.env) {
                 return Ok(());
             }
@@ -600,6 +614,7 @@ impl<'l> Follower<'l> {
                 }
                 Err(error) => return Err(error),
             };
+            // Check that the files still have the last batch that was seen. `next` is their end offset.
             let is_shorter = next < self.log.high_watermark();
             let has_lost =
                 state.last.map_or(Ok(false), |last| last.is_lost(&opening, &segments, is_shorter))?;
@@ -616,6 +631,7 @@ impl<'l> Follower<'l> {
             if opening.is_limited() && is_shorter {
                 return Ok(());
             }
+            // Adopt what was found.
             let log_start = opening.log_start(&segments);
             // The old state of the producers refers to segments that may be gone.
             self.log.producers.replace(opening.producers(&segments, log_start, next)?);
@@ -635,6 +651,7 @@ impl<'l> Follower<'l> {
             self.take_start()?;
             return self.remember_last(state);
         }
+        // All attempts have failed. This makes a listing of the directory due.
         state.compared_at = Duration::ZERO;
         Ok(())
     }

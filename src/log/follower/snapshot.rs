@@ -58,10 +58,12 @@ pub(crate) fn open_snapshot(
         if attempt >= QUICK_ATTEMPTS {
             std::thread::sleep(PAUSE);
         }
+        // After a crash `logstead-committed` may lag. Then all written batches count, as they would for a recovery.
         let may_be_stale = committed_file::may_be_stale(storage.as_ref(), &dir)?;
         let files = match directory.take() {
             Ok(Some(files)) => files,
             Ok(None) => continue,
+            // The writer has moved a file. If the directory still exists, try again.
             Err(error) if error.is_moved() && storage.list(&dir).is_ok() => {
                 last_error = Some(error);
                 continue;
@@ -73,6 +75,7 @@ pub(crate) fn open_snapshot(
             continue;
         }
         let visibility = if may_be_stale { ReadVisibility::Written } else { ReadVisibility::Committed };
+        // Open the log on top of the captured files.
         let env_of_snapshot =
             Arc::new(env.with_storage(Arc::new(SnapshotStorage::new(storage, &dir, files)), visibility));
         let hints = OpenHints { clean: false, ..hints.clone() };
@@ -142,6 +145,8 @@ impl DirectorySnapshot<'_> {
         // The newest segments come first, because the oldest ones are opened only if the budget of open files allows
         // it.
         while let Some((final_name, entry)) = listed.pop_last() {
+            // `Kept` says how the snapshot has a file: open, as bytes in memory, only by its name, or as an optional
+            // file (`Spare`).
             let kept = match SegmentFile::parse(&final_name) {
                 _ if entry.kind != EntryKind::File => Kept::Named,
                 // The key index is optional: it can be rebuilt from the records.
@@ -153,6 +158,7 @@ impl DirectorySnapshot<'_> {
                 Some(SegmentFile::OffsetIndex(_) | SegmentFile::TimeIndex(_)) => Kept::Spare,
                 Some(SegmentFile::Snapshot(_)) => Kept::Bytes(self.read(&entry)?),
                 Some(_) => continue,
+                // These two were read before the listing, and are added below with that content.
                 None if [compact::FILE_NAME, committed_file::FILE_NAME].contains(&final_name.as_str()) => {
                     continue;
                 }
@@ -234,6 +240,7 @@ fn consistent_listing(
         });
         of_swap.map(|entry| (entry.name.clone(), entry.file)).collect()
     };
+    // `moving` has the names and ids of the files that the exchange works on. They must not have changed.
     if moving(before) != moving(&entries) {
         return None;
     }
@@ -245,6 +252,7 @@ fn consistent_listing(
     // in the second listing is left out.
     entries.retain(|entry| !is_log(entry) || is_known(entry));
     let logs = |entries: &[Entry]| entries.iter().filter(|entry| is_log(entry)).count();
+    // A segment of the first listing was removed or replaced.
     if logs(&entries) != logs(before) {
         return None;
     }
@@ -259,6 +267,8 @@ fn consistent_listing(
 fn resolve_swap(swap: Swap, entries: Vec<Entry>) -> SortedMap<String, Entry> {
     let log = name::log(swap.base);
     let has = |suffix| entries.iter().any(|entry| entry.name == format!("{log}{suffix}"));
+    // `is_moving`: the new `.log` is named `.swap`, so files with regular names in the range are still the old ones.
+    // The producer snapshot at the base stays valid.
     let is_moving = has(compact::SWAP);
     let is_begun = !has(compact::CLEANED);
     let mut by_final_name = SortedMap::new();

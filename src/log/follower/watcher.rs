@@ -184,6 +184,7 @@ impl Watcher {
                 if let Some(before) = state.watched.insert(number, Arc::downgrade(log)) {
                     state.end_quiet(&before);
                 }
+                // The thread sleeps without a timeout, and must resume its periodic checks.
                 if std::mem::take(&mut state.is_idle) {
                     self.watch().wake();
                 }
@@ -191,6 +192,7 @@ impl Watcher {
             }
             None => {
                 state.polled.push(Arc::downgrade(log));
+                // The first polled log shortens the timeout of the thread.
                 if state.polled.len() == 1 && !self.has_no_thread() {
                     self.watch().wake();
                 }
@@ -284,12 +286,15 @@ impl Watcher {
         }
     }
 
-    /// Checks a log after a change was reported, and watches it again if readers are still waiting.
+    /// Checks a log after a change was reported, and watches it again if readers are still waiting. `names` is true if
+    /// file names have changed in its directory.
     fn check_reported(&self, log: &Arc<Log>, names: bool) {
         let Some(follow) = &log.follow else { return };
+        // The report has ended the watch. Whoever sets `announced` again, this thread or a reader, adds the next one.
         follow.announced.store(false, Ordering::SeqCst);
         let wanted = log.waiters.are_waiting() && !follow.announced.swap(true, Ordering::SeqCst);
         let unwatched = wanted && !self.add(log, &log.dir);
+        // An age of zero forces a listing of the directory.
         check_for_waiters(log, if names || unwatched { Duration::ZERO } else { NAMES_AGE });
     }
 
@@ -327,6 +332,8 @@ impl Watcher {
     /// The periodic check for many logs: refreshes those that are not quiet and a rotating few of the quiet ones, and
     /// marks the unchanged ones as quiet. Returns false if no logs can be quiet now, so that the caller must check all.
     fn check_many(&self) -> bool {
+        // `is_asked`: a reader has recently asked for the quiet logs. `turn` is where the rotation over the logs
+        // begins.
         let (logs, quiet, is_asked, turn) = {
             let mut state = self.state.lock();
             state.quiet_checks = state.quiet_checks.wrapping_add(CHECKED_MAX);
@@ -347,6 +354,7 @@ impl Watcher {
         for (i, log) in logs.iter().cycle().skip(turn).take(logs.len()).enumerate() {
             if i < CHECKED_MAX || !quiet.contains(log) {
                 let end = log.log_end();
+                // A log becomes quiet if it is up to date, has not grown, and its file system reports all changes.
                 if check_for_waiters(log, Duration::ZERO)
                     && log.log_end() == end
                     && self.watch().reports_all(&log.dir)

@@ -74,11 +74,13 @@ impl FrameLog<'_> {
 impl LogEnv {
     /// Commits what was written to these logs, as far as the journal can take it.
     pub(crate) fn commit_in_journal(&self, logs: &[Arc<Log>]) {
+        // Readers and delivery hooks are notified only at the end, when the frame is unlocked.
         let _later = callback::DelayedNotifications::begin();
         let _frozen = self.freeze_clock();
         let Some(mut commit) = Commit::begin(self, logs.len()) else { return };
         for log in logs {
             if let Some(lead) = log.try_lead() {
+                // The empty slice means that no batches are to be appended. A log that cannot take part is left out.
                 commit.add(log, Lead::Own { _guard: lead }, &mut []);
             }
         }
@@ -120,6 +122,7 @@ impl LogEnv {
         let _frozen = self.freeze_clock();
         log.producers.prepare_to_write().ok()?;
         let lead = log.lead_until(None)?;
+        // From here on, each `?` drops the frame unwritten.
         let mut commit = Commit::begin(self, others.len() + 1)?;
         for other in others {
             other.check_writable().ok()?;
@@ -130,6 +133,7 @@ impl LogEnv {
         let added = commit.add(log, Lead::Own { _guard: lead }, last);
         log.notify_appended(added.is_some());
         let (segment, position) = added?;
+        // `fill` overwrites the zeros with the real bytes.
         let fill = || {
             let parts: Vec<&[u8]> = last.iter().map(Sealed::bytes).collect();
             segment.file(Open::Write)?.write_all_at(&parts, position)
@@ -150,10 +154,14 @@ impl<'c> Commit<'c> {
     fn add(&mut self, log: &'c Arc<Log>, lead: Lead<'c>, last: &mut [Sealed]) -> Option<(Arc<Segment>, u64)> {
         let topic = log.topic();
         let partition = log.partition();
+        // The tag is a part of the topic's id, read once. It keeps a replay from writing into a later topic of this
+        // name.
         if log.flush.topic_tag.get().is_none() {
             let _ = log.flush.topic_tag.set(read_tag(self.env.storage.as_ref(), &log.dir).ok()?);
         }
         let tag = *log.flush.topic_tag.get()?;
+        // Build the entry for the bytes that are not durable, and check that the frame can take it together with
+        // `last`.
         let mut tail = log.writer.lock_end();
         let segment = Arc::clone(tail.active());
         let next_offset = tail.next_offset();
@@ -167,6 +175,8 @@ impl<'c> Commit<'c> {
             return None;
         }
         self.frame.builder.push(&entry);
+        // Each batch of `last` gets an entry of its own. The empty entry only carries the position after the previous
+        // one.
         let last_at = entry.end();
         let mut entry =
             Entry { tag, topic, partition, base: segment.base(), position: last_at, next_offset, bytes: &[] };
@@ -179,6 +189,7 @@ impl<'c> Commit<'c> {
         }
         let end =
             Journaled { segment: Arc::clone(&segment), position: entry.end(), offset: entry.next_offset };
+        // From here on the frame, and no sync of the file, is responsible for the log's unsynced bytes.
         let covered = log.flush.unsynced.cover_active();
         let commits = log.settings.on_disk();
         self.members.push(FrameLog { log, end, covered, commits, map: None, lead });
@@ -268,6 +279,7 @@ impl Journal {
         ends: impl Iterator<Item = (&'l Arc<Log>, &'l Journaled)>,
     ) -> bool {
         let now = env.clock.monotonic();
+        // `files[0]` takes the new frames. `at` is the byte position of this one.
         let (file, mark, at, has_switched) = {
             let files = &mut self.state.lock().files;
             let is_full =
@@ -281,6 +293,7 @@ impl Journal {
         let written = file.write_at(bytes, at as u64).and_then(|()| file.sync_data());
         env.failures.report(Work::Journal, "", &written);
         let is_durable = written.is_ok();
+        // Record the frame. A log is listed even if the frame has failed, but its `end` advances only if it is durable.
         let mut state = self.state.lock();
         state.used_at = now;
         let current = &mut state.files[0];
@@ -301,6 +314,8 @@ impl Journal {
         }
         drop(state);
         drop(earlier_segments);
+        // Maintenance must empty the other file or close the journal at once, or empty this file when its first frame
+        // is old.
         if has_switched || !is_durable {
             env.flush.timer.wake();
         } else if at == FIRST_FRAME {

@@ -29,6 +29,7 @@ impl Copies {
         if active.written().saturating_sub(durable) > JOURNAL_ENTRY_BYTES_MAX {
             return;
         }
+        // If the new batches do not continue the copied range, it starts anew.
         if self.end() != position {
             self.position = position;
             self.bytes.clear();

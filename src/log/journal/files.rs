@@ -91,6 +91,7 @@ fn write_zeros(file: &dyn File, range: Range<usize>) -> Result<()> {
 /// Replaces the files, durably, by ones that have only these entries. Without entries this needs no free space.
 pub(super) fn keep_only(storage: &dyn Storage, root: &Path, entries: &[Entry<'_>]) -> Result<()> {
     let mark = if entries.is_empty() { NO_MARK } else { new_mark()? };
+    // `empty` reduces a file to its header. A full disk has no space for a new file, so the old one is truncated then.
     let empty = |path: &Path| match replace(storage, path, &Header::encode(mark, FIRST_FRAME)) {
         Err(full) if full.is_full() => shorten(storage, path, mark, FIRST_FRAME).map_err(|_| full),
         replaced => replaced,
@@ -151,6 +152,7 @@ pub(crate) fn damage(storage: &dyn Storage, root: &Path) -> Result<Vec<PathBuf>>
         let is_missing = || Ok::<_, Error>(!has(storage, root, DIR_NAME)? && is_named(storage, root)?);
         Ok(is_named(storage, root)? && (!is_in_use(storage, root) || is_missing()?))
     };
+    // Checked before and after the read, because a writer may have started meanwhile.
     if can_be_checked()? {
         let damaged = Content::read(storage, root, |file| file.drop_cache())?.judge(storage, root)?;
         if !damaged.is_empty() && can_be_checked()? {
@@ -228,6 +230,7 @@ impl Content {
             content.modified_ms = content.modified_ms.max(file.modified_ms()?);
             let (mut bytes, mut is_whole) = read_all(file.as_ref(), &path)?;
             match Header::decode(&bytes) {
+                // `len` is the length that the file should have. A header of version 1 does not state it.
                 Header::Valid { mark, len } => {
                     content.marks[number] = Some(mark);
                     is_whole &= bytes.len() >= len.unwrap_or(FIRST_FRAME);
@@ -321,6 +324,7 @@ fn read_all(file: &dyn File, path: &Path) -> Result<(Vec<u8>, bool)> {
     let mut bytes = vec![0; len];
     let is_whole = read(&mut bytes, 0)?;
     if !is_whole {
+        // Read again block by block, to save all that is readable. `FIRST_FRAME` is also the size of a block.
         for (number, block) in bytes.chunks_mut(FIRST_FRAME).enumerate() {
             read(block, number * FIRST_FRAME)?;
         }

@@ -73,6 +73,7 @@ impl Header {
     }
 
     pub(super) fn decode(file: &[u8]) -> Header {
+        // Reads a checksum, and compares it with that of all bytes before it.
         let check_sum = |rest: &mut Input<'_>| {
             let sum = crc32fast::hash(file.get(..file.len() - rest.0.len())?);
             (rest.number() == Some(sum)).then_some(())
@@ -128,6 +129,7 @@ impl<'b> Entry<'b> {
     }
 
     fn decode(rest: &mut Input<'b>) -> Option<Entry<'b>> {
+        // A 0 announces a tag. Otherwise the first byte is the length of the topic's name, which is never 0.
         let tag = match rest.0.first()? {
             0 => Some(rest.number::<u8>().and_then(|_| rest.array())?),
             _ => None,
@@ -163,6 +165,7 @@ impl FrameBuilder {
 
     pub(super) fn push(&mut self, entry: &Entry<'_>) {
         if let Some(tag) = entry.tag {
+            // The 0 announces the tag: no topic has a name of that length.
             self.0.push(0);
             self.0.extend(tag);
         }
@@ -210,6 +213,7 @@ pub(super) fn frames(file: &[u8], mark: Mark) -> Vec<Frame<'_>> {
     let mut frames = Vec::new();
     let mut at = FIRST_FRAME;
     while let Some((header, rest)) = file.get(at..).and_then(<[u8]>::split_first_chunk) {
+        // Without a valid header here, try the next position at which a frame can begin.
         let Some((bytes, sum)) = entries_after(header, rest, mark) else {
             at += ALIGNMENT;
             continue;
@@ -239,6 +243,7 @@ pub(super) fn has_trailer(file: &[u8], mark: Mark) -> bool {
 /// next one is written, so such a gap is damage, unless the file [has a trailer](has_trailer). Returns false if an
 /// earlier version was emptying the file.
 pub(super) fn has_gap(file: &[u8], frames: &[Frame<'_>]) -> bool {
+    // Earlier versions marked a file that they were emptying in place of its first frame: version 1 with zeros.
     let is_first_version = matches!(Header::decode(file), Header::Valid { len: None, .. });
     let being_emptied = if is_first_version { &[0; size_of::<Mark>()] } else { BEING_EMPTIED };
     if file.get(FIRST_FRAME..).unwrap_or_default().starts_with(being_emptied) {

@@ -75,6 +75,7 @@ impl Journal {
                 self.set_phase(&mut state, Phase::Open);
             }
             Some(Err(_)) => self.give_up(&mut state, now),
+            // Too little space: count the saved syncs anew, and wait before the next attempt.
             None => (state.phase, state.not_before) = (Phase::default(), now + IDLE_TIME),
         }
     }

@@ -31,10 +31,13 @@ pub(crate) fn replay_all(storage: &dyn Storage, root: &Path, threads: usize) -> 
     if let Some(entries) = format::by_partition(&entries).find(is_foreign) {
         return Err(other_topic(root, &entries[0]));
     }
+    // Damage must be recorded before the journal is changed. If that fails, the partitions are still written, and the
+    // error is handled below.
     let noted = files::note_damage(storage, root, &damaged);
     let partitions: Vec<_> = format::by_partition(&entries).collect();
     let write_all = || {
         let failed = Mutex::new(Vec::new());
+        // The result is not needed, because `failed` collects each error with the entries of its partition.
         let _ = in_parallel(threads, &partitions, |entries| {
             let written = write_partition(storage, root, entries, content.modified_ms);
             written.inspect_err(|error| failed.lock().push((*entries, error.clone())))
@@ -47,6 +50,7 @@ pub(crate) fn replay_all(storage: &dyn Storage, root: &Path, threads: usize) -> 
         content.release_zeros(storage, root);
         failed = write_all();
     }
+    // Rewrite the journal with only the entries that could not be written.
     let kept: Vec<Entry<'_>> = failed.iter().flat_map(|(entries, _)| *entries).copied().collect();
     match noted.and_then(|()| files::keep_only(storage, root, &kept)) {
         Err(full) if full.is_full() => failed = partitions.iter().map(|all| (*all, full.clone())).collect(),
@@ -126,6 +130,7 @@ pub(super) fn write_partition(
     for entries in format::by_segment(entries) {
         let path = dir.join(name::log(entries[0].base));
         match target(&listed, &entries[0]) {
+            // The file is hard-linked. Replace it by a copy, so that the write does not change the other link.
             Some(found) if found.links > 1 => detach(storage, &path, found.len)?,
             Some(_) => {}
             // The directory is empty, so its disk may not be mounted. The write below fails, and the journal keeps the

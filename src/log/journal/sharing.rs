@@ -68,6 +68,8 @@ impl<'l> Committing<'l> {
     pub(in crate::log) fn share_frame(&self) -> Option<Duration> {
         let log = self.log;
         let journal = &log.env.journal;
+        // Frames are shared if enough other threads are committing, or if the last frame suggests that more logs will
+        // come.
         let is_contended = self.others >= OWN_SYNCS_MAX;
         if !is_contended && !journal.shared.expects_several.load(Ordering::Relaxed) {
             return None;
@@ -77,6 +79,7 @@ impl<'l> Committing<'l> {
             return None;
         }
         if !journal.takes_frames() {
+            // Count the sync that a journal would have saved, so that the store gets one if this happens often.
             journal.note_extra_syncs(&log.env, usize::from(is_contended));
             return None;
         }
@@ -86,6 +89,7 @@ impl<'l> Committing<'l> {
         let lent = Arc::new(LentLog { log: Arc::clone(log), notifications: Notifications::default() });
         let took = journal.shared.wait_for_frame(&lent);
         lent.notifications.notify();
+        // The frame may have failed, or left this log out.
         (log.high_watermark() >= end).then_some(took)
     }
 }
@@ -105,6 +109,7 @@ impl SharedFrames {
         let _frozen = env.freeze_clock();
         let mut queue = self.queue.lock();
         queue.waiting.push(Arc::clone(lent));
+        // Frames are numbered. The next one to take the waiting logs takes this one too.
         let own_frame = queue.taken + 1;
         while queue.has_writer {
             self.ended.wait(&mut queue);
@@ -112,6 +117,7 @@ impl SharedFrames {
                 return queue.took;
             }
         }
+        // No other thread writes a frame, so this one does. It first waits briefly for the logs that are expected.
         queue.has_writer = true;
         let expected = queue.expected;
         let last_frame = queue.took;

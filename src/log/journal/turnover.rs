@@ -51,6 +51,8 @@ impl Journal {
     pub(super) fn stop(&self, env: &LogEnv) -> Result<bool> {
         let _frozen = env.freeze_clock();
         let turnover = self.begin_turnover(env);
+        // "Kept" are the entries of partitions that could not be written before. Without open files, the journal is
+        // left from an earlier process or was stopped before.
         if self.has_kept(|_| true) {
             // The inner error is ignored: the users of a partition that cannot be written get it.
             let _ = turnover.release_kept(|_| true)?;
@@ -130,6 +132,7 @@ impl Journal {
             self.state.lock().kept.iter().find(|kept| is_selected(kept)).and_then(|kept| kept.written_to);
         let Some(written_to) = written_to else { return Err(full) };
         let opened = open()?;
+        // The first of the pair is the log. If its recovery has cut off journaled records, they must be written again.
         if opened.0.log_end() >= written_to {
             return Ok(opened);
         }
@@ -190,6 +193,8 @@ impl Turnover<'_> {
     /// Syncs the logs with entries in the older file, and clears that file. If it is empty, the files are switched
     /// first. If a sync or the clearing fails, the journal is stopped.
     fn empty_older(&self) -> Result<()> {
+        // `files[0]` takes the new frames, and `files[1]` is the older file. No frame is in progress while they are
+        // switched.
         let older = {
             let _no_frame = self.journal.frame.lock();
             let mut state = self.journal.state.lock();
@@ -203,6 +208,7 @@ impl Turnover<'_> {
                 (Arc::clone(&older.file), older.mark, older.end, members)
             })
         };
+        // A journal that is no longer open is stopped altogether.
         let (Some((file, mark, end, members)), Some(options)) = (older, self.journal.options) else {
             return self.stop();
         };
@@ -210,6 +216,7 @@ impl Turnover<'_> {
             // Another turnover came first. Commits may switch to an empty file at any time, so it is left alone.
             return Ok(());
         }
+        // `sync` returns the logs that could not be synced.
         let is_all_synced = self.sync(members)?.is_empty();
         let clear = || files::clear(file.as_ref(), mark, end, options.frames_end);
         let cleared = if is_all_synced { Some(clear()) } else { None };
@@ -221,6 +228,7 @@ impl Turnover<'_> {
             self.journal.give_up(&mut self.journal.state.lock(), now);
             return self.stop();
         }
+        // The logs are taken out under the lock, and dropped after it is released.
         let released = {
             let older = &mut self.journal.state.lock().files[1];
             older.end = FIRST_FRAME;
@@ -237,6 +245,7 @@ impl Turnover<'_> {
         let mut ends = Vec::new();
         {
             let mut no_frame = self.journal.frame.lock();
+            // Waiting for the lock has ended a frame in progress. Its buffers are not needed any more.
             *no_frame = Default::default();
             let mut state = self.journal.state.lock();
             self.journal.set_phase(&mut state, Phase::Closing);
@@ -249,6 +258,7 @@ impl Turnover<'_> {
             }
         }
         self.env.flush.timer.wake();
+        // `sync` returns the logs that could not be synced. Their entries are kept.
         let mut kept = Vec::<KeptPartition>::new();
         for log in self.sync(members)? {
             if !kept.iter().any(|kept| kept.is(log.topic(), log.partition())) {
@@ -262,6 +272,7 @@ impl Turnover<'_> {
             let now = self.env.clock.monotonic();
             self.journal.state.lock().not_before = now + IDLE_TIME;
             let mut content = Content::read(self.env.storage.as_ref(), &self.env.root, |_| Ok(()))?;
+            // Cut off what follows the last durable frame, because a failed frame must not be used.
             for (number, mark, end) in ends {
                 content.truncate(number, mark, end);
             }
@@ -287,8 +298,10 @@ impl Turnover<'_> {
         let is_unchanged = kept.iter().all(|kept| kept.written_to.is_none());
         let removed = if is_unchanged { Ok(()) } else { self.remove_written(&content, &mut kept) };
         let is_empty = kept.is_empty();
+        // The old list has references to logs, so it is dropped after the lock is released.
         let before = std::mem::replace(&mut self.journal.state.lock().kept, kept);
         drop(before);
+        // Nothing is kept any more, so maintenance can remove the journal at once.
         if is_empty {
             self.journal.state.lock().retry_at = Duration::ZERO;
             self.env.flush.timer.wake();
@@ -318,6 +331,7 @@ impl Turnover<'_> {
             replay::write_partition(storage, root, entries, content.modified_ms)?;
             kept.written_to = Some(entries.last().map_or(0, |last| last.next_offset));
             if let Some(log) = kept.log.take() {
+                // The files durably have the journaled records now.
                 log.ends.recovery_point.fetch_max(log.only_in_journal().end, Ordering::AcqRel);
             }
             Ok(())
@@ -346,11 +360,13 @@ impl Turnover<'_> {
         let failed = Mutex::new(Vec::new());
         let threads = members.len().div_ceil(LOGS_PER_THREAD).min(self.env.pool.threads_max());
         let synced = in_parallel(threads, &members, |JournaledLog { log, end, .. }| {
+            // A log without an `end` has only an entry in a failed frame, and needs no sync.
             let Some(Err(error)) = end.as_ref().map(|end| sync_journaled(log, end)) else { return Ok(()) };
             match error.kind() {
                 _ if error.is_transient() => return Err(error),
                 ErrorKind::TopicDeleted { .. } => return Ok(()),
                 ErrorKind::Poisoned { .. } | ErrorKind::Closed => {}
+                // This sync has just poisoned the log. `report_poisoned` truncates it and wakes its waiters later.
                 _ => self.journal.state.lock().poisoned.push((Arc::clone(log), error)),
             }
             failed.lock().push(Arc::clone(log));

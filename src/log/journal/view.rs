@@ -131,6 +131,8 @@ impl JournalView {
     ) -> Result<()> {
         let dir = self.root.join(entries[0].dir_name());
         let listed = self.disk.list(&dir)?;
+        // A patch is tied to a witness: a frame with entries of the segment of `last`. It is valid while that frame
+        // exists.
         let mut add = |name: &str, file, last: &Entry<'_>, content| {
             let witness = witnesses[&(last.topic, last.partition, last.base)];
             patches.insert(dir.join(name), Arc::new(Patch { file, witness, content }));
@@ -162,6 +164,8 @@ impl JournalView {
     /// the patches are computed again first.
     fn patch(&self, path: &Path, file: (u64, u64)) -> Result<Option<Arc<Patch>>> {
         let Some(patch) = self.patches.of(path, file) else { return Ok(None) };
+        // The frame still exists if its header is at the same position of the journal. A missing journal leaves
+        // `on_disk` zeroed, so it differs.
         let (Witness(number, position, header), mut on_disk) = (patch.witness, FrameHeader::default());
         let journal = self.disk.open(&files::paths(&self.root)[number], Open::Read);
         match journal.and_then(|journal| journal.read_at(&mut on_disk, position)) {
@@ -248,6 +252,7 @@ impl Storage for JournalView {
         if how != Open::Read || !is_of_log || !path.starts_with(&self.root) {
             return Ok(file);
         }
+        // The result is not needed: the call discards or recomputes a patch whose frame is gone.
         self.patch(path, file.id())?;
         Ok(Arc::new(ViewedFile { file, path: path.to_owned(), patches: Arc::clone(&self.patches) }))
     }
@@ -305,6 +310,8 @@ impl File for ViewedFile {
         let read = self.file.read_at(into, position)?;
         match &patch.content {
             PatchContent::Batches(all) => {
+                // Patches can extend the file, and `patch.len(0)` is where the last one ends. The part of the read
+                // beyond the real file is zeroed, and then the patches that overlap the read are copied in.
                 let wanted = position..position.saturating_add(into.len() as u64);
                 let end = patch.len(0).clamp(position + read as u64, wanted.end);
                 let into = &mut into[..(end - position) as usize];
@@ -315,6 +322,7 @@ impl File for ViewedFile {
                 }
                 Ok(into.len())
             }
+            // The journal's end replaces the stored one only if it is later, and the read includes the whole field.
             PatchContent::End(end)
                 if position == 0 && into.len() >= Committed::BYTES && end.is_later_than(&into[..read]) =>
             {

@@ -66,6 +66,7 @@ pub(super) fn index_records(
             Ok(records) => records,
             Err(error) => {
                 at = match (resume_offset(&error, at), error.kind()) {
+                    // Damaged or undecryptable records are recorded as unread, and indexing continues after them.
                     (Some(next), _) => spec.add_unread(at..next.min(limit), &mut entries),
                     // Retention has deleted the records meanwhile.
                     (_, ErrorKind::OffsetOutOfRange { valid, .. }) if valid.start > at => {

@@ -39,6 +39,7 @@ impl KeyIndex<'_> {
         let _work = keys.work.lock();
         keys.remove_deleted(log);
         let runs = || Arc::clone(&keys.state.read().runs);
+        // Each call rebuilds one replaced range, and returns false when none is left.
         while keys.rebuild_compacted(log, &runs())? {}
         log.check_writable()?;
         remove_unused(log, &runs())?;
@@ -50,6 +51,7 @@ impl KeyIndex<'_> {
     fn load(&self) -> Result<bool> {
         let by = &self.log.config().index;
         if by.is_on() && may_write_index(self.log) {
+            // An end of 0 loads the index without catching up with the log.
             self.keys().update(self.log, by, 0)?;
         }
         Ok(self.exists() && may_write_index(self.log))

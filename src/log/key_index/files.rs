@@ -16,7 +16,8 @@ pub(super) fn may_write_index(log: &Log) -> bool {
     !log.env.is_read_only() && log.is_in_use()
 }
 
-/// Returns whether the log still has the records that a run was made of.
+/// Returns whether the log still has the records that a run was made of. The run names one batch, `last`, which must
+/// still have the same offset and checksum.
 pub(super) fn matches_log(log: &Log, run: &Run) -> Result<bool> {
     let Head { to, last, .. } = run.head;
     // A crash can lose the last records of a `PageCache` topic, and other records can get their offsets.

@@ -60,6 +60,7 @@ impl Visible {
         // below.
         let (end, undecided) = log.undecided()?;
         if offset >= end || undecided.iter().any(|(first, producer)| *producer == id && *first <= offset) {
+            // The transaction is still open.
             return Ok(self == Visible::NotAborted);
         }
         let offsets = offset..offset + 1;
@@ -131,7 +132,8 @@ impl Locations {
         while !self.offsets.is_empty() {
             let location = if from_back { self.take_last()? } else { self.take_first()? };
             let Some(location) = location else { break };
-            // A record has several entries with one hash if it has a header twice.
+            // A location is an offset and a byte position. `offsets` shrinks past each one that is returned, which
+            // skips repeats: a record has several entries with one hash if it has a header twice.
             if self.offsets.contains(&location.0) {
                 if from_back {
                     self.offsets.end = location.0;
@@ -207,6 +209,8 @@ impl KeyIndex<'_> {
 
     /// Returns the last record with this value that is `visible`.
     fn last_visible(&self, wanted: SearchTerm, visible: Visible) -> Result<Option<SharedRecord>> {
+        // The newest in-memory entry with this hash. It is of no use if unreadable records follow it, which may match
+        // too.
         let latest = {
             let state = self.up_to_date()?;
             state.spec.as_ref().and_then(|spec| {
@@ -271,6 +275,8 @@ impl KeyIndex<'_> {
         self.check_indexed(&wanted)?;
         let offsets = offsets.start.max(self.log.log_start())..offsets.end;
         let state = self.up_to_date()?;
+        // A search has either `locations` from the index, or an `unread` range to scan. The other one is empty
+        // (`0..0`).
         let search = |offsets: Range<Offset>, is_indexed: bool| Search {
             log: Arc::clone(self.log),
             wanted: wanted.clone(),
@@ -382,6 +388,8 @@ impl Search {
     fn take(&mut self, from_back: bool) -> Result<Option<SharedRecord>> {
         self.log.refresh()?;
         let mark = ReadMark::of(&self.log);
+        // Segments were replaced, so the cached batch is stale. The old mark is kept as long as buffered results have
+        // to be checked against it.
         if mark != self.mark && self.found.is_empty() {
             self.batch = None;
             self.mark = mark;
@@ -419,6 +427,7 @@ impl Search {
             // The record may have been decrypted with an earlier one of its batch, and its key deleted since.
             match record.forgotten(&self.log.env.keyring)? {
                 None => return Ok(Some(record)),
+                // An erased record has lost its headers, so it may no longer match.
                 Some(erased) if self.wanted.is_in(&erased.record()) => return Ok(Some(erased)),
                 Some(_) => {}
             }
@@ -469,6 +478,8 @@ impl Search {
     fn read(&mut self, location: RecordLocation) -> Result<Option<SharedRecord>> {
         let offset = location.0;
         let level = self.visible.level();
+        // The location is in the batch that was read last. Read that again from its first record, and cache all
+        // matches.
         if let Some(batch) = self.batch.as_mut().filter(|batch| batch.offsets.contains(&offset)) {
             let found = match &batch.found {
                 Some(found) => found,
@@ -494,6 +505,7 @@ impl Search {
                 return Ok(record);
             }
         }
+        // Read from this location only, and remember its batch in case the next location is in it too.
         let Some(records) = read_at_location(&self.log, location, level)? else { return Ok(None) };
         let batch = records.batches().next().filter(|batch| batch.base_offset() <= offset);
         self.batch = batch
@@ -554,6 +566,7 @@ impl MergedSearch {
             }
         }
         let (near, far) = if from_back { (back, front) } else { (front, back) };
+        // If the search is exhausted, the record that is buffered at the other end is the last one left.
         if near.is_none() {
             *near = records.take(from_back).transpose()?.or_else(|| far.take());
         }
@@ -569,6 +582,7 @@ impl SearchSource {
             SearchSource::One(search) => return search.take(from_back),
             SearchSource::Merged(sources) => sources,
         };
+        // Pairs of a timestamp and the slot that has the record. Only the chosen record is taken out of its slot.
         let mut heads = Vec::with_capacity(sources.len());
         for source in sources {
             let near = source.head(from_back)?;
@@ -588,6 +602,7 @@ impl KeyRecords {
 
     /// Merges the searches of several partitions, one for each, by timestamp. Ties keep the order of `all`.
     pub(crate) fn merged(all: Vec<KeyRecords>) -> KeyRecords {
+        // The conversion succeeds if there is exactly one search, which needs no merge.
         match <[KeyRecords; 1]>::try_from(all) {
             Ok([only]) => only,
             Err(all) => {

@@ -69,6 +69,7 @@ impl KeyIndex<'_> {
             return Ok(MaintenanceResult::default());
         }
         keys.remove_deleted(self.log);
+        // Merging waits while indexing is behind, unless there are too many files.
         let backlog = keys.indexed_to(&config.index).map_or(Offset::MAX, |to| self.log.high_watermark() - to);
         let may_merge = backlog < backlog_min || keys.state.read().runs.len() > RUNS_MAX;
         let runs = Arc::clone(&keys.state.read().runs);
@@ -138,6 +139,7 @@ impl LoadedIndex {
     /// `runs` are the first runs, which no other thread extends. Returns `false` if there is nothing to do in them.
     pub(super) fn rebuild_compacted(&self, log: &Arc<Log>, runs: &[Arc<Run>]) -> Result<bool> {
         let Some(end) = runs.last().map(|run| run.head.to) else { return Ok(false) };
+        // Take one replaced range that begins within `runs` off the list. If the rebuild fails, it is put back.
         let offsets = {
             let mut exchanged = self.exchanged.lock();
             let Some(at) = exchanged.iter().position(|offsets| offsets.start < end) else { return Ok(false) };
@@ -158,6 +160,7 @@ impl LoadedIndex {
             let is_small = part.end - part.start < (run.head.to - run.head.from) / 2;
             is_small.then_some(part)
         };
+        // Adjacent runs that are rebuilt whole form one chunk. A run that is rebuilt in part is a chunk of its own.
         for runs in old.chunk_by(|one, next| part(one).is_none() && part(next).is_none()) {
             self.rebuild(log, runs, part(&runs[0])).inspect_err(|_| self.note_exchange(offsets.clone()))?;
         }
@@ -170,6 +173,8 @@ impl LoadedIndex {
         let (Some(first), Some(last)) = (old.first(), old.last()) else { return Ok(()) };
         let spec = self.spec()?;
         let offsets = first.head.from.max(log.log_start())..last.head.to;
+        // Try to copy the old run with only `part` replaced by new entries. The runs in `parts` are temporary. If that
+        // is not possible, all offsets are indexed again.
         let mut patched = None;
         if let Some(part) = part
             && spec.unread.within(&offsets).is_empty()
@@ -193,7 +198,10 @@ impl LoadedIndex {
     /// cannot be merged now.
     fn merge(&self, log: &Log) -> bool {
         let runs = Arc::clone(&self.state.read().runs);
+        // The runs of a tier are about `MERGED` times as large as those of the tier below.
         let tier = |run: &Run| (run.head.count as usize / self.memory.run_entries).max(1).ilog(MERGED as _);
+        // Runs can be merged if their offsets fit into 32 bits, they are of one tier, and they have no gap between
+        // them.
         let are_alike = |runs: &&[Arc<Run>]| {
             let first = &runs[0].head;
             let last = &runs[runs.len() - 1].head;

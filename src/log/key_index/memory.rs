@@ -65,6 +65,7 @@ impl IndexMemory {
             let oldest = self.logs.lock().pop_front();
             let Some(oldest) = oldest.and_then(|oldest| oldest.upgrade()) else { break };
             let Some(keys) = oldest.key_index.loaded.get() else { continue };
+            // The caller already holds `work` of this index. `release` has to lock it, and skips an index that is busy.
             if Arc::ptr_eq(&oldest, log) {
                 keys.release_tail(log);
             } else {

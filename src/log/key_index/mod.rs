@@ -257,6 +257,8 @@ impl LoadedIndex {
     /// In a read-only store, returns true if the writer has written index files for records whose entries are in memory
     /// here. It lists the directory only if half a run is in memory, and at most once for each half run.
     fn has_newer_files(&self, log: &Log) -> Result<bool> {
+        // `covered` is the offset up to which files cover the index, `to` the end of the index, and `entries` the
+        // number of entries in memory. A run that uses no memory is in a file.
         let (covered, to, entries) = {
             let state = self.state.read();
             let (files, others): (Vec<_>, Vec<_>) =
@@ -290,6 +292,7 @@ impl LoadedIndex {
         let log_start = log.log_start();
         let checksum = by.checksum();
         let mut entries = retried(log, || storage.list(&log.dir))?;
+        // The mark says that the files can have entries of erased records, so none of them is used.
         if may_write_index(log) && entries.iter().any(|entry| entry.name == ERASURE_MARK) {
             entries.clear();
             // After an error the mark stays, and the next erasure retries the removal and returns the error.
@@ -302,6 +305,9 @@ impl LoadedIndex {
             entries.into_iter().filter_map(|e| Some((range_of(&e.name)?, e.name))).collect();
         // If a merge was interrupted, its result begins where its first part does, and is longer.
         sort_by_key(&mut files, |(range, _)| (range.start, std::cmp::Reverse(range.end)));
+        // Choose the runs in the order of their offsets. Each must come after the previous one, have the current
+        // settings and the same hash secret, and match the log. `take_over` also loads its ranges of unreadable
+        // records.
         let mut runs: Vec<Arc<Run>> = Vec::new();
         let unread = UnreadRanges::default();
         for (range, name) in files {
@@ -332,6 +338,7 @@ impl LoadedIndex {
         let spec = Some(Arc::new(IndexSpec { by: by.clone(), checksum, hasher, unread }));
         let tail = RecentEntries::new(end, self.memory.run_entries);
         let new = IndexState { spec, runs: Arc::new(runs), is_whole: false, tail };
+        // The old state is dropped after the lock is released.
         let old = std::mem::replace(&mut *self.state.write(), new);
         drop(old);
         self.count();
@@ -371,6 +378,7 @@ impl LoadedIndex {
         let mut tail = RecentEntries::new(offsets.start, self.memory.backlog_entries);
         let mut runs = Vec::new();
         index_records(log, spec, &mut None, offsets.clone(), offsets.end, &mut |entries, to, mark| {
+            // `add` returns true when a run is full, and leaves in `entries` what it could not take.
             while tail.add(entries, to, mark) {
                 runs.push(Arc::new(write_run(log, spec, &tail)?));
                 tail.restart();
@@ -392,6 +400,8 @@ impl LoadedIndex {
         }
         let from = self.state.read().tail.recent.to().max(log.log_start());
         index_records(log, &spec, cursor, from..end, Offset::MAX, &mut |entries, to, mark| {
+            // `add` returns true when the recent entries must be written to a run, and leaves in `entries` what it
+            // could not take.
             while self.state.write().tail.add(entries, to, mark) {
                 self.write_tail(log, &spec)?;
             }
@@ -399,6 +409,7 @@ impl LoadedIndex {
             self.memory.bound(log);
             Ok(())
         })?;
+        // Make the new entries searchable.
         self.state.write().tail.recent.link();
         self.count();
         Ok(())
@@ -407,6 +418,7 @@ impl LoadedIndex {
     /// Bulk indexing: if many records are outstanding, builds runs for the first of them on several threads. Returns
     /// `false` if there are few.
     fn catch_up(&self, log: &Arc<Log>, spec: &IndexSpec, end: Offset) -> Result<bool> {
+        // `run` is the size of a run, and `backlog` the number of offsets that are not indexed.
         let run = self.memory.backlog_entries as Offset;
         let from = self.state.read().tail.recent.to().max(log.log_start());
         let backlog = end.saturating_sub(from);
@@ -416,6 +428,8 @@ impl LoadedIndex {
             return Ok(false);
         }
         self.write_tail(log, spec)?;
+        // Split the beginning of the backlog into at most one part for each thread, each of at most `run` offsets. The
+        // divisions round up.
         let threads = log.env.pool.threads_max().clamp(1, BUILDERS);
         let parts = ((backlog - 1) / run + 1).min(threads as Offset);
         let step = ((backlog - 1) / parts + 1).min(run);
@@ -440,6 +454,7 @@ impl LoadedIndex {
     /// Writes the recent entries to a file, together with those of the last file if both are small. The caller
     /// has locked `work`.
     fn write_tail(&self, log: &Log, spec: &IndexSpec) -> Result<()> {
+        // Copy the header and the entries, so that the file is written without the lock.
         let new = {
             let state = self.state.read();
             if state.tail.is_empty() {
@@ -460,6 +475,7 @@ impl LoadedIndex {
             let joined = merge_runs(log, &[Arc::clone(&last), Arc::clone(&run)], false)?;
             Some((last, joined))
         });
+        // Publish the new run. `old` collects the runs whose files are not needed any more.
         let mut old = Vec::new();
         {
             let mut state = self.state.write();
@@ -614,6 +630,8 @@ impl<'l> KeyIndex<'l> {
         let state = keys.state.read();
         let recent = &state.tail.recent;
         let parts = state.runs.iter().map(|run| (run.head.from..run.head.to, u64::from(run.head.count)));
+        // Count the entries from the log start on, assuming that they are spread evenly within each run. The records
+        // that are not indexed yet are estimated at the rate of the last part.
         let mut entries = 0.0;
         let mut per_record = (usize::from(by.keys) + by.headers.len()) as f64;
         for (offsets, count) in parts.chain([(recent.from()..recent.to(), recent.len() as u64)]) {
@@ -634,6 +652,7 @@ impl<'l> KeyIndex<'l> {
             keys.update(self.log, &config.index, self.log.high_watermark())?;
             let state = keys.state.read();
             // Another thread may have dropped a damaged run since the update.
+            // The 0 asks only for an index without gaps, however far it reaches.
             if state.is_ready(&config.index, 0) {
                 return Ok(state);
             }

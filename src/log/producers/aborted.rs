@@ -56,6 +56,8 @@ impl TxnEnds {
         if let Some(doubt) = doubts.find(|doubt| doubt.offsets.contains(&batch.start)) {
             return Err(in_doubt_error(doubt, batch));
         }
+        // Find the producer's last aborted transaction that begins at or before the batch. `last` is the offset of its
+        // marker.
         let after =
             self.aborted.partition_point(|(id, first, _)| (*id, *first) <= (producer_id, batch.start));
         Ok(self.aborted[..after]
@@ -108,6 +110,7 @@ impl SegmentTransactions {
     ) -> Result<()> {
         let id = header.producer_id;
         let offset = header.base_offset;
+        // `true` publishes the outcome at once. `found` is the index entry, if the marker aborts an open transaction.
         let mut found = state.apply(header, Some(marker), true);
         if !marker.is_abort && is_for_transactions(id) {
             // This crate continues with a higher epoch after an abort. So a commit with the same epoch proves that the
@@ -115,6 +118,8 @@ impl SegmentTransactions {
             self.doubts.retain(|doubt| (doubt.producer_id, doubt.epoch) != (id, header.producer_epoch));
         }
         if !segment.is_contiguous() {
+            // The transaction cannot begin before `floor`: the offset after the producer's previous marker, or the
+            // base.
             let floor = self.markers.insert(id, offset).map_or(segment.base(), |before| before + 1);
             if marker.is_abort {
                 // The segment is compacted. Its index entry can be older than a compaction that removed the
@@ -192,6 +197,7 @@ impl Producers {
     ) -> Result<(Vec<AbortedTxn>, Vec<InDoubtTransaction>)> {
         self.prepare()?;
         let overlaps = |range: Range<Offset>| range.start < offsets.end && range.end > offsets.start;
+        // A segment can be skipped if it is known to have neither aborted nor in-doubt transactions.
         let matters =
             |segment: &Segment| segment.may_have_aborted() || !segment.has_no_findings_from(offsets.start);
         let mut aborted = Vec::new();
@@ -200,6 +206,8 @@ impl Producers {
         for chosen in &self.segments.overlapping(offsets.start..Offset::MAX, matters) {
             let segment = &chosen.segment;
             let mut collect = || segment.collect_aborted(offsets.start, offsets.end, &mut aborted);
+            // `None` means that the index has to be verified first. `Some(true)` means that later segments can add
+            // nothing.
             let mut is_complete = if segment.is_compared_from(offsets.start) { collect()? } else { None };
             if is_complete.is_none() {
                 self.verify_index(chosen, is_read_once)?;
@@ -269,6 +277,7 @@ impl Producers {
     ) -> Result<()> {
         let segment = &chosen.segment;
         let from = state.end();
+        // `continues`: the replay begins inside the segment, so what is known about its earlier part is kept.
         let continues = from > segment.base();
         let mut transactions = SegmentTransactions::default();
         if continues && let Some(findings) = segment.findings() {
@@ -314,6 +323,8 @@ impl Producers {
         let from = state.end().max(segment.base());
         let bytes = segment.written();
         let end = end.min(*next_base);
+        // Find where to begin: the byte position, the offset of the batch there, and whether that offset follows from
+        // the previous batch. If the search meets damage, begin with the first batch of the segment.
         let first = (0, segment.base(), true);
         let (position, next_offset, follows) = if from <= segment.base() {
             first
@@ -348,8 +359,10 @@ impl Producers {
                 pass.reach(batches.position());
             }
             match batches.next()? {
+                // The state has this batch already, so damage before it does not matter.
                 BatchOrDamage::Batch { header, .. } if header.base_offset < from => damage = None,
                 BatchOrDamage::Batch { position, header } => {
+                    // The first valid batch after damage says which offsets are lost.
                     if let Some(position) = damage.take() {
                         transactions.skip_lost(
                             segment,
@@ -375,6 +388,7 @@ impl Producers {
                 }
                 BatchOrDamage::Damage { position, .. } => damage = damage.or(Some(position)),
                 BatchOrDamage::End => {
+                    // A closed segment that ends early has lost records, as if they were damaged.
                     let is_short = *next_base != Offset::MAX && segment.lacks_end(next, *next_base);
                     if is_short {
                         damage = damage.or(Some(bytes));

@@ -47,6 +47,7 @@ impl Markers {
         let mut markers = producers.iter().map(marker).collect::<Result<Vec<_>>>()?;
         let mut end = 0;
         let appended = log.append_without_notifying(&mut markers, &mut end);
+        // After an error, only the markers below `end` are in the log.
         let offsets = markers.iter().map(|marker| marker.header().base_offset).filter(|at| *at < end);
         Ok(Markers { log: Arc::clone(log), offsets: offsets.collect(), end: appended.map(|()| end) })
     }

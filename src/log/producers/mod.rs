@@ -200,6 +200,7 @@ impl Producers {
                 replayed?;
             }
             _ => {
+                // There is no state yet, or it is ahead of a log that was truncated.
                 let state = self.read(known, end)?;
                 if !self.env.is_read_only()
                     && let Some(active) = self.segments.last()
@@ -421,6 +422,7 @@ impl Producers {
             kept.iter().any(|(id, last)| last.last_data_offset >= Some(end) && names.is_named(*id));
         if named_wrote_later {
             let durable = self.state_at(end)?.last_of_producers();
+            // For named producers, the state at `end` overwrites the current one.
             kept.extend(durable.into_iter().filter(|(id, _)| names.is_named(*id)));
         }
         Ok(kept)
@@ -455,6 +457,7 @@ impl Producers {
         }
         // Keep the newest sample that is old enough. Producers that have not written since its offset have expired.
         let old = ends.partition_point(|(at, _)| Some(*at) <= long_ago);
+        // `old` is the number of samples that are old enough.
         ends.drain(..old.saturating_sub(1));
         if let (Some((_, end)), true) = (ends.front(), old > 0) {
             state.expire_below(*end, |id| self.env.producers.names.is_in_use(id));
@@ -541,6 +544,7 @@ impl Producers {
             self.prepare()?;
         }
         self.take_snapshot(self.needs_durable_snapshot())?;
+        // The snapshot of the last close is obsolete now, and `to_remove` finds it.
         let bases = self.segments.all().iter().map(|segment| segment.base()).collect();
         let old = snapshot::to_remove(
             &self.known.lock().snapshots,
@@ -616,6 +620,7 @@ impl Appending<'_> {
         for batch in batches {
             let header = batch.header();
             let marker = if header.is_control() { EndMarker::of(header, batch.bytes()) } else { None };
+            // `false`: readers see the outcome of a marker only when it is published.
             if let Some(aborted) = state.apply(header, marker.as_ref(), false) {
                 active.add_aborted(&aborted);
             }

@@ -65,6 +65,7 @@ impl Identity {
         let mut bytes = [0; 8];
         getrandom::fill(&mut bytes)
             .map_err(|error| Error::io(Path::new("getrandom"), "read", &error.into()))?;
+        // Keep 62 random bits, and set the bit above them.
         let id = i64::from_ne_bytes(bytes) & (i64::MAX >> 1) | FIRST_ID;
         Ok(Identity { id, epoch: 0, before: Vec::new(), open: None })
     }
@@ -170,6 +171,7 @@ impl ProducerNames {
     /// that exists, and returns an error.
     pub(crate) fn read(&self, storage: &dyn Storage, root: &Path) -> Result<()> {
         let mut files = self.files.lock();
+        // `lost` is the error of a damaged file, and `None` for a missing one.
         let lost = match read(&mut files.main, storage, root, FILE_NAME) {
             Ok(Some(known)) => {
                 *self.known.lock() = known;
@@ -235,6 +237,7 @@ impl ProducerNames {
     pub(crate) fn forget(&self, storage: &dyn Storage, root: &Path, name: &str) -> Result<bool> {
         let mut files = self.files.lock();
         let Some(identity) = self.known.lock().remove(name) else { return Ok(false) };
+        // If the file cannot be written, the name is put back.
         self.write(&mut files.main, storage, &root.join(FILE_NAME), line(name, None))
             .inspect_err(|_| self.known.lock().insert(name, identity))?;
         // If this fails, the next open updates the spare file.
@@ -252,6 +255,7 @@ impl ProducerNames {
                 Err(error) if !error.is_corrupt() => return Err(error),
                 stored => stored.ok().flatten().unwrap_or_default(),
             };
+            // The spare file is updated only when ids change, so its epochs are not compared.
             let is_same = if name == FILE_NAME { known == stored } else { known.by_id == stored.by_id };
             if !is_same {
                 file.replace(storage, &root.join(name), text(&known))?;

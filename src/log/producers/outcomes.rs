@@ -153,7 +153,10 @@ impl DecisionWindow {
         first: Option<Offset>,
     ) -> Outcome {
         let is_here = |decision: &&Decision| decision.epoch == epoch && decision.includes(log);
+        // Without a writer, and with no change of the decisions during the read, none can come any more.
         let is_final = self.before.is_final && Arc::ptr_eq(&self.before, &self.after);
+        // The decision must be about this transaction, and not an earlier one of the producer: it names the same first
+        // offset, or it is still the producer's last one after the read.
         match self.before.commits.get(&producer_id).filter(is_here) {
             Some(decision) if first.is_some() && decision.first_in(log) == first => Outcome::Committed,
             Some(decision) if self.after.commits.get(&producer_id) == Some(decision) => Outcome::Committed,

@@ -53,6 +53,7 @@ impl Producers {
         if is_due && self.is_created_here {
             *last_base = active.base();
             *last_position = position;
+            // Keep only the first waiting point, and none of an earlier segment. The new one becomes the last.
             waiting.truncate(usize::from(is_same_segment));
             waiting.extend(known.state.clone());
             self.has_restart_point.store(true, Ordering::Release);
@@ -75,6 +76,7 @@ impl Producers {
         if let Some(active) = self.segments.last()
             && let Some(state) = state
         {
+            // The point is only a hint, so an error is ignored.
             let _ = self.store_point(&active, &state);
         }
     }

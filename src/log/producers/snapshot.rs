@@ -20,6 +20,7 @@ pub(crate) fn encode(state: &ProducerState) -> Vec<u8> {
     sort_by_key(&mut entries, |(id, _)| *id);
     let mut bytes = Vec::with_capacity(HEADER_BYTES + entries.len() * ENTRY_BYTES);
     bytes.extend(VERSION.to_be_bytes());
+    // A placeholder for the checksum, which is filled in at the end.
     bytes.extend([0; 4]);
     bytes.extend(u32::try_from(entries.len()).unwrap_or(u32::MAX).to_be_bytes());
     for (id, entry) in entries {
@@ -54,6 +55,7 @@ pub(crate) fn decode(bytes: &[u8], offset: Offset) -> Result<ProducerState, &'st
     let mut entries = Vec::with_capacity(count);
     while let Some(id) = fields.number::<i64>() {
         let entry = entry(&mut fields).ok_or("it ends too early")?;
+        // All offsets that the entry names must lie between 0 and the offset of the snapshot.
         let first = entry.last().map_or(0, BatchMeta::first_offset).min(entry.txn_first.unwrap_or(0));
         let last = entry.last().map_or(0, |last| last.last_offset).max(entry.txn_first.unwrap_or(0));
         if id < 0 || first < 0 || last >= offset.max(1) {

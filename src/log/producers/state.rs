@@ -376,6 +376,7 @@ impl ProducerState {
             self.producers.iter().filter(|(id, entry)| entry.txn_first.is_none() && !may_write(**id));
         let mut closed: Vec<(Offset, i64)> = closed.map(|(id, entry)| (entry.last_offset(), *id)).collect();
         if let Some(surplus) = closed.len().checked_sub(CLOSED_MAX).filter(|surplus| *surplus > 0) {
+            // Move the `surplus` producers with the lowest last offsets to the front.
             closed.select_nth_unstable(surplus);
             for (_, id) in closed.iter().take(surplus) {
                 self.producers.remove(id);

@@ -228,11 +228,13 @@ fn lacks_page(file: &dyn File, bad: Range<u64>, expected: Offset) -> Result<bool
     const PAGE_BYTES: u64 = 4_096;
     /// The base offset and the length, which does not count these bytes.
     const PREFIX_BYTES: usize = 12;
+    // No bytes at all: the file ends where the batch should begin.
     if bad.is_empty() {
         return Ok(true);
     }
     let mut prefix = [0; PREFIX_BYTES];
     file.read_at(&mut prefix, bad.start)?;
+    // Find where the batch ends. Its length field is trusted only if the base offset before it is right.
     let [.., a, b, c, d] = prefix;
     let length =
         if prefix.starts_with(&expected.to_be_bytes()) { u32::from_be_bytes([a, b, c, d]) } else { 0 };
@@ -243,6 +245,7 @@ fn lacks_page(file: &dyn File, bad: Range<u64>, expected: Offset) -> Result<bool
     if batch_end > bad.end && bad.end.is_multiple_of(PAGE_BYTES) {
         return Ok(true);
     }
+    // Look for a page whose bytes are all zero, from the start of the batch on.
     let mut page = [0; PAGE_BYTES as usize];
     let mut at = bad.start;
     while at < batch_end.min(bad.end) {
@@ -277,6 +280,8 @@ pub(in crate::log) fn distance_to_last_valid(
     later: &[(Offset, u64)],
     last_valid_in: impl Fn(Offset, u64) -> Result<Option<ValidBatches>>,
 ) -> Result<Option<u64>> {
+    // Both count bytes from the start of `bad`: `reach` up to the last valid batch so far, `passed` up to the end of
+    // the data of the segments so far.
     let mut reach = here.map(|last| last.end.saturating_sub(bad.start));
     let mut passed = reach.unwrap_or(bad.end - bad.start);
     for &(base, len) in later.iter().filter(|(_, len)| *len > 0) {
@@ -316,6 +321,7 @@ pub(in crate::log) fn last_valid(
             }
             ScanStep::Batch { .. } => {}
             ScanStep::End => return Ok(whole),
+            // `resync` moves the scan to the next valid batch, and returns `None` if there is none.
             ScanStep::Bad { .. } if scan.resync()?.is_none() => return Ok(whole),
             ScanStep::Bad { .. } => {}
         }

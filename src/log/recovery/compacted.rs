@@ -35,6 +35,8 @@ impl Opening<'_> {
             found.missing.extend(Some(sparse_below).filter(|base| bases.binary_search(base).is_err()));
             let swap = cleaned.swap;
             let is_exchanged = |base| swap.is_some_and(|swap| (swap.base..swap.end).contains(&base));
+            // Compare each segment that has a digest with it. The second value is the base of the next segment, which
+            // the last one lacks.
             for (i, &(base, len)) in logs.iter().enumerate() {
                 if is_exchanged(base) || !names.contains(name::digest(base).as_str()) {
                     continue;
@@ -62,10 +64,13 @@ impl Opening<'_> {
                 }
             }
         } else {
+            // Without a compacted part that can be trusted, a lost segment counts only if its time index exists.
             found
                 .missing
                 .extend(lost.iter().filter(|base| names.contains(name::time_index(**base).as_str())));
         }
+        // A length may differ just because the writer has swapped segments meanwhile. `in_flux` makes the reader try
+        // again.
         if self.env.is_read_only()
             && !found.changed.is_empty()
             && compact::readable(storage, &self.dir)?.exchanges != self.marks.cleaned.exchanges

@@ -266,6 +266,7 @@ impl Marks {
         if self.error_of(compact::FILE_NAME).is_none_or(Error::is_corrupt) {
             self.is_moving |= compact::readable(storage, &self.dir)? != self.cleaned;
         }
+        // Leave out the segments that were created after the first listing. Other files have no base, and stay.
         let newest = first.iter().filter_map(base_of).max();
         self.entries.retain(|entry| base_of(entry) <= newest);
         Ok(())
@@ -307,6 +308,7 @@ impl Marks {
         let bases = self.bases();
         let sources = StartSources { own: self.own_start, offset_file, epochs: self.epochs.as_deref() };
         self.start = sources.start(&bases);
+        // A file that alone says that more was deleted may be right, so the user has to decide.
         let mut wrong = sources.unconfirmed(&bases);
         let needs_decision = wrong.is_some();
         // A mere difference counts only after a clean shutdown: the files also differ while a writer changes them, and

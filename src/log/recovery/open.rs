@@ -217,6 +217,7 @@ impl<'c> Opening<'c> {
 
     /// Returns all segments, of which the last one is active, and the next offset.
     pub(in crate::log) fn segments(&mut self) -> Result<(Vec<Arc<Segment>>, Offset)> {
+        // `found` has the segments and the next offset.
         let found = self.find_segments()?;
         self.record_losses(&found.0)?;
         if self.may_be_stale {
@@ -234,6 +235,7 @@ impl<'c> Opening<'c> {
     fn find_segments(&mut self) -> Result<(Vec<Arc<Segment>>, Offset)> {
         self.survey()?;
         let found = self.without_deleted()?;
+        // `found` has the base and the length of each `.log`, and `last` is the index of the last one.
         let Some(last) = found.len().checked_sub(1) else {
             // The whole directory is empty, although the log has had records. A new segment would hide the loss, as if
             // retention had deleted them.
@@ -256,12 +258,14 @@ impl<'c> Opening<'c> {
             found.partition_point(|(base, _)| *base < self.proven).saturating_sub(1).max(compacted)
         };
         let mut segments: Vec<Arc<Segment>> = Vec::with_capacity(found.len());
+        // Scanned and sealed segments whose indexes are still in memory. They are written in groups.
         let mut closed = Vec::new();
         let mut next_offset = 0;
         self.sync_logs(found.get(first_unproven..).unwrap_or_default())?;
         for (i, &(base, len)) in found.iter().enumerate() {
             let segment = self.segment(base);
             segments.push(Arc::clone(&segment));
+            // A proven segment is taken as it is, without a scan.
             if i < first_unproven {
                 let next_base = found.get(i + 1).map(|next| next.0);
                 segment.set_end(len);
@@ -280,6 +284,8 @@ impl<'c> Opening<'c> {
                 }
                 continue;
             }
+            // Scan an unproven segment. `scanned.cut` says that the log ends in it, and `scanned.rotten` that committed
+            // bytes are damaged.
             let later = found.get(i + 1..).unwrap_or_default();
             let next_base = later.first().map(|next| next.0);
             let mut scanned = self.scan_segment(&segment, len, later)?;
@@ -306,6 +312,7 @@ impl<'c> Opening<'c> {
                 }
                 break;
             }
+            // The segment is not the last one, or it is damaged, and then appends go to a new one.
             segment.seal();
             closed.push(segment);
             let bytes: u64 = closed.iter().map(|segment| segment.written()).sum();
@@ -377,6 +384,7 @@ impl<'c> Opening<'c> {
             // Nothing can be deleted beyond the end, so the offset file, which has no checksum, is wrong.
             self.hints.log_start = None;
         }
+        // A `proven` of `Offset::MAX` stands for a clean stop whose end is unknown.
         let missing = self.hints.is_created_here && next_offset < self.proven && self.proven != Offset::MAX;
         if missing {
             let (file, position) =
@@ -388,6 +396,7 @@ impl<'c> Opening<'c> {
             }
             return self.skip_damage(segments, next_offset);
         }
+        // In a writable store, report a last segment that has changed since the last clean close.
         if let (Some(stop), Some(last), false) = (self.marks.stop, segments.last(), self.env.is_read_only())
             && let Some((position, why)) =
                 stop.compare(last.base(), last.written(), last.file(Open::Read)?.as_ref())?
@@ -472,6 +481,7 @@ impl<'c> Opening<'c> {
     ) -> Result<ScannedSegment> {
         let how = if self.env.is_read_only() { Open::Read } else { Open::Write };
         let is_recovering = !self.env.is_read_only() && !self.hints.clean;
+        // `shared` has the segments that are hard-linked with a checkpoint or its source.
         if how == Open::Write
             && (self.shared.remove(&segment.base()) || is_recovering && self.is_mapped(segment)?)
         {
@@ -481,6 +491,7 @@ impl<'c> Opening<'c> {
             detach(self.env.storage.as_ref(), &segment.path(), len)?;
         }
         let file = segment.file(how)?;
+        // `slot` is the committed end, if it lies in this segment.
         let slot = self.marks.committed.filter(|slot| slot.segment_base == segment.base());
         let proven_bytes = slot.map_or(0, |slot| u64::from(slot.position));
         if is_recovering || self.may_be_stale && len > proven_bytes {
@@ -495,6 +506,7 @@ impl<'c> Opening<'c> {
         if let Some(end) = next_base.or_else(|| self.known_end(segment, len)) {
             segment.set_next_offset(end);
         }
+        // Find the byte position at which the scan begins, and the offset that is expected there.
         let (position, mut expected) =
             if is_recovering && next_base.is_some() && self.proven <= segment.base() {
                 // The index files of a segment that is not proven are not trusted. Those of a closed segment are
@@ -511,6 +523,7 @@ impl<'c> Opening<'c> {
         let mut last_valid = None;
         let mut bad_end = 0..0;
         loop {
+            // A read-only store stops at the committed end that the writer has published.
             if self.limit.is_some_and(|limit| expected >= limit) {
                 return Ok(ScannedSegment {
                     end: batches.position(),
@@ -532,6 +545,7 @@ impl<'c> Opening<'c> {
                     if last_valid.is_none_or(|last: ValidBatches| last.end <= position) {
                         last_valid = last_valid_after(segment, position..len, expected)?;
                     }
+                    // The result is true if the bytes were left by a crash and are cut off.
                     if self.cut_or_report(segment, expected, position..len, last_valid, later, why)? {
                         return Ok(ScannedSegment {
                             end: position,
@@ -591,6 +605,7 @@ impl<'c> Opening<'c> {
         later: &[(Offset, u64)],
         why: Invalid,
     ) -> Result<bool> {
+        // `behind` is the distance in bytes from the damage to the end of the last valid batch, if one follows.
         let behind =
             distance_to_last_valid(bad.clone(), whole, later, |base, len| self.last_valid_in(base, len))?;
         let mut verdict =
@@ -628,6 +643,7 @@ impl<'c> Opening<'c> {
         later: &[(Offset, u64)],
     ) -> Result<bool> {
         let next_offset = scanned.next_offset;
+        // The range is empty, because the distance is measured from the start of the next segment.
         let behind = distance_to_last_valid(0..0, None, later, |base, len| self.last_valid_in(base, len))?;
         let window = self.window(segment, scanned.bad_end.clone(), next_offset)?;
         match classify(next_offset, self.proven, behind, window) {

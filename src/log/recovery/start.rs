@@ -119,6 +119,7 @@ impl StartSources<'_> {
             "only this file says that the log starts at {claimed}, so it is ignored and the log starts at {start}; \
              if the records before {claimed} were deleted, delete them again, otherwise delete this file"
         );
+        // `logstead-start` has a checksum. If it exists, it settles the matter, and there is nothing to decide.
         self.own.is_none().then_some((file, why))
     }
 
@@ -145,6 +146,7 @@ impl Opening<'_> {
                 why: wrong.why.clone(),
             });
         }
+        // After the split, `found` has the segments below the start, and `left` those that remain.
         let mut found = self.marks.logs.clone();
         let left = found.split_off(self.marks.deleted_logs());
         if !self.env.is_read_only() && !found.is_empty() {
@@ -195,6 +197,7 @@ impl Opening<'_> {
     fn repair_starts(&mut self, segments: &[Arc<Segment>], own: Option<Offset>, start: Offset) {
         let begins_at = |offset| segments.iter().any(|segment| segment.base() == offset);
         let storage = self.env.storage.as_ref();
+        // `own` is the start in `logstead-start`. The empty range records no offsets as being without records.
         if !begins_at(start) && own != Some(start) {
             let _ = write_start(storage, &self.dir, start..start);
         }
@@ -220,6 +223,7 @@ impl Opening<'_> {
             None if segments.iter().all(|segment| segment.written() == 0) => vec![(self.seen_epoch, start)],
             None => self.only_epoch(segments, start).map(|epoch| (epoch, start)).into_iter().collect(),
         };
+        // The first epoch must begin at the log start.
         let begins_later = epochs.first().is_some_and(|(_, begin)| *begin > start);
         let epochs: Vec<_> = match epochs.split_first() {
             Some(((epoch, _), rest)) if begins_later => [&[(*epoch, start)], rest].concat(),
@@ -269,6 +273,7 @@ fn confirmed(
     }
     match (checkpointed, epochs) {
         (Some(checkpointed), Some(epochs)) => Some(checkpointed.min(epochs)),
+        // Without the epochs to confirm it, the offset file counts only if it names the base of a segment.
         (Some(checkpointed), None) => bases.find(|base| *base == checkpointed),
         (None, _) => None,
     }

@@ -63,6 +63,8 @@ impl Opening<'_> {
                 }
                 Some(SegmentFile::Snapshot(offset)) => drop(self.snapshots.insert(offset)),
                 Some(SegmentFile::Deleted | SegmentFile::Cleaned) => leftovers.push(entry.name.clone()),
+                // A writer has already recovered the exchanges that it can, so it must not find a `.swap` file. For a
+                // reader, one that the manifest does not explain means that some other exchange is unfinished.
                 Some(SegmentFile::Swap) if !self.env.is_read_only() => {
                     return Err(self.interrupted(&entry.name));
                 }
@@ -73,6 +75,7 @@ impl Opening<'_> {
             }
         }
         if self.in_flux.is_some() {
+            // The listing cannot be trusted, so no segment is opened from it.
             self.marks.logs.clear();
             return Ok(());
         }
@@ -83,6 +86,7 @@ impl Opening<'_> {
                 self.marks.cleaned.write(storage.as_ref(), &self.dir)?;
             }
         }
+        // Indexes and digests without a `.log` are leftovers too, unless they are the evidence of a lost segment.
         let bases = self.marks.bases();
         let lost = self.survey_compacted()?;
         let is_leftover = |base: &Offset| bases.binary_search(base).is_err() && !lost.contains(base);
@@ -124,6 +128,8 @@ impl Opening<'_> {
         if !self.env.is_read_only() {
             snapshots.retain(|offset| self.keeps_snapshot(*offset));
         }
+        // From this offset on, the indexes of aborted transactions may be lost: after a crash, from the segment that
+        // contains the proven end.
         let unproven = if self.hints.clean {
             end
         } else {
@@ -141,6 +147,7 @@ impl Opening<'_> {
             Ok(bytes) => bytes.is_none_or(|bytes| snapshot::decode(&bytes, offset).is_err()),
             Err(error) => error.is_corrupt(),
         };
+        // A torn snapshot that cannot be removed stays in the list.
         !torn || storage.remove_file(&path).is_err()
     }
 

@@ -52,6 +52,7 @@ pub(in crate::log) fn note_listing(log: &LogCore) -> Result<()> {
 pub(crate) fn is_unchanged(storage: &dyn Storage, dir: &Path, hints: &OpenHints) -> Result<bool> {
     let files = storage.list(dir)?;
     let is_empty = |name: &String| files.iter().any(|file| file.name == *name && file.len == 0);
+    // No records are known to have been synced, so the directory must look as it did when it was created.
     if hints.recovery_point.is_none_or(|end| end == 0) {
         let count = files.iter().filter(|file| file.name != FILE_NAME).count();
         return Ok(count == NEW_PARTITION_FILES && first_segment_files().iter().all(is_empty));

@@ -159,6 +159,7 @@ impl<'l> Retention<'l> {
         span!("retain", topic = %self.log.topic, partition = self.log.partition);
         let segments_to_remove =
             self.decide(input, false)?.iter().take_while(|decisions| decisions.fate.goes()).count();
+        // The new start is the base of the first segment that stays.
         let to = match (input.views.get(segments_to_remove), input.views.last()) {
             _ if segments_to_remove == 0 => return Ok(None),
             (Some(stays), _) => stays.base,
@@ -187,6 +188,7 @@ impl<'l> Retention<'l> {
         let records_end = records_end(self.log, to, IsolationLevel::ReadCommitted);
         let is_at_end = to == self.log.log_end();
         let synced_below = self.sync_closed()?;
+        // The base of the segment that contains `to`, unless `to` is that base itself.
         let base = self.log.segments.of(to).map(|chosen| chosen.segment.base()).filter(|base| *base < to);
         let is_inside = self.log.is_created_here && base.is_some() && base == self.log.segments.first_base();
         Ok(LogStartMove { to, records_end, synced_below, is_inside, is_at_end, held_at: None })
@@ -206,10 +208,13 @@ impl<'l> Retention<'l> {
         if !(0..=end).contains(&before) {
             return Err(self.log.out_of_range(before, self.log.log_start()..end));
         }
+        // Like a commit, a release can make records deletable, so it is counted as one.
         if self.log.ends.released.fetch_max(before, Ordering::AcqRel) < before {
             self.log.env.quota.note_commit();
         }
         let segments = &self.log.segments;
+        // A check is worthwhile if the first segment is released completely, or if the active one should be closed for
+        // it.
         let first_end = segments.first_base().and_then(|first| segments.next_base(first));
         if first_end.is_some_and(|end| end <= before) || self.is_worth_closing(before) {
             self.log.env.cleaner.request_check(self.log.key(), RELEASE_PAUSE);
@@ -350,6 +355,8 @@ impl<'l> Retention<'l> {
         self.log.ends.written_start.fetch_max(plan.to, Ordering::AcqRel);
         let begins_segment = !plan.is_inside
             && self.log.segments.of(plan.to).is_some_and(|chosen| chosen.segment.base() == plan.to);
+        // `logstead-start` is needed for a start inside a segment, and to record that the last deleted offsets had no
+        // records.
         if !begins_segment || plan.records_end < plan.to {
             match write_start(self.log.env.storage.as_ref(), &self.log.dir, plan.records_end..plan.to) {
                 // Deleting must work on a full disk. Without the file, readers only assume that all deleted offsets had
@@ -421,7 +428,9 @@ impl<'l> Retention<'l> {
                 "{log}: the offsets {unread:?} were deleted unread, at the limit of the hold"
             ));
         }
+        // Count the deleted offsets. Their bytes are counted when the segments are removed.
         self.log.counters.deleted.add(u64::try_from(to - before).unwrap_or(0), 0);
+        // For a start inside a segment, the leader epochs were not written yet.
         self.log.epochs_are_due.fetch_or(is_inside, Ordering::SeqCst);
         // There is nothing to recover below the start.
         if self.log.ends.recovery_point.fetch_max(to, Ordering::AcqRel) < to || is_inside {

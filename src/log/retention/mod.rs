@@ -197,6 +197,7 @@ pub(crate) fn decide(
     all: bool,
     mut stamp: impl FnMut(usize) -> Result<Stamp>,
 ) -> Result<Vec<SegmentDecision>> {
+    // `total` is the size of the segments that are not deleted so far, and `older` the base of the first that stays.
     let mut total: u64 = segments.iter().map(|segment| segment.bytes).sum();
     let mut decisions = Vec::new();
     let mut older: Option<Offset> = None;
@@ -211,6 +212,8 @@ pub(crate) fn decide(
             None => older = Some(segment.base),
             Some(_) => {}
         }
+        // A segment cannot go before the older ones, so its time of deletion is the later of its own and theirs. One
+        // that only waits for them has no time of its own.
         let own_until_ms = if matches!(one.fate, RetentionDecision::BehindOlder { .. }) {
             Some(i64::MIN)
         } else {
@@ -254,11 +257,13 @@ fn decide_one(
     let leaves_at_least = |limit: u64| total.checked_sub(limit).is_some_and(|over| over >= segment.bytes);
     let over_bytes = rules.retention_bytes.is_some_and(leaves_at_least);
     let is_released = segment.end <= rules.released;
+    // A hold matters only if its group has not read the segment to its end.
     let held = rules.held.as_ref().filter(|held| held.position < segment.end);
     let stamp = match rules.retention_ms.or(held.and_then(|held| held.max_ms)) {
         Some(_) => Some(stamp()?),
         None => None,
     };
+    // `ends(ms)` is the time at which the segment becomes `ms` old.
     let ends = |ms: u64| stamp.map(|stamp| stamp.ms.saturating_add_unsigned(ms));
     let is_past = |end: Option<i64>| end.is_some_and(|end| rules.now_ms > end);
     let expires_at = rules.retention_ms.and_then(ends);
@@ -269,6 +274,8 @@ fn decide_one(
     // Until when a group holds the segment: `None` if none does, and `Some(None)` if the hold has no time limit.
     let held = held.filter(|held| !held.max_bytes.is_some_and(leaves_at_least));
     let held_until = held.map(|held| held.max_ms.and_then(ends));
+    // Neither its age, nor the size limit, nor a release lets it go yet. It stays until both it and its hold have
+    // expired.
     if let Some(expires_at) = expires_at
         && !over_bytes
         && !is_released
@@ -279,6 +286,7 @@ fn decide_one(
             held_until.map_or(Some(expires_at), |end| end.map(|end| end.max(expires_at))),
         );
     }
+    // Find the limit that deletes the segment. A hold that has not expired overrides it.
     let why = match rules.retention_bytes {
         _ if over_bytes => RetentionDecision::OverBytes,
         _ if is_released => RetentionDecision::Released,

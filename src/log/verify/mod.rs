@@ -106,6 +106,7 @@ pub(crate) fn verify(
 ) -> Result<()> {
     let storage = disk.as_ref();
     let mut marks = Marks::read(storage, dir, &claims.hints, Listing::BesideWriter)?;
+    // A checkpoint whose last segment is not the recorded one is treated as after a crash.
     if claims.hints.clean && claims.tail.is_some_and(|tail| marks.logs.last() != Some(&tail)) {
         claims.hints.clean = false;
         marks = Marks::read(storage, dir, &claims.hints, Listing::BesideWriter)?;
@@ -256,6 +257,7 @@ impl Verifying<'_> {
     /// Verifies the segments in order, up to the end of the committed log. Adapts to segments that a writer deletes or
     /// compacts meanwhile, and withdraws findings that such a change has caused.
     fn segments(&mut self, mut logs: Vec<(Offset, u64)>) -> Result<()> {
+        // `next` is an index into `logs`. `sparse_before` says that the previous segment may have gaps.
         let mut next = 0;
         let mut sparse_before = false;
         while let Some(&(base, len)) = logs.get(next) {
@@ -271,6 +273,8 @@ impl Verifying<'_> {
             if let Some(slot) = self.slot.filter(|slot| !self.claims.hints.clean && slot.segment_base < base)
             {
                 // This segment is newer than the committed end, so nothing in it is committed.
+                // If the batches have reached the committed end, nothing more is expected. Otherwise the lack is
+                // reported below.
                 self.expected = self.expected.filter(|expected| *expected != slot.end_offset);
                 self.report.uncommitted_bytes += len;
                 continue;
@@ -287,6 +291,7 @@ impl Verifying<'_> {
                 continue;
             }
             let file = match file {
+                // Retention has deleted the segment since the listing.
                 Err(error) if error.is_not_found() && !self.is_listed(base)? => {
                     self.restart_at(segment.next_base);
                     continue;
@@ -313,6 +318,7 @@ impl Verifying<'_> {
                 // The first records of a transaction may be gone, and only the index says where it began.
                 self.transactions = None;
             }
+            // Verify the segment. Its findings are withdrawn if a writer has deleted or replaced it meanwhile.
             let findings = self.report.findings();
             let log_continues =
                 self.segment(segment, &file)? && !self.ends_before_gap(segment, file.as_ref())?;
@@ -401,6 +407,7 @@ impl Verifying<'_> {
 
     /// Returns true if a recovery ends the log with this segment, because a power cut has taken its last records.
     fn ends_before_gap(&self, segment: ListedSegment<'_>, file: &dyn File) -> Result<bool> {
+        // The batches end before the next segment begins, at an offset that is not proven to be synced.
         let is_unsynced_gap = |(next, expected)| (self.proven..next).contains(&expected);
         Ok(segment.contiguous
             && segment.next_base.zip(self.expected).is_some_and(is_unsynced_gap)
@@ -460,6 +467,8 @@ impl Verifying<'_> {
         // This reads the bytes from the device, not from the cache.
         file.drop_cache()?;
         self.report.segments += 1;
+        // After a crash or beside a writer, the segment with the committed end (`slot`) is verified only up to that
+        // end.
         let slot = self.slot.filter(|slot| !self.claims.hints.clean && slot.segment_base == segment.base);
         let end = slot.map_or(segment.len, |slot| u64::from(slot.position).min(segment.len));
         self.report.uncommitted_bytes += segment.len - end;
@@ -501,6 +510,8 @@ impl Verifying<'_> {
             };
             // After damage, the rest of the indexes and the transactions cannot be compared.
             (indexes, self.transactions) = (None, None);
+            // Invalid bytes are no damage if they were never committed, the log can end here, and a crash can have left
+            // them.
             let is_committed = self.claims.hints.clean
                 || slot.is_some()
                 || self.was_exchanged(segment.base)
@@ -513,6 +524,7 @@ impl Verifying<'_> {
             self.report.damage(&path, position, why.to_string());
             self.expected = None;
         }
+        // Compare the indexes with what the scan has found.
         if let Some(transactions) = &mut self.transactions {
             let ended = transactions.take_ended();
             if indexes.is_some() {
@@ -563,6 +575,8 @@ impl Verifying<'_> {
         file: &'f dyn File,
         end: u64,
     ) -> Result<Batches<'f>> {
+        // The offset at which the segment must end is the base of the next one, or else the committed end or that of
+        // the clean stop.
         let slot_end =
             self.slot.filter(|slot| slot.segment_base == segment.base && u64::from(slot.position) == end);
         let is_last_at_stop = self.claims.hints.clean && segment.next_base.is_none();
@@ -577,6 +591,7 @@ impl Verifying<'_> {
             self.digest(segment)?.map(|digest_check| -> BatchCheck<'f> { Box::new(digest_check) });
         let scan = self.scan(segment.base, file, 0..end).reading_ahead();
         let floor = self.floor.max(segment.base);
+        // The offset that the first batch is expected to have. If it is unknown, `floor` is only a lower bound.
         let first = self.expected.filter(|expected| !segment.contiguous || *expected >= segment.base);
         Ok(Batches::new(scan, range, digest_check, first.unwrap_or(floor), first.is_some()))
     }
@@ -643,6 +658,7 @@ impl Verifying<'_> {
                 .map(|()| *header),
         };
         let header = match checked {
+            // This build cannot unpack the batch, which is no damage. Its header is still checked.
             Err(why @ (Invalid::CodecMissing(_) | Invalid::TooLarge { .. })) => {
                 self.report.not_checked(path, position, why.to_string());
                 *header

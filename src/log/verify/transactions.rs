@@ -65,6 +65,7 @@ impl Ended {
         if sane.len() / txn_index::ENTRY_BYTES != bytes.len() / txn_index::ENTRY_BYTES {
             report(sane.len(), "its entries are invalid or not in ascending order".to_owned());
         }
+        // Compare in both directions: each entry needs an abort marker, and each aborted transaction an entry.
         let entries: Vec<(i64, Offset)> =
             txn_index::entries(sane).map(|entry| (entry.producer_id, entry.last_offset)).collect();
         for (i, (id, offset)) in entries.iter().enumerate() {

@@ -87,6 +87,8 @@ impl Headroom {
 
     /// Updates the limit from a new measurement of the free space, and returns it.
     pub(super) fn set_free(&self, free_bytes: u64, record_bytes: u64) -> Limit {
+        // `kept_bytes` is the headroom. `end` is the size that the records can reach before they would take a part of
+        // it.
         let all_bytes = record_bytes.saturating_add(free_bytes);
         let kept_bytes = self.chosen_bytes.unwrap_or((all_bytes / PARTS).min(BYTES_MAX));
         let end = all_bytes.saturating_sub(kept_bytes);

@@ -82,6 +82,7 @@ impl ReserveFiles {
         let mut position = file.len()?;
         while position < bytes {
             let count = WRITE_BYTES.min(bytes - position);
+            // The seed differs for each part and position, so no two chunks are the same.
             file.write_hint(&noise(part << 32 | position, count as usize), position)?;
             position += count;
         }
@@ -126,6 +127,7 @@ impl ReserveFiles {
             }
         }
         has_removed |= self.remove_file(&self.path(part));
+        // Without files of its own, part 0 can still exist under the name that earlier versions used.
         has_removed || part == 0 && self.remove_file(&self.root.join(EARLIER_NAME))
     }
 
