@@ -111,6 +111,7 @@ impl TopicQueues {
                     return Ok(delivery);
                 }
                 Err(error) if !is_queue_full(&error) => return Err(error),
+                // This partition is full too, so try the next one.
                 Ok(None) | Err(_) => {}
             }
         }

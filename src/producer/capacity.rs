@@ -64,9 +64,11 @@ impl PartitionQueue {
         let space = log.space();
         let bytes = space.stored_bound(bytes, 1);
         space.check_fits_queue(bytes)?;
+        // An async task must not block, so maintenance frees the space of a queue for it.
         let is_left_to_maintenance =
             log.queue_bytes().is_some() && record.wait.is_some_and(CapacityWait::is_of_task);
         if !is_left_to_maintenance {
+            // With 0 bytes, this frees space only if the store or its disk is nearly full already.
             self.shared.env.free_space_before_write(0);
         }
         if let Some(claim) = space.try_claim(bytes, record.purpose, record.wait) {

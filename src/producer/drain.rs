@@ -80,6 +80,8 @@ impl PartitionQueue {
                         return Ok(false);
                     }
                 }
+                // No space could be freed. The next drain fails the sealed batches with this error, and goes on with
+                // the others.
                 Err(full) => self.state.lock().refused = Some(full),
             }
         }
@@ -94,6 +96,7 @@ impl PartitionQueue {
     /// Appends everything that was sent, when the producer is dropped or shut down. Batches that cannot be appended
     /// fail. An error that no delivery has returned is kept for `Store::close`.
     pub(super) fn final_drain(self: &Arc<Self>) {
+        // Setting `refused` makes the next drain fail the sealed batches with this error, so the loop ends.
         while let Err(error) = self.drain_all(None) {
             self.state.lock().refused = Some(error);
         }
@@ -116,10 +119,12 @@ impl PartitionQueue {
         let _busy = callback::Busy::begin();
         let mut panic = None;
         let outcome = loop {
+            // Take the work out of the queue.
             if std::mem::take(&mut state.open_wanted) {
                 self.queue_open(&mut state);
             }
             state.full_bytes = 0;
+            // Wake a sender that waits because this thread has fallen behind.
             if std::mem::take(&mut state.is_ahead) {
                 self.drained.notify_all();
             }
@@ -144,6 +149,7 @@ impl PartitionQueue {
                 panic = Some(payload);
                 self.stop_after_panic(&mut batches, &mut work)
             });
+            // Store the results. The queue may have got new batches meanwhile, which the next round takes.
             state = self.state.lock();
             if state.full.is_empty() {
                 // Reuse the allocation of the emptied deque.
@@ -171,6 +177,7 @@ impl PartitionQueue {
         if !state.appender.is_empty() && !std::mem::replace(&mut state.listed, true) {
             // The queue may have been removed from the list of queues with due batches while this thread held
             // the batches.
+            // The times of zero wake the timer at once.
             self.shared.list(self, std::time::Duration::ZERO, std::time::Duration::ZERO);
         }
         drop(state);
@@ -199,6 +206,7 @@ impl PartitionQueue {
         work: &mut DrainState,
         last_log: Option<Arc<Log>>,
     ) -> Result<Drained> {
+        // `log` is a `Result`. Its error is handled in the loop, where it fails the sealed batches.
         let log = self.log_to_append_to(work, last_log);
         if let Some(refused) = work.refused.take() {
             self.fail_sealed(&refused, work);
@@ -209,11 +217,13 @@ impl PartitionQueue {
             let append =
                 |log| Ok((log, work.appender.append(|batches| Log::append(log, batches, None, purpose))?));
             match log.as_ref().map_err(Error::clone).and_then(append) {
+                // No batch was appended, because the log needs a sync first.
                 Ok((_, 0)) => return Ok(Drained::NeedsSync),
                 Ok((log, count)) => {
                     log.report(Work::Delivery, &Ok(()));
                     for (batch, mut owner) in work.appender.take(count) {
                         let end = batch.header().next_offset();
+                        // The batch counts as part of the log now, so its claim on the capacity is released.
                         owner.capacity_claim = None;
                         self.count_for_transaction(log, batch.header());
                         owner.cell.appended(log, batch.header());
@@ -320,6 +330,8 @@ impl PartitionQueue {
                 self.shared.release(batch.owner.claimed_bytes);
                 continue;
             }
+            // `refused` is the owner and the error of a batch that is not sealed: the queue is stopped, or sealing has
+            // failed.
             let refused = match work.stopped.clone() {
                 Some(stopped) => Some((batch.owner, stopped)),
                 None => {

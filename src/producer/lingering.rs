@@ -30,6 +30,7 @@ impl Lingering {
         for producer in &producers {
             match producer.next_due() {
                 Some(at) => due.push((Arc::clone(producer), at)),
+                // `delist` fails if a queue was listed meanwhile, or if another thread removes the producer.
                 None if producer.delist() => drop(idle.insert(Arc::as_ptr(producer))),
                 None => {}
             }

@@ -76,6 +76,8 @@ impl ProducerShared {
             if self.has_free_memory(self.buffered_bytes.load(Ordering::SeqCst), bytes) {
                 return Ok(());
             }
+            // `in_time` is false once the deadline has passed. The thread sleeps only if no event has come since
+            // `seen`.
             let in_time = match self.next_to_append() {
                 Some(queue) => queue.drain_all(Some(deadline))?,
                 None => {
@@ -91,6 +93,7 @@ impl ProducerShared {
 
     /// Returns a builder for the next batch, which reuses the buffer of an earlier one if possible.
     pub(super) fn builder(&self, capacity: usize, claimed_bytes: usize) -> BatchBuilder {
+        // `spare` is a channel of reusable buffers. One that is more than twice the size of the claim is dropped.
         match self.spare.1.try_recv() {
             Ok(buffer) if buffer.capacity() / 2 <= claimed_bytes => BatchBuilder::from_buffer(buffer),
             _ => BatchBuilder::new(capacity),
@@ -109,6 +112,7 @@ impl ProducerShared {
         // Without this limit, an occasional large batch would in time make every spare buffer large.
         let capacity_max = used.saturating_mul(16).max(REFILLED_BYTES);
         if buffer.capacity() <= capacity_max.min(2 * self.config.batch_size) {
+            // The channel of spare buffers is bounded. If it is full, the buffer is dropped.
             let _ = self.spare.0.try_send(buffer);
         }
     }

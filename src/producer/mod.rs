@@ -225,6 +225,8 @@ impl Producer {
     /// thread, which blocks if a queue is full.
     fn send_as(&self, record: &Record<'_>, task: Option<&CapacityWait>) -> Result<Delivery> {
         self.0.shared.env.check_process()?;
+        // Record the first send of this clone since its last flush. Its next flush then also returns errors that other
+        // flushes have taken meanwhile.
         self.0.shared.taken.note_send(&self.1);
         let found;
         let topic = match record.to {
@@ -374,12 +376,14 @@ impl Producer {
     /// else an error that another flush has taken since this clone's first send.
     fn end_flush(&self, queues: &[Arc<PartitionQueue>], outcome: FlushOutcome, start: Instant) -> Result<()> {
         let FlushOutcome { written, appended, request } = outcome;
+        // For each queue, `written` says whether its batches were appended in time, and `appended` where they end.
         let flushed = each(queues.iter().zip(written).zip(appended).map(|((queue, written), appended)| {
             if !written? {
                 return Err(timed_out(start));
             }
             // The appended batches are committed even if another one failed.
             queue.take_failure()?;
+            // If the last batch is not committed, the sync has failed or timed out.
             let Some((log, _)) = appended.filter(|(log, end)| log.high_watermark() < *end) else {
                 return Ok(());
             };
@@ -398,6 +402,7 @@ impl Producer {
         queues: &[Arc<PartitionQueue>],
         deadline: Option<Instant>,
     ) -> FlushOutcome {
+        // Drain in parallel if there is much to compress. The serial drain below then only collects the results.
         if queues.iter().map(|queue| queue.unwritten_bytes()).sum::<usize>() > SERIAL_BYTES_MAX {
             // The call below returns errors and timeouts.
             let _ = env.pool.for_each(queues.to_vec(), move |queue| queue.drain_all(deadline).map(drop));
@@ -473,6 +478,7 @@ impl ProducerInner {
         if bytes > shared.config.max_request_size {
             return Err(too_large(bytes, shared.config.max_request_size));
         }
+        // `others` only keeps the `Arc` of the slow path alive, so that both arms can yield a reference.
         let others;
         let queues = match self.by_topic.get(topic) {
             Some(queues) => queues,
@@ -511,8 +517,8 @@ impl ProducerInner {
         }
     }
 
-    /// Returns the partition of a record, or `None` if it may go to any. `incoming` gets the ticket of a choice that
-    /// depends on the number of partitions.
+    /// Returns the partition of a record, or `None` if it may go to any. If the choice depends on the number of
+    /// partitions, `incoming` gets a ticket, by which the queue notices that the topic has begun to grow since.
     #[inline(always)]
     fn choose_partition(
         &self,
@@ -579,6 +585,7 @@ impl ProducerInner {
             env.sync_together(&SyncRequest::committed(ends.iter().cloned()), deadline);
             let deadline = Instant::now() + HOOK_WAIT;
             for (log, end) in ends {
+                // Completions run in order, so when this one has run, the hooks of all earlier batches have too.
                 let after_hooks = Arc::new(crate::sync::Oneshot::<Result<()>>::default());
                 log.when_committed(end, Arc::clone(&after_hooks) as _);
                 after_hooks.receive_until(deadline);

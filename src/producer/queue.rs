@@ -261,6 +261,7 @@ impl PartitionQueue {
             return None;
         }
         let open = state.open.as_mut()?;
+        // A record that may fill the batch takes the slow path, which closes the batch.
         let may_fill_batch = open.builder.bytes() + record.bytes >= open.batch_size;
         if may_fill_batch || !open.fits(record, shared) {
             return None;
@@ -304,10 +305,12 @@ impl PartitionQueue {
             }
             (false, _) => self.open_batch(record)?,
         };
+        // `None` means that the topic has begun to grow, so the caller must choose the partition again.
         let Some(mut state) = state else { return Ok(None) };
         if self.shared.is_closed() {
             return Err(self.shared.closed_error());
         }
+        // The record does not fit. One that may go anywhere is left to the next partition; any other gets a new batch.
         if !state.open.as_mut().is_some_and(|open| open.fits(record, &self.shared)) {
             if let (Some(sticky), true) = (sticky, state.open.is_some()) {
                 sticky.leave(self.partition.unsigned_abs(), self.topic.partitions());
@@ -345,6 +348,7 @@ impl PartitionQueue {
             && !callback::is_inside()
             && !std::mem::replace(&mut state.is_ahead, true)
         {
+            // Only the first sender waits, until the draining thread takes the batches and clears `is_ahead`.
             self.drained.wait_until(&mut state, Instant::now() + AHEAD_TIME);
         }
     }
@@ -386,6 +390,8 @@ impl PartitionQueue {
         {
             return Err(stopped.clone());
         }
+        // `limit` is the topic's size limit for a stored batch, and `largest` the size before compression up to which
+        // the topic is sure to accept one. `with_header` is the size of a batch with only this record.
         let limit = self.topic.batch_limit();
         let (codec, largest) = self.topic.codec_and_largest_batch(&self.shared.config);
         let batch_size = self.shared.config.batch_size.min(largest);
@@ -397,6 +403,7 @@ impl PartitionQueue {
         if let Some(failure) = log.failure() {
             return Err(failure.clone());
         }
+        // A record of this size fits only if it compresses well, which is tried now.
         if with_header > largest && (self.is_named() || self.shared.config.checks_sizes) {
             self.check_storable(&log, record, codec)?;
         }
@@ -405,6 +412,7 @@ impl PartitionQueue {
         } else {
             None
         };
+        // Claim buffer memory, and wait for it with the queue unlocked. After each wait the state is checked again.
         let (mut state, now, claimed_bytes) = loop {
             // The clock may be the user's code, so the queue must not be locked.
             let now = self.shared.clock.monotonic();
@@ -436,12 +444,14 @@ impl PartitionQueue {
         let due = now + Duration::from_millis(self.shared.config.linger_ms);
         state.open = Some(OpenBatch { builder, owner, codec, limit, batch_size, due });
         self.has_open.store(true, Ordering::Relaxed);
+        // Register the queue for the next flush and for the linger timer, unless it is registered already.
         if !std::mem::replace(&mut state.is_unflushed, true) {
             self.shared.unflushed.lock().insert((self.topic.index, self.partition), Arc::downgrade(self));
         }
         if !std::mem::replace(&mut state.listed, true) {
             self.shared.list(self, now, due);
         }
+        // A sender that waits for memory can append the new batch to free some.
         self.shared.notify_blocked_senders();
         Ok(Some(state))
     }
@@ -479,6 +489,8 @@ impl PartitionQueue {
         let mut state = self.state.lock();
         match which {
             Batches::All(deadline) => {
+                // The draining thread clears `open_wanted` when it takes the open batch, so it is set again after each
+                // wait.
                 state.open_wanted = true;
                 while state.draining {
                     if !self.drained.wait_until(&mut state, deadline) {
@@ -515,6 +527,7 @@ impl PartitionQueue {
     /// next flush of every other thread that has sent records.
     pub(super) fn take_failure(&self) -> Result<()> {
         let state = &mut *self.state.lock();
+        // `kept` is an error that the flush of another thread has left for this one.
         let kept = state.senders.remove_current();
         let new = state.failure.take();
         if let Some(error) = &new {
@@ -546,6 +559,7 @@ impl PartitionQueue {
         let is_needed = state.needs_flush();
         if !is_needed && std::mem::take(&mut state.is_unflushed) {
             state.senders.clear();
+            // Free the memory of the empty deque.
             state.full = VecDeque::new();
             self.shared.unflushed.lock().remove(&(self.topic.index, self.partition));
         }

@@ -47,6 +47,7 @@ impl PartitionCounts {
             return Ok(for_keys);
         }
         let history = topic.history()?;
+        // `history.producers` has the number of partitions that each recorded producer id keeps.
         let for_keys = identity.ids().iter().find_map(|id| history.producers.get(id).copied());
         let for_keys = for_keys.map_or(partitions, |for_keys| for_keys.clamp(1, partitions.max(1)));
         *cached = Some((partitions, for_keys));
@@ -185,6 +186,7 @@ impl ProducerShared {
 /// hold records for it.
 pub(crate) fn named_producers_of(topic: &TopicInner, open: &[Arc<ProducerShared>]) -> Result<Vec<i64>> {
     let env = &topic.env;
+    // Without the file of names, there are no named producers.
     if read_small(env.storage.as_ref(), &env.root.join(names::FILE_NAME))?.is_none() {
         return Ok(Vec::new());
     }

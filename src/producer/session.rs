@@ -44,6 +44,8 @@ impl IdleSessions {
         let count = self.0.lock().committed.len();
         for _ in 0..count.min(TRIED_MAX) {
             let Some(session) = self.0.lock().committed.pop_front() else { break };
+            // Sort the session by what it still waits for. One that is ready goes to the front, where it is taken
+            // first.
             match session.slot.prepare_next()? {
                 Awaits::Markers => self.0.lock().committed.push_back(session),
                 Awaits::Completion => self.0.lock().complete.push_back(session),

@@ -20,6 +20,7 @@ pub(crate) fn check_storable(topic: &Topic, partition: i32, record: &Record<'_>)
     let bytes = BatchBuilder::size_bound(key, value, headers);
     log.space().check_fits_queue(log.space().stored_bound(bytes + BATCH_HEADER_BYTES, 1))?;
     let mut builder = BatchBuilder::new(bytes);
+    // 0 stands in for the timestamp.
     builder.push(0, key, value, headers).map_err(Error::from)?;
     // Only a large record has to be compressed to know its size.
     if builder.bytes() <= topic.config().largest_batch() / 2 {

@@ -33,6 +33,8 @@ impl Tasks {
         if let Some(before) = before {
             callback::drop_user_value(before);
         }
+        // A swap and not a store: it pairs with the read-modify-write in `any`, so that this task sees an earlier
+        // outcome.
         self.any.swap(true, Ordering::AcqRel);
     }
 

@@ -136,6 +136,7 @@ impl Writer {
             self.set_unflushed(true);
             if let Err(error) = self.partition.log().and_then(|log| self.claim_capacity(&log, bytes, purpose))
             {
+                // No record was added, so this undoes `set_unflushed(true)` unless other records are waiting.
                 self.note_flushed();
                 return Err(error);
             }
@@ -245,7 +246,9 @@ impl Writer {
         self.partition.topic().inner.env.check_process()?;
         while !self.appender.is_empty() {
             let log = self.partition.log()?;
+            // If the partition was reopened, this returns the error of an old log that has lost the last batch, once.
             self.appended.forget_if_reopened(&log)?;
+            // Adjust the sequence numbers of the sealed batches to this log.
             self.appender.follow(&log, self.identity.as_ref())?;
             let appended =
                 self.appender.append(|batches| log.append_blocking(batches, None, Purpose::Records));
