@@ -72,6 +72,7 @@ impl Consumer {
     pub async fn commit_durable_async(&mut self) -> Result<()> {
         callback::check_outside("committing offsets")?;
         let member = self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
+        // `false`: append without a sync. Another thread waits for that below, so that this task does not block.
         let written =
             member.groups.commit_with_end(&member.cell, &member.committer(), &self.positions(), false)?;
         let Some((log, end)) = written else { return Ok(()) };

@@ -166,6 +166,7 @@ impl Membership {
         };
         let were_wanted = Vec::from_iter(found.iter().map(|topic| self.wants(topic.name.as_str())));
         let mut existing = self.signal.existing.lock();
+        // A topic that was subscribed before and has no count did not exist then, so all its partitions are new.
         let count = |(topic, was_wanted): (&Arc<TopicInner>, bool)| {
             if was_wanted {
                 (topic.index, existing.partitions.get(&topic.index).copied().unwrap_or(0))
@@ -231,6 +232,7 @@ impl Membership {
     /// since the last check.
     fn refresh_subscription(&mut self, topics: &Topics) {
         let version = topics.version();
+        // The comparison also stores the new version.
         if version == std::mem::replace(&mut self.topics_seen, version) && !self.list_changed {
             return;
         }
@@ -339,10 +341,12 @@ impl Consumer {
     /// Replaces the subscription, and drops the partitions of `assign`. The coordinator learns of it in the next poll.
     fn set_subscription(&mut self, wanted: Subscription, list: Arc<[Arc<str>]>) -> Result<()> {
         let Some(member) = &mut self.member else { return Err(ErrorKind::NoGroup.into()) };
+        // `by_hand`: the consumer had no subscription, so its partitions come from `assign`.
         let by_hand = !member.is_subscribed();
         member.note_existing(&self.topics, &wanted, &list);
         (member.wanted, member.list, member.list_changed) = (wanted, list, true);
         self.forget_whole_topics();
+        // Remove first, so that the consumer is not registered twice.
         self.topics.changes().remove(&self.notify);
         self.topics.changes().add(&self.notify);
         if by_hand {
@@ -366,11 +370,13 @@ impl Consumer {
             return Ok(());
         }
         let mut outcome = Ok(());
+        // The moment before the listener runs, by which transactions are checked against the loss of the partitions.
         let before = self.next_moment();
         if member.handle.is_some() {
             // An empty commit returns an error if the consumer is no longer a member.
             outcome =
                 if self.config.enable_auto_commit { self.commit() } else { self.commit_all(&[], false) };
+            // A consumer that was removed tells its listener `lost`, and any other `revoked`.
             outcome = match outcome {
                 Err(error) if is_membership_lost(&error) => Err(self.handle_membership_error(error)),
                 outcome => {
@@ -520,6 +526,7 @@ impl Consumer {
     /// the coordinator. The partitions are released even if the commit or the listener fails.
     fn give_back(&mut self, handle: &MemberHandle, revoked: &[AssignedPartition]) -> Result<()> {
         let partitions = self.accepted(names(revoked));
+        // The moment before the listener runs, by which transactions are checked against the loss of the partitions.
         let before = self.next_moment();
         let committed = if self.config.enable_auto_commit { self.commit() } else { Ok(()) };
         let listener_result =
@@ -541,6 +548,7 @@ impl Consumer {
         for one in assigned {
             // If the topic was just deleted, the group will take the partition away.
             let Ok(topic) = self.topics.known(&one.topic) else { continue };
+            // The same holds if a new topic has its name now.
             if topic.index != one.instance {
                 continue;
             }
@@ -667,6 +675,7 @@ impl Consumer {
         let Some(member) = &mut self.member else { return Ok(()) };
         let now = member.groups.now();
         let interval = member.groups.commit_interval(&member.cell.id, self.config.auto_commit_interval_ms);
+        // `replace` restarts the interval. If no commit is due, the second arm restores its beginning.
         match member.auto_commit_from.replace(now) {
             Some(at) if at + interval <= now || at_once => member.has_returned = false,
             at => {

@@ -154,6 +154,7 @@ impl Consumer {
         let mut wanted: Vec<(Arc<TopicInner>, i32)> = Vec::new();
         for (name, partition) in partitions {
             let topic = self.topics.get(name)?;
+            // Only for its error, if the partition does not exist.
             topic.waiters(partition)?;
             if !wanted.iter().any(|(other, p)| *p == partition && Arc::ptr_eq(other, &topic)) {
                 wanted.push((topic, partition));
@@ -168,6 +169,7 @@ impl Consumer {
         self.forget_whole_topics();
         self.unregister_waiter();
         let key = |assigned: &Assigned| (assigned.topic.index, assigned.partition);
+        // `next` identifies the partition whose turn it is.
         let next = self.assigned.get(self.turn).or(self.assigned.first()).map(key);
         let mut before: HashMap<_, _> =
             self.assigned.all_mut().drain(..).map(|assigned| (key(&assigned), assigned)).collect();
@@ -344,6 +346,7 @@ impl Consumer {
         // Check for added partitions last, because that reads a file in a read-only store.
         let before = self.assigned.len();
         self.follow_topics()?;
+        // Partitions that were just added must be read to their end too.
         Ok(self.assigned.len() == before || self.has_read_assigned()?)
     }
 
@@ -483,6 +486,7 @@ impl Consumer {
     pub fn poll(&mut self, timeout: Duration) -> Result<Records> {
         let start = Instant::now();
         let deadline = start.checked_add(timeout).unwrap_or(start + MAX_TIMEOUT);
+        // The poll waits until `deadline` for the first record, and until `full_by` for `fetch.min.bytes`.
         let full_by = deadline.min(start + Duration::from_millis(self.config.fetch_max_wait_ms));
         let partitions = self.assigned.len();
         let polled = self.poll_for(Caller::Thread { deadline, full_by, partitions, has_committed: false });
@@ -525,15 +529,19 @@ impl Consumer {
     /// a wake-up.
     fn step(&mut self, records: &mut Records, caller: &mut Caller<'_>) -> Result<PollAction> {
         self.disarm();
+        // A wake-up and a rebalance are handled only while the poll has no records. Otherwise they wait for the next
+        // poll.
         if records.is_empty() {
             if self.woken.swap(false, Ordering::SeqCst) {
                 return Err(ErrorKind::Woken.into());
             }
             self.reconcile()?;
         }
+        // A consumer that the library drives also returns when a position moves without records, so note the positions.
         let before = self.is_driven.then(|| self.sum_of_positions());
         let found = self.gather(records)?;
         let is_empty = records.is_empty();
+        // Decide whether to return. If not, `until` is the end of a thread's wait, or `None` for a task.
         let until = match caller {
             Caller::Task(_) if !is_empty => return Ok(PollAction::Return),
             Caller::Task(task) => {
@@ -564,14 +572,18 @@ impl Consumer {
         if commit_in.is_some_and(|left| left.is_zero() || until.is_none()) {
             return self.auto_commit(true).map(|()| PollAction::Step);
         }
+        // Prepare to wait: from now on writers wake this consumer.
         self.arm()?;
         // A poll that has records does not assign new partitions.
         let next_check = if is_empty { self.whole.next_check } else { None };
         // Check again after `arm`, so that no wake-up is lost. `until` is `None` for a task.
         match until {
             _ if self.has_news() || is_empty && self.whole.have_grown() => {}
+            // Records wait for a commit, which the next step does instead of sleeping.
             Some(_) if self.pending_logs().next().is_some() => {}
             Some(until) => {
+                // Sleep until `until`, or until the first of these: a check of the writer's files or for expired
+                // members, the automatic commit, and the check for new partitions.
                 let must_poll_files =
                     self.assigned.active().any(|assigned| assigned.topic.needs_regular_checks());
                 let check_in = self.member.as_ref().and_then(|member| member.next_expiry_check());
@@ -584,6 +596,8 @@ impl Consumer {
                 );
             }
             None => {
+                // A task must not block, so the maintenance syncs for it, and the watcher wakes it for the check of new
+                // partitions.
                 for log in self.pending_logs() {
                     log.ask_for_sync_once();
                 }
@@ -625,6 +639,8 @@ impl Consumer {
         let partitions = self.assigned.len();
         let is_at_one_moment =
             self.config.get_isolation_level() == IsolationLevel::ReadCommitted && partitions > 1;
+        // Set the offset at which each partition stops in this poll. A *quiet* partition, in a read-only store, is read
+        // to its end and unchanged.
         if is_at_one_moment && self.assigned.iter().all(|assigned| assigned.is_quiet) {
             return Ok(Gathered::Nothing);
         } else if is_at_one_moment {
@@ -634,6 +650,7 @@ impl Consumer {
             }
             self.record_ends();
         } else if let [alone] = self.assigned.in_place() {
+            // A limit of an earlier poll with more partitions no longer applies.
             alone.up_to = None;
         }
         if self.is_in_turn && self.assigned.get(self.turn).is_none_or(Assigned::is_drained) {
@@ -641,6 +658,8 @@ impl Consumer {
             (self.turn, self.is_in_turn) = (self.turn + 1, false);
         }
         let mut found = Gathered::Nothing;
+        // `may_repeat`: `records` may already have some of the partition that is read next, so the new ones are merged
+        // with them.
         let mut may_repeat = !records.is_empty();
         let mut visits_left = partitions;
         while visits_left > 0 {
@@ -650,6 +669,7 @@ impl Consumer {
                 return Ok(Gathered::Something);
             }
             self.turn %= partitions;
+            // Skip the idle partitions up to the next active one.
             let idle = self.assigned.idle_from(self.turn).min(visits_left);
             if idle > 0 {
                 visits_left -= idle;
@@ -676,6 +696,7 @@ impl Consumer {
             if taken.is_err() && !records.is_empty() {
                 return Ok(Gathered::Error);
             }
+            // The turn passes on once the partition's fetch is used up.
             self.turn += usize::from(!self.is_in_turn);
             match taken {
                 Ok(more) if may_repeat => records.extend_partition(more),
@@ -705,6 +726,7 @@ impl Consumer {
         self.assigned.activate_changed();
         self.record_ends_of(&env, |assigned| !assigned.is_at_end());
         if env.producers.outcomes.publish_count() != published {
+            // Make all partitions active.
             self.assigned.all_mut();
             self.record_ends_of(&env, |_| true);
         }
@@ -754,6 +776,8 @@ impl Consumer {
         };
         let is_asked = |a: &&Assigned| !a.paused && !a.is_at_end() && a.is_written_here();
         for assigned in self.assigned.active().filter(is_asked) {
+            // `Ok(None)`: this partition has nothing to commit. The first one that has decides the result, which is
+            // `false` if the deadline has passed.
             match commit(assigned) {
                 Ok(None) => {}
                 // The group takes the partition away.
@@ -778,6 +802,7 @@ impl Consumer {
             assigned.is_armed = true;
         }
         self.note_quiet();
+        // In a read-only store, ask the watcher to report changes of the partitions that are not quiet.
         if let Some(watcher) = self.topics.env.watcher() {
             for assigned in self.assigned.iter() {
                 if !assigned.is_quiet
@@ -799,6 +824,7 @@ impl Consumer {
         let is_same =
             quiet.as_ref().zip(self.quiet.as_ref()).is_some_and(|(now, last)| Arc::ptr_eq(now, last));
         for assigned in self.assigned.in_place() {
+            // `quiet_end` is the log end, if the watcher lists the log as unchanged.
             if !is_same || assigned.quiet_end.is_none() {
                 let log = quiet.as_ref().and_then(|quiet| {
                     assigned.topic.opened_log(assigned.partition).filter(|log| quiet.contains(log))

@@ -101,6 +101,7 @@ impl Assigned {
             // Start at `owed` even if it is deleted. The next read then reports the gap, also in a later run.
             return owed;
         }
+        // There is a gap only if the deleted offsets may have had records.
         if owed < start && read_up_to(log, owed, config.get_isolation_level()) < start {
             self.record_gap(log, owed..start, gaps);
         }
@@ -289,6 +290,7 @@ impl Assigned {
         gaps: &mut Gaps,
     ) -> Result<Records> {
         self.discard_deleted();
+        // Decrypted records must not be returned if their key may have been deleted since the fetch.
         if self.fetched.may_be_forgotten(&self.topic.env.keyring)? {
             self.discard_fetched();
         }
@@ -321,6 +323,7 @@ impl Assigned {
             // now.
             return Ok(());
         }
+        // Note the state of the log, by which `discard_deleted` later detects that fetched records were removed.
         self.mark = ReadMark::of(&log);
         let options = ReadOptions {
             records_at_once: config.max_poll_records,
@@ -363,6 +366,7 @@ impl Assigned {
             return Some(start);
         }
         let reset = config.auto_offset_reset.or(is_deleted.then_some(AutoOffsetReset::Earliest));
+        // A reset to the same position would fail again, so it counts as an error.
         let next = self
             .reset_offset(log, reset.unwrap_or_default(), config)
             .ok()
@@ -375,6 +379,7 @@ impl Assigned {
 
     fn record_gap(&self, log: &Log, offsets: Range<Offset>, gaps: &mut Gaps) {
         let start = log.log_start();
+        // The offsets from `records_end` to the log start were skipped and never had records.
         let records_end = deleted_records_end(log, start).max(offsets.start);
         let without_records = u64::try_from(start.min(offsets.end) - records_end).unwrap_or(0);
         let gap = Gap { partition: self.name(), offsets, without_records };

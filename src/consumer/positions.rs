@@ -79,6 +79,8 @@ impl Consumer {
             let log = assigned.log()?;
             let position = assigned.position(&log, &self.config)?;
             sync_below(&log, position)?;
+            // Save the offset and the checksum of the last record before the position, by which a restored log is
+            // recognized. They are left out if it cannot be read.
             let last = records_end(&log, position, IsolationLevel::ReadUncommitted) - 1;
             let sum = log.get(last, IsolationLevel::ReadUncommitted).ok().flatten();
             let last = sum.map(|found| format!(" {last} {:08x}", record_sum(&found.record())));
@@ -122,9 +124,12 @@ impl Consumer {
         let saved = parse(text)
             .ok_or_else(|| Error::bad_file(&path, "it contains no positions of a known version"))?;
         self.follow_topics()?;
+        // Check all partitions before any position is changed.
         let mut positions = Vec::new();
         for assigned in self.assigned.all_mut() {
             let Some((id, of_topic)) = saved.get(assigned.topic.name.as_str()) else { continue };
+            // `None` for a partition that was added since, or a topic that was created again. It starts with its first
+            // record.
             let position =
                 if *id == id_of(&assigned.topic) { of_topic.get(&assigned.partition) } else { None };
             let log = assigned.log()?;
@@ -195,6 +200,7 @@ fn parse(text: &str) -> Option<Saved<'_>> {
         if offset < 0 {
             return None;
         }
+        // The offset and the checksum of the last record are optional.
         let mut last = || Some((words.next()?.parse().ok()?, u32::from_str_radix(words.next()?, 16).ok()?));
         offsets.insert(partition, (offset, last()));
     }

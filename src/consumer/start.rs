@@ -33,16 +33,21 @@ impl Consumer {
         let config = &self.config;
         let member = self.member.as_deref();
         let reset = config.auto_offset_reset.unwrap_or_default();
+        // `wants_added`: partitions and topics that are new to the group are read from their first record.
         let wants_added = matches!(config.auto_offset_reset, None | Some(Earliest));
         let assigned_route = if self.whole.is_empty() { Route::Partitions } else { Route::WholeTopics };
         let route = member.and_then(|member| member.route()).unwrap_or(assigned_route);
         let unstarted = || self.assigned.iter().filter(|assigned| !assigned.is_started);
         let partitions: Vec<_> = unstarted().map(|assigned| (&*assigned.topic, assigned.partition)).collect();
+        // `known` is what the group knows about the start of each partition. `awaited` lists the subscribed topics that
+        // do not exist yet.
         let known = member.map(|member| member.groups.starts_of(&member.cell, route, &partitions));
         let awaited = match (member, &known) {
             (Some(member), Some(Ok(_))) if wants_added => member.awaited(&self.topics),
             _ => Default::default(),
         };
+        // Without a group nothing is known, which is `Open`. If the offsets cannot be read, each partition gets the
+        // error.
         let known = known.unwrap_or_else(|| Ok(vec![Ok(Open); partitions.len()]));
         let known = known.unwrap_or_else(|error| vec![Err(error); partitions.len()]);
         // Read the ends for `latest` first, all as of one moment, so that no transaction is split.
@@ -73,6 +78,7 @@ impl Consumer {
                     outcome = outcome.and(Err(error));
                     continue;
                 }
+                // The log cannot be opened. The partition stays without a start, and its read returns the error.
                 (_, Err(_)) => continue,
                 (Ok(Open | Added), Ok(log)) if assigned.was_added => (New, log),
                 (Ok(Added), Ok(log)) if wants_added => (New, log),
@@ -100,11 +106,13 @@ impl Consumer {
             assigned.began_at = Some(start);
             let topic = Arc::clone(&assigned.topic);
             let partition = assigned.partition;
+            // A member shares its position for the lag, and its start with later owners of the partition.
             if let Some((member, handle)) = member.and_then(|member| Some((member, member.handle.as_ref()?)))
             {
                 member.signal.positions.lock().insert((topic.index, partition), assigned.share_position());
                 member.groups.note_start(handle, &topic, partition, start);
             }
+            // Store the start, unless it is stored already or lies beyond the high watermark, as after a seek.
             if !matches!(known, Stored(_)) && start <= log.high_watermark() {
                 to_store.push((topic, partition, start));
             }

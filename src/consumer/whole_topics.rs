@@ -80,6 +80,7 @@ impl Consumer {
         if let Some(next_check) = &mut self.whole.next_check {
             *next_check = Instant::now() + TOPIC_CHECK_INTERVAL;
             for (topic, _) in &self.whole.topics {
+                // In a read-only store, `get` updates the topic from the writer's files. Only that effect is needed.
                 match self.topics.get(topic.name.as_str()) {
                     // The partitions of a deleted topic return an error themselves.
                     Err(error) if !matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => {

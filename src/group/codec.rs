@@ -113,6 +113,7 @@ impl OffsetValue {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut writer = Writer::default();
+        // The version. Only version 1 has an expiration time, and it has no leader epoch.
         writer.i16(if self.is_kept() { 1 } else { 3 });
         writer.i64(self.offset);
         if !self.is_kept() {
@@ -128,6 +129,7 @@ impl OffsetValue {
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<OffsetValue> {
         let mut reader = Reader::new(bytes);
+        // Version 4 is the newest one that is read, and the first flexible one, with tagged fields.
         let version = reader.version(4, 4)?;
         let offset = reader.number::<i64>()?;
         let leader_epoch = if version >= 3 { reader.number::<i32>()? } else { -1 };
@@ -168,6 +170,7 @@ pub(crate) struct MemberValue {
 impl GroupValue {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut writer = Writer::default();
+        // The version.
         writer.i16(3);
         writer.string(Some(&self.protocol_type));
         writer.i32(self.generation);
@@ -190,6 +193,7 @@ impl GroupValue {
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<GroupValue> {
         let mut reader = Reader::new(bytes);
+        // Version 4 is the newest one that is read, and the first flexible one, with tagged fields.
         let version = reader.version(4, 4)?;
         let protocol_type = reader.string()?;
         let generation = reader.number::<i32>()?;
@@ -226,6 +230,7 @@ impl GroupValue {
 /// Encodes the topics that a member subscribes to, for [`MemberValue::subscription`].
 pub(crate) fn subscription<'t>(topics: impl ExactSizeIterator<Item = &'t str>) -> Vec<u8> {
     let mut writer = Writer::default();
+    // The version.
     writer.i16(3);
     writer.count(topics.len());
     for topic in topics {
@@ -241,6 +246,7 @@ pub(crate) fn subscription<'t>(topics: impl ExactSizeIterator<Item = &'t str>) -
 /// Encodes the partitions that a member has, by topic, for [`MemberValue::assignment`].
 pub(crate) fn assignment<'t>(topics: impl ExactSizeIterator<Item = (&'t str, Vec<i32>)>) -> Vec<u8> {
     let mut writer = Writer::default();
+    // The version.
     writer.i16(3);
     writer.count(topics.len());
     for (topic, partitions) in topics {

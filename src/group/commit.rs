@@ -180,6 +180,7 @@ impl Groups {
             callback::check_outside("committing offsets")?;
         }
         self.env.check_process()?;
+        // Commits of transactions that were queued earlier are written first, so that they move no offset back.
         cell.wait_for_queued();
         // Commits are never refused for the size limit, so from time to time they try to free space themselves.
         if self.env.quota.take_excess() {
@@ -222,6 +223,8 @@ impl Groups {
         let mut offsets = self.without_durable(cell, by, offsets)?;
         loop {
             cell.remove_reset_offsets(by, &mut offsets);
+            // Check the offsets and encode the valid ones, before the lock is taken. `refused` is the error of the
+            // first invalid one.
             let commit_ms = self.env.clock.now_ms();
             let (accepted, refused) = self.check_offsets(cell, &offsets);
             if let Err(error) = &refused
@@ -242,6 +245,7 @@ impl Groups {
                 return self.check_now(cell, by, must_own).map(|()| Appended { end: None, refused });
             }
             let log = self.log_to_write(cell)?;
+            // In a transaction, add the offsets log to it, and get the producer's next sequence number there.
             let sequence = txn.map(|InTransaction { identity, enlist }| -> Result<_> {
                 enlist(&log)?;
                 Ok((*identity, log.producers.next_sequence(identity.id, identity.epoch)?))
@@ -267,12 +271,15 @@ impl Groups {
                 let owned = accepted.iter().map(|one| one.new).chain(must_own);
                 self.check_committer(cell, by, owned, (now, now_ms), &mut wakeups)?;
                 let end = written.append(&log, &changes, &mut batches)?;
+                // A forced reset makes the owners give these partitions back, and start again at the new offsets.
                 if matches!(by, Committer::Forced) {
                     let mut state = cell.state.lock();
                     for Accepted { new: NewOffset { at, .. }, .. } in &accepted {
                         state.reset(&at.topic, at.partition, now, &mut wakeups);
                     }
                 }
+                // The offsets of a transaction are undecided until it ends. Others are remembered, so that a repeated
+                // position need not be written.
                 match txn {
                     Some(_) => written.undecided += 1,
                     None => {
@@ -284,6 +291,7 @@ impl Groups {
                 Ok(Some(end))
             });
             wakeups.notify();
+            // `None` means that the commit starts over.
             if let Some(end) = end? {
                 return Ok(Appended { end: Some((log, end)), refused });
             }
@@ -387,6 +395,7 @@ impl Groups {
         state.refresh(version, &|name| self.lookup_topic(name));
         let name = |new: &'o NewOffset| (&*new.at.topic, new.at.partition);
         let mut partitions = offsets.clone().map(name);
+        // The first partition for which `by` may not commit, if there is one.
         let not_owned = match by {
             Committer::Outside => return cell.check_empty(&state),
             Committer::Forced => None,

@@ -232,6 +232,7 @@ impl Coordinator {
         lookup_topic: TopicLookup<'_>,
         wakeups: &mut Wakeups,
     ) -> Option<MemberNo> {
+        // `before` is the static member that this consumer replaces. Its assignors do not count.
         let before = joining.instance_id.as_ref().and_then(|instance| self.instances.get(instance)).copied();
         let others = self.members.iter().filter(|(no, _)| Some(**no) != before).map(|(_, member)| member);
         if common(&joining.assignors, others.map(|m| &*m.joining.assignors)).is_empty() {
@@ -246,6 +247,7 @@ impl Coordinator {
         let member = match before.and_then(|before| self.members.remove(&before)) {
             Some(old) => self.replace_static_member(old, no, id, joining, wakeups),
             None => {
+                // A new member starts a new epoch. Its own epochs are -1 until it has a target.
                 self.change();
                 Member {
                     id,
@@ -293,6 +295,7 @@ impl Coordinator {
             };
             names(&old.joining) == names(&joining)
         };
+        // A new epoch is needed only if the subscription or the assignors differ. Otherwise the target stays valid.
         if old.joining.wanted != joining.wanted || !same_assignors {
             self.change();
         }
@@ -344,6 +347,8 @@ impl Coordinator {
                 self.earliest_expiry.min(now.saturating_add(member.joining.max_poll_interval));
             return Ok(MemberStep::GiveBack(revoked));
         }
+        // Take the partitions of the target that are free, or were kept for this static member. The others follow when
+        // their owners have given them back.
         let mut take = Vec::new();
         for partition_ref in member.target.difference(&member.owned) {
             let owner = self.slots.owner(*partition_ref);
@@ -362,6 +367,7 @@ impl Coordinator {
         if take.is_empty() {
             return Ok(MemberStep::Nothing);
         }
+        // The listener runs next, so `max.poll.interval.ms` applies again.
         member.activity = MemberActivity::AtWork(now);
         self.earliest_expiry = self.earliest_expiry.min(now.saturating_add(member.joining.max_poll_interval));
         Ok(MemberStep::Take(take))
@@ -376,11 +382,13 @@ impl Coordinator {
         wakeups: &mut Wakeups,
     ) {
         let Some(member) = self.members.get_mut(&no) else { return };
+        // This removes the partitions from `owned`, and keeps those that the member did own.
         let partition_refs: Vec<PartitionRef> = partition_refs
             .iter()
             .copied()
             .filter(|partition_ref| member.owned.remove(partition_ref))
             .collect();
+        // A forced reset is done for the partitions that were given back.
         member.reset = member
             .reset
             .iter()
@@ -399,6 +407,7 @@ impl Coordinator {
             return;
         };
         self.members.get_mut(&no).map(|member| member.reset.insert(partition_ref));
+        // Start a new epoch, so that the member's next heartbeat compares its partitions again.
         self.change();
         self.wake(no, now, wakeups);
     }
@@ -493,6 +502,7 @@ impl Coordinator {
         self.wake_all(now, wakeups);
         self.unwritten = true;
         if self.members.is_empty() {
+            // An empty group needs no target. Record when it became empty, for the expiration of its offsets.
             self.target_epoch = self.epoch;
             self.assignor = None;
             self.state_ms = now_ms;
@@ -573,6 +583,7 @@ impl Coordinator {
         all
     }
 
+    /// Starts a new epoch, which makes the target outdated.
     fn change(&mut self) {
         self.epoch = self.epoch.saturating_add(1);
     }

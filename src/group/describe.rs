@@ -183,6 +183,7 @@ impl Coordinator {
             generation: self.epoch,
             protocol: protocol.map(str::to_owned),
             leader: members.first().map(|member| member.member_id.clone()),
+            // An empty group keeps the time at which it became empty, from which its offsets expire.
             state_ms: if members.is_empty() && self.state_ms >= 0 { self.state_ms } else { now_ms },
             members,
         }
@@ -216,6 +217,7 @@ impl Groups {
             state.describe(&cell.id)
         });
         if described.members.is_empty() {
+            // Return an error if damage may hide the group's records. It would otherwise just look empty.
             self.with_replay(cell, |replay| replay.check_anything_of(&cell.id))?.transpose()?;
         }
         let has_writer = || may_continue(self.env.storage.as_ref(), &self.env.root);
@@ -235,6 +237,7 @@ impl Groups {
         topics: Option<&[Arc<TopicInner>]>,
         from_beginning: bool,
     ) -> Result<GroupLag> {
+        // The member that holds each partition, with its position if it has shared one.
         let owners: SortedMap<(Arc<str>, i32), Owner> = self.with_state(cell, |state, _, _| {
             let held = state
                 .members
@@ -254,6 +257,7 @@ impl Groups {
             let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX);
             partitions.map(move |partition| (topic.name.shared(), partition))
         };
+        // Find the partitions to list: those with an offset or an owner, and all of the topics in `whole`.
         let stored = self.all_stored(cell, owners.keys().cloned())?;
         let with_offsets = stored.iter().filter(|(_, stored)| stored.is_some());
         // A member that subscribes by a pattern reads a new topic from its first record.
@@ -277,6 +281,7 @@ impl Groups {
             // the known ones count.
             let _ = topics_with_offsets.iter().try_for_each(|name| self.topics.find(name).map(drop));
         }
+        // Compute the lag of each partition.
         for (at, stored) in all {
             if topics.is_some_and(|topics| !topics.iter().any(|topic| topic.name.as_str() == &*at.topic)) {
                 continue;
@@ -293,6 +298,7 @@ impl Groups {
             };
             let unavailable = log.as_ref().err().map(|error| error.to_string());
             let (start, end) = log.as_ref().map_or((-1, -1), |log| (log.log_start(), log.high_watermark()));
+            // A stored start is no commit, so it is used only as `first` below.
             let committed = stored.as_ref().filter(|stored| !stored.is_start()).map(|stored| stored.offset);
             let owner = owners.get(&(Arc::clone(&at.topic), at.partition));
             let is_held = inner.config().get_hold_for().iter().any(|id| **id == *cell.id);
@@ -306,6 +312,7 @@ impl Groups {
             // The lag counts from the committed offset, or else the owner's position, or else where a new member would
             // start.
             let next = committed.or(owner.and_then(|owner| owner.position)).unwrap_or(first).max(start);
+            // The lag is 0 if only markers, aborted records and compacted offsets are left.
             let is_read = |log: Arc<Log>| read_up_to(&log, next, IsolationLevel::ReadCommitted) >= end;
             let behind = if next >= end || log.is_ok_and(is_read) { 0 } else { end.abs_diff(next) };
             lag.total += behind;

@@ -107,6 +107,7 @@ impl Groups {
         if self.env.is_read_only() || callback::is_inside() {
             return;
         }
+        // `opened` has the logs that were not checked yet, and `up_to` counts all logs that were ever opened.
         let (opened, up_to) = self.env.opened.unchecked();
         if opened.is_empty() && self.maintenance.lock().uncompared.is_empty() {
             return;
@@ -144,6 +145,7 @@ impl Groups {
         }
         for partition in 0..partitions {
             let replay = topic.log_without_offset_check(partition).and_then(|log| {
+                // Such a commit may not be synced yet, and the replay reads only committed records.
                 if again && log.high_watermark() < log.log_end() {
                     log.wait_committed(log.log_end(), None)?;
                 }
@@ -156,6 +158,7 @@ impl Groups {
                     let mut maintenance = self.maintenance.lock();
                     for log in maintenance.uncompared.take(partition, up_to) {
                         for (group, value) in replay.behind(&log.topic, log.partition, log.end) {
+                            // `from` includes the records beyond the offset that a worker pool has listed as finished.
                             let from = value.done_to();
                             let to = value.offset.min(log.end);
                             let group = Arc::clone(group);
@@ -191,9 +194,11 @@ impl Groups {
             let pending = self.maintenance.lock().moved.clone();
             let mut changes = Vec::new();
             for entry in moved {
+                // Another thread has written this one meanwhile.
                 if !pending.iter().any(|other| Arc::ptr_eq(other, entry)) {
                     continue;
                 }
+                // Move the offset only if it is still the one that was found beyond the end.
                 if let Some(stored) = group.offset(&entry.topic, entry.partition)
                     && stored.done_to() == entry.from
                 {

@@ -46,6 +46,8 @@ pub(super) fn expired(
     now: CheckedTime,
     retention_ms: i64,
 ) -> Expired {
+    // `listed` is the last record about the members. `empty_for` is the age of its state in milliseconds, which is used
+    // only if the group is empty.
     let listed = group.listed.as_ref().filter(|listed| listed.has_type);
     let empty_for = listed.and_then(|listed| now.age_ms(listed.state_ms));
     let mut expired = Expired::default();
@@ -55,6 +57,8 @@ pub(super) fn expired(
             continue;
         }
         let age = now.age_ms(value.commit_ms);
+        // The first arm that fits decides. An offset stays while members subscribe to its topic, or if its age is
+        // unknown. An expiration time in its record takes precedence over `keeps` and the retention time.
         let is_expired = match (value.expire_ms, wants) {
             (_, Some(wants)) if wants(topic) => false,
             _ if age.is_none() => false,

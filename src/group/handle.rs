@@ -266,11 +266,14 @@ impl Group {
         cell.wait_for_transactions()?;
         // A group whose members have left exists, also if nothing was written about it yet.
         let existed = Cell::new(false);
+        // Without an offsets topic the group exists only in memory, as an unwritten list of members.
         if self.groups.log_of(&self.id)?.is_none() {
             let mut state = cell.state.lock();
             cell.check_empty(&state)?;
             return if std::mem::take(&mut state.unwritten) { Ok(()) } else { Err(unknown().into()) };
         }
+        // Write a tombstone for each offset and for the list of members. `decide` can run several times, so `existed`
+        // keeps what an earlier run has taken.
         let decide = |group: &GroupOffsets| {
             let mut state = cell.state.lock();
             cell.check_empty(&state)?;

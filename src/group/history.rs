@@ -22,6 +22,7 @@ impl Group {
         }
         // This call also waits until the group's earlier writes are committed.
         let has_offsets = self.has_committed_before(i64::MAX, partitions)?;
+        // Without a log nothing was ever committed, which fits only an `end` of 0.
         let Some(log) = self.groups.log_of(self.id())? else { return Ok(end == 0) };
         let is_change = |key: &[u8]| {
             matches!(Key::decode(key), Ok(Key::Offset { group, topic, partition })
@@ -30,6 +31,7 @@ impl Group {
         let options = ReadOptions { up_to: log.high_watermark(), ..ReadOptions::for_replay() };
         let mut cursor = Cursor::at(end);
         while let Some(found) = cursor.advance(&log, options)? {
+            // Damage or a reopened log may hide a change, so both count as one.
             match found {
                 CursorItem::Records(records)
                     if !records.iter().filter_map(|record| record.key()).any(is_change) => {}

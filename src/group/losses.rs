@@ -96,6 +96,7 @@ impl Groups {
         }
         // `committed` has one element for each partition with `returned_to`, in the same order.
         for LostPartition { at, returned_to, began_at } in lost {
+            // Records are unfinished if they end after the committed offset, or without one after the start of reading.
             let unfinished = returned_to.filter(|end| match committed.next() {
                 Some(Ok(done)) => done.map(|done| done.offset).or(began_at).is_none_or(|done| done < *end),
                 Some(Err(_)) | None => true,

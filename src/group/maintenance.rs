@@ -84,6 +84,7 @@ impl Groups {
             // The next call of `tick` removes them from memory.
             due_by(maintenance.ticked_at + CHECK_INTERVAL);
         }
+        // A list of members or a moved offset still has to be written.
         if has_offsets && (unwritten || !maintenance.moved.is_empty()) {
             due_by(maintenance.ticked_at + RETRY);
         }
@@ -100,6 +101,7 @@ impl Groups {
             return Ok(());
         }
         let now = self.env.clock.monotonic();
+        // `check`: the expiration of offsets is due.
         let check = {
             let mut maintenance = self.maintenance.lock();
             maintenance.ticked_at = now;
@@ -168,6 +170,8 @@ impl Groups {
         }
         let decide = |group: &GroupOffsets| {
             let state = cell.state.lock();
+            // The marker of a subscription by pattern is stored as an offset in `__consumer_offsets`. It stays while
+            // the group has members.
             let wants = |topic: &str| state.wants(topic) || topic == OFFSETS_TOPIC && group.awaits(topic);
             let wants: Option<&dyn Fn(&str) -> bool> = if state.is_empty() { None } else { Some(&wants) };
             let keeps = |topic: &str| cell.keeps_offsets() || keeps(topic);

@@ -191,6 +191,8 @@ impl Groups {
             state: Mutex::ranked(Rank::Coordinator, Coordinator::new(0)),
             keeps_offsets: AtomicBool::new(false),
         };
+        // Returns the epoch in the log's last record about the members, and whether that lists any. It also restores
+        // `keeps_offsets` from the stored offsets.
         let listed = |replay: &replay::Replay| {
             let group = replay.groups.get(id)?;
             cell.set_keeps_offsets(group.offsets().any(|(_, _, value)| value.is_kept()));
@@ -208,8 +210,10 @@ impl Groups {
             // The members that the log lists ended with their process, so the empty list still has to be written.
             cell.state.lock().unwritten = has_members && !self.env.is_read_only();
         }
+        // Continue the member numbers of evicted groups, so that no member id is used twice.
         cell.state.lock().next_no = self.maintenance.lock().next_no;
         let mut cells = self.cells.lock();
+        // Another thread may have created the state meanwhile. Then that one counts.
         Ok(Arc::clone(cells.entry(Arc::clone(&cell.id)).or_insert_with(|| Arc::new(cell))))
     }
 
@@ -273,6 +277,7 @@ impl Groups {
         self.check_writable()?;
         loop {
             let version = self.topics.version();
+            // `Ok(None)` means that a target has to be computed first, which happens outside of the lock.
             let step: std::result::Result<_, RemovalReason> =
                 self.with_state(&handle.cell, |state, now, _| {
                     let lookup_topic = |name: &str| self.lookup_topic(name);

@@ -146,11 +146,14 @@ impl Written {
         let before = self.end_in(log);
         let mut end = before;
         let appended = log.append_without_notifying(batches, &mut end);
+        // A failed call may have appended some of the batches, so `end` decides and not the result.
         if end != before {
             self.note(log, end);
             for change in changes {
                 let Change::Offset { topic, partition, value } = change else { continue };
                 let at = TopicPartition { topic: Arc::clone(topic), partition: *partition };
+                // A partition is forgotten only if its tombstone was certainly written. `None` marks its offset as
+                // unknown.
                 match value {
                     None if appended.is_ok() => self.offsets.remove(&at),
                     _ => self.offsets.insert(at, None),
@@ -181,6 +184,7 @@ impl Written {
         instance: usize,
         read: &OffsetAndMetadata,
     ) {
+        // Nothing was appended for the group yet, so adopt this log. The end 0 below says that the offset is durable.
         if self.end == 0 {
             self.note(log, 0);
         }
@@ -341,6 +345,7 @@ impl Groups {
             replay.is_damaged()
         };
         drop(frozen);
+        // Damage expires when the offsets that it can have hidden would have expired.
         if is_damaged && let Some(retention_ms) = self.retention.ms {
             let now = self.env.checked_now();
             let is_over = |before_ms| now.age_ms(before_ms).is_some_and(|age| age >= retention_ms);
@@ -397,6 +402,7 @@ impl Groups {
         cell: &GroupCell,
         partitions: &[(&str, i32)],
     ) -> Result<Vec<Result<Option<OffsetAndMetadata>>>> {
+        // Open the partitions first, which moves back the offsets that are beyond their ends.
         self.compare_with(partitions);
         let Some(replay) = self.up_to_date_replay(cell)? else {
             return Ok(partitions.iter().map(|_| Ok(None)).collect());
@@ -408,6 +414,7 @@ impl Groups {
             };
             partitions.iter().map(of).collect()
         };
+        // A read-only store cannot move offsets back, so it limits them to the log end here.
         let at_most_end =
             |((topic, partition), stored): (&(&str, i32), Result<Option<OffsetAndMetadata>>)| {
                 Ok(stored?.map(|stored| {
@@ -428,6 +435,7 @@ impl Groups {
         let known: Option<Result<SortedSet<_>>> = self.with_replay(cell, |replay| {
             replay.check_offsets_of(&cell.id)?;
             let group = replay.groups.get(&cell.id);
+            // A subscription by pattern is stored as an offset in `__consumer_offsets`, and is no real one.
             let is_pattern_marker =
                 |topic: &str| topic == OFFSETS_TOPIC && group.is_some_and(|group| group.awaits(topic));
             let topics = group
@@ -487,6 +495,7 @@ pub(super) fn encode(
     mut writer: Option<(&Identity, i32)>,
 ) -> Result<Vec<Sealed>> {
     let mut batches = Vec::new();
+    // About 128 bytes for each record.
     let mut builder = BatchBuilder::new(changes.len().min(1_000) * 128);
     let mut seal = |builder: &mut BatchBuilder| -> Result<Sealed> {
         if let Some((identity, next)) = &mut writer {

@@ -129,6 +129,7 @@ impl Replay {
             let from = self.cursor.next;
             match self.cursor.replay(log, ReadOptions::for_replay())? {
                 Some(CursorItem::Records(records)) => {
+                    // Offsets between the cursor and the first batch may be lost too.
                     self.note_missing(
                         log,
                         from..records.batches().next().map_or(from, |first| first.base_offset()),
@@ -191,6 +192,7 @@ impl Replay {
         partition: i32,
         end: Offset,
     ) -> impl Iterator<Item = (&Arc<str>, &OffsetValue)> {
+        // Search the groups only if any has ever committed beyond `end`.
         let highest = self.highest.get(topic).and_then(|partitions| partitions.get(&partition));
         let is_any_behind = highest.is_some_and(|highest| *highest > end);
         let groups = is_any_behind.then_some(&self.groups);
@@ -224,6 +226,7 @@ impl Replay {
                 }
                 None => {
                     for record in batch.records() {
+                        // A tombstone also cancels the offsets of open transactions for its key.
                         if record.value().is_none() {
                             self.forget_pending(record.key());
                         }
@@ -264,6 +267,7 @@ impl Replay {
                     match value {
                         Some(value) => {
                             let value = OffsetValue::decode(value);
+                            // An invalid value is stored too, so that reading the offset returns an error.
                             let committed = value.as_ref().map_or(0, OffsetValue::done_to);
                             partitions.insert(partition, OffsetEntry { at, value });
                             let highest = self.highest.entry(topic.as_str().into()).or_default();
@@ -272,6 +276,8 @@ impl Replay {
                         }
                         None => {
                             partitions.remove(&partition);
+                            // Remember the deletion, so that the earlier damage does not make the missing offset an
+                            // error.
                             if !self.damage.is_empty() {
                                 let deleted_after_damage = (group.clone(), topic.clone(), partition);
                                 self.deleted_after_damage.insert(deleted_after_damage, at);
@@ -321,6 +327,8 @@ impl Replay {
         let entry = self.groups.get(group).and_then(|group| group.topics.get(topic)?.get(&partition));
         let deleted_after_damage =
             || self.deleted_after_damage.get(&(group.to_owned(), topic.to_owned(), partition)).copied();
+        // Damage after the stored record may hide a newer one. Without a record, any damage may hide one, unless it has
+        // expired or the offset was deleted after it.
         let hides = |damage: &&Damage| match entry {
             Some(entry) => entry.at < damage.offsets.start,
             None => !damage.is_expired && deleted_after_damage().is_none_or(|at| at < damage.offsets.start),

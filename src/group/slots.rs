@@ -71,6 +71,7 @@ impl Slots {
         for name in names {
             let now = lookup_topic(&name);
             let known = self.by_name.get(&name).copied();
+            // `same` is set if the slot belongs to the topic that has the name now.
             let same = known.zip(now).and_then(|(at, (instance, partitions))| {
                 let slot = self.topics.get_mut(at).filter(|slot| slot.instance == instance)?;
                 Some((slot, partitions))
@@ -81,6 +82,7 @@ impl Slots {
                 continue;
             }
             changed |= known.is_some() || now.is_some();
+            // The slot of a deleted topic stays, because members may still refer to its index.
             if let Some(deleted) = known.and_then(|at| self.topics.get_mut(at)) {
                 deleted.partitions = 0;
             }

@@ -63,10 +63,12 @@ impl Groups {
         // never used.
         let log = self.log_of(&cell.id)?;
         let stored = self.stored(cell, &names)?;
+        // Find the topics in which the group has an offset: first among these partitions, and below among all others.
         let mut topics_with_history = SortedSet::new();
         for ((topic, partition), stored) in partitions.iter().zip(&stored) {
             let (Some(log), Ok(Some(stored))) = (&log, stored) else { continue };
             topics_with_history.insert(topic.index);
+            // For a member, remember the stored offset, so that a commit of the same position writes nothing.
             if route >= Route::Names {
                 let at = TopicPartition { topic: topic.name.shared(), partition: *partition };
                 cell.commits.lock().remember_read(log, &at, topic.index, stored);
@@ -90,6 +92,7 @@ impl Groups {
         // Cache the first member's result for all members, because the starts that they write themselves must not count
         // as history.
         let slots = &mut cell.state.lock().slots;
+        // `had_pattern` is `None` without an offsets topic, and `Some(None)` if the log does not have the group.
         let by_pattern =
             route == Route::Pattern && *slots.had_pattern.get_or_insert(had_pattern == Some(Some(true)));
         let start =
@@ -134,11 +137,13 @@ impl Groups {
             if route < Route::Names {
                 cell.check_empty(&cell.state.lock())?;
             }
+            // Skip the topics that were deleted or created again meanwhile.
             let starts = starts.iter().filter(|(topic, ..)| {
                 self.lookup_topic(topic.name.as_str()).is_some_and(|now| now.0 == topic.index)
             });
             let starts =
                 starts.map(|(topic, partition, offset)| (topic.name.shared(), *partition, *offset, START));
+            // An awaited topic is stored as offset 0 of its partition 0.
             let all = starts.chain(awaited.iter().map(|topic| (Arc::clone(topic), 0, 0, AWAITED)));
             let changes = all.filter_map(|(topic, partition, offset, metadata)| {
                 // The replay lacks the offsets of a transaction that is being committed.

@@ -82,6 +82,7 @@ impl Coordinator {
                     slots.filter_map(|slot| index_of[slot]).collect()
                 }
             };
+            // The assignor sees the previous target as the member's partitions, whether it has taken them yet or not.
             let owned = member.target.iter().filter_map(|partition_ref| {
                 let topic = index_of[partition_ref.topic]?;
                 Some(PartitionIndex { topic, partition: partition_ref.partition })

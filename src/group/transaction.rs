@@ -130,6 +130,7 @@ impl PendingOffsets {
     pub(crate) fn write(&mut self, txn: &InTransaction<'_>) -> Result<bool> {
         let GroupMetadata { groups, cell, by, .. } = &self.offsets.member;
         self.is_written = groups.append_commit(cell, by, &self.offsets.offsets, Some(txn))?.end.is_some();
+        // The commit is written, so it no longer delays the later ones that wait in `wait_for_queued`.
         if self.is_queued {
             for commit in &mut cell.commits.lock().pending {
                 if commit.number == self.number {

@@ -87,6 +87,7 @@ impl Store {
     /// were dropped without an error.
     pub(crate) fn add_pool(&self, group: &str, error: std::sync::Arc<OnceLock<Error>>) {
         let mut pools = self.shared().attached.pools.lock();
+        // A pool without an error is alive as long as it holds the other reference to its cell.
         pools.retain(|(other, error)| match error.get() {
             Some(_) => other != group,
             None => std::sync::Arc::strong_count(error) > 1,

@@ -61,7 +61,8 @@ impl ClosedStore {
         })
     }
 
-    /// Takes the lock of a store that exists, and replays its journal.
+    /// Takes the lock of a store that exists, and replays its journal. Also returns the mark that warns readers of a
+    /// recovery, which is set only if the store has crashed.
     pub(crate) fn lock(&self) -> Result<(RecoveryMark<'_>, Box<dyn LockGuard>)> {
         self.check_exists()?;
         let storage = self.storage.as_ref();
@@ -131,6 +132,7 @@ impl ClosedStore {
         let root = &self.root;
         storage.use_for_copy(root);
         let restoring = Marker { is_restoring: true, ..Marker::default() };
+        // Lists what is in the directory. It must be empty, or have the marker of an interrupted restore.
         let leftovers = || -> Result<_> {
             let mut entries = list_root(storage, root)?;
             entries.retain(|entry| !is_neutral(&entry.name) || entry.name == CLEAN_SHUTDOWN);
@@ -148,6 +150,7 @@ impl ClosedStore {
             checked => drop(checked?),
         }
         let lock = storage.lock(&root.join(LOCK))?;
+        // Remove the leftovers. `kept` collects the wanted files that exist in the directories of partitions.
         let mut kept = SortedSet::new();
         for entry in leftovers()?.iter().filter(|entry| entry.name != marker::FILE_NAME) {
             let path = root.join(&entry.name);

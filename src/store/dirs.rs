@@ -60,6 +60,7 @@ pub(super) fn parse_dir(entry: &Entry) -> Option<(TopicName, u32)> {
         return None;
     }
     let (topic, partition) = entry.name.rsplit_once('-')?;
+    // Accept only the spelling that a store or a broker writes: no sign, no leading zero, and at most `i32::MAX`.
     let partition =
         partition.parse::<u32>().ok().filter(|p| p.to_string() == partition && *p <= i32::MAX as u32)?;
     Some((TopicName::new(topic).ok()?, partition))

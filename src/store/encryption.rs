@@ -97,6 +97,7 @@ impl Store {
                 for id in unless_deleted(topic.log(partition).and_then(|log| topic_keys::keys_in_use(&log)))?
                 {
                     let topics = all.entry(id).or_default();
+                    // Topics are visited one after the other, so only the last name can be a duplicate.
                     if topics.last().is_none_or(|last| last != topic.name.as_str()) {
                         topics.push(topic.name.to_string());
                     }
@@ -117,6 +118,7 @@ impl Store {
             each(partitions(topic).map(|partition| topic.log(partition)?.compactor().reencrypt()))?;
             // In a topic without records, re-encrypting has not used the keyring, so check it here.
             topic.log(0)?.check_keyring()?;
+            // Record the newest key as that of the topic, so that the topic no longer refers to an older one.
             match topic_keys::record_newest(&topic.env, &topic.name) {
                 // This keyring has no key for records without a record key.
                 Err(error) if matches!(error.kind(), ErrorKind::KeyringFailed { .. }) => Ok(()),

@@ -31,6 +31,8 @@ impl StoreInner {
         let mut catalog = self.catalog.lock();
         let current = open::read_catalog(&self.env, &mut RecoveryReport::default())?;
         let is_same = current.topics == catalog.topics;
+        // An unchanged catalog is not enough. Without a `name`, the directories must be unchanged too. With one, that
+        // topic must be ready and already known.
         if is_same
             && name.map_or_else(|| self.has_same_dirs(&current), |name| self.is_up_to_date(&current, name))
         {
@@ -43,6 +45,8 @@ impl StoreInner {
         };
         *catalog = found.catalog;
         *self.dirs.lock() = found.dirs;
+        // Update the topics that are still the same. A known topic that another one of its name has replaced counts as
+        // deleted, and so does one that is no longer found.
         let mut deleted = Vec::new();
         for topic in found.topics.sorted() {
             match self.topics.known(topic.name.as_str()) {
@@ -68,6 +72,7 @@ impl StoreInner {
     /// Closes the files that the writer has deleted, so that their disk space is freed even if this store is not read.
     pub(super) fn release_deleted_files(&self) {
         let logs = self.topics.sorted().into_iter().flat_map(|topic| topic.opened_logs());
+        // Skip the *quiet* logs, whose files the watcher reports as unchanged.
         let quiet = self.env.watcher().and_then(|watcher| watcher.known_quiet()).unwrap_or_default();
         let logs = logs.filter(|(_, log)| !quiet.contains(log));
         let released =

@@ -16,6 +16,8 @@ use crate::types::{Offset, TopicName};
 const INTERNAL_PARTITIONS: u32 = 1;
 
 impl StoreHooks for StoreInner {
+    /// Frees space by closing the deleted segments that archivers hold open, by retention and compaction, and as a last
+    /// resort by removing the journal. Returns `true` if any of these has freed space.
     fn free_space(&self, need: Need) -> bool {
         if self.env.is_read_only() {
             return false;

@@ -123,6 +123,7 @@ impl InboxRole {
         let mut waited_for_visitors = Duration::ZERO;
         let mut asking = dir.asking();
         let mut has_warned = false;
+        // The first attempt does not wait, because the holder of the lock decides how long to wait.
         let mut timeout = Duration::ZERO;
         loop {
             if must_exist && StoreState::of(env.storage.as_ref(), &env.root)? == StoreState::NoStore {
@@ -134,6 +135,7 @@ impl InboxRole {
             let Err(ErrorKind::Locked { path, holder }) = opened.as_ref().map_err(Error::kind) else {
                 return opened;
             };
+            // `holder` is the text of the lock file. Its *note* says whether the holder will release the lock soon.
             let is_leaving = match self {
                 InboxRole::None => InboxRole::is_visitor(holder),
                 InboxRole::Server(_) => InboxRole::is_visitor(holder) || InboxRole::is_stand_in(holder),
@@ -158,6 +160,8 @@ impl InboxRole {
                     advice,
                 ));
             }
+            // The holder will leave. A server asks it to close the store early. After `NOTE_TIME` the wait is logged,
+            // once.
             let asked = if is_server && waited >= ASK_TIME { asking.ask() } else { Ok(()) };
             if waited >= NOTE_TIME && !std::mem::replace(&mut has_warned, true) {
                 let failure = asked.err().map(|error| format!(" ({error})")).unwrap_or_default();
@@ -167,6 +171,7 @@ impl InboxRole {
             }
             waited_for_visitors = waited;
             timeout = Duration::ZERO;
+            // Pause for a hundredth of the time waited so far, between 1 and 20 ms.
             std::thread::sleep((waited / 100).clamp(Duration::from_millis(1), Duration::from_millis(20)));
         }
     }
@@ -263,6 +268,7 @@ impl InboxDir {
         let mut entries = unless_not_found(self.storage.list(&self.path))?.unwrap_or_default();
         entries.retain(|entry| entry.kind == EntryKind::File);
         sort_by_key(&mut entries, |entry| entry.modified_ms);
+        // A request is named `<id as 32 lowercase hex digits>.<stage>`.
         let parse = |name: &str| {
             let (digits, extension) = name.split_once('.')?;
             let id = u128::from_str_radix(digits, 16).ok().filter(|id| format!("{id:032x}") == digits)?;
@@ -342,6 +348,7 @@ impl InboxDir {
     pub(crate) fn delete(&self) {
         // Retry, because a caller can add a request before it sees that the marker is gone.
         for _ in 0..3 {
+            // This is also the exit after a successful removal.
             if self.storage.list(&self.path).is_err() {
                 return;
             }

@@ -35,16 +35,20 @@ pub(super) fn replay(env: &LogEnv, entries: &[Entry]) -> Result<Vec<PathBuf>> {
     let root = &env.root;
     let has = |name: &str| entries.iter().any(|entry| entry.name == name);
     let mut damaged = Vec::new();
+    // The catalog can list a journal whose directory is lost. That is damage too.
     if has(DIR_NAME) || is_named(storage, root)? {
+        // Only crash tests turn the replay off.
         let replayed = if env.journal.replays() {
             replay_all(storage, root, env.pool.threads_max())?
         } else {
             Default::default()
         };
+        // The journal keeps the entries of the partitions that could not be written.
         let kept = replayed.failed.into_iter().map(|(partition, _)| partition).collect();
         env.journal.take_over(kept, env.clock.monotonic());
         damaged = replayed.damaged;
     }
+    // The file `NOTE_NAME` records damage that an earlier open found and that was not reported to the program yet.
     Ok(if damaged.is_empty() && has(NOTE_NAME) { vec![root.join(DIR_NAME)] } else { damaged })
 }
 
@@ -93,7 +97,8 @@ impl StoreInner {
             Some((JournalWork::Remove, _)) => self.remove_journal(),
             None => Ok(()),
         });
-        // After an error the journal is removed, and the store then works without it.
+        // After an error the journal is removed, and the store then works without it. So a success is reported, which
+        // clears an earlier failure, only if the journal takes frames again or is gone.
         if done.is_err() || env.journal.takes_frames() || !env.journal.exists() {
             env.failures.report(Work::Journal, "", &done);
         }

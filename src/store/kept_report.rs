@@ -34,6 +34,7 @@ pub(super) fn keep(env: &LogEnv, report: &RecoveryReport) -> bool {
             None => report.clone(),
         };
         let bytes = encode(&all, &env.root);
+        // Leave an existing file as it is if it would become too large, or if the report adds nothing to it.
         if earlier.is_some_and(|earlier| bytes.len() > BYTES_MAX || encode(&earlier, &env.root) == bytes) {
             return Ok(());
         }
@@ -88,6 +89,7 @@ fn merged(mut earlier: RecoveryReport, later: &RecoveryReport) -> RecoveryReport
 fn read(env: &LogEnv) -> Result<Option<RecoveryReport>> {
     let path = env.root.join(FILE_NAME);
     let bytes = match read_small(env.storage.as_ref(), &path) {
+        // Empty bytes cannot be decoded, so they lead to the `damaged` report below.
         Err(error) if error.is_corrupt() => Some(Vec::new()),
         read => read?,
     };
@@ -213,6 +215,7 @@ fn decode(bytes: &[u8], root: &Path) -> Result<RecoveryReport, Malformed> {
             };
             events.push(row.into_event()?);
         }
+        // A partition has no events here if all of them were `Damaged`, which is not saved.
         if !events.is_empty() {
             report.partitions.push(PartitionReport { topic, partition, events });
         }

@@ -36,6 +36,7 @@ pub(super) fn has_version(text: &[u8]) -> bool {
 
 /// Syncs all parent directories, so that the name of a directory is durable.
 pub(crate) fn sync_above(storage: &dyn Storage, root: &Path) -> Result<()> {
+    // The first ancestor is `root` itself. A parent that this process may not open is skipped.
     for dir in root.ancestors().skip(1) {
         match storage.sync_dir(dir) {
             Err(error) if !error.is_not_permitted() => return Err(error),

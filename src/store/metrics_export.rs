@@ -131,6 +131,8 @@ impl MetricsExporter {
         // This is repeated each time, because the recorder may be installed after the store was opened.
         describe();
         let root = Label::new("store", store.env.root.display().to_string());
+        // `changes` has the same topics and partitions as `now`, with counters that cover the time since the last
+        // export.
         let changes = before.as_ref().map_or_else(|| now.clone(), |before| now.since(before));
         for (topic, changed) in now.topics.iter().zip(&changes.topics) {
             let before = before.as_ref().and_then(|before| before.topic(&topic.name));
@@ -195,6 +197,7 @@ fn export_partition(partition: &PartitionStats, changed: &PartitionStats, labels
     count(BYTES_DELETED, changed.deleted.bytes);
     count(RECORDS_MISSED, changed.missed);
     let times = ::metrics::histogram!(SYNC_SECONDS, labels.iter());
+    // The single durations are not kept, so each sync is recorded with the upper bound of its bucket.
     for (end, syncs) in changed.syncs.buckets() {
         times.record_many(end, usize::try_from(syncs).unwrap_or(usize::MAX));
     }

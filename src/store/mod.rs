@@ -101,6 +101,7 @@ pub struct RecoveryReport {
 }
 
 impl RecoveryReport {
+    /// Adds the events of `reports`, so that each partition has only one entry.
     fn add(&mut self, reports: impl IntoIterator<Item = PartitionReport>) {
         for report in reports {
             let known = |other: &&mut PartitionReport| {
@@ -234,6 +235,8 @@ fn new_env(options: &StoreOptions, dir: &Path, read_only: bool) -> Result<Arc<Lo
     let disk = options.storage_with_note(options.inbox.note());
     // The path is resolved once, because the process may change its current directory later.
     let root = absolute(disk.as_ref(), dir)?;
+    // A read-only store must not replay the journal, so it reads the files through a view that shows them as a replay
+    // would leave them.
     let view = if read_only && options.replays_journal() {
         Some(JournalView::open(Arc::clone(&disk), &root)?)
     } else {
@@ -351,12 +354,15 @@ impl Store {
         let env = new_env(&options, dir, read_only)?;
         span!("open", dir = %env.root.display(), read_only);
         let opened_at = env.clock.monotonic();
+        // Lock and recover the directory. If a command or an inbox call holds the lock, this waits until it has closed
+        // the store.
         let mut opened =
             options.inbox.open_in_turn(&env, options.opener, options.lock_timeout, |timeout| {
                 open::open(&env, timeout)
             })?;
         let topics = Arc::new(opened.topics);
         let coordinator = Coordinator::new(&env, &topics);
+        // End the transactions that the last process left open.
         let ended = match opened.left_transactions {
             LeftTransactions::None => Ok(Vec::new()),
             LeftTransactions::Listed => coordinator.recover_listed(),
@@ -365,10 +371,12 @@ impl Store {
         // The coordinator retries what it could not end, so a full disk does not prevent opening the store.
         opened.report.forget_transactions(&ended.unwrap_or_default());
         let groups = Arc::new(Groups::new(&env, &topics, options.offsets_retention));
+        // Move back the committed offsets that are beyond the ends of the recovered logs, and report them.
         let moved_back = groups.begin();
         log_recovery_events(&env, &moved_back);
         opened.report.add(moved_back);
-        // A command or an inbox call saves its recovery report in a file. The program adds that file to its own report.
+        // A *visit* is an open for writing by a command or an inbox call. It saves its recovery report in a file, the
+        // *kept report*. The program that owns the store later adds that file to its own report.
         let is_visit = !read_only && options.opener != inbox::Opener::Program;
         let has_unsaved_report = is_visit && !kept_report::keep(&env, &opened.report);
         let has_kept_report = !read_only && !is_visit && kept_report::add_to(&env, &mut opened.report);
@@ -400,6 +408,7 @@ impl Store {
             closed: AtomicBool::new(false),
             running: Default::default(),
         });
+        // Apply the size limits: that of the disk, and `max_store_bytes`.
         if !read_only {
             shared.env.quota.limit_to_disk(&shared.env.root, options.keep_free_bytes);
         }
@@ -413,6 +422,7 @@ impl Store {
             // On a full disk the store opens nevertheless. The files are written again later.
             let _ = shared.offset_files.write();
         }
+        // Only tests begin with a journal. Other stores create it when it would save syncs.
         shared.begin_with_journal();
         let threads = start_threads(&shared, &options)?;
         let open = OpenState {
@@ -429,6 +439,7 @@ impl Store {
         if !read_only {
             store.begin_inbox(options.inbox)?;
         }
+        // Remove the file only now that the open can no longer fail, so that its findings are not lost.
         if has_kept_report {
             kept_report::remove(store.env());
         }
@@ -615,7 +626,7 @@ impl StoreHandle {
     /// Closes the store once. Concurrent and later calls return the same result.
     fn close(&self) -> Result<()> {
         callback::check_outside("Store::close")?;
-        // The logger may write to this store.
+        // Pass the queued messages to the logger before the close, because the logger may write to this store.
         self.shared.env.failures.flush();
         // Closing calls delivery hooks, which may use other stores. They cannot close this one.
         let mut open = self.open.lock_unordered();
@@ -624,6 +635,7 @@ impl StoreHandle {
         }
         let outcome = open.outcome.clone();
         drop(open);
+        // Pass on the messages of the close itself.
         self.shared.env.failures.flush();
         outcome
     }
@@ -787,6 +799,7 @@ impl StoreInner {
         );
         let closed = self.topics.close();
         self.env.flush.unsynced.clear();
+        // Remove the journal and write the marker. On a full disk these writes may use the reserve.
         let is_complete = closed.is_ok() && self.coordinator.is_settled();
         let mark = || self.close_journal().and_then(|()| self.mark_as_clean(is_complete));
         let marked = self.env.reserve.write(Purpose::Commit, mark);
@@ -815,6 +828,7 @@ impl StoreInner {
         if self.has_unsaved_report && !kept_report::keep(&self.env, &self.report) {
             return self.env.clean_mark.remove();
         }
+        // The marker of the last clean shutdown is still there, because this run has changed nothing.
         if self.env.clean_mark.is_kept() {
             return Ok(());
         }

@@ -89,6 +89,8 @@ impl OffsetFiles {
         let root = &self.env.root;
         let mut new = saved.clone();
         let logs = Vec::from_iter(self.topics.sorted().iter().flat_map(|topic| topic.opened_logs()));
+        // This also does two deferred writes of each log: its `leader-epoch-checkpoint` here, and the indexes of its
+        // last sealed segment in `close_late_index`. An error in `epochs` is returned only at the end.
         let epochs = each(logs.iter().map(|(_, log)| log.retention().update_epochs()));
         for (_, log) in &logs {
             log.close_late_index();
@@ -99,6 +101,7 @@ impl OffsetFiles {
                 None => new.log_starts.remove(&log.key()),
             };
         }
+        // Replace the files that differ. `replace_name` does not sync the directory.
         let mut has_written = false;
         let mut write = |file, offsets: &Offsets| {
             replace_name(storage, &root.join(file), offsets_text(offsets).as_bytes())

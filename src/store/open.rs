@@ -83,6 +83,7 @@ fn open_read_only(env: &Arc<LogEnv>) -> Result<OpenedStore> {
     let root = &env.root;
     let entries = list_existing_root(storage, root, "it does not exist; Store::open creates it")?;
     let mut report = new_report(&entries);
+    // A reader cannot complete an interrupted refresh of a checkpoint, so the closure does nothing.
     let marker = read_marker(env, &mut report, |_| Ok(()))?;
     let mut catalog = read_catalog(env, &mut report)?;
     let entries = list_with_catalog(env, &mut catalog)?;
@@ -91,6 +92,8 @@ fn open_read_only(env: &Arc<LogEnv>) -> Result<OpenedStore> {
     }
     let mut opened = OpenedStore::read(env, &entries, catalog, report)?;
     let mut found = partition_dirs(storage, root, &entries, &opened.catalog)?;
+    // In a checkpoint, the directories that an interrupted refresh has left are only taken out of `found`. They stay on
+    // disk.
     match marker {
         Some(marker) => drop(take_leftovers(env, &marker, &opened.catalog, &mut found)),
         None => opened.dirs = Some(found.clone()),
@@ -107,24 +110,29 @@ fn open_for_writing(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedS
     let (lock, recovering) = lock_within(storage, root, lock_timeout)?;
     let entries = list_root(storage, root)?;
     sync_root(env, &entries)?;
+    // Find out how the store was closed. `marker` is the marker of a checkpoint, if the directory is one. `stop_mark`
+    // is the content of the marker of a clean shutdown.
     let mut report = new_report(&entries);
     let marker = read_marker(env, &mut report, |marker| renames::complete(storage, root, marker))?;
     let is_clean = has(&entries, CLEAN_SHUTDOWN);
     let stop_mark = if is_clean { StopMark::read(storage, root)? } else { None };
     // A broker's producers may have left open transactions, which only a recovery can end.
     let needs_recovery = !is_clean || stop_mark == Some(StopMark::Foreign);
+    // After a clean shutdown its marker stays until the first change. A recovery removes it at once.
     if is_clean {
         env.clean_mark.keep();
     }
     if needs_recovery {
         env.clean_mark.remove()?;
     }
+    // Replay the journal, and repair the files in the root.
     meta::ensure(storage, root, has_topics_without_catalog(storage, root, &entries)?)?;
     report.unreadable_files.extend(journal::replay(env, &entries)?);
     let mut catalog = read_and_repair_catalog(env, &mut report)?;
     // On a full disk the store opens nevertheless. Maintenance tries again.
     let _ = env.journal.remove(env, || catalog.set_has_journal(storage, false));
     read_and_repair_names(env, &mut report)?;
+    // Find the topics, and complete the creations and deletions that were interrupted.
     let mut opened = OpenedStore::read(env, &entries, catalog, report)?;
     let mut found = partition_dirs(storage, root, &entries, &opened.catalog)?;
     opened.lock = Some(lock);
@@ -139,6 +147,7 @@ fn open_for_writing(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedS
     env.failures.report(Work::Files, "deleted topics", &remove_deleted(env, &entries).1);
     finish_topic_changes(env, &mut opened, &mut found)?;
     add_topics(env, &mut opened, found);
+    // Decide where transactions may be open. A plain marker does not vouch that all of them have ended.
     if stop_mark == Some(StopMark::Plain) && opened.topics.contains(STATE_TOPIC) {
         opened.left_transactions = LeftTransactions::Listed;
         // Remove the marker, so that the close writes one that vouches for the transactions and saves later opens this
@@ -160,6 +169,7 @@ fn has(entries: &[Entry], name: &str) -> bool {
     entries.iter().any(|entry| entry.name == name)
 }
 
+/// Returns an empty report. The store counts as clean if it has the marker of a clean shutdown, or no partitions.
 fn new_report(entries: &[Entry]) -> RecoveryReport {
     let is_partition = |entry: &Entry| parse_dir(entry).is_some() && !dirs::is_neutral(&entry.name);
     let clean = has(entries, CLEAN_SHUTDOWN) || !entries.iter().any(is_partition);
@@ -178,11 +188,13 @@ pub(super) fn list_existing_root(storage: &dyn Storage, root: &Path, if_missing:
     Ok(entries)
 }
 
+/// Creates the directory if it is missing. Otherwise returns an error unless it is a store or may become one.
 fn create_or_check_root(storage: &dyn Storage, root: &Path) -> Result<()> {
     let mut entries = match list_root(storage, root) {
         Err(error) if error.is_not_found() => return storage.create_dir(root),
         entries => entries?,
     };
+    // A new store may be created beside subdirectories of the user.
     if !has(&entries, meta::FILE_NAME) {
         entries.retain(|entry| !dirs::may_be_beside_new_store(storage, root, entry));
     }
@@ -231,6 +243,7 @@ pub(super) fn lock_within<'s>(
 /// written.
 pub(super) fn check_ours(entries: &[Entry], storage: &dyn Storage, root: &Path) -> Result<()> {
     check_journal_belongs(storage, root, entries)?;
+    // Accept a directory that has a root file of a store or a broker, or only neutral entries such as hidden files.
     let ours = |entry: &Entry| {
         [catalog::FILE_NAME, catalog::COPY_NAME, meta::FILE_NAME, RECOVERY_POINTS, LOG_STARTS]
             .contains(&entry.name.as_str())
@@ -239,6 +252,7 @@ pub(super) fn check_ours(entries: &[Entry], storage: &dyn Storage, root: &Path) 
     if entries.iter().any(ours) || entries.iter().all(|entry| neutral(&entry)) {
         return Ok(());
     }
+    // Also accept one that has a partition with a segment.
     let holds_log = |dir: PathBuf| {
         let is_log = |file: &Entry| matches!(SegmentFile::parse(&file.name), Some(SegmentFile::Log(_)));
         storage.list(&dir).is_ok_and(|files| files.iter().any(is_log))
@@ -422,6 +436,7 @@ fn leave_checkpoint(
     marker::adopt(env.storage.as_ref(), &env.root, &leftovers)?;
     if marker.is_mixed {
         let events = vec![RecoveryEvent::RefreshUnfinished];
+        // The event concerns transactions in any topic, so it is listed under `__transaction_state`.
         opened.report.add([PartitionReport { topic: STATE_TOPIC.to_owned(), partition: 0, events }]);
     }
     Ok(())
@@ -432,6 +447,7 @@ fn leave_checkpoint(
 fn read_offset_file(env: &LogEnv, name: &str, report: &mut RecoveryReport) -> Result<Offsets> {
     let storage = env.storage.as_ref();
     let path = env.root.join(name);
+    // A *passing* error, such as a lack of file descriptors, says nothing about the file, so it is returned.
     let error = match read_offsets(storage, &path) {
         Err(error) if !error.is_passing() => error,
         offsets => return offsets,
@@ -482,7 +498,8 @@ impl OpenedStore {
         let all = Vec::from_iter(
             ready.flat_map(|(name, entry)| (0..entry.config.partitions).map(move |p| (name, p))),
         );
-        // A journal that still exists, or was damaged, has records that the partitions' files lack.
+        // Recover everything if the store has few partitions, or if a file in its root is damaged. The same holds if a
+        // journal still exists or was damaged, because it has records that the partitions' files lack.
         if all.len() <= CHECKED_PARTITIONS_MAX
             || env.journal.exists()
             || !self.report.unreadable_files.is_empty()
@@ -540,6 +557,7 @@ fn finish_topic_changes(env: &LogEnv, opened: &mut OpenedStore, found: &mut Part
                 found.insert(name.clone(), (0..count).collect());
             }
             TopicState::Ready => {
+                // Directories beyond the catalog's count are left from an interrupted call that added partitions.
                 for left in found.get(name).iter().flat_map(|dirs| dirs.range(count..)) {
                     // If such a directory contains records, it belongs to someone else and is kept.
                     let _ = unmake_partitions(env, name, &entry.id, *left..left + 1);
@@ -589,6 +607,7 @@ fn add_ready(
     for partition in partitions.filter(|p| !dirs.contains(p)) {
         let why = why_missing(env, &topic.name, partition).to_owned();
         let partition = i32::try_from(partition).unwrap_or(i32::MAX);
+        // A read-only store only reports the missing directory, and checks the partition when it is used.
         if !env.is_read_only() {
             topic.set_damaged(partition, why.clone());
         }
@@ -612,7 +631,8 @@ fn foreign_config() -> TopicConfig {
     TopicConfig::default().retention_ms(None)
 }
 
-/// Adds a topic that a broker created. Some of its partitions may be in other directories.
+/// Adds a topic that a broker created. Some of its partitions may be in other directories, so the highest one in `dirs`
+/// gives their number. The topic is left out if its settings are invalid with that number.
 fn add_foreign(
     env: &Arc<LogEnv>,
     opened: &OpenedStore,
@@ -689,6 +709,7 @@ fn recover_all(env: &LogEnv, opened: &mut OpenedStore) -> Result<()> {
         }
         Ok(())
     })?;
+    // `add_ready` has already reported the partitions whose directories are missing.
     let is_reported = |key: &(String, i32)| {
         opened.report.partitions.iter().any(|r| (r.topic.as_str(), r.partition) == (&key.0, key.1))
     };

@@ -36,6 +36,7 @@ pub(super) fn make_partitions(
     if partitions.is_empty() {
         return Ok(());
     }
+    // The journal may still have records of an earlier topic with this name, which must not reach the new partitions.
     env.journal.release_names(env, name.as_str(), &partitions)?;
     let partitions: Vec<u32> = partitions.collect();
     let dirs = TopicDirs::new(env, name, id);
@@ -141,6 +142,7 @@ impl<'c> TopicDirs<'c> {
         let dir = partition_dir(self.env, self.name, partition);
         storage.create_dir(&dir)?;
         write_new(storage, &dir.join(METADATA), self.id.metadata().as_bytes())?;
+        // The only entry says that leader epoch 0 begins at offset 0.
         write_new(storage, &dir.join(LEADER_EPOCHS), epochs_text(&[(0, 0)]).as_bytes())?;
         for name in crate::log::first_segment_files() {
             match storage.open(&dir.join(name), Open::New) {

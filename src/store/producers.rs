@@ -89,6 +89,8 @@ impl Store {
         let env = &shared.env;
         let topics = &shared.topics;
         let lingering = &shared.lingering;
+        // `None`: the producer does not write under a transactional id. `state` is the part that the store and its
+        // threads share.
         let (producer, state) = Producer::new(config, env, topics, self.keep(), identity, None, lingering);
         shared.producers.lock().push(name.as_deref(), &state);
         if let (Some(name), Some(identity)) = (name, known) {

@@ -27,6 +27,7 @@ pub(super) fn measure(env: &LogEnv, topics: &Topics) {
     if env.quota.limit().is_none() {
         return;
     }
+    // In bytes. `small` is for the small files of partitions, and `derived` for indexes by key and databases.
     let mut small = 0;
     let mut derived = 0;
     for topic in topics.sorted() {
@@ -52,6 +53,8 @@ fn overhead_bytes(topic: &TopicInner, partition: i32) -> (u64, u64) {
     let mut database = 0;
     for entry in &entries {
         let blocks = entry.len.next_multiple_of(BLOCK_BYTES);
+        // Of a `.log`, only the unused rest of its last block counts here. `range_of` recognizes the files of the index
+        // by key. Files that are being replaced do not count.
         match entry.name.as_str() {
             name if holds_log(name) => files += blocks - entry.len,
             name if range_of(name).is_some() => index_files += blocks,

@@ -212,6 +212,7 @@ impl Stats {
         for topic in &mut stats.topics {
             let Some(before) = earlier.topic(&topic.name) else { continue };
             for partition in &mut topic.partitions {
+                // Counters can be subtracted only if the log was not reopened in between.
                 let same = |p: &&PartitionStats| p.opened && p.instance == partition.instance;
                 if let Some(before) = before.partition(partition.partition).filter(same) {
                     let now = &mut partition.figures;
@@ -396,6 +397,7 @@ impl fmt::Display for Stats {
             write!(f, " | open transactions: {}, the oldest for {}", self.open_transactions, seconds(age))?;
         }
         writeln!(f)?;
+        // Only column 0, the name, is aligned to the left.
         table(f, &rows, &[0])?;
         // Failures that have a line of their own are not repeated in the general list below.
         let mut printed = Vec::new();

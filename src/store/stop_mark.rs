@@ -59,6 +59,7 @@ pub(super) fn report_open_transactions(
     };
     let Some(Ok(state)) = bytes.map(|bytes| snapshot::decode(&bytes, end)) else { return Ok(()) };
     let mut open = state.open_transactions(hints.log_start.unwrap_or(0));
+    // Only the transactions of this crate count, not those that a broker has left.
     if open.any(|(_, producer_id)| is_for_transactions(producer_id)) {
         report.damage(dir, 0, LEFT_OPEN);
     }

@@ -94,6 +94,7 @@ impl Store {
                 }
                 found => found?,
             };
+            // The topic exists, so compare its settings with those that `config` names.
             let wanted = effective_config(&topic.inner.name, config);
             let Some(settings) = wanted.difference(&topic.config().partitions(topic.partitions())) else {
                 self.apply_flush_ms(&topic, &wanted);
@@ -180,6 +181,7 @@ impl Store {
         let was_encrypted = topic.config().encrypted;
         callback::check_outside(call)?;
         self.shared().env.check_process()?;
+        // A trial run of `change`. It runs again under the catalog lock, and its error is returned then.
         let grows = change(&topic.config()).is_ok_and(|new| new.partitions > topic.partitions());
         let pause = if grows { Some(topic.pause_senders()) } else { None };
         if grows {
@@ -215,9 +217,11 @@ impl Store {
             return Ok(());
         }
         // Raise the limit by more than is needed, so that the settings change only a few times.
+        // An encrypted topic accepts only an eighth of its limit, so 16 doubles the size there too.
         let factor = if config.encrypted { 16 } else { 2 };
         let wanted = bytes.saturating_mul(factor).min(TopicConfig::SEGMENT_BYTES as usize);
         let wanted = wanted.max(config.max_message_bytes);
+        // A batch must also fit into a segment. If `segment.bytes` is too small, it returns to its default.
         let is_enough = config.segment_bytes >= wanted as u64;
         let changes = TopicConfig::default().max_message_bytes(wanted);
         self.update_topic(name, if is_enough { changes } else { changes.unset("segment.bytes")? })
@@ -354,6 +358,7 @@ impl StoreInner {
         let config = effective_config(&name, config);
         let mut catalog = self.change_catalog("Store::create_topic")?;
         self.check_new(&mut catalog, &name)?;
+        // Delete the offsets that groups have committed for an earlier topic with this name.
         self.groups.forget_topic(name.as_str())?;
         let storage = self.env.storage.as_ref();
         // A call that failed may have left directories with the id of this entry.
@@ -389,6 +394,7 @@ impl StoreInner {
             }
             return Err(error);
         }
+        // The topic is durable. Make it visible to the other threads.
         let hints = vec![Some(NEW_PARTITION_HINTS.clone()); entry.config.partitions as usize];
         let index = self.topics.next_index();
         let env = Arc::clone(&self.env);
@@ -419,16 +425,18 @@ impl StoreInner {
         config.validate()?;
         let name = topic.name.as_str();
         let mut config = effective_config(&topic.name, config);
+        // The partitions that the change adds. The range is empty if there are none.
         let partitions = before.partitions..config.partitions;
         config.check_stays_append_only(&before)?;
         config.check_keeps_keys(name)?;
-        // The exception is a topic of this store whose catalog entry was lost: it may have been encrypted, so
-        // encryption may be switched on again.
+        // Encryption cannot be switched on or off, except in a topic of this store whose catalog entry was lost: it may
+        // have been encrypted, so encryption may be switched on again.
         if catalog.topics.contains_key(&topic.name)
             || !meta::is_of_ours(self.env.storage.as_ref(), &self.env.root)?
         {
             config.check_stays_encrypted(&before)?;
         }
+        // The numbers of partitions that the topic had before are its history, so no change may replace them.
         config.index.earlier_partitions.clone_from(&before.index.earlier_partitions);
         if name == OFFSETS_TOPIC && !partitions.is_empty() {
             let why = "it cannot be changed for this topic, because each group's offsets are in the partition \
@@ -468,6 +476,7 @@ impl StoreInner {
             topic.sync_all()?;
             topic.set_config(config.clone());
         }
+        // Sync again what was appended before the lower limit applied.
         let synced = if file_first { Ok(()) } else { topic.sync_all() };
         let mut has_tried_final_write = false;
         let made = synced.and_then(|()| {
@@ -489,6 +498,7 @@ impl StoreInner {
             }
             return Err(error);
         }
+        // The catalog file has the change. Apply it in memory.
         topic.set_config(config);
         let hint = OpenHints { is_created_here: old.state != TopicState::Foreign, ..NEW_PARTITION_HINTS };
         topic.add(partitions.map(|_| Some(hint.clone())).collect());
@@ -513,9 +523,11 @@ impl StoreInner {
         // A broker may have added partitions since the entry was written.
         entry.config.partitions = topic.partitions();
         let id = entry.id;
+        // Record the deletion first, so that the refresh of a checkpoint can tell it from a lost topic.
         let is_noted = self.note_deletion(&catalog, entry.id);
         catalog.topics.insert(topic.name.clone(), entry);
         if let Err(error) = self.write_for_deletion(&mut catalog, &topic.name) {
+            // Roll back. The failed write may have replaced the file, so write the old entry again.
             match before {
                 Some(entry) => catalog.topics.insert(topic.name.clone(), entry),
                 None => catalog.topics.remove(&topic.name),
@@ -539,6 +551,7 @@ impl StoreInner {
             let (freed_bytes, _) = remove_partition_dir(self.env.storage.as_ref(), &dir);
             self.env.quota.subtract(freed_bytes);
         }
+        // Wake the senders that wait for free space.
         self.env.senders.wake();
         // If recording the deletion for checkpoints failed above, for example on a full disk, retry now that space is
         // free.

@@ -105,6 +105,7 @@ impl Producer {
         self.check_open()?;
         let store = Store::of(self.store_handle());
         store.shared().prepare_for_states();
+        // A session is a transactional id with an internal producer. Reuse one of an earlier transaction if possible.
         let session = match self.take_session()? {
             Some(session) => session,
             None => store.make_session(self)?,
@@ -267,6 +268,8 @@ impl Transaction {
             return Err(refused);
         }
         let mut all = self.offsets.lock();
+        // `merge` returns `None` once an element has absorbed the offsets, which ends the fold. Offsets that none has
+        // absorbed become a new element.
         let unmerged = all.iter_mut().try_fold(offsets, |offsets, known| known.merge(offsets));
         all.extend(unmerged);
         Ok(())
@@ -281,6 +284,7 @@ impl Transaction {
     pub fn commit(mut self) -> Result<()> {
         callback::check_outside("Transaction::commit")?;
         let session = self.begin_commit()?;
+        // `false`: this thread writes the commit itself, so it is not queued.
         let offsets = self.request_offsets(false);
         let committed =
             self.write(&session, offsets).and_then(|()| self.store.coordinator.commit(&session.slot));
@@ -317,6 +321,7 @@ impl Transaction {
         let store = Arc::clone(&self.store);
         let outcome = Arc::new(Oneshot::default());
         let reply = Reply { to: Arc::clone(&outcome), id: session.slot.id.clone(), outcome: None };
+        // `true`: the commit is queued for another thread.
         let offsets = self.request_offsets(true);
         Committer(store).add(Box::new(QueuedCommit { offsets, session, transaction: self, reply }));
         outcome.receive().await
@@ -360,6 +365,7 @@ impl Transaction {
         let slot = &session.slot;
         for mut pending in offsets {
             let enlist = |log: &_| slot.enlist(std::slice::from_ref(log));
+            // If offsets were written, readers of the group's offsets wait until `end` has the outcome.
             if pending.write(&InTransaction { identity: &slot.identity, enlist: &enlist })? {
                 let id = slot.identity.id;
                 slot.when_ended(Arc::new(move |outcome| pending.end(id, outcome)));
@@ -587,6 +593,7 @@ impl Store {
         let mut config = config.clone();
         // As outside of a transaction, a record that can never be stored must not block a name.
         config.checks_sizes |= config.name.is_some();
+        // The name becomes the owner of the transactional id. The internal producer has no name.
         let owner = config.name.take().zip(identity.cloned());
         config.acks = Acks::All;
         let timeout = Duration::from_millis(config.transaction_timeout_ms);

@@ -116,11 +116,13 @@ impl StoreVerifier<'_> {
         let root = self.root;
         let entries = list_existing_root(storage, root, "it does not exist")?;
         check_not_empty(&entries, root)?;
+        // `readable` adds a damaged file to the report, and returns `None` for it.
         let marker =
             readable(Marker::read(storage, root), &root.join(marker::FILE_NAME), self.report)?.flatten();
         if let Some(marker) = marker.as_ref().filter(|marker| !marker.complete) {
             return Err(marker.unfinished(root));
         }
+        // A running refresh has set `is_mixed` too, so it is damage only if the checkpoint is not locked.
         if marker.as_ref().is_some_and(|marker| marker.is_mixed) && !is_in_use(storage, root) {
             let why = "the last refresh did not finish, so a transaction can be here in part; refresh the checkpoint";
             self.report.damage(&root.join(marker::FILE_NAME), 0, why);
@@ -131,6 +133,8 @@ impl StoreVerifier<'_> {
         }
         let root_files = self.read_root_files(marker)?;
         let empty_catalog = Catalog::empty(root);
+        // List the root again, after the catalog was read. `found` loses the topics of the catalog below, so only the
+        // unlisted ones remain.
         let mut found = partition_dirs(
             storage,
             root,
@@ -168,6 +172,7 @@ impl StoreVerifier<'_> {
     fn read_root_files(&mut self, marker: Option<Marker>) -> Result<RootFiles> {
         let storage = self.storage;
         let root = self.root;
+        // Open the marker of a clean shutdown first and keep it open, so that `is_clean` notices any later writer.
         let clean_mark = match storage
             .open(&root.join(CLEAN_SHUTDOWN), Open::Read)
             .and_then(|mark| mark.stay_open().map(|()| mark))
@@ -189,6 +194,7 @@ impl StoreVerifier<'_> {
         };
         let recovery_points = offsets(RECOVERY_POINTS)?;
         let log_starts = offsets(LOG_STARTS)?;
+        // The next files are read only to report their damage.
         offsets(HIGH_WATERMARKS)?;
         offsets(CLEANER_OFFSETS)?;
         readable(ProducerNames::default().read(storage, root), &root.join(names::FILE_NAME), self.report)?;
@@ -238,6 +244,8 @@ impl StoreVerifier<'_> {
         if clean && root_files.may_have_transactions {
             report_open_transactions(self.storage, &dir, &hints, self.report)?;
         }
+        // What the other files say about the log, which the check compares with its segments. `tail` is set in a
+        // checkpoint: the base offset and the length of the last segment.
         let claims = Claims {
             hints,
             unsynced_window: entry.and_then(|entry| entry.config.unsynced_window()),
@@ -313,6 +321,7 @@ impl StoreVerifier<'_> {
                 Catalog::read(self.storage, self.root)
                     .is_ok_and(|now| now.topics.get(name).is_some_and(is_ours))
             };
+            // List again at the end, because such a new topic may have been deleted again before the catalog was read.
             return Ok(is_listed()? && !is_new() && is_listed()?);
         };
         let catalog = Catalog::read(self.storage, self.root)?;

@@ -51,6 +51,7 @@ impl TopicId {
             let mut bytes = [0; 16];
             getrandom::fill(&mut bytes)
                 .map_err(|error| Error::io(Path::new("getrandom"), "read", &error.into()))?;
+            // The version and the variant bits of a random UUID.
             bytes[6] = (bytes[6] & 0x0f) | 0x40;
             bytes[8] = (bytes[8] & 0x3f) | 0x80;
             let id = TopicId(bytes);
@@ -64,6 +65,8 @@ impl TopicId {
     /// grown needs no file to prove it.
     pub(crate) fn for_partitions(partitions: u32) -> Result<Self> {
         let random = TopicId::random()?;
+        // Change the last four bytes so that `first_partitions` returns `partitions`. They are that number XOR the CRC
+        // of the other twelve, so they still look random.
         Ok(TopicId(
             (u128::from_be_bytes(random.0) ^ u128::from(random.first_partitions() ^ partitions))
                 .to_be_bytes(),
@@ -114,6 +117,7 @@ impl fmt::Display for TopicId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let bits = u128::from_be_bytes(self.0);
         for i in 0..22 {
+            // Six bits for each character. The last one has the two remaining bits, and four zeros.
             let six = if i < 21 { bits >> (122 - 6 * i) } else { bits << 4 } & 63;
             f.write_char(ALPHABET.get(six as usize).copied().unwrap_or(b'A').into())?;
         }
@@ -220,18 +224,22 @@ impl Catalog {
         let copy = match read_entries(&mut catalog.copy.file, storage, root, COPY_NAME, &mut false) {
             Err(error) if error.is_corrupt() || error.is_unreadable() => {
                 catalog.damage = Some((COPY_NAME, error.to_string()));
+                // `Some` records that the file exists, so that it is rewritten or removed later.
                 catalog.copy.ids = Some(SortedMap::new());
                 None
             }
             copy => copy?,
         };
         let first = read_entries(&mut catalog.file, storage, root, FILE_NAME, &mut catalog.has_journal);
+        // Without a usable copy, only the first file counts.
         let Some(mut copy) = copy else {
             catalog.topics = first?.unwrap_or_default();
             catalog.copy.is_behind = catalog.copy.ids.is_some() || catalog.needs_copy();
             return Ok(catalog);
         };
         catalog.copy.ids = Some(ids(&copy));
+        // Use the first file if it is sound and current. In the other cases `why` says what is wrong with it, and the
+        // copy is used.
         let why = match first {
             Ok(Some(first)) if !is_older(storage, root, &first, &copy)? => {
                 catalog.copy.is_behind = first != copy;
@@ -254,6 +262,7 @@ impl Catalog {
             Err(error) => return Err(error),
         };
         catalog.topics = copy;
+        // Forget the state of the first file, so that it is replaced and not appended to.
         catalog.file = Ledger::default();
         catalog.damage = Some((FILE_NAME, why));
         Ok(catalog)
@@ -279,6 +288,7 @@ impl Catalog {
     pub(crate) fn write_topic(&mut self, storage: &dyn Storage, name: &TopicName) -> Result<()> {
         let mut line = String::new();
         write_line(&mut line, name, self.topics.get(name));
+        // `add` returns `false` if the file has to be replaced instead.
         if !self.file.add(storage, &self.root.join(FILE_NAME), line.clone())? {
             self.write_first(storage)?;
         }
@@ -336,6 +346,7 @@ impl Catalog {
     /// Appends the line of a changed topic to the copy. Rewrites the copy instead if it is behind or cannot be appended
     /// to.
     fn add_to_copy(&mut self, storage: &dyn Storage, name: &TopicName, line: String) -> Result<()> {
+        // The copy counts as behind until the write has succeeded.
         let can_grow = !std::mem::replace(&mut self.copy.is_behind, true) && self.needs_copy();
         if can_grow
             && let Some(ids) = &mut self.copy.ids
@@ -399,6 +410,7 @@ fn read_entries(
 fn is_older(storage: &dyn Storage, root: &Path, first: &Entries, copy: &Entries) -> Result<bool> {
     let exists = |entry: &CatalogEntry| matches!(entry.state, TopicState::Ready | TopicState::Foreign);
     for (name, copied) in copy.iter().filter(|(_, copied)| exists(copied)) {
+        // A topic that only the copy has counts if its directory exists. Otherwise it may have been deleted.
         let is_newer = match first.get(name).filter(|entry| entry.id == copied.id) {
             Some(entry) => {
                 entry.state == TopicState::Creating

@@ -140,6 +140,7 @@ impl Topic {
     pub fn last_of<K: AsRef<[u8]> + ?Sized>(&self, key: &K) -> Result<Option<SharedRecord>> {
         // The groups are in the order of writing, so the last record is in the last group that has any.
         for group in self.ranges_of(key.as_ref())?.iter().rev() {
+            // A single range that covers a whole partition needs only one lookup in its index.
             let last = match group[..] {
                 [(partition, Range { start: 0, end: Offset::MAX })] => {
                     let wanted = || SearchTerm::Key(key.as_ref().to_vec());
@@ -200,6 +201,7 @@ impl Topic {
         let wanted = SearchTerm::Header(name.to_owned(), value.as_ref().to_vec());
         let of = |partition| self.find_in(partition, wanted.clone(), offsets.clone());
         self.inner.follow_growth()?;
+        // Partition 0 is the start value of the fold.
         let partitions = 1..i32::try_from(self.partitions()).unwrap_or(i32::MAX);
         partitions.into_iter().try_fold(of(0)?, |found, partition| Ok(found.and(of(partition)?)))
     }

@@ -239,6 +239,8 @@ impl TopicInner {
                 PartitionState::NotOpened(hints) => Some((**hints).clone()),
                 _ => None,
             };
+            // `hints` is `None` for a partition that the writer's directory lacks. One that was absent and now exists
+            // becomes usable.
             match (self.slots.get(number), hints) {
                 // A missing partition is added too, so that the following ones keep their numbers.
                 (None, hints) => added.push(hints),
@@ -292,6 +294,8 @@ impl TopicInner {
         match open {
             Some(log) if self.env.is_read_only() => {
                 log.refresh()?;
+                // The writer records no committed end. It may have changed the topic's durability, so read the settings
+                // again.
                 if log.follower().is_some_and(|follower| follower.lacks_committed_end())
                     && self.reread_config()?
                 {
@@ -374,6 +378,8 @@ impl TopicInner {
         match Log::open(&self.env, &self.name, partition, self.config(), hints.clone(), waiters) {
             Ok((log, events)) => {
                 if !self.env.is_read_only() {
+                    // Record the log end, with which the committed offsets of groups are compared before anything is
+                    // appended.
                     self.env.opened.note(self.name.shared(), partition, log.log_end());
                 }
                 self.watch_placement(&log);
@@ -405,6 +411,7 @@ impl TopicInner {
         let env = &self.env;
         let config = self.config();
         match open_snapshot(env, &self.name, partition, config, &hints, file_budget) {
+            // Check after the open, so that a topic that was replaced meanwhile is noticed.
             Ok(log) => self.check_directory(partition).map(|()| log),
             Err(error) if error.is_transient() => Err(error),
             Err(_) if self.is_deleted_elsewhere() => Err(self.deleted()),
@@ -680,6 +687,8 @@ impl Topic {
         self.inner.env.check_writable()?;
         self.inner.env.retried_after_skip(|| {
             let synced = self.inner.sync_all();
+            // `sync_all` covers only the open logs. This returns the error of a partition that has failed or cannot be
+            // opened.
             let writable =
                 (0..self.partitions() as i32).try_for_each(|number| self.inner.log(number)?.check_writable());
             synced.and(writable)

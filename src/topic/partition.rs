@@ -192,6 +192,7 @@ impl Partition {
         let codec = topic.codec(Compression::None, None);
         let mut batch = seal(&mut builder, codec, &mut Vec::new())?;
         let log = self.log()?;
+        // Claim the batch's size from the size limits until it is appended.
         let claim = log.space().claim_capacity_for(std::slice::from_ref(&batch), purpose)?;
         let appended = log.append_blocking(std::slice::from_mut(&mut batch), expected_end, purpose);
         drop(claim);
@@ -205,6 +206,7 @@ impl Partition {
             Err(error)
         })?;
         let offsets = batch.header().base_offset..batch.header().next_offset();
+        // Both arms also limit the unsynced data, by `bound_unsynced` or by a request for it.
         let durability = match acks {
             Acks::All => {
                 log.wait_committed(offsets.end, None)?;
@@ -339,13 +341,16 @@ impl Partition {
     /// Returns the errors of [`Partition::read`].
     pub fn last(&self, count: usize) -> Result<Records> {
         let end = self.read_end()?;
+        // How many offsets before the end the read begins.
         let mut back = Offset::try_from(count).unwrap_or(Offset::MAX);
         loop {
             let start = self.try_log_start_offset()?;
             let from = end.saturating_sub(back).max(start);
+            // `None`: a deletion has passed `from`, so try again with the new log start.
             let Some(mut records) = self.read_to_end(from)? else { continue };
             if records.len() >= count || from == start {
                 let surplus = records.len().saturating_sub(count);
+                // Discard the oldest records beyond `count`.
                 records.take_front(surplus);
                 return Ok(records);
             }
@@ -491,6 +496,7 @@ impl Iterator for Scan {
                 Ok(CursorItem::Records(records)) if !records.is_empty() => return Some(Ok(records)),
                 Ok(CursorItem::Damage(_, error)) => return Some(Err(error)),
                 Ok(_) => {}
+                // End the scan. The error is returned once, below.
                 Err(error) => (self.failure, self.cursor.next) = (Some(error), self.end),
             }
         }

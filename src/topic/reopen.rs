@@ -43,6 +43,7 @@ impl TopicInner {
     /// opening it again. The partition is reopened also if the write fails.
     pub(crate) fn skip_to(&self, partition: i32, to: Offset) -> Result<Option<PartitionReport>> {
         let slot = self.slot(partition)?;
+        // A call that fails because this skip has closed its log waits for this guard, and is then repeated.
         let _running = self.env.skips.begin();
         loop {
             let log = self.log(partition)?;

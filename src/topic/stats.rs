@@ -24,6 +24,7 @@ impl TopicInner {
 
     /// Returns the status of a partition, or `None` if it is absent or deleted.
     fn status_of(&self, number: i32, slot: &PartitionSlot) -> Option<PartitionStatus> {
+        // The partition is locked, for example while it is being opened.
         let Some(state) = slot.state.try_read() else { return Some(PartitionStatus::NotOpened(None)) };
         let hints = match &*state {
             PartitionState::Open(log) | PartitionState::Closed(Some(log)) => {

@@ -75,6 +75,7 @@ impl ArchivedStore {
             return false;
         }
         let Ok(root) = storage.canonical(root) else { return false };
+        // The path need not exist yet, so resolve the longest part of it that does.
         let existing = path.ancestors().find_map(|ancestor| storage.canonical(ancestor).ok());
         existing.is_some_and(|existing| existing.starts_with(root))
     }

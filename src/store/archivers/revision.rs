@@ -70,6 +70,7 @@ impl StoreInner {
     /// could go unnoticed, or if taking a cut is as cheap as computing the summary.
     pub(super) fn revision(&self, before: Option<&Revision>) -> Option<Revision> {
         let writer = if self.env.is_read_only() { Some(self.writer()) } else { None };
+        // Only a read-only store has a watcher. It reads the topics again if the writer's lock or files have changed.
         if let Some(watcher) = self.env.watcher() {
             if before.is_none_or(|before| before.writer != writer) {
                 self.follow_topics(None).ok()?;

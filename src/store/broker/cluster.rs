@@ -52,6 +52,8 @@ pub(super) fn find(storage: &dyn Storage, root: &Path, topic: &TopicName) -> Res
 
     let name = compact_string(topic);
     let mut found = InCluster::Missing;
+    // `next` is the first offset of the metadata log that is not applied yet. The snapshot is read first, with `is_log`
+    // false.
     let mut next = snapshot.map_or(0, |(end, _)| end);
     let logs = logs.into_iter().map(|(_, file)| (file, true));
     for (entry, is_log) in snapshot.map(|(_, file)| (file, false)).into_iter().chain(logs) {
@@ -82,6 +84,7 @@ pub(super) fn find(storage: &dyn Storage, root: &Path, topic: &TopicName) -> Res
             }
         }
     }
+    // With neither a snapshot nor a batch, the log says nothing.
     Ok(if next == 0 { InCluster::Unknown } else { found })
 }
 
@@ -94,6 +97,8 @@ fn end_of_snapshot(name: &str) -> Option<Offset> {
 /// most 249 bytes.
 fn compact_string(topic: &TopicName) -> Vec<u8> {
     let name = topic.as_str().as_bytes();
+    // The varint has one byte below 128. From 128 to 250 the first byte already has the continuation bit, and the
+    // second is 1.
     let len = [name.len() as u8 + 1, 1];
     [&len[..if len[0] < 0x80 { 1 } else { 2 }], name].concat()
 }
@@ -103,6 +108,8 @@ fn compact_string(topic: &TopicName) -> Vec<u8> {
 fn apply_record(before: InCluster, name: &[u8], value: &[u8]) -> Option<InCluster> {
     let ([1, kind, _], fields) = value.split_first_chunk()? else { return None };
     let id_in = |bytes: &[u8]| bytes.first_chunk().copied().map(TopicId::of_bytes);
+    // A topic record begins with the name and the id, a partition record with the number and the topic id, and a
+    // deletion with the id.
     match (*kind, before) {
         (TOPIC, _) => Some(InCluster::Exists { id: id_in(fields.strip_prefix(name)?)?, partitions: 0 }),
         (PARTITION, InCluster::Exists { id, partitions }) => {

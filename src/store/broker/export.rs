@@ -97,6 +97,8 @@ impl Store {
         let topic = self.shared().topics.get(topic)?;
         let broker = Broker::lock(&self.shared().env, log_dir.as_ref(), &topic.name)?;
         let found = broker.check_target(&topic)?;
+        // First copy all partitions under temporary names, which changes nothing for the broker. `done` counts what was
+        // copied. Then put the copies in place.
         let (prepared, done) = topic.env.retried_after_skip(|| {
             let mut done = found.report();
             let prepared = broker.prepare(&topic, &mut done);
@@ -126,6 +128,7 @@ impl Broker<'_> {
     /// Returns an error unless the broker's topic is an empty counterpart of this one.
     fn check_target(&self, topic: &TopicInner) -> Result<BrokerTopic> {
         self.check_no_name_collision()?;
+        // Fail now if an offset file is damaged, because the exchange has to rewrite it.
         for name in OFFSET_FILES {
             read_offsets(self.storage, &self.root.join(name))?;
         }
@@ -230,6 +233,7 @@ impl Broker<'_> {
         let contiguous = log.is_created_here() && sealed.iter().all(|segment| segment.is_contiguous());
         let mut copier = SegmentCopier { broker: self, contiguous, expected: None, done };
         let mut bases = Vec::new();
+        // Of the last segment, only the first `position` bytes belong to the snapshot.
         let segments = sealed.iter().map(|segment| (segment, segment.written())).chain([(last, *position)]);
         for (segment, len) in segments {
             copier.segment(&segment_source(segment, len)?, &dir.join(name::log(segment.base()) + CLEANED))?;
@@ -299,6 +303,7 @@ impl Broker<'_> {
                 storage.remove_file(&dir.join(&file.name))?;
             }
         }
+        // The only entry says that leader epoch 0 begins at the log start.
         write_new(storage, &dir.join(LEADER_EPOCHS), epochs_text(&[(0, copy.start)]).as_bytes())?;
         storage.sync_dir(&dir)?;
         // The first segment is renamed last. If the broker starts before that, it deletes all segments;

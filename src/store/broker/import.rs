@@ -106,6 +106,7 @@ impl StoreInner {
         config.validate()?;
         let id = found.id.map_or_else(TopicId::random, Ok)?;
         let entry = CatalogEntry { id, state: TopicState::Foreign, config };
+        // The closure copies the partitions, and returns the hints for opening each.
         let open_transaction = self.import(&mut catalog, name, entry, || {
             let starts = read_offsets(broker.storage, &broker.root.join(LOG_STARTS))?;
             let ends = read_offsets(broker.storage, &broker.root.join(RECOVERY_POINTS))?;
@@ -167,9 +168,11 @@ impl StoreInner {
         let starts: Offsets = (0..).zip(&hints).filter_map(start).collect();
         self.env.storage.sync_dir(&self.env.root)?;
         self.offset_files.forget(name)?;
+        // No log is open yet, so there is nothing to publish the starts to.
         self.offset_files.raise_log_starts(starts, || ())?;
         let index = self.topics.next_index();
         let env = Arc::clone(&self.env);
+        // A broker's topic gets no id here. Its id is read from `partition.metadata`.
         let id = (entry.state == TopicState::Ready).then_some(entry.id);
         let hints = hints.into_iter().map(Some);
         let topic = TopicInner::new(index, name.clone(), id, entry.config.clone(), env, hints.collect());
@@ -268,6 +271,7 @@ impl Broker<'_> {
         sort_by_key(&mut logs, |(base, _)| *base);
         let first = logs.first().map_or(0, |(base, _)| *base);
         storage.create_dir(to)?;
+        // A broker's log may be compacted, so gaps between offsets are accepted.
         let mut copier = SegmentCopier { broker: self, contiguous: false, expected: None, done };
         for (base, entry) in logs {
             let path = from.join(&entry.name);
@@ -275,6 +279,7 @@ impl Broker<'_> {
             let source = SegmentSource { file: file.as_ref(), path, base, len: entry.len, contiguous: false };
             copier.segment(&source, &to.join(name::log(base)))?;
         }
+        // `expected` is now the end of the copied log.
         if let Some((end, synced_to)) =
             copier.expected.zip(synced_to).filter(|(end, synced_to)| end < synced_to)
         {

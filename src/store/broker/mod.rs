@@ -134,6 +134,7 @@ impl<'s> Broker<'s> {
                  the store to another place",
             );
         }
+        // Only for its error, if the path is a file or cannot be listed.
         list_root(storage, &root)?;
         let is_formatted = read_small(storage, &root.join(meta::FILE_NAME))?.is_some_and(|text| {
             String::from_utf8_lossy(&text).lines().any(|line| line.starts_with("cluster.id="))
@@ -155,15 +156,18 @@ impl<'s> Broker<'s> {
         let entries = list_root(self.storage, &self.root)?;
         let mut found = partition_dirs(self.storage, &self.root, &entries, &Catalog::empty(&self.root))?;
         let Some(found) = found.remove(&self.topic) else { return Ok(None) };
+        // The partitions must be 0, 1, 2 and so on, without a hole.
         if let Some((missing, _)) = (0..).zip(&found).find(|(expected, found)| expected != *found) {
             return self.refuse_missing_partition(missing, "");
         }
         let partitions = found.len() as u32;
         let mut id = self.common_id(partitions)?;
+        // The directory may be that of a store. Its catalog counts unless it has another topic id.
         let catalog = Catalog::read(self.storage, &self.root)?;
         let entry = catalog.topics.get(&self.topic).filter(|entry| id.is_none_or(|id| id == entry.id));
         // A cluster does not know the topics that a store has created in its directory.
         let is_of_store = entry.is_some_and(|entry| entry.state == TopicState::Ready);
+        // The number of partitions according to the cluster's metadata, if it has this topic with the same id.
         let in_cluster = match cluster::find(self.storage, &self.root, &self.topic)? {
             InCluster::Exists { id: theirs, partitions } if id.is_none_or(|id| id == theirs) => {
                 id = Some(theirs);
@@ -190,6 +194,7 @@ impl<'s> Broker<'s> {
         if is_certain {
             return Ok(Some(BrokerTopic { partitions, id, is_certain }));
         }
+        // The number is not known. The offset files can still prove that a higher partition exists.
         for name in [RECOVERY_POINTS, HIGH_WATERMARKS] {
             // These files are only hints, so a damaged one is no reason to refuse the copy.
             let offsets = read_offsets(self.storage, &self.root.join(name)).unwrap_or_default();
@@ -282,11 +287,13 @@ impl SegmentCopier<'_> {
         let mut out = Vec::new();
         let mut written = 0;
         loop {
+            // `true`: verify the checksum of each batch.
             let (position, header) = match scan.next(true)? {
                 ScanStep::Batch { position, header } => (position, header),
                 ScanStep::End => break,
                 ScanStep::Bad { position, why } => return self.damaged(from, position, why),
             };
+            // A compressed message of an old format has only the offset of its last record.
             let first = if header.is_legacy() { header.last_offset() } else { header.base_offset };
             if first < next_offset || (from.contiguous && first != next_offset) {
                 return self.damaged(from, position, "its offset does not follow the previous batch");

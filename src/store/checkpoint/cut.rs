@@ -58,6 +58,8 @@ impl Checkpointer<'_> {
                 .iter()
                 .map(|topic| partitions(topic).map(|p| begin_snapshot(topic, p)).collect())
                 .collect();
+            // This is the instant of the cut. The two `flatten` calls pass over the topics, and skip the partitions
+            // with errors.
             PendingSnapshot::at_one_instant(pending.iter_mut().flatten().flatten().collect());
             (topics, usable(&catalog), pending)
         };

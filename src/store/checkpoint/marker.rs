@@ -128,6 +128,8 @@ fn parse(mut lines: Lines<'_>) -> Option<Marker> {
         let name = words.next()?;
         let base = words.next()?.parse().ok()?;
         let bytes = words.next()?.parse().ok()?;
+        // Only in a tail are the two numbers a base offset and a length. Other lines use the first for their value, if
+        // any.
         match (name, name.strip_suffix(DAMAGED)) {
             (CATALOG_TIME, _) => marker.catalog_ms = Some(base),
             (DELETIONS, _) => marker.deletions = Some(base),

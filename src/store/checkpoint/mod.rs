@@ -221,6 +221,7 @@ impl CheckpointWriter<'_> {
     ) -> Result<()> {
         let dir = format!("{}-{partition}", topic.name);
         let previous_tail = self.target.marker.tails.get(&dir).copied();
+        // Both guards are held during the copy: the user's clock is not called, and no segment is renamed or removed.
         let _frozen = topic.env.freeze_clock();
         let _names = snapshot.keep_file_names()?;
         let copied = self.copier.copy_partition(
@@ -270,6 +271,7 @@ impl<'s> Checkpointer<'s> {
         let root = super::absolute(storage, dir)?;
         let root = resolved(storage, &self.env.root, root)?;
         storage.use_for_copy(&root);
+        // A checkpoint has the `meta.properties` of its source, by which a refresh recognizes it.
         let meta = read_small(storage, &self.env.root.join(meta::FILE_NAME))?.unwrap_or_default();
         // Check the directory before anything is written to it, including the lock file.
         match storage.list(&root) {
@@ -279,6 +281,8 @@ impl<'s> Checkpointer<'s> {
         }
         let lock = storage.lock(&root.join(LOCK))?;
         let mut changing = ChangingPartitions::new();
+        // An attempt returns `Ok(None)` if a new cut is needed. The last one has no `attempts_left`, and returns its
+        // error instead.
         let mut attempt = |attempts_left| {
             let copy_cut = || {
                 self.copy_cut(Target::open(storage, &root, &meta)?, &meta, &mut changing, attempts_left > 0)
@@ -309,6 +313,8 @@ impl<'s> Checkpointer<'s> {
         changing: &mut ChangingPartitions,
         may_repeat: bool,
     ) -> Result<Option<Checkpoint>> {
+        // Complete an interrupted refresh, and take the cut. The time of the catalog and the number of deleted topics
+        // go into the new marker, for `check_not_rolled_back` of the next refresh.
         renames::complete(target.storage, &target.root, &mut target.marker)?;
         let catalog_ms = self.catalog_ms()?;
         let deletions = Some(DeletedTopics::read(self.env)?.count);
@@ -322,15 +328,18 @@ impl<'s> Checkpointer<'s> {
                 catalog.insert(topic.name.clone(), entry.clone());
             }
         }
+        // Refuse before the copy is changed, if the refresh would remove data that the source has lost.
         self.check_no_topic_is_lost(&target, &catalog)?;
         self.check_not_rolled_back(&target, &topics, &catalog)?;
         target.prepare(&catalog, meta, clean)?;
+        // Until the refresh is finished, the copy can have a transaction in only some of its partitions.
         if has_new_transactions(&target, &topics) {
             target.mark_mixed()?;
         }
         // Copy the producer names before the records. The directory can be opened as a store at any time, and a named
         // producer must not get an epoch there under which it has already written.
         self.env.producers.names.copy(target.storage, &target.root)?;
+        // Copy the partitions.
         let root = target.root.clone();
         let copier = PartitionCopier::new(target.storage, &root);
         let marker = Marker { complete: true, catalog_ms, deletions, ..Marker::default() };
@@ -365,6 +374,7 @@ impl<'s> Checkpointer<'s> {
                 let Err(error) = snapshot.and_then(copy_partition) else { continue };
                 self.store.check_open()?;
 
+                // The partition was not copied. Decide whether the checkpoint goes on without it.
                 match error.kind() {
                     _ if self.is_deleted(&topic)
                         || matches!(error.kind(), ErrorKind::TopicDeleted { .. }) =>
@@ -389,6 +399,7 @@ impl<'s> Checkpointer<'s> {
                 }
             }
         }
+        // Complete the checkpoint, and then remove the files that it no longer refers to.
         let CheckpointWriter { mut target, copier, ends, marker, stale, not_updated, damage } = writer;
         target.finish(&catalog, &ends, marker, clean)?;
         target.remove(&stale, &not_updated)?;
@@ -449,6 +460,7 @@ impl<'s> Checkpointer<'s> {
         if let Some((name, _)) = copied.find(|(name, entry)| is_same_topic(name) && has_fewer(name, entry)) {
             return refuse(name, "the topic has fewer partitions than in the checkpoint".to_owned());
         }
+        // The remaining checks apply only if the refresh would remove a topic from the copy.
         let Some(gone) = target.catalog.topics.keys().find(|name| !is_same_topic(name)) else {
             return Ok(());
         };
@@ -470,6 +482,7 @@ impl<'s> Checkpointer<'s> {
                 }
             }
         }
+        // The marker of an earlier version has no count of deletions to compare with.
         let Some(earlier) = target.marker.deletions else { return Ok(()) };
         let deleted = DeletedTopics::read(self.env)?;
         match target

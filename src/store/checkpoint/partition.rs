@@ -94,6 +94,7 @@ impl<'s> PartitionCopier<'s> {
         snapshot: &LogSnapshot,
         previous_tail: Tail,
     ) -> Result<()> {
+        // This check compares segments, and needs no listing of the source.
         let in_source = Names::new();
         let in_copy = names(self.storage, to)?;
         DirectoryPair {
@@ -128,6 +129,7 @@ impl<'s> PartitionCopier<'s> {
             Some(id) => Some(id.metadata().into_bytes()),
             None => read_small(source, &from.join(METADATA))?,
         };
+        // First plan and check. `cleaned` is the compaction state of the copy.
         let (cleaned, in_copy) = self.clean_up_target(to, previous_tail.is_none(), metadata.as_deref())?;
         // An interrupted checkpoint may have copied damage without recording that in the marker.
         let rechecks = was_damaged || previous_tail.is_none();
@@ -143,6 +145,7 @@ impl<'s> PartitionCopier<'s> {
                 _ => error,
             }
         })?;
+        // Then write: the small files, the segments, and the files that describe the segments.
         storage.create_dir(to)?;
         if cleaned.sparse_below < snapshot.cleaned.sparse_below {
             // Record which segments may have gaps, before such a segment is copied.
@@ -173,11 +176,14 @@ impl<'s> PartitionCopier<'s> {
             renames.apply(storage, (root, to), marker, (snapshot.last.base(), snapshot.position))?;
             copy.in_copy = names(storage, to)?;
         }
+        // Last come the files that say which segments have no gaps, and the index by key.
         for part in &parts {
             copy.note_without_gaps(part.segment)?;
         }
         copy.key_index(&in_source);
         copy.sync_dir_if_dirty()?;
+        // `kept` has the base offsets whose files stay: those of the segments, and those from which records are known
+        // to be lost.
         let mut kept: SortedSet<Offset> = parts.iter().map(|part| part.segment.base()).collect();
         kept.extend(parts.iter().filter_map(|part| part.segment.lost_from()));
         let damage = damage.map(|why| snapshot.damaged(format!("{why}, in the checkpoint too")));
@@ -220,6 +226,7 @@ impl PartitionCopy<'_, '_> {
     /// new ones would lack records.
     fn needs_atomic_renames(&self, parts: &[SegmentPart<'_>]) -> bool {
         let is_compacted = self.snapshot.cleaned.sparse_below > 0;
+        // A compacted segment replaces old ones, or is new to the copy and has gaps.
         let is_newly_compacted = |SegmentPart { action, segment, .. }: &SegmentPart<'_>| {
             *action == SegmentAction::Exchange
                 || *action == SegmentAction::Put && is_compacted && !segment.is_contiguous()
@@ -278,6 +285,7 @@ impl PartitionCopy<'_, '_> {
         if !snapshot.epochs.is_empty() {
             self.update_small_file(LEADER_EPOCHS, Some(epochs_text(&snapshot.epochs).into_bytes()))?;
         }
+        // Copy the valid producer snapshots below the end. The one at the end comes from the cut, further down.
         for entry in in_source.values().filter(|entry| entry.kind == EntryKind::File) {
             if let Some(SegmentFile::Snapshot(offset)) = SegmentFile::parse(&entry.name)
                 && offset < snapshot.end
@@ -288,6 +296,7 @@ impl PartitionCopy<'_, '_> {
                 }
             }
         }
+        // `exchange` has already written these two files for its segments.
         for part in parts.iter().filter(|part| part.action != SegmentAction::Exchange) {
             self.update_small_file(&name::txn_index(part.segment.base()), self.aborted(part)?)?;
             self.digest(part.segment)?;
@@ -308,6 +317,8 @@ impl PartitionCopy<'_, '_> {
         if part.can_link && self.link(&log, &tmp)? {
             return Ok(Some(tmp));
         }
+        // `copied` is the number of bytes that the copy has in a file that can be extended. `from` is the first byte to
+        // write.
         let (file, from) = match part.copied {
             Some(copied) => (self.storage().open(&self.to.join(&log), Open::Write)?, copied),
             None => (self.storage().open(&tmp, Open::New)?, 0),
@@ -326,6 +337,7 @@ impl PartitionCopy<'_, '_> {
         // After an error, truncate what was written. A reader of the copy could otherwise get bytes from the page cache
         // that are not on the device.
         write().inspect_err(|_| drop(file.set_len(from)))?;
+        // Let the operating system evict the copied bytes from its cache.
         file.release(from..part.len);
         self.copier.done.segments_copied += 1;
         self.copier.done.bytes_copied += part.len - from;
@@ -341,6 +353,7 @@ impl PartitionCopy<'_, '_> {
             // Another process has removed the name, but the open file can still be read.
             Err(error) if error.is_not_found() => Ok(false),
             linked => {
+                // `false` means that hard links are not possible here, so none is tried again.
                 self.copier.links = linked?;
                 self.copier.done.segments_linked += u64::from(self.copier.links);
                 Ok(self.copier.links)
@@ -363,11 +376,13 @@ impl PartitionCopy<'_, '_> {
             (name::digest(base), segment.digest_bytes()?),
         ];
         for (name, bytes) in others {
+            // `tmp` also removes a leftover with this name, so it is called for absent files too.
             let tmp = self.tmp(&name)?;
             if let Some(bytes) = bytes {
                 write_new(storage, &tmp, bytes)?;
             }
         }
+        // With deferred renames, the exchange is only listed here, and is done together with them.
         if let Some((log, renames)) = self.write_log(part)?.zip(self.deferred.as_mut()) {
             renames.add(&log, Some(part.end));
             return Ok(());

@@ -60,6 +60,8 @@ pub(in crate::store) fn complete(storage: &dyn Storage, root: &Path, marker: &mu
         for file in storage.list(&dir)? {
             let Some(end) = marker.renames.get(&format!("{partition}/{}", file.name)) else { continue };
             let path = dir.join(&file.name);
+            // Only a `.log` that replaces older segments has an `end` above its base offset. Any other file just loses
+            // its temporary suffix, in the second pass.
             match name::split_suffix(&file.name).filter(|(base, ..)| base < end) {
                 Some((base, ..)) => compact::exchange_for(storage, &dir, base..*end)?,
                 None if wants_exchanges => {}
@@ -75,6 +77,7 @@ pub(in crate::store) fn complete(storage: &dyn Storage, root: &Path, marker: &mu
 
 /// Completes an interrupted exchange of segments in `dir`, and returns the directory's compaction state.
 pub(super) fn finish_exchange(storage: &dyn Storage, dir: &Path) -> Result<Cleaned> {
+    // `false`: gaps in the log need not come from compactions. The recovery events are not needed.
     compact::recover_swaps(storage, dir, false, &mut Vec::new()).map_err(|error| match error {
         SwapRecoveryError::Disk(error) => error,
         SwapRecoveryError::Neither(why) => {

@@ -64,6 +64,7 @@ impl<'s> Target<'s> {
         let readable =
             |error: Error| if error.is_corrupt() { not_a_checkpoint(root, error.to_string()) } else { error };
         let root = root.to_owned();
+        // Without a marker the directory must be empty, and becomes a first checkpoint.
         let Some(marker) = Marker::read(storage, &root).map_err(readable)? else {
             let others = storage.list(&root)?;
             let unexpected = others.iter().find(|entry| !is_neutral(&entry.name));
@@ -79,6 +80,7 @@ impl<'s> Target<'s> {
             let ends = Ends::default();
             return Ok(Target { storage, catalog, marker, ends, root });
         };
+        // A checkpoint has the `meta.properties` of its source. Only an interrupted first one may lack it.
         match read_small(storage, &root.join(meta::FILE_NAME))? {
             Some(meta) if meta == source_meta => {}
             None if !marker.complete => {}
@@ -126,6 +128,8 @@ impl<'s> Target<'s> {
     /// same name. The marker is written first, because directories that only the marker lists count as a broker's
     /// topics. Between the two writes the topics still exist; after the second they are hidden.
     fn forget_deleted_topics(&mut self, source: &Entries) -> Result<()> {
+        // `gone` collects the names of the partition directories to remove from the marker. `topics` and `tails` are
+        // the counts before, which show whether a file has to be written.
         let mut gone: SortedSet<String> = SortedSet::new();
         let mut dirs = |name: &TopicName, partitions: u32| {
             gone.extend((0..partitions).map(|partition| format!("{name}-{partition}")));
@@ -167,6 +171,7 @@ impl<'s> Target<'s> {
         self.forget_deleted_topics(source)?;
         let storage = self.storage;
         let root = self.root.as_path();
+        // Everything in a copy is durable, so its ends are both its recovery points and its high watermarks.
         let files =
             [(LOG_STARTS, &ends.log_starts), (RECOVERY_POINTS, &ends.ends), (HIGH_WATERMARKS, &ends.ends)];
         for (name, offsets) in files {
@@ -229,6 +234,7 @@ fn not_a_checkpoint(path: &Path, why: String) -> Error {
 pub(super) fn resolved(storage: &dyn Storage, store: &Path, dir: PathBuf) -> Result<PathBuf> {
     let store = storage.canonical(store)?;
     let mut existing = dir.as_path();
+    // Resolve the longest part of the path that exists. The rest, `missing`, is appended as it is.
     let found = loop {
         match storage.canonical(existing) {
             Ok(found) => break found,

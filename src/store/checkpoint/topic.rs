@@ -77,6 +77,7 @@ impl StoreInner {
         let saved = settings.get(name).ok_or_else(|| {
             refused("that store has no settings for it; if a broker has made it, take it with Store::take_from_broker")
         })?;
+        // Refuse a partition with an open transaction. A producer snapshot that cannot be decoded counts as one.
         for snapshot in &snapshots {
             let producers = snapshot::decode(&snapshot.producer_snapshot, snapshot.end);
             if !producers
@@ -96,6 +97,7 @@ impl StoreInner {
                 let _frozen = source.env.freeze_clock();
                 let _names = snapshot.keep_file_names()?;
                 let to = partition_dir(&self.env, name, partition);
+                // `None, false`: there is no previous copy, so it has neither a tail nor damage.
                 let copied =
                     copier.copy_partition(snapshot.dir(), &to, Some(entry.id), snapshot, None, false)?;
                 if let Some(damage) = copied.damage {

@@ -79,6 +79,7 @@ impl Checker {
             return Duration::ZERO;
         }
         let check = self.with_deadlines(|deadlines| deadlines.due());
+        // Deleted segments whose files wait for `file.delete.delay.ms` are work too.
         self.env.cleaner.next_delete().map_or(check, |unlink| unlink.min(check))
     }
 
@@ -95,6 +96,8 @@ impl Checker {
         }
         let _frozen = self.env.freeze_clock();
         let _turn = cleaner.turn.take();
+        // Deadlines are on the monotonic clock (`now`). The ages of records use the wall clock, checked for jumps
+        // (`time`).
         let now = self.env.clock.monotonic();
         let time = self.env.checked_now();
         let needs_space = self.env.cleaner.take_request(CleanerWork::FreeSpace);
@@ -121,6 +124,8 @@ impl Checker {
         cleaner: &Cleaner,
         compactor: &CompactionScheduler,
     ) -> Result<()> {
+        // Phase 1: roll segments and plan retention. Each `check_after` and `check_at` can only move the partition's
+        // next check forward.
         let mut plans = Vec::new();
         let mut checked = Vec::new();
         let mut results = Vec::new();
@@ -143,11 +148,14 @@ impl Checker {
                 PartitionToClean::Open(_) | PartitionToClean::Nothing => continue,
             };
             let rolled = log.roll_if_due().map(|left| self.check_after(check, left));
+            // The outer `Option` of `held` says whether this check may delete. The inner one is the slowest group for
+            // which the topic holds records, if any.
             let held = if check.may_delete {
                 Some(cleaner.held(&topic, check.partition, &topic.config()))
             } else {
                 None
             };
+            // `keeping_new` gives a grace period to expired records that were only just written.
             let input = held.clone().map(|held| log.retention().input(time, held).keeping_new());
             let plan = input.map_or(Ok(None), |input| log.plan_retention(&input));
             let plan = plan.and_then(|plan| Cleaner::in_order_of_keys(&topic, &log, plan));
@@ -162,6 +170,7 @@ impl Checker {
             }
             checked.push((check, log, held, prepared));
         }
+        // Phase 2: apply all plans. `false`: skip a log whose files another thread has locked.
         let (_, mut deleted) = cleaner.apply(&plans, false);
         // On a full disk, retry log by log with the reserve.
         if is_disk_full(&deleted) || checked.iter().any(|(.., prepared)| is_disk_full(prepared)) {
@@ -176,10 +185,13 @@ impl Checker {
                 }
             }
         }
+        // Phase 3: report the results, queue compactions, and set the next deadlines.
         for (check, log, held, prepared) in checked {
             if let Some(held) = &held {
                 self.check_after(check, log.space().note_holder(held.as_ref()));
             }
+            // `deleted` is one result for all plans. It counts for this log if its start has not moved, or if it had
+            // the only plan.
             let is_not_applied = |(of, plan): &(Arc<Log>, LogStartMove)| {
                 Arc::ptr_eq(of, &log) && (log.log_start() < plan.to || plans.len() == 1)
             };
@@ -189,6 +201,7 @@ impl Checker {
             let Some(input) = held.map(|held| log.retention().input(time, held).keeping_new()) else {
                 continue;
             };
+            // A segment that spans much time is trimmed from the inside, and has a deadline of its own for that.
             if let Some((_, again_ms)) = log.expired_inside(&input) {
                 self.check_at(check, again_ms, time);
             }
@@ -203,6 +216,8 @@ impl Checker {
                 // Poll, because positions can come from the program, which does not announce their changes.
                 self.check_after(check, Some(CHECK_PAUSE));
             }
+            // Check again when the oldest segment expires. Check soon if it should be gone already, or waits only for a
+            // commit.
             match oldest.until_ms {
                 Some(until_ms) => self.check_at(check, until_ms, time),
                 None if oldest.fate.goes() && deleted.is_err() => self.check_after(check, Some(CHECK_PAUSE)),

@@ -161,6 +161,7 @@ impl Store {
                 log.roll_active()?;
                 loop {
                     let before = log.size_bytes();
+                    // `true`: wait for other work on the log. The closure never stops the pass.
                     match shared.scheduler.compactor.compact(log, true, &|| false) {
                         // The space that was freed before the disk was full may be enough for the rest.
                         Err(error)
@@ -169,6 +170,7 @@ impl Store {
                         Err(error) => return Err(error),
                         Ok(None) => break,
                         Ok(Some(report)) => {
+                            // If the keys did not fit into memory, another pass is needed.
                             let more = report.map_was_full;
                             reports.push(report);
                             if !more {
@@ -226,6 +228,7 @@ impl CompactionScheduler {
         if cleanable.is_none() && !is_replacing_due {
             return None;
         }
+        // After a failed compaction, the log waits until its pause is over.
         if let Some((until, _)) = self.failed.lock().get(&log.key()).filter(|(until, _)| *until > now) {
             return Some(*until - now);
         }
@@ -241,6 +244,7 @@ impl CompactionScheduler {
             self.env.cleaner.wake_compaction.wake_always();
         }
         let next = cleanable.next_ms.map(|at_ms| time.until(at_ms));
+        // Closed segments wait for a commit or for the end of a transaction, so poll.
         if cleanable.is_blocked {
             return Some(next.map_or(CHECK_PAUSE, |next| next.min(CHECK_PAUSE)));
         }
@@ -289,6 +293,7 @@ impl CompactionScheduler {
             failed.insert(log.key(), (now + pause, pause));
         }
         drop(failed);
+        // A pass has moved the cleaner offset, so save it.
         if compacted?.is_some() {
             self.offset_files.write()?;
         }
@@ -297,6 +302,7 @@ impl CompactionScheduler {
 
     fn take_most_urgent(&self) -> Option<Arc<Log>> {
         let mut queue = self.queue.lock();
+        // The comparison is reversed, so this finds the first of the most urgent logs.
         let (key, _) = queue.iter().min_by(|(_, one), (_, other)| other.urgency.total_cmp(&one.urgency))?;
         let key = key.clone();
         queue.remove(&key)?.log.upgrade()
@@ -330,10 +336,12 @@ impl CompactionScheduler {
         // compact again.
         let min_commit_bytes = if log.has_commits() { self.env.quota.few_commits_bytes() } else { 0 };
         let min_dirty_bytes = if need == Need::Soon { cleanable.clean_bytes / TIGHT_PARTS } else { 0 };
+        // On a full disk, a user's topic is compacted even without new bytes, because merging segments frees inodes.
         let is_disk_full = need == Need::Disk && !log.has_commits();
         if new_bytes <= min_commit_bytes.max(min_dirty_bytes) && !is_disk_full {
             return Ok(false);
         }
+        // Only committed records can be compacted.
         log.wait_committed(log.log_end(), None)?;
         let _compacting = log.compaction.claim();
         // Compacting a user's topic can fail or free nothing, so it must leave a part of the reserve for commits.
@@ -397,6 +405,7 @@ impl CompactionScheduler {
             topic.note_compaction(log);
         }
         removed?;
+        // The pass has compacted further, so search the other partitions for the keys of that range too.
         topic.remove_replaced(log, options)?;
         Ok(report)
     }
@@ -414,6 +423,7 @@ impl CompactionScheduler {
     /// check.
     fn compact_with(&self, log: &Arc<Log>, options: &CompactOptions<'_>) -> Result<Option<CompactionReport>> {
         let compacted = self.compact_in_topic(log, options);
+        // `Ok(None)` means that the pass has changed nothing. It is not reported, so it clears no earlier failure.
         if !matches!(compacted, Ok(None)) {
             log.report(Work::Compaction, &compacted);
         }

@@ -106,6 +106,7 @@ impl Deadlines {
     /// Takes up to `count` checks that are due, and schedules the next regular check of their partitions. `start`
     /// decides which partition comes first, so that programs with short runs do not always leave out the same ones.
     pub(super) fn take(&mut self, now: Duration, count: usize, start: u64) -> Vec<Check> {
+        // When the earlier checks are all taken, collect those that are due now, and recompute `first` from the others.
         if self.waiting.is_empty() && self.first <= now {
             self.first = Duration::MAX;
             for (topic, deadlines) in &self.topics {
@@ -130,6 +131,7 @@ impl Deadlines {
             if may_delete && let Some(interval) = self.interval {
                 deadline.deletes_from = now.saturating_add(interval);
             }
+            // With an interval of the program, the next regular check is the next one that may delete.
             deadline.due =
                 if self.interval.is_some() { deadline.deletes_from } else { now.saturating_add(INTERVAL) };
             deadline.last = Some(now);

@@ -115,6 +115,7 @@ fn explain(cleaner: &Cleaner, topic: &TopicInner) -> Result<RetentionReport> {
         let held = cleaner.held(topic, partition, &config);
         let (decisions, input) = retried(&log, || {
             let input = log.retention().input(trusted, held.clone());
+            // `true`: decide about every segment, not only up to the first one that stays.
             Ok((log.retention().decide(&input, true)?, input))
         })?;
         let segments = input.views.iter().zip(decisions).map(|(view, decisions)| SegmentRetention {
@@ -173,6 +174,7 @@ impl fmt::Display for RetentionReport {
             writeln!(f, "\n{}-{} starts at {}", self.topic, partition.partition, partition.log_start)?;
             let mut rows = vec![COLUMNS.map(str::to_owned)];
             rows.extend(partition.segments.iter().map(SegmentRetention::row));
+            // All columns but `bytes` are aligned to the left.
             table(f, &rows, &[0, 1, 3, 4, 5])?;
         }
         Ok(())
@@ -229,11 +231,13 @@ fn civil_date(days: i64) -> (i64, i64, i64) {
     let days = days + 719_468;
     let era = days.div_euclid(ERA_DAYS);
     let day = days.rem_euclid(ERA_DAYS);
+    // The year within the era of 400 years, after removing the leap days. Then `day` becomes the day of that year.
     let year = (day - day / 1_460 + day / 36_524 - day / (ERA_DAYS - 1)) / 365;
     let day = day - (365 * year + year / 4 - year / 100);
     // From March on, the lengths of the months repeat every five months: 31, 30, 31, 30, 31 days.
     let month = (5 * day + 2) / 153;
     let day = day - (153 * month + 2) / 5 + 1;
+    // `month` counts from March. January and February belong to the next calendar year.
     let (month, next) = if month < 10 { (month + 3, 0) } else { (month - 9, 1) };
     (era * 400 + year + next, month, day)
 }

@@ -56,6 +56,7 @@ impl Cleaner {
         let at = self.env.clock.monotonic();
         let attempt = Attempt { at, need, used: quota.used(), commits: quota.commits() };
         let failed = self.attempts.lock().failed;
+        // Do not repeat an attempt that has just failed, unless deleted files wait for their removal.
         if failed.is_some_and(|failed| would_fail_again(attempt, failed))
             && self.env.cleaner.next_delete().is_none()
         {
@@ -63,6 +64,7 @@ impl Cleaner {
         }
 
         let has_shrunk = || quota.used() < attempt.used;
+        // `true`: also remove the files that wait for `file.delete.delay.ms`.
         let delete = || self.clean_all(true).is_ok_and(|run| run.bytes > 0) || has_shrunk();
         let mut freed = delete();
         if !freed && self.commit_deletable() {
@@ -83,6 +85,7 @@ impl Cleaner {
             space::measure(&self.env, &self.topics);
             freed |= has_shrunk();
         }
+        // Record the largest partitions, for the error that a refused write returns.
         if quota.is_tight() || need == Need::Now {
             quota.set_held(self.space_held());
         }
@@ -200,6 +203,7 @@ impl Cleaner {
             return HeldSpace::new(name, partition, bytes, "it is not opened".to_owned(), is_deletable);
         };
 
+        // If less than half of the bytes belong to live records, the reason is that only whole segments are deleted.
         let released = if held.is_none() { log.retention().released_to() } else { 0 };
         let live_bytes = bytes_from(&log, released);
         if live_bytes < bytes / 2 {
@@ -213,6 +217,7 @@ impl Cleaner {
         }
         let has_unread = held.as_ref().is_some_and(|held| held.position < log.log_end());
         let input = log.retention().input(self.env.checked_now(), held);
+        // The decisions end with the oldest segment that stays, whose fate is the reason.
         let why = match log.retention().decide(&input, false) {
             Ok(decisions) => decisions.last().map(|oldest| oldest.fate.to_string()).unwrap_or_default(),
             Err(error) => error.to_string(),

@@ -63,10 +63,12 @@ impl Indexer {
         }
         let mut watch = self.turn.lock();
         let was_requested = self.env.cleaner.take_request(CleanerWork::Index);
+        // Stop waiting for the logs during the work.
         watch.remove();
         let topics = self.topics.sorted();
         let logs = topics.iter().flat_map(|topic| topic.opened_logs()).map(|(_, log)| log);
         let logs: Vec<Arc<Log>> = logs.filter(|log| log.key_index().exists()).collect();
+        // `has_grown`: a log has new committed records. `has_more`: an index has work left after its slice.
         let mut has_grown = false;
         let mut has_more = false;
         let done = each(logs.iter().map(|log| {
@@ -86,6 +88,7 @@ impl Indexer {
             _ if logs.is_empty() => Duration::MAX,
             _ if !self.has_thread => PAUSE,
             _ => {
+                // The logs are idle. Sleep until a commit wakes the indexer.
                 watch.notify.wake_task(&Arc::new(RequestIndexing(Arc::downgrade(&self.env))).into());
                 watch.add(&logs);
                 // Records that were committed before the registration caused no wake-up, so check once more.

@@ -65,6 +65,7 @@ enum Job {
 impl Job {
     /// Identifies the producer, partition or task. Only one job with the same key runs at a time.
     fn key(&self) -> usize {
+        // The fixed keys are arbitrary. They are too small to be the address of a producer or a log.
         match self {
             Job::Drain(producer) => Arc::as_ptr(producer).addr(),
             Job::Sync(log) => Arc::as_ptr(log).addr(),
@@ -87,6 +88,7 @@ impl Job {
             Job::Drain(producer) => producer.drain_due(store.env.clock.monotonic()),
             Job::Sync(log) => log.unless_retired(log.sync_due())?,
             Job::SyncTogether(logs) => {
+                // Logs that the journal has not taken are still due afterwards, and sync their own files.
                 store.env.commit_in_journal(logs);
                 each(
                     logs.iter().filter(|log| log.is_sync_due()).map(|log| log.unless_retired(log.sync_due())),
@@ -218,6 +220,8 @@ impl Scheduler {
     /// Returns the jobs that are due now, and how long until the next one is due.
     fn due(&self, store: &StoreInner) -> (Vec<Job>, Option<Duration>) {
         let now = store.env.clock.monotonic();
+        // `logs` are due for a sync now, and `next` is the time until the next one is. `add` takes a time on the
+        // monotonic clock: it queues a job that is due, and lowers `next` for a later one.
         let (logs, mut next) = store.env.flush.unsynced.due(now);
         let mut jobs: Vec<Job> = Vec::new();
         let mut add = |job: Job, due: Option<Duration>| match due {
@@ -225,6 +229,7 @@ impl Scheduler {
             Some(due) => next = Some(next.map_or(due - now, |next| next.min(due - now))),
             None => {}
         };
+        // Converts "due now, or after this long" into such a time.
         let at = |(is_due, left): (bool, Option<Duration>)| {
             if is_due { Some(now) } else { left.map(|left| now.saturating_add(left)) }
         };
@@ -272,6 +277,7 @@ impl Scheduler {
     /// is done in any case.
     pub(super) fn clean_until(&self, env: &LogEnv, end: Instant) {
         let is_over = || Instant::now() >= end;
+        // Only work that was due at this time is done. `end` is real time, and `now` is on the store's clock.
         let now = env.clock.monotonic();
         self.checker.end_first_delay();
         let mut work = Some(SlowWork::Checks);
@@ -302,9 +308,12 @@ impl Scheduler {
         let (jobs, _) = self.due(store);
         let done = each(jobs.iter().map(|job| job.run(store)));
         done.and(each(SlowWork::ALL.iter().map(|work| work.run_slice(self, &|| false))))?;
+        // The time until the first slow work is due. It is capped, so that the caller returns for the expiration of
+        // producers.
         let slow = SlowWork::ALL.iter().fold(EXPIRATION_INTERVAL, |first, work| {
             first.min(work.due(self).saturating_sub(store.env.clock.monotonic()))
         });
+        // Ask again, because the work above has moved the deadlines.
         let next = self.due(store).1;
         Ok(MaintenanceReport { next_due: Some(next.map_or(slow, |next| next.min(slow))) })
     }

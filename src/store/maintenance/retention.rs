@@ -161,6 +161,7 @@ impl Cleaner {
     /// of its keys are removed from other partitions; this removes them and makes a second pass. With `in_need`, it
     /// also removes the files that still wait for `file.delete.delay.ms`.
     pub(super) fn clean_all(&self, in_need: bool) -> Result<RetentionRun> {
+        // `waiting` collects the logs whose deletion is held back.
         let mut waiting = Vec::new();
         let first = self.clean_once(in_need, Some(&mut waiting));
         if waiting.is_empty() {
@@ -254,6 +255,7 @@ impl Cleaner {
     /// records in bytes.
     pub(super) fn unlink_due(&self, all: bool) -> (u64, Result<()>) {
         let due = self.env.cleaner.take_deletes(self.env.clock.monotonic(), all);
+        // On Windows, this deletes the files that were still mapped when they were removed.
         let mut bytes = self.env.storage.empty_trash();
         let has_work = !due.is_empty();
         let removed = each(due.into_iter().map(|files| match files.log.upgrade() {
@@ -288,6 +290,8 @@ impl Cleaner {
         let mut planned = Ok(());
         for (topic, log, held) in &logs {
             let mut plan = plan(log, held.as_ref(), trusted);
+            // In a grown topic, shorten the plan to the records whose keys were searched for in the other partitions. A
+            // log whose plan was shortened is `waiting`.
             if let (Ok(Some(whole)), Some(waiting)) = (plan.clone(), &mut waiting) {
                 plan = Cleaner::in_order_of_keys(topic, log, Some(whole));
                 if !matches!(plan, Ok(Some(plan)) if plan == whole) {
@@ -301,6 +305,7 @@ impl Cleaner {
                 Err(error) => planned = planned.and(Err(error)),
             }
         }
+        // `false`: skip a log whose files another thread has locked.
         let (mut run, applied) = self.apply(&plans, false);
         let mut done = planned.clone().and(applied.clone());
         if is_disk_full(&planned) || is_disk_full(&applied) {
@@ -310,6 +315,7 @@ impl Cleaner {
                 done = done.and(retained.map(|more| run.plus(more)));
             }
         }
+        // Record the slowest group of each queue. The returned time of the next check is not needed here.
         for (_, log, held) in &logs {
             log.space().note_holder(held.as_ref());
         }
@@ -388,6 +394,7 @@ impl Cleaner {
     ) -> PartitionToClean {
         let config = topic.config();
         let mut due_ms = None;
+        // The closure runs only for a partition that is not open. It decides whether to open it, and sets `due_ms`.
         let log = topic.log_to_clean(partition, |dir| {
             due_ms = self.first_deletion_ms(dir, &config, time);
             config.cleanup.compact || due_ms.is_some_and(|due_ms| due_ms <= time.now_ms)
@@ -422,6 +429,8 @@ impl Cleaner {
         let logs: Vec<_> = logs.collect();
         let total: u64 = logs.iter().map(|(_, entry)| entry.len).sum();
         let (base, oldest) = logs.iter().min_by_key(|(base, _)| *base)?;
+        // `retention.bytes` deletes when the excess covers the whole oldest segment. An oversized segment is trimmed
+        // from the inside, so any excess is enough there.
         let least = if Log::is_oversized(config, oldest.len) { 1 } else { oldest.len };
         let over = |limit: u64| total.checked_sub(limit).is_some_and(|over| over >= least);
         if limits.bytes.is_some_and(over) {
@@ -430,6 +439,8 @@ impl Cleaner {
         let ms = limits.ms?;
         let ages = Ages::new(&self.env, dir, time);
         let youngest = ages.judge(*base, self.last_time(dir, *base), || Ok(oldest.modified_ms)).ok()?.ms;
+        // A segment expires by its newest record. One that spans too much time is trimmed from the inside, `slack`
+        // milliseconds after its first record has expired.
         let first = self.first_time(dir, *base).unwrap_or(youngest);
         let slack = Log::expiry_slack_ms(config, first..youngest, oldest.modified_ms);
         let expires = slack.map_or(youngest, |slack| first.saturating_add_unsigned(slack));
@@ -460,6 +471,8 @@ impl Cleaner {
         let mut done = Ok(());
         let mut run = RetentionRun::default();
         let frozen = self.env.freeze_clock();
+        // Lock the file names of each log, and prepare its move. A log that fails is left out, and the first error is
+        // kept.
         let mut locked: Vec<(&Arc<Log>, LogStartMove, MutexGuard<'_, ()>)> = Vec::new();
         for (log, plan) in plans {
             match log.lock_file_names(wait) {
@@ -480,6 +493,7 @@ impl Cleaner {
         if locked.is_empty() {
             return (run, done);
         }
+        // Save and publish the new starts. Only then are segments removed.
         if let Err(error) = self.move_log_starts(&locked) {
             return (run, done.and(Err(error)));
         }
@@ -618,6 +632,7 @@ impl Store {
         let _running = self.shared().begin_change()?;
         let inner = self.shared().topics.get(topic)?;
         let log = inner.log(partition)?;
+        // `check_before` resolves -1, and returns `None` if there is nothing to delete.
         if let Some(before) = log.retention().check_before(before)? {
             span!("delete_records", topic, partition, before);
             if inner.deletable_to(&log, before)? < before {
@@ -627,6 +642,7 @@ impl Store {
                     removed => removed?,
                 }
             }
+            // Close the active segment if that is needed to free the space of the deleted records.
             log.retention().close_before_deleting(before)?;
             let cleaner = &self.shared().scheduler.cleaner;
             cleaner.delete_with_reserve(&log, &|| log.retention().plan_to(before).map(Some), true)?;

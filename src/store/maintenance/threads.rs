@@ -63,6 +63,7 @@ impl Threads {
     /// each kind of slow work. A read-only store gets only the task that closes deleted files.
     pub(in crate::store) fn start(store: &Arc<StoreInner>, flush_threads: usize) -> Result<Threads> {
         let background = Background::shared()?;
+        // Nothing is ever sent. `stop` waits until the channel disconnects.
         let (_running, ended) = bounded(0);
         let tasks = Arc::new(Tasks {
             store: Arc::clone(store),
@@ -82,6 +83,7 @@ impl Threads {
                 work.timer(&store.env).start(&tasks.queue, move || for_work.do_slow_work(work));
             }
         }
+        // A `ManualClock` wakes all tasks when it is moved.
         let _watch = ClockWatch::default();
         _watch.start(&*store.env.clock, &store.env, wake_all);
         Ok(Threads { tasks, ended, background, _watch })
@@ -95,6 +97,7 @@ impl Threads {
             work.timer(&store.env).stop();
         }
         drop(self.tasks);
+        // This returns when the last task has ended and dropped its `Tasks`.
         let _ = self.ended.recv();
         drop(self.background);
     }
@@ -123,6 +126,7 @@ impl Tasks {
         let now = self.store.env.clock.monotonic();
         self.store.env.failures.log_waiting();
         let (due, next) = self.store.scheduler.due(&self.store);
+        // A job that has just failed is paused for `RETRY`, in real time. The deadlines are on the store's clock.
         let (paused, due): (Vec<Job>, Vec<Job>) = {
             let failed = &mut self.jobs.lock().failed;
             failed.retain(|_, at| at.elapsed() < RETRY);
@@ -175,6 +179,7 @@ impl Tasks {
         let is_cancelled = || self.stop.get().is_some_and(|end| Instant::now() >= *end);
         // The work reports its own failure, and is tried again.
         let _ = work.run_slice(scheduler, &is_cancelled);
+        // No sleep: more slices may be due.
         Some(Duration::ZERO)
     }
 

@@ -121,6 +121,8 @@ fn parse(lines: Lines<'_>) -> Option<GrowthFile> {
         let ends: Vec<Offset> =
             words.map(|end| end.parse().ok().filter(|end| *end >= 0)).collect::<Option<_>>()?;
         let before = file.growths.last().map_or(1, |last| last.to);
+        // A growth begins at or above the number after the last one, and adds partitions. It has an end for each old
+        // partition, or none.
         if !(before..to).contains(&from) || ![0, from as usize].contains(&ends.len()) {
             return None;
         }

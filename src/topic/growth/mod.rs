@@ -150,6 +150,8 @@ impl History {
         let hash = murmur2(key);
         let partition = record.partition();
         let period = self.periods.iter().position(|period| record.offset() < period.end(partition))?;
+        // `rank` becomes the latest certain number of partitions that maps the key to this partition, or 0 if only
+        // uncertain ones do. `has_others` says that some number maps it elsewhere.
         let mut rank = None;
         let mut has_others = false;
         for (count, is_certain) in self.periods[..=period].iter().flat_map(|period| &period.counts) {
@@ -176,6 +178,8 @@ impl History {
     pub(crate) fn earlier_ends(&self, record: RecordRef<'_>) -> impl Iterator<Item = (i32, Offset)> {
         let hash = record.key().map_or(0, murmur2);
         let partition = record.partition();
+        // `own` is the index of the record's period. If the hash did not place the record, it is `None`, and the slice
+        // below is empty.
         let own = self.periods.iter().position(|period| record.offset() < period.end(partition));
         let own = own
             .filter(|own| record.key().is_some() && self.periods[*own].count_for(hash, partition).is_some());
@@ -207,6 +211,7 @@ impl History {
             let range = |&(_, partition): &(u32, i32)| {
                 (partition, before.map_or(0, |before| before.end(partition))..period.end(partition))
             };
+            // In an ordered period each rank is a group of its own. In any other, all partitions form one group.
             let together = ranked.chunk_by(|one, next| !is_ordered || one.0 == next.0);
             groups.extend(together.map(|group| group.iter().map(range).collect()));
             before = Some(period);
@@ -264,6 +269,8 @@ impl TopicInner {
             return Ok(Arc::clone(history));
         }
         let GrowthFile { growths, producers, placement } = self.read_growths(partitions)?;
+        // The id of the topic encodes the number of partitions at its creation. An implausible one means that the id is
+        // only random, and the topic may have begun with any number from 1 on.
         let first = growths.first().map_or(partitions, |first| first.from);
         let created = self.id.map(|id| id.first_partitions()).filter(|created| (1..=first).contains(created));
         let mut min_count = created.unwrap_or(1);
@@ -306,6 +313,7 @@ impl TopicInner {
             }
         }
         let promise = &self.growth.promise;
+        // From now on, an append whose partition a sender has chosen sets `is_broken`.
         promise.arm();
         // Read the ends and make them durable. If that fails, as with a damaged partition, the growth is recorded
         // without ends.

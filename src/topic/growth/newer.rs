@@ -116,6 +116,7 @@ impl<'k> NewerKeys<'k> {
             }
             fits
         })?;
+        // Not even the first key fits, so the search could never advance.
         if keys.records.is_empty() && keys.end < offsets.end {
             return Err(Error::io(
                 Path::new(log.topic()),
@@ -130,11 +131,13 @@ impl<'k> NewerKeys<'k> {
     /// Remembers a record as the latest of its key, if the key can have an older record in another partition. Returns
     /// `false` if the map is full.
     fn add(&mut self, record: RecordRef<'_>) -> bool {
+        // A record without a key, or one that the hash has not placed, is skipped.
         let Some(key) = record.key() else { return true };
         let Some(position) = self.history.position_of(key, record) else { return true };
         // Encrypted values are not read, so each of them can be a tombstone.
         let is_tombstone = record.value().is_none();
-        // Without the promise, no record replaces one in another partition, so only tombstones matter.
+        // Skip a key that was never in another partition. Without the promise that the hash has placed all keys, no
+        // record replaces one in another partition, so only tombstones matter.
         if !position.has_others || !is_tombstone && !self.history.is_hashed {
             return true;
         }
@@ -178,6 +181,8 @@ impl<'k> NewerKeys<'k> {
             updated = MovedKeysSurvey { partitions, ..MovedKeysSurvey::default() };
         }
         let unread = updated.read_to..log.high_watermark();
+        // The range of moved keys is read again and rebuilt, because some of its records may be gone. In the keys' own
+        // partition nothing is replaced, so there the survey is only extended.
         let moved = if is_own { 0..0 } else { std::mem::take(&mut updated.moved) };
         let is_encrypted = log.config().encrypted;
         let mut older = ReplacedRecords::default();

@@ -177,6 +177,7 @@ impl TopicInner {
         if !self.is_replacing_due(log)? {
             return Ok(true);
         }
+        // One thread at a time does this for a topic. Wait for the turn, unless the caller has to stop.
         let _turn = loop {
             if let Some(turn) = self.growth.replacing.turn.take_until(Instant::now() + STOP_CHECK_INTERVAL) {
                 break turn;
@@ -185,6 +186,7 @@ impl TopicInner {
                 return Ok(false);
             }
         };
+        // Another thread may have done the work during the wait.
         let Some(to) = self.replacing_due_to(log) else { return Ok(true) };
         let mut from = self.with_progress(log, |state| state.done_to).max(log.log_start());
         let mut tombstones = NeededTombstones { all_from: from, ..NeededTombstones::default() };
@@ -206,6 +208,7 @@ impl TopicInner {
                 state.searched_to = from;
                 state.tombstones = tombstones.clone();
             });
+            // Save the progress, so that a later run continues at the first tombstone that is still needed.
             log.compactor().note_replaced_to(tombstones.first());
         }
         Ok(true)
@@ -232,12 +235,15 @@ impl TopicInner {
             }
             let mut has_more = false;
             for (other, older) in found.older.iter().filter(|(_, older)| !older.offsets.is_empty()) {
+                // The newer records must be durable before an older one is removed.
                 sync_below(log, keys.end)?;
                 if !other.compactor().remove(&older.offsets, options)? {
                     return Err(Interrupted::Stopped);
                 }
                 has_more |= found.has_more;
             }
+            // Repeat only if something was removed and more was found than fit. Without a complete search it is not
+            // known which tombstones are needed.
             if !has_more {
                 let is_complete = !found.has_damage && !found.has_more;
                 let needed = is_complete.then(|| keys.needed_tombstones().collect());

@@ -25,6 +25,8 @@ pub(super) fn assign(
     let least = all.len() / shares.len();
     let more = all.len() % shares.len();
     let most = least + usize::from(more > 0);
+    // `with_more` counts the members that keep one more. `under` has the members below `least`, and `exact` those with
+    // exactly `least`.
     let mut with_more = 0;
     let mut under = Vec::new();
     let mut exact = VecDeque::new();
@@ -60,6 +62,7 @@ pub(super) fn assign(
         };
         let Some(member) = member else { break };
         shares[member].push(*partition);
+        // The member came from `exact`, and has its one more now.
         if under.get(turn) != Some(&member) {
             continue;
         }

@@ -24,6 +24,7 @@ pub(super) fn assign(
     let contested = |partition: &PartitionIndex| balance.subscribers[partition.topic].len() >= 2;
     let all: Vec<PartitionIndex> = balance.order.iter().copied().filter(contested).collect();
     let free: Vec<PartitionIndex> = free.into_iter().filter(contested).collect();
+    // First move only the partitions that were just dealt, because that takes none from its earlier owner.
     if !balance.something_is_revoked {
         balance.even_out(&free);
     }
@@ -133,6 +134,7 @@ impl<'g> Balance<'g> {
                     self.group.members[member].wants(partition.topic) && is_worth_moving(member)
                 });
                 let to = back.or_else(|| {
+                    // `usize::MAX` is no number of moves, so a topic without an entry is searched.
                     let (at, member) = least.get(&partition.topic).copied().unwrap_or((usize::MAX, 0));
                     let member = if at == self.moves.count { member } else { self.least(partition.topic)? };
                     least.insert(partition.topic, (self.moves.count, member));
@@ -159,6 +161,7 @@ impl<'g> Balance<'g> {
         let number = self.numbers.of(partition);
         let back = self.moves.to_take_back(partition.topic, number, from, to);
         let back = back.and_then(|number| Some((number, self.owner[number]?)));
+        // The other partition is taken only if that move evens the load too.
         let (number, from) = match back {
             Some((other, owner)) if self.sizes[owner] > self.sizes[to] + 1 => (other, owner),
             _ => (number, from),
@@ -172,6 +175,7 @@ impl<'g> Balance<'g> {
     /// Undoes exchanges. If two members still ended up with each other's partitions of the same topic,
     /// through moves by way of other members, each keeps its own.
     fn undo_swaps(&mut self) {
+        // By topic, first owner and present owner: the partitions that moved this way and have no counterpart yet.
         let mut went: HashMap<(usize, usize, usize), Vec<usize>> = HashMap::new();
         for partition in &self.order {
             let topic = partition.topic;

@@ -92,6 +92,8 @@ impl Owned {
             claimed: vec![false; numbers.count],
             before: vec![None; numbers.count],
         };
+        // By partition number: the generations of the claims in `by` and `before`, and the last member that has claimed
+        // it.
         let mut generations = vec![(i32::MIN, i32::MIN); numbers.count];
         let mut last_claim = vec![usize::MAX; numbers.count];
         for (member, spec) in group.members.iter().enumerate() {

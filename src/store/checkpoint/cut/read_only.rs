@@ -67,12 +67,16 @@ impl Checkpointer<'_> {
     /// adds the partitions concerned to `changing`. `starts` has the log starts that earlier attempts have seen.
     fn try_cut(&self, changing: &mut ChangingPartitions, starts: &mut Offsets) -> Result<Option<Cut>> {
         let storage = self.env.storage.as_ref();
-        // If the file is damaged, this attempt finds the starts for the next one.
+        // Raise `starts` to the saved log starts, before the offsets of groups are read. If the file is damaged, this
+        // attempt finds the starts for the next one.
         for (key, saved_start) in read_offsets(storage, &self.env.root.join(LOG_STARTS)).unwrap_or_default() {
             let start = starts.entry(key).or_default();
             *start = saved_start.max(*start);
         }
+        // `None` if the store has no transactions.
         let between = self.ends_between_decisions()?;
+        // Take the snapshots of `__consumer_offsets` first. In `taken`, `Ok(None)` marks a partition that the writer
+        // has changed, so that the attempt fails.
         let is_offsets = |topic: &Arc<TopicInner>| topic.name.as_str() == OFFSETS_TOPIC;
         let offsets = open::reread(self.env)?.topics.sorted().into_iter().find(is_offsets);
         let mut taken = Vec::new();
@@ -84,6 +88,7 @@ impl Checkpointer<'_> {
         // Listed after the offsets were read, so that every partition that these name is listed.
         let found = open::reread(self.env)?;
         let mut topics = found.topics.sorted();
+        // The first commit of a group has come in between.
         if topics.iter().any(is_offsets) != offsets.is_some() {
             return Ok(None);
         }
@@ -92,6 +97,7 @@ impl Checkpointer<'_> {
             .iter()
             .flat_map(|topic| partitions(topic).map(move |partition| (topic, partition)))
             .collect();
+        // The partitions that changed in earlier attempts come first.
         sort_by_key(&mut others, |(topic, partition)| !changing.contains(&key(topic, *partition)));
         let mut file_budget = storage.max_open_files() / 2;
         for (topic, partition) in others {
@@ -115,6 +121,7 @@ impl Checkpointer<'_> {
             changing.extend(changed);
             return Ok(None);
         }
+        // The cut is consistent. Group the snapshots by topic.
         let mut taken: SortedMap<_, _> = taken.into_iter().collect();
         let with_snapshots = |topic: Arc<TopicInner>| {
             let snapshots =
@@ -149,6 +156,7 @@ impl Checkpointer<'_> {
     fn ends_between_decisions(&self) -> Result<Option<EndsBetweenDecisions>> {
         for attempt in 0..END_ATTEMPTS {
             self.check_open()?;
+            // Reading the writer's topics again is repeated only at every hundredth attempt.
             if attempt % 100 == 0 && !self.has_transactions_now()? {
                 return Ok(None);
             }

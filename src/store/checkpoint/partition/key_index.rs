@@ -16,6 +16,7 @@ impl PartitionCopy<'_, '_> {
         let end = self.snapshot.end;
         let is_index = |name: &str| is_valid && range_of(name).is_some_and(|range| range.end <= end);
         let in_copy = self.in_copy.values().filter(|in_copy| range_of(&in_copy.name).is_some());
+        // A file of the copy is kept if it is a hard link of the source's, or has the same length and is not older.
         let (kept, stale): (Vec<&Entry>, Vec<&Entry>) = in_copy.partition(|in_copy| {
             let is_same = |entry: &Entry| {
                 // A copy is newer than its source.
@@ -47,6 +48,7 @@ impl PartitionCopy<'_, '_> {
         }
         let source = storage.open(&from, Open::Read)?;
         self.dirty = true;
+        // Sync before linking, so that the file is durable when it gets its final name.
         let link = || source.sync_data().and_then(|()| storage.hard_link(&from, &self.to.join(name)));
         if self.copier.links && link().unwrap_or(false) {
             return Ok(());

@@ -80,9 +80,12 @@ impl DirectoryPair<'_> {
         let mut plan = Plan { parts: Vec::new(), damage: None };
         let mut index_budget = INDEX_BYTES_MAX;
         let first = snapshot.sealed.first().unwrap_or(&snapshot.last).base();
+        // The source has lost its first segments. That is recorded only for a first copy, or one that may be damaged
+        // already.
         if (logs.is_empty() || self.rechecks) && snapshot.log_start < first {
             plan.damage = Some(format!("the offsets {}..{first} are missing", snapshot.log_start));
         }
+        // Each sealed segment ends at the base offset of the next one.
         let ends = snapshot.sealed.iter().chain([&snapshot.last]).skip(1).map(|next| next.base());
         for (segment, end) in snapshot.sealed.iter().zip(ends).chain([(&snapshot.last, snapshot.end)]) {
             let mut part = self.plan_segment(snapshot, segment, end, &logs)?;
@@ -104,12 +107,15 @@ impl DirectoryPair<'_> {
                 let from = if part.can_link { 0 } else { part.copied.unwrap_or(0) };
                 let checked = segment.check(from..part.len, end)?;
                 part.has_markers = checked.has_markers;
+                // Damage is copied only into a first copy, or over a segment that is damaged there too.
                 match checked.damage {
                     Some(why) if !logs.is_empty() && !self.is_damaged_in_copy(segment)? => {
                         return Err(refuse(why));
                     }
                     damage => plan.damage = plan.damage.or(damage),
                 }
+                // Keep the index that the check has built, if it covers the whole segment (`from` is 0) and fits into
+                // the budget.
                 let left = index_budget.checked_sub(checked.index.offsets.len() + checked.index.times.len());
                 if let (0, Some(left)) = (from, left) {
                     part.index = Some(checked.index);
@@ -147,6 +153,8 @@ impl DirectoryPair<'_> {
         if let Some(base) = self.first_lost(snapshot, logs) {
             return Ok(Some(format!("it lacks records that the checkpoint has in {}", name::log(base))));
         }
+        // Compare the segment that was last in the previous checkpoint, of which `known` bytes were correct. That is
+        // possible only if both still have it, and the source has not compacted it.
         let Some((base, known)) = self.previous_tail else { return Ok(None) };
         let all = || snapshot.sealed.iter().chain([&snapshot.last]);
         let ends = all().skip(1).map(|next| next.base()).chain([snapshot.end]);
@@ -182,6 +190,9 @@ impl DirectoryPair<'_> {
         let last = snapshot.last.base();
         let is_lost = |base: Offset| {
             let after = snapshot.sealed.partition_point(|segment| segment.base() <= base);
+            // The source's sealed segment that contains `base`, if any. The copy's segment is lost if it begins after
+            // the source's last one, or is that one and was longer. It is also lost if it begins inside a segment that
+            // no compaction has merged, or before the first one although the log start is earlier.
             match after.checked_sub(1).and_then(|at| snapshot.sealed.get(at)) {
                 _ if base > last => true,
                 _ if base == last => {
@@ -209,6 +220,7 @@ impl DirectoryPair<'_> {
             _ => None,
         };
         let len = if is_last { snapshot.position } else { segment.written() };
+        // From here on, `in_copy` is set only if the copy's file has the right length.
         let in_copy = self.in_copy.get(&name::log(base)).filter(|in_copy| in_copy.len == len);
         let has_indexes = [name::offset_index(base), name::time_index(base)]
             .iter()
@@ -219,12 +231,15 @@ impl DirectoryPair<'_> {
         let is_finished = has_indexes && !was_last;
         let is_shared =
             in_copy.zip(in_source).is_some_and(|(in_copy, in_source)| in_copy.file == in_source.file);
+        // `covered` is the number of the copy's segments that begin in the offsets of this one.
         let below = |offset| logs.partition_point(|(other, _)| *other < offset);
         let covered = below(end) - below(base);
         // A copy is newer than its source. A different file with the same time is a former hard link, whose source the
         // store has replaced.
         let is_newer =
             |in_copy: &Entry| in_source.is_none_or(|in_source| in_copy.modified_ms > in_source.modified_ms);
+        // Four cases: the last segment, which the copy must have in a file of its own; a hard link of the source's
+        // file; a compacted segment whose offsets the copy has; and any other sealed segment.
         let action = if is_last {
             let is_own = in_copy.is_some_and(|in_copy| in_copy.links == 1);
             if self.previous_tail == Some((base, len)) && is_own && has_indexes {
@@ -284,6 +299,7 @@ pub(super) fn has_content(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> R
         Err(error) if error.is_not_found() => return Ok(false),
         file => file?,
     };
+    // One byte more, so that a longer file does not match.
     let mut found = vec![0; bytes.len() + 1];
     let read = file.read_at(&mut found, 0)?;
     Ok(found.get(..read) == Some(bytes))
