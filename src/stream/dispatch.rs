@@ -42,6 +42,7 @@ impl Graph {
     /// emitted.
     pub(super) fn catch_up(&self, task: &mut Task, state: StateId, now: i64) -> StepResult<bool> {
         let mut has_closed = false;
+        // `closes_at` caches the stream time at which the next held result of the state is due. `i64::MIN` is unknown.
         if let Some(close) = &self.states[state.0].close
             && now >= task.closes_at[state.0]
         {
@@ -110,6 +111,7 @@ impl TimerSpec {
             clock.due = Some(due.min(now.saturating_add(self.every)));
             return Ok(());
         }
+        // Intervals are counted from `due`, so a late call does not shift the later ones.
         let into_interval = now.saturating_sub(due) % self.every;
         clock.due = Some((now - into_interval).saturating_add(self.every));
         task.detached(|task| (self.fire)(task, now))

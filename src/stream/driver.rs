@@ -91,6 +91,7 @@ impl TestDriver {
         let shared = states.iter().cloned().map(Some).collect();
         let mut task = Task::new(topology.memories, shared);
         topology.start_timers(&mut task, 0);
+        // A task that skips keeps undo logs, so `finish` can roll back a record that fails.
         let task = task.skipping();
         Ok(TestDriver { topology, states, task, sent: VecDeque::new(), results: Vec::new(), now: 0 })
     }
@@ -120,6 +121,7 @@ impl TestDriver {
         let mut key_bytes = Vec::new();
         let mut value_bytes = Vec::new();
         let refused = |why: Refusal| ErrorKind::Unencodable { topic: topic.to_owned(), why: why.to_string() };
+        // `publish` only encodes, as for a topic of the user. It returns `false` for a missing key or value.
         let has_key = publish(&key, &mut key_bytes).map_err(refused)?;
         let has_value = publish(&value, &mut value_bytes).map_err(refused)?;
         let key = has_key.then_some(&key_bytes[..]);
@@ -190,6 +192,8 @@ impl TestDriver {
             rolled_back = self.task.roll_back_record();
         }
         self.task.all_delivered();
+        // Timers and closed windows fail apart from the record, and cause no rollback. Their first fault is reported
+        // only if nothing else has failed. The others are dropped.
         let detached_fault = self.task.faults.drain(..).next();
         let fault = rolled_back.and(outcome).err().map(|fault| *fault).or(detached_fault);
         match fault {
@@ -202,6 +206,7 @@ impl TestDriver {
     /// processed, and those for topics of the user are kept as results.
     fn route_sent(&mut self) -> StepResult {
         loop {
+            // Flush the partial counts of `count_by`, so that its table changes after each record.
             self.topology.release(&mut self.task)?;
             self.sent.extend(self.task.sent.iter().map(|message| {
                 let Message { topic, key, value, time, is_detached, .. } = message;

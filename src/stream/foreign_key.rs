@@ -143,6 +143,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let request_hashes = Arc::new(app.memory::<RequestHashes>());
         let sent_hashes = Arc::clone(&request_hashes);
         self.node.out.add(Box::new(move |task, key, change, time| {
+            // `new` and `old` are the foreign keys of the row after and before the change.
             let new = foreign(change.new);
             let old = foreign(change.old);
             let has_same_foreign_key = key_bytes(&new)? == key_bytes(&old)?;
@@ -154,6 +155,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 send_request(task, requests, foreign, key, instruction, hash, time)
             };
             let had_row = change.old.is_some();
+            // No result can change: in a left join if the row exists neither before nor after, and in an inner join if
+            // it has a foreign key neither before nor after.
             if is_left && change.new.is_none() && !had_row || !is_left && new.is_none() && old.is_none() {
                 return Ok(());
             }
@@ -163,12 +166,16 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             if old.is_some() && !has_same_foreign_key {
                 request(&old, Instruction::Unsubscribe)?;
             }
+            // A left join has a result without a right row too. After a change of the foreign key, the result of the
+            // old one must be deleted even if the new right row is missing.
             let must_answer = is_left || old.is_some() && !has_same_foreign_key;
             request(&new, if must_answer { Instruction::Always } else { Instruction::IfFound })
         }));
 
         // Stage 2: the right side stores the subscriptions, and answers each request and each change of a right row.
         let read = Arc::clone(&right_row);
+        // The source needs the state of the subscriptions, which can only be added after the source. The cell is filled
+        // below.
         let subscriptions_cell = Arc::new(OnceLock::new());
         let subscriptions: Arc<OnceLock<Subscriptions<K2::Inner, K>>> = Arc::clone(&subscriptions_cell);
         let source = app.read_raw(requests, move |task, foreign, request, time| {
@@ -199,11 +206,14 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let source = app.read_raw(answers, move |task, key, answer, time| {
             let last_hash = task.memory(&request_hashes).0.get(key.unwrap_or_default()).copied().flatten();
             let key: K = stored(K::load(key.unwrap_or_default()))?;
+            // `first` is the right row, `second` the hash of the left value in the request, and `mark` the hash of the
+            // foreign key.
             let answer = stored(Pair::<T, u64>::load(answer.unwrap_or_default()))?;
             let current = left_row(task, &key)?.map(|(value, _)| value);
             let is_about_current = || -> Result<bool, Refusal> {
                 Ok(answer.mark != NO_KEY && answer.mark == key_mark(foreign_key(&current).as_ref())?)
             };
+            // The answer is up to date if it has this hash.
             let current_hash = match &current {
                 None => None,
                 Some(_) if last_hash.is_some() => last_hash,
@@ -212,6 +222,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 Some(value) => Some(hash(value)?),
             };
             let has_result = answer.first.is_some() || is_left;
+            // An outdated answer is ignored, unless it deletes the result of an inner join: no later answer may do
+            // that.
             if current_hash != answer.second {
                 if has_result {
                     return Ok(());
@@ -232,6 +244,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                             time,
                         );
                     }
+                    // The row has another foreign key now, and such a change is always answered.
                     _ => return Ok(()),
                 }
             }
@@ -308,6 +321,7 @@ fn handle_request<K2: Stored, K: Stored, T: Stored>(
     request: Option<&[u8]>,
     time: i64,
 ) -> StepResult {
+    // `mark` is the instruction, `first` the key of the left row, and `second` the hash of its value.
     let message = stored(Pair::<K, u64>::load(request.unwrap_or_default()))?;
     let (Some(instruction), Some(left)) = (Instruction::from_mark(message.mark), message.first) else {
         return Ok(());
@@ -322,6 +336,7 @@ fn handle_request<K2: Stored, K: Stored, T: Stored>(
         }
         let subscription = Subscription { foreign: key, left: copied(&left)? };
         let subscribes = matches!(instruction, Instruction::IfFound | Instruction::Always);
+        // Writing `None` deletes the subscription.
         let hash = if subscribes { message.second } else { None };
         subscriptions.put(task, &subscription, &hash, time)?;
         foreign = Some(subscription.foreign);

@@ -415,6 +415,7 @@ impl Graph {
                 unite(first.step, source.step);
             }
         }
+        // Group the steps by their labels.
         let mut parts: Vec<(usize, Vec<StepId>)> = Vec::new();
         for (id, first) in part.into_iter().enumerate() {
             match parts.iter_mut().find(|(known, _)| *known == first) {

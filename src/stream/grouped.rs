@@ -38,7 +38,9 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         let out: Arc<Records<K, V>> = Edge::new();
         let all = Arc::clone(&out);
         let counted = Arc::clone(&counts);
+        // Each count adds a function to both edges, and any other aggregation only to `out`.
         let needs_values = move || all.functions().len() > counted.functions().len();
+        // `false` drops the records without a key.
         let topic = self.send_by_key(false, needs_values.clone());
         let all = Arc::clone(&out);
         let counted = Arc::clone(&counts);
@@ -208,6 +210,7 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
         let results = Arc::clone(&node);
         let semantics = app.graph().semantics;
         self.stream.out.add(Box::new(move |task, key, value, time| {
+            // Records without a key or without a value are left out.
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
             let before = rows.get(task, key)?;
             let time = before.as_ref().map_or(time, |(_, before)| time.max(*before));

@@ -40,8 +40,10 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         is_left: bool,
         join: impl Fn(&V::Inner, Option<&T>) -> Option<R> + Send + Sync + 'static,
     ) -> Stream<'b, K, R> {
+        // Only a left join has results for records without a key, so only it keeps them in a repartition.
         let (stream, _) = self.by_key(is_left);
         let get = table.getter();
+        // `false`: the step does not change the keys.
         let joined = stream.step("KSTREAM-JOIN", false, |next| {
             Box::new(move |task, key, value, time| {
                 let Some(value) = value.inner() else { return Ok(()) };
@@ -133,10 +135,12 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let has_expired = other.has_expired();
         self.node.out.add(Box::new(move |task, key, change, time| {
             let (row, row_time) = get(task, key)?.unzip();
+            // The partner is missing because its window has expired in the other table, so this change is late.
             if row.is_none() && change.new.is_some() && has_expired(task, key) {
                 task.count_late();
             }
             let is_absent = change.new.is_none() && change.old.is_none();
+            // Without a partner there is nothing to send in an inner join, or if this row has not existed either.
             if row.is_none() && (kind == JoinKind::Inner || is_absent) {
                 return Ok(());
             }
@@ -158,10 +162,12 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let has_expired = self.has_expired();
         other.node.out.add(Box::new(move |task, key, change, time| {
             let (row, row_time) = get(task, key)?.unzip();
+            // The partner is missing because its window has expired in the left table, so this change is late.
             if row.is_none() && change.new.is_some() && has_expired(task, key) {
                 task.count_late();
             }
             let is_absent = change.new.is_none() && change.old.is_none();
+            // Without a left row only an outer join has a result, and only if the right row exists or has existed.
             if row.is_none() && (kind != JoinKind::Outer || is_absent) {
                 return Ok(());
             }
@@ -176,6 +182,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             )
         }));
 
+        // The hooks for later steps. Old results are computed from the old rows of both tables, so `true` makes these
+        // send them even if they need a state for that.
         let left_hooks = Rc::clone(&self.hooks);
         let right_hooks = Rc::clone(&other.hooks);
         let old = Arc::clone(&node);

@@ -46,6 +46,8 @@ pub(super) struct SourceKey {
 impl SourceKey {
     pub(super) fn of<K: Stored>() -> SourceKey {
         let id = TypeId::of::<K>();
+        // Raw bytes and the fixed encodings have one spelling. JSON and the program's own encodings, whose name is
+        // empty, can have several.
         let is_plain =
             id == TypeId::of::<Vec<u8>>() || K::encodings().iter().all(|name| !["", JSON].contains(name));
         let respell: Respell =

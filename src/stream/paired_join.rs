@@ -47,6 +47,7 @@ fn reads_input_of(graph: &Graph, table: StepId, other: StepId) -> bool {
     // The state of `suppress` has only the rows that it holds back, so a lookup passes through it.
     let has_rows = |state: &&StateSpec| state.close.is_none() || state.layout.has_windows();
     if graph.states.iter().filter(has_rows).any(|state| state.step == table) {
+        // `|_| false`: the search follows no topic, so it stays in this part of the topology.
         graph.upstream(other, |_| false).contains(&table)
     } else {
         graph.steps[table.0].parents.iter().any(|before| reads_input_of(graph, *before, other))
@@ -64,6 +65,8 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
     /// states.
     pub(super) fn needs_pairs<B>(&self, other: &Table<'b, K, B>) -> bool {
         let graph = self.app.graph();
+        // Pairs are needed if both tables have windows, if the windows of one are held back, or if one record can
+        // change the rows of both.
         graph.semantics.stores_pairs()
             && (self.windows.and(other.windows).is_some()
                 || TableWindows::joined(self.windows, other.windows).is_some_and(TableWindows::are_held)
@@ -168,6 +171,7 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
         let time = time.max(before);
         change(task, &mut pair)?;
         let new = self.row(&pair);
+        // A pair without any row is deleted.
         self.pairs.put(
             task,
             key,
@@ -203,6 +207,7 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
             }
             true
         })?;
+        // The next scan comes after as many changes as there are pairs left.
         task.memory(&expiry.countdown).0 = kept;
         for key in &expired {
             self.pairs.remove_stored(task, key)?;

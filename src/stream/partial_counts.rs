@@ -90,6 +90,7 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
             let can_undo = task.skips();
             let partial = task.memory(&slot);
             partial.add(key, time, can_undo)?;
+            // `is_full` asks the owner of the task to flush the counts.
             task.is_full |= partial.bytes() > BYTES_MAX;
             Ok(())
         }));
@@ -98,6 +99,7 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
         let next = Arc::clone(&out);
         let step = self.app.read_raw(topic, move |task, key, value, time| {
             let Some(value) = value else { return Ok(()) };
+            // A value without `MARK` is an ordinary record of `group_by`, and counts as one.
             let records = value.strip_prefix(MARK).and_then(|count| count.try_into().ok());
             let key = decode(key, K2::Inner::load, "the key cannot be decoded")?;
             next.send(task, &key, &records.map_or(1, u64::from_be_bytes), time)

@@ -242,6 +242,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
                 timed.call(task, |processor: &mut P, output| processor.punctuate(now, output))
             }),
         });
+        // `true`: a processor can change the keys.
         Stream::new(app, step, out, true)
     }
 }

@@ -213,6 +213,7 @@ where
         // A closed session is never extended, even if the retention still keeps it.
         let min_end =
             if self.semantics.closes_first() { closed.max(time - self.gap) } else { time - self.gap };
+        // The sessions to merge. A `Span` of a session has its end first, and then its start.
         let mut merged = self.rows.of_key(task, key, min_end, i64::MAX)?;
         merged.retain(|(Span(_, start), ..)| *start <= time + self.gap);
         let mut start = time;
@@ -227,6 +228,8 @@ where
         }
         // A session that was and remains a single point is replaced without being deleted.
         let deletes = (start, end) != (time, time);
+        // Merge the results of the old sessions, and add the record. For each old session, `merged` keeps the value to
+        // send as its old value, if one is needed.
         let mut result = None;
         let merge = |(span, old, _)| {
             let sends_old = !self.on_close && (deletes || self.node.sends_old());
@@ -237,6 +240,7 @@ where
         let mut merged: Vec<(Span, Option<R>)> = merged.into_iter().map(merge).collect::<StepResult<_>>()?;
         let result = (self.fold.add)(key, value, result)?;
         let has_same_times = merged.iter().any(|(span, _)| *span == Span(end, start));
+        // The old value that is sent with the new session, if that replaces a single point.
         let mut replaced = None;
         if !deletes
             && let Some((_, old)) = merged.pop()
@@ -244,6 +248,7 @@ where
         {
             replaced = old;
         }
+        // Delete the old sessions, and send their tombstones.
         if !merged.is_empty() {
             // Changes that follow from a timer are not rolled back. So check that the result can be stored before the
             // sessions that it merges are deleted.
@@ -267,6 +272,7 @@ where
                 }
             }
         }
+        // Store the new session, and emit it.
         if has_same_times && result.is_some() {
             self.rows.replace(task, key, Span(end, start), result.as_ref(), end)?;
         } else {
@@ -285,6 +291,7 @@ where
         let closed = task.clock(self.state).advance(now, self.closes_after)?;
         let rows = self.take_closed(task, closed)?;
         self.emit_closed(task, rows)?;
+        // `first_from` returns the earliest end of a session that is still open.
         Ok(self.rows.first_from(task, closed)?.map_or(i64::MAX, |end| end + self.closes_after + 1))
     }
 
@@ -295,6 +302,7 @@ where
         if !self.on_close || closed <= clock.emitted_to {
             return Ok(Vec::new());
         }
+        // `emitted_to` is -1 before the first emission.
         let first = std::mem::replace(&mut clock.emitted_to, closed).max(0);
         let rows = self.rows.between(task, first, closed - 1)?.into_iter();
         Ok(rows.map(|(Span(end, start), key, result, _)| (start, key, result, end)).collect())

@@ -62,6 +62,7 @@ where
         let closed = task.clock(self.state).advance(now, self.grace)?;
         let rows = self.take_closed(task)?;
         self.results.emit_closed(task, rows)?;
+        // The earliest start of a window that is still open.
         let next = self.rows.first_from(task, closed - self.size)?;
         Ok(next.map_or(i64::MAX, |start| start + self.size + self.grace + 1))
     }
@@ -133,12 +134,14 @@ where
                 self.update(task, added, start, Some((result, latest)))?;
             }
         }
+        // If no other window has the later records, the window at 0 can have them.
         if later.is_none()
             && let Some((result, latest)) = &first
             && *latest > time
         {
             later = Some((copied(result)?, *latest));
         }
+        // Create the missing windows that begin right after this record and right after the previous one.
         if !existing_starts.contains(&(time + 1)) {
             self.begin_after(task, added, later)?;
         }
@@ -156,6 +159,7 @@ where
     fn add_regular(&self, task: &mut Task, added: &AddedRecord<'_, K::Inner, V>) -> StepResult {
         let time = added.time;
         let size = self.size;
+        // The window that holds the previous record can begin up to two sizes earlier.
         let windows = self.rows.of_key(task, added.key, (time - 2 * size).max(0), time + 1)?;
         let existing_starts: Vec<i64> = windows.iter().map(|(span, ..)| span.0).collect();
         // `before` is the result of the last window that ends before the record, `later` the row of the last window
@@ -165,6 +169,7 @@ where
         let mut previous = None;
         for (Span(start, _), result, latest) in windows.into_iter().rev() {
             let end = start + size;
+            // The window that begins right after the record does not contain it.
             if start == time + 1 {
                 continue;
             }
@@ -192,6 +197,8 @@ where
         {
             self.update(task, added, previous + 1, None)?;
         }
+        // Create the window that ends with this record. If the previous record is in it, it inherits the result
+        // `before`.
         if !existing_starts.contains(&(time - size)) {
             let has_previous = previous.is_some_and(|previous| time - size <= previous);
             let shared = if has_previous { before } else { None };
@@ -208,6 +215,8 @@ where
         if !self.results.on_close || closed <= clock.emitted_to {
             return Ok(Vec::new());
         }
+        // `first` and the other bound are starts of windows. A window is closed when its inclusive end is before
+        // `closed`.
         let first = if clock.emitted_to == UNKNOWN { 0 } else { clock.emitted_to - self.size };
         clock.emitted_to = closed;
         let rows = self.rows.between(task, first, closed - self.size - 1)?;

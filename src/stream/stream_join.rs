@@ -87,6 +87,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             _ => other.by_key(keeps_keyless).0,
         };
         let JoinWithin { before, after, grace } = within;
+        // A record is kept for the whole join window and the grace period.
         let retention = before + after + grace + app.graph().semantics.last_ms();
         let layout = Layout::Spans { of: SpansOf::Records, retention };
         let (step, states, waiting) = {
@@ -103,6 +104,8 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
                 graph.states[state.0].closing = Some(Closing { length, grace });
             }
             let step = graph.join("KSTREAM-MERGE", &[this, that], StepKind::Processor);
+            // Left and outer joins have a third state, for the unmatched records. No join emits only those of the right
+            // side.
             let waiting = if emits_unmatched.left {
                 let state = graph.state::<Waiting<K::Inner>, Vec<u8>>(Layout::Plain, step);
                 graph.states[state.0].rows_begin_with_key = false;
@@ -116,6 +119,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             };
             (step, states, waiting)
         };
+        // Both sides share one context. The right side calls `join` with its arguments swapped.
         let out = Edge::new();
         let swapped = Arc::clone(&join);
         let swapped: Join<V2::Inner, V::Inner, R> = Arc::new(move |b, a| swapped(a, b));
@@ -275,19 +279,26 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
             context.emit_expired(task, now, context.shortest_wait)?;
         }
         let Some(value) = value else { return Ok(()) };
+        // A record without a key can have no partner.
         let Some(row_key) = key.inner() else {
             return if self.emits_unmatched { self.emit(task, key, value, None, time) } else { Ok(()) };
         };
+        // Partners have timestamps from `time - earlier` to `time + later`.
         let earlier = context.later.of(!self.is_left);
         let later = context.later.of(self.is_left);
+        // Kafka Streams looks for expired records only when a record has the greatest timestamp so far.
         if !context.semantics.ends_joins_in_time() && time == now {
             context.emit_expired(task, now, later)?;
         }
+        // Store the record. `number` tells it from others with the same key and timestamp.
         let number = self.own_rows.add(task, row_key, time, value)?;
+        // After a growth, the key may come from another task. What had expired there stays expired, and the stream time
+        // of that task counts too.
         let first = (time - earlier).max(self.other_rows.kept_by_former_task(task));
         let partners = self.other_rows.of_key(task, row_key, first, time + later)?;
         let now = now.max(self.own_rows.former_time(task)).max(self.other_rows.former_time(task));
         let has_partner = !partners.is_empty();
+        // The record is late: it gives no result, and partners that it may have had have expired.
         if !has_partner && !self.emits_unmatched && time + earlier + later + context.grace < now {
             task.count_late();
         }
@@ -296,6 +307,7 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
             if let Some(waiting) = &context.waiting {
                 let key = copied(row_key)?;
                 let partner = Waiting { time: partner_time, is_left: !self.is_left, key, number: 0 };
+                // This removes the waiting records with any `number`.
                 waiting.remove_ignoring_suffix(task, &partner, NUMBER_BYTES)?;
             }
             self.emit(task, key, value, Some(&partner), time.max(partner_time))?;
@@ -306,6 +318,7 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
                     return self.emit(task, key, value, None, time);
                 }
                 let clock = task.clock(context.clock);
+                // `None` means that the oldest is unknown, and stays so until the next scan.
                 clock.oldest = clock.oldest.map(|oldest| oldest.min(time));
                 let row = Waiting { time, is_left: self.is_left, key: copied(row_key)?, number };
                 waiting.put(task, &row, &Some(row_bytes(value)?), time)
@@ -344,6 +357,7 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
         let oldest = match task.clock(self.clock).oldest {
             Some(oldest) => oldest,
             None => {
+                // The rows are sorted by time, so the scan stops at the first.
                 let mut oldest = i64::MAX;
                 waiting.scan(task, |_, row, _| {
                     oldest = row.time;
@@ -356,6 +370,7 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
             task.clock(self.clock).oldest = Some(oldest);
             return Ok(());
         }
+        // Collect the expired records, and find the new value of `oldest`.
         let mut oldest = i64::MAX;
         // For each side, whether the scan has passed a record that is not expired.
         let mut has_unexpired = Sides { left: false, right: false };
@@ -363,12 +378,15 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
         waiting.scan(task, |stored_key, row, value| {
             let time = row.time;
             let is_unexpired = time + self.later.of(row.is_left) + self.grace >= now;
+            // `true` except with `Semantics::Kafka`. The scan then ends where no record of either side can be expired.
+            // Kafka Streams goes on until it has passed an unexpired record of each side.
             let is_in_time = self.semantics.ends_joins_in_time();
             let continues = if is_in_time {
                 time + later + self.grace < now
             } else {
                 !(has_unexpired.left && has_unexpired.right)
             };
+            // Keep the time of the first unexpired record, or for Kafka Streams that of the last one visited.
             if !is_in_time || (is_unexpired && !has_unexpired.left && !has_unexpired.right) {
                 oldest = time;
             }

@@ -129,6 +129,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let send_old = move |app: &Builder, force| (old.send_old)(app, force);
         let getter = move |app: &Builder| -> Getter<K, V> {
             let get = (before.getter)(app);
+            // A buffered row needs the value that was emitted last, so the table before has to send old values.
             (before.send_old)(app, true);
             Arc::new(move |task, key| match waiting.get(task, key)? {
                 Some((row, time)) => Ok(row.second.map(|emitted| (emitted, time))),
@@ -165,6 +166,7 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
     fn add(&self, task: &mut Task, key: &K, change: Change<'_, V>, time: i64) -> StepResult {
         let first = change.new.as_ref().map(copied).transpose()?;
         let old = || change.old.as_ref().map(copied).transpose();
+        // `mark` is the start of the wait, `first` the new value, and `second` the value that was emitted last.
         let (mark, second) = match self.rows.value(task, key)? {
             Some(row) if !self.semantics.has_exact_old_values() => (row.mark, old()?),
             Some(row) => (row.mark, row.second),
@@ -199,6 +201,7 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
             let keys = self.keys(task)?;
             let is_full = keys.len() > self.rule.max_keys;
             let Some(first) = keys.first_entry() else { return Ok(i64::MAX) };
+            // `.0` is the start of the wait of the oldest key.
             if !is_full && first.key().0 > now.saturating_sub(self.rule.wait) {
                 return Ok(first.key().0.saturating_add(self.rule.wait));
             }
@@ -206,6 +209,7 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
             let key = super::fault::stored(K::load(&stored_key))?;
             let Some((row, time)) = self.rows.get_stored(task, &stored_key)? else { continue };
             self.rows.remove_stored(task, &stored_key)?;
+            // `first` is the new value, so `None` is a tombstone. `second` is the value that was emitted last.
             if row.first.is_some() || self.rule.emits_deletions {
                 self.table.put(task, &key, &row.first, time)?;
                 let change = Change { new: &row.first, old: &row.second };

@@ -311,6 +311,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 let pass = |value: &'_ Option<V>| value.as_ref().is_some_and(|value| passes(key, value));
                 let new = if pass(change.new) { change.new } else { none() };
                 let stored;
+                // The old value is that of this table's state. Without a state, it is the old value of the input if
+                // that passed the filter.
                 let old = match table.rows.get() {
                     _ if !table.sends_old() => none(),
                     Some(rows) => {
@@ -320,6 +322,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                     None if task.map_old_value(|| Some(pass(change.old))) == Some(true) => change.old,
                     None => none(),
                 };
+                // The row is not in the filtered table, before or after. Without old values that is unknown, so a
+                // tombstone is sent.
                 if table.sends_old() && old.is_none() && new.is_none() {
                     return Ok(());
                 }
@@ -377,6 +381,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let parent_hooks = Rc::clone(&self.hooks);
         let node_for_old = Arc::clone(&node);
         let send_old = move |app: &Builder, force: bool| {
+            // Old values come from this table's own state, or else from the old values of the table before it.
             if node_for_old.rows.get().is_some() || (parent_hooks.send_old)(app, force) {
                 node_for_old.send_old();
             }

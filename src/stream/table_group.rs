@@ -89,6 +89,7 @@ fn send_to_groups<K: Stored, V: Stored>(
 ) -> StepResult {
     let mut change = |key: &K, new: Option<&V>, old: Option<&V>| {
         let key = |out: &mut Vec<u8>| store_some(Some(key), out);
+        // The mark of the pair, 0, is not used.
         let value = |out: &mut Vec<u8>| pair::write(out, 0, new, old).map(|()| true);
         task.send(topic, key, value, time)
     };
@@ -169,6 +170,7 @@ impl<'b, K: Stored, V: Stored> GroupedTable<'b, K, V> {
         self.out.add(Box::new(move |task, key, change, time| {
             let (before, before_time) = rows.get(task, key)?.unzip();
             let old = if results.sends_old() { before.as_ref().map(copied).transpose()? } else { None };
+            // If a value is removed or added, the result keeps the greater of its own timestamp and that of the change.
             let mut time = time;
             let mut result = match (change.old, before) {
                 (Some(value), Some(result)) => {

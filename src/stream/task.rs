@@ -118,6 +118,7 @@ impl Task {
     pub(super) fn roll_back_record(&mut self) -> StepResult {
         let Some(committed_clocks) = &self.committed_clocks else { return Ok(()) };
         self.clocks.copy_from_slice(committed_clocks);
+        // The cached times of the next due results may be wrong now. `i64::MIN` has them computed again.
         self.closes_at.fill(i64::MIN);
         for memory in self.memories.iter_mut().flatten() {
             memory.roll_back_record();
@@ -202,6 +203,7 @@ impl Task {
     pub(super) fn detached(&mut self, send: impl FnOnce(&mut Task) -> StepResult) -> StepResult {
         let headers = std::mem::take(&mut self.headers);
         let first = self.sent.len();
+        // These times belong to the key of the current record, so they are set aside like its headers.
         let former_times = std::mem::take(&mut self.former_times);
         let result = self.guard(send);
         self.former_times = former_times;

@@ -61,6 +61,7 @@ where
         } else if advance.is_some_and(|advance| advance == 0 || advance > size) {
             graph.record_mistake(format!("a window of {size} ms must begin every 1 to {size} ms"));
         }
+        // Without `advance` the windows are sliding ones. They need the rows of up to two sizes before a record.
         let retention = if advance.is_some() { size + grace } else { 2 * size + grace };
         TimeWindowedStream { grouped: grouped.clone(), windows, retention, on_close: false }
     }
@@ -256,10 +257,12 @@ where
         let size = self.results.size;
         let advance = self.advance;
         let closed = task.advance(self.state, time, self.grace)?;
+        // `time / advance * advance` is the start of the last window that contains the record.
         if time / advance * advance + size <= closed {
             task.count_late();
         }
         let add = |task: &mut Task| {
+            // The start of the first window that contains the record.
             let mut start = (time - size + advance).max(0) / advance * advance;
             while start <= time {
                 if start + size > closed {
@@ -281,6 +284,7 @@ where
         let closed = task.clock(self.state).advance(now, self.grace)?;
         let rows = self.take_closed(task, closed)?;
         self.results.emit_closed(task, rows)?;
+        // Windows end at `size` plus a multiple of `advance`. Add the distance from `closed` to the next such end.
         Ok(now + self.advance - (closed - self.results.size).rem_euclid(self.advance))
     }
 
@@ -292,6 +296,7 @@ where
         if !self.results.on_close || closed <= clock.emitted_to {
             return Ok(Vec::new());
         }
+        // The earliest start of a window that was not emitted yet. A window is closed when its end is at most `closed`.
         let first = if clock.emitted_to == UNKNOWN { 0 } else { clock.emitted_to - size + 1 };
         clock.emitted_to = closed;
         // Windows begin at multiples of `advance`, so most of the time none closes.

@@ -81,6 +81,7 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         count: usize,
         rank: impl Fn(&K, &V) -> R + Send + Sync + 'static,
     ) -> Table<'b, Windowed<()>, Ranking<K, V>> {
+        // After a mistake the topology never runs, so `(1, 1)` is only a placeholder.
         let (size, retention) = self.windows.and_then(|windows| windows.shared).unwrap_or_else(|| {
             let why =
                 "top needs an aggregation in tumbling or hopping windows, which are the same for all keys";
@@ -91,6 +92,8 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         if count == 0 {
             graph.record_mistake("top keeps 0 rows".to_owned());
         }
+        // Send each change with the same empty key, so that one task gets them all. The mark is the start of the
+        // window.
         let topic = graph.repartition_after::<()>("KTABLE", self.step);
         self.node.out.add(Box::new(move |task, key, change, time| {
             let value = |out: &mut Vec<u8>| {
@@ -100,11 +103,13 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         }));
         drop(graph);
 
+        // That task has two states: all rows of each window, and the rankings.
         let changes = self.app.read_topic::<(), Pair<K, V>>(topic, Stored::load, Stored::load);
         let mut graph = self.app.graph();
         let layout = Layout::Windows { size, retention };
         let step = graph.step("KTABLE-TOP", &[changes.step], StepKind::TableChange);
         let rows = graph.state::<K, V>(layout, step);
+        // Every row belongs to the task of the empty key.
         graph.states[rows.0].task_key = |_, _| Some(&[]);
         graph.states[rows.0].method = format!("rows of windows of {size} ms");
         let step = graph.step("KTABLE-TOP", &[step], StepKind::TableChange);
@@ -162,9 +167,11 @@ impl<K: Serde, V: Stored, R: Ord, F: Fn(&K, &V) -> R> Ranker<K, V, F> {
 
     /// Recomputes the rankings of all windows from `rows`.
     fn rank_all(&self, task: &mut Task) -> StepResult {
+        // Delete the old rankings.
         for (start, (), _, time) in self.rankings.between(task, 0, i64::MAX)? {
             self.rankings.put(task, &(), start, &None, time)?;
         }
+        // The rows are sorted by the start of their window, so each pass of the loop takes one window.
         let mut all = self.rows.between(task, 0, i64::MAX)?.into_iter().peekable();
         while let Some(&(start, _, _, mut latest)) = all.peek() {
             let mut rows = Vec::new();
@@ -208,6 +215,8 @@ impl<K: Serde, V: Stored, R: Ord, F: Fn(&K, &V) -> R> Ranker<K, V, F> {
                 all.into_iter().map(|(_, key, value, _)| (key, value)).collect()
             }
             old => {
+                // Otherwise the old ranking is enough: replace the row in it. The second part of a sort key is the
+                // bytes of the row's key.
                 let mut rows = old.as_ref().map(copied).transpose()?.map_or_else(Vec::new, |old| old.rows);
                 rows.retain(|(key, value)| {
                     old_sort_key.as_ref().is_none_or(|(_, old)| *old != self.sort_key(key, value).1)

@@ -141,6 +141,8 @@ impl<K: Stored, V: Stored> View<K, V> {
             Bound::Included(start) | Bound::Excluded(start) => Some(start),
             Bound::Unbounded => None,
         };
+        // Whether the order of the stored bytes is that of the keys. Only then can a scan begin at `start` and stop
+        // early.
         let is_sorted = self.layout == Layout::Plain && K::is_sorted_from(start);
         let mut from = Vec::new();
         if is_sorted {
@@ -156,9 +158,11 @@ impl<K: Stored, V: Stored> View<K, V> {
             let mut found = 0;
             self.scan(&state, &from, |row| {
                 if !keys.contains(&row.key) {
+                    // In a sorted scan, a key outside the range is past its end, unless it is the excluded start.
                     return !is_sorted || start == Some(&row.key);
                 }
                 rows.push(row);
+                // Limit the memory to about twice the result.
                 if rows.len() / 2 > limit {
                     keep_first(&mut rows);
                 }
@@ -196,6 +200,7 @@ impl<K: Serde, V: Stored> View<Windowed<K>, V> {
             Bound::Excluded(before) => before.saturating_add(1),
             Bound::Unbounded => 0,
         };
+        // The stored keys of tumbling and hopping windows begin with the start of the window.
         let from = first.max(0).to_be_bytes();
         let mut rows = Vec::new();
         let (states, _moving) = self.states()?;

@@ -110,6 +110,8 @@ impl Status {
                     if inner.has_ended {
                         return Err(ErrorKind::AppStopped { app: app.to_owned() }.into());
                     }
+                    // The states can be code of the user, so they are dropped without the lock. The main thread notices
+                    // the deleted key when it wakes.
                     MutexGuard::unlocked(&mut inner, move || {
                         drop(states);
                         self.wake();
@@ -118,6 +120,7 @@ impl Status {
                 }
                 None if inner.has_ended => {
                     let stopped = ErrorKind::AppStopped { app: app.to_owned() };
+                    // The error that has ended the application is preferred to `AppStopped`.
                     return self.signal.result().and(Err(stopped.into()));
                 }
                 None if self.signal.is_own_thread() => {
@@ -253,6 +256,7 @@ impl AppContext {
     /// fired that were due at the time of the call. Returns `false` after `timeout`, or if the application has ended
     /// without an error.
     pub(super) fn wait_caught_up(&self, timeout: Duration) -> Result<bool> {
+        // The timeout is measured in real time, and timers are due by the store's clock.
         let start = Instant::now();
         let called_ms = self.clock.now_ms();
         let mut woken_at: Option<Instant> = None;
@@ -260,6 +264,7 @@ impl AppContext {
             // The application can write to its own input, so the ends are read again after the check and must not have
             // moved.
             let ends = self.ends()?;
+            // No timer was due at the time of the call, and each position is at the end of its partition.
             let is_caught_up = |idle: &IdlePoint| {
                 idle.due.is_none_or(|due| due > called_ms)
                     && ends

@@ -91,12 +91,15 @@ impl<'a> Engine<'a> {
     where
         'a: 'scope,
     {
+        // Thread 0 is the one that calls the engine. The others take units from `waiting` and return them through
+        // `finished`.
         for number in 1..self.threads() {
             let context = self.context;
             let routes = self.routes;
             let waiting = self.waiting.1.clone();
             let finished = self.finished.0.clone();
             let work = move || {
+                // Marks this thread as one of the application, so that calls which would wait for it fail instead.
                 context.signal().enter();
                 for mut unit in waiting {
                     // Panics of the user's functions are caught inside `run`, so a panic here is a bug. The main thread
@@ -185,7 +188,10 @@ impl<'a> Engine<'a> {
         let size = self.round_size.max(threads * RECORDS_PER_THREAD);
         let taken = self.round(inputs, size)?;
         if taken > 0 {
+            // The store's clock can be a `ManualClock` that stands still, so the real time counts too.
             let took = elapsed().max(real_start.elapsed());
+            // The next round takes as many records as fit into a slice at this speed. It at most doubles, and is halved
+            // at least if this round has filled the transaction.
             let fitting_slice = SLICE.as_nanos() * taken as u128 / took.as_nanos().max(1);
             let next = if self.needs_commit() { taken / 2 } else { 2 * taken };
             let most = next.min(threads * RECORDS_PER_THREAD_MAX).min(RECORDS_MAX);
@@ -201,9 +207,11 @@ impl<'a> Engine<'a> {
     /// barrier: the records before it are finished first.
     fn round(&mut self, inputs: &mut Inputs<'_>, size: usize) -> Result<usize> {
         let mut bytes = 0;
+        // The records of this call that were finished at a barrier. The unfinished ones are in `origins`.
         let mut finished = 0;
         while finished + self.origins.len() < size && bytes < BYTES_MAX {
             let Some(taken) = inputs.next()? else { break };
+            // The index of this record in `origins`.
             let mut input = self.origins.len();
             let message = taken.message;
             let offset = taken.origin.offset;
@@ -228,6 +236,7 @@ impl<'a> Engine<'a> {
                 let origin = self.origins.pop();
                 self.finish_round()?;
                 self.origins.extend(origin);
+                // `finish_round` has cleared `origins`, so this record now has the index 0.
                 finished += std::mem::take(&mut input);
             }
             if let Some(from) = route.migrates_from {
@@ -239,6 +248,8 @@ impl<'a> Engine<'a> {
             }
             let (unit, _) = self.routes.reader(message.topic, partition);
             let message = Message { partition, order: &Order::of_input(input as u32), ..message };
+            // A record that needs another task runs alone, with the times and processors of that task lent to its own.
+            // Any other goes to the inbox of its unit, or in a round of one record is processed at once.
             if route.needs_other_task() {
                 self.set_former_times(&message, &route.closed_in);
                 self.swap_processors(&message, route.processors_in);
@@ -257,6 +268,7 @@ impl<'a> Engine<'a> {
         }
         let taken = finished + self.origins.len();
         self.finish_round()?;
+        // A task holds too much in memory.
         if self.is_full {
             self.release()?;
         }
@@ -377,9 +389,11 @@ impl<'a> Engine<'a> {
         self.failures.append(&mut unit.failures);
         self.is_full |= std::mem::take(&mut unit.is_full);
         let late = std::mem::take(&mut unit.late);
+        // There is no outbox during a rebuild, whose records were counted when they were first processed.
         if late > 0 && self.outbox.is_some() {
             self.context.count(|dropped| dropped.late += late);
         }
+        // A swap saves the copy, and leaves nothing for the loop.
         if self.results.is_empty() {
             std::mem::swap(&mut self.results, &mut unit.results);
         }
@@ -393,6 +407,7 @@ impl<'a> Engine<'a> {
                 self.units[self.routes.reader(message.topic, message.partition).0].inbox.push(&message);
             }
             passed_on.clear();
+            // The empty list goes back, so that its memory is reused.
             self.units[index].passed_on = passed_on;
         }
     }
@@ -401,6 +416,7 @@ impl<'a> Engine<'a> {
     fn check_failures(&mut self) -> Result<()> {
         sort_by_key(&mut self.failures, |failure| failure.input);
         let fatal = self.failures.iter().position(|failure| self.routes.is_fatal(&failure.fault));
+        // Only a fatal failure is removed. The others stay for `skip_failed_records`.
         let Some(failure) = fatal.map(|at| self.failures.swap_remove(at)) else { return Ok(()) };
         let plan = self.routes.plan;
         let origin = if failure.is_detached { None } else { self.origins.get(failure.input) };
@@ -429,6 +445,7 @@ impl<'a> Engine<'a> {
         let has_not_failed =
             |message: &Message<'_>| failed.binary_search(&Order::input(message.order)).is_err();
         for message in self.results.iter().filter(has_not_failed) {
+            // There is no outbox during a rebuild, which drops its results.
             let Some(outbox) = &mut self.outbox else { break };
             let Some(record) = outbox::record(plan, &message, &passed_on) else { continue };
             match outbox.send_result(record) {
@@ -449,8 +466,10 @@ impl<'a> Engine<'a> {
     fn skip_failed_records(&mut self) -> Result<()> {
         let mut last_input = None;
         for Failure { input, is_detached, fault } in self.failures.drain(..) {
+            // There is no outbox during a rebuild, which does not report failures again.
             let Some(outbox) = &mut self.outbox else { break };
             let origin = if is_detached { None } else { self.origins.get(input) };
+            // The failures are sorted by input record, so further ones of the same record follow directly.
             if origin.is_some() && last_input.replace(input) == Some(input) {
                 continue;
             }

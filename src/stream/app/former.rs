@@ -76,6 +76,7 @@ impl FormerTasks {
         let mut inputs = Vec::new();
         for &id in &part.inputs {
             let planned = &plan.topics[id.0];
+            // Only the topics of the user whose partitions have stream times of their own.
             if let Some(topic) = &planned.stored
                 && planned.has_own_tasks
                 && planned.is_timed
@@ -112,6 +113,7 @@ impl FormerTasks {
         key: &[u8],
     ) -> Result<Vec<FormerTask>> {
         self.latest = self.latest.max(message.time);
+        // No window of the record closes before the stream time has passed this.
         let open_until = message.time.saturating_add(self.grace);
         if self.latest <= open_until {
             return Ok(Vec::new());
@@ -121,12 +123,15 @@ impl FormerTasks {
         };
         let history = Arc::clone(&input.history);
         let keys = input.keys(plan)?;
+        // No partition had got that far before a growth.
         if keys.latest <= open_until {
             return Ok(Vec::new());
         }
         let hash = keys.hasher.hash(key);
         let mut ahead = Vec::new();
         for partition in numbers(plan.topics[message.topic.0].partitions) {
+            // A former task counts if the key was in its partition, the record is in another one and came after that
+            // growth, and the former partition had passed `open_until` by then.
             if let Some(former) = keys.times.get(&(hash, partition))
                 && partition != message.partition
                 && offset >= history.periods[former.period].end(message.partition)
@@ -155,9 +160,11 @@ impl KeysBeforeGrowth {
         let planned = &plan.topics[id.0];
         let mut keys = KeysBeforeGrowth { latest: UNKNOWN, ..KeysBeforeGrowth::default() };
         let mut buffer = Vec::new();
+        // The task of a partition has the same number.
         for task in numbers(planned.partitions) {
             let mut start = 0;
             let mut partition_time = UNKNOWN;
+            // A period is the time between two growths. The current one has no `ends`.
             for (period, ends) in history.periods.iter().enumerate().filter(|(_, one)| one.ends.is_some()) {
                 let mut key_times = HashMap::new();
                 read_last_keys(topic, task, start..ends.end(task), &mut |key, time| {

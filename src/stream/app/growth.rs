@@ -27,16 +27,20 @@ pub(super) fn ends(
     }
     let history = topic.history()?;
     let mut starts = starts.to_vec();
+    // A period is the time between two growths, and `period.end` the offset at which it ends in a partition.
     for period in &history.periods {
         // A copy or a repair of the store can end earlier.
         let end = |number| Ok(period.end(number).min(topic.partition(number)?.try_log_end_offset()?));
         let ends: Vec<Offset> = (0..).take(starts.len()).map(end).collect::<Result<_>>()?;
+        // Only for a table is a growth searched that the store has not recorded.
         if period.may_have_grown() && history.producers.is_empty() && is_table(topology, id) {
             growths.extend(ends_at_unrecorded_growth(context, topic, period, &starts, &ends)?);
         }
+        // The next period begins where this one ends.
         for (start, end) in starts.iter_mut().zip(&ends) {
             *start = (*start).max(*end);
         }
+        // The current period has no `ends`, because no growth has ended it.
         if period.ends.is_some() {
             growths.push_back(ends);
         }
@@ -61,6 +65,8 @@ fn ends_at_unrecorded_growth(
         // A read error ends this scan. The application reports it when it reads that record itself.
         for records in partition.scan(partition.try_log_start_offset()?.max(*found)).map_while(Result::ok) {
             for record in records.iter().filter(|record| record.offset() < *end) {
+                // `count_for` returns a number of partitions for which the hash of the key gives this partition, or
+                // `None` if there is none. Records without a key say nothing.
                 match record.key().map(|key| period.count_for(murmur2(key), number)) {
                     Some(None) => return Ok(None),
                     Some(Some(count)) if count < period.partitions() => *found = record.offset() + 1,
@@ -90,6 +96,8 @@ fn is_table(topology: &Graph, topic: TopicId) -> bool {
 /// than that of their timestamps would only make some of them late.
 fn is_ordered_by_time(topology: &Graph, topic: TopicId) -> bool {
     let states = topology.states.iter().filter(|state| reads(topology, state.step, topic));
+    // `timed` are the states of windows and stream joins. Each of the others has to be a count, whose result does not
+    // depend on the order, or has to come after a timed one.
     let (timed, others): (Vec<_>, Vec<_>) = states.partition(|state| state.layout.retention().is_some());
     let follows_timed =
         |step| timed.iter().any(|state| topology.upstream(step, |_| true).contains(&state.step));

@@ -226,6 +226,8 @@ impl<'a> Inputs<'a> {
             let steps: Vec<_> =
                 plan.topology.sinks(*id).flat_map(|sink| plan.topology.upstream(sink, |_| true)).collect();
             let before = plan.topology.sources_of(&steps);
+            // `count` is the number of leftover topics upstream. Lower ranks are read first, and ordinary inputs have
+            // 0.
             let count = resume.leftovers.iter().filter(|(other, _)| before.contains(other)).count();
             for input in &mut inputs.inputs {
                 if input.id == *id {
@@ -256,8 +258,10 @@ impl<'a> Inputs<'a> {
             let start = this.consumer.beginning_offsets([(input.topic.name(), input.number)])?[0];
             this.consumer.seek(input.topic.name(), input.number, start)?;
             input.until = input.committed.unwrap_or(0);
+            // The log begins at `start`, so the offsets before it were processed once and are gone now.
             deleted += start.min(input.until).unsigned_abs();
         }
+        // `0`: the inputs are read from their beginnings.
         this.find_growths(|_| 0)?;
         Ok((this, deleted))
     }
@@ -269,6 +273,7 @@ impl<'a> Inputs<'a> {
             let Some(range) = self.by_name.get(topic.name()).cloned() else { continue };
             let inputs = &mut self.inputs[range.clone()];
             let mut ends = growth::ends(self.context, id, topic, &Vec::from_iter(inputs.iter().map(start)))?;
+            // Keep the growths that some partition has not passed yet.
             ends.retain(|ends| inputs.iter().zip(ends).any(|(input, end)| start(input) < *end));
             if let Some(first) = ends.pop_front() {
                 for (input, end) in inputs.iter_mut().zip(first) {
@@ -293,6 +298,7 @@ impl<'a> Inputs<'a> {
             .growths
             .iter()
             .position(|(range, _)| self.inputs[range.clone()].iter().all(has_reached_growth));
+        // `later` has the end offsets at the further growths of this topic.
         let Some((range, mut later)) = passed.map(|at| self.growths.swap_remove(at)) else {
             return Ok(false);
         };
@@ -324,11 +330,14 @@ impl<'a> Inputs<'a> {
             input.taken += 1;
             match removal {
                 None => break (topic, offset, index),
+                // Retention or a deletion of records has removed the record, so it is missing in the results.
                 Some(Removal::Deleted) => self.context.count(|dropped| dropped.missed += 1),
+                // A compaction or an erasure has removed it. That is not counted.
                 Some(Removal::Rewritten) => {}
             }
         };
         let input = &self.inputs[index];
+        // `taken` has been advanced past this record already.
         Ok(input.messages.get(input.taken - 1).map(|message| InputRecord {
             is_too_new: message.time > input.latest,
             origin: Origin { polled: Rc::clone(&input.polled), topic, partition: input.number, offset },
@@ -368,6 +377,7 @@ impl<'a> Inputs<'a> {
     fn push_head(&mut self, index: usize) -> Result<bool> {
         let input = &mut self.inputs[index];
         let Some(head) = input.head(index) else {
+            // If records are left although there is no head, the next one is beyond the growth.
             input.is_waiting = input.taken < input.offsets.len();
             if input.is_waiting {
                 return Ok(false);
@@ -391,9 +401,12 @@ impl<'a> Inputs<'a> {
     fn fill(&mut self) -> Result<()> {
         let mut has_waited = false;
         while !self.have_grown && self.heads.len() < self.inputs.len() {
+            // Go on as long as records arrive, or a growth releases some that have waited.
             if self.poll(Duration::ZERO)? != PollOutcome::Empty || self.pass_growth()? {
                 continue;
             }
+            // Some partitions have records and others have none. Wait once for running syncs, which can make older
+            // records readable in the latter.
             if self.heads.is_empty() || has_waited || !self.wait_for_syncs()? {
                 break;
             }
@@ -439,6 +452,7 @@ impl<'a> Inputs<'a> {
         if self.have_grown {
             return Ok(PollOutcome::Empty);
         }
+        // Gaps are offsets that were deleted before the consumer could read them.
         let missed: u64 = self.consumer.take_gaps().iter().map(crate::Gap::count).sum();
         if missed > 0 {
             self.context.count(|dropped| dropped.missed += missed);
@@ -446,6 +460,7 @@ impl<'a> Inputs<'a> {
         if polled.is_empty() {
             return Ok(PollOutcome::Empty);
         }
+        // Copy the records into their inputs. `filled` collects the indexes of these.
         let polled = Rc::new(polled);
         let mut filled = Vec::new();
         let mut headers = Vec::new();
@@ -481,6 +496,7 @@ impl<'a> Inputs<'a> {
             input.latest = latest;
             filled.push(index);
         }
+        // An origin lets `next` check whether a buffered record has been removed from its log since this poll.
         for (name, origin) in self.consumer.take_origins() {
             let range = self.by_name.get(&*name.topic).cloned();
             if let Some(index) = range.and_then(|mut range| range.nth(name.partition.unsigned_abs() as usize))
@@ -526,6 +542,8 @@ impl<'a> Inputs<'a> {
         self.update_positions()?;
         let mut offsets = Vec::new();
         for input in &self.inputs {
+            // An input without any position is committed at its first offset, so that every partition has a committed
+            // offset.
             let position = match input.position().or(input.committed) {
                 Some(position) => position,
                 None => self.consumer.beginning_offsets([(input.topic.name(), input.number)])?[0],

@@ -36,10 +36,12 @@ impl Migration<'_> {
     #[cold]
     pub(super) fn run(mut self, former: &mut FormerTasks, message: &Message<'_>) -> StepResult<bool> {
         let plan = self.routes.plan;
+        // The key stays if the new task may have closed a window of the record that began before the growth.
         let is_new_task_ahead = self.time_of(self.to) > self.time_of(self.from).max(message.time);
         if is_new_task_ahead && former.is_time_before_growth(plan, message)? {
             return Ok(false);
         }
+        // Collect all rows first, because one that is later than the record makes the key stay.
         let mut leaving = Vec::new();
         for &id in plan.parts[self.part].states.iter().filter(|id| !plan.topology.is_of_processor(**id)) {
             let rows = self.rows_of_key(id)?;
@@ -109,6 +111,7 @@ impl Migration<'_> {
             let clock = to.clock(id);
             clock.closed_to = clock.closed_to.max(emitted.closed_to);
             clock.emitted_to = clock.emitted_to.max(emitted.emitted_to);
+            // The cached times of the oldest unmatched record and of the next due result have to be found again.
             clock.oldest = None;
             to.closes_at.fill(i64::MIN);
         }

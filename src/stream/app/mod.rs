@@ -109,6 +109,7 @@ impl Builder {
     pub fn start_with(self, store: &Store, config: AppConfig) -> Result<RunningApp> {
         config.validate()?;
         let topology = self.build()?;
+        // Fails if an application with this name runs on the store already.
         let name = NameGuard::take(store, &topology.name)?;
         let stored = Progress::read(store, &topology.name)?;
         let plan = Plan::new(&topology, stored.description.as_ref(), &[], store)?;

@@ -19,7 +19,9 @@ use crate::{Offset, Result};
 pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
     let topology = &plan.topology;
     for (index, part) in plan.parts.iter().enumerate() {
+        // Stray keys are those that are not in the task of their hash. The flag is computed again from the rows below.
         let had_strays = std::mem::take(&mut states.has_strays[index]);
+        // Whether a row of a table may be in the wrong task, so that each has to be checked.
         let checks_tables = had_strays || part.learns_partitions || !part.moved.is_empty();
         let has_time_for_each_partition =
             part.inputs.iter().any(|id| plan.topics[id.0].has_own_tasks && plan.topics[id.0].is_timed);
@@ -36,9 +38,12 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
                 start_clocks(entries);
             }
             match part.placement_of(id) {
+                // All rows of a shared processor go to the first task.
                 Placement::Shared if part.moved.contains(&id) => {
                     move_state(entries, spec.layout, &mut |_, _| 0)?
                 }
+                // A row goes to the task of its hash. In a part that follows partitions, it goes to the task that its
+                // key has in `tasks`, which is its present one if the key is new there.
                 Placement::Hash(count, _)
                     if checks_tables && part.can_move() && !topology.is_of_processor(id) =>
                 {
@@ -52,6 +57,7 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
                 }
                 _ => {}
             }
+            // A shared processor continues at the greatest stream time of all tasks.
             if part.shared.contains(&id) {
                 let now = entries.iter().map(|entry| entry.clock.now).fold(UNKNOWN, i64::max);
                 for entry in entries.iter_mut() {
@@ -68,6 +74,7 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
 /// Starts the clock of each new task at that of the slowest old task, so that it reopens no window that all old tasks
 /// had closed.
 fn start_clocks(entries: &mut [RestoredState]) {
+    // Only an old task has `meta`.
     let known = entries.iter().filter(|entry| entry.meta.is_some() && entry.clock.now != UNKNOWN);
     if let Some(slowest) = known.map(|entry| entry.clock).min_by_key(|clock| clock.now) {
         for entry in entries.iter_mut().filter(|entry| entry.meta.is_none()) {
@@ -109,9 +116,11 @@ fn move_state(
         })?;
         for (to, key, row) in leaving {
             entries[from].state.lock().replace_row(layout, &key, None)?;
+            // `replace_row` returns whether the row existed.
             if entries[to].state.lock().replace_row(layout, &key, Some(&row))? {
                 return Err(Box::new(Fault::DuplicateRow(entries[to].id)));
             }
+            // A task that has no stream time yet takes that of the task from which its first row comes.
             if entries[to].clock.now == UNKNOWN {
                 entries[to].clock = Clock { due: entries[to].clock.due, oldest: None, ..entries[from].clock };
             }
@@ -128,6 +137,7 @@ fn recent_keys(plan: &Plan, part: &SubTopology) -> Result<KeyTasks> {
         part.inputs.iter().map(|id| &plan.topics[id.0]).filter(|topic| topic.has_own_tasks && topic.is_timed)
     {
         let Some(topic) = &planned.stored else { continue };
+        // The first entry of a key stays, so a key that is in several partitions gets the one with the highest number.
         for number in numbers(planned.partitions).rev() {
             let mut add = |key: &[u8], _| {
                 tasks.get_or(planned.task_key(Some(key), &mut buffer).unwrap_or(key), number);

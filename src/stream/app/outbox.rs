@@ -27,6 +27,7 @@ impl Outbox {
         let producer = store.producer_with(ProducerConfig::default().driven())?;
         let topics = plan.topics.iter().filter_map(|topic| topic.stored.as_ref());
         let smallest_queue = topics.filter_map(|topic| topic.settings().get_queue_max_bytes()).min();
+        // With transactions, one commit may fill a quarter of the smallest queue.
         let bytes_max = if exactly_once { smallest_queue.map(|limit| limit / 4) } else { None };
         Ok(Outbox { producer, exactly_once, transaction: None, bytes_max, bytes: 0 })
     }
@@ -116,6 +117,8 @@ pub(super) fn record<'a>(
         Record::to(planned.stored.as_ref()?).copied_headers(message.headers).timestamp_ms(message.time);
     record = message.key.map_or(record, |key| record.key(key));
     record = message.value.map_or(record, |value| record.value(value));
+    // A record that the application has passed on in memory gets the header, so that it is not processed again when it
+    // is read.
     Some(match message.key {
         _ if !planned.is_passed_on => record,
         // The producer chooses the partition, because only it knows whether the topic has grown since the plan was
@@ -133,8 +136,11 @@ pub(super) fn refusal(plan: &Plan, message: &Message<'_>) -> Option<Error> {
     let length = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
     let headers =
         message.headers.iter_bytes().map(|(name, value)| name.len() + length(value) + RECORD_OVERHEAD);
+    // The name of the application is the value of the header `PASSED_ON`.
     let bytes = length(message.key) + length(message.value) + headers.sum::<usize>() + plan.name().len();
     // The exact check copies the record, so it is skipped for a record that clearly passes.
+    // A record clearly passes if it fits into a batch and into half a queue, has a key if the topic is compacted, and
+    // has a timestamp that the topic accepts.
     if bytes + RECORD_OVERHEAD <= config.largest_batch()
         && config.get_queue_max_bytes().is_none_or(|limit| (bytes as u64) < limit / 2)
         && (message.key.is_some() || !config.cleanup.compact)

@@ -98,6 +98,7 @@ impl Placement {
         let hashes =
             [Spelling::Sender, Spelling::Codec, Spelling::State].map(|by| Placement::Hash(tasks, by));
         let mut all = hashes.into_iter().chain([Placement::Partition, Placement::Shared]);
+        // A hash needs at least one task, and no more than the state has partitions.
         all.find(|known| known.encode().0 == name && (1..=partitions).contains(&tasks))
     }
 }
@@ -231,6 +232,7 @@ impl Progress {
             }
         }
         for (key, value) in last {
+            // A tombstone.
             let Some(value) = value else { continue };
             let key = String::from_utf8_lossy(&key).into_owned();
             if progress.add(&key, &value).is_none() {

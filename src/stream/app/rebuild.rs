@@ -33,8 +33,10 @@ pub(super) fn fill(
     // A new state must be empty when its input is processed again, so it is computed only after that.
     let is_kept = |id: StateId| resume.starts[id.0] == RowSource::Changelog;
     states.compute_unstored(|state, _| is_kept(state))?;
+    // First the states that get the old input again, then those that only get the rows of stored tables.
     let is_filled = fill_all(RowSource::Rebuilt, context, plan, resume, states)?
         && fill_all(RowSource::Empty, context, plan, resume, states)?;
+    // The computed states that were left out above.
     states.compute_unstored(|state, rows| is_filled && !(is_kept(state) && is_kept(rows)))?;
     Ok(is_filled)
 }
@@ -52,6 +54,7 @@ fn fill_all(
     let topology = &plan.topology;
     let all = (0..resume.starts.len()).map(StateId);
     let is_new = |id: &StateId| resume.starts[id.0] == start;
+    // `before` are the steps upstream of the new states, and `topics` the inputs to replay.
     let before = Vec::from_iter(all.clone().filter(is_new).flat_map(|id| steps_before(plan, id)));
     let topics = if start == RowSource::Rebuilt { topology.sources_of(&before) } else { Vec::new() };
     // The stored tables before the new states. A state that holds results back is left out, because its rows are not
@@ -65,6 +68,7 @@ fn fill_all(
         return Ok(true);
     }
 
+    // Build tasks for one thread. They have the real new states, and temporary copies of all others.
     let routes = Routes::new(plan, 1, context.config.skips());
     let mut router = states.router()?;
     let units = Unit::all(&routes, |part, partition| {
@@ -82,7 +86,9 @@ fn fill_all(
     });
     let (mut inputs, deleted) = Inputs::again(context, plan, resume, &topics)?;
     context.count(|dropped| dropped.missed += deleted);
+    // Without an outbox, the engine drops the results for topics.
     let mut engine = Engine::new(context, &routes, router, units, None);
+    // Replay the input up to the committed offsets.
     while !topics.is_empty() && !context.is_stopping() && engine.work(&mut inputs)? {}
     engine.release()?;
 
@@ -101,6 +107,7 @@ fn fill_all(
         }
     }
     engine.release()?;
+    // The run continues with the clocks that the new states have reached.
     for entry in states.entries.iter_mut().flatten().filter(|entry| is_new(&entry.id)) {
         entry.clock = *engine.task(entry.part, entry.changelog.number()).clock(entry.id);
     }

@@ -35,6 +35,7 @@ use crate::{ErrorKind, Result, Store, Topic};
 /// and after a crash, call this again. It does not end an [`ErrorKind::OffsetsDamaged`]: commit the first offsets of
 /// the inputs with [`Group::commit_offsets`](crate::Group::commit_offsets) afterwards.
 pub fn reset(store: &Store, name: &str) -> Result<()> {
+    // The guard keeps the application from starting meanwhile.
     let _name = NameGuard::take(store, name)?;
     // The offsets are deleted first. If the reset is interrupted, a start then refuses the rows that are left.
     match store.group(name).delete() {
@@ -43,6 +44,7 @@ pub fn reset(store: &Store, name: &str) -> Result<()> {
     }
     let description = match Progress::read(store, name) {
         Ok(progress) => progress.description.unwrap_or_default(),
+        // Damaged progress, or progress in an unknown format, must not prevent a reset.
         Err(error) if error.is_corrupt() || matches!(error.kind(), ErrorKind::AppChanged { .. }) => {
             Description::default()
         }

@@ -65,7 +65,9 @@ impl Resume {
         let offsets =
             offsets.map(|(at, committed)| ((at.topic.to_string(), at.partition), committed.offset)).collect();
         let comparison = Comparison { plan, store, offsets, stored };
+        // Stored repartition topics: `leftovers` still have records to process, and `drained` can be deleted.
         let (leftovers, drained) = comparison.leftovers()?;
+        // `states` describes the new topology, `before` the stored states, and `kept` those of them that continue.
         let states = (0..plan.topology.states.len()).map(|id| describe(plan, StateId(id), &leftovers));
         let states: Vec<StateDescription> = states.collect();
         let is_encrypted = |state: &StateDescription| has_encrypted_source(plan, state);
@@ -96,6 +98,7 @@ impl Resume {
         };
         let discarded = not_kept(&before);
         let unfinished = not_kept(&states);
+        // The changelogs that an earlier start had begun and not completed.
         let interrupted = comparison.stored.description.iter().flat_map(|stored| &stored.unfinished);
         for name in discarded.iter().chain(&unfinished).chain(interrupted) {
             let Some(changelog) = find_topic(store, &changelog_name(app, name))? else { continue };
@@ -111,6 +114,7 @@ impl Resume {
 
         let Comparison { offsets, stored, .. } = comparison;
         let names: Vec<String> = leftovers.iter().map(|(_, topic)| topic.name().to_owned()).collect();
+        // The interim description names only the complete changelogs. The first commit replaces it by `new`.
         let interim = Description { states: kept, unfinished, leftovers: names.clone() };
         let is_needed = !states.is_empty() || stored.description.is_some();
         let progress = if is_needed { Some(progress::open(store, app, plan.is_encrypted())?) } else { None };
@@ -210,6 +214,7 @@ impl Comparison<'_> {
                 let position = self.offset(&name, number).unwrap_or(0).max(partition.try_log_start_offset()?);
                 has_more |= position < partition.try_log_end_offset()?;
             }
+            // The records of a topic that the stored description does not list are not processed.
             let is_listed =
                 self.stored.description.as_ref().is_none_or(|stored| stored.leftovers.contains(&name));
             if has_more && is_listed { unread.push((TopicId(id), topic)) } else { drained.push(topic) }
@@ -231,6 +236,7 @@ impl Comparison<'_> {
             if has_input && !self.has_read(state) && is_used(&changelog)? {
                 return Err(self.offsets_lost(state));
             }
+            // No partition of the sources has to have a committed offset.
             let sources = state.sources.keys().map(|topic| (topic.clone(), 0)).collect();
             let partitions = changelog.partitions();
             adopted.push(StateDescription {
@@ -266,6 +272,8 @@ impl Comparison<'_> {
         let changelog = self.changelog(old)?;
         let has_rows = changelog.as_ref().map(is_used).transpose()? == Some(true);
         let is_read = |topic: &str| self.plan.inputs().any(|(_, input)| input.name() == topic);
+        // `count` partitions of the topic had an offset when the state was stored. If one is gone, it is unknown which
+        // records the rows include.
         let lacks_offset = |(topic, count): (&String, &u32)| {
             is_read(topic) && numbers(*count).any(|number| self.offset(topic, number).is_none())
         };
@@ -276,12 +284,15 @@ impl Comparison<'_> {
         // Find the state of the new topology that continues `old`, and check that the changelog is complete and
         // readable.
         let mut successor = states.iter().position(|new| continues(old, new));
+        // `has_rows` is about the changelog as it is now. `had_rows` is also true if only the metadata says that rows
+        // were written.
         let mut had_rows = has_rows;
         let mut is_complete = changelog.is_some();
         for number in numbers(old.partitions) {
             let meta = self.stored.metadata.get(&metadata_key(name, number));
             let written = meta.and_then(|meta| meta.written);
             had_rows |= written.is_some();
+            // A changelog that is missing, or has too few partitions, is incomplete if rows were written to it.
             let Some(topic) = changelog.as_ref().filter(|topic| topic.partitions() >= old.partitions) else {
                 is_complete &= written.is_none();
                 continue;
@@ -290,10 +301,12 @@ impl Comparison<'_> {
             let state = successor.map(|id| &self.plan.topology.states[id]);
             let Some(state) = state else { continue };
             is_complete &= !self.is_truncated(state, &partition, meta)?;
+            // Keys that are now encoded to other bytes would never be found.
             if has_json_keys(state) && !old.has_sorted_keys && has_respelled_key(state, &partition)? {
                 successor = None;
             }
             let Some(written) = written else { continue };
+            // The changelog has to reach beyond the offset at which its last commit began.
             is_complete &= partition.try_log_end_offset()? > written;
             if !has_same_types(old, state) && !can_read(state, partition, written) {
                 successor = None;
@@ -312,6 +325,7 @@ impl Comparison<'_> {
             Some(id) if is_complete && !is_misplaced(id) => return Ok(true),
             // By deleting the changelog of a state that cannot be continued, the user has given up its rows.
             _ if !has_rows && successor.is_none_or(is_misplaced) => return Ok(false),
+            // The state never had a row, so nothing is lost.
             _ if !had_rows => return Ok(false),
             _ => {}
         }
@@ -361,6 +375,7 @@ impl Comparison<'_> {
     fn can_be_derived(&self, state: &StateDescription) -> Result<bool> {
         for source in state.sources.keys() {
             let Some(topic) = find_topic(self.store, source)? else { return Ok(false) };
+            // Compaction may have removed older records of a key.
             if topic.config().cleanup.compact && state.derived != Derived::FromLastRecords {
                 return Ok(false);
             }
@@ -383,6 +398,7 @@ fn has_encrypted_source(plan: &Plan, state: &StateDescription) -> bool {
 
 /// Whether the stored rows of `old` are valid rows of `new`. `new` may have additional source topics.
 fn continues(old: &StateDescription, new: &StateDescription) -> bool {
+    // An empty name stands for an encoding that only the program knows, and fits any other.
     let fits = |(old, new): (&String, &String)| old == new || old.is_empty() || new.is_empty();
     // Rows that are placed by key can be moved, so their number of tasks is no part of their meaning.
     let meaning = |state: &StateDescription| match old.placement {
@@ -445,11 +461,14 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
     let state = &topology.states[id.0];
     let name_of = |step: &StepId| topology.steps[step.0].name.as_str();
     let kind = topology.steps[state.step.0].kind_name();
+    // `meaning` collects all that must stay the same for the stored rows to remain valid.
     let mut meaning = vec![kind, &state.method];
+    // The topics that reach the state without a repartition.
     let direct = topology.sources_of(&topology.upstream(state.step, |_| false));
     if direct.iter().all(|topic| topology.topics[topic.0].internal) {
         meaning.push("repartitioned");
     }
+    // An internal topic whose records go to several tasks.
     let is_spread =
         |topic: &PlannedTopic| topic.stored.is_none() && topic.tasks.unwrap_or(topic.partitions) > 1;
     if direct.iter().map(|id| &plan.topics[id.0]).any(|topic| topic.meets_windows && is_spread(topic)) {
@@ -472,6 +491,7 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
     let is_mixed = |id: &TopicId| {
         left.contains(id) || plan.topics[id.0].is_passed_on && plan.topics[id.0].stored.is_some()
     };
+    // Processors are not called during a rebuild, so rows after one cannot be computed again.
     let derived = match topology.steps[state.step.0].kind {
         _ if steps.iter().any(|step| topology.steps[step.0].kind == StepKind::Custom) => Derived::Never,
         _ if read.iter().any(is_mixed) => Derived::Never,
@@ -509,7 +529,9 @@ fn inputs_of(topology: &Graph, own: StepId, before: &[StepId]) -> Vec<String> {
         StepKind::Source(topic) | StepKind::Sink(topic) => topology.topics[topic.0].internal,
     };
     let is_internal = |topic: TopicId| topology.topics[topic.0].internal;
+    // The steps whose changes of tables reach the state without becoming a stream in between.
     let tables = topology.upstream_through(own, is_internal, passes_changes);
+    // The description has the kinds of these steps, the methods of their states, and those of all windows upstream.
     let steps =
         tables.iter().filter(|step| **step != own && topology.steps[step.0].kind == StepKind::TableChange);
     let states = topology.states.iter().filter(|state| state.step != own && !state.method.is_empty());

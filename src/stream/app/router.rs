@@ -134,10 +134,12 @@ impl<'a> Router<'a> {
         let key = topic.task_key(message.key, &mut self.key);
         let hashed = topic.task_of(key, message.partition);
         let processor_task = topic.processors_of(key, message.partition);
+        // The hash decides if the topic does not follow rows, or the record has no key.
         let (true, Some(key), Some(part)) = (topic.follows_rows, key, topic.reader) else {
             return Ok(Route::to(hashed, processor_task));
         };
         let keys = &mut self.parts[part];
+        // `wanted` is the task that the key gets if it has no rows yet. `known` below is the task that it has.
         let wanted = if topic.has_own_tasks { message.partition } else { hashed };
         keys.has_strays |= wanted != hashed;
         let mut route = Route::to(hashed, processor_task);
@@ -160,6 +162,7 @@ impl<'a> Router<'a> {
                 route = Route { migrates_from, ..Route::to(wanted, processor_task) };
             }
         }
+        // After a growth, the former task of the key may have closed the windows of this record.
         if let Some(former) = &mut self.former[part]
             && topic.is_timed
         {
@@ -192,6 +195,7 @@ impl<'a> Router<'a> {
         let _moving = topology.moving.write();
         for ((id, _, from), (.., to)) in states_of(from).zip(states_of(to)) {
             let spec = &topology.states[id.0];
+            // Only in such a table is the whole key of a row the one that chooses its task.
             if spec.is_plain() && spec.task_key(key, has_windows) == key {
                 from.lock().move_row(key, &mut to.lock())?;
             }
@@ -212,6 +216,8 @@ impl PartKeys {
                 rows += 1;
                 let spec = &plan.topology.states[id.0];
                 let key = spec.task_key(row, plan.parts[part].has_windows);
+                // A row binds its key unless `move_rows` can move it: it has to be in a plain table, under exactly this
+                // key.
                 tasks.entry(key, *task).is_bound |= !spec.is_plain() || key != row;
             })?;
         }

@@ -51,14 +51,17 @@ impl<'a> Routes<'a> {
                 }
             }
         }
+        // Give each task its unit. `sizes` has the number of tasks of each unit so far.
         let mut slots = Vec::<Vec<(usize, usize)>>::new();
         let mut stages = vec![Vec::new(); count];
         let mut sizes: Vec<usize> = Vec::new();
         for (index, part) in plan.parts.iter().enumerate() {
             // A part runs after all parts that reach it from outside of its cycle.
             let stage = (0..count).filter(|other| reaches[*other][index] && !reaches[index][*other]).count();
+            // An earlier part in the same cycle, whose unit this part joins.
             let cycle = (0..index).find(|other| reaches[*other][index] && reaches[index][*other]);
             let mut shared = cycle.and_then(|other| slots[other].first()).map(|(unit, _)| *unit);
+            // `shared` is the unit for the next task. It stays `None` outside of a cycle, so each task gets a new one.
             let mut slot = |_| {
                 let unit = shared.unwrap_or_else(|| {
                     stages[stage].push(sizes.len());
@@ -117,6 +120,8 @@ fn rolled_back_together(plan: &Plan) -> Vec<usize> {
     let sends = |part: &SubTopology| outputs(plan, part).any(has_records);
     let is_stateful = |part: &SubTopology| !part.states.is_empty() || outputs(plan, part).any(has_counts);
     let has_to_roll_back = |part: &SubTopology| is_stateful(part) && (receives(part) || sends(part));
+    // Parts run together only if one with state exchanges records with another. Then all that receive records take
+    // part, even without state.
     if !plan.parts.iter().any(has_to_roll_back) {
         return Vec::new();
     }

@@ -89,12 +89,15 @@ pub(super) fn run(context: &AppContext, first: PreparedRun) {
             context.withdraw_tables();
             run_once(context, prepared, &mut carried)
         });
+        // A run ends without an error if the application is stopped, or if a topic has grown and needs a new plan.
         let Err(fault) = ran else { continue };
         context.withdraw_tables();
         if matches!(*fault, Fault::KeyDeleted) {
+            // The next run processes the records since the last commit again, so their counts are taken back.
             context.count(|dropped| *dropped = carried.dropped);
             continue;
         }
+        // The next plan takes the duplicate into account. A second one in the same state is an error.
         if let Fault::DuplicateRow(state) = *fault
             && !carried.split.contains(&state)
         {
@@ -103,6 +106,7 @@ pub(super) fn run(context: &AppContext, first: PreparedRun) {
         }
         let error = fault.into_error(context.name(), Some("its state".to_owned()), context.is_encrypted);
         context.report(&Err(error.clone()));
+        // Restart after a pause if the error is transient, a retry is left, and the application is not stopped.
         match PAUSES.get(carried.failures) {
             Some(pause) if is_transient(&error) && context.pause(*pause) => carried.failures += 1,
             _ => return context.fail(error),
@@ -132,6 +136,7 @@ fn is_transient(error: &Error) -> bool {
 /// needs a new plan.
 fn run_once(context: &AppContext, prepared: PreparedRun, carried: &mut CarriedOver) -> StepResult {
     let PreparedRun { plan, resume, consumer, outbox, keys } = prepared;
+    // A split state that keeps its changelog still has the duplicate rows. The others are built again.
     carried.split.retain(|id| resume.starts[id.0] == RowSource::Changelog);
     for id in &carried.split {
         let changelog = resume.changelogs[id.0].name();
@@ -141,6 +146,7 @@ fn run_once(context: &AppContext, prepared: PreparedRun, carried: &mut CarriedOv
 context.name()
 ));
     }
+    // Restore the states, move their rows, and fill the new ones. After a stop or a growth the run ends early.
     let Some(mut states) = States::restore(context, &plan, &resume)? else { return Ok(()) };
     move_rows(&plan, &mut states).inspect_err(|_| states.abandon())?;
     if !rebuild::fill(context, &plan, &resume, &mut states)? {
@@ -151,6 +157,7 @@ context.name()
             entry.state.lock().processor = Some(processor);
         }
     }
+    // Build the tasks. A shared state exists once, as the entry of the first task.
     let routes = Routes::new(&plan, context.config.threads, context.config.skips());
     let now = context.clock.now_ms();
     let units = Unit::all(&routes, |part, partition| {
@@ -176,6 +183,7 @@ context.name()
     std::thread::scope(|scope| {
         let engine = Engine::new(context, &routes, states.router()?, units, Some(outbox));
         engine.start_threads(scope)?;
+        // Commits are timed by the monotonic clock, and timers (`started_ms`) by the wall clock.
         let committed_at = context.clock.monotonic();
         let mut run = Run {
             context,
@@ -273,9 +281,11 @@ impl Run<'_> {
             outbox.flush()?;
         }
         self.inputs.update_positions()?;
+        // An idle application with nothing to commit clears its entry in the store's list of failures.
         if !self.has_worked {
             self.context.report(&Ok(()));
         }
+        // The times until the next commit, if there is anything to commit, and until the next timer.
         let commit = if self.has_worked || self.inputs.have_moved() {
             Some(self.commit_at().saturating_sub(clock.monotonic()))
         } else {
@@ -307,6 +317,7 @@ impl Run<'_> {
     fn commit(&mut self) -> StepResult {
         self.engine.release()?;
         self.check_keys()?;
+        // Send the changed rows and the metadata in the transaction.
         self.states.write(&mut self.engine)?;
         if self.context.is_encrypted {
             // The rows are encrypted when they are appended, so the keys are checked again after that.
@@ -316,10 +327,12 @@ impl Run<'_> {
             self.check_keys()?;
         }
         let Some(outbox) = &mut self.engine.outbox else { return Ok(()) };
+        // `false` means that there was nothing to commit.
         if self.inputs.commit(|consumer, offsets| outbox.commit(consumer, offsets))? {
             self.committed_at = self.context.clock.monotonic();
         }
         self.carried.dropped = self.context.dropped();
+        // Only a commit of real work resets the count of failed runs.
         if std::mem::take(&mut self.has_worked) {
             self.carried.failures = 0;
         }

@@ -63,7 +63,9 @@ impl<'a> States<'a> {
         resume: &Resume,
     ) -> StepResult<Option<Self>> {
         let mut has_strays = vec![false; plan.parts.len()];
+        // Each state takes its metadata out of this map. The first commit deletes what is left.
         let mut unused = resume.metadata.clone();
+        // The number of state stores, one for each state and task.
         let shares = plan.parts.iter().map(|part| part.states.len() * part.partitions as usize).sum();
         let mut entries: Vec<Vec<RestoredState>> = plan.topology.states.iter().map(|_| Vec::new()).collect();
         for (part, planned) in plan.parts.iter().enumerate() {
@@ -152,6 +154,8 @@ impl<'a> States<'a> {
             let number = entry.changelog.number();
             let clock = *engine.task(entry.part, number).clock(entry.id);
             let mut state = entry.state.lock();
+            // `written` and `deleted` are the offsets at which the last commit with rows, and the last with a
+            // tombstone, began.
             let (written, deleted) = match entry.meta {
                 Some(meta) => (meta.written, meta.deleted),
                 // A changelog that was stored without metadata can have rows and deletions anywhere.
@@ -181,6 +185,8 @@ impl<'a> States<'a> {
                 state.take_changes(|key, row| {
                     // An encrypted row that is computed from several subjects is not stored: see `compute_unstored`.
                     let row = if is_encrypted && spec.compute.is_some() { None } else { row };
+                    // A row is encrypted for the subject of its records. A header names that if it is not the key of
+                    // the row.
                     let subject = if is_encrypted {
                         spec.record_key(key).filter(|subject| *subject != key)
                     } else {
@@ -191,6 +197,7 @@ impl<'a> States<'a> {
                         + subject.map_or(0, <[u8]>::len)
                         + row.map_or(0, <[u8]>::len)
                         + RECORD_OVERHEAD;
+                    // Raise the batch limit of the changelog if this row needs it.
                     if bytes > largest {
                         largest = bytes;
                         store.accept_batches_of(topic.name(), bytes)?;
@@ -203,6 +210,7 @@ impl<'a> States<'a> {
                     Ok(())
                 })?;
             }
+            // Metadata is written only if it has changed.
             if entry.meta.replace(meta) != Some(meta) {
                 changes.push((
                     metadata_key(&self.plan.topology.states[entry.id.0].name, number),
@@ -210,6 +218,7 @@ impl<'a> States<'a> {
                 ));
             }
         }
+        // Send the changes of the progress topic. A value of `None` is a tombstone.
         let (Some(topic), Some(outbox)) = (&self.progress, &mut engine.outbox) else { return Ok(()) };
         for (key, value) in &changes {
             if let Some(description) = value
@@ -257,6 +266,7 @@ fn open_store(
         };
         return open(name, changelog.number()).map_err(failed);
     }
+    // The rows of an encrypted topic must not outlast the run in a database.
     let is_temporary = changelog.topic().config().get_encrypted();
     if is_temporary {
         context.config.storage.check_plain_values()?;
@@ -274,6 +284,8 @@ impl RestoredState {
         // A store that has missed a tombstone cannot catch up once a compaction may have removed that tombstone.
         let tombstones_from = self.meta.and_then(|meta| meta.deleted).unwrap_or(0);
         let end = self.changelog.last_stable_offset()?;
+        // A store at the offset `at` can continue if that is within the changelog, and either it has seen the last
+        // tombstone, or it is a store of this crate and nothing after `at` was compacted.
         let can_continue = |at: Offset| -> StepResult<bool> {
             let is_builtin = context.config.open_state.is_none();
             Ok(at <= end && (tombstones_from < at || is_builtin && self.changelog.rewritten_to()? <= at))
@@ -285,6 +297,7 @@ impl RestoredState {
         loop {
             let size = self.changelog.size_bytes();
             if position.is_none() {
+                // The position 0 marks the stored rows as invalid, in case the clearing is interrupted.
                 state.commit(0)?;
                 state.clear()?;
             }
@@ -300,6 +313,8 @@ impl RestoredState {
             }
             // A compaction during the replay may have removed a tombstone too. In that case the replay begins again.
             let has_deletions = self.meta.is_none_or(|meta| meta.deleted.is_some());
+            // `take` makes a second pass begin with an empty store. A change of the size shows that a compaction has
+            // run.
             let is_complete = match position.take() {
                 Some(at) => can_continue(at)?,
                 None => !has_deletions || self.changelog.size_bytes() == size,
@@ -314,6 +329,7 @@ impl RestoredState {
                 state.sequence = meta.sequence;
                 meta.clock
             }
+            // Without metadata, the clock and the counters are derived from the rows.
             None => Clock::of_rows(state.adopt(layout)?),
         };
         Ok(true)

@@ -128,12 +128,14 @@ impl Unit {
             let is_own = own.is_some_and(|own| other.is_none_or(|other| own.order < other.order));
             let Some(message) = (if is_own { own } else { other }) else { break };
             let input = Order::input(message.order);
+            // The next input record begins, so the previous one is ended. The loop then chooses this message again.
             if input != self.input && !self.changed.is_empty() {
                 self.end_input_record();
                 continue;
             }
             self.input = input;
             *(if is_own { &mut next_own } else { &mut next }) += 1;
+            // The remaining messages of a failed input record are skipped.
             if !self.has_failed {
                 self.order.clear();
                 self.order.extend_from_slice(message.order);
@@ -173,6 +175,8 @@ impl Unit {
             let UnitTask { task, number, .. } = &mut self.tasks[slot];
             let outcome = act(task).map_err(TaskFault::detached);
             self.order.clear();
+            // The number of the task is part of the order, so the messages are sorted the same with any number of
+            // threads.
             self.order.extend(Order::of_input(0).into_iter().chain(number.to_be_bytes()));
             self.finish(routes, slot, outcome);
         }
@@ -188,6 +192,7 @@ impl Unit {
         }
         let UnitTask { task, part, .. } = &self.tasks[slot];
         let shares_time = !routes.plan.parts[*part].shared_clocks.is_empty();
+        // From here on, `order` is that of the next message that the task has caused.
         if shares_time || !task.sent.is_empty() {
             Order::descend(&mut self.order);
         }
@@ -210,6 +215,7 @@ impl Unit {
     /// they emit.
     fn share_time(&mut self, routes: &Routes<'_>, slot: usize) -> StepResult {
         let UnitTask { task, part, .. } = &mut self.tasks[slot];
+        // The task has processed a message, so its cached times of the next due results may be wrong.
         task.closes_at.fill(i64::MIN);
         let slots = &routes.slots[*part];
         let clocks = &routes.plan.parts[*part].shared_clocks;
@@ -278,6 +284,8 @@ impl Unit {
             }
             let topic = &routes.plan.topics[message.topic.0];
             message.order = &self.order;
+            // `message` gets the partition of the topic, and `passed` the task that reads it. For an internal topic
+            // these are the same. A topic of the store is partitioned by the key as it is written.
             if topic.is_passed_on {
                 let key = topic.task_key(message.key, &mut self.key);
                 message.partition =
@@ -291,6 +299,7 @@ impl Unit {
             }
             if topic.stored.is_some() {
                 self.results.push(&message);
+                // Check now whether the topic would refuse the result, while its input record can still be rolled back.
                 if routes.skips
                     && !message.is_detached
                     && let Some(error) = outbox::refusal(routes.plan, &message)
@@ -332,6 +341,7 @@ fn process(tasks: &mut [UnitTask], routes: &Routes<'_>, message: &Message<'_>) -
     let outcome = topology
         .process(task, message)
         .map_err(|fault| TaskFault { is_detached: message.is_detached, fault });
+    // All that follows from a detached message is detached too.
     if message.is_detached {
         task.sent.detach_from(0);
     }

@@ -132,12 +132,14 @@ impl Changes {
         if !self.is_logged {
             return write(self.store(), key, value);
         }
+        // The row that was found last needs no hashing.
         let is_last = self.rows.get(self.last.get()).is_some_and(|row| row.key() == key);
         let index =
             if is_last { self.last.get() } else { self.index_or_add(key, value.map_or(0, <[u8]>::len)) };
         self.last.set(index);
         let row = &mut self.rows[index];
         row.set(value);
+        // A row is listed as unwritten only once.
         if !row.is_unwritten.replace(true) {
             self.unwritten.get_mut().push(index);
         }

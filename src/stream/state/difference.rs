@@ -51,6 +51,8 @@ impl LocalState {
             Ok(true)
         })?;
         let mut changes = Vec::new();
+        // Notes the change of one row, unless it has expired or differs only in its timestamp. It always returns
+        // `true`, so that the scan goes on.
         let mut add = |row: &[u8], new: Option<&[u8]>, old: Option<Vec<u8>>| -> StepResult<bool> {
             let Some((key, expires)) = layout.key_of_table(row) else { return Ok(true) };
             let read = |bytes| read_time(bytes).map_err(|error| target.fault(&error));
@@ -66,6 +68,7 @@ impl LocalState {
             }
             Ok(true)
         };
+        // Each row of `target` is taken out of `own`, so the rows that are left there have to be deleted.
         target.scan_from(&[], |row, bytes| add(row, Some(bytes), own.remove(row)))?;
         for (row, bytes) in own {
             add(&row, None, Some(bytes))?;

@@ -72,6 +72,7 @@ impl Layout {
                 let (first, second) = times.split_first_chunk()?;
                 let first = i64::from_be_bytes(*first);
                 let second = second.first_chunk()?;
+                // For a session, `first` is its end and `second` its start.
                 let key = match of {
                     SpansOf::Windows { size } => windowed(key, first, first + size, false),
                     SpansOf::Sessions => windowed(key, i64::from_be_bytes(*second), first, true),

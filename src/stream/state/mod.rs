@@ -239,6 +239,7 @@ impl LocalState {
         self.sequence = self.sequence.max(number);
         self.set_unlogged(key, value)?;
         match index_key {
+            // An entry of the time index has an empty value, and is removed together with its row.
             Some(row) => self.set_unlogged(&row, value.map(|_| &[][..])),
             None => Ok(()),
         }
@@ -264,6 +265,7 @@ impl LocalState {
         is_wanted: impl Fn(&[u8]) -> bool,
     ) -> StepResult<Vec<StoredRow>> {
         let mut rows = Vec::new();
+        // A range is a prefix of stored keys. Windows have one for each start, and the scan jumps from one to the next.
         let mut next = Some(layout.first_range(prefix));
         while let Some(range) = next.take() {
             self.scan_from(&range, |key, value| {
@@ -283,8 +285,10 @@ impl LocalState {
     /// Like [`LocalState::restore`], but the change is logged for the changelog. Returns whether the row existed
     /// before.
     pub(super) fn replace_row(&mut self, layout: Layout, key: &[u8], row: Option<&[u8]>) -> StepResult<bool> {
+        // The value is read only to learn whether the row exists.
         self.value.clear();
         let existed = self.rows.get(key, &mut self.value).map_err(|error| self.fault(&error))?;
+        // `restore` updates the time index and the counters, and `set` logs the change.
         self.restore(layout, key, row)?;
         self.rows.set(key, row).map(|()| existed).map_err(|error| self.fault(&error))
     }
@@ -309,6 +313,7 @@ impl LocalState {
         let mut sequence = self.sequence;
         let mut latest = UNKNOWN;
         self.scan_from(&[], |key, value| {
+            // `first` is the time in the key by which the row expires, and `time` the timestamp in its value.
             if let (Some((first, number, _)), Ok((time, _))) = (layout.times(key), read_time(value)) {
                 newest_row_time = newest_row_time.max(first);
                 sequence = sequence.max(number);
@@ -462,6 +467,7 @@ fn write_time(time: i64, out: &mut Vec<u8>) {
 #[inline]
 fn read_time(bytes: &[u8]) -> Result<(i64, &[u8]), HandlerError> {
     let mut time = 0_u64;
+    // Each byte has 7 bits of the number, the lowest first, so 64 bits take at most 10 bytes.
     for (i, byte) in bytes.iter().enumerate().take(10) {
         time |= u64::from(byte & 0x7f) << (7 * i);
         if byte & 0x80 == 0 {

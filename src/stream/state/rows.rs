@@ -67,6 +67,7 @@ impl<K: Stored, V: Stored> Rows<K, V> {
         let mut similar = Vec::new();
         state.scan(|row, _| {
             let same_start = row.starts_with(&state.key);
+            // A row of another length has a longer key that only begins with the same bytes.
             if same_start && row.len() == key_len {
                 similar.push(row.to_owned());
             }

@@ -66,6 +66,8 @@ impl<K: Stored, V: Stored> Spans<K, V> {
     ) -> StepResult {
         self.replace(task, key, span, value, time)?;
         let state = &mut *task.state(self.state);
+        // The entry of the time index has an empty value, and is not in the changelog. The key buffer is taken out for
+        // the call and put back.
         state.store_key(|out| by_time(out, key, span))?;
         let row = std::mem::take(&mut state.key);
         state.set_unlogged(&row, value.map(|_| &[][..]))?;
@@ -120,6 +122,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         let mut found = None;
         seek_time(state, first.max(0));
         state.scan(|row, _| {
+            // `[1..]` skips the tag `BY_TIME`, and `.0` is the first time.
             found = Some(span(&row[1..]).0);
             Ok(false)
         })?;
@@ -159,6 +162,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         if first > last {
             return Ok(rows);
         }
+        // Encode the last possible key of the range, and then the first, at which the scan begins.
         state.store_key(|out| by_key(out, key, Span(last, i64::MAX)))?;
         let end = state.key.clone();
         let length = state.key.len();
@@ -167,6 +171,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
             if row > &end[..] {
                 return Ok(false);
             }
+            // Rows of other keys can be sorted into this range, if one key is a prefix of the other.
             if row.len() == length && row[..length - TIMES] == end[..length - TIMES] {
                 let (value, time) = state.decode(value)?;
                 rows.push((span(&row[length - TIMES..]), value, time));
@@ -185,10 +190,12 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         last: i64,
     ) -> StepResult<Vec<(Span, K, V, i64)>> {
         let state = &mut *task.state(self.state);
+        // An interval of 1 means that `in_segments` is not used, so expired rows are left out.
         let visible = if self.removal_interval == 1 { state.expired(self.retention) + 1 } else { 0 };
         let found = index_keys(state, first.max(visible).max(0), last)?;
         let mut rows = Vec::with_capacity(found.len());
         for row in found {
+            // An entry of the index is the tag `BY_TIME`, the two times, and the key.
             let span = span(&row[1..]);
             let key: K = state.key_of(&row[1 + TIMES..])?;
             // The row is looked up by the stored bytes, because the decoded key may now be encoded to other ones.
@@ -203,12 +210,14 @@ impl<K: Stored, V: Stored> Spans<K, V> {
 
     /// Removes the expired rows and their entries in the time index, in whole removal intervals.
     fn expire(&self, state: &mut LocalState) -> StepResult {
+        // The last time of the last interval that has expired completely.
         let last =
             state.expired(self.retention).div_euclid(self.removal_interval) * self.removal_interval - 1;
         if last < 0 {
             return Ok(());
         }
         for row in index_keys(state, 0, last)? {
+            // `[1..]` skips the tag `BY_TIME`.
             let (times, key) = row[1..].split_at(TIMES);
             state.remove(&[&[BY_KEY], key, times].concat())?;
             state.set_unlogged(&row, None)?;
@@ -222,6 +231,7 @@ fn index_keys(state: &mut LocalState, first: i64, last: i64) -> StepResult<Vec<V
     let mut rows = Vec::new();
     seek_time(state, first);
     state.scan(|row, _| {
+        // `[1..]` skips the tag `BY_TIME`, and `.0` is the first time.
         let wanted = span(&row[1..]).0 <= last;
         if wanted {
             rows.push(row.to_owned());

@@ -106,6 +106,7 @@ fn expire(state: &mut LocalState, retention: i64) -> StepResult {
         return Ok(());
     }
     let mut expired = Vec::new();
+    // With an empty key, the scan begins at the oldest window.
     state.key.clear();
     state.scan(|key, _| {
         let is_expired = split(key).0 <= last;

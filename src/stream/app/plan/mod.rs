@@ -178,6 +178,7 @@ impl Plan {
         }
         let mut parts: Vec<SubTopology> =
             topology.parts().into_iter().map(|steps| new_part(topology, steps)).collect();
+        // Describe each topic. How its records reach their tasks is set below, by `place`.
         let mut topics = Vec::new();
         for (id, topic) in topology.topics.iter().enumerate() {
             let id = TopicId(id);
@@ -203,6 +204,7 @@ impl Plan {
         for part in &mut parts {
             let stored = stored_states(topology, part, stored, store)?;
             misplaced.extend(place(topology, part, &mut topics, &stored, split));
+            // With several tasks, list the states whose stream time these have to share.
             if part.partitions > 1 {
                 let shares_time =
                     |id: &&StateId| topology.states[id.0].shares_time || part.shared.contains(id);
@@ -240,6 +242,8 @@ impl Plan {
         let topology = &self.topology;
         let sources =
             |step| topology.sources_of(&topology.upstream(step, |topic| self.topics[topic.0].is_passed_on));
+        // Collect the pairs of topics of which the first feeds a table, and the second a stream that looks rows up in
+        // it. Two topics that both feed both sides have no order.
         let mut pairs = Vec::new();
         for (tables, streams) in
             topology.lookups.iter().map(|(table, stream)| (sources(*table), sources(*stream)))

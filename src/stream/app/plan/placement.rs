@@ -77,6 +77,8 @@ pub(super) fn place(
     stored: &[StoredState],
     split: &[StateId],
 ) -> Vec<StateId> {
+    // All tasks share a processor whose keys may have changed, or that was shared before. That is impossible if two
+    // tasks have stored the same row of it.
     let was_shared =
         |id: StateId| stored.iter().any(|old| old.id == id && old.placement == Placement::Shared);
     let is_shared = |id: &StateId| {
@@ -106,6 +108,7 @@ pub(super) fn place(
         place_by_key(topology, part, topics, (&own, &keyed), stored_tasks, stored);
     }
 
+    // Whether a key of an input can be encoded in several ways, so that it matters which of them is hashed.
     let has_spellings =
         topology.source_keys.iter().any(|(step, key)| key.respell.is_some() && part.steps.contains(step));
 
@@ -124,6 +127,9 @@ pub(super) fn place(
         part.learns_partitions |= part.follows_partitions
             && old.has_rows
             && matches!(old.placement, Placement::Hash(_, Spelling::Sender));
+        // Lost rows cannot be brought to the right tasks. The rows of a processor can all go to a shared one, unless
+        // two tasks have the same row. Those of a table are lost if one key had rows in several tasks, or if their new
+        // task cannot be computed from the key.
         let is_lost = if topology.is_of_processor(old.id) {
             !is_in_place && split.contains(&old.id)
         } else {
@@ -136,6 +142,7 @@ pub(super) fn place(
             misplaced.push(old.id);
         } else if old.has_rows && !is_in_place {
             part.moved.push(old.id);
+            // The rows of a processor cannot be moved by key, so it becomes shared.
             if topology.is_of_processor(old.id) && new != Placement::Shared {
                 part.shared.push(old.id);
             }
@@ -162,6 +169,8 @@ fn place_by_key(
     let fixed = processors().filter(|old| old.has_rows).find_map(|old| old.placement.hash());
     // A processor without rows keeps its tasks too, so that its fields survive a growth of its input.
     let earlier = fixed.or_else(|| processors().find_map(|old| old.placement.hash()));
+    // `keys` are the inputs before the keyed steps, each with the way it reads its keys. Those that ignore their keys
+    // are left out.
     let before = Vec::from_iter(keyed.iter().flat_map(|step| topology.upstream(*step, |_| false)));
     let keys = topology
         .source_keys
@@ -169,11 +178,13 @@ fn place_by_key(
         .filter(|(step, key)| before.contains(step) && key.id != TypeId::of::<()>());
     let keys = Vec::from_iter(keys.filter_map(|(step, key)| Some((topology.source(*step)?, key))));
     let tables = || own.iter().filter(|id| !topology.is_of_processor(**id)).map(|id| &topology.states[id.0]);
+    // Choose which encoding of a key is hashed. Without a table, only the codec of a typed topic can encode a key.
     let spelling = match fixed {
         Some((_, spelling)) if keys.iter().any(|(_, key)| key.respell.is_some()) => spelling,
         _ if tables().next().is_none() && keys.iter().any(|(_, key)| key.is_typed) => Spelling::Codec,
         _ => Spelling::State,
     };
+    // Returns the function with which a table of this part encodes keys of the same type.
     let encoder = |key: &SourceKey| {
         let state =
             tables().find(|state| spelling == Spelling::State && state.key_type.ids.contains(&key.id));
@@ -187,11 +198,13 @@ fn place_by_key(
             let all = inputs(topology, *step);
             all.len() > 1 && all.contains(&topic)
         };
+        // A typed key without such a function cannot be compared with the keys of another topic.
         needs_one_task |= key.is_typed && encoder(key).is_none() && keyed.iter().any(meets_others);
         if spelling != Spelling::Sender
             && let Some(respell) = key.respell.clone()
         {
             let mut others = keys.iter().filter(|(other, _)| *other == topic);
+            // Two sources read this topic with different types of keys, which can be normalized differently.
             needs_one_task |= others.any(|(_, other)| (other.id, other.is_typed) != (key.id, key.is_typed));
             topics[topic.0].respell = Some((respell, encoder(key)));
             topics[topic.0].meets_windows = key.is_window && part.has_windows;
@@ -199,12 +212,16 @@ fn place_by_key(
     }
 
     let read = topology.sources_of(&before);
+    // Keys follow their partitions if there can be several tasks, the processors (if any) can be lent to other tasks, a
+    // window or join has a stream time for each task, and no input is passed on in memory.
     part.follows_partitions = !needs_one_task
         && (part.processors.is_empty()
             || spelling == Spelling::State && can_lend_processors(topology, part, topics))
         && tables().any(|state| state.layout.retention().is_some() && !state.shares_time)
         && read.iter().all(|topic| !topics[topic.0].is_passed_on);
     let most = read.iter().map(|topic| topics[topic.0].partitions).max().unwrap_or(1);
+    // `lends`: a record can be in another task than the processors of its key. `hashed_tasks` is the number of tasks
+    // among which the hash chooses a processor, and `tasks` the number that get records.
     let lends = part.follows_partitions && !part.processors.is_empty();
     let hashed_tasks = match if lends { earlier } else { fixed } {
         _ if needs_one_task => 1,
@@ -218,7 +235,9 @@ fn place_by_key(
     };
     part.processor_placement = Placement::Hash(hashed_tasks, spelling);
     part.placement = Placement::Hash(tasks, spelling);
+    // Tasks that have stored rows are kept, even if they get no more records.
     part.partitions = tasks.max(stored_tasks.unwrap_or(1));
+    // Tell each input how its records reach their tasks. Timed inputs make rows that depend on the stream time.
     let mut timed = timed_inputs(topology, own);
     timed.extend(keys.iter().filter(|(_, key)| key.is_window).map(|(topic, _)| *topic));
     // With one partition, no other one can be ahead in time, so its keys are spread over all tasks by hash.
@@ -290,6 +309,7 @@ pub(super) fn count_partitions(topology: &Graph, topics: &mut [PlannedTopic]) {
             topics[topic.0].partitions = most(&sources, topics).unwrap_or(1);
         }
         for join in &topology.joins {
+            // `made` are the internal inputs of the join, and `given` the topics of the user, whose numbers are fixed.
             let (made, given): (Vec<_>, Vec<_>) = inputs(topology, *join).into_iter().partition(is_internal);
             let count = most(&given, topics).or(most(&made, topics)).unwrap_or(1);
             for topic in &made {
