@@ -75,6 +75,7 @@ impl CircuitBreaker {
     /// closes.
     pub(super) fn begin(&mut self, now: Duration, config: &PoolConfig) -> bool {
         let longest = Duration::from_millis(config.breaker_pause_max_ms);
+        // The breaker stays open during the trial. If that hangs, the next one may begin after the longest pause.
         if self.open_until.is_some() {
             self.open_until = Some(now.saturating_add(longest));
         }
@@ -106,6 +107,7 @@ impl CircuitBreaker {
             Some(_) if is_trial => (self.pause * 2).min(longest),
             // The breaker opened while this attempt was running.
             Some(_) => return,
+            // The breaker is disabled, or there were too few failures to open it.
             None if config.breaker_failures == 0 || self.failures < config.breaker_failures => return,
             None => first,
         };

@@ -47,6 +47,7 @@ impl Share {
     pub(super) fn new(config: &PoolConfig, partitions: usize) -> Share {
         let part = |all: usize| (all / partitions.max(1)).max(1);
         let batch = config.batch_limits();
+        // Without batches, the minimum is reached by any one record.
         let least = if batch.records == 1 {
             Amount { records: 1, bytes: 1 }
         } else {

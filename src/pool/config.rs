@@ -332,6 +332,7 @@ impl PoolConfig {
         check_positive("buffered_bytes", self.buffered_bytes)?;
         check_positive("batch_records", self.batch_records.unwrap_or(1))?;
         check_positive("batch_bytes", self.batch_bytes)?;
+        // Only `Some(0)` is invalid, so the rates are passed as 0 or 1.
         check_positive("records_per_second", usize::from(self.records_per_second != Some(0)))?;
         check_positive("bytes_per_second", usize::from(self.bytes_per_second != Some(0)))?;
         if self.crash_limit == Some(1) {

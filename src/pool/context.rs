@@ -114,6 +114,7 @@ impl PoolContext {
         waker: Waker,
     ) -> Result<Arc<Self>> {
         let state = PoolState {
+            // The current time is only the seed for the jitter of retries.
             scheduler: Scheduler::new(&config, clock.now_ms() as u64),
             running: (0..config.threads).map(|_| None).collect(),
             receivers: Receivers::default(),
@@ -124,6 +125,7 @@ impl PoolContext {
         let context = Arc::new(PoolContext {
             group: group.clone(),
             committing: Turn::default(),
+            // `attached` returns the store's one value of this type under the key 0, so all its pools share the turn.
             suspects: group.store().attached(0, || Ok(Turn::default()))?,
             config,
             clock,
@@ -139,8 +141,10 @@ impl PoolContext {
             given_up: Condvar::new(),
             moved: Condvar::new(),
         });
+        // A change of a `ManualClock` wakes the threads.
         context.watch.start(&*context.clock, &context, Stoppable::wake_all);
         group.store().add_pool(group.id(), context.signal.error());
+        // Clear the failure of an earlier pool of this group.
         context.failures.report(Work::Pool, group.id(), &Ok(()));
         Ok(context)
     }
@@ -151,6 +155,7 @@ impl PoolContext {
     /// when the pool stops.
     pub(super) fn next(&self, thread: usize, mut last: Option<(Task, Outcome)>) -> Option<Task> {
         loop {
+            // Counts the changes of the clock. If it changes after `now` was read, this thread must not sleep.
             let changes = self.watch.changes();
             // The clock may be the user's code, so it is read without holding the lock.
             let now = catch_unwind(AssertUnwindSafe(|| self.clock.monotonic())).unwrap_or_else(|panic| {
@@ -167,11 +172,13 @@ impl PoolContext {
             if let Some((task, outcome)) = last.take() {
                 self.end_attempt(&mut state, thread, task, outcome, now);
             }
+            // `None` means that the pool stops.
             let next = if self.is_stopping() { None } else { Some(state.scheduler.next(now)) };
             if let Some(Next::Run(task)) = &next {
                 state.begin_attempt(thread, task, now);
             }
             let needs_reader = std::mem::take(&mut state.scheduler.schedule.needs_reader);
+            // Sleep only if there is no task, the reader need not be woken first, and the clock has not changed.
             if let Some(Next::Wait(due)) = next
                 && !needs_reader
                 && changes == self.watch.changes()
@@ -180,6 +187,7 @@ impl PoolContext {
                     .wait_until(&mut state, due.and_then(|due| self.watch.deadline(due.saturating_sub(now))));
             }
             drop(state);
+            // When the pool stops, the reader has to notice that too.
             if needs_reader || next.is_none() {
                 self.waker.wake();
             }
@@ -213,6 +221,8 @@ impl PoolContext {
             self.set_error(error);
         }
         let is_open = state.scheduler.breaker.view() != BreakerState::Closed;
+        // The store lists a failure while the breaker is open, and the entry is cleared when it closes. A released job
+        // says nothing about the handler.
         if (was_open || is_open) && !is_released && !self.is_stopping() {
             let advice = "the pool pauses between attempts until one succeeds, so fix the cause";
             let outcome = match failed {
@@ -291,6 +301,7 @@ impl PoolContext {
         let _unavailable = self.mark_reader_blocked();
         let deadline = Instant::now() + Duration::from_secs(1);
         let mut state = self.state.lock();
+        // `moved` is notified only while it has watchers. `wait_until` returns `false` at the deadline.
         state.watchers += 1;
         while !self.is_stopping() && self.moved.wait_until(&mut state, deadline) {}
         state.watchers -= 1;
@@ -362,6 +373,7 @@ impl PoolContext {
     /// Counts records that were deleted or damaged before the pool read them.
     pub(super) fn count_gap(&self, gap: &Gap, cause: GapCause) {
         let Scheduler { counts, schedule, .. } = &mut self.state.lock().scheduler;
+        // Records that an earlier pool has done are not missed.
         let missed = gap.count().saturating_sub(schedule.done_earlier(&gap.partition, &gap.offsets));
         counts.missed += missed;
         counts.damaged += if cause == GapCause::Damaged { missed } else { 0 };
@@ -372,18 +384,22 @@ impl PoolContext {
     pub(super) fn drain(&self, partitions: &[TopicPartition], timeout: Option<Duration>) {
         let _unavailable = self.mark_reader_blocked();
         let mut begun = self.start_of_wait(self.clock.monotonic());
+        // `leave` stops handing out records of a partition, and returns how many are still being handled. It can be
+        // repeated.
         let leave =
             |schedule: &mut Schedule| partitions.iter().map(|name| schedule.leave(name)).sum::<usize>();
         self.change(leave);
         loop {
             let changes = self.watch.changes();
             let now = self.clock.monotonic();
+            // If the pool has begun to stop meanwhile, this also starts the timeout that its later drains share.
             begun = begun.min(self.start_of_wait(now));
             let left = timeout.map(|timeout| timeout.saturating_sub(now.saturating_sub(begun)));
             let mut state = self.state.lock();
             if leave(&mut state.scheduler.schedule) == 0 || left == Some(Duration::ZERO) {
                 return;
             }
+            // If the clock has changed since `now` was read, `left` is computed again instead.
             if changes == self.watch.changes() {
                 state.watchers += 1;
                 self.moved.wait_until(&mut state, left.and_then(|left| self.watch.deadline(left)));
@@ -416,6 +432,7 @@ impl PoolContext {
         let breaker = state.scheduler.breaker.view();
         let last_error = state.scheduler.last_error.clone();
         drop(state);
+        // If the high watermark cannot be read, the partition shows no lag.
         let partitions = views.into_iter().map(|view| PartitionProgress {
             end: self.end_of(&view.name).unwrap_or_else(|_| view.done.unwrap_or(0)),
             topic: view.name.topic.to_string(),
@@ -472,13 +489,16 @@ impl PoolContext {
         let deadline = Instant::now().checked_add(timeout);
         let mut ends: SortedMap<TopicPartition, Offset> = Default::default();
         loop {
+            // `moves` counts the changes of the progress, so that one between this snapshot and the wait is not missed.
             let (views, moves) = {
                 let state = self.state.lock();
                 if self.is_stopping() {
+                    // The error that has ended the pool is preferred to `Closed`.
                     return self.signal.result().and(Err(ErrorKind::Closed.into()));
                 }
                 (state.scheduler.schedule.view(), state.moves)
             };
+            // A pool without partitions has not caught up.
             let mut caught_up = !views.is_empty();
             for view in &views {
                 let end = match ends.get(&view.name) {

@@ -69,6 +69,7 @@ impl CrashNotes {
         let Some(handed_to) = words.next().and_then(|word| word.parse::<Offset>().ok()) else {
             return CrashNotes::default();
         };
+        // Records beyond the end of the partition cannot have caused the crash.
         let watched_to = end().map_or(handed_to, |end| end.min(handed_to));
         let suspects =
             words.filter_map(Suspects::parse).filter(|suspects| suspects.first < watched_to).collect();
@@ -102,9 +103,11 @@ impl CrashNotes {
         if offset >= self.handed_to {
             self.handed_to = offset.saturating_add(OFFSETS_AHEAD);
         }
+        // Only watched records are listed one by one. For the others the upper bound is enough.
         if offset >= self.watched_to {
             return;
         }
+        // The records of a batch extend the one range of their thread.
         match self.running.iter_mut().find(|(other, _)| *other == thread) {
             Some((_, range)) => (range.first, range.last) = (range.first.min(offset), range.last.max(offset)),
             None => self
@@ -117,6 +120,8 @@ impl CrashNotes {
     pub(super) fn end(&mut self, thread: usize) -> bool {
         let Some(at) = self.running.iter().position(|(other, _)| *other == thread) else { return false };
         let (_, ended) = self.running.swap_remove(at);
+        // `crashes` includes the one that `begin` has added, so above 1 the record was a suspect. It has not crashed
+        // the process now, and is cleared.
         if ended.crashes > 1 {
             self.suspects.retain(|suspects| (suspects.first, suspects.last) != (ended.first, ended.last));
         }
@@ -126,6 +131,7 @@ impl CrashNotes {
     /// Returns the note for the committed offset `done`, or an empty string if none is needed. With `is_leaving` the
     /// pool gives the partition back in order, so the note has only what earlier pools have left.
     pub(super) fn text(&self, done: Offset, is_leaving: bool) -> String {
+        // The upper bound. A note is not needed if all records below it are done.
         let to = if is_leaving { self.watched_to } else { self.watched_to.max(self.handed_to) };
         if to <= done {
             return String::new();

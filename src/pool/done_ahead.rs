@@ -66,6 +66,7 @@ impl DoneAhead {
     /// `is_same_log` finds that it belongs to another log.
     pub(super) fn read(metadata: &str, is_same_log: impl FnOnce(&LastDone) -> bool) -> Option<DoneAhead> {
         let word = metadata.split(' ').find_map(|word| word.strip_prefix(DONE_AHEAD))?;
+        // The parts are the numbers, the checksum of the topic, and the keys that only earlier versions wrote.
         let mut parts = word.split(';');
         let word = parts.next()?;
         let topic = parts.next().and_then(|sum| sum.parse().ok());
@@ -76,6 +77,7 @@ impl DoneAhead {
         }
         let numbers = word.split(',').map(|number| number.parse().ok().filter(|number| *number >= 0));
         let numbers: Vec<Offset> = numbers.collect::<Option<_>>()?;
+        // The numbers are pairs: first `<last>,<sum>`, and then `<gap>,<length>` for each range.
         let ([[last, sum], ranges @ ..], []) = numbers.as_chunks() else { return None };
         let mut earlier = Vec::new();
         let mut end = 0;
@@ -85,6 +87,7 @@ impl DoneAhead {
             earlier.push(start..end);
         }
         let sum = u32::try_from(*sum).ok()?;
+        // No range may go beyond the last done offset.
         if end - 1 > *last || !is_same_log(&LastDone { offset: *last, sum, topic }) {
             return None;
         }
@@ -153,6 +156,7 @@ impl DoneAhead {
         read: Range<Offset>,
         open: &mut dyn Iterator<Item = Offset>,
     ) -> bool {
+        // If no record after the committed offset is done, there is no list, and so nothing that does not fit.
         let Some((last, sum)) = self.last else { return true };
         if !self.has_any_from(read.start) {
             return true;
@@ -162,6 +166,7 @@ impl DoneAhead {
         let open = open.filter(|offset| read.contains(offset));
         // The ranges of earlier pools that this pool has not read yet are carried over.
         let unread = &self.earlier[self.earlier.partition_point(|range| range.end <= read.end)..];
+        // The suffix has the checksum of the topic, and the keys that are exceptions from the carried ranges.
         let mut suffix = format!(";{}", self.topic.map_or_else(String::new, |sum| sum.to_string()));
         if !unread.is_empty() {
             suffix.extend(self.held.iter().map(|(key, first)| format!(";{key},{}", read.end.max(*first))));
@@ -170,6 +175,7 @@ impl DoneAhead {
         let mut start = read.start;
         let own = open.chain([read.end]).map(|end| std::mem::replace(&mut start, end + 1)..end.min(last + 1));
         let unread = unread.iter().map(|range| range.start.max(read.end)..range.end);
+        // The end of the previous range, from which the next gap counts.
         let mut end = 0;
         let mut fits = true;
         for range in own.chain(unread).filter(|range| !range.is_empty()) {

@@ -22,6 +22,7 @@ pub(super) fn process<E: From<Error>>(
 ) -> Result<usize, E> {
     let txn = producer.begin()?;
     let count = work(&txn)?;
+    // In a transactional pool each queue is one partition, and its records are adjacent in `items`.
     let last_of_each_queue = items[..count].chunk_by(|a, b| a.queue == b.queue).filter_map(<[Item]>::last);
     let (member, offsets) = context.schedule(|schedule| {
         let next = |item| (item, schedule.offset_after(item));

@@ -76,6 +76,7 @@ impl Handler {
                 exactly_once::process(context, producer, items, |txn| each(&|record| handler(record, txn)))
             }
             Handler::Batch(handler) => {
+                // Sets the number that `current_attempt` returns to the handler.
                 attempt::set(items.iter().map(|item| item.attempts).max().unwrap_or(0).saturating_add(1));
                 let records = Vec::from_iter(items.iter().map(|item| item.record.record()));
                 with_crash_notes(context, thread, task, &|| handler(&records).map(|()| records.len()))
@@ -105,6 +106,7 @@ fn call_for_each(
 ) -> Count {
     let mut count = 0;
     for item in items {
+        // `forgotten` returns `None` while the encryption key of the record exists.
         let has_key = || matches!(item.record.forgotten(&context.keyring), Ok(None));
         if count > 0 && (context.is_stopping() || !has_key()) {
             break;
@@ -114,6 +116,7 @@ fn call_for_each(
         handler(item.record.record())?;
         count += 1;
     }
+    // A later failure, such as that of the commit, belongs to no single record.
     current.set(None);
     Ok(count)
 }
@@ -130,6 +133,7 @@ pub(super) fn commit_notes(
     context: &PoolContext,
     note: impl FnOnce(&mut Schedule) -> Vec<(TopicPartition, OffsetAndMetadata)>,
 ) {
+    // The turn keeps the reader from committing later offsets between their choice here and their commit.
     let _turn = context.committing.take();
     let (noted, member) = context.schedule(|schedule| (note(schedule), schedule.member.clone()));
     let offsets =

@@ -58,6 +58,7 @@ impl Group {
     /// Returns the errors of [`Group::run_with`].
     pub fn jobs_with(&self, consumer: Consumer, mut config: PoolConfig) -> Result<Jobs> {
         config.validate_for_single_records()?;
+        // In a pool with jobs, `threads` is the number of slots: how many jobs can be out at a time.
         config.threads = config.buffered_records.min(SLOTS_MAX);
         config.has_jobs = true;
         let pool = WorkerPool::start(self, consumer, config, None, "logstead::pool::Job")?;
@@ -227,6 +228,7 @@ impl Jobs {
     /// the number of the request to the reader from one poll to the next.
     fn take_now(&self, waiter: Option<&Arc<Notify>>, read_request: &OnceLock<u64>) -> Poll<Result<Received>> {
         loop {
+            // This is checked before `take`, so that `take` sees all records that the reader has added for the request.
             let has_read = read_request.get().is_some_and(|number| self.context().has_read(*number));
             if let Poll::Ready(taken) = self.take(waiter) {
                 return Poll::Ready(taken.map(|job| job.map_or(Received::Stopped, Received::Job)));
@@ -251,6 +253,8 @@ impl Jobs {
         // From here on the record gets an outcome even if the user's keyring panics.
         let mut job = Job { task: Some(task), slot, turn: None, jobs: self.clone() };
         let task = job.task.as_mut()?;
+        // A removed record is put back with its mark, and then counts as done. After an error the check is repeated a
+        // second later.
         let removed = worker::mark_removed(context, task);
         if !matches!(removed, Ok(false)) {
             context.report(Activity::Read, &removed);
@@ -271,6 +275,7 @@ impl Jobs {
         // Only one suspect is handled at a time in a store, unless the wait for that takes too long.
         if task.is_suspect {
             job.turn = context.suspects.try_take_owned();
+            // The wait is measured by the number of checks in a row.
             if job.turn.is_none()
                 && SUSPECT_CHECK_INTERVAL * checks.fetch_add(1, Ordering::Relaxed) < SUSPECT_WAIT_MAX
             {
@@ -312,10 +317,12 @@ impl Waiter<'_> {
             if let Poll::Ready(value) = poll(self.notify.as_ref()) {
                 return Some(value);
             }
+            // One wait is limited to a day, so that the deadline cannot overflow.
             let left = timeout.saturating_sub(began.elapsed()).min(Duration::from_secs(86_400));
             match &self.notify {
                 _ if left.is_zero() => return None,
                 Some(notify) => notify.wait_until(Instant::now() + left),
+                // The first poll had no `Notify` to register, so it is repeated with one before the first wait.
                 None => self.notify = Some(Arc::default()),
             }
         }
@@ -437,6 +444,7 @@ impl Job {
         if task.needs_note {
             commit_notes(context, |schedule| schedule.note_end(slot, &task));
         }
+        // Lets other pools handle their suspects again.
         self.turn = None;
         let error = match ending {
             Ending::Done => return context.end_job(slot, task, Outcome::Handled(1)),
@@ -446,6 +454,7 @@ impl Job {
             Ending::Failed(_) | Ending::Released => return context.end_job(slot, task, Outcome::Released),
         };
         task.count_call(None);
+        // `None` means that the record is given up.
         let next = NextAction::after(&error, None, &task, &context.config);
         if next.is_none() && matches!(context.config.on_error, OnError::DeadLetter(_)) {
             return context.give_up_later(slot, task, error);

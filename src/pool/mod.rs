@@ -375,12 +375,14 @@ impl WorkerPool {
         let clock = group.store().clock();
         let waker = consumer.waker();
         let topics = consumer.subscribed_topics();
+        // Only a transactional handler has a producer.
         let exactly_once = handler.as_ref().and_then(Handler::producer).cloned();
         let context = PoolContext::new(group, config, clock, dead_letters, exactly_once, waker)?;
         let reader = Reader::new(&context, consumer).started();
         // From here on, an error stops and joins the threads that were started.
         let mut threads = ThreadGroup::new(&context, "WorkerPool::join");
         threads.spawn("logstead-pool", move |context| {
+            // The guard wakes the receivers of jobs when the reader ends, even after a panic.
             let _end = EndOnDrop(context);
             reader.run();
         })?;

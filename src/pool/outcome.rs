@@ -66,6 +66,8 @@ impl NextAction {
         let tries_again = tries_again(error, task, config);
         Some(match record {
             Some(number) if is_batch && tries_again => NextAction::Isolate(number, pause),
+            // Without a retry left, the record is still tried once alone, without a backoff: only a record that has
+            // failed alone is given up.
             Some(number) if is_batch => NextAction::Isolate(number, Some(pause.unwrap_or_default())),
             // A half of a split batch is split again at once. The whole batch has had its retries, and each record that
             // fails alone gets its own.

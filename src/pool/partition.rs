@@ -109,6 +109,7 @@ impl PartitionState {
     pub(super) fn finish(&mut self, item: &Item) {
         let offset = item.offset;
         self.ahead.finish(offset, item.record.batch_crc());
+        // Usually the oldest record finishes first, which needs no search.
         let at = match self.added.front() {
             Some(first) if first.offset == offset => Ok(0),
             _ => self.added.binary_search_by_key(&offset, |record| record.offset),

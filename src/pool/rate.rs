@@ -36,6 +36,8 @@ impl RateLimit {
     /// Charges an attempt that begins at `now`: postpones the next one, and gives the task its number.
     pub(super) fn count(&mut self, task: &mut Task, now: Duration) {
         let Some(time) = self.time_of(&task.items) else { return };
+        // An attempt that is only slightly late counts from its due time. After a longer gap the lost time is not made
+        // up for.
         let begin = self.due.filter(|due| now.saturating_sub(*due) <= LATENESS_MAX).unwrap_or(now);
         self.due = Some(begin.saturating_add(time));
         self.last += 1;

@@ -98,13 +98,18 @@ impl Reader {
     /// polled records to the schedule.
     fn read(&mut self) -> Result<()> {
         while !self.context.is_stopping() {
+            // `Jobs::try_recv` asks the reader to read all committed records. While such a request is open, polls do
+            // not wait.
             let read_request = self.context.open_read_request();
+            // Look up where reading begins in newly assigned partitions.
             let unread = self.context.schedule(|schedule| schedule.unread());
             self.update_positions(unread);
+            // Both calls release records that have waited, and return the time until they have to be called again.
             let check_in = self.release_moved().min(self.release_batches());
             self.pause_and_resume()?;
             let timeout = self.commit_if_due()?.min(check_in);
             let polled = self.consumer.poll(if read_request.is_some() { Duration::ZERO } else { timeout });
+            // Gaps are offsets that were deleted before the consumer could read them.
             for gap in &self.consumer.take_gaps() {
                 self.context.count_gap(gap, GapCause::Deleted);
             }
@@ -161,6 +166,7 @@ impl Reader {
     fn note_growths(&self, records: &Records) -> bool {
         let mut topics = Vec::from_iter(records.by_partition().map(|(topic, ..)| topic));
         topics.dedup();
+        // A topic is popped only when it is finished, so `continue` tries it again.
         while let Some(topic) = topics.last() {
             match self.context.group.store().topic(topic).and_then(|topic| topic.history()) {
                 Ok(history) => self.context.schedule(|schedule| schedule.set_history(topic, history)),
@@ -181,10 +187,13 @@ impl Reader {
     /// of other members it goes by the committed offsets of the group. Returns the time until the next check.
     fn release_moved(&self) -> Duration {
         let context = &self.context;
+        // `topics` are those whose records wait for partitions of other members.
         let (mut has_released, topics) = context.schedule(Schedule::release_moved);
         if !topics.is_empty() {
             let lag = context.group.lag_of(topics.iter().map(|topic| &**topic));
             context.report(Activity::Growth, &lag);
+            // A partition without lag is done to its end, even if the offset is before it. Deleted records count as
+            // done too.
             has_released |= context.schedule(|schedule| {
                 for lag in lag.into_iter().flat_map(|lag| lag.partitions) {
                     let done =
@@ -211,6 +220,7 @@ impl Reader {
         if context.config.batch_wait.is_zero() {
             return Duration::MAX;
         }
+        // Only the topics with unfinished records matter, each once.
         let mut names = context.schedule(|schedule| schedule.unfinished());
         names.dedup_by(|one, other| one.topic == other.topic);
         let mut topics = names.iter().filter_map(|name| context.group.store().topic(&name.topic).ok());
@@ -246,14 +256,17 @@ impl Reader {
         if self.context.config.order == OrderBy::Key && !self.note_growths(records) {
             return Ok(());
         }
+        // The time of reading is needed only for `batch_wait`.
         let waits = !self.context.config.batch_wait.is_zero();
         let now = if waits { self.context.clock.monotonic() } else { Duration::ZERO };
         let config = &self.context.config;
         let positions = self.consumer.take_moved_positions();
+        // The partitions of preferred topics that have more records to read. Less urgent records wait for them.
         let behind = match config.preferred_topics.len() {
             0 => Vec::new(),
             last => self.consumer.partitions_with_more(|topic| config.rank_of(topic) < last),
         };
+        // An origin lets a worker check whether a record has been removed from its log since this poll.
         let origins = self.consumer.take_origins();
         // The records and the partitions with a backlog are published under one lock, so that no urgent record is
         // overtaken.
@@ -326,6 +339,7 @@ impl Reader {
     fn commit_if_due(&mut self) -> Result<Duration> {
         let interval = self.context.group.commit_interval(self.context.config.commit_interval_ms);
         let interval = commit_pause(interval, self.started_at, self.committed_at);
+        // `has_moved` says that there may be offsets to commit.
         if !self.context.schedule(|schedule| schedule.has_moved) {
             return Ok(Duration::MAX);
         }
@@ -336,8 +350,10 @@ impl Reader {
             let has_queue = self.context.group.has_queue();
             return Ok(if has_queue { sleep_time.min(TIGHT_CHECK_INTERVAL) } else { sleep_time });
         }
+        // The flag is cleared before the commit, so that a record which is done meanwhile sets it again.
         self.context.schedule(|schedule| schedule.has_moved = false);
         let committed = commit(&self.context, &mut self.consumer, None);
+        // `Ok(false)` means that there was nothing to commit. A failed commit starts a new interval too.
         if !matches!(committed, Ok(false)) {
             self.committed_at = now;
         }
@@ -363,6 +379,8 @@ fn ignore_recoverable(committed: Result<()>) -> Result<()> {
 /// long for the metadata are stored in their topic first. Returns whether there was anything to commit.
 fn commit(context: &PoolContext, consumer: &mut Consumer, only: Option<&[TopicPartition]>) -> Result<bool> {
     let _turn = context.committing.take();
+    // Transactions commit the offsets of their records themselves. The reader then commits only where it cannot move
+    // such an offset back.
     let which = || match context.exactly_once {
         None => Commit::All,
         // After an error a transaction may be in doubt.
@@ -429,6 +447,7 @@ fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartiti
     let committed = consumer.committed(partitions.iter().map(|name| (&*name.topic, name.partition)));
     // If the offsets cannot be read, the next poll returns the error, or the pool goes on without their notes.
     context.report(Activity::DoneRecords, &committed);
+    // After an error, each partition counts as having no committed offset.
     let committed = committed.unwrap_or_default().into_iter().chain(std::iter::repeat(None));
     let starts = Vec::from_iter(partitions.iter().zip(committed).map(|(name, committed)| {
         let notes = if context.config.crashes_max().is_some() {
@@ -458,6 +477,7 @@ fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartiti
 fn done_ahead(context: &PoolContext, name: &TopicPartition, metadata: &str) -> Option<DoneAhead> {
     let report = |error| context.report::<()>(Activity::DoneRecords, &Err(error));
     let is_same_log = |last: &LastDone| context.has_batch(name, last).map_err(report).unwrap_or(false);
+    // The metadata has only the first ranges. The whole list replaces them if it is stored and can be read.
     let first_ranges = DoneAhead::read(metadata, is_same_log)?;
     let all = StoredDoneList::of(metadata).and_then(|stored| {
         let word = done_topic::load(&context.group, stored).map_err(report).ok()??;
@@ -486,6 +506,7 @@ impl RebalanceListener for Listener {
         let timeout = Duration::from_millis(self.0.config.revoke_timeout_ms);
         self.0.drain(partitions, Some(timeout));
         let committed = commit(&self.0, consumer, Some(partitions));
+        // Remove the partitions from the schedule, even if the commit has failed.
         self.lost(consumer, partitions)?;
         match committed {
             Err(error) if has_lost_partition(error.kind()) => Ok(()),

@@ -61,6 +61,7 @@ impl Scheduler {
             return Next::Wait(Some(due));
         }
         let Some(mut task) = self.schedule.take(now, choice) else {
+            // This thread is idle, so the reader may have to force a sync for more records.
             self.schedule.want_more();
             return Next::Wait(self.schedule.next_due(now).into_iter().chain(self.breaker.due(now)).min());
         };
@@ -73,6 +74,8 @@ impl Scheduler {
     /// an error if the pool must stop.
     pub(super) fn end(&mut self, task: Task, outcome: Outcome, now: Duration) -> Result<()> {
         match outcome {
+            // The handler was not called, because records were removed from their logs. Those that a compaction or an
+            // erasure has removed do not count as missed.
             Outcome::Handled(0) if task.items.iter().any(|item| item.removal.is_some()) => {
                 self.rate.correct(&task, 0);
                 let deleted = task.items.iter().filter(|item| item.removal == Some(Removal::Deleted));
@@ -101,12 +104,15 @@ impl Scheduler {
 
     /// Counts a failed attempt, updates the circuit breaker, and carries out `failure.next`.
     fn fail(&mut self, mut task: Task, failure: Failure, now: Duration) -> Result<()> {
+        // Refund the rate for the records that the handler has not got.
         self.rate.correct(&task, task.handed);
         self.counts.failures += 1;
         self.counts.panics += u64::from(failure.panicked);
         self.last_error = Some(failure.text);
         let is_narrowing = matches!(failure.next, NextAction::Split(_) | NextAction::Isolate(..));
+        // The count is only compared for equality, so its low 16 bits are enough.
         let handled = self.counts.handled as u16;
+        // This is the first failure of these records in this batch.
         if task.failures() == 0 {
             for item in &mut task.items {
                 item.handled_before = handled;
@@ -114,6 +120,7 @@ impl Scheduler {
             }
         }
         let have_others_succeeded = task.first().handled_before != handled;
+        // A permanent error, or one that names its own pause, shows that the handler works.
         if failure.is_expected {
             self.breaker.succeeded();
         } else if task.is_trial || !(is_narrowing || have_others_succeeded) {
@@ -121,10 +128,12 @@ impl Scheduler {
             // Neither are the retries of a record that was failing while others succeeded.
             self.breaker.failed(task.is_trial, now, &self.config);
         }
+        // The trial was a retry, which says little about other records.
         if task.is_trial && task.failures() > 0 && matches!(failure.next, NextAction::Retry(_)) {
             self.breaker.allow_new_record(now, &self.config);
         }
         let random = self.random();
+        // `None` means that the error has named no pause, so the backoff doubles.
         if matches!(failure.next, NextAction::Retry(None) | NextAction::Isolate(_, None)) {
             for item in &mut task.items {
                 item.backoffs = item.backoffs.saturating_add(1);
@@ -132,6 +141,7 @@ impl Scheduler {
         }
         let backoff = self.config.backoff(task.first().backoffs.into(), random);
         let after = |pause: Option<Duration>| now.saturating_add(pause.unwrap_or(backoff));
+        // `finish(task, 1)` marks the one record as done, and `finish(task, 0)` leaves it unfinished.
         match failure.next {
             NextAction::Retry(pause) => self.schedule.retry(task, after(pause)),
             NextAction::Split(pause) => self.schedule.split(task, after(Some(pause))),

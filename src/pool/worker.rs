@@ -74,6 +74,7 @@ fn stop(context: &PoolContext, task: &Task, payload: Box<dyn Any + Send>) -> Out
 /// Makes one attempt for a task: checks for removed records, deleted encryption keys and earlier crashes, calls the
 /// handler, and decides what follows from a failure.
 fn handle(context: &Arc<PoolContext>, thread: usize, task: &mut Task, handler: &Handler) -> Outcome {
+    // `Handled(0)` returns the records to their queues without an attempt. Those marked as removed then count as done.
     match mark_removed(context, task) {
         Ok(false) => {}
         Ok(true) => return Outcome::Handled(0),
@@ -85,6 +86,7 @@ fn handle(context: &Arc<PoolContext>, thread: usize, task: &mut Task, handler: &
     if !erase_forgotten(context, task) {
         return Outcome::Handled(0);
     }
+    // A record that has reached the crash limit fails without a call of the handler.
     let (Failed { error, record }, kind) = if let Some(error) = check_crashes(context, thread, task) {
         (Failed { error, record: None }, FailureKind::Failed)
     } else {
@@ -97,11 +99,13 @@ fn handle(context: &Arc<PoolContext>, thread: usize, task: &mut Task, handler: &
         (failed, kind)
     };
     let next = match kind {
+        // Another member has the partition now, so the record is never given up here.
         FailureKind::Lost => NextAction::Retry(None),
         FailureKind::Full if tries_again(&error, task, &context.config) => NextAction::Retry(None),
         FailureKind::InDoubt | FailureKind::Full => {
             NextAction::Stop(Error::caused_by(context.handler_failed(task, error.to_string()), error.inner()))
         }
+        // `after` returns `None` if the record is to be given up.
         FailureKind::Failed => NextAction::after(&error, record, task, &context.config)
             .unwrap_or_else(|| erase_and_give_up(context, thread, task, &error)),
     };
@@ -111,6 +115,7 @@ fn handle(context: &Arc<PoolContext>, thread: usize, task: &mut Task, handler: &
 /// Returns an error if the record has crashed the process as often as `crash_limit` allows, and is to be given up.
 pub(super) fn check_crashes(context: &PoolContext, thread: usize, task: &Task) -> Option<HandlerError> {
     let crashes = task.first().crashes;
+    // Returns `None` if crashes are not counted, or the limit is not reached.
     context.config.crashes_max().filter(|limit| crashes >= *limit)?;
     if context.config.on_error == OnError::Stop {
         // Clear the crashes of the record, so that the next pool tries it again, as after any other failure.
@@ -210,6 +215,8 @@ pub(super) fn give_up(
             // The text of the error can quote the value, so it is replaced for an erased record.
             let forgotten = record.is_erased().then(|| HandlerError::from("the record was forgotten"));
             let failure = FailureReport { error: forgotten.as_ref().unwrap_or(error), worker };
+            // As a result of this job the letter may exceed the limit of a full queue. A wait for space ends when the
+            // pool stops.
             let handling = Handling { ends_at_stop: true, ..context.handling(worker) };
             let sent = dead.send_by(record, &failure, &|letter| {
                 let letter = letter.for_purpose(Purpose::ResultOf(&handling));
@@ -229,6 +236,7 @@ pub(super) fn give_up(
                 Err(error) => NextAction::Stop(error),
             }
         }
+        // `OnError::Stop`, or a record of the dead-letter topic itself.
         _ => {
             let kind = context.handler_failed(task, error.to_string());
             let advice = error.is_permanent().then_some(AFTER_PERMANENT);

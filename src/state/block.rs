@@ -142,6 +142,8 @@ impl Block {
                     let rest = self.rest_of_key(row);
                     let wanted = &key[shared..];
                     let more = common_prefix_len(rest, wanted);
+                    // Compare the first bytes that differ. A key that ends there is the smaller one, and if both end
+                    // they are equal.
                     match rest[more..].first().cmp(&wanted[more..].first()) {
                         Ordering::Less => shared += more,
                         order => {
@@ -163,6 +165,7 @@ impl Block {
 
     /// Replaces the bytes in `from..to`, and keeps the capacity close to the length.
     fn replace(&mut self, from: usize, to: usize, with: &[u8]) {
+        // The length of the block afterwards.
         let grown = (self.bytes.len() + with.len()).saturating_sub(to - from);
         if grown > self.bytes.capacity() {
             self.bytes.reserve_exact(grown.next_multiple_of(GROWS_BY) - self.bytes.len());
@@ -175,6 +178,7 @@ impl Block {
         if self.bytes.capacity() > grown + 4 * GROWS_BY {
             self.bytes.shrink_to(grown.next_multiple_of(GROWS_BY));
         }
+        // The first row has changed, so the cached beginning of its key is computed again.
         if from == 0 {
             self.head = head(self.first_key());
         }
@@ -257,6 +261,7 @@ impl Block {
         let mut keys = Vec::new();
         let mut rows = Vec::new();
         let mut at = 0;
+        // Where the previous key begins in `keys`.
         let mut before = 0;
         while at < self.bytes.len() {
             let row = self.row(at);
@@ -281,6 +286,7 @@ impl Block {
             let row = self.row(at);
             key.truncate(row.shared);
             key.extend_from_slice(self.rest_of_key(row));
+            // This row begins the second half, so it is written with its whole key.
             if at >= self.bytes.len() / 2 && at > 0 {
                 let mut second = Vec::new();
                 write_row(0, &key, &self.bytes[row.value_at..row.end], &mut second);

@@ -77,6 +77,7 @@ impl Database {
             Err(error) if error.is_full() => return Err(error),
             Ok(None) | Err(_) => {}
         }
+        // Without a valid position the rows cannot be used.
         if database.position.is_none() {
             database.clear()?;
         }
@@ -122,6 +123,7 @@ impl Database {
         };
         let why = format!("{why}; this database is built again when it is opened");
         let damaged = || Error::from(ErrorKind::BadFile { file: self.lease.path.clone(), why });
+        // An I/O error of the file is preferred to the text of redb, which can lack the cause.
         let error = self.lease.failure().unwrap_or_else(damaged);
         self.is_damaged.set(!error.is_full());
         Err(error)
@@ -149,6 +151,7 @@ impl Database {
         self.position = None;
         self.set_clean_mark(false)?;
         self.stamp = None;
+        // The field stays `false` if the write fails.
         let mut is_clean = std::mem::take(&mut self.is_clean);
         self.guarded(|| {
             let mut transaction = self.database()?.begin_write()?;
@@ -160,6 +163,7 @@ impl Database {
                     Some(value) => rows.insert(&key[..], &value[..])?,
                     None => rows.remove(&key[..])?,
                 };
+                // Only a new row, or the same value again, leaves nothing old in a free page.
                 is_clean = is_clean && old.is_none_or(|old| Some(old.value()) == value.as_deref());
             }
             match stamp {
@@ -220,6 +224,7 @@ impl OrderedStore for Database {
         // compacted when the database is rebuilt.
         self.is_clean &= old.as_ref().is_none_or(|old| old.is_none() || old.as_deref() == value);
         self.changed_bytes = self.changed_bytes + bytes(value) - old.map_or(0, |old| bytes(old.as_deref()));
+        // A full buffer is written without a stamp and without a sync.
         if self.changed_bytes > self.half_bytes { self.write(None, Durability::None) } else { Ok(()) }
     }
 
@@ -231,6 +236,7 @@ impl OrderedStore for Database {
     fn clear(&mut self) -> Result<()> {
         self.close();
         self.stamp = None;
+        // Cleanness is tracked only for an owner with generations.
         self.is_clean = self.usage.generation.is_some();
         self.lease.remove()?;
         self.is_damaged.set(false);
@@ -249,8 +255,10 @@ impl OrderedStore for Database {
         if self.is_clean {
             self.commit(position)?;
         }
+        // `commit` may have cleared `is_clean`.
         if self.is_clean {
             self.usage.generation = Some(generation);
+            // Without a position, `commit` writes the stamp even though no row has changed.
             self.position = None;
             self.commit(position)?;
         }
@@ -261,6 +269,7 @@ impl OrderedStore for Database {
         if self.position == Some(position) && self.changes.0.is_empty() {
             return Ok(());
         }
+        // A file without a stamp is never used again.
         let stamp = if self.usage.is_temporary {
             None
         } else {
@@ -277,6 +286,7 @@ impl Drop for Database {
         if self.is_clean && !self.is_damaged.get() {
             // If the mark cannot be written, the file stays valid, but the next erasure rebuilds it.
             let _ = self.set_clean_mark(true);
+            // A failure of that write must not cause the file to be deleted below.
             self.is_damaged.set(false);
         }
         self.close();

@@ -55,6 +55,8 @@ impl MemoryStore {
     /// Inserts or replaces a row, and splits its block and its group if they get too large.
     fn put(&mut self, key: &[u8], value: &[u8]) {
         let last = self.last.get_mut();
+        // Reuse the result of the last lookup if it was for this key. It is taken in any case, because this write can
+        // move rows.
         let KeyLocation { group, at, position } = match last.found.take() {
             Some(found) if last.key == key => found,
             _ => {
@@ -113,6 +115,7 @@ impl MemoryStore {
         let last = self.groups.len() - 1;
         let (group, block) = to.map_or((last, self.groups[last].len() - 1), |to| self.find(to));
         let blocks = self.groups[..group].iter().flatten().chain(&self.groups[group][..=block]);
+        // Rows from `to` on are skipped, without ending the scan.
         let mut visit = |key: &[u8], value: &[u8]| to.is_some_and(|to| key >= to) || visit(key, value);
         for block in blocks.rev() {
             if !block.scan_backward(&mut visit) {
@@ -130,6 +133,7 @@ impl OrderedStore for MemoryStore {
         if position.exists {
             value.extend_from_slice(block.value(&position));
         }
+        // Remember the position for a `put` of the same key.
         let last = &mut *self.last.borrow_mut();
         last.key.clear();
         last.key.extend_from_slice(key);

@@ -32,6 +32,7 @@ impl Overlay {
         let mut changes = std::iter::from_fn(next).peekable();
         let mut wants_more = true;
         scan_below(&mut |key, value| {
+            // First visit the changes up to this row, in the direction of the scan. Removed rows are skipped.
             let is_reached = |changed: &[u8]| if range.is_backward { changed >= key } else { changed <= key };
             let mut is_hidden = false;
             while wants_more && let Some((changed, new)) = changes.next_if(|(changed, _)| is_reached(changed))
@@ -42,6 +43,7 @@ impl Overlay {
             wants_more = wants_more && (is_hidden || visit(key, value));
             wants_more
         })?;
+        // The changes beyond the last row of the store.
         while wants_more && let Some((changed, new)) = changes.next() {
             wants_more = new.as_ref().is_none_or(|new| visit(changed, new));
         }

@@ -35,6 +35,7 @@ pub(super) fn write(partition: &Partition, generation: u64, position: Offset) ->
 
 /// Returns the position of a stamp, or `None` if the stamp is malformed or does not match the partition.
 pub(super) fn check(partition: &Partition, generation: u64, stamp: &str) -> Result<Option<Offset>> {
+    // From here on `stamp` is the first line. `before` is the second, with the records just before the last one.
     let (stamp, before) = match stamp.split_once('\n') {
         Some((first, second)) => (first, Some(second)),
         None => (stamp, None),
@@ -49,6 +50,8 @@ pub(super) fn check(partition: &Partition, generation: u64, stamp: &str) -> Resu
     }
     let is_valid = match (describe(partition, generation, position, last)?, before) {
         (Some(found), _) => found == stamp,
+        // The last record is gone. The stamp still holds if it has the same owner, a compaction has passed that offset,
+        // and each record that is left before it is in the second line.
         (None, Some(before)) => {
             stamp.ends_with(&owner(partition, generation))
                 && last < partition.rewritten_to()?
@@ -67,6 +70,7 @@ fn neighbours(partition: &Partition, last: Offset) -> Result<Vec<String>> {
     let mut next = (last - NEIGHBOURS).max(partition.try_log_start_offset()?);
     let mut found = Vec::new();
     while next < last {
+        // A limit of 1 byte reads as little as possible.
         let records = partition.read(next, 1)?;
         let before = records.iter().take_while(|record| record.offset() < last);
         found.extend(before.map(|record| format!("{}:{}", record.offset(), checksum(&record))));

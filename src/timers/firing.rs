@@ -36,6 +36,7 @@ impl SharedTimers {
     /// Fires the due timers, unless firing is paused after an error. Includes the failed ones if their retry is due.
     /// Returns the time until the next call is needed, or `None` if there is no such time.
     pub(super) fn fire_on_schedule(&self, stop: &dyn Fn() -> bool) -> Result<Option<Duration>> {
+        // Pauses after errors follow the monotonic clock, and due times (`_ms`) the wall clock.
         let now = self.clock.monotonic();
         let mut state = self.state();
         if now < state.resume_at {
@@ -53,6 +54,7 @@ impl SharedTimers {
             let is_held = due_ms <= began_ms;
             if is_held { CHECK_INTERVAL } else { time::between(now_ms, due_ms) }
         });
+        // Records that are not read yet may set a timer that is due.
         let until_reading = state.index.has_unread().then_some(RETRY_PAUSE);
         let until_retry = state.retry_at.map(|at| at.saturating_sub(now));
         Ok([until_due, until_reading, until_retry].into_iter().flatten().min())
@@ -79,6 +81,7 @@ impl SharedTimers {
             state.resume_at = now + RETRY_PAUSE;
             state.last_error = Some(error.clone());
         }
+        // The store lists the last error for as long as any timer fails.
         let outcome = match &state.last_error {
             Some(error) if failing > 0 || fired.is_err() => Err(error.clone()),
             _ => Ok(()),
@@ -93,6 +96,7 @@ impl SharedTimers {
         let mut fired = 0;
         let mut has_synced = false;
         while !stop() {
+            // `begin_firing` needs a time that was read before `catch_up`.
             let now_ms = self.now_ms();
             self.catch_up()?;
             let limit = self.state().round_limit.unwrap_or(TIMERS_MAX);
@@ -100,6 +104,7 @@ impl SharedTimers {
             let mut has_more = due.has_more;
             if !due.entries.is_empty() {
                 let mut round = FiringRound::begin(self, now_ms);
+                // `Ok(false)` means that the byte limit has left timers for the next round.
                 let is_complete = round.fire(&due.entries);
                 self.state().round_limit = Some(match &is_complete {
                     Err(error) if error.is_full() => due.entries.len().div_ceil(16),
@@ -108,6 +113,7 @@ impl SharedTimers {
                 has_more |= !is_complete?;
                 fired += round.fired;
             }
+            // A due timer waits for records that are not read yet. Sync once, and try again.
             if due.has_held && !has_synced {
                 has_synced = true;
                 // The index reads only up to the high watermark, and no other thread forces the sync of a transaction
@@ -168,6 +174,7 @@ impl<'s> FiringRound<'s> {
         while bytes < bytes_max
             && let Some(entry) = entries.next()
         {
+            // Damaged records after the timer may have cancelled it, so it fails instead of firing.
             let damage = self.shared.state().index.damage_after(entry.offset);
             let timer = match damage {
                 Some(error) => Err(error),
@@ -178,12 +185,14 @@ impl<'s> FiringRound<'s> {
                     bytes += timer.firing_bytes();
                     by_topic.entry(timer.topic().to_owned()).or_default().push((entry, timer));
                 }
+                // A compaction has removed the record, or its encryption key was forgotten.
                 Ok(None) => {
                     self.shared.state().index.remove(entry);
                 }
                 Err(error) => self.fail(&[entry], error)?,
             }
         }
+        // The destinations go in the order of their earliest timers.
         let mut groups = Vec::from_iter(by_topic.into_values());
         sort_by_key(&mut groups, |timers| timers.first().map(|(entry, _)| *entry));
         for timers in &groups {
@@ -206,6 +215,8 @@ impl<'s> FiringRound<'s> {
             txn.send(tombstone)?;
             sent.push(*entry);
         }
+        // The timers count as in doubt during the commit, in case it panics. Afterwards they stay so only if the commit
+        // says that.
         self.in_doubt = sent.iter().map(|entry| entry.id).collect();
         let committed = txn.commit();
         if !committed

@@ -80,6 +80,7 @@ impl Index {
     /// Notes that all records below `position` were applied, and releases the holds that have waited for that.
     pub(super) fn advance(&mut self, position: Offset) {
         self.position = position;
+        // Each id in `unread` stands for one hold, and an id can have several.
         while self.unread.front().is_some_and(|(end, _)| *end <= position) {
             for id in self.unread.pop_front().into_iter().flat_map(|(_, ids)| ids) {
                 match self.held.get_mut(&id) {
@@ -89,6 +90,7 @@ impl Index {
                     }
                 }
             }
+            // Free the memory that a large transaction has needed.
             if self.held.capacity() > 1_024 + 4 * self.held.len() {
                 self.held.shrink_to_fit();
             }
@@ -171,9 +173,11 @@ impl Index {
         let Some(until_ms) = self.known_until(now_ms) else {
             return DueTimers { has_held: true, ..DueTimers::default() };
         };
+        // Timers between `until_ms` and now may be due too, and are left for the next round.
         let mut due = DueTimers { has_more: until_ms < now_ms, ..DueTimers::default() };
         for queue in [&self.waiting, &self.retrying] {
             let before = due.entries.len();
+            // A held timer ends the choice from its queue, so that later timers do not overtake it.
             let is_free = |entry: &Entry| {
                 let is_held = self.held.contains_key(&entry.id);
                 due.has_held |= is_held;
@@ -192,6 +196,7 @@ impl Index {
     /// Returns a time such that all records written before it have been read. Timers up to that time may fire. `None`
     /// if such records are still unread.
     fn known_until(&mut self, now_ms: i64) -> Option<i64> {
+        // The first reading of the log is not complete.
         if self.position < self.loads_to {
             return None;
         }
@@ -199,6 +204,7 @@ impl Index {
             self.awaited = None;
             return Some(now_ms);
         };
+        // Keep an earlier barrier. A new one is the current time with the end of the records written so far.
         let (time, end) = *self.awaited.get_or_insert((now_ms, *last));
         if end > self.position {
             return None;

@@ -83,9 +83,12 @@ impl Store {
             Err(_) => {}
         }
         let topic = self.open_topic(&name, config.partitions(1).cleanup_policy(CleanupPolicy::COMPACT))?;
+        // `attached` returns the one value that the store has for this topic, so all handles share the timers and the
+        // thread.
         let key = topic.identity();
         let shared = self.attached(key, || SharedTimers::new(self, &topic))?;
         shared.catch_up()?;
+        // A read-only store has no producer, and fires nothing.
         let needs_thread = self.has_threads() && shared.producer.is_ok();
         let thread =
             if needs_thread { Some(self.attached(key, || FiringThread::start(&shared))?) } else { None };
@@ -224,6 +227,7 @@ impl Timers {
     pub fn cancel(&self, id: &str) -> Result<bool> {
         let shared = self.writable("Timers::cancel")?;
         let hash = shared.hash(id.as_bytes());
+        // The hold waits for a firing of this timer that has begun, and prevents a later one.
         let _hold = Hold::for_append(shared, vec![hash]);
         shared.catch_up_fully()?;
         let (entry, is_damaged) = {
@@ -266,6 +270,7 @@ impl Timers {
     /// # Errors
     /// Returns the errors of [`Timers::status`], and [`ErrorKind::Undecodable`] if the record is not a timer.
     pub fn get(&self, id: &str) -> Result<Option<Timer>> {
+        // The offset whose record was gone. If the index still has that offset, there is no such timer.
         let mut missed = None;
         loop {
             self.shared.catch_up_fully()?;

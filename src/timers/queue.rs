@@ -71,14 +71,17 @@ impl TimerQueue {
 
     /// Adds a timer, or replaces the one with its id.
     pub(super) fn insert(&mut self, entry: Entry) {
+        // Double the table before it is more than three quarters full.
         if (self.heap.len() + 1) * 4 > self.table.len() * 3 {
             self.resize((2 * self.table.len()).max(SLOTS_MIN));
         }
         let slot = self.probe(entry.id);
         let entry = Entry { slot: slot as u32, ..entry };
+        // The id exists, so its entry in the heap is replaced.
         if self.table[slot] != EMPTY {
             return self.sift(self.table[slot] as usize, entry);
         }
+        // The heap grows by a quarter instead of doubling, to save memory.
         if self.heap.len() == self.heap.capacity() {
             self.heap.reserve_exact(self.heap.len() / 4 + 1);
         }
@@ -91,6 +94,7 @@ impl TimerQueue {
         let at = self.position(id)?;
         let removed = self.heap[at];
         self.free(removed.slot as usize);
+        // The last entry of the heap fills the gap, unless it was the removed one.
         if let Some(last) = self.heap.pop()
             && at < self.heap.len()
         {
@@ -130,6 +134,8 @@ impl TimerQueue {
         let mut slot = (hole + 1) & mask;
         while self.table[slot] != EMPTY {
             let entry = &mut self.heap[self.table[slot] as usize];
+            // The id moves if the hole is between its home slot and its present one: it is at least as far from home as
+            // from the hole.
             if slot.wrapping_sub(entry.id.0[0] as usize) & mask >= slot.wrapping_sub(hole) & mask {
                 entry.slot = hole as u32;
                 self.table[hole] = self.table[slot];

@@ -158,6 +158,7 @@ impl SharedTimers {
             let end = log.high_watermark();
             let compactions = log.writers_compactions();
             let mut state = self.state.lock();
+            // `<` and not `!=`: another thread may have moved the index to a newer instance than `log`.
             if (state.index.instance, state.index.compactions) < (Some(log.instance()), compactions) {
                 state.index.compactions = compactions;
                 state.index.restart(log.instance(), log.log_start(), end);
@@ -201,6 +202,7 @@ impl SharedTimers {
                 match found {
                     CursorItem::Records(records) => self.apply(index, &records),
                     CursorItem::Damage(offsets, error) => index.damage = Some((offsets.end, error)),
+                    // Nothing to apply, but the cursor may have moved.
                     CursorItem::Gap(_) | CursorItem::Reopened => {}
                 }
                 index.advance(cursor.next);
@@ -229,6 +231,7 @@ impl SharedTimers {
         let end = self.partition.try_high_watermark()?;
         let mut stuck_since = None;
         loop {
+            // `seen` is read before the check, so that the wait below misses no change.
             let (seen, committing) = {
                 let state = self.state.lock();
                 (state.changes, state.committing)
@@ -236,11 +239,13 @@ impl SharedTimers {
             if self.catch_up()? || self.state.lock().index.position >= end {
                 return Ok(());
             }
+            // This program commits nothing now, so the open transaction may be one whose marker could not be written.
             if committing == 0 {
                 let ended = self.end_failed_transactions();
                 if self.catch_up()? || self.state.lock().index.position >= end {
                     return Ok(());
                 }
+                // A failure to end it counts only if the records are still hidden.
                 ended?;
                 if stuck_since.get_or_insert_with(Instant::now).elapsed() >= OPEN_TRANSACTION_WAIT {
                     let topic = self.topic.name().to_owned();

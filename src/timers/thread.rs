@@ -39,8 +39,10 @@ impl FiringContext {
     /// The loop of the thread: fires the due timers, and sleeps until the next one is due or the timers change.
     fn run(&self) {
         let shared = &self.shared;
+        // Nothing reports that the wall clock was set, so a sleep is never longer than this.
         let longest = self.watch.sleep_time(WALL_CLOCK_SLEEP);
         loop {
+            // Read before firing, so that a change in between ends the wait at once.
             let seen = shared.changes();
             if self.is_stopping() {
                 return;

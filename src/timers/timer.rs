@@ -185,6 +185,7 @@ impl Change {
         check_storable(&to, partition_of(&to, id, &record), &timeless)?;
 
         let change = Change::encode(id, due, to.name(), &record)?;
+        // If the timer is only too large for its topic, raise the limit of that topic.
         if let Err(error) = check_storable(timers, 0, &change.record(timers)) {
             let ErrorKind::RecordTooLarge { bytes, .. } = error.kind() else { return Err(error) };
             store.accept_batches_of(timers.name(), *bytes)?;
@@ -221,6 +222,7 @@ impl Change {
             let why = "with the headers of the timer it has more than 1000 headers";
             return Err(ErrorKind::InvalidRecord { why }.into());
         }
+        // A timer always has a value, because it would be a tombstone otherwise.
         let value = Some(record.value.unwrap_or_default().to_vec());
         Ok(Change { id: id.to_owned(), value, headers: OwnedHeaders::new(&headers) })
     }

@@ -52,6 +52,7 @@ impl TransactionTimers<'_> {
         let shared = self.shared;
         let make =
             || Changes { shared: Arc::clone(shared), changes: Mutex::default(), hold: Mutex::default() };
+        // The transaction has one list of changes for each name of timers, found by the address of `shared`.
         self.transaction
             .deferred(&shared.store, Arc::as_ptr(shared).addr(), make)?
             .changes

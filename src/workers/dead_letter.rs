@@ -161,6 +161,7 @@ impl DeadLetters {
         if form.parts != LetterParts::Origin {
             headers.extend(context);
         }
+        // A reduced letter has one more header, which says what was omitted.
         let own_headers_fit =
             record.headers().len() + headers.len() + usize::from(form.parts != LetterParts::All)
                 <= HEADERS_MAX;
@@ -176,6 +177,7 @@ impl DeadLetters {
         if form.parts != LetterParts::Origin && own_headers_fit {
             dead = dead.copied_headers(record.headers());
         }
+        // The key for a letter that has none, in a topic that demands one.
         let name = format!("{}-{partition}-{offset}", record.topic());
         if form.parts != LetterParts::Origin
             && let Some(key) = record.key()

@@ -105,6 +105,7 @@ impl<C: Stoppable> ThreadGroup<C> {
         let context = Arc::clone(&self.context);
         let spawned = crate::sync::spawn_for_handler(name, move || {
             context.signal().enter();
+            // When this thread ends, even by a panic, the others are signalled to stop.
             let _stop = StopOnDrop(&*context);
             work(&context);
         });
@@ -116,6 +117,7 @@ impl<C: Stoppable> ThreadGroup<C> {
     /// resumed here. A thread of the group gets an error instead of waiting for itself.
     pub(crate) fn join(&mut self) -> Result<()> {
         self.check_process()?;
+        // The handles are taken first, so a thread of the group detaches them, and the later drop has nothing to join.
         let threads = std::mem::take(&mut self.threads);
         if self.context.signal().is_own_thread() {
             return Err(ErrorKind::WouldWaitForItself { call: self.join_call }.into());
@@ -125,6 +127,7 @@ impl<C: Stoppable> ThreadGroup<C> {
             panicked = thread.join().err().or(panicked);
         }
         match panicked {
+            // A second panic during unwinding would abort the process.
             Some(panic) if !std::thread::panicking() => std::panic::resume_unwind(panic),
             _ => self.context.signal().result(),
         }

@@ -59,6 +59,7 @@ impl PoolContext {
         let PoolState { receivers, scheduler, .. } = &mut *state;
         let next = if now < receivers.paused_until {
             Next::Wait(Some(receivers.paused_until))
+        // All slots are taken. `end_job` wakes the receivers when one is free.
         } else if receivers.free.is_empty() && receivers.used == self.config.threads {
             Next::Wait(None)
         } else {
@@ -73,6 +74,8 @@ impl PoolContext {
             }
             Next::Wait(due) => {
                 receivers.add(waiter);
+                // If this wait ends earlier than the known one, the timer thread has to learn of it. That thread waits
+                // on `work`.
                 if due.is_some_and(|due| receivers.due.is_none_or(|known| due < known)) {
                     receivers.due = due;
                     self.work.notify_all();
@@ -80,6 +83,7 @@ impl PoolContext {
                 Poll::Pending
             }
         };
+        // No receiver is woken here, only the reader if it is needed.
         self.unlock_and_wake(state, 0);
         received
     }
@@ -107,6 +111,7 @@ impl PoolContext {
         let was_full = state.receivers.free.is_empty() && state.receivers.used == self.config.threads;
         state.receivers.free.push(slot);
         let unblocks_others = self.end_attempt(&mut state, slot, task, outcome, now) || was_full;
+        // How many receivers to wake: all, or one if a record is ready.
         let count =
             if unblocks_others { usize::MAX } else { usize::from(state.scheduler.schedule.has_ready()) };
         state.scheduler.schedule.needs_reader |= self.is_stopping();
@@ -142,12 +147,14 @@ impl PoolContext {
     /// has not taken its record in time. Returns when the pool has ended.
     pub(in crate::pool) fn wake_receivers_in_time(&self) {
         loop {
+            // Counts the changes of the clock. If it changes after `now` was read, this thread must not sleep.
             let changes = self.watch.changes();
             let now = self.now_or_fail();
             let mut state = self.state.lock();
             if state.receivers.has_ended {
                 return;
             }
+            // Pauses follow the store's clock, and the time for a woken receiver to answer is real time.
             let is_pause_over = state.receivers.due.take_if(|due| *due <= now).is_some();
             let is_answer_late = state.receivers.answer_due.take_if(|due| *due <= Instant::now()).is_some();
             if is_pause_over || is_answer_late && state.scheduler.schedule.has_ready() {
@@ -220,6 +227,7 @@ impl PoolContext {
         let needs_reader = std::mem::take(&mut state.scheduler.schedule.needs_reader);
         let count = count.min(state.receivers.waiting.len());
         let woken = Vec::from_iter(state.receivers.waiting.drain(..count));
+        // Some receivers stay asleep. The timer thread wakes them if the woken ones do not take the record in time.
         if count > 0 && !state.receivers.waiting.is_empty() && state.receivers.answer_due.is_none() {
             state.receivers.answer_due = Some(Instant::now() + ANSWER_TIME);
             self.work.notify_all();

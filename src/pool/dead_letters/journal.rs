@@ -66,6 +66,7 @@ impl Journal {
     /// Applies one JSON entry: either the intent to send records, or how many of them were stored. Returns `None` if
     /// the entry is malformed.
     fn apply(&mut self, entry: &str) -> Option<()> {
+        // A result: the first `stored` records of the pending intent were sent.
         if let Some(stored) = number(entry, "stored") {
             self.sent.extend(self.pending.take()?.origins.into_iter().take(stored));
             return Some(());
@@ -82,6 +83,7 @@ impl Journal {
                 timestamp_ms: time.parse().ok()?,
             })
         };
+        // The records are a list of `[offset,timestamp]`.
         let pairs = field(entry, "records")?.strip_prefix("[[")?.split_once("]]")?.0;
         let origins = pairs.split("],[").map(origin).collect::<Option<_>>()?;
         self.pending =
@@ -121,6 +123,7 @@ impl Journal {
         let topic = to.topic().name();
         let partition = to.number();
         let records = pairs.join(",");
+        // The id and the epoch of the named producer.
         let identity = producer.origin().1.ok_or_else(|| Error::from(ErrorKind::Closed))?;
         let end = to.try_log_end_offset()?;
         let sequence = to.next_sequence(identity.id, identity.epoch)?;
@@ -135,6 +138,7 @@ impl Journal {
     pub(super) fn resolve_pending(&mut self, store: &Store, producer: &Producer) -> Result<()> {
         let Some(pending) = &self.pending else { return Ok(()) };
         let stored = match pending.stored(store, producer) {
+            // The destination no longer exists, so none of the records counts as stored.
             Err(error)
                 if matches!(
                     error.kind(),
@@ -153,9 +157,11 @@ impl Pending {
     /// Returns how many of the records were stored. It does not matter whether they still exist.
     fn stored(&self, store: &Store, producer: &Producer) -> Result<i64> {
         let Some(Origin { topic, partition, .. }) = self.origins.first() else { return Ok(0) };
+        // If the producer has no record from `end` on, none was stored.
         let Some(last) = producer.last_offset(topic, *partition)?.filter(|last| *last >= self.end) else {
             return Ok(0);
         };
+        // The producer's entry is found by its last offset.
         let producers = store.describe_producers(topic, *partition)?;
         if let Some(first_sequence) = self.sequence
             && let Some(state) = producers.iter().find(|state| state.last_offset == last)

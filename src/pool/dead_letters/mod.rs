@@ -80,6 +80,7 @@ impl DeadLetterTopic {
     /// # Errors
     /// Returns the errors of [`DeadLetterTopic::send_back`].
     pub fn send_back_if(&self, mut is_chosen: impl FnMut(&DeadLetter) -> bool) -> Result<SendBackReport> {
+        // Only one call at a time sends the letters of a topic back, in all handles of the store.
         let turn = self.store.attached(self.topic.identity(), || Ok(Turn::default()))?;
         let _turn = turn.take();
         let mut sender = Sender::begin(&self.store, self.topic.name())?;
@@ -87,6 +88,7 @@ impl DeadLetterTopic {
             match letter.map(|letter| with_state(letter, &sender.journal)) {
                 Ok(letter) if is_chosen(&letter) => sender.add(&letter)?,
                 Ok(_) => {}
+                // Missing keys fail the whole call. Other read errors only go into the report.
                 Err(error)
                     if matches!(
                         error.kind(),

@@ -71,6 +71,7 @@ impl Original {
             None => (letter.record.clone(), letter.original_headers()),
             Some(_) => {
                 let kept = partition.try_log_start_offset()?..partition.try_high_watermark()?;
+                // The timestamp shows whether the record at that offset is still the same one.
                 let found = if kept.contains(&origin.offset) { partition.get(origin.offset)? } else { None };
                 let found = found.filter(|found| found.record().timestamp_ms() == origin.timestamp_ms);
                 let found = found
@@ -88,6 +89,7 @@ impl Original {
         let kept_for = if config.get_cleanup_policy().delete { config.get_retention() } else { None };
         let has_expired = kept_for
             .is_some_and(|kept| time >= 0 && i128::from(now) - i128::from(time) > kept.as_millis() as i128);
+        // -1 is Kafka's value for a record without a timestamp.
         let keeps_time = time >= -1 && config.takes_timestamp(time, || now) && !has_expired;
         let original = Original {
             letter: (letter.record().partition(), letter.record().offset()),
@@ -138,6 +140,7 @@ impl<'s> Sender<'s> {
 
     /// Queues the record of a letter, unless it was sent back before or is refused. Sends the queue when it is full.
     pub(super) fn add(&mut self, letter: &DeadLetter) -> Result<()> {
+        // The record was sent by an earlier call, or is queued for another letter of it.
         if letter.is_sent_back() == Some(true)
             || letter.origin().is_some_and(|origin| self.taken.contains(origin))
         {
@@ -177,6 +180,7 @@ impl<'s> Sender<'s> {
         for ((topic, partition), mut originals) in by_partition {
             let to = self.store.topic(topic)?.partition(partition)?;
             if originals[0].topic.config().get_cleanup_policy().compact {
+                // This takes the outdated records out of `originals`.
                 refuse_outdated(&to, &mut originals, &mut self.report.refused);
                 if originals.is_empty() {
                     continue;
@@ -188,6 +192,7 @@ impl<'s> Sender<'s> {
                 self.producer.send(original.record())?;
             }
             self.producer.flush()?;
+            // Finds out how many records were stored, and appends that to the journal.
             self.journal.resolve_pending(self.store, &self.producer)?;
             self.report.sent += originals.len() as u64;
         }
@@ -203,6 +208,7 @@ impl<'s> Sender<'s> {
 fn refuse_outdated(to: &Partition, originals: &mut Vec<&Original>, refused: &mut Vec<RefusedLetter>) {
     let lasts = last_offsets(to, originals);
     originals.retain(|original| {
+        // A record stays if it is the last one of its key. If the partition could not be read, all are refused.
         let error = match &lasts {
             Ok(lasts)
                 if original.record().key.and_then(|key| lasts.get(key)) == Some(&original.origin.offset) =>

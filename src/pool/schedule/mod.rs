@@ -135,6 +135,7 @@ impl Schedule {
         let Some(&assignment) = self.assigned.get(name) else { return 0 };
         let Some(progress) = self.partitions.get_mut(&assignment) else { return 0 };
         let was_leaving = std::mem::replace(&mut progress.leaving, true);
+        // The queues are emptied only by the first call.
         if !was_leaving && progress.open > 0 {
             self.moved.withheld.retain(|id, _| id.assignment != assignment);
             let removed = self.queues.extract_if(|id, _| id.assignment == assignment);
@@ -184,14 +185,18 @@ impl Schedule {
         let Some(progress) = self.partitions.get_mut(&assignment) else { return false };
         let rank = self.config.rank_of(&name.topic);
         let history = self.moved.histories.get(&name.topic).cloned();
+        // The queue of the previous record, which saves a lookup if the next one belongs to it too.
         let mut last: Option<(QueueId, &mut RecordQueue)> = None;
         for shared in records {
             let record = shared.record();
             let offset = record.offset();
+            // The key of the queue. A record without a key has a queue of its own, named by its offset.
             let key = match self.config.order {
                 OrderBy::Partition => 0,
                 OrderBy::Key => record.key().map_or(offset as u64, hash),
             };
+            // The empty record that ends an erasure is not for handlers, and `ahead` has the records that an earlier
+            // pool has done.
             if record.marks_erasure()
                 || progress.ahead.contains(offset, || record.key().map_or(offset as u64, hash) as u32)
             {
@@ -233,6 +238,7 @@ impl Schedule {
                     RecordQueue { items, is_held_up: false }
                 }),
             };
+            // The record is behind one that waits for a retry, so it counts for `waiting_bytes` if it fits.
             if queue.is_held_up {
                 set_aside(&mut item, progress, &mut self.aside_bytes, &self.config);
             }
@@ -271,6 +277,7 @@ impl Schedule {
     /// Ends a task whose first `count` records are done. The others return to the front of their queues.
     pub(super) fn finish(&mut self, mut task: Task, count: usize) {
         if count < task.items.len() {
+            // The queue of the last done record. `advance_queue` makes it ready below, so `requeue` must not.
             let last = count.checked_sub(1).map(|last| task.items[last].queue);
             self.requeue(task.items.drain(count..), last);
         }
@@ -285,6 +292,7 @@ impl Schedule {
     /// the others return to their queues.
     pub(super) fn finish_removed(&mut self, mut task: Task) {
         for items in task.items.chunk_by(|a, b| a.queue == b.queue) {
+            // A queue with records left becomes ready when `finish` returns them to it.
             if items.iter().all(|item| item.removal.is_some()) {
                 self.advance_queue(items[0].queue);
             }
@@ -406,12 +414,14 @@ impl Schedule {
             return;
         };
         queue.is_held_up = true;
+        // The records at the back of the queue that are not set aside yet.
         let following = queue.items.iter_mut().rev().take_while(|item| !item.is_aside);
         for item in first.iter_mut().filter(|item| !item.is_aside).chain(following) {
             if !set_aside(item, progress, &mut self.aside_bytes, &self.config) {
                 break;
             }
         }
+        // The buffer may now be low enough to resume the partition.
         self.needs_reader |= progress.paused && self.share.is_low(progress.buffered);
     }
 

@@ -64,6 +64,8 @@ impl Schedule {
     pub(in crate::pool) fn release_moved(&mut self) -> (bool, SortedSet<Arc<str>>) {
         let mut released = Vec::new();
         let mut topics = SortedSet::default();
+        // In each withheld queue, find the first record that still has to wait. The `count` records before it are
+        // released.
         for (id, items) in &self.moved.withheld {
             let awaited = items.iter().enumerate().find_map(|(at, item)| Some((at, self.awaited_by(item)?)));
             let count = awaited.as_ref().map_or(items.len(), |(at, _)| *at);
@@ -76,6 +78,7 @@ impl Schedule {
                 topics.insert(old.topic);
             }
         }
+        // The map has no order, so the queues are released by the offsets of their first records.
         crate::sorted::sort(&mut released);
         for &(_, id, count) in &released {
             let Some(mut items) = self.moved.withheld.remove(&id) else { continue };
@@ -103,6 +106,8 @@ impl Schedule {
         let topic = &self.partitions.get(&item.queue.assignment)?.name.topic;
         self.moved.histories.get(topic)?.earlier_ends(item.record.record()).find_map(|(partition, end)| {
             let old = TopicPartition { topic: Arc::clone(topic), partition };
+            // The record waits unless the old partition is done up to the growth, or this pool has that partition and
+            // has done the records of this key there.
             let is_key_done =
                 |&assignment: &u64| self.is_queue_done_up_to(QueueId { assignment, ..item.queue }, end);
             let is_awaited = self.done_in(&old) < end && !self.assigned.get(&old).is_some_and(is_key_done);

@@ -171,6 +171,7 @@ impl Schedule {
 
 /// Returns the offset of a partition with its metadata, if `which` allows a commit and there is anything new to commit.
 fn offset_to_commit(progress: &PartitionState, which: Commit) -> Option<(TopicPartition, OffsetAndMetadata)> {
+    // A partition that is given back in order withdraws its crash note.
     let ends_note = progress.leaving && progress.notes.as_ref().is_some_and(CrashNotes::is_written);
     let is_allowed = match which {
         Commit::All => true,
@@ -178,6 +179,7 @@ fn offset_to_commit(progress: &PartitionState, which: Commit) -> Option<(TopicPa
         Commit::IdleOrLeft => progress.open == 0 || ends_note && progress.in_flight == 0,
     };
     let done = progress.done()?;
+    // Records were done since the last commit, so the done list may have changed even if the offset has not.
     let has_finished = progress.finished.now != progress.finished.committed;
     let has_new_notes = ends_note || (progress.leaving || has_finished) && progress.ahead.has_any_from(done);
     let is_due = is_allowed && (has_new_notes || progress.committed != Some(done));

@@ -30,10 +30,13 @@ impl Schedule {
     /// Takes the next task that may begin at `now`: a batch of new records, or a retry that is due.
     pub(in crate::pool) fn take(&mut self, now: Duration, choice: Choice) -> Option<Task> {
         self.batch_due = None;
+        // Nothing begins while a suspect of a crash is being handled. The loop repeats only after `hold` at its end.
         while !self.has_suspect {
+            // Choose the most urgent rank that has new records, or is about to get some.
             let has_new = |rank: &usize| !self.ranks[*rank].ready.is_empty() || self.is_being_read(*rank);
             let last = self.ranks.len() - 1;
             let rank = (0..last).find(has_new).unwrap_or(last);
+            // The circuit breaker is open, so this task is its trial.
             if choice != Choice::Any {
                 self.prefer_newest(rank);
             }
@@ -43,7 +46,9 @@ impl Schedule {
                 self.batch_vacancies = self.limits.records - new.as_ref().map_or(0, |new| new.count);
                 self.batch_due = new.take().map(|new| new.due);
             }
+            // The retry that has been due longest, in this rank or a more urgent one.
             let retry = (0..=rank).filter_map(|rank| Some((self.due_retry(rank, now)?, rank))).min();
+            // `has_retried` makes retries and new records take turns.
             let may_retry = match choice {
                 Choice::Any => new.is_none() || !self.has_retried,
                 Choice::NewFirst => new.is_none(),
@@ -63,6 +68,7 @@ impl Schedule {
             let part = first.part;
             let time = first.time;
             let items = self.take_ready(rank, count, part);
+            // No key is ready any more, so the reader may have to force a sync for more records.
             if self.config.order == OrderBy::Key && self.ranks[rank].ready.is_empty() {
                 self.want_more();
             }
@@ -79,7 +85,9 @@ impl Schedule {
     /// Returns the next time at which [`Schedule::take`] may find records without any other change, after it has found
     /// none.
     pub(in crate::pool) fn next_due(&self, now: Duration) -> Option<Duration> {
+        // The key of a waiting task begins with the time at which it is due.
         let retries = self.ranks.iter().filter_map(|rank| Some(rank.waiting.first_key_value()?.0.0));
+        // From this time on, the reader fetches every new record for the incomplete batch.
         let fill_at = self.batch_due.and_then(|due| due.checked_sub(FILL_TIME));
         retries.chain(self.batch_due).chain(fill_at).filter(|due| now < *due).min()
     }
@@ -125,6 +133,7 @@ impl Schedule {
         if self.limits.records == 1 {
             return self.ranks[rank].ready.front().and(at_once(1));
         }
+        // Only records with the same part number as the first share the batch. A half of a split batch never grows.
         let part = self.ready_queues(rank).next()?.next()?.part;
         let mut count = 0;
         let mut bytes = 0_usize;
@@ -147,6 +156,7 @@ impl Schedule {
                     return at_once(count);
                 }
             }
+            // This queue begins with another part.
             if count == before {
                 break;
             }
