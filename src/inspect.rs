@@ -65,6 +65,7 @@ pub fn check_new_topic(name: &str, config: &TopicConfig) -> crate::Result<()> {
 /// Encodes headers for [`decode_headers`], as a record without a key and a value. A [`Header`](crate::Header) cannot
 /// have a name that is not UTF-8, but these can.
 pub fn encode_headers<N: AsRef<[u8]>, V: AsRef<[u8]>>(headers: &[(N, Option<V>)]) -> Vec<u8> {
+    // Appends a length as a zigzag varint. `None` is -1, which stands for null.
     fn length(out: &mut Vec<u8>, length: Option<usize>) {
         let mut zigzag = length.map_or(1, |length| length << 1);
         while zigzag >= 0x80 {
@@ -151,6 +152,7 @@ pub fn describe_batch(bytes: &[u8], position: u64, detail: Detail, lines: &mut V
         header.magic,
         header.crc,
     );
+    // A crash can leave a batch of zeros after its length. Kafka's tool shows that as one empty message.
     if detail != Detail::Batch && parse_zeroed(bytes).is_some() {
         let contents = if detail == Detail::Contents { " key:  payload: " } else { "" };
         let _ = writeln!(
@@ -160,6 +162,7 @@ pub fn describe_batch(bytes: &[u8], position: u64, detail: Detail, lines: &mut V
         );
     }
     lines.extend_from_slice(line.as_bytes());
+    // The records of legacy formats are not shown.
     if detail == Detail::Batch || header.is_legacy() {
         return is_sound;
     }

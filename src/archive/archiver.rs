@@ -120,6 +120,7 @@ impl Store {
             threads: Mutex::default(),
         });
         let archiver = Archiver { store: self.clone(), shared };
+        // Start the threads, and wait for their first check of the archive. Later rounds retry after a temporary error.
         let checked = archiver.start(Writer::new(archive, store, context));
         match checked.and_then(|checked| receive(&checked, Duration::MAX).unwrap_or(Ok(()))) {
             Err(error) if is_permanent(&error) => {
@@ -301,6 +302,7 @@ impl Archiver {
         // `join` returns the error of the final round, which is returned below.
         let _ = shared.join();
         store.remove(shared);
+        // Reporting success removes the archiver's entry from the store's list of failures.
         shared.failures.report(Work::Archive, &shared.location, &Ok(()));
         let final_outcome = shared.control.lock().final_outcome.clone();
         final_outcome.unwrap_or_else(|| Err(ErrorKind::Closed.into())).map(|header| Round::of(&header))
@@ -332,6 +334,7 @@ impl Archiver {
     fn start(&self, writer: Writer) -> Result<Arc<Oneshot<Result<()>>>> {
         let store = ArchivedStore::of(&self.store);
         let checked = Arc::new(Oneshot::default());
+        // This lock stays held until both threads are registered, so a concurrent `join` misses neither.
         let mut threads = self.shared.threads.lock_unordered();
         store.add(Arc::clone(&self.shared) as Arc<dyn StoreArchiver>)?;
         let mut spawn = |name: &str, run: Box<ThreadBody>| {
@@ -347,6 +350,7 @@ impl Archiver {
         };
         let check_result = Arc::clone(&checked);
         let mut started = Ok(());
+        // Without an interval, pruning happens only in the threads that ask for it.
         if self.shared.context.config.interval.is_some() {
             started = spawn("logstead-prune", Box::new(Shared::run_pruner));
         }
@@ -433,9 +437,11 @@ impl Shared {
         let outcome = without_panic(|| {
             let outcome = writer.check();
             let now = store.env().clock.monotonic();
+            // If the check has found objects missing, record that with its time for the statistics.
             self.control.lock().loss = writer.loss.take().map(|loss| (loss, now));
             outcome
         });
+        // Unpin the segments of the cut that the check has taken.
         self.context.held.release(store.env());
         let has_failed_permanently = outcome.as_ref().is_err_and(is_permanent);
         self.control.lock().round_failure = outcome.clone().err();
@@ -444,6 +450,7 @@ impl Shared {
             self.serve(store, &mut writer);
         }
         self.shut_down();
+        // Remove this writer's registration from the archive.
         writer.leave();
     }
 
@@ -453,15 +460,19 @@ impl Shared {
     /// Ordinary rounds have priority. A full round is interrupted for them, and resumed in the next iteration.
     fn serve(&self, store: &ArchivedStore, writer: &mut Writer) {
         let interval = self.context.config.interval;
+        // When the next periodic round is due. `None` if there are no periodic rounds.
         let mut due = interval.is_some().then(Instant::now);
+        // The waiters for a round that may be full, and the strongest kind that they have requested.
         let mut for_full = Vec::new();
         let mut wanted = RoundKind::Any;
         loop {
             let mut control = self.control.lock();
+            // The archiver is stopping, and its final round has not been made yet.
             let is_last = |control: &Control| control.stopping.is_some() && control.final_outcome.is_none();
             let is_due = |due: Option<Instant>| due.is_some_and(|due| due <= Instant::now());
             let is_ordinary_wanted =
                 |control: &Control| !control.waiting.ordinary.is_empty() || is_last(control);
+            // Sleep until a round is requested or due.
             while for_full.is_empty()
                 && control.waiting.for_full.is_empty()
                 && !is_ordinary_wanted(&control)
@@ -488,6 +499,7 @@ impl Shared {
                     writer.expect_no_caller();
                 }
                 let outcome = self.round(store, writer, RoundKind::Any, &|| Pace::Steady);
+                // `None` would mean an interruption, which `Pace::Steady` never asks for.
                 let outcome = outcome.unwrap_or_else(|| Err(ErrorKind::Closed.into()));
                 if is_last {
                     self.control.lock().final_outcome = Some(outcome.clone());
@@ -497,6 +509,8 @@ impl Shared {
             // Then the round that may be full. Its waiters stay in `for_full` while it is interrupted.
             for_full.append(&mut waiting.for_full);
             wanted = wanted.max(waiting.wanted);
+            // The writer asks this during the round: interrupt it for an ordinary round, or hurry once a quarter of the
+            // close timeout has passed.
             let pace = || {
                 let control = self.control.lock();
                 match control.stopping {
@@ -508,6 +522,8 @@ impl Shared {
             if !for_full.is_empty()
                 && let Some(outcome) = self.round(store, writer, wanted, &pace)
             {
+                // `take` resets `wanted` for the next waiters. After a successful full round, lost objects are no
+                // longer reported.
                 if std::mem::take(&mut wanted) >= RoundKind::Full && outcome.is_ok() {
                     self.control.lock().loss = None;
                 }
@@ -549,6 +565,7 @@ impl Shared {
         let outcome = outcome.transpose()?;
         control.basis = writer.basis.clone();
         control.latest = outcome.as_ref().ok().map(|header| (*header, began)).or(control.latest);
+        // The outcome of a round after the final one is not reported.
         if control.final_outcome.is_none() {
             control.round_failure = outcome.as_ref().err().cloned();
         }
@@ -593,6 +610,7 @@ impl Shared {
     /// Makes a round of the kind `wanted`, and then prunes. With [`RoundKind::Full`], all rounds before the new one are
     /// deleted.
     fn round_and_prune(&self, store: &ArchivedStore, mut wanted: RoundKind) -> Result<Header> {
+        // The number below which all rounds are deleted, whatever their age. 0 adds none to the expired ones.
         let before = |wanted, header: &Header| if wanted == RoundKind::Full { header.number } else { 0 };
         // Unfinished objects can contain old records too. List them before the round: after it, this archiver is
         // writing none of them any more, so they can be deleted.
@@ -655,6 +673,7 @@ impl Shared {
             done
         });
         let mut control = self.control.lock();
+        // Another thread may have recorded newer counts since the pruner was unlocked.
         if let Some((removed, oldest_ms)) = stats
             && removed >= control.rounds_removed
         {

@@ -98,9 +98,12 @@ impl Capture {
         let (files, partitions, failed, held) = Default::default();
         let mut capture = Capture { time_ms: env.clock.now_ms(), files, partitions, failed, held };
         for (topic, snapshots) in topics {
+            // The topic's entry in the catalog. `None` for a topic that a broker has created.
             let entry = catalog.get(&topic.name).filter(|entry| entry.state == TopicState::Ready);
             for (number, snapshot) in (0..).zip(snapshots) {
                 let id = PartitionId { topic: topic.name.clone(), number };
+                // The partition's small files in the last round. They are reused only if the topic has not changed
+                // between being a broker's and being ours.
                 let archived = archived.partitions.get(&id).map(|archived| &archived.summary);
                 let archived = archived
                     .filter(|archived| archived.is_ours == entry.is_some())
@@ -119,6 +122,7 @@ impl Capture {
                 }
             }
         }
+        // The files of the store itself: its ids, the catalog as of the cut, and the names of producers.
         let mut saved = Catalog::empty(&env.root);
         saved.topics = catalog;
         let files = [
@@ -173,6 +177,7 @@ fn capture_partition(
 ) -> Result<CapturedPartition> {
     let mut segments = SortedMap::new();
     let all = || snapshot.sealed.iter().chain([&snapshot.last]);
+    // Pair each segment with its end offset: the base of the next one, or the end of the log.
     for (segment, end) in all().zip(all().skip(1).map(|next| next.base()).chain([snapshot.end])) {
         let version = if segment.is_contiguous() {
             Version::Contiguous
@@ -181,6 +186,7 @@ fn capture_partition(
         };
         let len = if Arc::ptr_eq(segment, &snapshot.last) { snapshot.position } else { segment.written() };
         let base = segment.base();
+        // Asked as if the segment had no batches, `lacks_end` says whether its batches must reach `end`.
         let reaches_end = segment.lacks_end(segment.base(), end);
         held.push(Arc::clone(segment));
         let segment = Arc::downgrade(segment);
@@ -191,6 +197,7 @@ fn capture_partition(
     if id.is_some() && start < first {
         return Err(snapshot.damaged(format!("the offsets {start}..{first} are missing")));
     }
+    // Then the small files. An exchange of segments that is under way (`swap`) is not archived.
     let read = |name: &str| read_small(snapshot.storage(), &snapshot.dir().join(name));
     let cleaned = Cleaned { swap: None, ..snapshot.cleaned };
     let metadata = match id {
@@ -202,6 +209,7 @@ fn capture_partition(
     if !snapshot.epochs.is_empty() {
         add(LEADER_EPOCHS, epochs_text(&snapshot.epochs).into_bytes());
     }
+    // The start needs its own file if it is no segment's base, or if offsets without records precede it.
     if !segments.contains_key(&start) || snapshot.records_end < start {
         add(start::FILE_NAME, start::start_file(snapshot.records_end..start));
     }
@@ -211,6 +219,7 @@ fn capture_partition(
     // Ignore archived files of an earlier topic with the same name.
     let archived_files =
         archived_files.filter(|archived_files| archived_files.get(METADATA) == files.get(METADATA));
+    // The files that belong to the whole topic are in the directory of partition 0.
     if snapshot.partition() == 0 {
         for file in SmallFile::of_topic() {
             let own = read(file.name)?.filter(|bytes| check_sum(bytes).is_ok()).map(Arc::from);

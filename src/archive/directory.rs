@@ -124,6 +124,7 @@ impl Inner {
             self.is_prepared.store(true, Ordering::Release);
         }
         let unfinished = self.new_unfinished()?;
+        // Write the temporary file and publish it. "Not found" is taken to mean that the folder does not exist yet.
         let published =
             write_new(storage, &unfinished, bytes).and_then(|()| match self.publish(&unfinished, path) {
                 Err(error) if error.is_not_found() => {
@@ -142,6 +143,8 @@ impl Inner {
 
     /// Gives the temporary `file` the name `path`, atomically. Fails if `path` exists.
     fn publish(&self, file: &Path, path: &Path) -> Result<()> {
+        // `false` means that the file system has no hard links. A rename would replace `path`, so check for it under
+        // locks.
         if self.storage.hard_link(file, path)? {
             return Ok(());
         }

@@ -57,6 +57,7 @@ impl ArchiveHead {
         {
             cache.lock().retain(|_| false);
         }
+        // `end` is the head that is being built.
         let mut end = ArchiveHead::default();
         let mut damage = None;
         // Find the newest round with a readable header, and replay its chain.
@@ -74,6 +75,8 @@ impl ArchiveHead {
                 }
             };
             let mut lists = Vec::new();
+            // The closure is called for each round of the chain, oldest first, with its list of changes and its
+            // resulting state.
             let replayed = archive.replay(&header, cache, |header, list, state| {
                 end.add(*header, state.clone());
                 lists.push((*header, list));
@@ -95,9 +98,11 @@ impl ArchiveHead {
 
     /// Makes the round of `header` the last one, for its level and all lower levels.
     pub(super) fn add(&mut self, header: Header, state: RoundState) {
+        // The new chain is the current one up to the parent, followed by this round.
         let is_before = |number: &u64| header.parent.is_some_and(|parent| *number <= parent.number);
         let chain = self.chain().iter().copied().filter(is_before).chain([header.number]).collect();
         let link = ResolvedRound { header, state: Arc::new(state), chain };
+        // This only has an effect while the vector is empty: the first round then stands for all levels.
         self.last_by_level.resize(usize::from(FULL) + 1, link.clone());
         for older in self.last_by_level.iter_mut().take(usize::from(header.level) + 1) {
             *older = link.clone();

@@ -212,6 +212,7 @@ fn decode_header(input: &mut Input<'_>) -> Option<Header> {
         list_len: input.number()?,
         list_sum: input.number()?,
     };
+    // A full round has zeros in place of a parent. Any other round builds on an earlier one.
     let is_parent_valid =
         if level == FULL { parent == RoundId::default() } else { level < FULL && parent.number < number };
     if !is_parent_valid || header.list_len > ARCHIVE_LIST_BYTES_MAX {

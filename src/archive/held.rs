@@ -58,6 +58,7 @@ impl HeldSegments {
     /// deleted or compacted are larger than one object.
     pub(super) fn release_if_deleted(&self, env: &LogEnv) {
         let segments = self.0.lock().clone().unwrap_or_default();
+        // A segment was deleted if its file is missing, and compacted if a shorter file has its name.
         let is_gone = |segment: &&Arc<Segment>| {
             let len = env.storage.open(&segment.path(), Open::Read).and_then(|file| file.len());
             len.map_or_else(|error| error.is_not_found(), |len| len < segment.written())

@@ -50,10 +50,13 @@ impl Indexer<'_> {
     /// Durably writes the derived files for all segments of a log that ends at `end`. Those of damaged segments are
     /// left unchanged.
     pub(super) fn write(&self, logs: &[LogFile], end: Offset) -> Result<()> {
+        // Segments below this offset may have gaps from a compaction.
         let sparse_below = Cleaned::read(self.storage, self.dir)?.sparse_below;
         // The producer state is unknown (`None`) from a damaged segment up to the next snapshot.
         let mut producers = Some(ProducerState::default());
         for (index, log) in logs.iter().enumerate() {
+            // Continue with the producer snapshot at the segment's base. If it is missing, write it from the computed
+            // state; the first segment has none to write.
             match read_snapshot(self.storage, self.dir, log.base) {
                 None if index > 0 => self.put_snapshot(log.base, producers.as_ref())?,
                 None => {}
@@ -63,10 +66,12 @@ impl Indexer<'_> {
                 Some(len) => self.index_segment(log, len, producers.as_mut())?,
                 None => producers = None,
             }
+            // Record that this segment has no gaps, although it is in the range in which gaps are allowed.
             if self.is_ours && log.version == Version::Contiguous && log.base < sparse_below {
                 Digested::write_without_gaps(self.storage, self.dir, log.base)?;
             }
         }
+        // A producer snapshot at the end of the log, unless the last segment begins there.
         if logs.last().is_some_and(|last| last.base < end)
             && read_snapshot(self.storage, self.dir, end).is_none()
         {
@@ -107,6 +112,7 @@ impl Indexer<'_> {
                 ScanStep::End => break,
             };
             index.note(position, &header);
+            // Only transaction markers and the digest need more of a batch than its header.
             let batch =
                 if header.is_control() || digest.is_some() { scan.batch(position, &header)? } else { &[] };
             if let Some(digest) = &mut digest {

@@ -81,6 +81,8 @@ impl RoundCache {
     /// Encodes the cache as an index object, and returns it with the number of the last round. Returns `None` if the
     /// archive is small, the stored index is recent enough, or the new one would be too large.
     pub(super) fn index(&self) -> Option<(u64, Vec<u8>)> {
+        // 12 bytes precede each list: its round number and its length. Another 12 begin the index: the magic and the
+        // number of headers.
         let lists: usize = self.lists.values().map(|list| 12 + list.len()).sum();
         let len = 12 + self.headers.len() * Header::BYTES + lists;
         if self.headers.len() < INDEXED_ROUNDS_MIN
@@ -111,6 +113,7 @@ impl RoundCache {
             let header = Header::decode(rest.bytes(Header::BYTES)?).ok()?;
             known.headers.insert(header.number, header);
         }
+        // The rest are lists, each after the number of its round, which must have a header.
         while !rest.0.is_empty() {
             known.lists.insert(known.header(rest.number()?)?.number, rest.counted::<u32>()?.into());
         }

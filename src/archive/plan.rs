@@ -37,6 +37,7 @@ pub(super) fn compare(capture: Capture, last: &RoundState, was_compared: bool) -
                 archived.summary.is_ours && !captured.summary.is_ours && captured.has_settings;
             !is_reimported && archived.summary.files.get(METADATA) == captured.summary.files.get(METADATA)
         };
+        // A partition that is new, or belongs to a recreated topic, has nothing to reuse and cannot diverge.
         let Some(archived) = last.partitions.get(id).filter(is_same_topic) else {
             is_changed = true;
             continue;
@@ -72,6 +73,7 @@ impl Planner<'_> {
         for (id, captured) in &capture.partitions {
             let reusable = self.reusable.partitions.get(id);
             let parent = self.parent.partitions.get(id);
+            // The partition is the same in the store, in the last round and in the parent, so it is shared as it is.
             if let Some(reusable) =
                 reusable.filter(|reusable| parent == Some(reusable) && is_archived(captured, reusable))
             {
@@ -83,6 +85,8 @@ impl Planner<'_> {
                 let reusable = reusable.and_then(|reusable| reusable.segments.get(base));
                 let parent = parent.and_then(|parent| parent.segments.get(base));
                 let job = self.job((id.clone(), *base), captured, reusable, parent)?;
+                // Nothing needs uploading if the job keeps all archived extents, these have all batches of the segment,
+                // and no records are missing at its end.
                 let is_done = |reusable: &&Arc<ArchivedSegment>| {
                     let next = reusable.last().map_or(*base, |last| last.next_offset);
                     job.kept == reusable.extents.len()
@@ -112,6 +116,8 @@ impl Planner<'_> {
         parent: Option<&Arc<ArchivedSegment>>,
     ) -> Result<UploadJob<'c>> {
         let archived = if_prefix(captured, archived, Provenance::SameTopic)?;
+        // The pieces that interrupted attempts have uploaded. They are used only if they have more than the pieces of
+        // `archived`. A round that resends everything accepts only pieces that reuse no older object.
         let pieces = self.sent.pieces.get(&id).filter(|pieces| pieces.are_new || !self.resends);
         let adds_pieces = |sent: &&Arc<ArchivedSegment>| {
             archived.is_none_or(|archived| archived.piece_bytes() < sent.len())
@@ -121,12 +127,16 @@ impl Planner<'_> {
             pieces.map(|pieces| &pieces.segment).filter(adds_pieces),
             Provenance::Unverified,
         )?;
+        // Whether all extents of the result will be in newly uploaded objects.
         let are_new = match pieces {
             Some(pieces) if sent.is_some() => pieces.are_new,
             _ => archived.is_none(),
         };
+        // A full round puts the tail of a segment into a piece too, unless an earlier attempt has already done so.
         let ends_in_piece = self.level == FULL && !pieces.is_some_and(|pieces| pieces.has_end);
+        // The segment as an interrupted attempt has uploaded it, with its tail packed into extra objects.
         let packed = if_prefix(captured, self.sent.packed.get(&id), Provenance::Unverified)?;
+        // `kept` is the number of leading extents of `reusable` that stay. The bytes after them are uploaded.
         let (reusable, kept) =
             match (packed.filter(|packed| !fills_piece(captured, packed)), sent.or(archived)) {
                 (Some(packed), _) => (Some(packed), packed.extents.len()),
@@ -179,6 +189,7 @@ fn find_divergence(
             Some((found, captured)) if found == base && captured.version == archived.version => {
                 captured.continues(archived)?
             }
+            // A segment that was never rewritten covers this base, but is not the archived one: the histories differ.
             Some((_, other)) if other.version == Version::Contiguous => false,
             _ => continue,
         };

@@ -93,6 +93,8 @@ impl Pruner {
         let archive = &self.archive.clone();
         let last_header = basis.last.header;
         let mut numbers = Vec::from_iter(archive.names(ObjectKind::Round)?.iter().map(|name| name.round));
+        // First check that this writer is still at the end of the archive. A newer round of another store means a
+        // takeover.
         if let Some(&newest) = numbers.last().filter(|newest| **newest > last_header.number)
             && catch_damage(archive.header(newest))?.is_ok_and(|newest| newest.store != last_header.store)
         {
@@ -109,19 +111,24 @@ impl Pruner {
         if !is_urgent && !archive.missing(&basis.last, &listed)?.is_empty() {
             return Ok(false);
         }
+        // Consider only the rounds up to the writer's last one. The listing may have omitted that one.
         numbers.retain(|number| *number < last_header.number);
         numbers.push(last_header.number);
         let is_listed = |number| number > last_header.number || numbers.binary_search(&number).is_ok();
         self.context.cache.lock().retain(|number| is_listed(number) || basis.last.chain.contains(&number));
         let headers = archive.headers(&numbers, &self.context.cache)?;
         let mut rounds: Rounds = headers.into_iter().map(|(number, header)| (number, header.ok())).collect();
+        // The archive's round with this number is not the one that the writer has made.
         if rounds.get(&last_header.number) != Some(&Some(last_header)) {
             return Ok(false);
         }
+        // Choose the rounds to delete. `keep` is how long the history is kept.
         let keep = self.context.keep.store_and_resolve(archive)?;
         let mut expired = self.expired(&rounds, now, keep, drop_before);
         let is_first = !self.has_pruned;
         self.has_pruned = true;
+        // Limit the first pruning, unless the archive is full or a round has been expired for more than
+        // `FIRST_PRUNING_DELAY`.
         if is_first
             && !is_urgent
             && keep > FIRST_PRUNING_DELAY
@@ -133,6 +140,7 @@ impl Pruner {
         if !expired.is_empty() || is_urgent {
             archive.delete_all(other_writers(archive, basis.writer.as_deref())?)?;
         }
+        // Delete the rounds. An error is returned only after the cache and the statistics reflect those that are gone.
         let mut deleted = Ok(());
         for number in &expired {
             deleted = archive.delete(ObjectName::round(*number));
@@ -152,7 +160,9 @@ impl Pruner {
         for name in
             listed.iter().filter(|name| name.kind == ObjectKind::Extra && name.round <= last_header.number)
         {
+            // `expired` is in descending order, so the comparison is reversed.
             let is_deleted = expired.binary_search_by(|number| name.round.cmp(number)).is_ok();
+            // A round that is merely unlisted is requested once more, because a listing can be incomplete.
             if is_deleted
                 || !rounds.contains_key(&name.round) && !archive.has(ObjectName::round(name.round))?
             {
@@ -180,6 +190,7 @@ impl Pruner {
         if !is_last || !drops_history && !headers.values().flatten().all(has_expired) {
             return Ok(false);
         }
+        // Collect the objects of all rounds in the chain, less those that the last round needs.
         let mut unused = SortedSet::new();
         archive.replay(&last_header, &self.context.cache, |_, _, state| unused.extend(state.objects()))?;
         for name in basis.last.state.objects() {
@@ -212,6 +223,8 @@ impl Pruner {
         });
         let ages: Vec<Option<Duration>> = ages.collect();
         let mut expired = Vec::new();
+        // Walk from the newest round to the oldest. `needed` has the parents of the kept rounds. `next_age` and
+        // `next_ms` are the age and the time of the nearest later round that has a plausible time.
         let mut needed = SortedSet::new();
         let mut next_age = None;
         let mut next_ms = None;
@@ -270,6 +283,7 @@ impl Pruner {
             |header: &Header| header.parent.is_none_or(|parent| rounds.contains_key(&parent.number));
         let headers: Option<Vec<Header>> = rounds.values().map(|header| header.filter(has_parent)).collect();
         let headers = headers.unwrap_or_default();
+        // Skip the work if the oldest round is the same as at the last collection.
         let Some(&oldest) = headers.first().filter(|oldest| Some(**oldest) != self.collected_up_to) else {
             return Ok(());
         };
@@ -278,6 +292,8 @@ impl Pruner {
         for name in basis.last.state.objects() {
             unused.remove(&name);
         }
+        // Keep the pieces that the oldest full rounds reference, up to the first one on which another round builds. See
+        // `FULL_ROUNDS_READ`.
         for full in headers.iter().filter(|header| header.level == FULL).take(FULL_ROUNDS_READ) {
             if unused.is_empty() {
                 break;

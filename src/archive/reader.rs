@@ -117,6 +117,8 @@ impl Archive {
         for header in headers.values() {
             match header.as_ref().map(|header| (header, header.parent)) {
                 Err(error) => history.damaged.push(error.clone()),
+                // The parent is not usable. If it exists, as a damaged round or with the expected checksum, it is
+                // damaged; otherwise it is missing or was replaced.
                 Ok((header, Some(parent))) if !usable.contains(&parent) => {
                     let parent_exists = headers.get(&parent.number).is_some_and(|found| {
                         found.as_ref().ok().is_none_or(|found| found.sum() == parent.sum)
@@ -227,19 +229,23 @@ impl Archive {
         let failure: Mutex<Option<Error>> = Mutex::new(None);
         let mut pending = numbers.to_vec();
         let mut requested = SortedSet::new();
+        // Each pass reads the pending headers. Their parents that were not requested yet are the next pass.
         while !pending.is_empty() {
             requested.extend(pending.iter().copied());
+            // Take the headers that are cached. Only the others stay in `pending`.
             pending.retain(|number| {
                 let Some(header) = cache.lock().header(*number) else { return true };
                 found.lock().insert(*number, Ok(header));
                 false
             });
             in_parallel(HEADER_THREADS, &pending, |number| {
+                // After the first failure, no further request is made.
                 if let Some(error) = &*failure.lock() {
                     return Err(error.clone());
                 }
                 let note_failure = |error: &Error| *failure.lock() = Some(error.clone());
                 let header = catch_damage(self.header(*number)).inspect_err(note_failure)?;
+                // A missing round is reported as damage too. If it does not exist, it was pruned, and gets no entry.
                 if let Ok(header) = header {
                     cache.lock().add_header(header);
                 } else if !self.has(ObjectName::round(*number)).inspect_err(note_failure)? {
@@ -284,6 +290,7 @@ impl Archive {
         cache: &Mutex<RoundCache>,
         mut each: impl FnMut(&Header, Arc<[u8]>, &RoundState),
     ) -> Result<RoundState> {
+        // Follow the parents back to the full round. A child has its parent's checksum, which detects a reused number.
         let mut chain = vec![*last];
         while let Some(&Header { number, parent: Some(RoundId { number: parent, sum }), .. }) = chain.last() {
             if chain.len() == ARCHIVE_CHAIN_MAX {
@@ -307,6 +314,7 @@ impl Archive {
                 _ => self.read_list(header)?,
             };
             let applied = state.apply(self.decode(header, &list)?);
+            // Only the final state is checked for consistency.
             let checked = applied.and_then(|()| if header == last { state.check() } else { Ok(()) });
             checked.map_err(|why| self.damaged(ObjectName::round(header.number), why))?;
             each(header, list, &state);
@@ -417,6 +425,7 @@ impl Archive {
                     return Err(self.refused(format!("{why}; check its name and the permissions")));
                 }
                 (StorageFull | QuotaExceeded, _) => return Err(self.unavailable(why + IS_FULL)),
+                // A pause is left, and the error is no timeout (`GivenUp`).
                 (_, Some(ms)) if !error.get_ref().is_some_and(|inner| inner.is::<GivenUp>()) => {
                     std::thread::sleep(Duration::from_millis(if self.pauses { ms } else { 0 }));
                 }

@@ -163,6 +163,7 @@ impl Archive {
             .iter()
             .flat_map(|(id, partition)| partition.segments.keys().map(move |base| (id, *base)));
         let mut leftover_logs = logs.map(|(id, base)| log_path(&target, id, base)).collect();
+        // This shrinks `leftover_logs` to the segment files that an interrupted restore has left.
         let lock = target.begin_restore(&mut leftover_logs)?;
         let accept_loss = what.accept_loss;
         let damaged = Mutex::default();
@@ -177,6 +178,7 @@ impl Archive {
             );
         }
         filled?;
+        // The repair and the open below take the directory's lock themselves.
         drop(lock);
         // With `accept_loss`: drop the batches that have damaged bytes.
         let mut lost = Vec::new();
@@ -204,6 +206,7 @@ impl Archive {
                 return Err(self.damaged(ObjectName::round(header.number), why));
             }
         }
+        // List the topics in which retention would delete a segment that still has visible records.
         for topic in store.topics() {
             let report = store.explain_retention(topic.name())?;
             let is_expiring = |partition: &PartitionRetention| {
@@ -235,11 +238,13 @@ impl Archive {
             Err(damage) if what.accept_loss && !matches!(what.point, RestorePoint::Round(_)) => damage,
             Err(damage) => return Err(damage),
         };
+        // Search backwards for a readable round. `skipped` collects the unreadable ones, in ascending order.
         let cache = Mutex::default();
         let mut skipped = Vec::new();
         let mut headers = self.needed_headers(&cache)?;
         while let Some((number, header)) = headers.pop_last() {
             match header {
+                // This round is after the requested time, so the later, unreadable ones were not wanted either.
                 Ok(header) if latest_ms.is_some_and(|latest| header.time_ms > latest) => skipped.clear(),
                 Ok(header) => match catch_damage(self.replay(&header, &cache, |_, _, _| ()))? {
                     Ok(state) => return Ok((header, state, skipped)),
@@ -289,6 +294,7 @@ impl Archive {
         root: &Path,
     ) -> Result<(RoundState, Catalog)> {
         let mut catalog = self.catalog_in(&state.files, root)?;
+        // The catalog is written separately, after the changes below.
         state.files.remove(catalog::FILE_NAME);
         let has = |name: &&String| state.partitions.keys().any(|id| id.topic.as_str() == *name);
         if let Some(name) = what.topics.iter().find(|name| !has(name)) {
@@ -298,6 +304,8 @@ impl Archive {
         let is_chosen = |name: &str| what.topics.iter().any(|chosen| chosen == name);
         let needs_key =
             catalog.topics.iter().any(|(name, entry)| entry.config.encrypted && is_chosen(name.as_str()));
+        // No selection means all topics. Otherwise add the states of transactions, and the passphrase key if a chosen
+        // topic is encrypted.
         let is_wanted = |name: &str| {
             what.topics.is_empty()
                 || name == STATE_TOPIC
@@ -375,6 +383,8 @@ impl Restorer<'_> {
     fn fill(&self, mut catalog: Catalog, progress: &Progress) -> Result<()> {
         let storage = self.target.storage.as_ref();
         let root = &self.target.root;
+        // Create the directories and the segment files. A file from an interrupted restore is kept, with its final
+        // length.
         let mut logs = Vec::new();
         for (id, partition) in &self.state.partitions {
             storage.create_dir(&self.dir(id))?;
@@ -403,6 +413,7 @@ impl Restorer<'_> {
         let objects = Vec::from_iter(objects.into_values());
         let progress = progress.counter(self.state.bytes());
         until_error(&objects, |destinations| self.fetch(destinations, &progress))?;
+        // Then the small files of the root, and the small and derived files of each partition.
         self.write_files(root, &self.state.files)?;
         let names = ProducerNames::default();
         names.read(storage, root)?;
@@ -414,6 +425,7 @@ impl Restorer<'_> {
             let is_ours = partition.summary.is_ours;
             self.finish(&Indexer { storage, dir, config, is_ours, names: &names }, partition)
         })?;
+        // Last, the catalog and the offset checkpoints.
         catalog.write(storage)?;
         let summaries = || partitions.iter().map(|(id, partition)| (id.key(), &partition.summary));
         let ends: Offsets = summaries().map(|(key, summary)| (key, summary.end)).collect();
@@ -422,6 +434,7 @@ impl Restorer<'_> {
         for (name, offsets) in [(LOG_STARTS, &starts), (RECOVERY_POINTS, &ends), (HIGH_WATERMARKS, &ends)] {
             write_offsets(storage, &root.join(name), offsets)?;
         }
+        // For each partition, the base and the length of its last segment.
         let tails = partitions.iter().filter_map(|(id, partition)| {
             partition.segments.last_key_value().map(|(base, last)| (id.to_string(), (*base, last.len())))
         });
@@ -445,6 +458,7 @@ impl Restorer<'_> {
             None => Ok(()),
         };
         match catch_damage(self.archive.fetch(extents, write))? {
+            // The object is damaged. Fetch each extent by itself, and keep what is left of it.
             Err(_) if self.accept_loss => {
                 for destination in &to_fetch {
                     self.salvage(destination)?;
@@ -519,6 +533,7 @@ impl Restorer<'_> {
         self.write_files(dir, &partition.summary.files)?;
         let mut logs = Vec::new();
         for (&base, segment) in &partition.segments {
+            // Pieces were synced when they were written. Other extents still need a sync.
             if segment.pieces() < segment.extents.len() {
                 storage.open(&dir.join(name::log(base)), Open::Write)?.sync_data()?;
             }

@@ -47,6 +47,8 @@ impl SentObjects {
     /// Begins an attempt at the round `number`, and forgets the uploads that it must not reuse. `full` is the last full
     /// round.
     pub(super) fn begin(&mut self, full: RoundId, number: u64, level: u8) {
+        // Pruning can delete unreferenced pieces from before the last full round, so a new full round invalidates all
+        // uploads.
         if self.full != full {
             self.full = full;
             self.forget(|_| true);

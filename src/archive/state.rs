@@ -249,6 +249,7 @@ impl RoundState {
             let before = before.unwrap_or(&empty);
             changes.extend(differences(&before.summary.files, &now.summary.files).map(file));
             for (base, before, now) in differences(&before.segments, &now.segments) {
+                // Store only the number of leading extents that are as in the parent, and the extents after them.
                 let added = now.map(|now| {
                     let both = before.iter().flat_map(|before| &before.extents).zip(&now.extents);
                     let kept = both.take_while(|(before, now)| before == now).count();
@@ -265,6 +266,8 @@ impl RoundState {
     /// used.
     pub(super) fn apply(&mut self, changes: Vec<Change>) -> Result<(), &'static str> {
         const PARENT_MISMATCH: &str = "its changes do not fit the round before it";
+        // The partition that was named last, to which the following files and segments belong. `None` is the root
+        // directory.
         let mut partition: Option<&mut Partition> = None;
         for change in changes {
             match change {

@@ -135,10 +135,12 @@ impl<'u> Upload<'u> {
         let mut archived = ArchivedSegment { version, extents: kept.to_vec() };
         let mut position = len_of(kept);
         self.last = archived.last().unwrap_or(LastBatch { next_offset: base, ..LastBatch::default() });
+        // Buffer the bytes that the archive has, but that this round must upload again.
         for extent in to_resend {
             self.reread_extent(job.captured, position, extent)?;
             position += u64::from(extent.len);
         }
+        // Then the new batches. Each time the buffer is full, it becomes a piece.
         while let Some(next) = self.buffer_batches(job, position)? {
             if !self.put_piece(job, &mut archived, PieceKind::Full)? {
                 return Ok(None);
@@ -154,6 +156,8 @@ impl<'u> Upload<'u> {
         if self.batches.is_empty() {
             return Ok(Some(Arc::new(archived)));
         }
+        // The tail becomes a piece if the job asks for that and there is time, or if it is too large for a shared
+        // object.
         let is_hurried = (self.pace)() == Pace::Hurry;
         if job.ends_in_piece && !is_hurried || self.batches.len() > Buffer::usual_bytes() {
             let is_put = self.put_piece(job, &mut archived, PieceKind::Tail)?;
@@ -162,6 +166,7 @@ impl<'u> Upload<'u> {
         let extent = self.add_to_round()?;
         archived.extents.push(extent);
         let archived = Arc::new(archived);
+        // Once that extra object is put, a later attempt can reuse this segment.
         if extent.object.kind == ObjectKind::Extra {
             self.packed.push((job.id.clone(), Arc::clone(&archived)));
         }
@@ -276,6 +281,7 @@ impl<'u> Upload<'u> {
         let (name, object) = if fits(&self.round) {
             (ObjectName::round(self.number), &mut self.round)
         } else {
+            // Continue the open extra object if the batches fit. Otherwise put it, and begin a new one.
             let extra = match self.extra.take_if(|(_, bytes)| fits(bytes)) {
                 Some(extra) => extra,
                 None => {
@@ -295,6 +301,7 @@ impl<'u> Upload<'u> {
     /// Puts the last extra object, completes `header` with the position and checksum of `list`, and returns the bytes
     /// of the round's object.
     pub(super) fn finish(mut self, header: &mut Header, list: &[u8]) -> Result<Buffer> {
+        // Free the batch buffer, which is no longer needed.
         self.batches = Buffer::default();
         self.put_extra()?;
         let Upload { archive, mut round, .. } = self;

@@ -18,8 +18,11 @@ impl Archive {
         let mut checked = SortedSet::new();
         for (done, round) in (0..).zip(&rounds) {
             progress(done, rounds.len() as u64);
+            // The damage that is found in this round.
             let mut found = Vec::new();
             let changes = self.header(round.number).and_then(|header| self.changes(&header));
+            // Group the extents that this round adds by their object. If its list is damaged, that is recorded and
+            // there are none.
             let mut objects: SortedMap<ObjectName, Vec<Extent>> = SortedMap::new();
             for change in catch_damage(changes)?.map_err(|error| found.push(error)).unwrap_or_default() {
                 let Change::Segment(_, Some((_, added))) = change else { continue };
@@ -27,6 +30,7 @@ impl Archive {
                     objects.entry(extent.object).or_default().push(extent);
                 }
             }
+            // Read each object only for the first round that adds extents of it. `fetch` verifies the checksums.
             for (_, extents) in objects.into_iter().filter(|(object, _)| checked.insert(*object)) {
                 found.extend(catch_damage(self.fetch(extents.iter(), |_, _| Ok(())))?.err());
             }

@@ -184,6 +184,8 @@ impl Writer {
         // `may_have_changed` opens the partitions, which does not pay off for a single round.
         let has_many_rounds = self.context.config.interval.is_some() || up_to_date.is_some();
         let is_idle = has_many_rounds && wanted == RoundKind::Any && !self.store.may_have_changed();
+        // The round that still has the whole store, if nothing has changed. If it is also the archive's last one and
+        // lacks no object, no cut is taken.
         let unchanged = if is_idle { up_to_date } else { None };
         let outcome = self.with_retries(|writer, head| {
             let is_complete = head.is_compared && head.lost.is_empty();
@@ -196,6 +198,7 @@ impl Writer {
         self.up_to_date = outcome.as_ref().ok().copied().flatten();
         self.is_confirmation_deferred = false;
         match &outcome {
+            // Interrupted.
             Ok(None) => {}
             Ok(Some(header)) => {
                 self.last_returned = Some(*header);
@@ -210,6 +213,7 @@ impl Writer {
                 // Free what the failed attempts have uploaded. Ignore an error, because that of the round is returned.
                 let _ = self.remove_leftovers(last, Leftovers::ExtrasAndPieces);
             }
+            // Without a basis, nothing is pruned until the store is again known to continue the archive.
             Err(_) => self.basis = None,
         }
         outcome
@@ -243,6 +247,7 @@ impl Writer {
     ) -> Result<T> {
         let mut failure = None;
         for _ in 0..ATTEMPTS {
+            // `None` means that this writer was fenced, and must register again.
             let Some(mut head) = self.confirmed_head()? else { continue };
             let outcome = attempt(self, &mut head);
             self.context.held.release(self.store.env());
@@ -251,6 +256,7 @@ impl Writer {
                 // After a failed request the head is in doubt, because a put without an answer may have taken effect.
                 Err(error) => !is_request_error(error),
             };
+            // Cache the head for the next call, unless it is in doubt or the writer could not register.
             self.head = if is_head_valid && self.registration_error.is_none() { Some(head) } else { None };
             match outcome {
                 Ok(RoundAttempt::Done(done)) => return Ok(done),
@@ -259,6 +265,7 @@ impl Writer {
                 Err(error) => return Err(error),
             }
         }
+        // All attempts are used up. `failure` is the error of the last one, or `None` if the archive had changed.
         match (failure, &self.head) {
             (Some(error), Some(head)) if error.is_not_found() => {
                 self.remove_leftovers(head.number, Leftovers::ExtrasAndPieces)?;
@@ -283,6 +290,7 @@ impl Writer {
     /// the archive, and records any loss of objects. Returns `None` if the writer was fenced meanwhile and must try
     /// again.
     fn confirmed_head(&mut self) -> Result<Option<ArchiveHead>> {
+        // The cached head is used if no audit is due, and if its last round still exists or that check is deferred.
         if let Some(head) = self.head.take()
             && self.audited_at.is_some()
             && (self.is_confirmation_deferred || self.confirm(&head)?)
@@ -295,6 +303,8 @@ impl Writer {
         let numbers = self.archive.numbers()?;
         let (mut head, damage) = ArchiveHead::read(&self.archive, &numbers, &self.context.cache)?;
         self.roll_back_in_doubt_round(&numbers)?;
+        // Three kinds of loss: this writer's last round has `vanished`, the archive's last round has `damage`, or
+        // objects that it needs are `lost`.
         let vanished = self.check_vanished(&numbers)?;
         if vanished.is_some() {
             self.audited_at = None;
@@ -387,6 +397,7 @@ impl Writer {
     fn check_vanished(&self, numbers: &[u64]) -> Result<Option<Error>> {
         let Some(own) = self.last_returned else { return Ok(None) };
         let is_cached = self.context.cache.lock().header(own.number) == Some(own);
+        // The round is gone if the archive ends before it, or if another round has its number.
         let is_gone = numbers.last() < Some(&own.number)
             || !is_cached && catch_damage(self.archive.header(own.number))?.is_ok_and(|found| found != own);
         if !is_gone {
@@ -405,6 +416,7 @@ impl Writer {
         }
         let now = self.now();
         let listed = self.archive.listing(numbers)?;
+        // Forget the uploads that are not listed, and learn of those that earlier attempts have left for later rounds.
         self.sent.forget(|name| !listed.contains(name));
         self.sent.uploaded.extend(listed.iter().filter(|name| name.round > head.number));
         head.lost = match head.last() {
@@ -435,6 +447,7 @@ impl Writer {
         let archived = if head.is_compared { &last } else { &none };
         let mut capture = self.store.env().retried_after_skip(|| {
             let capture = Capture::take(&self.store, &mut self.changing, archived)?;
+            // A partition that could not be captured fails the whole cut, and is marked as changing for the next one.
             let Some((id, error)) = capture.failed.first() else { return Ok(capture) };
             self.changing.insert(id.key());
             Err(error.clone())
@@ -448,12 +461,15 @@ impl Writer {
         }
         let archive = self.archive.location.to_string();
         match compared.difference.clone() {
+            // This writer has made rounds before, and the head was read again since: another store has written to it.
             Some(_) if self.has_succeeded && !head.is_compared => {
                 Err(ErrorKind::ArchiveTaken { archive }.into())
             }
+            // `take_over` permits a different history only for the first round.
             Some(why) if self.has_succeeded || !self.context.config.take_over => {
                 Err(ErrorKind::ArchiveDiverged { archive, why }.into())
             }
+            // The store continues the archive, or is allowed to take it over.
             difference => {
                 head.is_compared = difference.is_none();
                 self.update_basis(head);
@@ -478,6 +494,7 @@ impl Writer {
     ) -> Option<u8> {
         let config = &self.context.config;
         let last = head.last()?.header;
+        // The last entry is that of the highest level: the last full round.
         let full = head.last_by_level.last()?.header;
         let is_due = compared.capture.time_ms.abs_diff(full.time_ms) >= FULL_AFTER_MS
             || number - full.number >= config.period(FULL);
@@ -487,11 +504,13 @@ impl Writer {
             RoundKind::Full => true,
             RoundKind::Resent => return Some(FULL),
         };
+        // An unchanged store needs no round, unless a full one is wanted and the last one is not full.
         if !compared.is_changed && (!is_full || last.level == FULL) {
             None
         } else if is_full || head.chain().len() >= CHAIN_MAX {
             Some(FULL)
         } else {
+            // The highest level whose period divides the number. Level 0 has the period 1, so there always is one.
             (0..FULL).rfind(|level| number.is_multiple_of(config.period(*level)))
         }
     }
@@ -524,6 +543,7 @@ impl Writer {
         }
         let ComparedCut { capture, mut reusable, .. } = compared;
         let resends = wanted == RoundKind::Resent;
+        // The last full round. If none is readable, a placeholder is used.
         let full = match head.last_by_level.last() {
             Some(full) => full.header.id(),
             None => RoundId { number: head.number, sum: 0 },
@@ -542,6 +562,7 @@ impl Writer {
         } else if !head.lost.is_empty() {
             reusable.truncate_before(&head.lost);
         }
+        // Plan the round against its parent, which is the last round of this level or a higher one.
         self.remove_leftovers(head.number, Leftovers::Extras)?;
         let parent = if level < FULL { head.last_by_level.get(usize::from(level)) } else { None };
         let parent_state = parent.map(|parent| Arc::clone(&parent.state)).unwrap_or_default();
@@ -552,6 +573,8 @@ impl Writer {
         let env = self.store.env();
         // Keep only the segments pinned that have bytes to upload.
         held.retain(&jobs.iter().map(|job| job.captured.segment.as_ptr()).collect());
+        // The upload calls `pace` between pieces. A read-only store uses that to release the segments that its writer
+        // has deleted.
         let checked_at = std::cell::Cell::new(self.now());
         let pace = || {
             if env.is_read_only() && env.clock.monotonic() >= checked_at.get() + DELETED_INTERVAL {
@@ -562,6 +585,7 @@ impl Writer {
             // first.
             if last.is_some() && level == FULL { pace() } else { Pace::Steady }
         };
+        // Upload the segments, and add each to the state.
         let progress = self.context.config.progress.counter(jobs.iter().map(UploadJob::bytes).sum());
         let mut upload =
             Upload::new(&self.archive, &mut self.sent, (number, capture.store()), progress, &pace);
@@ -571,6 +595,7 @@ impl Writer {
             let partition = Arc::make_mut(state.partitions.entry(job.id.0.clone()).or_default());
             partition.segments.insert(job.id.1, segment);
         }
+        // Commit the round. `finish` fills in the fields of the list.
         let mut header = Header {
             level,
             number,
@@ -588,9 +613,11 @@ impl Writer {
         if !self.commit(&header, &round)? {
             return Ok(RoundAttempt::Retry);
         }
+        // Clean up, and make the new round the head.
         self.remove_unreferenced(&header, &state);
         head.add(header, state);
         self.context.cache.lock().add_last(header, list, head.chain());
+        // The round has replaced the lost objects, which counts as a successful audit.
         if !std::mem::take(&mut head.lost).is_empty() {
             self.audited_at = Some(self.now());
         }
@@ -610,7 +637,9 @@ impl Writer {
         if !self.sent.uploaded.is_empty() && !self.registration.exists(archive)? {
             return Ok(false);
         }
+        // The round is in doubt until the registration is confirmed after the put.
         self.in_doubt = Some(*header);
+        // If the object exists already, it is from a retry of this put, or from another writer.
         if !archive.put(ObjectName::round(header.number), round)? && !archive.has_round(header)? {
             self.remove_extra_of_loser(header.number)?;
             return Ok(false);
@@ -667,6 +696,7 @@ impl Writer {
         let mut unused = self.sent.unused(last);
         let is_deletable = |kind| kind == ObjectKind::Extra || kind == ObjectKind::Piece && with_pieces;
         unused.retain(|name| is_deletable(name.kind));
+        // Delete nothing while another writer is registered, or if the archive no longer ends at `last`.
         if unused.is_empty()
             || !other_writers(archive, self.registration.name())?.is_empty()
             || archive.numbers()?.last().is_some_and(|found| *found != last)

@@ -405,6 +405,7 @@ impl<A> CacheEntry<A> {
     fn retain_earlier(&mut self, cached: &CachedAggregate<A>) {
         let version = cached.state.version;
         let now = self.last.state.version;
+        // `at` is the place of `cached` in the order of versions. `before` is the version of its predecessor there.
         let at = self.earlier().partition_point(|other| other.state.version <= version);
         let before = self.earlier()[..at].last().map_or(0, |before| before.state.version);
         // Each retained state costs a clone, so skip one that is cheap to replay from its predecessor.
@@ -418,6 +419,8 @@ impl<A> CacheEntry<A> {
             let before = all[at - 1].state.version;
             let own = all[at].state.version;
             let after = all[at + 1].state.version;
+            // The gap, `after - before`, may be up to twice the age. Both count events; the age is the distance from
+            // `after` to the latest state.
             if own != version && after - before <= 2 * now.saturating_sub(after) {
                 all.remove(at);
             }
@@ -548,11 +551,13 @@ impl<A: Aggregate> Aggregates<A> {
         let is_usable = |cached: &&CachedAggregate<A>| {
             cached.epoch == epoch && limit.allows(cached.state.version, cached.next)
         };
+        // The newest cached state that is from this epoch and not beyond `limit`.
         let from_cache = self
             .states
             .lock()
             .get(scope)
             .and_then(|entry| entry.earlier().iter().chain([&entry.last]).rev().find(is_usable).cloned());
+        // Returns `None` if there is no starting state, or if it has turned out to be invalid.
         let catch_up = |start: Option<_>| match start {
             Some(cached) => self.catch_up(scope, cached, limit),
             None => Ok(None),
@@ -624,10 +629,13 @@ impl<A: Aggregate> Aggregates<A> {
             }
             self.unshare(scope, &mut cached);
             cached.apply(scope, &event, &mut parts)?;
+            // `selector.query()` matches by the stored kind. An event that was read and fails it has matched only after
+            // a conversion.
             if by_kind.as_ref().is_some_and(|selector| !selector.query().matches(&event)) {
                 cached.note_converted(&event);
             }
         }
+        // For a query, move past the events that did not match too, so that they are not searched again.
         if !scope.is_stream {
             cached.next = cached.next.max(end);
         }
@@ -637,16 +645,21 @@ impl<A: Aggregate> Aggregates<A> {
     /// Avoids cloning a large state that readers share, before it is mutated. If the spare state is close enough, it is
     /// caught up to the same version and replaces the state in `cached`. If not, the next mutation clones the state.
     pub(super) fn unshare(&self, scope: &Scope, cached: &mut CachedAggregate<A>) {
+        // `cost` is the number of events whose replay takes as long as a clone. A small state is simply cloned.
         let Some(cost) = cached.copy_cost() else { return };
         if !cached.is_shared() {
             return;
         }
+        // The spare is the previous cached state of this scope. It must be from the same epoch, at most `cost` events
+        // behind, and not shared itself.
         let is_usable = |spare: &mut CachedAggregate<A>| {
             let is_near =
                 spare.next <= cached.next && cached.state.version.abs_diff(spare.state.version) <= cost;
             spare.epoch == cached.epoch && is_near && !spare.is_shared()
         };
         let spare = self.states.lock().get_mut(scope).and_then(|entry| entry.spare.take_if(is_usable));
+        // Use the spare only if it has reached exactly the version of `cached`, and the epoch has not changed
+        // meanwhile. After an error `cached` stays as it is.
         if let Some(Ok(Some(equal))) = spare.map(|spare| self.catch_up(scope, spare, Limit::end(cached.next)))
             && equal.state.version == cached.state.version
             && self.epoch(scope).is_ok_and(|now| now == cached.epoch)
@@ -659,6 +672,7 @@ impl<A: Aggregate> Aggregates<A> {
     fn snapshot_key(&self, scope: &Scope) -> Option<(&Snapshots, String)> {
         let snapshots = self.snapshots.as_ref()?;
         let key = match scope.stream_name() {
+            // Events without a stream have no snapshots.
             Some("") => return None,
             Some(stream) => stream.to_owned(),
             None => snapshots.key_of(&scope.query)?,
@@ -690,6 +704,7 @@ impl<A: Aggregate> Aggregates<A> {
     /// Caches a state, and stores it as a snapshot if one is due. With [`Retain::ForRepeats`] it can also be kept among
     /// the earlier states, for a request that is repeated after later events.
     pub(super) fn cache(&self, scope: &Scope, mut cached: CachedAggregate<A>, retain: Retain) {
+        // Without an epoch, nothing would detect that the state has become invalid.
         if cached.epoch.is_none() {
             return;
         }
@@ -721,6 +736,7 @@ impl<A: Aggregate> Aggregates<A> {
             entry.retain_earlier(&cached);
         }
         states.insert(scope.clone(), entry);
+        // `|_| false`: no entry is pinned against eviction.
         states.evict(|_| false);
     }
 
@@ -732,6 +748,8 @@ impl<A: Aggregate> Aggregates<A> {
             return;
         }
         let Some((snapshots, key)) = self.snapshot_key(scope) else { return };
+        // `omitted` is a hash of the fields that the codec has left out. `Ok(None)` means that the aggregate has no
+        // snapshots.
         let (state, omitted) = match snapshot_form::encode(&*self.codec, &*cached.state) {
             Ok(Some(encoded)) => encoded,
             Ok(None) => return,
@@ -741,6 +759,7 @@ impl<A: Aggregate> Aggregates<A> {
                 return snapshots.report::<()>("writing", &Err(refused.into()));
             }
         };
+        // `None` means that an erasure is running.
         let Some(writing) = snapshots.begin_writing() else { return };
         // No erasure can begin while `writing` is held, so the epoch stays valid until the snapshot is written.
         if !self.epoch(scope).is_ok_and(|now| now == cached.epoch) {
@@ -750,6 +769,7 @@ impl<A: Aggregate> Aggregates<A> {
         let written = snapshots.write(&writing, &key, &snapshot, None);
         drop(writing);
         snapshots.report("writing", &written);
+        // Also after a failed write, so the next attempt comes only after `every` further events.
         cached.snapshot_version = cached.state.version;
     }
 }

@@ -151,6 +151,7 @@ impl Append {
                 "an event of a stream belongs to the subject of that stream, and cannot have another one",
             );
         }
+        // For each stream, the number of events in the parts that were visited so far.
         let mut added: HashMap<Arc<str>, u64> = HashMap::new();
         for part in self.parts.iter_mut().filter(|part| part.has_stream) {
             let added = added.entry(Arc::clone(&part.stream)).or_default();
@@ -163,6 +164,7 @@ impl Append {
                     );
                 }
                 Expected::Exactly(version) => Expected::Exactly(version - part.earlier_events),
+                // An earlier part of this append already makes the stream exist.
                 Expected::Exists if part.earlier_events > 0 => Expected::Any,
                 expected => expected,
             };

@@ -293,10 +293,12 @@ impl<'a, A: Aggregate> Command<'a, A> {
         // The other streams whose turns this command holds. They are known only after a decision has loaded them.
         let mut others = SortedSet::new();
         let mut own_conflicts = 0;
+        // `terms` say how this command waits for a turn, and for how long it may keep waiting threads out.
         let mut terms = TurnTerms::first(wait);
         let mut turns = self.take_turns(&others, terms).await?;
         loop {
             self.wait_for_uncommitted(&others, wait).await?;
+            // Read the count of erasures before the state is loaded. The append fails if the count has changed since.
             let removals = events.removals();
             let began = Instant::now();
             let mut result = self.load_and_decide(&mut decide, &others)?;
@@ -313,6 +315,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
                     return Ok(self.outcome_of_first_attempt(&first)?);
                 }
                 DecisionResult::Outdated(loaded_streams) => loaded_streams,
+                // Give way to another command's retry: discard this decision, and decide again with the turns of its
+                // streams.
                 DecisionResult::Append(_, decision)
                     if self.would_overtake_retry(&decision.others, &others) =>
                 {
@@ -326,6 +330,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
                         if error.is_conflict() && removals != events.removals()
                             || self.is_outdated(&error, decision.cached.next)? =>
                     {
+                        // Retrying cannot help a decision whose own direct appends keep outdating it.
                         own_conflicts += u32::from(self.has_outdated_itself(&decision)?);
                         if own_conflicts == OWN_CONFLICTS_MAX {
                             return Err(deciding::nested().into());
@@ -363,6 +368,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
     async fn take_turns(&self, others: &SortedSet<String>, terms: TurnTerms) -> Result<Vec<CommandTurn<'a>>> {
         let store = &self.aggregates.events;
         let mut queries = Vec::from_iter(others.iter().map(|stream| Arc::new(Query::stream(stream))));
+        // The number of other streams whose names sort before the command's own stream.
         let before = |own| others.iter().filter(|other| other.as_str() < own).count();
         queries.insert(self.scope.stream_name().map_or(0, before), Arc::clone(&self.scope.query));
         let mut turns = Vec::with_capacity(queries.len());
@@ -386,7 +392,9 @@ impl<'a, A: Aggregate> Command<'a, A> {
         for query in tags.chain(others.iter().map(Query::stream)) {
             end = end.max(store.uncommitted_end(&query)?);
         }
+        // `None` means that none of these queries has uncommitted events.
         let Some(end) = end else { return Ok(()) };
+        // Returns an error inside a callback of the store, such as a delivery hook, which must not wait for a commit.
         callback::check_outside("Command::execute")?;
         wait.until_committed(&store.inner.partition, end).await
     }
@@ -413,6 +421,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
         let across_tag = self.across_tag();
         let add_metadata = |event: &mut Event| self.add_metadata(event, across_tag.as_ref());
         let mut others = OtherStreams::new(store, self.scope.stream_name(), &add_metadata);
+        // `appended` are the positions of the events that `decide` has appended directly, by calling the event store.
+        // `touched` are the streams that it has used through `others`.
         let (decided, appended) = deciding::run(store, &self.scope.query, || {
             decide(&cached.state, &mut others).map(Vec::from_iter)
         });
@@ -427,6 +437,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
             // `decide` has returned no events, or an error. No append validates what it has read, so do that here.
             decided => {
                 self.cache(cached.clone());
+                // A decision that has appended directly is not repeated.
                 if appended.is_empty() && self.are_reads_outdated(&cached, &touched, awaited)? {
                     return Ok(DecisionResult::Outdated(touched.loaded_names()));
                 }
@@ -457,6 +468,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
                 return Ok(true);
             }
         }
+        // The own state matters only if another stream was loaded: a single state is consistent by itself.
         Ok(touched.loaded().next().is_some()
             && self.has_events_at(&self.scope.query, cached.next..Offset::MAX)?)
     }
@@ -515,6 +527,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
     fn find_first_attempt(&self) -> Result<Vec<RecordedEvent>> {
         let Some(id) = &self.request else { return Ok(Vec::new()) };
         let with_tag = |tag| Query::tags([tag]);
+        // Search for the tags that hold the request id: on the command's own events, and on those for other streams.
         let query = match self.scope.stream_name() {
             Some(stream) => {
                 let own = Query::stream(stream).with_tags(self.own_tag());
@@ -556,6 +569,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
         let state = cached.state.clone();
         let mut events = Vec::new();
         self.cache(cached);
+        // The outcome has only the events of the command's own stream. For a query those are the events without a
+        // stream.
         for event in recorded.iter().filter(|event| event.stream() == self.scope.stream_name().unwrap_or(""))
         {
             decode_into::<A>(event, &mut events)?;
@@ -580,6 +595,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
         let store = &self.aggregates.events;
         let stream = self.scope.stream_name();
         let tag = self.own_tag();
+        // Only a command over a query needs a selector: all events of a command on a stream belong to its state.
         let selector = match stream {
             Some(_) => None,
             None => Some(Selector::new(store, (*self.scope.query).clone())),
@@ -596,6 +612,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
                 // An event that does not match the command's query is stored, but is not part of its state.
                 _ if selector.as_ref().is_some_and(|query| !query.matches(&event, || &event.data)) => {}
                 Some(decoded) => next_state.apply_decoded(&decoded),
+                // The decoded value is not known in advance. So decode a preview: the record as a read would return it,
+                // but with a provisional position and timestamp.
                 None => {
                     let version = stream.map_or(0, |_| next_state.state.version() + 1);
                     next_state.apply_preview(
@@ -635,6 +653,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
             }
             return append.to(stream, cached.state.version(), events);
         }
+        // A command over a query: no event from `cached.next` on may match the query or have the tag of this request.
         let read =
             self.own_tag().iter().fold((*self.scope.query).clone(), |read, tag| read.or(Query::tags([tag])));
         append.without_stream(events).unless(read, cached.next - 1)
@@ -645,6 +664,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
     fn is_outdated(&self, error: &Error, next: Offset) -> Result<bool> {
         Ok(match error.kind() {
             ErrorKind::VersionConflict { .. } => true,
+            // Retry if this request was executed meanwhile, if the scope has new events, or if the conflicting event is
+            // no longer readable because its key was deleted.
             ErrorKind::ConditionFailed { .. } => {
                 !self.find_first_attempt()?.is_empty()
                     || self.has_events_at(&self.scope.query, next..Offset::MAX)?
@@ -669,6 +690,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
     /// because a command whose events are committed must not return an error.
     fn outcome(&self, decision: Decision<A>, positions: Range<Offset>) -> Outcome<A> {
         let Decision { cached, events, next_state, .. } = decision;
+        // `state` is returned to the caller. `stored` goes to the cache; it is `None` if reading the events back has
+        // failed.
         let (state, stored) = match next_state {
             NextState::Exact(mut next_state) => {
                 next_state.next = match self.scope.stream_name() {

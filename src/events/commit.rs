@@ -166,7 +166,10 @@ impl Events {
         callback::check_outside("Events::commit")?;
         append.prepare(self.is_encrypted())?;
         let partition = &self.inner.partition;
+        // Refuses a handle that a forked process has inherited.
         partition.topic().check_process()?;
+        // Add the former names of kinds to each condition. `types` is the number of known types whose conversions they
+        // need.
         let types = append.conditions.iter_mut().map(|condition| self.widen(&mut condition.query)).max();
         for condition in append.conditions.iter().filter(|condition| condition.query.has_kinds()) {
             self.inner.types.now().check_kinds(&condition.query)?;
@@ -174,6 +177,8 @@ impl Events {
         let mut keys = self.prepare_keys(&append)?;
         let mut lookups = Lookups::default();
         loop {
+            // A prepared encryption key can be deleted while this call retries. The earlier lookups are then invalid
+            // too.
             if partition.are_outdated(&keys)? {
                 keys = self.prepare_keys(&append)?;
                 lookups = Lookups::default();
@@ -202,8 +207,11 @@ impl Events {
                     return wait.until_committed(partition, end).await.map(|()| end..end);
                 }
                 AppendAttempt::Written(offsets) => {
+                    // If this thread is inside a command's decision, that command must learn which events it has
+                    // appended directly.
                     deciding::note_append(self, &offsets);
                     let committed = wait.until_committed(partition, offsets.end).await;
+                    // After a failed commit the events are in doubt, but the cache already has them.
                     if committed.is_err() {
                         self.inner.heads.lock().invalidate();
                     }
@@ -238,9 +246,11 @@ impl Events {
         let locked = self.lock_heads()?;
         let end = self.log_end()?;
         let heads = &locked.heads;
+        // Find the end of the last written event that matches.
         let end = match &query.items[..] {
             // The cache cannot answer, so assume that any uncommitted event matches.
             _ if heads.end != Some(end) || heads.types < types => Some(end.offset),
+            // A query for one stream: its head suffices.
             [QueryItem { stream: Some(stream), .. }] => heads.of(stream).map(|head| head.end),
             _ => heads.last_match(&query, high_watermark).map(|last| last + 1),
         };
@@ -302,10 +312,12 @@ impl Events {
         if append.removals.is_some_and(|before| before != self.removals()) {
             return Err(self.condition_failed(end.offset - 1));
         }
+        // Lookups are valid for one generation of the cache. Start again with none.
         if lookups.generation != Some(heads.generation) {
             let checked = append.conditions.iter().map(|condition| condition.from).collect();
             *lookups = Lookups { generation: Some(heads.generation), checked, heads: HashMap::new() };
         }
+        // After a cache miss, read the log without the lock, and retry.
         let Some(stream_heads) = self.resolve_heads(append, heads, lookups) else {
             drop(locked);
             return self.look_up(append, lookups).map(|()| AppendAttempt::Retry);
@@ -440,6 +452,7 @@ impl Events {
         let topic = &self.inner.topic;
         let partition = &self.inner.partition;
         let Some(end) = locked.heads.end else { return Err(ErrorKind::Closed.into()) };
+        // Build the records. Each event gets its version in its stream, as text for the header.
         let numbered = append.parts.iter().zip(stream_heads).flat_map(|(part, head)| {
             let version = move |count| part.version_after(head.version, count).to_string();
             part.events.iter().zip(1..).map(move |(event, count)| (part, event, version(count)))
@@ -453,7 +466,9 @@ impl Events {
         });
         // The cache evicts only committed entries, so a stale high watermark merely makes it keep more.
         let high_watermark = partition.try_high_watermark()?;
+        // `Some(end.offset)` makes this a compare-and-append. `Acks::Leader` returns before the sync.
         let offsets = keys.use_for(|| partition.append(records, Some(end.offset), Acks::Leader))?.offsets;
+        // Update the cache: first the head of each stream that has got events.
         let new_heads = append.parts.iter().zip(stream_heads).filter(|(part, _)| !part.events.is_empty());
         let new_heads = new_heads.map(|(part, head)| {
             let version = part.version_after(head.version, part.events.len());
@@ -463,6 +478,8 @@ impl Events {
             )
         });
         let new_heads: Vec<_> = new_heads.collect();
+        // Then the events. Their kinds and tags are moved out of `append`. The position and `later_kinds` are
+        // placeholders, which the next step fills in.
         let events = append.parts.iter_mut().flat_map(|part| {
             let stream = &part.stream;
             part.events.iter_mut().map(|event| RecentEvent {

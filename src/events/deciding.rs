@@ -59,6 +59,8 @@ pub(super) fn run<T>(
         }
     }
     let decision = RunningDecision { events: events.clone(), query: Arc::clone(query), appended: Vec::new() };
+    // The guard pops the decision also if `decide` panics. During the thread's exit nothing is pushed, and there is no
+    // guard.
     let _pop_on_drop = DECISIONS.try_with(|all| all.borrow_mut().push(decision)).map(|()| PopOnDrop);
     let decided = decide();
     let take = |own: &mut RunningDecision| std::mem::take(&mut own.appended);

@@ -79,6 +79,7 @@ impl Events {
         if is_outdated()? {
             return Ok(None);
         }
+        // Only records with a value need an encryption key; a tombstone does not.
         let keys = to.prepare_keys(records.clone().filter_map(|record| record.value.and(record.key)))?;
         if is_outdated()? {
             return Ok(None);

@@ -186,6 +186,7 @@ impl Events {
         self.begin_erasure()?;
         let mut positions = Vec::new();
         let mut streams = SortedSet::new();
+        // Collect the positions of the tagged events, and their streams, whose snapshots must be erased too.
         for tag in tags {
             for record in self.inner.partition.of_header(TAG, tag, ..)? {
                 if let Some(event) = RecordedEvent::new(record?) {
@@ -212,9 +213,12 @@ impl Events {
     fn erase_at(&self, mut positions: Vec<Offset>, streams: &[&str]) -> Result<()> {
         positions.sort_unstable();
         positions.dedup();
+        // No snapshot is written while this guard is held.
         let erasing = self.inner.erasures.gate.begin_erasing();
         snapshot_erasure::erase(self, streams, &positions)?;
         let erased = self.inner.partition.erase("Events::erase", &positions);
+        // Count the erasure even if it has failed, because some events may be gone. `calls` invalidates loaded states.
+        // `removals` makes running commands decide again, and grows only if events were found.
         self.inner.erasures.calls.fetch_add(1, Ordering::SeqCst);
         self.inner.erasures.removals.fetch_add((!positions.is_empty()).into(), Ordering::SeqCst);
         drop(erasing);
@@ -230,12 +234,15 @@ impl Events {
 
     /// Adds the positions of the events of `stream` to `positions`, including events that cannot be decrypted.
     fn find_for_erasure(&self, stream: &str, positions: &mut Vec<Offset>) -> Result<()> {
+        // A view of the partition that reads record keys without decrypting.
         let keys_only = self.inner.partition.keys_only();
         let mut records = self.inner.partition.of_key(stream, ..)?;
         while let Some(record) = records.next() {
             match record {
                 Ok(record) => {
                     let position = record.record().offset();
+                    // `is_erased`: the record's encryption key was deleted, so its headers cannot show whether it is an
+                    // event. Other records that are no events stay.
                     if record.record().is_erased() || RecordedEvent::new(record).is_some() {
                         positions.push(position);
                     }
@@ -301,6 +308,7 @@ impl Store {
         for partition in (0..).take(topic.partitions() as usize) {
             let partition = topic.partition(partition)?;
             let mut offsets = Vec::new();
+            // Commit what is written, so that the scan sees it.
             commit_written(&partition)?;
             for records in partition.scan_remaining() {
                 offsets.extend(

@@ -51,6 +51,8 @@ impl Changes {
 
     /// Returns the current name of the kind `stored`, following chains of renames.
     pub(super) fn latest<'k>(renamed: Renamed, stored: &'k str) -> &'k str {
+        // `step` applies one rename. No chain is longer than the list, so one step for each entry is enough, and a
+        // cycle ends too.
         let step = |kind: &'k str, _| renamed.iter().find(|pair| pair.0 == kind).map_or(kind, |pair| pair.1);
         renamed.iter().fold(stored, step)
     }
@@ -135,6 +137,7 @@ impl Types {
     /// Returns the other kinds to which the known types convert an event. This runs user code.
     pub(super) fn later_kinds(&self, kind: &str, data: &[u8]) -> Vec<String> {
         let mut all = Vec::new();
+        // Skip the types that list the kinds which they convert, unless `kind` is among them.
         for known in
             self.0.iter().filter(|known| known.changes.converted.is_none_or(|all| all.contains(&kind)))
         {
@@ -150,6 +153,7 @@ impl Types {
     fn candidates(&self, query: &Query) -> Query {
         let mut wider = query.clone();
         for known in self.0.iter().filter(|known| known.convert().is_some()) {
+            // A type that does not list the kinds which it converts may convert any event.
             let Some(converted) = known.changes.converted else { return query.without_kinds() };
             for item in wider.items.iter_mut().filter(|item| !item.kinds.is_empty()) {
                 item.kinds.extend(converted.iter().map(|kind| (*kind).to_owned()));
@@ -160,6 +164,8 @@ impl Types {
 
     /// Returns `kind` and all former kinds that were renamed to it, directly or in several steps.
     fn names(&self, kind: &str) -> Vec<String> {
+        // A breadth-first search: `names` is both the result and the queue, and `next` is the first name not yet
+        // visited.
         let mut names = vec![kind.to_owned()];
         let mut next = 0;
         while let Some(name) = names.get(next).cloned() {
@@ -283,11 +289,13 @@ impl Selector {
     pub(super) fn begin(&mut self, events: &Events, positions: &Range<Offset>) -> Result<()> {
         let Selector::ByKind(filter) = self else { return Ok(()) };
         let mut covered = filter.read.lock().positions.clone();
+        // Types are only added, so another count means that a type was registered since this filter was made.
         if filter.types.len() != events.inner.types.now().len() {
             let renewed = Selector::new(events, filter.query.clone());
             filter.check(events)?;
             *self = renewed;
         }
+        // Extend the covered range so that it includes `positions`.
         if !positions.is_empty() {
             let start = if covered.is_empty() { positions.start } else { covered.start.min(positions.start) };
             covered = start..covered.end.max(positions.end);
@@ -331,6 +339,7 @@ impl KindFilter {
         if self.types.0.iter().any(|known| known.changes.is(&changes)) {
             return Ok(());
         }
+        // All handles of the event store were dropped, so there is nothing to register the type with.
         let Some(inner) = self.events.upgrade() else { return Ok(()) };
         inner.types.add(changes);
         self.check(&Events { inner })
@@ -345,6 +354,7 @@ impl KindFilter {
             |known: &Arc<KnownType>| !known.changes.renamed.is_empty() || known.convert().is_some();
         types.check_kinds(&self.query)?;
         if types.0.iter().skip(checked_types).any(can_change_kinds) {
+            // This read uses all types that are known now, while `self.matches` uses those that the reader had.
             for event in events.read(&self.query, positions)? {
                 let event = event?;
                 if !self.matches(&event, || event.data()) {

@@ -71,11 +71,14 @@ impl<'c> OtherStreams<'c> {
         let add_metadata = self.add_metadata;
         let scope = Scope::stream(stream);
         let other = self.entry(aggregates, stream)?;
+        // `None` if the stream has events that this aggregate cannot decode. There is then no state to apply events to.
         let mut cached = match other.load(aggregates, &scope) {
             Err(error) if matches!(error.kind(), ErrorKind::UnknownEvent { .. }) => None,
             cached => Some(cached?),
         };
         let first_version = other.version.unwrap_or(0) + other.events.len() as u64 + 1;
+        // Encodes an event, and proves that it can be decoded and applied. If the decoded value is not known in
+        // advance, a preview of the record is decoded.
         let encode_and_check = |(event, version)| {
             let (mut event, decoded) = A::encode_and_decode(&event);
             add_metadata(&mut event);

@@ -112,6 +112,8 @@ impl Query {
     pub fn with_kinds(mut self, kinds: impl IntoIterator<Item = impl AsRef<str>>) -> Query {
         let kinds = owned(kinds);
         if !kinds.is_empty() {
+            // Intersect the kinds of each alternative with `kinds`. Drop an alternative that has none left, because an
+            // empty list would match any kind.
             self.items.retain_mut(|item| {
                 item.kinds = kinds.iter().filter(|kind| item.has_kind(kind)).cloned().collect();
                 !item.kinds.is_empty()

@@ -62,6 +62,7 @@ impl Events {
         let Range { start, end } = positions;
         let start = start.max(partition.try_log_start_offset()?);
         let positions = start..end.min(partition.try_high_watermark()?).max(start);
+        // Updates the selector with newly registered event types, and records that these positions are read.
         selector.begin(self, &positions)?;
         let mut inputs = Vec::new();
         for item in &selector.candidates().items {
@@ -196,6 +197,7 @@ impl Events {
             Bound::Excluded(end) => *end,
             Bound::Unbounded => u64::MAX,
         };
+        // Translate the versions `first..end` into positions. An open bound needs no search.
         let start = if first > 1 { self.position_of(&query, first)? } else { 0 };
         let end = if end < u64::MAX { self.position_of(&query, end)? } else { Offset::MAX };
         self.read(&query, start..end.max(start))
@@ -222,6 +224,8 @@ impl Events {
             let middle = candidates.start.midpoint(candidates.end);
             match self.read(stream, middle..candidates.end)?.next().transpose()? {
                 Some(event) if event.version() < version => candidates.start = event.position() + 1,
+                // The first event from `middle` on qualifies, or there is none. Either way, only the lower half is left
+                // to search.
                 event => (found, candidates.end) = (event.unwrap_or(found), middle),
             }
         }
@@ -321,6 +325,7 @@ impl EventIter {
             }
         }
         loop {
+            // Find the next position of all inputs: the lowest from the front, the highest from the back.
             let mut next: Option<Offset> = None;
             for input in &mut self.inputs {
                 let position = input.peek(end)?;
@@ -330,10 +335,13 @@ impl EventIter {
                 };
             }
             let Some(next) = next else { return Ok(None) };
+            // Take the event at that position out of every input that has it.
             let mut found = None;
             for slot in self.inputs.iter_mut().map(|input| input.slot(end)) {
                 found = slot.take_if(|event| event.position() == next).or(found);
             }
+            // The inputs have only candidates, so match the query here. The event's key may have been deleted since it
+            // was read.
             if let Some(event) = found.and_then(|event| event.chosen(&self.selector))
                 && event.record.forgotten(&self.keyring)?.is_none()
             {
@@ -392,6 +400,7 @@ impl FullScan {
             self.front = shared(&records).take_while(is_wanted).collect();
             self.unread.start = next.min(self.unread.end);
         }
+        // When nothing is unread, the remaining records are those that were buffered from the other end.
         Ok(self.front.pop_front().or_else(|| self.back.pop_front()))
     }
 
@@ -409,6 +418,7 @@ impl FullScan {
             }
             self.unread.end = wanted.start;
         }
+        // When nothing is unread, the remaining records are those that were buffered from the other end.
         Ok(self.back.pop_back().or_else(|| self.front.pop_back()))
     }
 }

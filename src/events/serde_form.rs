@@ -104,6 +104,7 @@ impl Form {
             Some(ProbeResult::Adjacent { tag, content, variants }) => {
                 form(Layout::Tag { tag, content: Some(content) }, variants, false)
             }
+            // An internally tagged enum misses its tag in the probe's empty map.
             Some(ProbeResult::SerdeError(Some(SerdeError::MissingField(tag)))) => {
                 form(Layout::Tag { tag, content: None }, &[], false)
             }
@@ -117,6 +118,8 @@ impl Form {
     fn probe_untagged<T: DeserializeOwned>() -> Form {
         let (catch_all_value, variants, first_error) = Form::probe_with_key::<T>(NO_NAME);
         let (layout, variants) = match first_error {
+            // No variants were listed, and a field is missing: that field is the tag. Probe again with it; `.1` are the
+            // variants.
             Some(SerdeError::MissingField(tag)) if variants.is_empty() => {
                 (Layout::Tag { tag, content: None }, Form::probe_with_key::<T>(tag).1)
             }
@@ -146,6 +149,8 @@ impl Form {
         let form = Form::of::<T>();
         match form.layout {
             Layout::TypeName => vec![name_of::<T>()],
+            // The first probe of an internally tagged enum reveals only the tag. An unknown value for it makes serde
+            // list the variants.
             Layout::Tag { tag, content: None } if form.variants.is_empty() => {
                 Form::probe_with_key::<T>(tag).1
             }
@@ -176,6 +181,7 @@ impl Form {
             (Layout::Tag { tag, .. }, json) => json.get(tag)?.as_str()?,
             _ => return None,
         };
+        // In an untagged type, such a name can also be plain data of an untagged variant.
         if self.is_untagged && !self.has_variant(name) {
             return None;
         }
@@ -191,6 +197,7 @@ impl Form {
                 Err("its JSON does not name a variant".into())
             };
         };
+        // A tag stays in the data. Only a kind that is the key is split off.
         if self.layout != Layout::Key {
             return Ok((kind.to_owned(), Some(json)));
         }
@@ -232,6 +239,8 @@ impl Form {
                 (false, _) => read_instead(kind.into(), error),
             }),
             Layout::Tag { tag, content } => read(&data).or_else(|error| {
+                // Only an adjacently tagged enum gets a second attempt: a known variant with an empty content if it has
+                // none, and an unknown one with only its tag.
                 let (Some(content), Value::Object(mut fields)) = (content, data) else { return Err(error) };
                 if is_known_variant {
                     fields.entry(content).or_insert_with(no_fields);
@@ -246,6 +255,7 @@ impl Form {
     /// Deserializes an event of a partly untagged enum whose kind is no tagged variant. The data alone is tried first.
     /// If only the catch-all variant accepts it, that variant gets the kind together with the data.
     fn untagged_value<T: DeserializeOwned>(&self, kind: &str, data: Value) -> Result<T, CodecError> {
+        // An untagged variant is stored with the name of the type as its kind.
         if kind == name_of::<T>() {
             return Ok(T::deserialize(&data)?);
         }

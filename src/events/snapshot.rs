@@ -188,11 +188,13 @@ impl Snapshots {
         }
         let version = number(record, VERSION)?;
         let next = number(record, NEXT).filter(|next| *next >= 0 && fits(version, *next))?;
+        // A power cut or an erasure can have removed the last event that the snapshot includes.
         if !has_last_event(&self.events, record, next).ok()? {
             return None;
         }
         let state = record.value()?.to_vec();
         let omitted = number(record, OMITTED).unwrap_or(0);
+        // A snapshot that was computed while encryption keys were lost can lack events that are readable now.
         if !self.events.has_same_keys(record).ok()? {
             return None;
         }
@@ -235,8 +237,11 @@ impl Snapshots {
         let key = self.key(key);
         let version = saved.version.to_string();
         let next = saved.next.to_string();
+        // The checksum of the last event that the snapshot can include. `None` if that event is gone.
         let Some(sum) = sum_before(&self.events, saved.next)? else { return Ok(false) };
         let sum = sum.to_string();
+        // A checksum of the encryption keys that are lost now, if any. The snapshot is valid only while that set stays
+        // the same.
         let lost = self.events.lost_keys()?;
         let omitted = saved.omitted.to_string();
         let mut headers = vec![header(VERSION, &version), header(NEXT, &next), header(SUM, &sum)];

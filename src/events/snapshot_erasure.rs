@@ -63,6 +63,7 @@ pub(super) fn erase(events: &Events, streams: &[&str], erased: &[Offset]) -> Res
     let surveys = &events.inner.erasures.surveys.0;
     let streams = &streams.iter().map(|stream| stream.as_bytes()).collect();
     for topic in events.inner.store.topics() {
+        // The topic is `<event store>.snapshots`, or `<event store>.snapshots.<name>` for an encrypted event store.
         let has_snapshots = topic
             .name()
             .strip_prefix(&topic_prefix)
@@ -77,6 +78,7 @@ pub(super) fn erase(events: &Events, streams: &[&str], erased: &[Offset]) -> Res
             snapshots: snapshots.opened()?.instance(),
         };
         let mut search = SnapshotSearch { events, snapshots, streams, erased, found: Vec::new() };
+        // A survey summarizes the snapshots that earlier erasures have checked. It is put back only after success.
         let previous = surveys.lock().remove(topic.name());
         // Fall back to a full scan if the survey is outdated or the search with it fails. The index can be disabled,
         // and a search in it stops at a record whose encryption key is lost.
@@ -84,6 +86,7 @@ pub(super) fn erase(events: &Events, streams: &[&str], erased: &[Offset]) -> Res
             .filter(|previous| previous.instances == instances && previous.suffixes.len() <= SUFFIXES_MAX)
             .filter(|previous| search.search_surveyed(previous).is_ok())
             .unwrap_or_else(|| Survey { instances, ..Survey::default() });
+        // Check each snapshot that the survey does not cover yet.
         search.scan(survey.next..Offset::MAX, &mut survey)?;
         search.found.sort_unstable();
         search.found.dedup();
@@ -112,6 +115,7 @@ impl Survey {
     /// Records a snapshot that is kept: the possible suffixes of its key, and the position of its last event.
     fn add(&mut self, offset: Offset, key: &[u8], last_event: Option<Offset>) {
         for (_, suffix) in key_splits(key) {
+            // Stop one above the limit, which is enough for `erase` to see that there are too many.
             if self.suffixes.len() <= SUFFIXES_MAX {
                 self.suffixes.insert(suffix.to_owned());
             }
@@ -155,13 +159,16 @@ impl SnapshotSearch<'_> {
         for stream in self.streams {
             for suffix in survey.suffixes.iter() {
                 for record in self.snapshots.of_key(&[stream, &suffix[..]].concat(), ..survey.next)? {
+                    // `true`: the key is that of an erased stream.
                     self.check(record?.record().offset(), true)?;
                 }
             }
         }
         for SurveyBlock { offsets, positions, .. } in &survey.blocks {
+            // `first` is the first erased position that is not before the block's range.
             let first = self.erased.get(self.erased.partition_point(|position| *position < positions.start));
             if first.is_some_and(|first| positions.contains(first)) {
+                // These snapshots are in `survey` already, so the scan fills one that is thrown away.
                 self.scan(offsets.clone(), &mut Survey::default())?;
             }
         }
@@ -220,6 +227,7 @@ impl SnapshotSearch<'_> {
         if key_matches && (record.is_erased() || record.headers().get(NEXT).is_some()) {
             return Ok(Verdict::Erase);
         }
+        // A record without a numeric version and a valid `next` position is no snapshot.
         let [Some(_), Some(next @ 0..)] = [VERSION, NEXT].map(|name| number::<Offset>(&record, name)) else {
             return Ok(Verdict::Keep(None));
         };

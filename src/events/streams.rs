@@ -47,6 +47,7 @@ impl Events {
         let instance = log.instance();
         let end = log.high_watermark();
         let before = self.inner.stream_names.lock().end;
+        // Continue the last scan, unless the log was opened again since.
         let from = match before {
             Some((read_instance, read_to)) if read_instance == instance => read_to,
             _ => log.log_start(),

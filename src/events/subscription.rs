@@ -215,6 +215,7 @@ impl Subscription {
     /// Returns the errors of [`Consumer::poll`](crate::Consumer::poll) and
     /// [`Consumer::commit_async`](crate::Consumer::commit_async). The next call tries again.
     pub fn next_within(&mut self, timeout: Duration) -> Result<Option<RecordedEvent>> {
+        // `None` means no deadline: the timeout is too long for an `Instant`.
         let deadline = Instant::now().checked_add(timeout);
         self.begin_next()?;
         if self.is_woken() {
@@ -352,6 +353,7 @@ impl Subscription {
     /// Prepares for returning the next event: resolves a transaction in doubt, discards outdated buffered events, marks
     /// the previous event as handled, and stores the position if that is due.
     fn begin_next(&mut self) -> Result<()> {
+        // The last transaction is in doubt. The group's committed offset shows whether it has taken effect.
         if self.must_seek {
             self.consumer.seek_to_committed()?;
             self.ready.clear();
@@ -369,6 +371,7 @@ impl Subscription {
         let keyring = self.events.inner.store.keyring();
         let has_erased = self.watch.has_erased()?;
         match self.ready.front() {
+            // Read again from the first buffered event.
             Some(next) if has_erased || next.record.may_be_forgotten(keyring)? => {
                 let position = next.position();
                 // If the seek fails, rewind the watch so that the next call detects the erasure again.
@@ -376,6 +379,7 @@ impl Subscription {
                 self.read_to = Some(position);
                 self.ready.clear();
             }
+            // No event is buffered here, but the consumer may have fetched records ahead.
             None if has_erased => self.consumer.discard_fetched(),
             _ => {}
         }
@@ -389,6 +393,8 @@ impl Subscription {
         // restart.
         self.events.inner.topic.check_not_deleted()?;
         let read_to = self.consumer.position(self.events.name(), 0).ok();
+        // The selector picks up newly registered event types. It fails if one of them matches an event that was already
+        // skipped.
         if let Some(first) = records.iter().next().map(|first| first.offset())
             && let Err(error) = self.selector.begin(&self.events, &(first..read_to.unwrap_or(first)))
         {
@@ -399,6 +405,7 @@ impl Subscription {
         self.read_to = read_to;
         let events = shared(records).filter_map(RecordedEvent::new);
         self.ready.extend(events.filter_map(|event| event.chosen(&self.selector)));
+        // Fewer than one in `SPARSE_RATIO` of the polled records have matched.
         if let Some(from) = read_to
             && self.ready.len() * SPARSE_RATIO < records.len()
         {
@@ -420,6 +427,7 @@ impl Subscription {
         let query = self.selector.candidates().clone();
         let found = self.events.read_with(Selector::Plain(query.clone()), from..end)?;
         let found: Vec<RecordedEvent> = found.take(SEARCHED_EVENTS).collect::<Result<_>>()?;
+        // If the limit was reached, the search has covered only the positions up to its last event.
         let end = found.get(SEARCHED_EVENTS - 1).map_or(end, |last| last.position() + 1);
         self.selector.begin(&self.events, &(from..end))?;
         // Discard the result if a type was registered meanwhile that widens the query.
@@ -445,6 +453,7 @@ impl Subscription {
             };
             self.buffer_matching(&records)?;
             if self.ready.is_empty() && records.is_empty() {
+                // `buffer_matching` may have advanced the position. Store it before the task sleeps.
                 self.store_position()?;
             } else if self.ready.is_empty() {
                 // No polled record has matched. Yield to other tasks, and poll again at once.
@@ -510,6 +519,7 @@ impl Subscription {
             Err(error) if matches!(error.kind(), ErrorKind::NotOwner { .. }) => {}
             stored => stored?,
         }
+        // Reporting success clears an earlier failure.
         self.report_position(&Ok(()));
         self.committed = self.handled;
         self.committed_at = self.events.now();
@@ -601,6 +611,7 @@ impl AsyncSubscription {
             return Poll::Pending;
         }
         match committed.and_then(|()| self.inner.poll_event(cx)) {
+            // No event yet. The inner call has arranged for the task to be woken.
             Ok(None) => {
                 self.consecutive_events = 0;
                 Poll::Pending
@@ -670,6 +681,7 @@ impl AsyncSubscription {
         let Some(handled) = subscription.handled else { return Ok(()) };
         subscription.consumer.commit_offsets_async([(subscription.events.name(), 0, handled)])?;
         subscription.committed = Some(handled);
+        // The offset was written without a sync. Wait until the offsets topic has committed it.
         subscription.events.inner.store.topic(OFFSETS_TOPIC)?.all_committed().await
     }
 

@@ -74,6 +74,7 @@ impl Turns {
     pub(super) async fn take(&self, query: Arc<Query>, terms: TurnTerms) -> CommandTurn<'_> {
         let turn = CommandTurn { turns: self, query, ticket: Ticket::default() };
         match terms.wait {
+            // The guard of this arm either takes a free turn, or joins the queue for the arms below.
             _ if turn.acquire_or_enqueue(terms) => {}
             Wait::Task => turn.ticket.receive().await,
             Wait::Thread => {
@@ -111,6 +112,7 @@ impl CommandTurn<'_> {
     /// the wait is over.
     fn take_over(&self, terms: TurnTerms) -> bool {
         let mut queues = self.turns.0.lock();
+        // Without a queue there is no holder to wait for.
         let Some(queue) = queues.get_mut(&self.query) else { return true };
         let first = queue.waiting.iter().find(|(_, terms)| terms.wait == Wait::Thread);
         let may_take = queue.since.elapsed() >= queue.terms.length
@@ -143,9 +145,11 @@ impl Drop for CommandTurn<'_> {
     fn drop(&mut self) {
         let mut queues = self.turns.0.lock();
         let Some(queue) = queues.get_mut(&self.query) else { return };
+        // This command is a waiter, or its turn was taken away. It only leaves the queue.
         if !self.has_ticket(&queue.holder) {
             return queue.waiting.retain(|(other, _)| !self.has_ticket(other));
         }
+        // This command holds the turn. Pass it to the first waiter, who is woken after the lock is released.
         let Some((next, terms)) = queue.waiting.pop_front() else {
             queues.remove(&self.query);
             return;

@@ -311,6 +311,7 @@ fn upgrade<T: EventType>(form: &Form, stored: &str, data: &mut Value) -> String 
         T::upgrade(&mut kind, data);
     }
     // The kind of a tagged enum is in its data too, and `upgrade` can change either.
+    // The tag decides, unless `upgrade` has changed only `kind`.
     if let Some(tag) = tag_in(data).filter(|tag| kind == stored || Some(tag) != tag_before.as_ref()) {
         kind = tag;
     }
@@ -342,6 +343,8 @@ fn changes<T: EventType>() -> Changes {
 /// Returns the function that computes the converted kinds of an event. Returns `None` if `T` has no aliases, is not
 /// partly untagged, and overrides neither `upgrade` nor `split`, so that only [`EventType::RENAMED`] can change a kind.
 fn converter<T: EventType>() -> Option<Convert> {
+    // Called with an empty kind, the default `upgrade` and `split` answer with the name of the type. Any other answer,
+    // or a panic, comes from an override.
     let has_default_conversions = || {
         let mut kind = String::new();
         let mut data = Value::Object(Map::new());
@@ -390,6 +393,7 @@ fn converted_kinds<T: EventType>(stored: &str, data: &[u8]) -> Result<Vec<String
             kinds.push(name_of::<T>().to_owned());
         }
     } else if form.has_aliases {
+        // Decoding and encoding again turns an alias into the variant's main name.
         kinds.extend(form.value(&kind, data).and_then(|value| kind_of(&value)).ok());
     }
     Ok(kinds)

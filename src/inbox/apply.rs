@@ -16,6 +16,7 @@ use crate::{Group, ProducerConfig, Store, TopicConfig};
 
 /// Executes a request and classifies its outcome. A repeated request is first checked against the current state.
 pub(super) fn carry_out(store: &Store, request: &Request) -> Outcome {
+    // Whether an earlier attempt may have taken effect, so that an error now leaves the request in doubt.
     let mut may_be_done = false;
     if request.is_repeat {
         match repeat::decide(store, request) {

@@ -112,9 +112,11 @@ impl Caller {
     pub(super) fn call(&self, mut request: Request, id: Option<u128>, timeout: Duration) -> Result<Answer> {
         callback::check_outside("a call of Inbox")?;
         self.dir.storage.check_process()?;
+        // The id of the request file that is in the inbox, if any. `attempt` sets it.
         let mut running = id;
         let mut deadline = Deadline::after(timeout);
         let start = Instant::now();
+        // The last refusal for a full queue. It is returned in place of the timeout.
         let mut queue_full = None;
         loop {
             request.expires_ms = deadline.at_ms;
@@ -138,6 +140,7 @@ impl Caller {
                     continue;
                 }
                 Ok(AttemptResult::Answered(Outcome::Refused { error })) => return Err(error),
+                // Neither this attempt nor an earlier one was executed, so the error is definite.
                 Ok(AttemptResult::Answered(Outcome::NotExecuted { error })) | Err(error)
                     if !request.is_repeat =>
                 {
@@ -146,12 +149,14 @@ impl Caller {
                         _ => error,
                     });
                 }
+                // This attempt was not executed, but an earlier one may have been.
                 Ok(AttemptResult::Answered(Outcome::NotExecuted { error })) | Err(error) => (error, false),
                 Ok(AttemptResult::Answered(Outcome::InDoubt { error }))
                     if !matches!(error.kind(), ErrorKind::Closed) =>
                 {
                     (error, false)
                 }
+                // The command line tool, which sets `tell`, waits as long as the writer is working on the request.
                 Ok(AttemptResult::Running) if self.tell.is_some() => {
                     deadline = Deadline::after(timeout);
                     continue;
@@ -194,6 +199,7 @@ impl Caller {
         deadline: &Deadline,
         posted: &mut Option<u128>,
     ) -> Result<AttemptResult> {
+        // `true`: a command that holds the store until it is wanted may be asked to close it.
         if let Some(store) = self.reach(&self.options, deadline, true)? {
             // The result is already durable, so an error from closing the store does not concern the caller.
             return Ok(AttemptResult::Answered(apply::carry_out(&store, request)));
@@ -204,6 +210,7 @@ impl Caller {
         }
         bytes.resize(bytes.len().max(FILE_BYTES_MIN), 0);
         let id = *posted.insert(u128::from_be_bytes(random()?));
+        // The last argument says that a request other than a send may use the store's reserve if the disk is full.
         let written = self.dir.write(id, &bytes, !matches!(request.op, Op::Send { .. }));
         match written.and_then(|()| self.dir.rename(id, Stage::New, Stage::Request)) {
             Ok(()) => Ok(self.wait(id, deadline)),
@@ -245,6 +252,7 @@ impl Caller {
         may_ask: bool,
     ) -> Result<Option<Store>> {
         let began = Instant::now();
+        // Since when the lock has had a holder that is not known to serve the inbox or to close the store soon.
         let mut unknown_since = Instant::now();
         let mut asking = self.dir.asking();
         let mut tell = self.tell;
@@ -252,6 +260,7 @@ impl Caller {
             match self.pending_if_served() {
                 // The inbox is full.
                 Ok(Some(INBOX_FILES_MAX..)) => {}
+                // A writer serves the inbox. Remember which store it has, for `check_not_replaced`.
                 Ok(Some(_)) => {
                     if let Ok(id) = store_id(&self.dir) {
                         *self.store_id.lock() = id;
@@ -267,6 +276,7 @@ impl Caller {
                         return opened.map(Some);
                     };
                     served?;
+                    // Print the message about a long wait, once.
                     if let Some(tell) = tell.take_if(|_| began.elapsed() >= SILENCE_MAX) {
                         tell(format!("waiting for {}, which is in use by {holder}", self.root.display()));
                     }
@@ -292,6 +302,7 @@ impl Caller {
     /// Waits for the answer to the request `id`, with a watch on the inbox if one is available, and otherwise by
     /// polling.
     fn wait(&self, id: u128, deadline: &Deadline) -> AttemptResult {
+        // Take a slot of the pool, if one is left, and create its watch on first use.
         let idle = self.watches.lock().pop();
         let watch = idle.map(|idle| idle.unwrap_or_else(|| self.dir.storage.watch()));
         let began = Instant::now();
@@ -302,6 +313,8 @@ impl Caller {
                 tell(format!("waiting for the answer of the program that has {}", self.root.display()));
             }
             let watching = watch.as_ref().filter(|watch| watch.watch_renames(&self.dir.path).is_some());
+            // Every `PAUSE_MAX`, check the writer and the stage of the request. In between, only try to take the
+            // answer.
             let is_due = checked.elapsed() >= PAUSE_MAX;
             let is_gone = is_due && matches!(self.pending_if_served(), Ok(None));
             checked = if is_due { Instant::now() } else { checked };
@@ -315,6 +328,7 @@ impl Caller {
                 Err(error) if is_over => break AttemptResult::Answered(Outcome::InDoubt { error }),
                 Ok(None) | Err(_) => {}
             }
+            // Without a watch, poll with pauses that grow with the time waited.
             let pause = (began.elapsed() / 4).clamp(Duration::from_micros(100), PAUSE_MAX);
             match watching {
                 Some(watch) => {
@@ -333,6 +347,7 @@ impl Caller {
     /// The stages are checked in the order of the renames, so that a concurrent rename cannot hide the file.
     fn check_request(&self, id: u128, is_writer_gone: bool, is_over: bool) -> Result<Option<AttemptResult>> {
         let open = |stage| unless_not_found(self.dir.storage.open(&self.dir.file(id, stage), Open::Read));
+        // A successful removal proves that the request was never claimed.
         if is_writer_gone || is_over {
             if self.dir.remove(id, Stage::Request)? {
                 return Ok(Some(AttemptResult::Withdrawn));

@@ -90,6 +90,8 @@ impl Inbox {
             Stay::Long => InboxRole::None,
         };
         let timeout = TIMEOUT.saturating_add(caller.lock_timeout);
+        // `None` if a program serves the inbox. The last argument says whether another command may be asked to close
+        // the store.
         let store = caller.reach(
             &options,
             &Deadline::after(timeout),
@@ -198,6 +200,7 @@ impl Feed {
     /// Buffers a record. If it would not fit into the request, the buffered records are sent first.
     pub fn send(&mut self, mut record: Record<'_>) -> Result<()> {
         let bytes = BatchBuilder::size_bound(record.key, record.value, record.all_headers());
+        // After an earlier failure, `flush` returns that error.
         if self.outgoing.bytes + bytes > self.request_bytes()
             || self.outgoing.count >= REQUEST_ITEMS_MAX
             || self.failure.is_some()
@@ -231,8 +234,10 @@ impl Feed {
 
     /// Sends the buffered records as one request, and updates the sequence numbers and the last offsets.
     fn request(&mut self) -> Result<()> {
+        // For each partition of the topic in this request, the sequence number after its records.
         let mut ends = Vec::new();
         let sequences = &mut self.sequences;
+        // The closure returns the first sequence number of a batch with `count` records, and advances the counter.
         let parts = std::mem::take(&mut self.outgoing).into_parts(
             self.inbox.store(),
             |topic, partition, count| {

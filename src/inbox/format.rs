@@ -334,6 +334,7 @@ const COMPATIBLE_KINDS_MAX: i16 = 24;
 fn put_compatible_kind(error: &Error, out: &mut Writer) -> bool {
     let start = out.0.len();
     error.kind().put(out);
+    // Read the tag back from the bytes that were just written.
     let is_compatible =
         i16::get(&mut Reader::new(&out.0[start..])).is_ok_and(|number| number <= COMPATIBLE_KINDS_MAX);
     if !is_compatible {
@@ -358,6 +359,7 @@ impl Wire for Error {
 
     fn get(from: &mut Reader<'_>) -> Decoded<Self> {
         let compatible = ErrorKind::get(from)?;
+        // If the exact kind follows and this version knows it, it replaces the fallback.
         let (mut kind, partition): (_, Option<TopicPartition>) =
             Wire::get(from).unwrap_or((compatible, None));
         if let ErrorKind::QueueFull { holder, .. } = &mut kind {

@@ -196,6 +196,7 @@ impl Inbox {
     pub fn send_all<'r>(&self, records: impl IntoIterator<Item = Record<'r>>) -> Result<Vec<Receipt>> {
         let Shared { store, producers, caller } = &*self.shared;
         caller.dir.storage.check_process()?;
+        // The producer id and epoch let the writer recognize a repeat. Reuse an idle producer, or make a new one.
         let idle = producers.lock().pop();
         let (producer_id, epoch) = match idle {
             Some(idle) => idle,
@@ -215,6 +216,7 @@ impl Inbox {
                 outgoing.push(store, record, now_ms, turn)?;
             }
             let keyed = outgoing.keyed.clone();
+            // Each request has its own epoch, so the sequence numbers of all partitions begin at 0.
             let parts = outgoing.into_parts(store, |_, _, _| 0)?;
             if parts.is_empty() {
                 break Answer::Sent { receipts: Vec::new() };
@@ -269,6 +271,7 @@ impl Inbox {
         group: &str,
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
     ) -> Result<()> {
+        // The topic of the previous offset, which saves a lookup if the next one has the same.
         let mut last: Option<Target> = None;
         let offsets = offsets.into_iter().map(|(name, partition, offset)| {
             let topic = match last.take() {

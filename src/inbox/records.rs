@@ -96,6 +96,7 @@ impl Outgoing {
                 self.topics.entry(name.to_owned()).or_insert((topic, SortedMap::new()))
             }
         };
+        // Record the partition count by which keys are placed, so that the writer can detect a growth.
         if record.partition.is_none() && key.is_some() && self.keyed.iter().all(|seen| seen.name != name) {
             self.keyed.push(SeenTopic { name: name.to_owned(), partitions: topic.partitions() });
         }
@@ -106,6 +107,7 @@ impl Outgoing {
             None => *self.keyless.entry(name.to_owned()).or_insert(any_partition(topic, turn)),
         };
         let batch = batches.entry(partition).or_insert_with(|| BatchBuilder::new(0));
+        // The offset of a record is its index in the request, by which the writer orders the receipts.
         batch.push_at(self.count as i32, record.timestamp_ms.unwrap_or(now_ms), key, value, headers)?;
         self.count += 1;
         Ok(())
@@ -245,6 +247,7 @@ pub(super) fn answer(parts: &[Incoming]) -> Outcome {
         let _ = part.log.bound_unsynced();
         let partition = part.partition.number();
         let durability = Some(part.log.durability(part.end()));
+        // Pair each stored offset with its record. A batch with `LogAppendTime` replaces the record's own timestamp.
         let offsets = part.stored.iter().flat_map(|batch| {
             let has_append_time = batch.timestamp_type() == TimestampType::LogAppendTime;
             let time = has_append_time.then_some(batch.max_timestamp);
@@ -255,6 +258,7 @@ pub(super) fn answer(parts: &[Incoming]) -> Outcome {
             receipts.push((*index, Receipt { partition, offset, timestamp_ms, durability }));
         }
     }
+    // Return the receipts in the order of the request.
     if parts.len() > 1 {
         sort_by_key(&mut receipts, |(index, _)| *index);
     }
@@ -271,6 +275,7 @@ impl Incoming {
             return Err(refused("its producer is invalid"));
         }
         let names = &store.env().producers.names;
+        // A named producer is fenced once its name has been opened again.
         if let Some(producer) = names.name_of(send.producer_id)
             && names
                 .newest(&producer)
@@ -294,6 +299,7 @@ impl Incoming {
     fn find_earlier_attempts(&mut self, send: &Batches, part: &PartitionBatch, age_ms: u64) -> Result<()> {
         let log = &self.log;
         let id = send.producer_id;
+        // The sequence number that the log expects from this producer. `None` if the log has no state for it.
         let next_sequence = match log.producers.last_offset_of(&[id])? {
             Some(_) => Some(log.producers.next_sequence(id, send.epoch)?),
             None => None,
@@ -304,6 +310,8 @@ impl Incoming {
         }
         let end = log.log_end();
         log.wait_committed(end, None)?;
+        // `next` is the offset of the scan, and `sequence` that of the next batch to find. `has_gaps` says that records
+        // of the scanned range were deleted.
         let mut next = part.since.max(log.log_start());
         let mut sequence = part.sequence;
         let mut has_gaps = next > part.since;
@@ -352,6 +360,7 @@ impl Incoming {
         let config = ProducerConfig::default().compression(send.compression);
         let (codec, largest) = topic.inner.codec_and_largest_batch(&config);
         let largest = largest.min(GATHER_BYTES);
+        // Earlier attempts have stored the first `stored` records. They get receipts, but are not appended again.
         let stored: Offset = self.stored.iter().map(|batch| batch.next_offset() - batch.base_offset).sum();
         let mut sequence = increment_sequence(part.sequence, stored as i32);
         let mut builder = BatchBuilder::new(largest.min(part.batch.0.len()));
@@ -363,6 +372,7 @@ impl Incoming {
         };
         for (number, raw) in (0..).zip(RecordIter::new(section)) {
             let timestamp = header.timestamp(raw.timestamp_delta);
+            // `offset_delta` is the record's index in the request.
             self.records.push((raw.offset_delta, timestamp));
             if number < stored {
                 continue;

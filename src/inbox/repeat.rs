@@ -55,11 +55,14 @@ pub(super) fn decide(store: &Store, request: &Request) -> Result<Repeat> {
             Repeat::MayBeDone
         }
         Op::CreateTopic { name, settings } => match (store.topic(name), &request.seen.catalog) {
+            // The topic existed before the first attempt, so that attempt cannot have created it.
             (Ok(_), Some(seen)) if seen.has_topic => Repeat::AsFirst,
+            // An earlier attempt may have created it. `open_topic` checks that it has the requested settings.
             (Ok(_), _) => {
                 store.open_topic(name, TopicConfig::from_settings(settings)?)?;
                 Repeat::Done
             }
+            // The topic is missing, and none was deleted since, so no attempt has created it.
             (Err(_), Some(seen)) if seen.deletions == store.deletions_checksum()? => Repeat::AsFirst,
             (Err(_), _) => return Err(refused("the program may have deleted the topic since")),
         },
@@ -83,6 +86,7 @@ pub(super) fn decide(store: &Store, request: &Request) -> Result<Repeat> {
             Ok(_) => Repeat::AsFirst,
         },
         Op::DeleteRecords { topic, partition, before } => match topic.find(store)?.partition(*partition) {
+            // The records are gone already, perhaps by an earlier attempt.
             Ok(partition) if partition.try_log_start_offset()? >= *before => Repeat::MayBeDone,
             _ => Repeat::AsFirst,
         },

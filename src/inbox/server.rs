@@ -92,6 +92,7 @@ fn start(store: &Store) -> Result<Arc<dyn InboxServer>> {
         let failed = |error| Error::io(&server.dir.path, "start thread", &error);
         server.threads.lock().push(thread.map_err(failed).inspect_err(|_| server.dir.delete())?);
     }
+    // The store finds the server among its attachments, and so can call `maintain`.
     Ok(store.attached(0, || Ok(RunningServer(server)))?)
 }
 
@@ -132,6 +133,7 @@ impl Server {
     /// Serves the pending requests once. Returns whether it has claimed any.
     fn serve(self: &Arc<Self>) -> Result<bool> {
         let now = self.store.env().clock.monotonic();
+        // Taking the state excludes other threads. If it is gone, another one is serving.
         let Some(mut state) = self.state.lock().take() else { return Ok(false) };
         let requests = self.scan_inbox(&mut state, now);
         let served = requests.map(|requests| self.serve_all(&requests));
@@ -156,12 +158,15 @@ impl Server {
         let mut requests = Vec::new();
         let before = std::mem::take(&mut state.waiting);
         let mut removed = Ok(true);
+        // `New` is a request that is being written. Such a file, or an answer that is not taken, is removed after
+        // `INBOX_KEEP_TIME`.
         for (id, stage) in listing.files {
             let key = (id, stage == Stage::New);
             let first_seen = before.get(&key).copied().unwrap_or(now);
             match stage {
                 Stage::Request => requests.push(id),
-                // A claimed file may belong to a long request that is still running.
+                // A claimed file may belong to a long request that is still running. The first thread is the one that
+                // serves the inbox.
                 Stage::Claimed if self.threads.lock().iter().skip(1).any(|job| !job.is_finished()) => {}
                 Stage::New | Stage::Answer if now.saturating_sub(first_seen) < INBOX_KEEP_TIME => {
                     state.waiting.insert(key, first_seen);
@@ -177,6 +182,7 @@ impl Server {
     /// round of syncs, and long requests get their own threads. Returns whether it has claimed any.
     fn serve_all(self: &Arc<Self>, ids: &[u128]) -> bool {
         let store = &self.store;
+        // The sends that are appended, and wait for the shared commit below.
         let mut sends = Vec::new();
         let mut bytes = 0;
         let mut has_claimed = false;

@@ -126,7 +126,9 @@ impl Recent {
         }
         for number in self.linked..self.links.len() {
             let slot = self.slot(self.links[number].hash);
+            // Entry numbers in the table and in the links are 1-based, so that 0 means none.
             let previous = std::mem::replace(&mut self.last[slot], number as u32 + 1);
+            // Follow the skip links back to the first entry that does not have a lower rank.
             let mut skip = previous;
             while let Some(earlier) = self.by_number(skip)
                 && rank(skip) < rank(number as u32 + 1)

@@ -107,6 +107,7 @@ impl Head {
         };
         let sum = crc32c::crc32c(&bytes[..HEAD_BYTES - SUM_BYTES]);
         let is_range = 0 <= head.from && head.from < head.to;
+        // `rest` is now the stored checksum.
         (magic == MAGIC && rest == sum.to_le_bytes() && is_range).then_some(head)
     }
 
@@ -222,6 +223,7 @@ impl Run {
         let begin = self.lower_bound(sort_key(start), bucket.clone())?;
         // Most values have few entries, so try a short linear scan before the binary search for the end.
         for next in begin..bucket.end.min(begin + 8) {
+            // `.0` is the sort key of the entry.
             if self.read_entry(next)?.0 >= sort_key(end) {
                 return Ok(begin..next);
             }
@@ -269,6 +271,7 @@ impl Run {
         // entries, so switch to bisection after a few steps.
         const ESTIMATES: usize = 8;
         let count = self.head.count as usize;
+        // The expected number of entries in that many buckets.
         let entries_of = |buckets: usize| (buckets as u64 * count as u64 / BUCKETS as u64) as usize;
         let mut high = count;
         let mut estimate = if low == 0 { entries_of(bucket) } else { low };
@@ -309,6 +312,7 @@ impl Run {
                 starts.is_sorted() && starts.first() == Some(&0) && starts.last() == Some(&self.head.count);
             return if is_valid { Ok(starts) } else { Err(self.damaged()) };
         }
+        // The small form has the bucket of each entry. Count the entries of each bucket, and then sum the counts up.
         let mut starts = MappedVec::filled(0, BUCKETS + 1);
         for bits in bytes.as_chunks().0 {
             starts[usize::from(u16::from_le_bytes(*bits)) + 1] += 1;
@@ -347,6 +351,7 @@ impl Run {
         let found = match &self.source {
             RunSource::Region(region) => {
                 for block in blocks {
+                    // The bit in `checked` that says that this block was verified.
                     let word = self.checked.get(block / 64);
                     let bit = 1 << (block % 64);
                     if word.is_some_and(|word| word.load(Ordering::Relaxed) & bit != 0) {
@@ -362,6 +367,7 @@ impl Run {
                 region.bytes().get(HEAD_BYTES + range.start..HEAD_BYTES + range.end)
             }
             RunSource::File(file) => {
+                // Read and verify the whole blocks, then return the requested part.
                 let first = blocks.start * BLOCK_BYTES;
                 let end = blocks.end * BLOCK_BYTES;
                 copy.resize(end.min(self.head.body_bytes()).saturating_sub(first), 0);

@@ -71,6 +71,7 @@ fn fill_directory(directory: &mut [u8], head: &Head, starts: &[u32]) {
         }
         return;
     }
+    // The small form has one slot for each entry, with the number of its bucket.
     for (bucket, range) in starts.windows(2).enumerate().filter(|(_, range)| range[0] < range[1]) {
         directory.as_chunks_mut().0[range[0] as usize..range[1] as usize].fill((bucket as u16).to_le_bytes());
     }
@@ -138,6 +139,7 @@ impl Run {
         let (Some(first), Some(last)) = (runs.first(), runs.last()) else {
             return Err(ErrorKind::Closed.into());
         };
+        // The merged run records the last batch of the newest run that has one.
         let marks = runs.iter().rev().map(|run| run.head.last);
         let mark = marks.into_iter().find(|mark| *mark != Mark::NONE).unwrap_or(Mark::NONE);
         let head = Head { from: first.head.from, last: mark, ..last.head };
@@ -159,10 +161,12 @@ impl Run {
         let mut inputs = vec![MergeInput::new(self, head.from)?.without(offsets)?];
         for part in parts {
             inputs.push(MergeInput::new(part, head.from)?);
+            // If the replaced offsets reach the end of the run, its last batch comes from `parts`.
             if offsets.end == head.to && part.head.last != Mark::NONE {
                 head.last = part.head.last;
             }
         }
+        // `true`: sync the new file.
         Run::of_inputs(storage, dir, head, inputs, true, stop)
     }
 
@@ -176,6 +180,7 @@ impl Run {
         stop: &dyn Fn() -> bool,
     ) -> Result<Run> {
         let last = inputs.last().ok_or(ErrorKind::Closed)?.run;
+        // The last of the bucket starts is the number of entries.
         let counts = inputs.iter().map(|input| u64::from(input.kept()[BUCKETS])).sum::<u64>();
         head.count = u32::try_from(counts).map_err(|_| last.damaged())?;
         let file = create(storage, dir, &head)?;
@@ -279,6 +284,8 @@ impl<'r> MergeInput<'r> {
 
     /// Excludes the entries of these offsets from the merge. The merged run must begin where this one does.
     fn without(mut self, offsets: &Range<Offset>) -> Result<Self> {
+        // Set `excluded` first, because `keeps` reads it. One pass then counts the kept entries of each bucket, and the
+        // input is rewound.
         self.excluded = Some((offsets.clone(), MappedVec::new()));
         let mut kept = MappedVec::filled(0, BUCKETS + 1);
         for bucket in 0..BUCKETS {
@@ -331,6 +338,7 @@ fn merge_into(
     mut inputs: Vec<MergeInput<'_>>,
     stop: &dyn Fn() -> bool,
 ) -> Result<()> {
+    // First the directory: each bucket starts at the sum of its starts in the inputs.
     let mut starts = MappedVec::filled(0, BUCKETS + 1);
     for input in &inputs {
         for (all, own) in starts.iter_mut().zip(input.kept()) {
@@ -347,6 +355,7 @@ fn merge_into(
         if bucket % 256 == 0 && stop() {
             return Err(ErrorKind::Closed.into());
         }
+        // Then the entries: write the least next entry of all inputs, until the bucket is exhausted.
         loop {
             let mut least = None;
             for (i, input) in inputs.iter_mut().enumerate() {

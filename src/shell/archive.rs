@@ -146,6 +146,7 @@ impl AddRounds {
         };
         let config = config.interval(if self.follow { Some(self.every) } else { None });
         let archiver = store.archive_to(context.objects(&self.archive)?, config)?;
+        // With `--follow` alone, no round is requested here: the archiver makes them at its interval.
         let round = if self.resend {
             Some(archiver.resend())
         } else if self.drop_history {
@@ -176,6 +177,7 @@ impl AddRounds {
         object["rounds_removed"] = stats.rounds_removed.into();
         object["oldest_ms"] = stats.oldest_ms.into();
         output::said(context.json, text, &object)?;
+        // The round has succeeded, but the command still fails if the archiver reports a problem, such as lost objects.
         match stats.failure {
             Some(loss) => Err(loss.into()),
             None => Ok(()),
@@ -208,6 +210,8 @@ fn follow(context: &Context<'_>, archiver: Archiver, bar: &ProgressBar, is_ended
     let say = |text: String, object: Value| {
         let _ = if context.json { output::json_line(&object) } else { output::line(text) };
     };
+    // The last round that was printed, the number of pruned rounds that was reported, and the kind of the current
+    // error.
     let mut printed = None;
     let mut pruned = 0;
     let mut told = None;
@@ -270,6 +274,7 @@ impl History {
         }
         let history = archive.history()?;
         let times = Times::local();
+        // `.1` is the callback that moves the progress bar.
         let damaged = if self.verify { archive.verify(progress("verifying").1)? } else { history.damaged };
         if context.json {
             output::json(&history.rounds.iter().map(round_json).collect())?;
@@ -428,6 +433,7 @@ impl Repair {
             .options(context.options.clone())
             .progress(progress("reading").1);
         let report = if self.execute { repair.execute(context.dir) } else { repair.plan(context.dir) }?;
+        // This drops the progress callback, and so clears the bar before the report is printed.
         drop(repair);
         let is_mended = report.remaining.is_empty() && (report.lost.is_empty() || self.accept_loss);
         if context.json {

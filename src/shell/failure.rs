@@ -106,6 +106,7 @@ impl Failure {
 /// Returns the text of a library error for a shell user, and the exit code. The text says what to type next
 /// instead of which function to call.
 fn explain(error: &Error) -> (String, u8) {
+    // An arm that yields a text has the exit code `USAGE`. Those for problems of the data return early.
     let text = match error.kind() {
         ErrorKind::UnknownTopic { topic } => {
             format!("there is no topic {topic:?}; \"logstead topics\" lists the existing topics")

@@ -90,6 +90,7 @@ pub fn is_date(text: &str) -> bool {
 
 /// Parses a time, or a duration before now such as `-2h`, and returns it in milliseconds since 1970.
 pub fn time(text: &str, now: Timestamp, zone: Option<TimeZone>) -> Result<i64, String> {
+    // A time with the name of its zone in brackets. Without a UTC offset it can be ambiguous, which `in_zone` refuses.
     if let Some((_, name)) = text.strip_suffix(']').and_then(|text| text.split_once('[')) {
         let time = text.parse::<ZonedDateTime>().map_err(|error| format!("{error}; {WITH_OFFSET}"))?;
         return match text.parse::<Timestamp>() {
@@ -97,6 +98,7 @@ pub fn time(text: &str, now: Timestamp, zone: Option<TimeZone>) -> Result<i64, S
             Err(_) => in_zone(text.parse().unwrap_or(time.datetime()), time.time_zone(), name),
         };
     }
+    // A time with a UTC offset, then one in the user's zone, then a duration before now.
     if let Ok(time) = text.parse::<Timestamp>() {
         return Ok(time.as_millisecond());
     }
@@ -106,6 +108,7 @@ pub fn time(text: &str, now: Timestamp, zone: Option<TimeZone>) -> Result<i64, S
         return in_zone(time, &zone, "the local time zone");
     }
     if text.starts_with('-') || text.ends_with("ago") {
+        // Both forms parse as a negative span, so it is added.
         let before = text.parse::<Span>().map_err(|error| error.to_string())?;
         let now = ZonedDateTime::new(now, zone.unwrap_or(TimeZone::UTC));
         let time = now.checked_add(before).map_err(|error| error.to_string())?;

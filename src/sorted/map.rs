@@ -198,6 +198,7 @@ impl<K, V> SortedMap<K, V> {
                 _ => chunk = middle,
             }
         }
+        // Then a binary search within that chunk.
         let mut index = 0;
         let mut end = self.chunks[chunk].len();
         while index < end {
@@ -219,6 +220,7 @@ impl<K, V> SortedMap<K, V> {
     {
         match self.find(key) {
             Err(position) if self.is_empty() => position,
+            // `skip(0, ..)` turns a position at the end of a chunk into the start of the next one.
             Err(position) => position.skip(0, self.chunks[position.chunk].len()),
             Ok(position) => position.skip(is_after.into(), self.chunks[position.chunk].len()),
         }
@@ -300,6 +302,7 @@ impl<K: Ord, V> SortedMap<K, V> {
     /// Removes the entries from a key on, and returns them.
     pub(crate) fn split_off(&mut self, key: &K) -> Self {
         let EntryPosition { chunk, index } = self.seek(key, false);
+        // Move the whole chunks first. If the key is inside a chunk, that chunk's tail is put in front of them.
         let mut chunks = self.chunks.split_off(chunk + usize::from(index > 0));
         if index > 0 {
             chunks.insert(0, self.chunks[chunk].split_off(index));

@@ -165,6 +165,7 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
                 why: format!("its {part}: {why}"),
             })
         };
+        // `false`: keys are never encrypted, so the error may quote one.
         let key = self.keys.read(record.key()).map_err(|why| failed("key", why, false))?;
         let value =
             self.values.read(record.value()).map_err(|why| failed("value", why, record.is_encrypted()))?;

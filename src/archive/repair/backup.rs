@@ -80,8 +80,10 @@ impl Backup {
         let storage = store.storage.as_ref();
         let root = &store.root;
         let read = |path: PathBuf| read_small(storage, &path).ok().flatten();
+        // The store's and the backup's `meta.properties`: one pair, or none if either is missing.
         let mut metas = read(root.join(origin::FILE_NAME)).into_iter().zip(self.files.get(origin::FILE_NAME));
         let catalog = Catalog::read(storage, root).unwrap_or_else(|_| Catalog::empty(root));
+        // The store's topic id is taken from its catalog, or from the partition's own metadata file.
         let is_shared = |id: &PartitionId| {
             let listed = catalog.topics.get(&id.topic).map(|entry| entry.id.metadata().into_bytes());
             let mut both = listed.into_iter().chain(read(root.join(id.to_string()).join(METADATA)));
@@ -106,6 +108,8 @@ impl BackupSegment {
             }
             SegmentSource::Archive(archive, segment) => (archive, segment),
         };
+        // `begin` is the extent's position in the segment. Each pass fills the front of `into`, and shrinks it to the
+        // rest.
         for (begin, extent) in segment.extents_with_positions() {
             if into.is_empty() || position >= begin + u64::from(extent.len) {
                 continue;

@@ -72,6 +72,8 @@ pub(super) fn fill(
             guesses.note_horizon(&header);
         }
     }
+    // Collect the offsets of each key: from the backup's batches, and then from this and all later segments of the
+    // store.
     for (header, batch) in &earlier {
         guesses.note(header, batch, BatchSource::Backup);
     }
@@ -86,6 +88,7 @@ pub(super) fn fill(
         }
     }
     let Some(segment) = segments.get_mut(at) else { return Ok(()) };
+    // Try the compacted forms of each batch. One is used if a missing batch has its checksum and its length.
     for (header, batch) in &earlier {
         guesses.try_versions(header, batch, &mut |version| {
             let sum = digest_sum(version);
@@ -96,6 +99,7 @@ pub(super) fn fill(
             true
         });
     }
+    // Scan again, to update the segment's holes.
     segment.scan(facts, |_| Ok(()))
 }
 
@@ -123,6 +127,7 @@ fn earlier_batches(
     let is_in_hole = |offsets: Range<Offset>| {
         segment.holes.iter().any(|hole| hole.offsets.start < offsets.end && offsets.start < hole.offsets.end)
     };
+    // Each segment of the backup ends at the base of the next one, and the last at the end of the log.
     let ends = backup.segments.keys().skip(1).chain([&backup.summary.end]);
     for ((&base, saved), &end) in
         backup.segments.iter().zip(ends).filter(|((base, _), end)| is_in_hole(**base..**end))
@@ -194,6 +199,8 @@ impl Guesses {
         let Some(section) = record_section(header, batch) else { return };
         let mut tried = Vec::new();
         for (&end, keeps_tombstones) in self.ends.iter().flat_map(|end| [(end, true), (end, false)]) {
+            // Control records stay. Any other stays if its key does not occur again before `end`, unless it is a
+            // tombstone and this guess drops those.
             let is_kept = |record: RawRecord<'_>| {
                 let offset = offset_of(header, &record);
                 let is_last =
@@ -203,9 +210,11 @@ impl Guesses {
                         && (keeps_tombstones || record.value.is_some())
             };
             let is_kept: Vec<bool> = RecordIter::new(&section).map(is_kept).collect();
+            // The empty batch was tried above, and another guess may already have given this selection.
             if !is_kept.contains(&true) || tried.contains(&is_kept) {
                 continue;
             }
+            // A compaction can have set a delete horizon in a batch with tombstones or a marker.
             let has_tombstones =
                 header.is_control() || RecordIter::new(&section).any(|record| record.value.is_none());
             let new_horizons = has_tombstones.then_some(&self.horizons);

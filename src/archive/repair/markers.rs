@@ -48,6 +48,7 @@ pub(super) fn outcomes(survey: &mut Survey<'_>) -> Result<Outcomes> {
     let mut outcomes = Outcomes::default();
     let storage = survey.facts.storage;
     let dir = survey.facts.dir;
+    // Collect the evidence: the aborts in the transaction indexes, and the offsets of the producer snapshots.
     let mut aborted = Vec::<AbortedTxn>::new();
     let mut snapshots = Vec::new();
     for entry in &survey.entries {
@@ -61,6 +62,7 @@ pub(super) fn outcomes(survey: &mut Survey<'_>) -> Result<Outcomes> {
         }
     }
     snapshots.sort_unstable();
+    // The markers whose original offset is unknown.
     let mut unplaced = Vec::new();
     for txn in &open {
         let first = txn.offsets.start;
@@ -68,6 +70,7 @@ pub(super) fn outcomes(survey: &mut Survey<'_>) -> Result<Outcomes> {
         let later = aborted.iter().filter(|abort| abort.producer_id == txn.id && abort.last_offset > first);
         let next_abort = later.min_by_key(|abort| abort.last_offset);
         let after = txn.holes.last().map_or(first, |hole| hole.end);
+        // The producer's state in the first valid snapshot after the holes.
         let snapshot =
             snapshots.iter().filter(|at| **at >= after).find_map(|at| read_snapshot(storage, dir, *at));
         let later_entry = snapshot.as_ref().and_then(|snapshot| snapshot.get(txn.id));
@@ -97,6 +100,7 @@ pub(super) fn outcomes(survey: &mut Survey<'_>) -> Result<Outcomes> {
             }
         }
     }
+    // Put each of those markers at the first free offset in the holes of its transaction.
     for (txn, kind) in unplaced {
         let free = txn.holes.iter().cloned().flatten().find(|offset| !outcomes.markers.contains_key(offset));
         outcomes.put(survey, txn, kind, free)?;
@@ -119,6 +123,7 @@ impl Outcomes {
         };
         let ProducerEntry { epoch, coordinator_epoch, last_timestamp, .. } = txn.entry;
         let mut batch = marker((txn.id, epoch), kind, coordinator_epoch.max(0), last_timestamp.max(0))?;
+        // The marker gets the leader epoch that was current at its offset.
         batch.place(
             offset,
             survey.epochs.iter().rfind(|(_, start)| *start <= offset).map_or(0, |epoch| epoch.0),
@@ -153,6 +158,8 @@ fn open_at_holes(survey: &mut Survey<'_>) -> Result<Vec<OpenTransaction>> {
                 }
                 ScanItem::Hole(hole) if hole.offsets.is_empty() => {}
                 ScanItem::Hole(hole) => {
+                    // Begin to track each transaction that is open at this hole, and end it in `producers`, because its
+                    // marker may have been here.
                     for (first, id) in Vec::from_iter(producers.open_transactions(start)) {
                         let is_new = !open
                             .iter()
@@ -169,6 +176,7 @@ fn open_at_holes(survey: &mut Survey<'_>) -> Result<Vec<OpenTransaction>> {
                         }
                         producers.end_without_marker(id);
                     }
+                    // Until its producer has another batch, any hole can have had the marker of a transaction.
                     for txn in &mut open {
                         if !txn.has_next_batch {
                             txn.holes.push(hole.offsets.clone());

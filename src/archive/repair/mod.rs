@@ -200,6 +200,7 @@ impl Repair {
         let lock = store.lock()?;
         let mut report = self.run(&store, true)?;
         drop(lock);
+        // Nothing was found, and the directory is no checkpoint whose partitions may disagree on a transaction.
         if report == RepairReport::default() && !store.is_mixed() {
             return Ok(report);
         }
@@ -223,6 +224,7 @@ impl Repair {
         // Replace the predicted damage by what a verification finds now.
         report.remaining.retain(|finding| finding.why == survey::OTHER_HISTORY);
         report.remaining.extend(self.verify(&store)?.damaged);
+        // A place that is still damaged does not count as repaired.
         report.repaired.retain(|repaired| {
             !report
                 .remaining
@@ -266,12 +268,14 @@ impl Repair {
             report.note(dir, 0, "the renames of an interrupted refresh are completed");
         }
         let mut verified = self.verify(store)?;
+        // Repair the root directory.
         let mut root = RootRepair { store, backup: &backup, verified: &verified, writes, report };
         let catalog = root.repair_catalog()?;
         let names = root.repair_names()?;
         let is_same_store = root.repair_meta_properties()?;
         let storage = store.storage.as_ref();
         let mut report = root.finish(self.accept_loss);
+        // Then the partitions. An unreadable offset checkpoint counts as empty.
         let offsets = |name| read_offsets(storage, &store.root.join(name)).unwrap_or_default();
         let starts = offsets(LOG_STARTS);
         let ends = offsets(RECOVERY_POINTS);
@@ -304,6 +308,7 @@ impl Repair {
             };
             let findings =
                 Vec::from_iter(verified.damaged.iter().filter(|finding| finding.file.starts_with(&dir)));
+            // `damaged_more` counts the findings that the report has omitted. They can be in any partition.
             if !findings.is_empty() || verified.damaged_more > 0 || facts.may_lack_end()? {
                 let config = entry.map_or(&of_broker, |entry| &entry.config);
                 let names = &names;
@@ -402,6 +407,8 @@ impl RootRepair<'_> {
         for (name, entry) in
             parse_catalog(&self.backup.files, root).into_iter().flat_map(|saved| saved.topics)
         {
+            // Take a topic's settings from the backup if the catalog lacks the topic or takes it for a broker's, and if
+            // its directory has the topic id of the backup.
             let id = read_small(storage, &root.join(format!("{name}-0")).join(METADATA)).ok().flatten();
             let is_lost = |own: Option<&CatalogEntry>| {
                 own.is_none_or(|own| own.state == TopicState::Foreign && entry.state == TopicState::Ready)
@@ -422,6 +429,7 @@ impl RootRepair<'_> {
         if is_changed && self.writes {
             catalog.write(storage)?;
         }
+        // The catalog file is damaged, nothing has replaced it, and partitions exist that need their settings.
         if !is_changed && catalog.damage.is_none() && self.is_damaged(catalog::FILE_NAME) && !dirs.is_empty()
         {
             let why = "it has the settings of the topics, and no backup has them; name a backup, or open the store \
@@ -441,6 +449,7 @@ impl RootRepair<'_> {
         let is_read = names.read(storage, &self.store.root).is_ok();
         let exists =
             read_small(storage, &self.store.root.join(names::FILE_NAME)).is_ok_and(|file| file.is_some());
+        // Restore only if no names were found, and the main file is missing or unreadable.
         if names.text().is_none()
             && !(is_read && exists)
             && self.restore_file(names::FILE_NAME, names::SPARE_NAME)?.is_some()

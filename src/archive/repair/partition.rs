@@ -64,6 +64,7 @@ impl PartitionRepair<'_> {
             return Err(ErrorKind::Damaged { topic, partition, why: why.to_owned() }.into());
         }
         let PartitionFacts { storage, dir, .. } = survey.facts;
+        // The partition has no files, so its directory may be missing too.
         if self.writes && survey.entries.is_empty() {
             storage.create_dir(dir)?;
             storage.sync_dir(dir.parent().unwrap_or(dir))?;
@@ -91,6 +92,7 @@ impl PartitionRepair<'_> {
             }
             return Ok(Some(survey));
         }
+        // The backup has another history. Report that, and survey again without it.
         self.report.remaining.push(Finding {
             file: dir.to_owned(),
             position: 0,
@@ -135,12 +137,15 @@ impl PartitionRepair<'_> {
         if topic_id.is_some() || self.is_damaged(&dir.join(LEADER_EPOCHS)) {
             wanted.push((LEADER_EPOCHS, Some(epochs_text(&survey.epochs).into_bytes())));
         }
+        // `without_records` are the offsets before the log start that have had no records, according to the start files
+        // of the store and the backup.
         let saved_start =
             survey.facts.backup_of_store().and_then(|backup| backup.summary.files.get(start::FILE_NAME));
         let own_start = read_own(start::FILE_NAME);
         let start_files = own_start.as_deref().into_iter().chain(saved_start.map(|saved| &**saved));
         let records_end = start_files.map(|file| start::records_end_in(file, survey.start)).min();
         let without_records = records_end.unwrap_or(survey.start)..survey.start;
+        // The start needs its own file if it is inside a segment, or if such offsets precede it.
         if survey.segments.first().is_some_and(|first| first.base < survey.start)
             || !without_records.is_empty()
         {
@@ -150,6 +155,8 @@ impl PartitionRepair<'_> {
         }
         let cleaned = if survey.cleaned == Cleaned::default() { None } else { Some(survey.cleaned.encode()) };
         wanted.push((compact::FILE_NAME, cleaned));
+        // A file of the whole topic that is missing or damaged is taken from the backup. If the backup lacks it, a
+        // replaceable one is removed.
         for file @ &SmallFile { name, scope, .. } in SmallFile::of_topic() {
             let saved = backup.and_then(|backup| backup.summary.files.get(name));
             let is_repairable = saved.is_some() || scope == Scope::Topic { is_replaceable: true };
@@ -185,6 +192,7 @@ impl PartitionRepair<'_> {
             let base = segment.base;
             let path = dir.join(name::log(segment.base));
             self.report_patches(segment, &path);
+            // Remove a digest that is invalid or belongs to another version of the segment.
             if self.writes && !segment.has_digest {
                 remove_if_exists(storage, &dir.join(name::digest(base)))?;
             }
@@ -195,6 +203,8 @@ impl PartitionRepair<'_> {
                 // Keep the bytes after the last batch of the last segment, because recovery decides about those.
                 let len = if is_intact && !segment.is_last { segment.data_len } else { segment.file.len };
                 let is_patched = !segment.file.patches.is_empty() || !segment.file.fields.is_empty();
+                // Replace the file if it has patches. Without holes, also create a missing file, and cut off reported
+                // garbage after the last batch.
                 if is_patched
                     || is_intact
                         && (segment.file.own.is_none() || len < segment.own_len && self.is_damaged(&path))
@@ -218,6 +228,7 @@ impl PartitionRepair<'_> {
             self.report.note(path, 0, "it is written again without what no source has");
             if self.writes {
                 let next_base = if segment.is_last { end } else { segment.end };
+                // This segment gets the markers below `next_base`. `markers` keeps the later ones.
                 let later = markers.split_off(&next_base);
                 let len = rewrite_without_holes(
                     &facts,
@@ -226,7 +237,9 @@ impl PartitionRepair<'_> {
                     next_base,
                     &logs,
                 )?;
+                // The checksum 0 is a placeholder: the indexer only needs to know that the segment is compacted.
                 logs.push(LogFile { base, version: Version::Compacted(0), len: Some(len) });
+                // `rewrite_without_holes` has created an empty active segment after it.
                 if segment.is_last {
                     logs.push(LogFile { base: end, version: Version::Contiguous, len: Some(0) });
                 }
@@ -307,6 +320,7 @@ impl PartitionRepair<'_> {
             let name = finding.file.file_name().unwrap_or_default().to_string_lossy();
             match SegmentFile::parse(&name) {
                 _ if self.report.repaired.iter().any(|repaired| repaired.file == finding.file) => {}
+                // `repair_segments` has reported on the segments.
                 Some(SegmentFile::Log(_)) => {}
                 Some(
                     SegmentFile::OffsetIndex(base)
@@ -327,6 +341,7 @@ impl PartitionRepair<'_> {
         let has_given_up =
             self.accept_loss && survey.segments.iter().any(|segment| !segment.holes.is_empty());
         if has_given_up {
+            // `range_of` recognizes the names of key index files.
             for entry in survey.entries.iter().filter(|entry| range_of(&entry.name).is_some()) {
                 remove_if_exists(storage, &dir.join(&entry.name))?;
             }
@@ -399,6 +414,8 @@ fn rewrite_without_holes(
     let mut digest = DigestDraft::new(create(name::digest(base))?, base);
     let mut written = 0;
     let mut buffer = Vec::new();
+    // Appends a batch to the draft and to its digest. `written` counts the bytes in the file, without those in
+    // `buffer`.
     let mut push = |batch: &[u8]| {
         digest.note(written + buffer.len() as u64, batch)?;
         buffer.extend_from_slice(batch);
@@ -412,6 +429,7 @@ fn rewrite_without_holes(
     segment.scan(facts, |seen| match seen {
         ScanItem::Batch(_, _, batch) => push(batch),
         ScanItem::Hole(hole) => {
+            // Write the markers that belong into this hole. `markers` keeps the later ones.
             let later = markers.split_off(&hole.offsets.end);
             let in_hole = std::mem::replace(&mut markers, later);
             for marker in in_hole.values() {

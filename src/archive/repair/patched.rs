@@ -68,6 +68,7 @@ impl PatchedSegment<'_> {
             Err(error) if error.is_unreadable() => into.fill(0),
             read => return read.map(drop),
         }
+        // The first part ends at a block boundary, so that the other reads are aligned.
         let (first, rest) =
             into.split_at_mut(into.len().min((BLOCK_BYTES - position % BLOCK_BYTES) as usize));
         let mut at = position;

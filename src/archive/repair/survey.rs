@@ -147,6 +147,7 @@ impl<'f> Survey<'f> {
         };
         survey.find_start(&marks);
         survey.find_compactions(&marks, &logs);
+        // Segments before the one that contains the log start are left out.
         let first = logs.range(..=survey.start).next_back().map_or(0, |(base, _)| *base);
         for (&base, &len) in logs.range(first..) {
             let file = facts.storage.open(&facts.dir.join(name::log(base)), Open::Read)?;
@@ -171,6 +172,7 @@ impl<'f> Survey<'f> {
         let unconfirmed =
             first_epoch.or(offset_file).map(|unconfirmed| unconfirmed.min(first.unwrap_or(unconfirmed)));
         let saved = self.facts.backup_of_store().map(|backup| backup.summary.start);
+        // The start from the marks, or the backup's if that is later. Without either, the first segment.
         self.start = marks.start.or(unconfirmed).max(saved).or(first).unwrap_or(0);
         if !self.is_ours() {
             self.start = self.start.max(first.unwrap_or(0));
@@ -191,6 +193,8 @@ impl<'f> Survey<'f> {
         let own = own.filter(|own| saved.is_none_or(|saved| saved.exchanges <= own.exchanges));
         self.cleaned = own.or(saved).unwrap_or_default();
         self.is_same_compaction = saved == Some(self.cleaned);
+        // A segment with a compaction's digest proves that the log is compacted up to the next segment, whatever the
+        // file says.
         for ((&base, &len), &next) in logs.iter().zip(logs.keys().skip(1)) {
             if base >= self.cleaned.sparse_below
                 && matches!(self.digest(base, len), Some(Digested::Compacted(_)))
@@ -214,6 +218,7 @@ impl<'f> Survey<'f> {
             Some(Digested::Compacted(len))
                 if digest_reader(storage, dir, base, len).is_ok_and(|reader| reader.is_some()) =>
             {
+                // The last four bytes of the digest, its checksum, identify the version.
                 let file = storage.open(&dir.join(name::digest(base)), Open::Read)?;
                 let mut sum = [0; 4];
                 file.read_at(&mut sum, file.len()?.saturating_sub(4))?;
@@ -226,6 +231,8 @@ impl<'f> Survey<'f> {
     /// Determines the version of a segment, and attaches the backup's segment if it has the same version.
     fn plan_segment(&self, base: Offset, mut file: PatchedSegment<'f>) -> Result<PlannedSegment<'f>> {
         let saved = self.facts.backup.and_then(|backup| backup.segments.get(&base));
+        // The backup's version of the segment can stand in for a lost digest only if nothing was compacted since the
+        // backup.
         let of_backup = saved.filter(|saved| self.is_same_compaction && saved.version != Version::Sparse);
         // The digest is stale if its length differs from the file's, while the backup's length agrees with the file.
         let is_stale = |len: Option<u64>| {
@@ -287,11 +294,13 @@ impl<'f> Survey<'f> {
         let saved = saved.map(|text| parse_epochs(text)).unwrap_or_default();
         let last_epoch = |epochs: &[(i32, Offset)]| epochs.last().map(|(epoch, _)| *epoch);
         let is_saved = !saved.is_empty() && last_epoch(&saved) == last_epoch(&self.epochs);
+        // Take the first list that is not empty: from the batches, the store's file, or the backup.
         if !is_confirmed && !is_saved {
             let others = [batch_epochs, std::mem::take(&mut self.epochs), saved];
             self.epochs =
                 others.into_iter().find(|epochs| !epochs.is_empty()).unwrap_or_else(|| vec![(0, 0)]);
         }
+        // Drop the epochs before the log start, and let the first one begin there.
         self.epochs = epochs_from(&self.epochs, self.start);
         if let Some((_, start)) = self.epochs.first_mut() {
             *start = self.start;
@@ -307,6 +316,8 @@ impl<'f> Survey<'f> {
         let bases = Vec::from_iter(logs.keys().copied());
         let sparse_below = self.cleaned.sparse_below;
         let first = self.segments.first().map(|first| first.base);
+        // Bases that the store's files point to: other files of a segment, the end of the compacted range, and the
+        // committed end.
         let mut missing = without_log(&self.entries, &bases, Some(self.start), sparse_below);
         missing.extend(Some(sparse_below).filter(|base| *base > self.start));
         missing.extend(marks.committed.map(|committed| committed.segment_base));
@@ -314,6 +325,8 @@ impl<'f> Survey<'f> {
         if let Some(backup) = self.facts.backup {
             let ends = backup.segments.keys().skip(1).chain([&backup.summary.end]);
             for (&base, &end) in backup.segments.keys().zip(ends) {
+                // A segment of the backup counts if no compaction can have replaced it, if the store has reached its
+                // offsets, and if it begins at or after the log start or supplies that start (`has_start`).
                 let is_same_version =
                     base >= sparse_below || self.is_same_compaction || self.digest(base, 0).is_some();
                 let has_start = first.is_none_or(|first| first > self.start) && end > self.start;
@@ -323,11 +336,13 @@ impl<'f> Survey<'f> {
                 }
             }
         }
+        // A base is not missing if an existing segment begins there or has batches beyond it.
         let is_covered = |base: &Offset| {
             let before = self.segments.iter().rfind(|segment| segment.base <= *base);
             before.is_some_and(|before| before.base == *base || before.next > *base)
         };
         let mut missing: SortedSet<Offset> = missing.into_iter().filter(|base| !is_covered(base)).collect();
+        // If no segment contains the log start, one is missing there.
         if first.into_iter().chain(missing.first().copied()).all(|first| first > self.start) {
             missing.insert(self.start);
         }
@@ -346,17 +361,22 @@ impl<'f> Survey<'f> {
         // Go backwards, so that a hole at the end of a segment can be checked against the first batch of the next one.
         let mut next_segment = None;
         for (segment, before) in self.segments.iter_mut().zip(before).rev() {
+            // Scan again if an added segment has changed this one's end, or if it has no file and so was never scanned.
             if before != (segment.end, segment.is_last) || segment.file.own.is_none() {
                 segment.scan(&self.facts, |_| Ok(()))?;
             }
+            // Whether the backup is known to have this store's history at the current hole.
             let mut is_confirmed = true;
             for hole in segment.holes.clone().iter().rev() {
+                // Whether the backup has the batch that follows the hole; `None` if there is nothing to compare. A hole
+                // that ends at `u64::MAX` reaches the end of the segment.
                 let after = match hole.bytes.end {
                     u64::MAX => {
                         next_segment.map_or(Ok(None), |next: NextSegment<'_>| next.matches_backup())?
                     }
                     position => segment.matches_backup(position)?,
                 };
+                // `hole.after` is the position of the batch before the hole.
                 if after == Some(false)
                     || hole.after.map_or(Ok(None), |at| segment.matches_backup(at))? == Some(false)
                 {
@@ -372,6 +392,7 @@ impl<'f> Survey<'f> {
                     segment.file.len = segment.file.len.max(hole.bytes.end.min(saved.len));
                 }
             }
+            // Leave the evidence for a trailing hole of the preceding segment, which is visited next.
             let begins_with_hole = segment.holes.first().is_some_and(|hole| hole.bytes.start == 0);
             next_segment = match segment.file.backup {
                 Some(saved) if !begins_with_hole && segment.data_len > 0 => {
@@ -392,6 +413,7 @@ impl<'f> Survey<'f> {
                     && let epoch = epoch_at(epochs, header.base_offset).unwrap_or(header.leader_epoch)
                     && (header.leader_epoch, header.magic) != (epoch, 2)
                 {
+                    // 2 is the current batch format (Kafka's magic byte).
                     let [e0, e1, e2, e3] = epoch.to_be_bytes();
                     fields.push((position + EPOCH_POSITION, [e0, e1, e2, e3, 2]));
                 }
@@ -435,6 +457,7 @@ fn backup_has_header(
     }
     saved.read(&mut header, position, &mut Fetched::default())?;
     // Ignore the leader epoch and the format, because they may be the damaged fields.
+    // The first 12 bytes are the base offset and the length, and the last 4 the CRC.
     let covered = |header: [u8; LastBatch::SUMMED_BYTES]| {
         (header.first_chunk::<12>().copied(), header.last_chunk::<4>().copied())
     };
@@ -506,6 +529,7 @@ impl<'f> PlannedSegment<'f> {
         let check = digest.map(|reader| Box::new(reader) as BatchCheck<'_>);
         let mut batches = Batches::new(scan, range, check, base, true);
         let mut holes = Vec::new();
+        // The position of the last valid batch. `data_len` and `next` are the byte position and the offset after it.
         let mut last = None;
         let mut data_len = 0;
         let mut next = base;
@@ -534,6 +558,8 @@ impl<'f> PlannedSegment<'f> {
             }
         }
         drop(batches);
+        // A compacted segment must have its recorded length. Other segments must reach `end`, except that a closed one
+        // with gaps may end early unless it is damaged or missing.
         let has_trailing_hole = match self.compacted_len {
             Some(len) => data_len != len,
             None if contiguous || self.is_last => next < end,

@@ -39,6 +39,7 @@ impl Create {
         }
         // Validate first, so that a refused topic does not leave a newly created store behind.
         inspect::check_new_topic(&self.topic, &config)?;
+        // `true`: create the store if it does not exist.
         let inbox = common.inbox_with(Maintenance::Manual, Stay::Short, true)?;
         inbox.create_topic(&self.topic, config)?;
         inbox.close()?;
@@ -112,6 +113,7 @@ fn parse(settings: &[String]) -> Result<TopicConfig, Failure> {
         })?;
         let name = name.trim();
         let value = value.trim();
+        // A value with a unit, such as `7d`, gets an error that has the number of milliseconds.
         if name.ends_with(".ms")
             && let Ok(duration) = when::duration(value)
         {
@@ -179,6 +181,7 @@ impl Delete {
             };
             starts.push((number, before));
         }
+        // Replace each requested start by the one that the partition has afterwards.
         for (number, start) in &mut starts {
             *start = inbox.delete_records(&self.topic, *number, *start)?;
         }

@@ -40,6 +40,7 @@ impl DeadLetters {
     /// counted and reported as a problem.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let mut problems = Problems::default();
+        // The number of selected records that have no origin. `is_chosen` counts them.
         let mut others = 0;
         let is_chosen = |letter: &DeadLetter| {
             let is_taken = self.takes(letter);
@@ -103,6 +104,7 @@ impl DeadLetters {
             let Origin { topic, partition, offset, timestamp_ms, .. } = origin;
             let group = letter.group();
             let cause = letter.cause();
+            // `None` if it is not known whether the letter was sent back.
             let state = letter.is_sent_back();
             if common.json {
                 objects.push(json!({

@@ -102,6 +102,7 @@ impl Window {
                 Some((key, start, start.checked_add(size)))
             }
             Window::Sliding(size) => {
+                // The inner call strips the eight zeros, and the outer one takes the start.
                 let (key, start) = last_time(last_time(bytes.strip_prefix(&[0])?)?.0)?;
                 Some((key, start, start.checked_add(size)))
             }
@@ -218,6 +219,8 @@ pub(crate) struct Decoder {
 impl Decoder {
     /// Creates a decoder from the user's options and, for a changelog, from the description of its table.
     pub(crate) fn new(store: &Store, topic: &str, asked: &Decoding) -> Decoder {
+        // The description of the table, such as `KSTREAM-AGGREGATE count in windows of ...`. Its second word names the
+        // operation.
         let meaning = meaning_of_changelog(store, topic);
         let counts = meaning.as_ref().is_some_and(|meaning| meaning.split(' ').nth(1) == Some("count"));
         let own_type = if counts { Some(Type::U64) } else { None };

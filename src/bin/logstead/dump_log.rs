@@ -98,6 +98,7 @@ impl DumpLog {
         let described = json!({ "type": "file", "file": file.to_string_lossy(), "base_offset": base });
         out.either(&format!("Dumping {}\n{start}", file.display()), &described)?;
         let mut input = BufReader::with_capacity(1 << 16, input);
+        // An index entry stores its offset relative to the segment's base.
         let offset = |relative| base.saturating_add(u32::from_be_bytes(relative).into());
         match kind {
             "log" => return self.batches(file, &mut input, out),
@@ -131,6 +132,7 @@ impl DumpLog {
         let mut lines = Vec::new();
         let mut sound = true;
         loop {
+            // Read a header, and then the rest of the batch. The loop ends at the first invalid or incomplete one.
             let missing = HEADER_BYTES.saturating_sub(batch.len() as u64);
             input.by_ref().take(missing).read_to_end(&mut batch).map_err(unreadable)?;
             let Some(size) = batch_size(&batch) else { break };
@@ -180,6 +182,7 @@ fn entries<const N: usize>(
     let mut first = true;
     while input.read_exact(&mut entry).is_ok() {
         let (offset, line, value) = describe(entry);
+        // An entry of zeros decodes to the base offset, which only the first entry can really have.
         if offset == base && !first {
             break;
         }

@@ -63,6 +63,7 @@ impl Events {
                 Query::matching(self.kind.iter().map(String::as_str), self.tag.iter().map(String::as_str))
             }
         };
+        // An error passes the filter, so that it is reported.
         let takes =
             |event: &logstead::Result<Recorded>| event.as_ref().map_or(true, |event| self.takes(event));
         // For `--last`, read backwards to find the position of the first event to print.

@@ -159,6 +159,7 @@ impl Common {
     /// Opens an existing store for writing. It never creates one, because a misspelt path would then create
     /// an empty store.
     fn open_existing(&self) -> Result<Store, Failure> {
+        // The read-only open fails if there is no store.
         drop(self.open_read_only()?);
         self.open(false)
     }
@@ -176,6 +177,7 @@ impl Common {
     /// Returns an inbox for an existing store. It opens the store for writing, or sends requests to the program that
     /// has it open.
     fn inbox(&self) -> Result<Inbox, Failure> {
+        // The read-only open fails if there is no store.
         drop(self.open_read_only()?);
         self.inbox_with(Maintenance::Manual, Stay::Short, false)
     }

@@ -54,6 +54,7 @@ impl Owners {
         let events = self.event_stores.iter().find(|name| *name == topic).cloned();
         let events = events.or_else(|| longest(&self.event_stores, &TopicRole::OF_EVENT_STORES));
         let application = longest(&self.applications, &TopicRole::OF_APPLICATIONS);
+        // The topic for which this one stores positions, if its name has such a suffix.
         let served = [TopicRole::Position, TopicRole::SentBack].iter().find_map(|role| role.stem(topic));
         match (events, application, served.filter(|served| self.topics.contains(*served))) {
             _ if OF_THE_STORE.iter().any(|role| role.fits(topic)) => Owner::Store,

@@ -107,6 +107,7 @@ impl Read {
             check_point(*point, &topic, &self.partition)?;
         }
         let format = if common.json { Format::Json } else { self.format };
+        // Whether records of aborted and open transactions are printed too. JSON does that by default.
         let shows_all = self.uncommitted || format == Format::Json && !self.committed;
         let level = if shows_all { IsolationLevel::ReadUncommitted } else { IsolationLevel::ReadCommitted };
         let decoder = Decoder::new(&store, &self.topic, &self.decoding);
@@ -183,6 +184,7 @@ impl Reader<'_> {
             return;
         }
         for Range { partition, to, .. } in ranges {
+            // The end was not asked for with `--to`, records follow it, and it is the last stable offset.
             if self.options.to != Some(Point::Offset(*to))
                 && partition.try_high_watermark().is_ok_and(|end| end > *to)
                 && partition.last_stable_offset().is_ok_and(|stable| stable == *to)
@@ -243,6 +245,7 @@ impl Reader<'_> {
     /// Prints the last `count` records of all partitions together, merged by time. Records of the same partition keep
     /// their order.
     fn print_last(&mut self, count: usize, ranges: &[Range], printer: &mut Printer<'_>) -> Done {
+        // Each candidate has its sort time, the index of its partition in `ranges`, and the record.
         let mut all: Vec<(i64, usize, SharedRecord)> = Vec::new();
         for (at, Range { partition, from, to }) in ranges.iter().enumerate() {
             // With a filter, scan the whole range. Without one, start `count` offsets before the end, and double that
@@ -290,6 +293,7 @@ impl Reader<'_> {
         let name = self.options.topic.as_str();
         let mut consumer = store.consumer_with(ConsumerConfig::default().isolation_level(self.level))?;
         let mut followed: Vec<Partition> = Vec::new();
+        // The partitions that are not assigned yet, each with the offset at which to begin.
         let mut new: Vec<(Partition, i64)> =
             ranges.into_iter().map(|range| (range.partition, range.to)).collect();
         let mut looked = Instant::now();
@@ -321,6 +325,7 @@ impl Reader<'_> {
                 let offsets = &gap.offsets;
                 warn(format_args!("{partition}: offsets {offsets:?} were deleted before they were read"));
             }
+            // Check for new partitions, at most once in `LOOK_AGAIN`.
             if looked.elapsed() < LOOK_AGAIN {
                 continue;
             }

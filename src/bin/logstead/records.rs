@@ -145,6 +145,7 @@ impl<'d> Printer<'d> {
             write!(self.out, "{field}\t")?;
         }
         match record.value() {
+            // The fast path: printable ASCII needs neither decoding nor escapes.
             Some(value) if self.decoder.keeps_values() && output::is_plain(value) => {
                 self.out.write_all(value)?
             }
@@ -307,9 +308,12 @@ impl Committed {
         if offset >= self.stable {
             self.stable = self.partition.last_stable_offset()?;
         }
+        // At or after the last stable offset nothing counts as committed. Before it, every record outside a transaction
+        // does.
         if offset >= self.stable || !transactional {
             return Ok(offset < self.stable);
         }
+        // The offset is beyond what was read. Read on from there, and drop the earlier offsets.
         if offset >= self.next {
             self.next = offset;
             self.offsets.clear();

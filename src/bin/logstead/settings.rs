@@ -67,6 +67,7 @@ impl Limits {
     pub(crate) fn of(config: &TopicConfig, compression: Compression) -> Limits {
         const ENVELOPE_BYTES: usize = 128;
         let settings = Settings::of(config);
+        // Pairs a limit with the name of its setting, so that the smaller one can be named in an error.
         let size = |name| (settings.text(name).parse().unwrap_or(usize::MAX), name);
         let batch = size("max.message.bytes").min(size("segment.bytes"));
         let is_compressed = match settings.text("compression.type") {
@@ -131,6 +132,7 @@ fn batch_bytes(row: &Row<'_>) -> usize {
     // The size of a length as a zigzag varint.
     let digits = |length: usize| (2 * length).max(1).ilog2() as usize / 7 + 1;
     let field = |bytes: Option<&[u8]>| bytes.map_or(1, |bytes| digits(bytes.len()) + bytes.len());
+    // A null field, and a count of no headers, take one byte.
     let headers = row.headers.and_then(decode_headers).map_or(1, |headers| {
         digits(headers.len())
             + headers.iter_bytes().map(|(name, value)| field(Some(name)) + field(value)).sum::<usize>()

@@ -44,6 +44,7 @@ impl Topics {
             let count = all.len();
             all.into_iter().filter_map(|partition| problems.ok(partition)).count() == count
         };
+        // The topics whose figures are complete.
         let known: Vec<&str> =
             if sized { rows.iter().filter(is_whole).map(Topic::name).collect() } else { Vec::new() };
         if !sized {
@@ -127,6 +128,7 @@ impl Describe {
         let store = common.open_read_only()?;
         let topic = store.topic(&self.topic)?;
         let mut problems = Problems::default();
+        // By partition: its oldest and newest timestamp, or why it could not be read.
         let mut ages = BTreeMap::new();
         let mut failures = BTreeMap::new();
         for number in partitions(&topic) {
@@ -221,6 +223,7 @@ fn oldest_and_newest(partition: Partition) -> logstead::Result<Option<(i64, i64)
     let start = partition.try_log_start_offset()?;
     let bar = output::progress(partition.try_high_watermark()?.abs_diff(start), "reading times");
     let mut oldest = i64::MAX;
+    // Stays negative if no record has a timestamp.
     let mut newest = -1;
     for records in partition.scan(start) {
         let records = records?;

@@ -224,9 +224,11 @@ impl Events {
         let opening = store.attached(self.inner.topic.identity(), || Ok(Turn::default()))?;
         let turn = opening.take();
         let mut topic = self.view_topic(name)?;
+        // The version that the open handles of this topic use. If there are none, it becomes this handle's version.
         let open_version =
             |topic: &Topic| store.attached(topic.identity(), || Ok(OpenVersion(settings.version)));
         if is_read_only {
+            // Called only for its error if the writer has stored another version.
             stored_position(&topic.partition(0)?, settings.version)?;
         } else if !Position::can_continue(&topic.partition(0)?, settings.version, self)?
             || open_version(&topic)?.0 != settings.version
@@ -235,6 +237,7 @@ impl Events {
             topic = self.view_topic(name)?;
         }
         let partition = topic.partition(0)?;
+        // The handle keeps this alive, so that a later open can see which version is in use.
         let _version = open_version(&topic)?;
         drop(turn);
         let rows = Rows::new(&partition);
@@ -347,6 +350,7 @@ impl View {
         loop {
             let unstored = self.prepare_read()?;
             let page = self.inner.with_replica(|replica| {
+                // Bring the replica up to date. `end` is the offset of the view's topic that it has reached.
                 let end = replica.follow()?;
                 let mut page = Page::default();
                 let no_changes = Overlay::default();
@@ -377,6 +381,7 @@ impl View {
             if let Some(page) = page {
                 return Ok(page);
             }
+            // The page was inconsistent. Store the in-memory changes, and try again.
             self.catch_up(Storing::Changes)?;
         }
     }
@@ -422,6 +427,8 @@ impl View {
             loop {
                 let cursor = state.projector.as_ref().and_then(|projector| projector.cursor);
                 let has_position = cursor.is_some_and(|cursor| cursor.stored >= end);
+                // Whether the topic already has what `storing` asks for. New changes are stored when events are
+                // applied, so they need no check. A read-only store can store nothing.
                 let is_stored = match storing {
                     Storing::NewChanges => true,
                     Storing::Changes => state.unstored.is_none(),
@@ -438,7 +445,9 @@ impl View {
                 }
             }
         };
+        // Another thread may already have published progress beyond the high watermark that was read above.
         let end = end.max(view.state.lock().seen);
+        // The number of events without a changed row after which the position is stored.
         projector.positions = if storing == Storing::Position { 1 } else { POSITIONS };
         // User code, such as a clock or an error's `Display`, can panic. The projector must be put back even then,
         // because other threads wait for it.
@@ -448,6 +457,7 @@ impl View {
             // Lack of space is no error if only the position could not be stored.
             Ok(if projector.rows.changed.is_empty() { None } else { no_space })
         }));
+        // This error is a panic. The unstored changes may be incomplete.
         if result.is_err() {
             projector.reset();
         }
@@ -558,6 +568,7 @@ impl Projector {
                 Ok(StoreOutcome::Conflict) if view.events.key_deletions()? != self.deletions => {
                     batch_events = 1
                 }
+                // Another handle has written. Start again at the position that it has stored.
                 Ok(StoreOutcome::Conflict) => {}
                 result => return result.map(drop),
             }
@@ -580,8 +591,11 @@ impl Projector {
         if self.rows.changed.is_empty() {
             view.publish_progress(cursor.seen, None);
         }
+        // The monotonic time of the last write.
         let mut stored_at = view.events.now();
         let positions = cursor.seen..end.max(cursor.seen);
+        // The selector picks up newly registered event types. It fails if one of them matches an event that was already
+        // skipped.
         self.selector.begin(&view.events, &positions)?;
         for (count, event) in (1..).zip(view.events.read_with(self.selector.clone(), positions)?) {
             let event = event?;
@@ -642,6 +656,7 @@ impl Projector {
         let needs_write =
             |cursor: &Cursor| !self.rows.changed.is_empty() || seen - cursor.stored >= self.positions;
         let Some(cursor) = &mut self.cursor else { return Ok(StoreOutcome::Continue) };
+        // Due means that there is progress to publish, or something to write.
         let is_due = cursor.seen < seen || needs_write(cursor);
         if !is_due || self.no_space.is_some() {
             return Ok(StoreOutcome::Continue);
@@ -649,6 +664,8 @@ impl Projector {
         if needs_write(cursor) {
             let version = view.settings.version;
             let position = Position { seen, last: view.events.sum_before(seen)?, version }.to_string();
+            // A value of `None` is a tombstone. For a view with a database, record the offset at which the rows of this
+            // batch end, so that all tombstones are before it.
             if cursor.deletions_end.is_some() && self.rows.changed.values().any(Option::is_none) {
                 cursor.deletions_end = Some(cursor.end + self.rows.changed.len() as Offset);
             }
@@ -669,6 +686,7 @@ impl Projector {
             let records =
                 rows.chain([Record::to(&view.topic).key(POSITION).value(&position).headers(&headers)]);
             let is_current = || Ok(view.events.key_deletions()? == self.deletions);
+            // The batch is written only if the topic still ends at `cursor.end`.
             match view.events.append_derived(
                 &view.partition,
                 records,
@@ -676,6 +694,7 @@ impl Projector {
                 Acks::All,
                 &is_current,
             ) {
+                // An encryption key was deleted since the changes were computed.
                 Ok(None) => return Ok(StoreOutcome::Conflict),
                 Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => {
                     return Ok(StoreOutcome::Conflict);

@@ -47,6 +47,7 @@ impl Position {
                 "the key of its position is lost; open the view in a writable store, which builds it again";
             return Err(ErrorKind::InvalidTopic { topic: view.topic().name().to_owned(), why }.into());
         }
+        // The value is `<seen> <checksum>`, and the checksum can be empty. A missing version header means version 0.
         let position =
             std::str::from_utf8(found.record().value().unwrap_or_default()).ok().and_then(|text| {
                 let (seen, last) = text.split_once(' ')?;

@@ -193,6 +193,7 @@ impl<K: 'static, V: 'static> RowIter<K, V> {
     /// rows that were erased since.
     fn next_row(&mut self) -> Result<Option<(K, V)>> {
         let Some(range) = &mut self.range else { return Ok(None) };
+        // These counters change with each erasure, compaction and deletion of an encryption key.
         let removals = Some(range.view.removals()?);
         if self.returned == ROWS_AT_ONCE || removals != self.removals {
             let last = self.returned.checked_sub(1).and_then(|index| self.page.get(index));

@@ -93,10 +93,12 @@ impl Replica {
     pub(super) fn open(events: &Events, partition: &Partition, storage: &StateStorage) -> Result<Replica> {
         let has_file = storage.is_database() && !partition.topic().is_read_only();
         let erasures = if has_file { Some(erasures(events)?) } else { None };
+        // A database is valid for one count of erasures, its generation.
         let generation = erasures.unwrap_or(0);
         let instance = partition.opened()?.instance();
         let usage = Usage { shares: 1, generation: erasures, is_temporary: false, patience: CLOSE_WAIT_MAX };
         let rows = storage.open(partition, usage)?;
+        // The offset of the view's topic that an existing database has reached. `None` if the rows start empty.
         let position = rows.position();
         if position.is_none() && generation > 0 {
             // The database is rebuilt after an erasure, so compact the topic first. The values of deleted rows would
@@ -159,6 +161,7 @@ impl Replica {
                 CursorItem::Damage(_, error) => return Err(error),
                 CursorItem::Gap(_) | CursorItem::Reopened => Records::default(),
             };
+            // The cursor has passed more offsets than there are records, so some records were removed.
             let has_gap = usize::try_from(cursor.next - self.next) != Ok(records.len());
             if has_gap && self.may_miss_deletion()? {
                 self.restart()?;
@@ -167,6 +170,7 @@ impl Replica {
                 continue;
             }
             for record in &records {
+                // A record without a key is skipped like the position.
                 let key = record.key().unwrap_or(POSITION);
                 self.uncommitted_bytes += key.len() + record.value().map_or(0, <[u8]>::len);
                 if key != POSITION {
@@ -215,11 +219,14 @@ impl Replica {
         }
         let mut failure = Ok(());
         self.rows.scan(range, &mut |key, offset| {
+            // For an encrypted topic the replica has the offset of each value. The closure returns `false` to stop the
+            // scan.
             let found = match offset.try_into() {
                 Ok(bytes) => self.partition.get(Offset::from_be_bytes(bytes)),
                 Err(_) => Ok(None),
             };
             match found {
+                // Skip a row whose value is unreadable because its key was deleted.
                 Ok(Some(found)) => return found.record().value().is_none_or(|value| visit(key, value)),
                 Ok(None) => *is_outdated = true,
                 Err(error) => failure = Err(error),

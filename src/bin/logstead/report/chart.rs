@@ -43,6 +43,7 @@ impl Sample {
             let behind = |offset: i64| offset + (first - offset).rem_euclid(step);
             let mut next = first;
             while next < range.end {
+                // A limit of one byte reads a single batch.
                 let records = partition.read(next, 1)?;
                 for record in records.iter().filter(|record| behind(record.offset()) == record.offset()) {
                     match record.timestamp_ms() {
@@ -87,6 +88,7 @@ impl Axis {
         let times = samples.flat_map(|sample| sample.times.iter().copied());
         let oldest = times.clone().min()?;
         let newest = times.max()?;
+        // The least width of a column in milliseconds. It is rounded up to a width in `ROUND`, or to whole days.
         let needed = (newest - oldest) / (COLUMNS - 1) + 1;
         let column_ms = ROUND.into_iter().find(|ms| *ms >= needed).unwrap_or((needed + DAY - 1) / DAY * DAY);
         // Distribute the spare columns to both sides, so that no record is at the very edge.
@@ -121,6 +123,8 @@ impl Axis {
         let length = self.column_ms * COLUMNS;
         let start = times.zone().to_datetime(Timestamp::from_millisecond(self.start).ok()?);
         let day = DateTime::from(start.date());
+        // Steps of months and years count from the start of a year that is a multiple of 20, so that their ticks are
+        // round.
         let year = DateTime::from(Date::new(start.year() / 20 * 20, 1, 1).ok()?);
         // Each candidate step has its nominal length in milliseconds, its calendar span, its origin, and the format of
         // its labels.

@@ -164,6 +164,7 @@ impl Report {
             let archive = common.for_archives()?.archive(place)?;
             facts.archive = facts.ok(ArchiveView::new(&store, &archive));
         }
+        // Only the HTML page shows samples and records, so none are read for JSON.
         facts.topics = self.topics(&store, &mut facts, !common.json);
         for name in facts.ok(store.group_names()).unwrap_or_default() {
             let lag = facts.ok(store.group(&name).lag());

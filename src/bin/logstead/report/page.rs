@@ -75,6 +75,7 @@ impl<'f> Page<'f> {
              <title>{dir}</title>\n<style>\n{style}</style>\n<h1>{dir}</h1>\n\
              <p class=\"soft\">logstead, {now} ({zone})</p>\n<div class=\"figures\">"
         );
+        // The totals are lower bounds if the figures of a topic are unknown.
         let at_least = if topics.iter().all(|view| view.content.is_some()) { "" } else { "≥ " };
         let (records, bytes) = sums(topics.iter());
         for (name, figure) in [
@@ -213,6 +214,7 @@ impl<'f> Page<'f> {
     /// it owns follow.
     fn topic(&mut self, view: &TopicView) {
         let partitions = view.content.as_ref().map(|(_, retention)| retention.partitions.as_slice());
+        // Why the oldest records are kept: the fate of the first segment that is not empty.
         let why = partitions.map_or("a partition is damaged".to_owned(), |partitions| {
             let segments = || partitions.iter().flat_map(|partition| &partition.segments);
             let oldest = segments().find(|segment| segment.bytes > 0).or_else(|| segments().next());
@@ -299,6 +301,7 @@ impl<'f> Page<'f> {
             partition.partition,
             size(bytes)
         );
+        // Each bar stands for a run of neighbouring segments, so that there are at most `BARS`.
         for run in partition.segments.chunks(partition.segments.len().div_ceil(BARS).max(1)) {
             let (Some(first), Some(last)) = (run.first(), run.last()) else { continue };
             let bytes: u64 = run.iter().map(|segment| segment.bytes).sum();

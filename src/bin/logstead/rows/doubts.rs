@@ -47,6 +47,7 @@ impl Doubts {
             }
             let is_all_text = may_be_units && !row.split(',').any(is_figure);
             self.first = if is_all_text { Some((line, row.to_owned())) } else { None };
+            // The first row below a header is not checked for totals.
             if may_be_units {
                 return;
             }

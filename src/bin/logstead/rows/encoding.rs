@@ -16,6 +16,7 @@ fn utf_8(input: impl Read + 'static) -> Result<Box<dyn BufRead>, Refused> {
     let mut input = BufReader::with_capacity(1 << 16, input);
     let little = u16::from_le_bytes as fn([u8; 2]) -> u16;
     let big = u16::from_be_bytes as fn([u8; 2]) -> u16;
+    // `mark` is the length of the byte-order mark. `unit` decodes a UTF-16 code unit, and is `None` for UTF-8.
     let (mark, unit) = match *input.fill_buf()? {
         [0xef, 0xbb, 0xbf, ..] => (3, None),
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {

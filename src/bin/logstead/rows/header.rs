@@ -79,6 +79,7 @@ impl Split {
         let mut open = None;
         let mut is_below_empty_row = false;
         for (number, text) in (lines.number() + 1..).zip(lines.ahead()).skip(from) {
+            // `open` is the first line of the current row, which continues over several lines while a quote is open.
             let line = *open.get_or_insert(number);
             let fault = match fields.add_line(text) {
                 Ok(false) => continue,
@@ -158,6 +159,7 @@ pub(super) fn read(
     is_stream: bool,
     notes: &mut Notes,
 ) -> Result<Layout, Refused> {
+    // `end` is the line of the first data row.
     let (layout, end) = loop {
         let is_more = lines.look_ahead()?;
         let count = lines.ahead().len();
@@ -165,6 +167,7 @@ pub(super) fn read(
         if !is_more || count >= HEAD_LINES || bytes >= HEAD_BYTES {
             break find(lines, reading)?;
         }
+        // Decide early if reading on would block, provided that a data row has already arrived.
         if is_stream
             && lines.may_wait()
             && let Ok(found @ (_, end)) = &find(lines, reading)
@@ -173,6 +176,7 @@ pub(super) fn read(
             break found.clone();
         }
     };
+    // Consume the lines before the first data row. Those above the header are the title.
     while lines.number() + 1 < end && lines.advance()? {
         if lines.number() < layout.line {
             notes.add_title(lines.number(), lines.raw());
@@ -192,6 +196,7 @@ fn find(lines: &Lines, reading: &Reading) -> Result<(Layout, u64), Refused> {
     let separators = dialect.separator.or(named).map_or(SEPARATORS.to_vec(), |separator| vec![separator]);
     let split = |separator| Split::new(lines, usize::from(named.is_some()), separator, dialect);
     let splits: Vec<Split> = separators.into_iter().map(split).collect();
+    // The names of the columns that `--key` and `--time` ask for.
     let wanted: Vec<&str> = reading.key.iter().chain(&reading.time).map(String::as_str).collect();
     let has_header = dialect.has_header != Some(false);
     let start = if has_header && !wanted.is_empty() {
@@ -200,6 +205,7 @@ fn find(lines: &Lines, reading: &Reading) -> Result<(Layout, u64), Refused> {
         by_shape(&splits, reading)?
     };
     let Start { separator, row, width, .. } = start;
+    // Nothing says that this row is a header, and it has a number or a date, so refuse to guess.
     if dialect.has_header.is_none()
         && wanted.is_empty()
         && let Some(figure) = row.fields.iter().find(|field| is_figure(field))
@@ -211,6 +217,7 @@ fn find(lines: &Lines, reading: &Reading) -> Result<(Layout, u64), Refused> {
         );
         return Err(refused(row.line, why));
     }
+    // Resolves `--key` or `--time` to the index of a column: by its name, or without a header by its number from 1.
     let column = |name: &Option<String>| match (name, has_header) {
         (None, _) => Ok(None),
         (Some(name), true) => Ok(row.column(name)),
@@ -235,6 +242,7 @@ fn by_names<'s>(splits: &'s [Split], reading: &Reading, wanted: &[&str]) -> Resu
         let is_it = |row: &Seen| found(row) == wanted.len() && row.filled() >= columns;
         splits.iter().filter_map(|split| Start::first(split, reading, is_it)).collect::<Vec<_>>()
     };
+    // If no row has all names, the error lists the columns of the row that comes closest.
     let start = match choose(&starts(2), reading)? {
         Some(start) => start,
         None => *starts(1).first().ok_or_else(|| {
@@ -263,6 +271,8 @@ fn by_shape<'s>(splits: &'s [Split], reading: &Reading) -> Result<Start<'s>, Ref
     if let Some(start) = choose(&wide, reading)? {
         return Ok(start);
     }
+    // The first row has one field for every separator. Look for a wider row below it, which may be a header below a
+    // title.
     let lower = splits.iter().filter_map(|split| Start::first(split, reading, |row| row.filled() > 1));
     let lower: Vec<Start<'_>> = lower.collect();
     // Lines that this separator cannot parse are no title if another separator makes a table of them.
@@ -286,6 +296,7 @@ fn by_shape<'s>(splits: &'s [Split], reading: &Reading) -> Result<Start<'s>, Ref
     // The table has one column. Its rows may end with a separator.
     let start =
         firsts.iter().rev().max_by_key(|start| start.row.fields.len()).ok_or_else(|| no_row(splits))?;
+    // If the separator was not given, a later row with several fields contradicts that.
     match splits.iter().flat_map(|split| &split.rows).find(|row| splits.len() > 1 && row.filled() > 1) {
         None => Ok(*start),
         Some(row) => {

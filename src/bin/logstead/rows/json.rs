@@ -55,6 +55,7 @@ fn text_of(json: &str) -> Result<String, String> {
     if json.starts_with('"') {
         return serde_json::from_str(json).map_err(|error| format!("not a JSON string: {error}"));
     }
+    // Each run of digits is an upper bound for the digits of a number.
     let mut numbers = json.split(|c: char| !c.is_ascii_digit() && c != '.');
     let is_exact = json.len() < DECODED_BYTES_MAX && numbers.all(|number| number.len() <= EXACT_DIGITS);
     if !is_exact {

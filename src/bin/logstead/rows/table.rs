@@ -38,6 +38,7 @@ impl Table {
                 }
             }
             if !self.fields.iter().all(is_blank) {
+                // Count the rows that span several lines, and remember the line of the first.
                 if lines.number() > line {
                     notes.joined.get_or_insert((0, line)).0 += 1;
                 }
@@ -109,10 +110,12 @@ fn commas(line: &[u8]) -> usize {
 /// Returns the field `column` of a line that has `width` fields and no quotes. The search begins at the nearer end of
 /// the line.
 fn plain_field(line: &str, width: usize, column: usize) -> Option<&str> {
+    // The number of fields after this one.
     let behind = width.checked_sub(column + 1)?;
     if column < behind {
         return line.split(',').nth(column);
     }
+    // Search from the end. `left` is the number of fields that are still to be skipped.
     let mut left = behind;
     let mut end = line.len();
     for (at, byte) in line.bytes().enumerate().rev() {

@@ -25,6 +25,7 @@ impl TimeColumn {
         let Some(text) = field else { return Ok(None) };
         let place = text.bytes().fold(0_u8, u8::wrapping_add) % 16;
         let Some((last, time_ms)) = self.last.get_mut(usize::from(place)) else { return Ok(None) };
+        // An empty text would match an unused slot, so it is always parsed.
         if last.as_str() != text || text.is_empty() {
             *time_ms = time_of(&self.name, text)?;
             text.clone_into(last);

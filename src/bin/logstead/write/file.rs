@@ -110,6 +110,7 @@ pub(super) fn write(
     if checked.oldest_ms.is_some_and(|ms| settings.has_expired(ms)) {
         command.warn_of_retention();
     }
+    // With `--create`, a new topic gets enough partitions for the exported records.
     let partitions = checked.last_partition.map_or(1, |last| last.unsigned_abs() + 1);
     let mut run = Run { can_hand_over: can_hand_over(&settings), ..Run::default() };
     let stored = loop {
@@ -144,6 +145,8 @@ impl Input<'_> {
         };
         let mut rows = Rows::of_file(bar.wrap_read(input), self.reading)?;
         let mut hasher = SipHasher13::new();
+        // The hash covers the topic and the options too, so that another use of the same file gets another producer
+        // name.
         let columns = rows.notes().layout.as_ref().map_or((None, None), |layout| (layout.key, layout.time));
         (&self.command.topic, &self.reading.key, &self.reading.time, columns).hash(&mut hasher);
         while let Some((line, row)) = rows.next()? {
@@ -167,6 +170,7 @@ impl Input<'_> {
         let mut checked = Checked { kept, ..Checked::default() };
         let (hash, notes, doubts) = self.pass("checking", |line, row| {
             limits.check(row).map_err(|why| refused(line, why))?;
+            // Buffer the row. If it does not fit, drop the whole buffer: the second pass then reads the file again.
             checked.kept.take_if(|kept| !kept.add(row));
             if checked.kept.is_none() && self.bytes.is_none() {
                 return Err(refused(line, PIPE_IS_TOO_LARGE));
@@ -209,6 +213,7 @@ impl Input<'_> {
     /// Sends all rows, from memory or by reading the file again, and flushes them. If another process wants the store,
     /// stops early and records the progress in `run.stop`.
     fn send(&self, inbox: &Inbox, checked: &Checked, sender: &mut Sender, run: &mut Run) -> Done {
+        // The bytes that were sent since the last check whether another process wants the store.
         let mut bytes = 0;
         let mut is_wanted = false;
         let mut send = |row: &Row<'_>| {
@@ -241,6 +246,8 @@ impl Input<'_> {
             Failure::Data(format!("{}: {failure}; {next}", self.path.display()))
         })?;
         run.stored += sender.sent;
+        // For each partition, the first row that is not stored: the next row of this pass, or a later one if an earlier
+        // run got further.
         let done = sender.done.iter().map(|next| sender.number.max(*next));
         run.stop =
             if is_wanted { Some(Stop { topic_id: sender.topic.id(), done: done.collect() }) } else { None };

@@ -133,9 +133,11 @@ fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading, is_f
     let partitions = if is_first { Some(1) } else { None };
     command.with_topic(common, partitions, stay, |inbox, topic| {
         let limits = Limits::of(&topic.config(), command.compression);
+        // The topic and the path identify the input, and so name its position topic.
         let mut hasher = SipHasher13::new();
         hasher.write(topic.name().as_bytes());
         hasher.write(log.path.as_os_str().as_encoded_bytes());
+        // The options that decide the partition of a row. An interrupted run must be continued with the same ones.
         let key = reading.key.as_ref().map(|key| format!(" --key {key}")).unwrap_or_default();
         let options = format!("--format {:?}", reading.format).to_lowercase() + &key;
         let position = Position::open(inbox, topic, hasher.finish(), options, command.compression)?;
@@ -214,6 +216,7 @@ impl Follower<'_> {
                 self.file = Some(file);
                 return self.save();
             }
+            // The copy has nothing unread, so continue with the files that were modified after it.
             FileSearch::ShorterCopy(modified) => *after = modified,
             FileSearch::Nowhere if *is_rotated => {}
             FileSearch::Nowhere => {
@@ -257,6 +260,7 @@ impl Follower<'_> {
     fn begin(&mut self, next: Option<(File, FilePosition)>) -> Done {
         let (file, place) = next.unzip();
         let left = std::mem::replace(&mut self.file, file);
+        // Keep a rotated file open with its read offset, so that `move_on` can warn if it still grows.
         self.previous = match (left, &self.state.place) {
             (Some(file), Some(place)) if self.state.is_rotated => Some((file, place.offset)),
             _ => None,
@@ -265,6 +269,8 @@ impl Follower<'_> {
         self.layout = None;
         self.state.is_rotated = false;
         self.state.is_skipping = false;
+        // The rows that an interrupted run has stored were those of the previous file, so none of the new one is
+        // skipped.
         self.position.sender.done.fill(0);
         self.position.save(self.state.json())
     }
@@ -281,6 +287,7 @@ impl Follower<'_> {
         }
         let current = self.file.as_ref().map(info_of).transpose().map_err(unreadable)?;
         if let (Some(current), Some(place)) = (&current, &mut self.state.place) {
+            // The file still has the name of the log, so it was not rotated.
             if self.log.is_named(current).map_err(unreadable)? {
                 self.has_caught_up = true;
                 return Ok(false);
@@ -298,6 +305,7 @@ impl Follower<'_> {
             if !is_quiet(current) {
                 return Ok(false);
             }
+            // `id.1` is the inode.
             if !self.state.is_rotated {
                 self.check_rotation(current.id.1)?;
             }
@@ -348,6 +356,8 @@ impl Follower<'_> {
             // The number of the last consumed line, and the bytes of this chunk that are consumed.
             let mut read = (place.lines, padding);
             let mut stopped = Ok(());
+            // The rest of a line that is too long is consumed without being sent. Padding is consumed in a step of its
+            // own.
             if self.state.is_skipping {
                 let line = bytes.split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default();
                 self.state.is_skipping = !line.ends_with(b"\n");
@@ -355,6 +365,7 @@ impl Follower<'_> {
             } else if padding == 0 && !text.is_empty() {
                 stopped = self.send(text, is_end, &place, &mut read);
             }
+            // Not even a chunk of the largest size has a complete row.
             if read.1 == 0 && stopped.is_ok() && size == ROW_BYTES_MAX && !is_all {
                 let line = place.lines + 1;
                 self.leave_out(&refused(line, "it is longer than 32 MiB, the limit of a row"), line)?;
@@ -381,6 +392,7 @@ impl Follower<'_> {
     /// Parses and sends the rows of `text`, which begins at `place`. Sets `read` to the last consumed line and the
     /// bytes up to its end. `is_end` means that no more text follows in the file.
     fn send(&mut self, text: &[u8], is_end: bool, place: &FilePosition, read: &mut (u64, usize)) -> Done {
+        // At the start of a file, the title and the header are detected first.
         let mut rows = match place.lines {
             0 => {
                 // Wait for a row below the header, which is needed to distinguish the header from a title.
@@ -399,6 +411,7 @@ impl Follower<'_> {
             }
             above => Rows::of_later_part(text.to_vec(), above, self.reading, self.layout(place)?),
         };
+        // Within a file, the state of the warnings carries over from the previous chunk.
         if place.lines > 0 {
             rows.doubts = std::mem::take(&mut self.doubts);
         }

@@ -38,6 +38,7 @@ impl Kept {
             self.blocks.push(Vec::with_capacity(bytes.max(BLOCK_BYTES)));
         }
         let Some(block) = self.blocks.last_mut() else { return false };
+        // Bit 0 stands for the first of `parts`.
         block.push(parts.iter().rev().fold(0, |present, part| present << 1 | u8::from(part.is_some())));
         for part in parts.into_iter().flatten() {
             block.extend_from_slice(&(part.len() as u32).to_le_bytes());

@@ -92,6 +92,7 @@ impl Outlet {
         let Some(last) = self.last_offset(topic, partition)?.filter(|last| *last >= end) else {
             return Ok(0);
         };
+        // Without a sequence number the command had the store to itself, so all offsets from `end` on are its own.
         let Some(first) = sequence else { return Ok(last.abs_diff(end) + 1) };
         let last = match self {
             Outlet::Own(_) => {

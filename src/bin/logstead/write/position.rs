@@ -81,6 +81,8 @@ impl Position {
             producer_name = name_for(saved.partitions.len());
             producer = open(&producer_name)?;
         }
+        // The rows to skip in each partition: those that were still to be skipped at the last save, and those stored
+        // since.
         let done = (0..).zip(&saved.partitions).map(|(partition, (end, done))| {
             let sequence = saved.sequences.as_ref().and_then(|all| all.get(partition as usize).copied());
             Ok(done + producer.stored_since(store, topic, partition, (*end, sequence))?)
@@ -94,6 +96,7 @@ impl Position {
             );
             return Err(Failure::Usage(why));
         }
+        // The topic has grown. With nothing to skip, a new producer can use all its partitions.
         if !is_interrupted && done.len() != topic.partitions() as usize {
             done = vec![0; topic.partitions() as usize];
             producer_name = name_for(done.len());
@@ -170,10 +173,13 @@ impl Saved {
         if self.topic_id == json!(topic.id()) {
             return Ok(true);
         }
+        // Whether the topic has state of the producer, whether that reaches the saved offsets in all partitions, and
+        // whether all partitions end where they did at the save.
         let mut is_known = false;
         let mut has_all = true;
         let mut has_same_ends = true;
         for (number, (end, _)) in (0..).zip(&self.partitions) {
+            // The end -1 marks a partition that the topic lacks.
             let (last, end_now) = if number < partitions(topic).end {
                 (producer.last_offset(topic, number)?, topic.partition(number)?.try_log_end_offset()?)
             } else {
@@ -181,6 +187,7 @@ impl Saved {
             };
             let saved = self.last.as_ref().and_then(|last| last.get(number as usize).copied());
             is_known |= last.is_some();
+            // A position without `last` expects the producer's last record just before the saved end.
             has_all &= end_now >= 0 && last >= saved.unwrap_or(Some(end - 1).filter(|last| *last >= 0));
             has_same_ends &= end_now == *end;
         }

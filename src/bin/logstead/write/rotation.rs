@@ -281,6 +281,7 @@ impl Log {
     /// to another log, so they count only if the file with this inode has got such a name.
     fn rotated(&self, inode: Option<u64>) -> io::Result<Vec<Entry>> {
         let entries = self.list(inode)?;
+        // Whether the rotation puts its number before the extension, as in `app-1.log`.
         let is_inside = entries.iter().any(|e| Some(e.inode) == inode && e.number(self.stem()).is_some());
         let form = if is_inside { self.stem() } else { (self.name.as_str(), "") };
         let mut rotated: Vec<_> =
@@ -311,6 +312,8 @@ impl Log {
             let name = &current.name;
             Ok(match all.find(|(_, entry)| counter(entry) == Some(lower)) {
                 None => Some(format!("there is {name}, but no rotated file with the number {lower}")),
+                // The file with the lower counter sorts before this one, although it has content and is newer than what
+                // was read.
                 Some((other, entry)) if other < at && entry.modified > after && entry.bytes > 0 => {
                     Some(format!(
                         "{name} was changed later than {}, which was not read; if that one comes next, touch it",
@@ -353,6 +356,7 @@ impl Log {
             if place.move_to(&file)? {
                 return Ok(FileSearch::In(file));
             }
+            // A copy that begins like the file, but ends before the position.
             if is_copy && entry.bytes < place.offset && place.is_beginning_of(&file)? {
                 shorter = shorter.or(Some(entry.modified));
             }
@@ -375,6 +379,7 @@ impl Log {
             entries.sort_by_key(|entry| (entry.inode != inode, entry.modified));
             entries.truncate(CANDIDATES_MAX);
             let open = |entry: Entry| Ok(self.open_entry(&entry)?.map(|file| (entry, file)));
+            // `None` if one of the names now belongs to another file.
             if let Some(opened) = entries.into_iter().map(open).collect::<io::Result<_>>()? {
                 return Ok(opened);
             }
@@ -395,6 +400,7 @@ impl Log {
         let named = self.open()?;
         let start = named.as_ref().map(FilePosition::start_of).transpose()?.flatten();
         let rotated = self.rotated(inode)?;
+        // The index of the current file among the rotated ones. If it is not there, the modification times decide.
         let behind = rotated.iter().position(|entry| Some(entry.inode) == inode && entry.modified >= after);
         let is_newer =
             |(at, entry): &(usize, &Entry)| behind.map_or(entry.modified > after, |behind| *at > behind);
@@ -402,6 +408,8 @@ impl Log {
             rotated.iter().enumerate().filter(is_newer).map(|(_, entry)| entry).find(|entry| entry.bytes > 0);
         let (file, start) = match newer {
             Some(entry) if entry.is_compressed() => return Ok(Next::Compressed(entry.clone())),
+            // The inodes are equal if the log was rotated after it was opened above. The next arm then uses that open
+            // file.
             Some(entry) if start.as_ref().is_none_or(|start| start.inode != entry.inode) => {
                 let file = match self.open_entry(entry)? {
                     Some(file) if is_settled(&file, named.as_ref())? => Some(file),

@@ -98,9 +98,13 @@ impl Sender {
             (None, Some(_), _) if self.digits.is_some() && self.done.iter().all(|next| *next == 0) => None,
             (None, Some(key), _) => Some(partition_of(key)?),
             (None, None, Some((known, partition))) if known == run => Some(partition),
+            // The first row without a key in a run: choose a partition by the hash of the run's number, and remember
+            // it.
             (None, None, _) => Some(self.keyless.insert((run, partition_of(&run.to_be_bytes())?)).1),
         };
         self.number += 1;
+        // Skip a row that is stored already. With row numbers, `done` has the first missing row. Without them, it has a
+        // count of rows to skip.
         match (partition.and_then(|partition| self.done.get_mut(partition as usize)), &self.digits) {
             (Some(next), Some(_)) if number < *next => return Ok(()),
             (Some(left @ 1..), None) => {

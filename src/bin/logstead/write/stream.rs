@@ -59,6 +59,7 @@ pub(super) fn write(command: &Write, common: &Common, reading: &Reading) -> Resu
     stream.session = Some(stream.open()?);
     let stream = &Mutex::new(stream);
     let notes = std::thread::scope(|scope| {
+        // Nothing is sent on this channel. Dropping `_reading` at the end of the scope stops the second thread.
         let (_reading, ended) = channel::<()>();
         let tick = move || {
             while ended.recv_timeout(LINGER) == Err(RecvTimeoutError::Timeout) {
@@ -118,6 +119,7 @@ impl Stream<'_> {
         if let Some(closed_at) = self.closed_at {
             std::thread::sleep(HANDOVER_TIME.saturating_sub(closed_at.elapsed()));
         }
+        // The default partition count for `--create`. After a handover it is `None`, so that no topic is created.
         let partitions = if self.closed_at.is_none() { Some(1) } else { None };
         let (inbox, topic) = self.command.open(self.common, partitions, self.stay)?;
         let outlet = Outlet::open(&inbox, &topic, None, self.command.compression)?;
