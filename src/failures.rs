@@ -240,10 +240,12 @@ impl Failures {
     fn update(&self, work: Work, place: FailureSite<'_>, error: Option<&Error>) {
         let key = (work, place.to_string());
         self.with_state(|state| {
+            // A success ends the failure, if there is one.
             let Some(error) = error else { return state.end(&key) };
             if matches!(error.kind(), ErrorKind::Closed | ErrorKind::TopicDeleted { .. }) {
                 return;
             }
+            // The failure continues: keep its latest error, without a new message.
             if let Some(known) = state.current.get_mut(&key) {
                 known.failure.error = error.clone();
                 return;
@@ -251,6 +253,7 @@ impl Failures {
             let failure =
                 Failure { work, place: key.1.clone(), since_ms: SystemClock.now_ms(), error: error.clone() };
             state.add(Level::Warn, format!("{} has failed: {}", failure.subject(), error.without_data()));
+            // Besides a success, the end of its partition or the deletion of the damaged records can end the failure.
             let partition = if work.ends_with_partition() { place.partition() } else { None };
             let is_damage = work == Work::Reading || matches!(place, FailureSite::SkippedDamage { .. });
             state.current.insert(key, ActiveFailure { failure, partition, is_damage });
@@ -274,6 +277,7 @@ impl Failures {
             return;
         }
         self.end_where(|current| {
+            // `resume_at` is the offset after the damaged records.
             let Some((damaged, resume_at)) = current.failure.error.resume_at() else { return false };
             current.is_damage
                 && &*damaged.topic == topic
@@ -352,6 +356,7 @@ impl Failures {
     pub(crate) fn flush(&self) {
         let Some(mut state) = self.lock() else { return };
         self.start_thread(&mut state);
+        // No thread has taken the messages, because the store has none or it could not be started.
         if state.can_log() {
             self.log_all(state);
         } else {

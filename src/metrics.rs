@@ -236,6 +236,7 @@ impl SyncTimes {
     ///
     /// Durations of more than 33 seconds count as 33 seconds.
     pub fn percentile(&self, percent: f64) -> Option<Duration> {
+        // The position of the wanted sync among all, counted from the shortest and from 1.
         let rank = (self.count() as f64 * percent.clamp(0.0, 100.0) / 100.0).ceil().max(1.0);
         let mut below = 0;
         for (end, count) in self.buckets() {

@@ -323,6 +323,8 @@ impl Readings {
             // The clock can have been set back at any time since the previous reading.
             let first = reading.wall_ms.saturating_sub(to_ms(reading.steady.saturating_sub(self.last)));
             self.current.get_or_insert(Setback { wall_range_ms: (first, first), behind_ms });
+        // The clock has returned. The last time that it can have shown during the setback is the expected one, less the
+        // distance.
         } else if let Some(Setback { wall_range_ms: (first, _), behind_ms }) = self.current.take() {
             self.ended =
                 Some(Setback { wall_range_ms: (first, expected.saturating_sub(behind_ms)), behind_ms });

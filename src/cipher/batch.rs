@@ -77,6 +77,7 @@ impl LogCipher {
             let in_bulk = RecordIter::new(&records).filter(is_in_bulk_request);
             let subjects = Vec::from_iter(in_bulk.map(|record| self.named_subject(&record).or(record.key)));
             let mut bulk_keys = self.keys_for(&subjects)?.into_iter();
+            // That call has covered all records of the batch.
             if i32::try_from(subjects.len()) == Ok(batch.header().count) {
                 keys.extend(bulk_keys);
                 continue;
@@ -144,6 +145,7 @@ impl LogCipher {
     pub(crate) fn seal(&self, batches: &[Sealed], keys: &Chosen, from: Offset) -> Result<Vec<Sealed>> {
         let mut envelopes = self.envelopes();
         let mut keys = keys.0.iter();
+        // The base offset that the next batch will get. The offset of a record is its nonce.
         let mut next = from;
         let mut sealed = Vec::with_capacity(batches.len());
         for batch in batches {
@@ -151,6 +153,7 @@ impl LogCipher {
             let count = usize::try_from(batch.header().count).unwrap_or(0);
             // Besides the envelope, each record gets a header count and longer length fields.
             let size = records.len() + count * (OVERHEAD + 8);
+            // Reuse the buffer of an earlier batch if it is large enough.
             let buffer = self.keyring.buffers.0.lock().pop().filter(|buffer| buffer.capacity() >= size);
             let mut builder = buffer.map_or_else(|| BatchBuilder::new(size), BatchBuilder::from_buffer);
             builder.set_fields(BatchFields::of(batch.header()));
@@ -190,6 +193,7 @@ impl LogCipher {
             delete_horizon: Some(header.base_timestamp),
             ..BatchFields::default()
         });
+        // Read the count of deletions before any key is looked up, so that a later deletion changes it.
         let deletions = if needed.is_empty() { None } else { self.keyring.deletions()? };
         let mut keys = UsedKeys { deletions, ..UsedKeys::default() };
         let mut failed = None;
@@ -199,6 +203,8 @@ impl LogCipher {
             let timestamp = header.base_timestamp.wrapping_add(record.timestamp_delta).max(-1);
             let fields = (record.offset_delta, timestamp, record.key);
             if needed.contains(&offset) && failed.is_none() {
+                // On success `open` has added the record to the builder. `keys.ids` gets an entry only where the key
+                // changes.
                 match opener.open(header, offset, &record, (fields, &mut builder)) {
                     Ok(Some(KeyId(id))) => {
                         if keys.ids.last().is_none_or(|(_, last)| *last != id) {
@@ -217,6 +223,7 @@ impl LogCipher {
             })?;
         }
         let (buffer, range) = builder.into_records();
+        // The decrypted bytes were copied in without being parsed, so check the structure of the records.
         check_records(header, buffer.get(range.clone()).unwrap_or_default())?;
         Ok(Opened { buffer, records: range, keys, failed })
     }
@@ -236,6 +243,7 @@ impl LogCipher {
         for record in RecordIter::new(records) {
             let offset = header.base_offset + Offset::from(record.offset_delta);
             let timestamp = header.timestamp(record.timestamp_delta);
+            // `None` means that the record is erased. It is copied as it is below, and so is one that keeps its key.
             if let Some(envelope) = opener.find_envelope(offset, &record)? {
                 let old = envelope.key;
                 let codec = envelope.codec;
@@ -275,6 +283,7 @@ impl LogCipher {
         codec: Compression,
         content: &[u8],
     ) -> Result<Key> {
+        // Outside of changelogs, the key of a record with a value depends only on its record key.
         if !self.has_subjects() && stored.value.is_some() {
             return self.key_for(stored.key);
         }
@@ -284,6 +293,7 @@ impl LogCipher {
             codec => Cow::Owned(compression::decompress(codec, content, unpacked::limit())?),
         };
         let mut builder = BatchBuilder::new(content.len());
+        // The offset delta and the timestamp do not matter for the key, so both are 0.
         builder.push_filled(
             (0, 0, stored.key),
             Fill::ValueAndHeaders,
@@ -414,6 +424,7 @@ impl Opener<'_> {
         } else {
             let mut packed = vec![0; size];
             self.decrypt(header, offset, record, envelope, &mut packed)?;
+            // The limit is for the whole batch, so the records before this one count too.
             let size_limit = unpacked::limit().saturating_sub(into.bytes());
             let content = compression::decompress(codec, &packed, size_limit)?;
             check(&content)?;
@@ -432,6 +443,7 @@ impl Opener<'_> {
         let forged = || self.cipher.forged(offset);
         let bytes = envelope_of(record).ok_or_else(forged)?;
         let (id, codec) = envelope::parse_head(bytes).ok_or_else(forged)?;
+        // Ask the keyring only if the key differs from that of the previous record.
         if self.last.as_ref().is_none_or(|(last, _)| *last != id) {
             self.last = Some((id, ask(|| self.keyring.find(id))?));
         }
@@ -508,6 +520,7 @@ fn encrypt_records<'k>(
                 continue;
             }
         }
+        // The batch has no codec, or compression did not make this content smaller.
         push_envelope(builder, outer_fields, size, visible, |into| {
             envelopes.seal(key, visible, Compression::None, into, |into| record.write_behind_key(into))
         })?;

@@ -66,6 +66,7 @@ impl Authenticated {
     fn of(&mut self, head: &[u8], record: Visible<'_>) -> aead::Aad<&[u8]> {
         let bytes = &mut self.bytes;
         let at = self.timestamp_at;
+        // Remove the key of the previous record. The topic and the partition stay in the buffer.
         bytes.truncate(at + FIXED_BYTES);
         bytes[..SALT_AT].copy_from_slice(&head[..SALT_AT]);
         bytes[at..at + size_of::<i64>()].copy_from_slice(&record.timestamp.to_be_bytes());
@@ -92,6 +93,7 @@ impl<'l> Envelopes<'l> {
         into: &mut [u8],
         write: impl FnOnce(&mut [u8]),
     ) -> Result<()> {
+        // The salt is chosen for the first record, and used for all later ones.
         let salt = match self.salt {
             Some(salt) => salt,
             None => *self.salt.insert(random()?),
@@ -123,6 +125,7 @@ impl<'l> Envelopes<'l> {
         let (content, tag) = content.split_at_checked(into.len()).ok_or(Forged)?;
         let salt = head.get(SALT_AT..).and_then(|salt| salt.try_into().ok()).ok_or(Forged)?;
         let derived = derive(&mut self.last, self.keys, key, salt);
+        // The content is decrypted in place, so the encrypted bytes are copied first.
         into.copy_from_slice(content);
         let tag = tag.try_into().map_err(|_| Forged)?;
         let aad = self.authenticated.of(head, record);

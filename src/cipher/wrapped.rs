@@ -77,6 +77,7 @@ impl Wrapped {
         let salt: [u8; KEY_AT - SALT_AT] = random()?;
         let wrapping = cost.derive(passphrase, &salt)?;
         let numbers = [changes, cost.memory_kib, cost.passes, cost.lanes].map(u32::to_be_bytes);
+        // Only byte 0 keeps the version. All others are overwritten below.
         let mut bytes = [VERSION; BYTES];
         bytes[1..SALT_AT].copy_from_slice(numbers.as_flattened());
         bytes[SALT_AT..KEY_AT].copy_from_slice(&salt);

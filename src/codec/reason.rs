@@ -13,6 +13,7 @@ const WITHHELD: &str = "the reason is not shown, because it can quote encrypted 
 /// come from the value.
 #[cold]
 pub(crate) fn reason(why: &(dyn Error + 'static), is_encrypted: bool) -> String {
+    // The whole text is safe for a value that is not encrypted, and for these types of errors, which do not quote it.
     if !is_encrypted
         || why.is::<crate::error::Error>()
         || why.is::<Fixed>()
@@ -20,6 +21,7 @@ pub(crate) fn reason(why: &(dyn Error + 'static), is_encrypted: bool) -> String 
     {
         return why.to_string();
     }
+    // Keep the wrapper's own words, and filter the error inside it.
     if let Some(Unreadable(form, why)) = why.downcast_ref() {
         return Unreadable(form, reason(&**why, true).into()).to_string();
     }
@@ -53,6 +55,7 @@ fn without_values(error: &serde_json::Error) -> Option<String> {
     const PROBLEMS: [&str; 5] =
         ["invalid type", "invalid value", "invalid length", "unknown variant", "unknown field"];
     let text = error.to_string();
+    // Errors of syntax or I/O quote no value, and these two quote only the name of a field of the type.
     if !error.is_data() || text.starts_with("missing field `") || text.starts_with("duplicate field `") {
         return Some(text);
     }

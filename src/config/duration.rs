@@ -30,7 +30,9 @@ const UNITS: [(char, u64); 4] = [('D', 86_400), ('H', 3_600), ('M', 60), ('S', 1
 pub(super) fn parse_iso(text: &str) -> Option<Duration> {
     let text = text.to_ascii_uppercase();
     let text = text.strip_prefix('P')?;
+    // Without a `T` there is no time part, which counts as 0 seconds.
     let (days, time) = text.split_once('T').unwrap_or((text, "0S"));
+    // Refuse a `T` with nothing after it, and a `P` alone.
     if time.is_empty() || text == days && days.is_empty() {
         return None;
     }
@@ -48,6 +50,7 @@ fn add_parts(mut text: &str, mut units: &[(char, u64)]) -> Option<Duration> {
         text = text.get(at + 1..)?;
         let unit_index = units.iter().position(|(known, _)| *known == unit)?;
         let (_, seconds) = units.get(unit_index)?;
+        // Only later units may follow, so none appears twice or out of order.
         units = units.get(unit_index + 1..)?;
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         let is_number = |text: &str| text.bytes().all(|b| b.is_ascii_digit());
@@ -59,6 +62,7 @@ fn add_parts(mut text: &str, mut units: &[(char, u64)]) -> Option<Duration> {
             if unit != 'S' || fraction.len() > 9 {
                 return None;
             }
+            // Padding the fraction with zeros to 9 digits gives nanoseconds.
             total = total.checked_add(Duration::from_nanos(format!("{fraction:0<9}").parse().ok()?))?;
         }
     }

@@ -16,6 +16,7 @@ pub(super) fn parts(key: &[u8]) -> Option<Vec<u8>> {
     let mut parts = Vec::new();
     loop {
         rest = rest.trim_start_matches(is_separator);
+        // The next token is a string, or else a number, `true`, `false` or `null`.
         let part = match rest.strip_prefix('"').map(str::chars) {
             _ if rest.is_empty() => return Some(parts),
             Some(mut chars) => {
@@ -42,6 +43,7 @@ pub(super) fn parts(key: &[u8]) -> Option<Vec<u8>> {
 
 /// Reads and unescapes the rest of a JSON string after its opening quote, up to and including the closing one.
 fn parse_string(chars: &mut Chars<'_>) -> Option<String> {
+    // JSON escapes UTF-16 code units, so one character can take two escapes.
     let mut units: Vec<u16> = Vec::new();
     loop {
         match chars.next()? {

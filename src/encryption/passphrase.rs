@@ -85,6 +85,8 @@ impl PassphraseKey {
                 let wrong = || ErrorKind::WrongPassphrase { path: topic.store_dir().to_owned() };
                 break (wrapped.open(passphrase)?.ok_or_else(wrong)?, wrapped);
             }
+            // The store has no key yet. Create one, with 0 changes, and append it to partition 0 only if that still
+            // ends at offset 0.
             let key = Key::random()?;
             let wrapped = Wrapped::new(&key, passphrase, self.cost, 0)?;
             match append(&topic, 0, &wrapped, Some(0)) {
@@ -100,6 +102,7 @@ impl PassphraseKey {
         if !store.is_read_only() {
             store.failures().report(Work::Keys, topic.name(), &keep_only(&topic, &wrapped));
         }
+        // The first unlock sets the key of this keyring. Later ones must find the same key.
         if self.key.get_or_init(|| key.clone()).id() != key.id() {
             let value = key.id().to_string();
             let why = "it has the key of another store; use one for each store";
@@ -156,6 +159,7 @@ fn append(topic: &Topic, partition: i32, wrapped: &Wrapped, expected_end: Option
 /// Makes `wrapped` the last record of both partitions, unless one has a newer key. Then erases all earlier records,
 /// which an old passphrase would decrypt.
 fn keep_only(topic: &Topic, wrapped: &Wrapped) -> Result<()> {
+    // A partition whose last record cannot be read gets the key too.
     each((0..COPIES).map(|partition| match last(topic, partition) {
         Ok(Some((_, last))) if last == *wrapped || last.changes() > wrapped.changes() => Ok(()),
         _ => append(topic, partition, wrapped, None),
@@ -166,6 +170,7 @@ fn keep_only(topic: &Topic, wrapped: &Wrapped) -> Result<()> {
         for records in partition.scan(0) {
             offsets.extend(records?.iter().map(|record| record.offset()));
         }
+        // The last record is the current key, which stays.
         offsets.pop();
         partition.erase("PassphraseKey::change", &offsets)
     }))

@@ -130,13 +130,16 @@ impl KeyCache {
     fn apply(&mut self, record: &RecordRef<'_>) {
         let Some((kind, name)) = record.key().and_then(<[u8]>::split_first) else { return };
         match (kind, record.value().map(<[u8; 32]>::try_from)) {
+            // A key of a subject, which replaces the subject's earlier record.
             (b's', Some(Ok(secret))) => {
                 let key = Key::from_bytes(secret);
                 self.ids.insert(key.id(), KeyStatus::Active(key.clone()));
                 self.remove_subject(name);
                 self.subjects.insert(name.to_owned(), (key, record.offset()));
             }
+            // The tombstone of a subject.
             (b's', _) => self.remove_subject(name),
+            // The id of a deleted key, with the fingerprint of its subject if the record has one.
             (b'f', _) => {
                 if let Ok(id) = name.try_into() {
                     let subject =
@@ -155,6 +158,7 @@ impl KeyCache {
                     self.deletions += 1;
                 }
             }
+            // A subject that was forgotten while it had no key.
             (b'u', _) => {
                 self.forgotten.extend(record.value().and_then(|value| Fingerprint::try_from(value).ok()))
             }
@@ -263,6 +267,7 @@ impl SubjectKeys {
         // Each append is conditional on the end of the topic. If another writer came first, read its records and try
         // again.
         loop {
+            // `end` is the offset up to which the cache has read the topic, and `id` is that of the subject's key.
             let (end, id, is_forgotten) = {
                 let known = inner.known.read();
                 (
@@ -272,6 +277,7 @@ impl SubjectKeys {
                 )
             };
             let is_appended = if let Some(id) = id {
+                // One batch has the tombstone of the subject, and the record that marks its key id as deleted.
                 let deleted = record_key_of(b's', subject);
                 let forgotten = record_key_of(b'f', &id.to_bytes());
                 let value = [FORGOTTEN, &subject_print].concat();
@@ -327,6 +333,7 @@ impl SubjectKeysInner {
 
     /// Applies the records that were appended since the last call to the cache.
     fn catch_up(&self) -> Result<()> {
+        // Take the time before the read, so that the cache never counts as fresher than it is.
         let now = Instant::now();
         let log = self.partition.opened()?;
         let mut cursor = Cursor::at(self.known.read().next);
@@ -376,8 +383,10 @@ impl SubjectKeysInner {
     /// Appends the keys that are stored in oversized segments again, which makes their old records stale. So such a
     /// segment is rewritten only once, and not for each key that is deleted.
     fn move_keys_out_of_large_segments(&self) -> Result<()> {
+        // All oversized segments end at or before the offset `end`, which is 0 if there are none.
         let end = self.partition.end_of_segments_above(2 * SEGMENT_BYTES)?;
         let topic = self.partition.topic();
+        // If the topic still makes large segments, the keys would only move into another one.
         if end == 0 || topic.config().get_segment_bytes() > SEGMENT_BYTES {
             return Ok(());
         }
@@ -392,6 +401,7 @@ impl SubjectKeysInner {
                 .collect()
         };
         let longest = subjects.iter().map(Vec::len).max().unwrap_or(0);
+        // Each key takes its subject and the 32 bytes of its secret.
         for subjects in subjects.chunks((MOVED_BYTES / (longest + 32)).max(1)) {
             // Repeat until the cache has these keys at their new offsets, because the conditional append can fail.
             loop {
@@ -449,16 +459,19 @@ impl SubjectKeysInner {
         let _changing = self.changing.lock();
         let topic = self.partition.topic();
         let mut keys = Vec::with_capacity(subjects.len());
+        // The size of one batch of new keys, in bytes.
         let limit = NEW_BYTES.min(topic.settings().get_segment_bytes() as usize / 2);
         // Each pass takes the keys that exist by now, and appends one batch of missing ones, which the next pass reads
         // back.
         loop {
             self.catch_up()?;
             let end = self.known.read().next;
+            // `keys` has those of the first subjects. Extend it up to the first subject that still has none.
             keys.extend(subjects.iter().skip(keys.len()).map_while(|subject| self.key_of(subject)));
             if keys.len() == subjects.len() {
                 return Ok(keys);
             }
+            // `seen` keeps a subject that occurs twice from getting two keys.
             let mut new = Vec::new();
             let mut seen = HashSet::new();
             let mut bytes = 0;
@@ -472,7 +485,8 @@ impl SubjectKeysInner {
                 }
             }
             if !new.is_empty() {
-                // A key must be durable before a record that needs it.
+                // A key must be durable before a record that needs it. If another writer came first, nothing is
+                // appended, and the next pass tries again.
                 self.append_at(
                     end,
                     new.iter().map(|(name, key)| Record::to(topic).key(name).value(key.secret())),
@@ -497,6 +511,7 @@ fn on_own_thread<T: Send + 'static>(
         let done = work(&inner);
         *answered.lock() = Some(done);
     };
+    // Wait without a time limit. There is no answer if `work` has panicked.
     keys.threads.call(Box::new(run))?.ends_within(Duration::MAX);
     let done = answer.lock().take().ok_or("a thread that uses the keys has panicked")?;
     done.map_err(|error| format!("the store with the keys of the subjects: {error}").into())
@@ -553,9 +568,11 @@ impl Keyring for SubjectKeys {
         let known = self.inner.known.read();
         Ok(match known.ids.get(&id) {
             Some(KeyStatus::Active(_)) => false,
+            // The record must be of the subject that had the key. If that subject is not known, any record counts.
             Some(KeyStatus::Deleted(subject)) => {
                 subject.is_none_or(|subject| fingerprints.contains(&subject))
             }
+            // An unknown key can be a lost one of a subject that was forgotten.
             None => fingerprints.iter().any(|subject_print| known.forgotten.contains(subject_print)),
         })
     }

@@ -34,6 +34,7 @@ impl Cause {
         if let Some(ours) = error.downcast_ref::<Error>() {
             return Cause::Ours(ours.clone());
         }
+        // An I/O error cannot be cloned, so it is rebuilt from its code, or else from its kind and its text.
         if let Some(io) = error.downcast_ref::<io::Error>().filter(|io| io.source().is_none()) {
             let with_text = || io::Error::new(io.kind(), io.to_string());
             return Cause::Io(AssertUnwindSafe(

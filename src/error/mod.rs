@@ -172,7 +172,9 @@ impl Error {
     pub(crate) fn is_transient(&self) -> bool {
         use std::io::ErrorKind::{InvalidData, IsADirectory, NotADirectory, NotFound, UnexpectedEof};
         match self.kind() {
+            // After a failed sync, written data is in doubt.
             ErrorKind::Io { op: "sync" | "sync directory", .. } => false,
+            // These kinds mean that a file is missing, too short, or not what it should be.
             ErrorKind::Io { kind, .. } => {
                 !matches!(kind, InvalidData | IsADirectory | NotADirectory | NotFound | UnexpectedEof)
             }

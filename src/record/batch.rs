@@ -13,6 +13,7 @@ impl BatchHeader {
     #[inline]
     pub(crate) fn parse(bytes: &[u8]) -> Result<BatchHeader, Invalid> {
         let Some(b) = bytes.first_chunk::<BATCH_HEADER_BYTES>() else {
+            // Too short for a header of format 2, but it can still be a message of an old format.
             return legacy::parse_short(bytes, BATCH_HEADER_BYTES);
         };
         let header = BatchHeader {
@@ -30,6 +31,8 @@ impl BatchHeader {
             base_sequence: i32::from_be_bytes(at::get(b, at::BASE_SEQUENCE)),
             count: i32::from_be_bytes(at::get(b, at::COUNT)),
         };
+        // All formats have the length and the magic byte at the same positions. The other fields of an old message
+        // differ, so it is parsed again. If its length is impossible, `check` reports that.
         if header.is_legacy() && header.batch_length >= at::LEGACY_LENGTH_MIN {
             return legacy::parse(bytes);
         }

@@ -190,11 +190,14 @@ impl BatchBuilder {
         write_nullable(&mut writer, key);
         write_nullable(&mut writer, value);
         if headers.is_empty() {
+            // The header count.
             writer.varint(0);
         } else {
             writer = write_headers(writer, headers);
         }
         let len = writer.len();
+        // Every key counts at first. The caller takes that back with `mark_last_as_hashed` if the hash has placed the
+        // record.
         self.chosen_keys += u32::from(key.is_some());
         Ok(self.finish_record(len, offset_delta, timestamp))
     }
@@ -211,6 +214,7 @@ impl BatchBuilder {
         if self.count == 0 || timestamp < 0 || self.end > BATCH_BYTES_MAX / 2 {
             return None;
         }
+        // A negative delta becomes a huge unsigned one, which `write_record` refuses.
         let timestamp_delta = timestamp.wrapping_sub(self.base_timestamp).cast_unsigned();
         let offset_delta = self.last_offset_delta.wrapping_add(1);
         let spare = self.buffer.get_mut(self.end..)?;
@@ -301,7 +305,9 @@ impl BatchBuilder {
     ) -> Result<(), E> {
         // The framing is what surrounds the filled bytes: length fields, the header count, and header names.
         let (framing_bytes, header) = match target {
+            // The 1 is the byte of the header count.
             Fill::Value(header) => (len_size(len) + 1, header),
+            // The 2 is one byte for the null value and one for the header count.
             Fill::Header(name, header) => (2 + nullable_size(Some(name.as_bytes())) + len_size(len), header),
             Fill::ValueAndHeaders => (0, None),
         };
@@ -323,6 +329,7 @@ impl BatchBuilder {
             Fill::ValueAndHeaders => {}
         }
         fill(writer.next_bytes(len))?;
+        // If the filled bytes are the value, the header count follows them: 0 or 1.
         if matches!(target, Fill::Value(_)) {
             writer.varint(header.is_some().into());
         }
@@ -429,6 +436,7 @@ impl BatchBuilder {
     ) -> Result<Sealed, Invalid> {
         let mut header = self.header()?;
         let plain = &self.buffer[BATCH_HEADER_BYTES..self.end];
+        // Without compression the builder's own buffer becomes the batch, with no copy. It can be longer than `len`.
         let (mut bytes, len) = if compression == Compression::None {
             (mem::replace(&mut self.buffer, mem::take(scratch)), self.end)
         } else {

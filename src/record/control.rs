@@ -27,6 +27,7 @@ impl ControlType {
     /// Parses the key of a control record. Keys of later versions, which may be longer, are read as version 0.
     pub(crate) fn parse(key: &[u8]) -> Result<ControlType, Invalid> {
         let invalid = |why| Invalid::Field { name: "control key", why };
+        // The key has a version and a type, 2 bytes each.
         let &[v0, v1, t0, t1, ..] = key else { return Err(invalid("it is shorter than 4 bytes")) };
         if i16::from_be_bytes([v0, v1]) < 0 {
             return Err(invalid("its version is negative"));

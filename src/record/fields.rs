@@ -176,6 +176,7 @@ impl<'b> Reader<'b> {
     pub(crate) fn tags(&mut self) -> Result<()> {
         if self.flexible {
             for _ in 0..self.unsigned_varint()? {
+                // The tag, which is ignored.
                 self.unsigned_varint()?;
                 let len = self.unsigned_varint()?;
                 self.take(len as usize)?;

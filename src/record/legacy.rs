@@ -91,16 +91,19 @@ pub(super) fn parse(bytes: &[u8]) -> Result<BatchHeader, Invalid> {
         return Err(Invalid::Codec(codec));
     }
     let Some(key_len) = get(bytes, key_length_position(magic)) else { return Err(short(min_size)) };
-    // Key and value fill the message exactly. The value's length may lie beyond the end of `bytes`.
+    // Key and value fill the message exactly. Each follows its 4-byte length, so the key must leave 4 bytes for the
+    // length of the value. That length is checked only if it lies within `bytes`.
     let key = field(i32::from_be_bytes(key_len), key_length_position(magic) + 4, size - 4);
     let Some(key) = key else { return wrong("key", "it is longer than its message") };
     let value_length_position = key.map_or(key_length_position(magic) + 4, |key| key.end);
     if let Some(value_len) = get(bytes, value_length_position) {
         let value = field(i32::from_be_bytes(value_len), value_length_position + 4, size);
+        // Refuse a value that ends after the end of the message, and also one that ends before it.
         if value.is_none_or(|value| value.map_or(value_length_position + 4, |value| value.end) != size) {
             return wrong("value", "it is longer than its message");
         }
     }
+    // Format 0 has no timestamp.
     let (timestamp, timestamp_type_bit) = match magic {
         0 => (at::NONE.into(), 0),
         _ => match get(bytes, TIMESTAMP) {
@@ -229,6 +232,7 @@ fn check_sequence(outer: &BatchHeader, messages: &[u8], wrapped: bool) -> Result
     let mut start = 0;
     let mut count = 0;
     let mut first: Option<BatchHeader> = None;
+    // The stored offset of the previous message.
     let mut last = -1;
     while start < messages.len() {
         let message = Message::at(messages, start)?;
@@ -278,11 +282,13 @@ fn is_relative(outer: &BatchHeader, wrapped: bool) -> bool {
 fn convert(header: &BatchHeader, messages: &mut Vec<u8>, wrapped: bool) -> Result<(), Invalid> {
     let mut read_at = 0;
     let mut write_at = 0;
+    // The stored offset that has the delta 0. If the offsets are relative, it is that of the first message.
     let mut base = if is_relative(header, wrapped) { None } else { Some(header.base_offset) };
     while read_at < messages.len() {
         let Message { header: message, key, value, end } = Message::at(messages, read_at)?;
         let base = *base.get_or_insert(message.base_offset);
         let delta = i32::try_from(message.base_offset - base).unwrap_or(i32::MAX);
+        // With `LogAppendTime`, readers take the timestamp from the header of the batch, so the delta is 0.
         let timestamp_delta = match header.attributes & at::LOG_APPEND_TIME {
             0 => message.base_timestamp.wrapping_sub(header.base_timestamp),
             _ => 0,
@@ -293,6 +299,8 @@ fn convert(header: &BatchHeader, messages: &mut Vec<u8>, wrapped: bool) -> Resul
         let value_len = len(&value);
         // The 1 is the byte of the header count.
         let data_bytes = key_len.max(0) as usize + value_len.max(0) as usize + 1;
+        // Write the record over the messages that were already parsed: the fields before the key, the key, the length
+        // of the value, and the value.
         let mut head = [0; 2 * varint::WINDOW];
         let mut head_writer = Writer::new(&mut head);
         head_writer.prefix(

@@ -21,6 +21,7 @@ pub(crate) fn move_to_another_cluster(batch: &mut [u8], header: &BatchHeader) {
         return;
     }
     at::put(batch, at::LEADER_EPOCH, 0_i32.to_be_bytes());
+    // The batch has no producer, or its id already has the bit from an earlier move.
     if header.producer_id < 0 || header.producer_id & FOREIGN_PRODUCER_BIT != 0 {
         return;
     }

@@ -46,14 +46,19 @@ pub(super) fn write_record(
     // The attributes, the timestamp delta and the count of headers have one byte each.
     let body_len = data_len + (3 + offset_len + key_len + value_len) as usize;
     let (length_field, length_len) = short((body_len as u64) << 1);
+    // Pack the fields before the key into one little-endian word, in their stored order: length, attributes (0),
+    // timestamp delta, offset delta, key length.
     let after_attributes = timestamp_delta << 1 | (offset_field | key_field << (8 * offset_len)) << 8;
     let prefix = length_field | after_attributes << (8 * length_len + 8);
     *into.first_chunk_mut()? = prefix.to_le_bytes();
 
+    // The word can be longer than these fields, so the key starts where they really end. The 2 is the attributes and
+    // the timestamp delta.
     let mut rest = into.get_mut((length_len + 2 + offset_len + key_len) as usize..)?;
     if !key_bytes.is_empty() {
         rest.split_off_mut(..key_bytes.len())?.copy_from_slice(key_bytes);
     }
+    // Two bytes are always written. If the length has only one, the value or the header count overwrites the other.
     *rest.first_chunk_mut()? = (value_field as u16).to_le_bytes();
     let (header_count, stored_value) =
         rest.get_mut(value_len as usize..)?.get_mut(..=value_bytes.len())?.split_last_mut()?;

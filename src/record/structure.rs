@@ -7,6 +7,7 @@ use super::{BatchHeader, Invalid, varint};
 /// yields exactly `header.count` records.
 pub(crate) fn check_records(header: &BatchHeader, section: &[u8]) -> Result<(), Invalid> {
     let mut rest = section;
+    // The offset delta of the previous record.
     let mut last = -1;
     let mut found = 0;
     while found < header.count {
@@ -94,11 +95,14 @@ impl Layout {
         if key_at > size_of::<u64>() || !decoded.headers.are_absent() {
             return None;
         }
+        // The lowest bit of a zigzag varint is its sign. The mask covers the whole record length and key length, but of
+        // the two deltas only their sizes and that sign.
         let sign = 1 << (8 * offset_at);
         let mask = byte_mask(0, timestamp_at - 1)
             | byte_mask(timestamp_at, key_len_at) & CONTINUATION_BITS
             | sign
             | byte_mask(key_len_at, key_at);
+        // `value` is the 4 bytes at the length field of the value, and `value_len` is the size of that field.
         let value_at = key_at + decoded.key.map_or(0, <[u8]>::len);
         let value = u32::from_le_bytes(*record.get(value_at..)?.first_chunk()?);
         let (_, value_len) = varint::medium_in(value.into())?;
@@ -129,6 +133,7 @@ impl Layout {
             let start = u64::from_le_bytes(*start);
             let value = u32::from_le_bytes(*value);
             let stored = (start >> self.offset_at) as u32;
+            // Decode the varint of the offset delta: 7 bits from each of its one or two bytes.
             let offset =
                 if self.is_offset_long { stored & 0x7f | stored >> 1 & 0x3f80 } else { stored & 0x7f };
             // The last byte of a record without headers is the header count 0.

@@ -126,6 +126,8 @@ impl<'f> Batches<'f> {
     /// Returns the next batch or the next damage. Checksums are verified.
     pub(crate) fn next(&mut self) -> Result<BatchOrDamage> {
         self.resume()?;
+        // `true` verifies the checksum. A valid batch returns from inside the match, so what the match yields is
+        // damage.
         let (position, why, intact_len) = match self.scan.next(true)? {
             ScanStep::End => return Ok(BatchOrDamage::End),
             ScanStep::Bad { position, why } => (position, why, None),
@@ -138,6 +140,7 @@ impl<'f> Batches<'f> {
                 Err(why) => (position, why, Some(header.size() as u64)),
             },
         };
+        // The scan stays at the damage until the next call skips it.
         self.scan.move_to(position);
         self.damage = Some(Damage { position, intact_len });
         Ok(BatchOrDamage::Damage { position, why })
@@ -161,6 +164,7 @@ impl<'f> Batches<'f> {
         if let Some((position, next_offset)) = self.predicted_next {
             // Often only records are damaged, and the header still leads to the next batch. This is tried
             // first, because the records may contain bytes that look like batches.
+            // The damaged batch is the last one: it reaches the known end offset, and no data follows it.
             if self.range.end == Some(next_offset) && self.scan.ends_at(position)? {
                 return Ok(false);
             }
@@ -171,6 +175,7 @@ impl<'f> Batches<'f> {
             }
         }
         // Search byte by byte. An intact batch that is out of sequence is skipped as a whole.
+        // `offsets` limits the search to headers with a plausible base offset.
         let (mut from, offsets) = match damage.intact_len {
             Some(len) => (damage.position + len, self.scan.offsets()),
             None => (damage.position + 1, self.scan.offsets_behind(damage.position)?),
@@ -194,9 +199,11 @@ impl<'f> Batches<'f> {
         predicted_position: u64,
         next_offset: Offset,
     ) -> Result<Option<u64>> {
+        // The predicted position has the expected batch, so the length field was right.
         if self.scan.base_at(predicted_position)? == Some(next_offset) {
             return Ok(None);
         }
+        // Only the first batch after the damage is a candidate.
         let offsets = self.scan.offsets();
         let Some(first) = self.scan.seek(damage + 1, &offsets)? else { return Ok(None) };
         let is_next = first < predicted_position
@@ -257,6 +264,7 @@ impl<'f> Batches<'f> {
         if self.range.next_base.is_some_and(|next| header.last_offset() >= next) {
             return wrong("it belongs to the next segment");
         }
+        // A digest has already confirmed the base offset. Without one, the neighbours must.
         if self.digest_check.is_none() && !self.is_confirmed(position, header)? {
             return wrong("it does not match the batches and index entries around it");
         }

@@ -33,10 +33,12 @@ impl Segment {
     pub(crate) fn check(&self, bytes: Range<u64>, end: Offset) -> Result<SegmentCheck> {
         let mut index = IndexDraft::new(self.base, self.config);
         let mut damage = None;
+        // The offset after the last valid batch.
         let mut next = self.base;
         let mut has_markers = false;
         if !bytes.is_empty() {
             let file = self.file(Open::Read)?.as_ref();
+            // `pass` keeps this scan from filling the page cache. `reach` reports the progress to it.
             let mut pass = ReadOnce::begin(file, bytes.clone());
             if bytes.start > 0 && self.is_contiguous() {
                 // The range starts inside the segment, so trust the base offset of its first batch. If that is wrong,
@@ -44,6 +46,7 @@ impl Segment {
                 let first = self.scan(file, bytes.start, bytes.end).header_at(bytes.start)?;
                 next = first.map_or(next, |first| first.base_offset);
             }
+            // `true`: the first batch must have exactly the base offset `next`, unless offsets may have gaps.
             let mut batches = self.batches(file, bytes, next, true)?.below(Some(end)).reading_ahead();
             loop {
                 match batches.next()? {
@@ -77,6 +80,7 @@ impl Segment {
     pub(crate) fn is_damaged_in(&self, copy: &dyn File, len: u64) -> Result<bool> {
         let mut scan = self.scan(copy, 0, len);
         loop {
+            // `true` verifies the checksum.
             match scan.next(true)? {
                 ScanStep::Batch { .. } => {}
                 ScanStep::Bad { .. } => return Ok(true),
@@ -108,7 +112,9 @@ impl Segment {
         // only the rest must be read.
         let from = offsets.last().map_or(0, |last| u64::from(last.position));
         let mut scan = self.scan(self.file(Open::Read)?.as_ref(), from, position);
+        // The largest timestamp so far (-1 for none), and the last offset of its batch.
         let mut max_time_entry = (-1, self.base);
+        // `false`: only headers are needed, so checksums are not verified.
         while let ScanStep::Batch { header, .. } = scan.next(false)? {
             if header.max_timestamp > max_time_entry.0 {
                 max_time_entry = (header.max_timestamp, header.last_offset());

@@ -158,12 +158,15 @@ impl Digested {
             file => file?,
         };
         let len = file.len()?;
+        // Read the last bytes: they are either a whole marker file, or end with the trailer of a digest.
         let mut end = [0; Self::WITHOUT_GAPS_BYTES];
         let Some(position) = len.checked_sub(end.len() as u64) else { return Ok(None) };
         file.read_at(&mut end, position)?;
+        // The file is exactly as long as a marker.
         if position == 0 {
             return Ok(if end[..] == without_gaps(base) { Some(Digested::WithoutGaps) } else { None });
         }
+        // The trailer begins with the length of the `.log`.
         let recorded_len = end.last_chunk::<TAIL_BYTES>().and_then(|tail| tail.first_chunk());
         let recorded_len = recorded_len.map_or(u64::MAX, |recorded_len| u64::from_be_bytes(*recorded_len));
         let is_valid = recorded_len == log_bytes
@@ -189,6 +192,7 @@ pub(crate) fn is_valid_digest(bytes: &[u8], base: Offset, log_bytes: u64) -> boo
     let Some((rest, len)) = rest.split_last_chunk::<8>() else { return false };
     // What is left is the head (magic and base offset) and the entries.
     let entries_bytes = rest.len().checked_sub(HEAD_BYTES);
+    // The magic and the base offset, the length of the `.log`, the number of entries and the checksum must all match.
     rest.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk()) == Some(&base.to_be_bytes())
         && u64::from_be_bytes(*len) == log_bytes
         && entries_bytes
@@ -250,6 +254,7 @@ fn load(
     let map = if may_map && len > 0 { file.map(len, len)? } else { None };
     let region = match map {
         Some(map) => {
+            // A map hands out only the bytes that were published.
             map.publish(len);
             Region::map(map, 0..len)
         }
@@ -280,6 +285,8 @@ impl Segment {
             return Ok(digest.as_deref());
         }
         let path = self.current_path(name::digest(self.base));
+        // If the length of the `.log` has changed since the compaction, the digest is valid for the length that it had
+        // then.
         let len = self.compacted.len.map_or(self.written(), u64::from);
         let digest = load(self.storage.as_ref(), &path, self.base, len, self.config.maps)?;
         Ok(self.compacted.digest.get_or_init(|| digest.map(Box::new)).as_deref())

@@ -232,6 +232,7 @@ impl Segment {
             (name::time_index(self.base), growing.times.bytes()),
             (name::offset_index(self.base), growing.offsets.bytes()),
         ];
+        // The time index comes first: see the first invariant of this module.
         for (name, bytes) in files {
             let path = self.dir.join(name);
             if storage::read_small(self.storage.as_ref(), &path)?.as_deref() != Some(bytes) {
@@ -265,6 +266,7 @@ impl Segment {
             // Drop the maps of the files, which would keep their disk space allocated.
             other => *other = Index::NotLoaded,
         }
+        // Errors are ignored. `lacks_files` stays set, so the files are written again later.
         for name in [name::offset_index(self.base), name::time_index(self.base)] {
             let _ = self.storage.remove_file(&self.dir.join(name));
         }
@@ -275,6 +277,7 @@ impl Segment {
     /// missing.
     pub(crate) fn complete_index(&self) -> bool {
         let is_missing = || self.is_sealed() && self.index.lacks_files.load(Ordering::Acquire);
+        // The flag is read again after the repair, which can succeed without having written the files.
         !is_missing() || self.repair_index().is_ok() && !is_missing()
     }
 
@@ -290,6 +293,7 @@ impl Segment {
         if self.is_sealed() || !is_too_far(self.index.flushed_to.load(Ordering::Relaxed)) {
             return false;
         }
+        // The cached position may be out of date. If all entries are in the file, nothing up to `written` is due.
         let flushed_to = self.first_unflushed_position().unwrap_or(written);
         self.index.flushed_to.store(flushed_to, Ordering::Relaxed);
         is_too_far(flushed_to)
@@ -306,6 +310,8 @@ impl Segment {
     /// Writes the index entries that are only in memory to the files. The time index is synced before the offset index
     /// is written (the first invariant of this module). The offset index is not synced.
     pub(crate) fn flush_index(&self) -> Result<()> {
+        // Copy the unwritten tail of each index, so that the lock is not held during the writes. `flushed` has the
+        // positions at which these tails belong.
         let (offsets, times, flushed, is_synced) = match &*self.index.entries.read() {
             Index::Growing(growing) => (
                 growing.offsets.bytes().get(growing.flushed.offsets..).unwrap_or_default().to_vec(),
@@ -343,6 +349,7 @@ impl Segment {
         self.write_index(&name::time_index(self.base), &times, at)?;
         if let Index::Growing(growing) = &mut *self.index.entries.write() {
             growing.flushed.times = at + times.len();
+            // The file has unsynced bytes now, so the next `flush_index` syncs it.
             growing.synced.times = None;
             growing.closing_entry = None;
         }
@@ -539,6 +546,7 @@ impl Segment {
         if len == 0 {
             return Ok(Some(Region::heap(Vec::new())));
         }
+        // A map hands out only the bytes that were published, so all of them are published below.
         let map = if self.config.maps { file.map(len, len)? } else { None };
         if let Some(map) = map {
             map.publish(len);
@@ -565,6 +573,8 @@ impl Segment {
     pub(crate) fn repair_index(&self) -> Result<()> {
         let offsets = self.index_region(&name::offset_index(self.base))?;
         let times = self.index_region(&name::time_index(self.base))?;
+        // Nothing needs repair if both files exist, their entries increase and are in range, and the time index is not
+        // cut short.
         if let (Some(offsets), Some(times)) = (offsets, times)
             && offset_index::is_sane(offsets.bytes(), self.visible())
             && time_index::is_sane(times.bytes(), self.base)
@@ -582,6 +592,7 @@ impl Segment {
         // The index of a damaged segment is incomplete, and the file format has no way to mark that.
         if !self.index.damaged.load(Ordering::Acquire) {
             *self.index.entries.write() = Index::Growing(growing);
+            // Files that already have this content are kept. An error counts as a difference.
             if self.sync_index_if_unchanged().unwrap_or(false) {
                 self.index.lacks_files.store(false, Ordering::Release);
                 self.evict_index();
@@ -621,6 +632,7 @@ impl Segment {
         let from = offset_index::last(offsets, self.base).map_or(0, |last| u64::from(last.position));
         let mut scan = self.scan(self.file(Open::Read)?.as_ref(), from, self.visible());
         loop {
+            // `false`: only headers are needed, so checksums are not verified.
             match scan.next(false)? {
                 ScanStep::Batch { header, .. } if header.max_timestamp <= last_indexed_timestamp => {}
                 ScanStep::End => return Ok(true),
@@ -641,6 +653,7 @@ impl Segment {
         is_clean_stop: bool,
         read_only: bool,
     ) -> Result<(u64, Offset)> {
+        // Read both files. An unreadable one counts as missing.
         let read_index = |name: String| match storage::read_small(self.storage.as_ref(), &self.dir.join(name))
         {
             Err(error) if error.is_unreadable() => Ok(None),
@@ -660,12 +673,15 @@ impl Segment {
         }
         let offsets_len = offsets.as_ref().map_or(0, Vec::len);
         let times_len = times.as_ref().map_or(0, Vec::len);
+        // A clean stop has synced both files.
         let is_durable = is_clean_stop && offsets.is_some() && times.is_some();
         // A clean stop leaves a small segment with no offset entry and one time entry.
         let closing_entry = match times.as_deref() {
             Some(times) if is_durable && offsets_len == 0 => times.try_into().ok(),
             _ => None,
         };
+        // Keep the entries that the log confirms. If there are none, the index starts empty at the beginning of the
+        // segment.
         let resumed = match (offsets, times) {
             (Some(offsets), Some(times)) => {
                 self.verified_index_prefix(&offsets, &times, proven, len, is_clean_stop)?
@@ -675,14 +691,18 @@ impl Segment {
         };
         let (mut growing, resume) =
             resumed.unwrap_or_else(|| (GrowingIndex::new(self.base, &self.config), (0, self.base)));
+        // The kept entries are a prefix of each file, so they count as written, and after a clean stop as synced.
         growing.flushed =
             PerFile { offsets: growing.offsets.bytes().len(), times: growing.times.bytes().len() };
         if is_durable {
             growing.synced.offsets = Some(growing.flushed.offsets);
+            // A closing entry is in the file but not in the index in memory, so that file does not count as a synced
+            // prefix.
             growing.synced.times = closing_entry.is_none().then_some(growing.flushed.times);
             growing.closing_entry = closing_entry;
         }
-        // Such a single time entry may stay in the file: without offset entries, recovery ignores the time index.
+        // Remove the entries that were not kept from the files. A single time entry without offset entries may stay,
+        // because recovery ignores the time index then.
         let has_only_one_time = offsets_len == 0 && times_len == time_index::ENTRY_BYTES;
         if !read_only && !has_only_one_time {
             // Truncate the offset index first, so that it never covers more than the time index.
@@ -755,6 +775,7 @@ impl Segment {
         }
         growing.offsets = offsets;
         growing.times = times;
+        // The batch of the last offset entry counts towards the next entry, as in `GrowingIndex::note`.
         growing.bytes_since_entry = header.size() as u64;
         Ok(Some((growing, (u64::from(last.position) + header.size() as u64, header.next_offset()))))
     }

@@ -235,6 +235,7 @@ impl Segment {
         pins: &Arc<Pins>,
     ) -> Result<Self> {
         for index in [name::offset_index(base), name::time_index(base)] {
+            // Opening creates the empty file. The handle is not needed yet.
             storage.open(&dir.join(index), Open::Truncate)?;
         }
         // The `.log` comes last. If creating an index failed after it, an empty `.log` would remain, and the
@@ -243,6 +244,7 @@ impl Segment {
         let segment = Segment::existing(storage, dir, base, config, pins);
         *segment.index.entries.write() = Index::Growing(GrowingIndex::new(base, &config));
         *segment.aborted.entries.write() = Aborted::none();
+        // The segment is empty, so its list of aborted transactions agrees with the log from the base on.
         segment.set_compared(base, None);
         segment.entry_synced.store(false, Ordering::Release);
         // This cannot fail, because the segment was just created.
@@ -446,6 +448,8 @@ impl Segment {
         self.file(Open::Read)?;
         self.digest()?;
         self.hold_aborted()?;
+        // The empty closure only makes `with_index` load the indexes. Damage in the `.log` is no failure here: a read
+        // reports it.
         match self.with_index(|_, _| ()) {
             Err(Fault::Disk(error)) => Err(error),
             Ok(()) | Err(Fault::Bytes { .. }) => Ok(()),
@@ -536,6 +540,7 @@ impl Segment {
     /// change.
     pub(crate) fn sync_to(&self, written: u64) -> Result<()> {
         self.sync_name()?;
+        // `true` also syncs the `.txnindex`.
         match self.flush_aborted(true) {
             // A transient failure to write the `.txnindex` must not block commits and deletions, for example on a full
             // disk. The next sync tries again.
@@ -543,6 +548,8 @@ impl Segment {
             flushed => flushed?,
         }
         let unsynced = written.saturating_sub(self.ends.synced.load(Ordering::Acquire));
+        // A cut is a truncation of the file. The count is read before the sync, so that a cut during the sync still
+        // counts as unsynced.
         let cuts = self.ahead.cuts();
         if unsynced > 0 || self.ahead.has_unsynced_cut() {
             self.file(Open::Write)?.sync_data()?;
@@ -578,6 +585,7 @@ impl Segment {
                 },
             },
         };
+        // `expected_base` is the base offset that the batch at `position` has if no records are missing before it.
         let (mut position, mut expected_base) = match hint {
             // The header of a wrapper (old message formats) does not contain its first offset.
             IndexHint::Batch { position, header } if header.is_legacy() => (position, None),
@@ -612,6 +620,8 @@ impl Segment {
         if visible >= written {
             return Ok(written);
         }
+        // No visible batch reaches `offset`, so search the bytes between `visible` and `written`. `None` reads them
+        // from the file instead of the map.
         let mut position = match self.hint(None, offset, written)? {
             IndexHint::Batch { position, .. } => position.max(visible),
             IndexHint::Nothing | IndexHint::Wrong => visible,
@@ -629,9 +639,11 @@ impl Segment {
     /// Returns the batch that the previous search found, if `offset` is in it or shortly after it and its header still
     /// matches. So a reader at the end of a log does not walk all batches since the last index entry for each read.
     fn near_last_found(&self, map: Option<&Arc<Map>>, offset: Offset, visible: u64) -> Option<IndexHint> {
+        // The high 32 bits are the batch's base offset relative to the segment's, and the low 32 bits are its position.
         let found = self.index.last_found.load(Ordering::Relaxed);
         let first = self.base.checked_add_unsigned(found >> 32)?;
         let position = found & u64::from(u32::MAX);
+        // Position 0 is excluded: it is also the initial value, before any search.
         let is_near =
             (1..visible).contains(&position) && (0..NEAR_OFFSETS).contains(&offset.checked_sub(first)?);
         if !is_near {
@@ -648,10 +660,13 @@ impl Segment {
         offset: Offset,
         visible: u64,
     ) -> Result<Option<FoundBatch>, Fault> {
+        // An index entry has the last offset of its batch, so the first entry at or after `offset` is the candidate.
         let entry = self.with_index(|offsets, _| offset_index::lookup_end(offsets, self.base, offset))?;
         let Some(entry) = entry.filter(|entry| u64::from(entry.position) < visible) else { return Ok(None) };
         let position = u64::from(entry.position);
         match self.header_at(map, position, visible) {
+            // The entry must match the header, and the batch must begin at or before `offset`. An old format does not
+            // qualify, because its header may lack the first offset.
             Ok(header)
                 if header.last_offset() == entry.offset
                     && header.base_offset <= offset
@@ -691,6 +706,8 @@ impl Segment {
     pub(crate) fn find_after_damage(&self, offset: Offset) -> Result<Option<FoundBatch>, Fault> {
         let visible = self.visible();
         let map = self.map(visible)?;
+        // Start at the index entry, or else at the start of the segment. The header of an old format may lack the first
+        // offset, so that offset is not exact then.
         let (start, base, is_next_offset_exact) = match self.hint(map.as_ref(), offset, visible)? {
             IndexHint::Batch { position, header } => (position, header.base_offset, !header.is_legacy()),
             IndexHint::Nothing | IndexHint::Wrong => (0, self.base, true),
@@ -802,6 +819,7 @@ impl Segment {
     /// Returns the position and the first offset of the next batch after the damaged bytes at `position`.
     pub(crate) fn resync(&self, position: u64) -> Result<Option<(u64, Offset)>> {
         let file = self.file(Open::Read)?;
+        // `false`: the offset at `position` is unknown, so the segment's base is only a lower bound.
         let mut batches = self.batches(file.as_ref(), position..self.visible(), self.base, false)?;
         loop {
             match batches.next()? {

@@ -29,6 +29,7 @@ impl SegmentFile {
                 "" => Some(SegmentFile::Digest(base)),
                 ".deleted" => Some(SegmentFile::Deleted),
                 ".cleaned" => Some(SegmentFile::Cleaned),
+                // `split_suffix` accepts only one other suffix: `.swap`.
                 _ => Some(SegmentFile::Swap),
             };
         }
@@ -72,6 +73,7 @@ pub(crate) fn split_suffix(name: &str) -> Option<(Offset, &str, &str)> {
         return None;
     }
     let base = digits.parse().ok()?;
+    // `rest` is the kind of the file, such as `.log`, and then nothing or a temporary suffix.
     let kind = kinds
         .iter()
         .find(|kind| rest.strip_prefix(**kind).is_some_and(|s| s.is_empty() || s.starts_with('.')))?;

@@ -87,6 +87,7 @@ pub(crate) fn sane_prefix(bytes: &[u8], log_bytes: u64) -> &[u8] {
     // The first batch of a segment has no entry, so a valid position is never 0.
     let mut previous = OffsetPosition { offset: -1, position: 0 };
     let good = entries(bytes).iter().take_while(|entry| {
+        // With the base 0, the offset stays relative to the segment.
         let current = decode(entry, 0);
         let rising = current.offset > previous.offset && current.position > previous.position;
         previous = current;
@@ -124,6 +125,8 @@ pub(crate) fn lookup_near(bytes: &[u8], base: Offset, target: Offset) -> Option<
     let entries = entries(bytes);
     let at = count_below(entries, target.saturating_sub(base));
     let entry = decode(entries.get(at)?, base);
+    // The batch is assumed to have all offsets after the previous entry, and to end where the next entry points. For
+    // the last entry that end is unknown, and the estimate becomes 0.
     let previous_offset =
         at.checked_sub(1).and_then(|at| entries.get(at)).map_or(base - 1, |e| decode(e, base).offset);
     let end = entries.get(at + 1).map_or(entry.position, |next| decode(next, base).position);

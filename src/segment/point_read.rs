@@ -45,6 +45,8 @@ impl Segment {
             return;
         }
         let end = self.visible();
+        // The positions of the first index entry at or after `offset` (`here`), and of its two neighbours. `here` is
+        // `end` if there is no such entry.
         let around = |offsets: &[u8], _: &[u8]| offset_index::lookup_around(offsets, self.base, offset, end);
         let Ok([before, here, after]) = self.with_index(around) else { return };
         // If batches are small, the record can be anywhere between the neighbouring index entries. If they are large,
@@ -76,6 +78,7 @@ impl Segment {
             return false;
         }
         let requests = self.requests.get_or_init(Box::default);
+        // Test and set the bit of the page in which the request starts.
         let page = usize::try_from(bytes.start / PAGE_BYTES).unwrap_or(usize::MAX);
         let (Some(word), bit) = (requests.begun.get_or_create(page / 64), 1 << (page % 64)) else {
             return false;
@@ -84,6 +87,7 @@ impl Segment {
             return false;
         }
         word.fetch_or(bit, Ordering::Relaxed);
+        // A scan is left to the system's own read-ahead. 0 means that there was no request before.
         let last = requests.last.swap(bytes.start, Ordering::Relaxed);
         let is_random_read = last == 0 || last.abs_diff(bytes.start) > NEAR_BYTES;
         if is_random_read {

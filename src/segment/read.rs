@@ -186,11 +186,13 @@ impl Segment {
     /// are prefetched together.
     pub(crate) fn find_checked(&self, offset: Offset) -> Option<CheckedBatch> {
         let near = |offsets: &[u8], _: &[u8]| offset_index::lookup_near(offsets, self.base, offset);
+        // The estimate is the distance in bytes from the end of the batch header to the record.
         let (entry, estimated_distance) = self.with_loaded_index(near)??;
         let position = u64::from(entry.position);
         let visible = self.visible();
         let map = self.map(visible).ok()??;
         let bytes = map.slice(position..visible)?;
+        // `record` and `at` are positions in the batch: the record, the header, and the record's next cache line.
         let record = BATCH_HEADER_BYTES + estimated_distance;
         for at in [record, 0, record + CACHE_LINE] {
             if let Some(byte) = bytes.get(at) {
@@ -202,7 +204,8 @@ impl Segment {
         {
             prefetch(start);
         }
-        // Do not touch a batch that was never read: it may not be in the page cache. See `point_read`.
+        // Do not touch a batch that was never read: it may not be in the page cache. See `point_read`. Its size is not
+        // known before the header is parsed, so `KIB` stands in for it here, and the check is repeated below.
         if !self.was_checked(position, KIB) {
             return None;
         }
@@ -247,6 +250,7 @@ impl Segment {
     /// Returns the map of the `.log`, with the bytes below `end` published, or `None` if the file must be read without
     /// a map. `end` must not be above the visible end.
     pub(super) fn map(&self, end: u64) -> Result<Option<Arc<Map>>> {
+        // Another process writes the active segment, and may truncate it.
         let may_be_cut = self.config.followed && !self.is_sealed();
         if end == 0 || !self.config.maps || may_be_cut || self.map.is_disabled.load(Ordering::Relaxed) {
             return Ok(None);
@@ -330,9 +334,11 @@ fn record_before(
     count: u32,
     number: u32,
 ) -> RecordStart {
+    // `first..end` are the numbers of the KiB that have entries for this batch.
     let (first, end) = kibs_inside(position, section);
     let entry = |kib: usize| starts.get(kib).map_or(0, |start| start.load(Ordering::Relaxed));
-    // Decodes the entry of a KiB. Gives `None` if no record is known to start there.
+    // Decodes the entry of a KiB, whose format `RecordStarts` describes: the remainder removes the flag, and 1 is
+    // subtracted because 0 means not indexed. Gives `None` if no record is known to start there.
     let start_in = |kib: usize| {
         let start = Some(entry(kib))
             .filter(|entry| *entry != NO_RECORD_START)?
@@ -341,9 +347,11 @@ fn record_before(
         let at = kib * KIB + start as usize % KIB;
         Some(RecordStart { number: start / KIB as u32, position: at - position as usize })
     };
+    // The batch covers no whole KiB, or the number does not fit into an entry.
     if first >= end || number >= NUMBER_MAX {
         return RecordStart::default();
     }
+    // The batch has not been indexed yet.
     if entry(first) == 0 {
         index_record_starts(starts, position, section);
     }
@@ -362,6 +370,7 @@ fn record_before(
     let Some((kib, start)) = before.find(|(_, start)| start.number <= number) else {
         return RecordStart::default();
     };
+    // The first record of the next KiB. After the last KiB, the end of the section stands in for it.
     let next = if kib + 1 < end {
         start_in(kib + 1)
     } else {
@@ -386,6 +395,7 @@ fn kibs_inside(position: u64, section: &[u8]) -> (usize, usize) {
 /// KiB inside it.
 #[cold]
 fn index_record_starts(starts: &RecordStarts, position: u64, section: &[u8]) {
+    // `next_kib` is the first KiB that no record has reached yet.
     let (mut next_kib, end) = kibs_inside(position, section);
     let set = |kib, start| {
         if let Some(value) = starts.get_or_create(kib) {
@@ -403,6 +413,7 @@ fn index_record_starts(starts: &RecordStarts, position: u64, section: &[u8]) {
         let start = position + (section.len() - records.rest().len()) as u64;
         let is_first_in_kib = next_kib < end && kib(start) >= next_kib;
         if is_first_in_kib {
+            // A large record has covered these KiB.
             for kib in next_kib..kib(start).min(end) {
                 set(kib, NO_RECORD_START);
             }
@@ -415,6 +426,7 @@ fn index_record_starts(starts: &RecordStarts, position: u64, section: &[u8]) {
             if let Some((kib, value)) = pending {
                 set(kib, value | uniform_flag(uniform_size));
             }
+            // The format of an entry is described at `RecordStarts`.
             pending = Some((kib(start), number * KIB as u32 + (start % KIB as u64) as u32 + 1));
             uniform_size = Some(record_size);
         }

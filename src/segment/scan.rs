@@ -149,6 +149,8 @@ impl<'f> Scan<'f> {
     /// Returns the base offset field of whatever begins at `position`, which may be beyond the end of the
     /// scan. Returns `None` if the file ends there.
     pub(super) fn base_at(&self, position: u64) -> Result<Option<Offset>> {
+        // Take the field from the window if that holds it. Otherwise read it from the file, and leave the window as it
+        // is.
         let at = position.checked_sub(self.window_at).and_then(|at| usize::try_from(at).ok());
         let buffered = at.and_then(|at| self.window.get(at..)).and_then(|bytes| bytes.first_chunk());
         let mut field = [0; size_of::<Offset>()];
@@ -174,6 +176,7 @@ impl<'f> Scan<'f> {
         const STRIDE_BYTES: usize = WINDOW_BYTES - BATCH_HEADER_BYTES;
         let legacy = self.legacy;
         while from < self.end {
+            // The position in the window at which the search for a header continues.
             let mut at = 0;
             while let Some((found, header)) = find_header(self.bytes(from, WINDOW_BYTES)?, at, legacy)
                 .filter(|(found, _)| *found < STRIDE_BYTES)
@@ -216,6 +219,7 @@ impl<'f> Scan<'f> {
         let inside =
             position >= self.window_at && position + len as u64 <= self.window_at + self.window.len() as u64;
         if !inside {
+            // Read a whole window, or more for a larger batch, but nothing beyond the end of the scan.
             let want = usize::try_from(self.end - position).unwrap_or(usize::MAX).min(len.max(WINDOW_BYTES));
             if let Some(next) = self
                 .read_ahead_end

@@ -175,6 +175,7 @@ impl Segment {
         upper: Offset,
         into: &mut Vec<AbortedTxn>,
     ) -> Result<Option<bool>> {
+        // `usize::MAX`: a reader searches these entries, so they are cached whatever their size.
         self.with_entries(usize::MAX, |bytes, is_sane| {
             if !is_sane {
                 return None;
@@ -220,6 +221,7 @@ impl Segment {
         let is_sane = is_sane(&bytes, self.base);
         let answer = query(&bytes, is_sane);
         if !self.is_sealed() || bytes.len() <= cached_bytes_max {
+            // A file that ends in a partial entry must be rewritten.
             let in_file = bytes.len().is_multiple_of(ENTRY_BYTES).then_some(bytes.len());
             self.aborted.is_due.store(in_file.is_none(), Ordering::Release);
             *aborted = Aborted::Known { bytes, in_file, is_sane };
@@ -231,6 +233,7 @@ impl Segment {
     pub(super) fn hold_aborted(&self) -> Result<()> {
         let bytes = self.with_aborted(<[u8]>::to_vec)?;
         match &mut *self.aborted.entries.write() {
+            // `None`: the file no longer counts as holding the entries, so `forget_aborted` does not evict them.
             Aborted::Known { in_file, .. } => *in_file = None,
             aborted => *aborted = Aborted::known(bytes, None, self.base),
         }
@@ -256,9 +259,11 @@ impl Segment {
         let mut kept = self.aborted()?;
         kept.retain(|txn| txn.last_offset < end);
         let len = kept.len() * ENTRY_BYTES;
+        // `kept` comes from the current entries, so the same length means that nothing was dropped.
         if !matches!(&*self.aborted.entries.read(), Aborted::Known { bytes, .. } if bytes.len() == len) {
             self.set_aborted(&kept)?;
         }
+        // Entries from `end` on will be added together with their markers, so they need no comparison with the log.
         self.aborted.compared_from.fetch_min(end, Ordering::AcqRel);
         Ok(())
     }
@@ -277,6 +282,7 @@ impl Segment {
     /// flush appends the rest; otherwise it rewrites the file.
     pub(crate) fn set_aborted(&self, found: &[AbortedTxn]) -> Result<()> {
         let bytes = encoded(found);
+        // How many bytes of the new entries the file already holds, or `None` if it must be rewritten.
         let in_file = match read_small(self.storage.as_ref(), &self.dir.join(name::txn_index(self.base))) {
             Ok(None) if bytes.is_empty() => Some(0),
             Ok(Some(file_bytes)) if bytes.starts_with(&file_bytes) => Some(file_bytes.len()),
@@ -303,6 +309,7 @@ impl Segment {
             *self.aborted.entries.write() = Aborted::known(bytes, in_file, self.base);
             self.aborted.is_due.store(in_file.is_none(), Ordering::Release);
         }
+        // `true`: with a sync.
         self.flush_aborted(true)
     }
 
@@ -312,6 +319,8 @@ impl Segment {
         if !self.aborted.is_due.load(Ordering::Acquire) {
             return Ok(());
         }
+        // `bytes` is the part that the file lacks. `flushed_len` is the length of the file's valid part, or `None` if
+        // it must be rewritten.
         let (bytes, flushed_len) = match &*self.aborted.entries.read() {
             Aborted::Known { bytes, in_file, .. } if *in_file != Some(bytes.len()) => {
                 (bytes.get(in_file.unwrap_or(0)..).unwrap_or_default().to_vec(), *in_file)

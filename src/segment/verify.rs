@@ -90,6 +90,7 @@ impl IndexCheck {
     /// called for each batch in order.
     pub(crate) fn batch(&mut self, position: u64, header: &BatchHeader, problems: &mut Vec<Disagreement>) {
         self.max_timestamp = self.max_timestamp.max(header.max_timestamp);
+        // An offset entry must point at the start of this batch, and have its last offset.
         while let Some(entry) = offset_index::entry(&self.offsets.bytes, self.base, self.offsets.next)
             && u64::from(entry.position) <= position
         {
@@ -103,6 +104,7 @@ impl IndexCheck {
             }
             self.offsets.next += 1;
         }
+        // A time entry must have an offset in this batch, and the largest timestamp up to here.
         while let Some(entry) = time_index::entry(&self.times.bytes, self.base, self.times.next)
             && entry.offset <= header.last_offset()
         {
@@ -131,6 +133,7 @@ impl IndexCheck {
         }
         let last = time_index::last(&self.times.bytes, self.base).map_or(-1, |last| last.timestamp);
         let all_seen = time_index::entry(&self.times.bytes, self.base, self.times.next).is_none();
+        // Time entries lie beyond the last batch, or the last one is too old. An empty time index is not reported here.
         if (!all_seen || last < self.max_timestamp) && !self.times.bytes.is_empty() {
             let why = "its last entry is not the newest record".to_owned();
             problems.push((self.times.path.clone(), self.times.bytes.len() as u64, why));

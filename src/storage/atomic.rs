@@ -89,6 +89,7 @@ pub(crate) fn copy_range(from: &dyn File, to: &dyn File, range: Range<u64>, path
     let mut at = range.start;
     let mut chunk =
         MappedVec::filled(0, usize::try_from(CHUNK_BYTES.min(range.end.saturating_sub(at))).unwrap_or(0));
+    // `pass` evicts the pages that the copy has brought into the cache, up to the position given to `reach`.
     let mut pass = super::ReadOnce::begin(from, range.clone());
     while at < range.end {
         pass.reach(at);

@@ -128,6 +128,7 @@ impl RawStorage for RawDisk {
 impl Storage for RawDisk {
     fn list(&self, dir: &Path) -> Result<Vec<Entry>> {
         let err = |error: io::Error| Error::io(dir, "list", &error);
+        // Listing needs a descriptor. `with_spare` closes others and tries again if the process has none left.
         self.pool.with_spare(|| {
             let mut entries = Vec::new();
             for entry in sys::fs::read_dir(dir).map_err(err)? {
@@ -209,6 +210,7 @@ impl Storage for RawDisk {
         let from = absolute(from)?;
         let to = absolute(to)?;
         self.check_locks(&to)?;
+        // If `from` is a lock file, stop checking it, so that it is not created again.
         self.pool.writer.leave(&from);
         self.pool.rename(from, to)
     }
@@ -250,12 +252,15 @@ impl Storage for RawDisk {
 
     fn sync_dir(&self, dir: &Path) -> Result<()> {
         self.check_locks(&absolute(dir)?)?;
+        // `with_spare` frees descriptors if the process has none left, and `patiently` retries while Windows refuses
+        // the call.
         let open = || sys::fs::open_dir(dir).map_err(|error| Error::io(dir, "open directory", &error));
         let handle = self.pool.with_spare(|| patiently(open))?;
         let is_unsupported = |error: &io::Error| {
             error.raw_os_error().is_some_and(|code| sys::code::NO_DIRECTORY_SYNC.contains(&code))
         };
-        // A backup may be on a file server that cannot sync directories, which is tolerated there.
+        // `true` makes it a full `fsync`. A backup may be on a file server that cannot sync directories, which is
+        // tolerated there.
         match sys::fs::sync_once(&handle, true) {
             Err(error) if is_unsupported(&error) && self.pool.access.copies.is_near(dir) => Ok(()),
             synced => synced.map_err(|error| sync_error(dir, "sync directory", &error)),
@@ -264,10 +269,14 @@ impl Storage for RawDisk {
 
     fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>> {
         let path = absolute(path)?;
+        // Fails in a forked process, and after another program has taken the store. The path only appears in that
+        // error.
         self.pool.writer.check(|| Path::new("the store").into())?;
         let lock = Arc::new(self.pool.with_spare(|| lock::lock(&path))?);
         // The guard is created first, so that an error below releases the lock.
         let guard = Box::new(Guard { lock: Arc::clone(&lock) });
+        // Find the owner and the mode of the directory's files, and give them to the lock file. Then register the lock,
+        // so that it is checked before each sync and each change of a name.
         lock.keep_as(self.pool.with_spare(|| self.pool.access.learn(lock.dir()))?)?;
         self.pool.writer.keep(&lock);
         Ok(guard)
@@ -470,9 +479,11 @@ impl File for DiskFile {
             };
             let sync_handle =
                 if slot.is_writable() { sync_handle().unwrap_or(None) } else { patiently(sync_handle)? };
+            // `false`: data and length are enough, as with `fdatasync`.
             sys::fs::sync_once(sync_handle.as_ref().unwrap_or(file), false)
                 .map_err(|error| sync_error(&slot.path(), "sync", &error))?;
             slot.record_sync(covered);
+            // If the number of links cannot be read, assume that the file still has its name.
             Ok(sys::fs::size_and_names(file).map_or(1, |(_, link_count)| link_count))
         })?;
         // A file without links loses its content when it is closed. That is an error unless this process has removed
@@ -532,6 +543,7 @@ impl File for DiskFile {
         }
         let Some(map) = self.with("map", |file| Ok(Map::new(file, permit)))? else { return Ok(None) };
         let map = Arc::new(map);
+        // Remember the map, so that `set_len` refuses to truncate the file below its published end.
         *self.map.get_or_init(Mutex::default).lock() = Arc::downgrade(&map);
         Ok(Some(map))
     }

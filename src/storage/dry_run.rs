@@ -58,6 +58,7 @@ impl Storage for DryRun {
     }
 
     fn open(&self, path: &Path, how: Open) -> Result<Arc<dyn File>> {
+        // `None` if the overlay has not changed this name, and `Some(None)` if it has removed it.
         let changed = self.changed.lock().get(path).cloned();
         match (how, changed) {
             (Open::Read, None) => self.disk.open(path, how),
@@ -65,6 +66,7 @@ impl Storage for DryRun {
                 file.ok_or_else(|| Error::io(path, "open", &std::io::ErrorKind::NotFound.into()))
             }
             (Open::Truncate, _) => {
+                // The new file lives on a disk in memory of its own, where its name does not matter.
                 let file = SimDisk::in_memory().open(Path::new("file"), how)?;
                 self.set(path, Some(Arc::clone(&file)));
                 Ok(file)

@@ -63,7 +63,8 @@ impl Ledger {
         let mut ledger = Ledger::default();
         // The next read reports a damaged file.
         let is_read = unless_lost(ledger.read(storage, path))?.flatten().is_some();
-        // Nothing needs a sync if the file is missing or damaged, or has no bytes after its last replacement.
+        // Nothing needs a sync if the file is missing or damaged, or has no bytes after its last replacement. If it was
+        // read but `end` is `None`, it ends in an interrupted change, and is synced.
         if !is_read || ledger.end.is_some() && !ledger.has_changes() {
             return Ok(());
         }
@@ -84,6 +85,7 @@ impl Ledger {
 
     /// Appends a line durably. Returns `false`, without changing the file, if the caller must replace it instead.
     pub(crate) fn add(&mut self, storage: &dyn Storage, path: &Path, mut line: String) -> Result<bool> {
+        // `end` is put back only on success, so after any other outcome the next change replaces the file.
         let Some(end) = self.end.take() else { return Ok(false) };
         let sum = end_with_sum(&mut line, end.sum);
         let len = end.len + line.len() as u64;
@@ -95,6 +97,7 @@ impl Ledger {
         }
         // If the file cannot be opened for writing, it can still be replaced.
         let Ok(file) = storage.open(path, Open::Write) else { return Ok(false) };
+        // The file is not as this ledger has left it.
         if file.len()? != end.len {
             return Ok(false);
         }
@@ -140,6 +143,7 @@ fn parse(bytes: &[u8]) -> Result<(String, Option<FileEnd>), &'static str> {
     let mut block_start = 0;
     let mut at = 0;
     for line in bytes.split_inclusive(|byte| *byte == b'\n') {
+        // The lines of the current block before this one.
         let lines = bytes.get(block_start..at).unwrap_or_default();
         at += line.len();
         let Some(stored_sum) = sum_in(line) else { continue };
@@ -156,6 +160,7 @@ fn parse(bytes: &[u8]) -> Result<(String, Option<FileEnd>), &'static str> {
         end = FileEnd { replaced_len, len: at as u64, sum: add_to_sum(sum, line) };
         block_start = at;
     }
+    // Not even the first block is valid.
     if block_start == 0 {
         return Err(WRONG);
     }

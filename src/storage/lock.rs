@@ -146,7 +146,9 @@ impl DirLock {
             // Another thread has restored it while this one waited for the mutex.
             return Ok(());
         }
+        // Each attempt that finds the new file locked sleeps for a millisecond.
         for _ in 0..RELOCK_WAIT_MS {
+            // The path must still lead to the directory that was locked.
             match info_of_target(self.dir()) {
                 Ok(info) if info.id == self.root => {}
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Ok(()),
@@ -154,6 +156,8 @@ impl DirLock {
             }
             match open_and_lock(&self.path, &held) {
                 Ok(new) => {
+                    // Give the new file its owner, its mode and the holder's name. The lock works without them, so
+                    // errors are ignored. Then let it take the place of the old file.
                     let access = self.access.get();
                     let _ = access.map(|access| access.give(&self.path, &new.file, false));
                     let note = held.get(&self.root).map_or("", |(_, note)| note);
@@ -180,10 +184,12 @@ impl DirLock {
 
 /// Locks the lock file `path` and its directory, without waiting. If either is taken, the error names the holder.
 pub(super) fn lock(path: &Path) -> Result<DirLock> {
+    // `held` lists what this process has locked. Its mutex stays locked during the whole call.
     let mut held = held().lock();
     let root = parent(path);
     let root = info_of_target(root).map_err(|error| Error::io(root, "stat", &error))?.id;
     if is_held(&held, root) {
+        // The second field of the entry is the holder's note, a text that follows its name.
         return Err(locked(path, &format!("this process{}", held[&root].1)));
     }
     let is_new = info_of_name(path).is_err();
@@ -197,6 +203,7 @@ pub(super) fn lock(path: &Path) -> Result<DirLock> {
         file.release();
     })?;
     let process = Process::current();
+    // The notes are empty until `DirLock::note` sets one.
     held.extend([(root, (process, "")), (file.id, (process, ""))]);
     let access = OnceLock::new();
     let id = (AtomicU64::new(file.id.0), AtomicU64::new(file.id.1));
@@ -216,6 +223,8 @@ pub(super) fn may_be_locked(path: &Path) -> bool {
             sys::fs::open(path, OpenMode::Read).and_then(|file| sys::lock::is_locked(&file))
         }
     };
+    // Three things can show a holder: this process has locked the directory, the lock file is locked, or another store
+    // has locked the directory itself. An error other than "not found" counts as locked.
     info_of_target(parent(path)).map_or_else(is_inconclusive, |root| is_held(&held, root.id))
         || info_of_name(path).and_then(is_file_locked).unwrap_or_else(is_inconclusive)
         || Claim::is_taken_by_store(parent(path))
@@ -239,7 +248,8 @@ fn lock_directories(path: &Path) -> Result<Vec<Claim>> {
                       by a copy of the directory)";
         claims.extend(Claim::take(&link, DirUse::Linked).map_err(in_use(&link, link_holder))?);
         let target = canonicalize(&link).map_err(|error| Error::io(&link, "resolve", &error))?;
-        // Also lock the directory that contains the target, so that it cannot be the root of another store.
+        // Also lock the directory that contains the target, so that it cannot be the root of another store. If it is
+        // this store's root, it is locked already.
         let target_parent = parent(&target);
         if !info_of_target(target_parent)
             .is_ok_and(|target_parent| info_of_target(root).is_ok_and(|root| root.id == target_parent.id))
@@ -277,6 +287,7 @@ fn open_and_lock(path: &Path, held: &Held) -> Result<LockFile> {
             std::mem::forget(file);
             return Err(locked(path, "this process"));
         }
+        // Another process has unlinked the file since it was opened.
         if info.links == 0 {
             continue;
         }
@@ -288,6 +299,7 @@ fn open_and_lock(path: &Path, held: &Held) -> Result<LockFile> {
             _ => continue,
         }
         let mut taken = LockFile { file, id };
+        // The file is also the lock file of another directory.
         if info.links > 1 {
             taken = unshare_lock_file(path, &taken)?;
         }
@@ -306,6 +318,7 @@ fn open_and_lock(path: &Path, held: &Held) -> Result<LockFile> {
 fn unshare_lock_file(path: &Path, shared: &LockFile) -> Result<LockFile> {
     let tmp = path.with_extension("lock.tmp");
     let failed = |op| move |error| Error::io(path, op, &error);
+    // Remove what an interrupted earlier attempt has left.
     match std::fs::remove_file(&tmp) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("remove")(error)),
         _ => {}

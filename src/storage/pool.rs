@@ -92,6 +92,8 @@ impl Slot {
         {
             let guard = self.file.read();
             if let Some(file) = &*guard {
+                // Mark the slot as recently used. Storing only a new value keeps threads from competing for its cache
+                // line.
                 let tick = pool.tick.load(Ordering::Relaxed);
                 if self.used.load(Ordering::Relaxed) != tick {
                     self.used.store(tick, Ordering::Relaxed);
@@ -99,6 +101,7 @@ impl Slot {
                 return f(file);
             }
         }
+        // The descriptor was evicted. The read lock above is released first, because reopening locks the pool.
         let guard = pool.reopen(self)?;
         match &*guard {
             Some(file) => f(file),
@@ -193,6 +196,7 @@ impl Pool {
                 // Another process replaced or removed the file after it was opened, so the name is looked up
                 // again.
                 Err(_) if sys::fs::info_of(&file).is_ok_and(|info| info.links == 0) => {}
+                // `check_file` returns the id of the file and its number of links. Only the id is needed.
                 checked => break (file, checked?.0),
             }
         };
@@ -298,6 +302,7 @@ impl Pool {
             unpin(&replaced);
             return Err(error);
         }
+        // The slots of the replaced file have no path any more.
         descriptors.by_path.remove(to.as_path());
         // In the sorted map, the paths below `from` directly follow it.
         let sorted_from =
@@ -307,6 +312,7 @@ impl Pool {
         for old in moved {
             let Some(slots) = descriptors.by_path.remove(&old) else { continue };
             let new: Arc<Path> = match old.strip_prefix(&from) {
+                // An empty `rest` is `from` itself. Joining it would add a trailing slash.
                 Ok(rest) if !rest.as_os_str().is_empty() => to.join(rest).into(),
                 _ => to.as_path().into(),
             };

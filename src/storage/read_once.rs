@@ -32,6 +32,7 @@ impl<'f> ReadOnce<'f> {
         let end = position - position % STEP_BYTES;
         while let Some(first) = self.uncached.front_mut().filter(|first| first.start < end) {
             self.file.release(first.start..first.end.min(end));
+            // If the part ends at or before `end`, this makes it empty.
             first.start = end;
             if first.is_empty() {
                 self.uncached.pop_front();

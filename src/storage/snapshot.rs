@@ -83,6 +83,7 @@ impl Storage for SnapshotStorage {
     fn open(&self, path: &Path, how: Open) -> Result<Arc<dyn File>> {
         let Some(name) = self.name(path) else { return self.disk.open(path, how) };
         if how != Open::Read {
+            // This returns the read-only error, because the path is inside the frozen directory.
             self.check_outside(path)?;
         }
         let found = self.find(path, name)?;
@@ -91,6 +92,7 @@ impl Storage for SnapshotStorage {
                 return Ok(Arc::new(PinnedFile::Bytes(Arc::clone(bytes), found.entry.modified_ms)));
             }
             Kept::Open(file) => Arc::clone(file),
+            // The file was not kept open. Use it only if its name still leads to the same file as in the listing.
             Kept::Named | Kept::Spare => match self.disk.open(&self.dir.join(&found.name), Open::Read) {
                 Ok(file) if file.id() == found.entry.file => file,
                 Err(error) if !error.is_not_found() => return Err(error),
@@ -98,6 +100,7 @@ impl Storage for SnapshotStorage {
                 _ => return Err(Error::bad_file(path, "another process has replaced it")),
             },
         };
+        // Hide the bytes that were appended after the snapshot.
         Ok(Arc::new(PinnedFile::Prefix(file, found.entry.len)))
     }
 

@@ -110,12 +110,16 @@ impl<S: RawStorage> Tolerant<S> {
             let to = trash::name_in(dir);
             self.patiently(|| self.raw.rename(path, &to)).map(|()| to)
         };
+        // Prefer the locked directory for the trash, so that the file does not keep its own directory from being
+        // removed.
         let moved = match move_to(self.locked_dir_of(path).as_deref().unwrap_or(parent(path))) {
             // The file is in a partition on another disk, behind a symbolic link.
             Err(error) if crosses_devices(&error) => move_to(parent(path)),
             moved => moved,
         };
         match moved {
+            // The name is free now. If the deletion fails, `delete` queues the file for later, so its result is not
+            // needed.
             Ok(moved) => self.delete(moved),
             // On a full disk there may be no space for the new directory entry.
             Err(error) if error.is_full() => return self.patiently(|| self.raw.remove_file(path)),
@@ -209,6 +213,7 @@ impl<S: RawStorage> Tolerant<S> {
     #[cold]
     fn without_leftovers(&self, dir: &Path, mut entries: Vec<Entry>) -> Result<Vec<Entry>> {
         let holds_lock = self.locked_dir_of(dir).is_some();
+        // Take the backups and the trash out of `entries`.
         let replaced: Vec<Entry> =
             entries.extract_if(.., |entry| trash::name_before(&entry.name).is_some()).collect();
         for entry in entries.extract_if(.., |entry| trash::is_trash(&entry.name)) {
@@ -217,6 +222,7 @@ impl<S: RawStorage> Tolerant<S> {
             }
         }
         for old in replaced {
+            // From now on, opens and changes also look for backups, even without the rules of Windows.
             self.may_be_replacing.store(true, Ordering::Release);
             let name = trash::name_before(&old.name).unwrap_or_default().to_owned();
             if holds_lock {
@@ -326,6 +332,7 @@ impl<S: RawStorage> Storage for Tolerant<S> {
         }
         let mut locked = self.locked.lock();
         locked.retain(|dir| dir.strong_count() > 0);
+        // The guard holds the only strong reference, so the entry expires when the lock is released.
         locked.push(Arc::downgrade(&dir));
         Ok(Box::new(Guard { _dir: dir, raw }))
     }

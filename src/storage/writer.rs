@@ -98,12 +98,14 @@ impl Writer {
                 Ok(()) => continue,
                 Err(Lost::Moved) => MOVED,
                 Err(Lost::Taken) => {
+                    // Losing the store's own directory fences the whole disk: all later writes fail too.
                     if self.store_dir.get().is_some_and(|store_dir| store_dir == lock.dir()) {
                         self.is_fenced.store(true, Ordering::Release);
                     }
                     TAKEN
                 }
             };
+            // The lost lock fails only calls for paths in its directory.
             if path().starts_with(lock.dir()) {
                 return Err(lost(lock.dir(), why));
             }

@@ -104,6 +104,7 @@ impl Drop for Background {
             let mut state = self.queue.state.lock();
             state.has_ended = true;
             self.queue.timer.notify_one();
+            // Wake all idle workers, so that they see `has_ended`.
             while state.wake_worker() {}
             std::mem::take(&mut state.threads)
         };
@@ -209,6 +210,8 @@ impl TaskQueue {
                 let task = due.remove();
                 state.ready.push_back((now, task));
             }
+            // `dispatch` wakes idle workers. If a task is left without one, it returns when another worker should be
+            // started.
             if state.dispatch().is_some_and(|start| start <= now) {
                 // Near the memory limit, leave the tasks to the existing workers, unless those are blocked and might
                 // never get to them.
@@ -218,6 +221,7 @@ impl TaskQueue {
                 state.last_start = Some(now);
                 state.next_start = Some(now + if is_started { WAIT_PER_WORKER } else { WAIT_AFTER_REFUSAL });
             }
+            // Sleep until the next scheduled task is due, or until another worker should be started.
             let first = state.scheduled.first_key_value().map(|((time, _), _)| *time);
             state.timer_wakes = state.dispatch().into_iter().chain(first).min();
             match state.timer_wakes {
@@ -234,6 +238,7 @@ impl TaskQueue {
         let wakeup = Arc::new(Condvar::new());
         let mut state = self.state.lock();
         loop {
+            // The thread that has started or woken this worker has counted it in `waking`.
             state.waking -= 1;
             while let Some((_, task)) = state.ready.pop_front() {
                 state.last_taken = Some(Instant::now());
@@ -256,6 +261,7 @@ impl TaskQueue {
                 state.workers -= 1;
                 return;
             }
+            // The last worker goes on sleeping, without a timeout. For a worker that was woken, this returns at once.
             wakeup.wait_while(&mut state, |state| sleeping_index(state).is_some());
         }
     }

@@ -174,6 +174,8 @@ pub(crate) fn when_idle(work: impl FnOnce() + Send + 'static) -> Result<()> {
             .map(drop)
             .map_err(|error| Error::io(name.as_ref(), "start thread", &error));
     }
+    // `pending` is emptied if the work is deferred. If the thread is idle, or is exiting and has no list any more, the
+    // work runs below.
     let mut pending: Option<DeferredWork> = Some(Box::new(work));
     if !is_idle() {
         let _ = DEFERRED.try_with(|deferred| deferred.borrow_mut().extend(pending.take()));

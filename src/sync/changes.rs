@@ -24,6 +24,7 @@ impl ChangeFlags {
     /// Clears the flags, and adds the indexes of those that were set to `changed`.
     pub(crate) fn take(&self, changed: &mut Vec<usize>) {
         for (number, word) in self.0.iter().enumerate() {
+            // Read first, so that a word without flags is not written.
             if word.load(Ordering::SeqCst) == 0 {
                 continue;
             }

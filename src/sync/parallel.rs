@@ -98,8 +98,10 @@ impl<T, F: Fn(&T) -> Result<()>> ParallelFor<T, F> {
     /// Takes items and calls the function for them until none is left. Each participating thread calls this. Errors and
     /// panics are stored for [`ParallelFor::finish`].
     pub(crate) fn run(&self) {
+        // Work with the frozen clock and the lock ranks of the thread that created this.
         let _for_caller = self.caller.begin_work();
         loop {
+            // `number` is the place of the item in the list, so that the error of the earliest item wins.
             let (number, item) = {
                 let mut state = self.state.lock();
                 let Some(item) = state.items.pop_front() else { return };

@@ -137,6 +137,7 @@ impl ThreadPool {
             return ThreadPool::new(self.name, 0).call(function);
         }
         let mut threads = lock(&self.threads);
+        // Each running call needs a thread of its own, and so does this one.
         if threads.ask_for(self.calls.load(Ordering::SeqCst) + 1) {
             self.add_thread(&mut threads.count)?;
         }

@@ -38,6 +38,7 @@ impl TaskWaker {
         let phase = parking_lot::Mutex::new(Phase::Running);
         let task = Arc::new(Repeated { queue: Arc::clone(queue), phase, work: Box::new(work) });
         let _ = self.task.set(Arc::downgrade(&task));
+        // The phase stays locked until it has the deadline, so that a concurrent wake can find the task in the queue.
         let mut phase = task.phase.lock();
         self.prepare_sleep();
         let deadline = queue.submit_after(FIRST_SLEEP, Arc::clone(&task) as Arc<dyn Task>);
@@ -98,6 +99,7 @@ impl TaskWaker {
     /// Publishes when the task's sleep ends, and returns its length, which is at most `time`. `now` is when the task
     /// began to check for due work, so work that came up since is late by at most the duration of that check.
     pub(crate) fn sleep_time(&self, now: Duration, time: Duration) -> Duration {
+        // 0 means that there is no bound.
         let time = match self.next_sleep_max.swap(0, Ordering::SeqCst) {
             0 => time,
             next_sleep_max => time.min(Duration::from_micros(next_sleep_max)),
@@ -130,6 +132,7 @@ impl Task for Repeated {
     /// Runs the work once. Then schedules the task after the returned time, or at once if it was woken meanwhile.
     fn run(self: Arc<Self>) {
         *self.phase.lock() = Phase::Running;
+        // `None` ends the task. After a panic it is tried again later.
         let Some(time) = catch_unwind(AssertUnwindSafe(&self.work)).unwrap_or(Some(AFTER_PANIC)) else {
             return;
         };

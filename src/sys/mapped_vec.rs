@@ -63,6 +63,7 @@ impl<T: Copy> MappedVec<T> {
         self.truncate(len);
         self.make_room(len);
         match &mut self.0 {
+            // `before` is the length so far. Only the items after it are filled.
             Memory::Map { map, len: before } => {
                 // SAFETY: the map is page-aligned, so the pointer is aligned for `T`. `make_room` has ensured a
                 // capacity of at least `len` items. A slice of `MaybeUninit<T>` may refer to uninitialized memory.

@@ -69,6 +69,7 @@ mod linux {
     /// Returns the pages of a range that are not in the cache, in ascending order. Linux reports none to a process
     /// that neither owns the file nor may write to it.
     pub(crate) fn uncached(file: &File, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
+        // If `mincore` or its map is not allowed, report nothing as uncached.
         if has_call_filter() || !crate::sys::may_map(LOOK_BYTES) {
             return Ok(Vec::new());
         }
@@ -76,6 +77,7 @@ mod linux {
         let page = u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).map_err(io::Error::other)?;
         let mut found = Vec::<Range<u64>>::new();
         let mut flags = Vec::new();
+        // Examine the range in maps of `LOOK_BYTES`. A map must start at a page border.
         for start in (range.start / page * page..range.end).step_by(LOOK_BYTES as usize) {
             let len = (range.end - start).min(LOOK_BYTES);
             let map = memmap2::MmapOptions::new().offset(start).len(len as usize).map_raw_read_only(file)?;
@@ -118,6 +120,7 @@ mod linux {
         let mut at = range.start;
         while at < range.end {
             let len = (range.end - at).min(1 << 30) as usize;
+            // `sendfile` advances `at` by the bytes that it has sent.
             match sendfile(to.descriptor(), file, Some(&mut at), len) {
                 Ok(1..) | Err(Errno::INTR) => {}
                 Ok(0) | Err(_) => break,

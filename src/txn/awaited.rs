@@ -56,6 +56,7 @@ impl Committer {
 impl Task for Committer {
     /// Writes the queued transactions, commits them in one round, and passes each outcome to its task.
     fn run(self: Arc<Self>) {
+        // When this is dropped, it schedules the commits that were queued meanwhile.
         let _next = NextRound(&self);
         let waiting = std::mem::take(&mut self.coordinator().awaited.0.lock().waiting);
         let mut written = Vec::new();

@@ -76,6 +76,7 @@ impl StateValue {
     /// Encodes version 0 of Kafka's `TransactionLogValue`.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut writer = Writer::default();
+        // The version of the schema.
         writer.i16(0);
         writer.i64(self.producer_id);
         writer.i16(self.epoch);
@@ -103,10 +104,12 @@ impl StateValue {
     /// offsets.
     pub(crate) fn decode(bytes: &[u8]) -> Result<StateValue> {
         let mut reader = Reader::new(bytes);
+        // The newest known version is 1, which is also the first with the flexible encoding.
         reader.version(1, 1)?;
         let producer_id = reader.number::<i64>()?;
         let epoch = reader.number::<i16>()?;
         let timeout_ms = reader.number::<i32>()?;
+        // An unknown status is reported like a missing field.
         let status = Status::of(reader.number::<i8>()?).ok_or(Malformed::Null)?;
         let mut partitions = Vec::new();
         for _ in 0..reader.nullable_count()?.unwrap_or(0) {

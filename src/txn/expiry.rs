@@ -32,10 +32,14 @@ impl Coordinator {
         }
         let log = self.states.log()?;
         let now = self.env.checked_now();
+        // An id expires if this crate has created it in the partition that this store writes, its transaction is
+        // complete, and its last record is old enough. A record with an implausible time has no age, and does not
+        // expire.
         let unused = known.by_id.iter().filter(|(_, (partition, state))| {
             let is_own = *partition == log.partition() && is_for_transactions(state.producer_id);
             is_own && !state.status.is_open() && now.age_ms(state.updated_ms) >= Some(EXPIRATION_MS)
         });
+        // This leaves out the ids that are in use, and keeps the others from being taken until `end_expiry`.
         let expiring = self.ids.lock().begin_expiry(unused.map(|(id, _)| id.as_str()));
         let written = self.states.remove(&log, &expiring);
         self.ids.lock().end_expiry(&expiring);

@@ -46,16 +46,19 @@ impl Coordinator {
     /// In a read-only store: returns the committed transactions of this crate that may lack markers. Reads the
     /// decisions that were added since the last call.
     pub(crate) fn decided(&self) -> Result<Arc<Decided>> {
+        // While the topic is not known, look for it only once a second.
         if !self.states.topics.contains(STATE_TOPIC) && !self.is_topic_check_due() {
             return Ok(Arc::clone(&self.followed.0.lock().decided));
         }
         // This discovers new topics and records, so it is called before the cache is locked.
         let logs = self.states.logs()?;
+        // Without a writer, its unsynced decisions count too. If they cannot be determined, use the synced ones below.
         if !self.has_writer()
             && let Some(decided) = self.read_final_decisions(&logs)?
         {
             return Ok(decided);
         }
+        // The user's clock must not be called while the cache is locked.
         let _frozen = self.env.freeze_clock();
         let mut state = self.followed.0.lock();
         if logs.iter().all(|log| state.has_read(log)) {
@@ -75,7 +78,10 @@ impl Coordinator {
     pub(crate) fn decided_after(&self, before: &Decided) -> Result<Vec<Decision>> {
         let mut found = Vec::new();
         for log in &self.states.logs()? {
+            // `read_to` has, for each partition, the instance of its log and the offset up to which `before` has read
+            // it.
             let from = before.read_to.get(&log.partition()).map_or(0, |(_, next)| *next);
+            // Tombstones, invalid records and all states other than a commit are skipped.
             read_states(log, &mut Cursor::at(from), |at, _, state| {
                 found.extend(state.and_then(|state| decision(at, state.ok()?)).map(|(_, decision)| decision));
             })?;
@@ -97,6 +103,8 @@ impl Coordinator {
         {
             return Ok(Some(Arc::clone(decided)));
         }
+        // Load the journal, which can hold decisions that the files lack. Then read each partition from its start, with
+        // its uncommitted records. The listings before and after show whether the files have changed meanwhile.
         self.env.read_journal()?;
         let before = self.list_state_files(logs)?;
         let topic = TopicName::new(STATE_TOPIC)?;
@@ -170,6 +178,7 @@ impl DecisionCache {
     /// no decision is trusted.
     fn read(&mut self, log: &Arc<Log>) -> Result<()> {
         let mut cursor = Cursor::at(self.next_offset_in(log).unwrap_or(0));
+        // Work on a copy, because callers share the current value.
         let mut decided = Decided::clone(&self.decided);
         self.is_damaged |= read_states(log, &mut cursor, |at, _, state| {
             let Some(Ok(state)) = state else { return };

@@ -36,6 +36,7 @@ impl Ids {
         let is_used = |id: &str| self.taken.contains_key(id) || self.expiring.contains(id);
         let is_free = |id: &str| !is_used(id) && !is_blocked(id) && is_allowed(id);
         let prefix = format!("{}#", name.unwrap_or(UNNAMED));
+        // The map is sorted, so the returned ids with this prefix are adjacent.
         let returned = self.returned.range(prefix.clone()..).map(|(id, _)| id.as_str());
         let mut earlier = name.into_iter().chain(returned.take_while(|id| id.starts_with(&prefix)));
         if let Some(id) = earlier.find(|id| is_free(id)) {

@@ -110,6 +110,7 @@ impl Coordinator {
         timeout: Duration,
     ) -> Result<Arc<TxnSlot>> {
         let log = self.states.log_to_write()?;
+        // This store writes to one partition of the topic, so only ids that hash to it can be used.
         let is_in_write_partition = self.states.id_filter_for(&log)?;
         self.reclaim_ids();
         if let Some(known) = self.block_incomplete_ids()? {
@@ -124,6 +125,8 @@ impl Coordinator {
             self.check_open()?;
             let name = owner.as_ref().map(|(name, _)| &**name);
             let id = ids.find_free(name, is_in_write_partition);
+            // An id that this process has used before keeps its producer id, with the next epoch, while epochs are
+            // left.
             let identity = self.env.producers.names.for_transactions(ids.last_use(&id))?;
             let slot = Arc::new(TxnSlot::new(&self.states, id, identity, owner, timeout));
             ids.take(&slot);
@@ -163,6 +166,8 @@ impl Coordinator {
         if aborted.clone().count() >= ABORTED_MAX {
             self.sync_markers(aborted);
         }
+        // An id is free if its abort is durable, or if its owner has dropped it and it waits for no sync.
+        // `prepare_next` also writes `CompleteCommit` when that is due.
         for slot in slots {
             if slot.is_abort_durable()
                 || slot.is_released() && matches!(slot.prepare_next(), Ok(Awaits::Nothing))
@@ -175,6 +180,7 @@ impl Coordinator {
     /// Syncs the logs in which these slots have unsynced markers. A failed sync is reported to the users of its
     /// partition, and the slot keeps waiting.
     fn sync_markers<'s>(&self, slots: impl Iterator<Item = &'s Arc<TxnSlot>>) {
+        // The map by log instance removes duplicates, so each log is synced once.
         let logs = slots.flat_map(|slot| slot.unsynced()).map(|log| (log.instance(), log));
         let logs = logs.collect::<SortedMap<_, _>>().into_values().collect();
         let _ = self.env.pool.for_each(logs, |log: &Arc<Log>| log.sync_all());
@@ -204,7 +210,7 @@ impl Coordinator {
     /// Returns whether [`Coordinator::tick`] is due at `now`, and the time until it is due, if it has any work.
     pub(crate) fn due(&self, now: Duration) -> (bool, Option<Duration>) {
         let slots = self.slots();
-        // A reported failure is cleared only by a tick.
+        // A reported failure is cleared only by a tick. Its place is empty, because it concerns the whole store.
         let needs_retry = self.env.failures.has(Work::Transactions, "")
             || self.needs_recovery.load(Ordering::Relaxed)
             || slots.iter().any(|slot| slot.is_stuck());
@@ -219,6 +225,8 @@ impl Coordinator {
         let now = self.env.clock.monotonic();
         *self.last_tick.lock() = now;
         let mut cache = StateCache::default();
+        // Every slot gets its turn, even after an error: abort it if it has timed out, resolve it if it is in doubt,
+        // and write its missing markers.
         let ended = each(self.slots().iter().map(|slot| {
             if slot.deadline().is_some_and(|deadline| deadline <= now) {
                 self.env.failures.warn(format_args!("{}", slot.timed_out()));
@@ -227,6 +235,7 @@ impl Coordinator {
             slot.resolve(&mut cache)?;
             slot.advance()
         }));
+        // The repeated recovery excepts no partition, so it searches all of them.
         let needs_recovery = self.needs_recovery.load(Ordering::Relaxed);
         let ended = ended.and(if needs_recovery {
             self.recover_again(RecoveryScope::Except(&Default::default()))
@@ -248,11 +257,13 @@ impl Coordinator {
         ended.and(self.recover_again(RecoveryScope::In(log)))
     }
 
-    /// Aborts the open transaction of this id. Returns false if this process has no incomplete transaction with it.
+    /// Aborts the open transaction of this id. Returns false if this process has no incomplete transaction with it. One
+    /// whose commit has begun is not aborted, although the result is true.
     pub(crate) fn abort(&self, id: &str) -> Result<bool> {
         let slot = self.ids.lock().slot(id).cloned();
         let now = self.env.clock.monotonic();
         let now_ms = self.env.clock.now_ms();
+        // `describe` returns `None` unless the transaction has written something and is not complete.
         let Some(slot) = slot.filter(|slot| slot.describe(now, now_ms).is_some()) else { return Ok(false) };
         let why = "Store::abort_transaction was called".to_owned();
         slot.abort_if_open(&ErrorKind::TransactionAborted { transactional_id: id.to_owned(), why }.into())?;

@@ -96,9 +96,11 @@ impl Coordinator {
     /// writes the missing markers, and then records them as complete. A failed partition does not stop the others.
     fn end_orphans(&self, scope: RecoveryScope<'_>) -> Result<Vec<Ended>> {
         let outcomes = &self.env.producers.outcomes;
+        // If the decisions cannot be read, record why, because the published outcomes may then lack a commit.
         let known = self.states.read().inspect_err(|error| outcomes.set_unreadable(Some(error.clone())))?;
         let unfinished = self.unfinished(&known);
         let commits = unfinished.values().map(|(_, state)| state).filter(|state| state.is_our_commit());
+        // Readers see these transactions as committed from here on, before any marker is written.
         publish_commits(&self.env, commits.map(|state| (state.producer_id, state.epoch)), &[]);
         outcomes.set_unreadable(None);
         // Open the partitions that may need markers. `unmarked` collects those that could not get them.
@@ -132,6 +134,8 @@ impl Coordinator {
                 }
             }
         }
+        // Write and sync the markers. Then complete the transactions whose partitions all have them. The first failure
+        // is returned only after that.
         let (ended, failed) = self.write_all_markers(&known, logs);
         let failure = failure.or_else(|| failed.values().next().cloned());
         unmarked.extend(failed.into_keys());
@@ -186,6 +190,7 @@ impl Coordinator {
         let end = |(key, log): &(PartitionKey, Arc<Log>)| {
             let outcome_of = |id: i64, entry: &ProducerEntry| {
                 let state = states.get(&id).copied();
+                // A transaction of this process is ended by its slot.
                 if self.is_own(id) { None } else { recovery_outcome(id, entry, state, key, known.is_damaged) }
             };
             match write_markers_in(log, outcome_of) {
@@ -243,11 +248,14 @@ impl Coordinator {
     pub(crate) fn list_orphans(&self) -> Result<Vec<Listed>> {
         let known = self.states.read()?;
         let states = by_producer(&known);
+        // The transactional id of each producer id.
         let ids: SortedMap<i64, &String> =
             known.by_id.iter().map(|(id, (_, state))| (state.producer_id, id)).collect();
         let now_ms = self.env.clock.now_ms();
+        // The transactions that are left open, by producer id.
         let mut left: SortedMap<i64, Listed> = SortedMap::new();
         for (topic, partition) in self.all_partitions() {
+            // A partition that cannot be opened is skipped.
             let Ok(Some(log)) = self.log_of(&(topic.clone(), partition)) else { continue };
             let open = match retried(&log, || open_transactions_in(&log)) {
                 Err(error) if matches!(error.kind(), ErrorKind::TopicDeleted { .. }) => continue,
@@ -275,6 +283,7 @@ impl Coordinator {
                     };
                     Listed { id, state, age }
                 });
+                // The partitions come topic by topic, so only the last entry can be of this topic.
                 match listed.state.partitions.last_mut().filter(|(last, _)| *last == topic) {
                     Some((_, numbers)) => numbers.push(partition),
                     None => listed.state.partitions.push((topic.clone(), vec![partition])),
@@ -305,6 +314,7 @@ impl Coordinator {
             }
             None => Ok(()),
         };
+        // Decide, write the markers, then complete. Each step is synced before the next.
         write_state(Status::PrepareAbort, state.partitions.clone())?;
         for (topic, numbers) in &state.partitions {
             for number in numbers {
@@ -358,6 +368,7 @@ fn recovery_outcome(
     is_damaged: bool,
 ) -> Option<(ControlType, i16)> {
     let is_ours = is_for_transactions(producer_id);
+    // A record that does not list this partition says nothing about the records here.
     let state = state.filter(|state| state.lists(topic, *partition));
     let epoch = state.map_or(entry.epoch, |state| state.epoch.max(entry.epoch));
     match state.map(|state| state.status) {
@@ -365,6 +376,8 @@ fn recovery_outcome(
         // decision.
         Some(Status::PrepareCommit) if !is_ours || epoch == entry.epoch => Some((ControlType::Commit, epoch)),
         Some(Status::PrepareAbort) => Some((ControlType::Abort, epoch)),
+        // Without a decision, a transaction of this crate is aborted, unless its decision may be lost. A broker's stays
+        // open.
         _ if is_ours && !is_damaged => Some((ControlType::Abort, epoch)),
         _ => None,
     }

@@ -71,6 +71,7 @@ impl CommitRounds {
     fn join(&self, commits: &[Arc<Commit>]) -> Option<Vec<Arc<Commit>>> {
         let mut queue = self.queue.lock();
         queue.waiting.extend_from_slice(commits);
+        // If other transactions were waiting already, their thread leads the round.
         if commits.is_empty() || queue.waiting.len() > commits.len() {
             return None;
         }
@@ -126,12 +127,14 @@ impl Coordinator {
         let mut logs: Vec<Arc<Log>> = round.iter().flat_map(|commit| &commit.logs).cloned().collect();
         sort_by_key(&mut logs, |log| log.instance());
         logs.dedup_by_key(|log| log.instance());
+        // `None` means that the journal could not take the round, and nothing is decided yet.
         if self.env.journal.takes_frames() && self.decide_in_journal(round, &logs, progress).is_some() {
             return;
         }
         // Account for the separate sync of the decisions, which a journal would save.
         self.env.journal.note_extra_syncs(&self.env, 1);
         let data = SyncRequest::durable(logs);
+        // The outcome of each log is stored in `data`. The next round can sync its partitions while this one decides.
         self.env.sync_together(&data, None);
         *progress = RoundProgress::Synced;
         self.rounds.start_next_round();
@@ -153,6 +156,7 @@ impl Coordinator {
     fn end_after_panic(&self, round: &[Arc<Commit>], progress: RoundProgress) {
         let error: Error = ErrorKind::Panicked { work: "committed transactions" }.into();
         let without_outcome = round.iter().filter(|commit| commit.outcome.lock().is_none());
+        // In these phases the next round still waits for this one.
         if matches!(progress, RoundProgress::Syncing | RoundProgress::InJournal(_)) {
             self.rounds.start_next_round();
         }
@@ -166,6 +170,7 @@ impl Coordinator {
                 // The next recovery of this log finds out which decisions it has.
                 let error = states.poison(&error);
                 for commit in without_outcome {
+                    // `Offset::MAX`: it is not known where the decision ends.
                     commit.set_in_doubt(&states, Offset::MAX, &error);
                 }
             }
@@ -183,8 +188,10 @@ impl Coordinator {
     ) -> Option<()> {
         let states = self.states.log().ok()?;
         let commits = Vec::from_iter(round);
+        // Keeps `hold_decisions` waiting until the markers are written.
         let _deciding = self.decisions.read();
         let mut batches = self.states.seal(&self.decisions_of(&commits)).ok()?;
+        // `progress` tells `end_after_panic` whether decisions may have been written.
         *progress = RoundProgress::InJournal(Arc::clone(&states));
         let Some(decided) = self.env.commit_in_journal_with(logs, &states, &mut batches) else {
             *progress = RoundProgress::Syncing;
@@ -196,6 +203,7 @@ impl Coordinator {
             Ok(()) => write_commit_markers(&self.env, &commits),
             Err(error) => {
                 for commit in &commits {
+                    // `Offset::MAX`: it is not known where the decision ends.
                     commit.set_in_doubt(&states, Offset::MAX, &error);
                 }
                 self.states.retry_later();
@@ -221,10 +229,12 @@ impl Coordinator {
                 return;
             }
         };
+        // Keeps `hold_decisions` waiting until the markers are written.
         let _deciding = self.decisions.read();
         let decisions = self.decisions_of(commits);
         *progress = RoundProgress::Deciding(Arc::clone(&states));
         let written = self.states.write(&states, &decisions);
+        // The write can succeed in part: the first `count` decisions are in the log.
         let (decided, unwritten) = commits.split_at(written.count);
         for commit in unwritten {
             let error = written.outcome.as_ref().err().cloned().unwrap_or_else(|| ErrorKind::Closed.into());
@@ -237,6 +247,7 @@ impl Coordinator {
         if decided.is_empty() {
             return;
         }
+        // Sync the decisions. `None` means no deadline, so `Ok` means that they are durable.
         match states.wait_committed(written.end, None) {
             Ok(_) => write_commit_markers(&self.env, decided),
             Err(error) => {
@@ -254,6 +265,8 @@ type Producers = Vec<(i64, i16)>;
 /// Writes the markers of committed transactions, with one write per partition, publishes the outcomes to readers, and
 /// wakes the threads that wait for the commits.
 fn write_commit_markers(env: &LogEnv, commits: &[&Arc<Commit>]) {
+    // Group the producers by log instance. A log that has failed or was closed is left out: `TxnSlot::committed` below
+    // takes care of the markers that are missing.
     let mut by_log: SortedMap<u64, (Arc<Log>, Producers)> = SortedMap::new();
     for commit in commits {
         let identity = &commit.slot.identity;
@@ -263,12 +276,14 @@ fn write_commit_markers(env: &LogEnv, commits: &[&Arc<Commit>]) {
             producers.push((identity.id, identity.epoch));
         }
     }
+    // The 0 is the coordinator epoch of the markers.
     let written = by_log
         .into_values()
         .filter_map(|(log, producers)| Markers::write(&log, &producers, ControlType::Commit, 0).ok());
     let written: Vec<Markers> = written.collect();
     let producers = commits.iter().map(|commit| (commit.slot.identity.id, commit.slot.identity.epoch));
     publish_commits(env, producers, &written);
+    // For each log instance: the offset after its markers.
     let mut ends: HashMap<u64, Offset> = HashMap::new();
     for Markers { log, end, .. } in &written {
         // A marker that could not be written is retried by `TxnSlot::advance`.

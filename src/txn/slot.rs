@@ -215,6 +215,7 @@ impl TxnSlot {
         }
         let states = self.states.log()?;
         let clock = &self.states.env.clock;
+        // The monotonic time starts the timeout, and the wall-clock time goes into the state record.
         let now = clock.monotonic();
         let now_ms = clock.now_ms();
         let is_first_write = self.with_state_locked(&states, |state| {
@@ -241,6 +242,7 @@ impl TxnSlot {
             written?;
             Ok(is_first_write)
         })?;
+        // Make sure that maintenance wakes up for the timeout.
         if is_first_write {
             self.states.env.flush.timer.wake_by(now, now + self.timeout);
         }
@@ -346,6 +348,7 @@ impl TxnSlot {
                 _ => return Ok(()),
             }
             let _ = self.aborted.set(why.clone());
+            // Nothing was written, so there are no markers to write.
             if state.partitions.is_empty() {
                 state.phase = Phase::AbortComplete;
             } else {
@@ -385,11 +388,14 @@ impl TxnSlot {
     /// abort also gets its `PrepareAbort` before and its `CompleteAbort` after the markers. One thread at a time does
     /// this, without holding the lock of the state.
     fn write_markers(&self, if_busy: IfBusy) -> Result<()> {
+        // Take over the work, with a copy of the partitions, so that the lock can be released.
         let (kind, epoch, mut partitions) = {
             let mut state = self.state.lock();
             while state.is_writing_markers && if_busy == IfBusy::Wait {
                 self.changed.wait(&mut state);
             }
+            // A commit has work left if a marker may be missing or a callback has not been called. A completed abort
+            // has if a partition may have lost its marker.
             let kind = match state.phase {
                 Phase::Committed if state.may_lack_markers() || !state.on_end.is_empty() => {
                     ControlType::Commit
@@ -398,6 +404,7 @@ impl TxnSlot {
                 Phase::AbortComplete if state.may_lack_markers() => ControlType::Abort,
                 _ => return Ok(()),
             };
+            // Another thread is writing them, and the caller does not want to wait.
             if state.is_writing_markers {
                 return Ok(());
             }
@@ -409,6 +416,7 @@ impl TxnSlot {
             // Only a broker that takes over the files needs this record. Recovery aborts without it too.
             let _ = self.prepare_abort();
         }
+        // Try all partitions, even if one fails. `mark` records in the copy where each marker ends.
         let producer = (self.identity.id, epoch);
         let marked =
             each(partitions.iter_mut().map(|partition| partition.mark(&self.states.topics, producer, kind)));
@@ -469,6 +477,8 @@ impl TxnSlot {
     pub(super) fn resolve(&self, cache: &mut StateCache) -> Result<()> {
         let Phase::InDoubt(instance, end) = self.state.lock().phase else { return Ok(()) };
         let log = self.states.log()?;
+        // In the same instance of the log, the decision is durable once it is committed there. This waits for that, and
+        // fails if the log has failed.
         let is_committed = if log.instance() == instance {
             log.wait_committed(end, None)?
         } else {
@@ -488,6 +498,7 @@ impl TxnSlot {
             state.phase = Phase::Committed;
         } else {
             state.phase = Phase::Aborted;
+            // As in `abort`, the markers get a higher epoch than the records.
             state.epoch += 1;
         }
         Ok(())
@@ -501,6 +512,7 @@ impl TxnSlot {
             let mut state = self.state.lock();
             match state.phase {
                 Phase::Free => return Ok(Awaits::Nothing),
+                // `CompleteCommit` ends at `end`. The id is free once the high watermark has reached that.
                 Phase::Complete(instance, end) if instance == states.instance() => {
                     if states.high_watermark() < end {
                         return Ok(Awaits::Completion);
@@ -534,6 +546,7 @@ impl TxnSlot {
             }
             let value = self.state_record(state, Status::CompleteCommit, now_ms);
             let end = self.states.write_without_notifying(states, &self.id, &value)?;
+            // Readers no longer need the published commit, because every partition has its marker.
             self.states.env.producers.outcomes.forget_commit(self.identity.id, self.identity.epoch);
             state.phase = Phase::Complete(states.instance(), end);
             state.partitions.clear();
@@ -546,6 +559,7 @@ impl TxnSlot {
         for log in self.unsynced() {
             log.sync_all()?;
         }
+        // With the markers synced, `prepare_next` writes `CompleteCommit`, which is synced here.
         if self.prepare_next()? != Awaits::Nothing {
             let states = self.states.log()?;
             states.wait_committed(states.log_end(), None)?;
@@ -630,6 +644,7 @@ impl TxnSlot {
         let result = work(&mut self.state.lock());
         drop(frozen);
         drop(delayed);
+        // `true`: assume that `work` has appended something.
         log.notify_appended(true);
         result
     }
@@ -718,6 +733,7 @@ impl TxnPartition {
         // If the reopened log has no open transaction of this producer, the marker has survived. It is durable, because
         // a log is synced when it is opened.
         let has_marker = self.marker.is_some() && log.producers.first_of_transaction(producer.0)?.is_none();
+        // The marker end 0 counts as synced at once. The last argument of `append` is the coordinator epoch.
         self.marker = Some(if has_marker { 0 } else { Markers::append(&log, &[producer], kind, 0)? });
         self.log = log;
         Ok(())

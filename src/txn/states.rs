@@ -99,6 +99,7 @@ impl States {
     pub(super) fn read(&self) -> Result<LatestStates> {
         let mut known = LatestStates::default();
         for log in Topics::internal_logs(self.topics.find(STATE_TOPIC)?) {
+            // `is_invalid` is set if a value in this partition cannot be decoded.
             let (log, mut is_invalid) = match log {
                 Err(error) if matches!(error.kind(), ErrorKind::Damaged { .. }) => {
                     known.is_damaged = true;
@@ -111,6 +112,7 @@ impl States {
                     known.by_id.insert(id, (log.partition(), state));
                 }
                 Some(Err(_)) => is_invalid = true,
+                // A tombstone: the id has expired.
                 None => {
                     known.by_id.remove(&id);
                 }
@@ -134,6 +136,7 @@ impl States {
             Ok(batches) => batches,
             Err(error) => return StatesWritten { outcome: Err(error), ..written },
         };
+        // An append can take only some of the batches, but at least one.
         while let Some(rest) = batches.get_mut(written.count..).filter(|rest| !rest.is_empty()) {
             match log.append_blocking(rest, None, Purpose::Commit) {
                 Ok(count) => {
@@ -197,6 +200,7 @@ pub(super) fn read_states(
         is_damaged |= matches!(found, CursorItem::Damage(..));
         let CursorItem::Records(records) = found else { continue };
         for record in records.batches().flat_map(|batch| batch.records()) {
+            // A record without a valid key is skipped, and does not count as damage.
             let Some(Ok(id)) = record.key().map(codec::decode_key) else { continue };
             let mut state = record.value().map(StateValue::decode);
             if let (Some(Ok(state)), Some(first_offsets)) = (&mut state, record.headers().get(FIRST_OFFSETS))

@@ -105,6 +105,7 @@ impl<'de> Deserializer<'de> for Declared {
         visitor: V,
     ) -> Result<V::Value, Error> {
         match self.json {
+            // JSON has a variant with content as an object with one entry, and one without as a string.
             Value::Object(variant) => {
                 visitor.visit_enum(MapAccessDeserializer::new(entries(variant, self.is_lenient)))
             }

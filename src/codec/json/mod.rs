@@ -53,6 +53,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
         // `TypeId`. Two types share this address only if they behave the same.
         let check: fn(&T, &[u8], u64) -> Result<(), CodecError> = read_back::<T>;
         let root = check as usize as u64;
+        // Skip the round trip if all parts of this value have paths that have survived one before.
         if known::has_all(value, root) { Ok(()) } else { check(value, &out[start..], root) }
     }
 
@@ -88,6 +89,7 @@ fn read_back<T: Serialize + DeserializeOwned>(value: &T, json: &[u8], root: u64)
         }
         known::set_reads_content(root);
     }
+    // The type chooses by content, so it may have been read as another untagged variant.
     compare_variants(value, &read)
 }
 
@@ -140,6 +142,7 @@ fn levels(json: &[u8]) -> usize {
     while let Some(byte) = bytes.next() {
         match byte {
             b'"' => in_string = !in_string,
+            // Skip the escaped character, which can be a quote.
             b'\\' if in_string => drop(bytes.next()),
             b'[' | b'{' if !in_string => {
                 depth += 1;

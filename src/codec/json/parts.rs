@@ -153,6 +153,7 @@ impl<P: Parts> Walk<'_, P> {
         } else {
             3
         };
+        // The class has the size and the kind of the float. All NaNs get the same content, whatever their bits.
         self.part(PathStep::Float, bytes << 2 | class, || if number.is_nan() { 0 } else { number.to_bits() })
     }
 

@@ -48,6 +48,7 @@ impl TopicConfig {
                    retention.ms=-1, retention.bytes=-1 and cleanup.policy=delete";
         let ms = self.retention.ms;
         let bytes = self.retention.bytes;
+        // A limit is harmless if the topic is not append-only, or if its policy does not delete.
         let keeps = |limit: Option<u64>| !self.append_only || !self.cleanup.delete || limit.is_none();
         check(!self.append_only || !self.cleanup.compact, "cleanup.policy", self.cleanup, why)?;
         check(keeps(ms), "retention.ms", ms.unwrap_or_default(), why)?;

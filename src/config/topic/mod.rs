@@ -224,6 +224,7 @@ impl TopicConfig {
     pub(crate) fn difference(&self, topic: &TopicConfig) -> Option<String> {
         let wanted = self.values();
         let found = topic.values();
+        // A setting that is missing or empty is shown as "none".
         let value = |properties: &[(&'static str, String)], setting: &str| {
             let property = properties.iter().find(|(name, value)| *name == setting && !value.is_empty());
             property.map_or_else(|| "none".to_owned(), |(_, value)| value.clone())
@@ -662,6 +663,7 @@ impl TopicConfig {
             "delete.retention.ms" => self.delete_retention_ms = parse("delete.retention.ms", value)?,
             "logstead.append.only" => self.append_only = parse_bool("logstead.append.only", value)?,
             "logstead.encrypted" => self.encrypted = parse_bool("logstead.encrypted", value)?,
+            // These calls set the property if it is one of retention or of the index, and return whether it was.
             _ if self.retention.set(name, value)? || self.index.set(name, value)? => {}
             _ => return Err(unknown(name)),
         }

@@ -64,6 +64,8 @@ impl TopicConfig {
         changes.retention.validate_groups()?;
         changes.index.validate()?;
         let mut new = self.clone();
+        // `named.compared` has the settings that `changes` has set or unset, and `named.set` only those that it has
+        // set.
         for (name, value) in changes.every_property() {
             if changes.named.compared.contains(name) {
                 new.set(name, &value)?;

@@ -33,6 +33,7 @@ pub(super) fn compress(plain: &[u8], out: &mut Vec<u8>) -> Result<(), Invalid> {
     let mut table = TABLES.take().unwrap_or_default();
     out.extend_from_slice(&HEADER);
     for block in plain.chunks(BLOCK) {
+        // Each block follows a 4-byte length, which is filled in when the compressed size is known.
         let start = out.len();
         out.resize(start + 4 + get_maximum_output_size(block.len()), 0);
         let len = compress_into_with_table(block, &mut out[start + 4..], &mut table)
@@ -56,6 +57,7 @@ pub(super) fn compress(plain: &[u8], out: &mut Vec<u8>) -> Result<(), Invalid> {
 pub(super) fn decompress(packed: &[u8], header_checked: bool, out: &mut Output) -> Result<(), Invalid> {
     let frame = packed.strip_prefix(&MAGIC).ok_or(INVALID)?;
     let &[flags, size, ..] = frame else { return Err(INVALID) };
+    // Accept only frames of version 1, without a dictionary, and with independent blocks.
     if flags & VERSION != VERSION_1 || flags & FORBIDDEN != 0 || flags & INDEPENDENT == 0 {
         return Err(INVALID);
     }
@@ -63,6 +65,7 @@ pub(super) fn decompress(packed: &[u8], header_checked: bool, out: &mut Output) 
     let descriptor = descriptor_len(flags);
     let (descriptor, rest) = frame.split_at_checked(descriptor).ok_or(INVALID)?;
     let (&checksum, mut rest) = rest.split_first().ok_or(INVALID)?;
+    // The header checksum is the second byte of the descriptor's hash.
     if header_checked && (xxh32(descriptor) >> 8) as u8 != checksum {
         return Err(INVALID);
     }
@@ -131,11 +134,13 @@ pub(super) fn size_at_most(packed: &[u8]) -> Option<u64> {
     let frame = packed.strip_prefix(&MAGIC)?;
     let &[flags, size, ..] = frame else { return None };
     let block_max = block_max(size)?;
+    // Skip the descriptor and the one byte of its checksum.
     let mut rest = frame.get(descriptor_len(flags) + 1..)?;
     let mut sum = 0_u64;
     loop {
         let (block_header, after) = rest.split_first_chunk::<4>()?;
         let block_header = u32::from_le_bytes(*block_header);
+        // A block header of 0 is the end mark of the frame.
         if block_header == 0 {
             return Some(sum);
         }

@@ -74,6 +74,8 @@ pub(super) fn decompress_framed(
     match done {
         Ok(()) => Ok(out.bytes),
         Err(Invalid::TooLarge { .. }) => {
+            // The decoder has stopped at the limit, so the real size is unknown. Estimate it; it is at least one byte
+            // above the limit.
             let needed = size_at_most(codec, packed).unwrap_or(0).max(limit as u64 + 1);
             Err(Invalid::TooLarge { needed, limit })
         }

@@ -20,6 +20,7 @@ pub(super) fn compress(plain: &[u8], out: &mut Vec<u8>) -> Result<(), Invalid> {
     let mut encoder = ENCODERS.take().unwrap_or_else(Encoder::new);
     out.extend_from_slice(&HEADER);
     for block in plain.chunks(BLOCK) {
+        // Each block follows a 4-byte length, which is filled in when the compressed size is known.
         let start = out.len();
         out.resize(start + 4 + max_compress_len(block.len()), 0);
         let len = encoder
@@ -88,6 +89,7 @@ fn decompress_block(packed: &[u8], out: &mut Output) -> Result<(), Invalid> {
     if len > packed.len().saturating_mul(RATIO_MAX) {
         return Err(INVALID);
     }
+    // `reserve` fails if the block exceeds the limit. `fill` alone would only shorten the buffer.
     out.reserve(len)?;
     out.fill(len, |buffer| Decoder::new().decompress(packed, buffer).map_err(|_| INVALID))?;
     Ok(())

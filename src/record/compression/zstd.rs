@@ -49,6 +49,7 @@ pub(super) fn compress(level: Option<i32>, plain: &[u8], out: &mut Vec<u8>) -> R
     compressor.set_parameter(CParameter::WindowLog(window)).map_err(failed)?;
     compressor.set_parameter(CParameter::ContentSizeFlag(false)).map_err(failed)?;
     compressor.set_parameter(CParameter::ChecksumFlag(false)).map_err(failed)?;
+    // The library writes into the spare capacity of `out`. The cursor makes it start after the existing bytes.
     let start = out.len();
     out.reserve(compress_bound(plain.len()));
     let mut cursor = Cursor::new(out);
@@ -95,6 +96,7 @@ fn decompress_large(
         match context.decompress(&mut out.bytes, packed) {
             Ok(_) => break,
             Err(TOO_SMALL) if capacity < capacity_max => capacity = capacity.saturating_mul(4),
+            // The buffer was as large as the limit allows, and the frames need more.
             Err(TOO_SMALL) if capacity_max < size_bound => return Err(out.too_large()),
             Err(_) => return Err(INVALID),
         }
@@ -148,6 +150,7 @@ pub(super) fn size_at_most(packed: &[u8]) -> Option<u64> {
                 break;
             }
         }
+        // Bit 2 of the descriptor says that a 4-byte checksum ends the frame.
         let checksum = if descriptor & 4 == 0 { 0 } else { 4 };
         rest = rest.get(checksum..)?;
     }

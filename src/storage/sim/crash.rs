@@ -89,6 +89,7 @@ impl CrashPoint {
         std::iter::from_fn(move || {
             while yielded < limit {
                 let state = self.apply_plan(&unsynced_ops, plans.next()?);
+                // Different plans can leave the same disk, which is returned only once.
                 if seen.insert(self.hash(&state)) {
                     yielded += 1;
                     return Some(SimDisk::of(state, mix(seed ^ self.op, yielded as u64)));
@@ -101,6 +102,8 @@ impl CrashPoint {
     /// Returns one of the states, chosen by `seed`.
     pub(super) fn any(&self, seed: u64) -> SimDisk {
         let unsynced_ops = self.unsynced_ops();
+        // Of 8 seeds, one loses everything, one keeps everything, two keep the oldest operations, and four get random
+        // effects.
         let plan = match mix(seed, 0) % 8 {
             0 => CrashPlan::Prefix(0),
             1 => CrashPlan::Prefix(unsynced_ops.len()),
@@ -113,6 +116,7 @@ impl CrashPoint {
     /// Returns all unsynced operations that can make a difference, oldest first. Those of a file that can have no name
     /// after a crash are left out.
     fn unsynced_ops(&self) -> Vec<UnsyncedOp> {
+        // The files and directories that have a durable name or may get one.
         let mut reachable = SortedSet::new();
         for dir in self.state.dirs.values() {
             reachable.extend(dir.durable.values().copied());
@@ -164,9 +168,11 @@ impl CrashPoint {
             plans.extend((1..n).map(CrashPlan::Prefix));
             plans.extend((0..n).map(CrashPlan::AllBut));
         }
+        // `unit` is the number of a write among the unsynced operations.
         for (unit, op) in unsynced_ops.iter().enumerate() {
             let Some((position, len)) = self.write_range(op) else { continue };
             let salt = mix(seed, unit as u64);
+            // The lowest bit of its seed selects the kind of garbage, so both kinds are tried.
             let mut effects = vec![
                 CrashEffect::Zeros,
                 CrashEffect::Garbage(salt),
@@ -186,7 +192,7 @@ impl CrashPoint {
         if n > 1 {
             plans.extend((0..RANDOM_PLANS).map(|i| CrashPlan::Random(mix(seed, i))));
         }
-        // The plans are shuffled, so that a limited number of them includes all kinds.
+        // The plans are shuffled, so that a limited number of them includes all kinds. The first two keep their places.
         for i in (3..plans.len()).rev() {
             let j = 2 + mix(seed, i as u64) as usize % (i - 1);
             plans.swap(i, j);
@@ -205,6 +211,7 @@ impl CrashPoint {
             CrashPlan::One { unit, keeps_later, .. } => keep(keeps_later || i < unit),
             CrashPlan::Random(seed) => {
                 let random = mix(seed, i as u64);
+                // Of 16 cases, 7 keep the operation. For a write, 3 corrupt it and 3 tear it. All others lose it.
                 match (random % 16, self.write_range(&unsynced_ops[i])) {
                     (0..7, _) => CrashEffect::Keep,
                     (10, Some(_)) => CrashEffect::Zeros,
@@ -228,6 +235,7 @@ impl CrashPoint {
 
     /// Returns the disk that is left if every operation has the effect that the plan assigns to it.
     fn apply_plan(&self, unsynced_ops: &[UnsyncedOp], plan: CrashPlan) -> DiskState {
+        // For each file and directory: the effects, in the order of its pending operations.
         let mut effects: SortedMap<Child, Vec<CrashEffect>> = SortedMap::new();
         for (i, unit) in unsynced_ops.iter().enumerate() {
             let list = effects.entry(unit.node).or_default();
@@ -249,6 +257,7 @@ impl CrashPoint {
                     Child::File(id) => {
                         let Some(file) = self.state.files.get(id) else { continue };
                         let effects = effects.get(child).map_or(&[][..], Vec::as_slice);
+                        // A file with several names is built once. Each name that has survived counts as a link.
                         let left =
                             files.entry(*id).or_insert_with(|| Arc::new(file_after_crash(file, effects)));
                         Arc::make_mut(left).links += 1;
@@ -322,6 +331,7 @@ fn file_after_crash(file: &FileNode, effects: &[CrashEffect]) -> FileNode {
                     image.write(&bytes[n..], position + n as u64);
                 }
                 CrashEffect::Sectors(seed) => {
+                    // Each sector is written or not, by a random bit.
                     let mut at = 0;
                     while at < bytes.len() {
                         let sector = (position + at as u64) / SECTOR;
@@ -348,6 +358,7 @@ fn file_after_crash(file: &FileNode, effects: &[CrashEffect]) -> FileNode {
 fn garbage(file: &FileNode, len: usize, seed: u64) -> Vec<u8> {
     let old = file.durable.len();
     let mut bytes = vec![0; len];
+    // An odd seed takes old content, from the start of a random sector.
     if seed & 1 == 1 && old > 0 {
         file.durable.read(&mut bytes, mix(seed, 0) % old / SECTOR * SECTOR);
     } else {
@@ -365,6 +376,7 @@ fn tear_positions(position: u64, len: usize) -> Vec<usize> {
     let end = position + len as u64;
     let first = position / PAGE_BYTES;
     let last = (end - 1) / PAGE_BYTES;
+    // For a long write, a sample of its page borders is enough.
     let step = ((last - first) / 8).max(1);
     let pages = (first + 1..=last).step_by(step as usize).map(|page| page * PAGE_BYTES);
     let sectors =

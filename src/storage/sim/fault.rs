@@ -136,6 +136,7 @@ impl Faults {
     /// not sticky is then removed.
     pub(super) fn strike(&mut self, op: FaultOp) -> Option<DueFault> {
         let mut due = None;
+        // The closure returns whether the fault stays planned.
         self.0.retain_mut(|fault| {
             if fault.op != op && fault.op != FaultOp::Any {
                 return true;

@@ -63,6 +63,7 @@ impl Storage for SimDisk {
 
     fn open(&self, path: &Path, how: Open) -> Result<Arc<dyn File>> {
         let op = if matches!(how, Open::New | Open::Truncate) { FaultOp::Create } else { FaultOp::Open };
+        // `op` only informs the observer of a test. `begin_or_fail` below counts each step and injects its faults.
         let mut inner = lock_for(&self.0, op);
         let found = inner.state.find(path, "open")?;
         let id = match (found, how) {
@@ -165,10 +166,12 @@ impl Storage for SimDisk {
     fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>> {
         let mut inner = self.0.lock();
         let key: Vec<String> = parts(path, "lock")?.into_iter().map(str::to_owned).collect();
+        // The key is the path split into names. The value is the note that follows the holder's name.
         if let Some(note) = inner.locks.get(&key) {
             let kind = ErrorKind::Locked { path: path.to_owned(), holder: format!("this process{note}") };
             return Err(kind.into());
         }
+        // As on a real disk, the lock file is opened or created, which can fail.
         match inner.state.find(path, "lock")? {
             Some(Child::File(_)) => inner.begin_or_fail(FaultOp::Open, path, "open")?,
             Some(Child::Dir(_)) => return Err(Error::bad_file(path, "it is not a regular file")),
@@ -268,6 +271,7 @@ impl File for SimFile {
         // An injected fault or a full disk makes the write short: only `allowed` bytes are written before it fails.
         let mut allowed = fault.as_ref().map_or(total, |fault| fault.written.min(total));
         let len = inner.image(self.id).map_or(0, Image::len);
+        // How many bytes from `position` on fit on the disk.
         let space = inner.len_that_fits(len, end).saturating_sub(position);
         allowed = allowed.min(usize::try_from(space).unwrap_or(usize::MAX));
         inner.counts.bytes_written += allowed as u64;
@@ -335,6 +339,7 @@ impl File for SimFile {
         }
         drop(inner);
         match fault {
+            // A file without a name is an error only if another program has deleted it.
             None if self.is_unlinked()? => self.check_name(),
             None => Ok(()),
             Some(fault) => Err(sync_error(&self.path, "sync", &fault.kind.error())),

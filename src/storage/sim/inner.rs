@@ -175,6 +175,7 @@ impl SimInner {
             Ok(None) => {}
             Err(error) => return Err(error),
         }
+        // This ends at the root, which always exists.
         self.create_dir(parent(dir))?;
         self.begin_or_fail(FaultOp::Create, dir, "create directory")?;
         let (parent_id, name) = self.state.find_parent(dir, "create directory")?;
@@ -198,6 +199,7 @@ impl SimInner {
         if (from_dir, from_name) == (to_dir, to_name) {
             return Ok(());
         }
+        // A directory cannot move into itself.
         if parts(to, OP)?.starts_with(&parts(from, OP)?) {
             return Err(fail(from, OP, io::ErrorKind::InvalidInput));
         }
@@ -264,6 +266,7 @@ impl SimInner {
             Child::Dir(id) if !self.state.dir(id).now.is_empty() => {
                 return Err(fail(path, OP, io::ErrorKind::DirectoryNotEmpty));
             }
+            // The deletion is deferred: `close` completes it.
             Child::File(id) if self.state.has_windows_rules && self.is_only_name_of_open_file(id) => {
                 self.uses.deleted.insert(id, path.to_owned());
                 return Ok(());

@@ -286,6 +286,7 @@ impl SimDisk {
                 Some(Child::File(_)) => return Err(fail(path, "plant", io::ErrorKind::NotADirectory)),
                 None => {
                     let id = state.new_dir();
+                    // The 0 stands for the number of the operation, which this call does not have.
                     state.change(dir_id, 0, NameOp::Link { name: (*dir).into(), child: Child::Dir(id) });
                     state.dir(dir_id).sync();
                     id
@@ -302,6 +303,7 @@ impl SimDisk {
             }
         };
         state.dir(dir_id).sync();
+        // Replace the content. Only a disk that simulates crashes keeps a durable copy, which the sync updates.
         let can_crash = state.can_crash;
         let file = state.file(id);
         file.now.set_len(0);

@@ -98,6 +98,7 @@ impl FileNode {
     /// Simulates a failed sync: the pages count as clean from now on, although the device does not have them.
     pub(super) fn fail_sync(&mut self, seq: u64) {
         const PAGE_BYTES: u64 = PAGE as u64;
+        // Mark each page of the pending writes as lost, and keep the position of its first lost byte.
         for (_, op) in &self.pending {
             let FileOp::Write { position, bytes } = op else { continue };
             if bytes.is_empty() {

@@ -67,6 +67,7 @@ impl Uses {
     /// the virus scanner holds one of the files.
     pub(super) fn check_rename(&mut self, state: &DiskState, from: &Path, to: &Path) -> Result<()> {
         const OP: &str = "rename";
+        // A missing source is left for the rename itself to report.
         let (Some(moved), replaced) = (state.find(from, OP)?, state.find(to, OP)?) else { return Ok(()) };
         let is_refused = match (moved, replaced) {
             (Child::Dir(_), _) => self.is_used(state, moved),

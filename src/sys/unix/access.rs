@@ -79,7 +79,9 @@ impl AccessRules {
     /// store's own directory and a mode was set for the store, its existing files get that mode too.
     pub(crate) fn learn(&self, dir: &Path) -> Result<Access> {
         let files = files_of(dir)?;
+        // The store's own directory is the first one that is registered, so it is `dir` unless another one is known.
         let is_own = self.places.read().iter().all(|(place, _)| place == dir);
+        // Follow the existing files. In a directory without files, use the rules that apply at its path.
         let mut access = most_common(&files)?.unwrap_or_else(|| {
             let access = self.of(dir);
             Access { owner: owner_for_root(dir).or(access.owner), ..access }
@@ -111,6 +113,7 @@ impl AccessRules {
 
     /// Returns the user and group that own a directory's files, if this process cannot create files for them.
     pub(crate) fn foreign_owner(&self, dir: &Path) -> Result<Option<(u32, u32)>> {
+        // The name is a placeholder: this asks for the owner that any new file in `dir` would get.
         let Some((uid, gid)) = self.of(&dir.join("file")).owner else { return Ok(None) };
         // Whether `fchown` is allowed depends on capabilities, user namespaces and file servers, so try it on a
         // temporary file.
@@ -162,6 +165,7 @@ impl Access {
                 return Ok(());
             }
         }
+        // A directory keeps its setuid, setgid and sticky bits.
         let mode = if meta.is_dir() { meta.mode() & 0o7000 | dir_mode(self.mode) } else { self.mode };
         if mode == meta.mode() & 0o7777 {
             return Ok(());
@@ -188,6 +192,7 @@ impl Access {
             for (path, _) in files_of(&dir)? {
                 mode_only.give_path(&path)?;
             }
+            // `true`: a missing permission to set the mode is an error.
             mode_only.give(&dir, &open_dir(&dir)?, true)?;
         }
         for (path, _) in files {

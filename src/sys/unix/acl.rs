@@ -31,6 +31,7 @@ impl Acl {
     /// Reads the ACL of a file. Returns `None` if it has none.
     pub(super) fn of(path: &Path) -> io::Result<Option<Acl>> {
         let Some(bytes) = attribute::get(path)? else { return Ok(None) };
+        // After the version, each entry has 8 little-endian bytes: the tag (2), the rights (2) and the id (4).
         let (entries, _) = bytes.strip_prefix(&VERSION).ok_or(io::ErrorKind::InvalidData)?.as_chunks::<8>();
         let entries = entries.iter().map(|&[t0, t1, rights, _, id @ ..]| {
             let tag = u16::from_le_bytes([t0, t1]);

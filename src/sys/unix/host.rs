@@ -59,6 +59,7 @@ const FIRST_OWN: i32 = 3;
 /// descriptor, and what the program prints would overwrite that file. Moving the descriptor afterwards is too late for
 /// other threads.
 pub(super) fn fill_standard_descriptors() {
+    // On Linux, one `poll` that reports nothing shows that all three are open.
     let mut all = [0, 1, 2].map(|fd| libc::pollfd { fd, events: 0, revents: 0 });
     // SAFETY: the pointer and the count are those of `all`. The call reports closed descriptors, and does not wait.
     if cfg!(target_os = "linux") && unsafe { libc::poll(all.as_mut_ptr(), 3, 0) } == 0 {
@@ -66,6 +67,7 @@ pub(super) fn fill_standard_descriptors() {
     }
     // SAFETY: the call only reads the flags of a descriptor, and returns -1 if that is closed.
     for _closed in (0..FIRST_OWN).filter(|number| unsafe { libc::fcntl(*number, libc::F_GETFD) } == -1) {
+        // An open gets the lowest free descriptor. If that is a standard one, it stays open for good.
         if let Ok(null) = rustix::fs::open("/dev/null", OFlags::RDWR, Mode::empty())
             && null.as_raw_fd() < FIRST_OWN
         {

@@ -166,6 +166,7 @@ impl Drop for Notifier {
 impl Notifier {
     pub(crate) fn new() -> Option<Notifier> {
         let one_more = |count| if count < NOTIFIERS_MAX { Some(count + 1) } else { None };
+        // Check the limit before descriptors are created. The instance is counted only when both exist.
         one_more(NOTIFIERS.load(Ordering::Relaxed))?;
         let events = new_descriptor(|| inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)).ok()?;
         let wakes = new_descriptor(|| eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)).ok()?;
@@ -194,6 +195,8 @@ impl Notifier {
                 ending.clear();
                 return None;
             }
+            // A watch is returned only when it has ended. If no change came before its end, directory entries count as
+            // changed.
             if what.contains(ReadFlags::IGNORED) {
                 changed.push((number, ending.remove(&number).unwrap_or(true)));
             } else {
@@ -228,6 +231,7 @@ impl Notifier {
         let mut both = [&self.events, &self.wakes].map(|fd| PollFd::new(fd, PollFlags::IN));
         // If this fails, for example by a signal, the caller checks for itself and waits again.
         let _ = poll(&mut both, timeout.as_ref());
+        // Reset the counter of wakes, so that the next wait can sleep. The read does not block.
         let _ = rustix::io::read(&self.wakes, &mut [0; 8]);
         self.is_reporting.store(true, Ordering::SeqCst);
         self.drain()

@@ -31,6 +31,7 @@ pub(crate) fn try_lock(file: &File) -> io::Result<Locking> {
     };
     match taken {
         Ok(()) => Ok(Locking::Taken),
+        // `EAGAIN` and `EACCES` mean that the lock is held. Any other error is a failure of the call.
         Err(error) if !matches!(Errno::from_io_error(&error), Some(Errno::AGAIN | Errno::ACCESS)) => {
             Err(error)
         }

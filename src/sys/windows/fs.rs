@@ -69,6 +69,7 @@ fn ns_since_1970(time: i64) -> i128 {
 #[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
 pub fn info_of(file: &File) -> io::Result<FileInfo> {
     let found = information(file)?;
+    // A directory or a reparse point needs a further call, because a reparse point can still be a regular file.
     let is_file = match found.dwFileAttributes & (FILE_ATTRIBUTE_DIRECTORY | FILE_ATTRIBUTE_REPARSE_POINT) {
         0 => true,
         _ => file.metadata()?.is_file(),
@@ -231,6 +232,7 @@ pub(crate) fn write_parts_at(file: &File, parts: &[IoSlice<'_>], position: u64) 
         total <= JOINED_BYTES_MAX
     };
     match parts.iter().take_while(fits).map(|part| &**part).collect::<Vec<&[u8]>>()[..] {
+        // Fewer than two parts fit together, so write the first one alone, without a copy.
         [] | [_] => write_at(file, parts.first().map_or(&[], |first| first), position),
         ref small => write_at(file, &small.concat(), position),
     }

@@ -97,6 +97,7 @@ impl Claim {
         // SAFETY: the name ends with a zero and outlives the call. The result is null or a new handle.
         let event =
             unsafe { HandleOrNull::from_raw_handle(CreateEventW(std::ptr::null(), 0, 0, own.as_ptr())) };
+        // The call above has created the object of this use, so only its error code says whether that existed before.
         let existed = last_error_is(ERROR_ALREADY_EXISTS);
         let is_used = |other: &DirUse| if *other == use_ { existed } else { exists(&name(*other)) };
         match OwnedHandle::try_from(event) {
