@@ -629,22 +629,29 @@ impl Writer {
         Ok(RoundAttempt::Done(Some(header)))
     }
 
-    /// Commits a round by putting its object. Returns `false` if another writer has taken its number, or if this writer
-    /// was fenced.
+    /// Commits a round by storing `round`, the bytes of its object, under the round's number, which only one writer can
+    /// do. Returns `false` if another writer has taken the number, or if this writer was fenced: another archiver has
+    /// deleted its registration, the object that announces it as a writer.
     fn commit(&mut self, header: &Header, round: &[u8]) -> Result<bool> {
         let archive = &self.archive;
-        // Once the registration is gone, another archiver may have deleted the uploaded objects as leftovers.
+        // A fenced writer must not commit a round with objects that it has uploaded before, because another archiver
+        // may have deleted them as leftovers.
         if !self.sent.uploaded.is_empty() && !self.registration.exists(archive)? {
             return Ok(false);
         }
-        // The round is in doubt until the registration is confirmed after the put.
+        // Pruning makes the numbers of old rounds free again, but fences the other writers first. So the put counts
+        // only if the registration still exists after it. Until then the round is in doubt, and
+        // `roll_back_in_doubt_round` resolves it later if this call does not.
         self.in_doubt = Some(*header);
-        // If the object exists already, it is from a retry of this put, or from another writer.
+        // `put` returns false if the object exists already. If it has this header, it is from an earlier attempt of
+        // this put. Otherwise another writer has won the number, and the extra objects that were uploaded for it are
+        // deleted.
         if !archive.put(ObjectName::round(header.number), round)? && !archive.has_round(header)? {
             self.remove_extra_of_loser(header.number)?;
             return Ok(false);
         }
         let is_committed = self.registration.exists(archive)?;
+        // Clears `in_doubt` only if the round is committed.
         self.in_doubt.take_if(|_| is_committed);
         Ok(is_committed)
     }

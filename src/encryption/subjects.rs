@@ -126,7 +126,8 @@ enum KeyStatus {
 }
 
 impl KeyCache {
-    /// Applies a record of the topic to the cache. The top of this file lists the kinds of records.
+    /// Applies a record of the topic to the cache. The first byte of the record's key is its kind, and the rest,
+    /// `name`, is a subject or the id of an encryption key. The top of this file lists the kinds.
     fn apply(&mut self, record: &RecordRef<'_>) {
         let Some((kind, name)) = record.key().and_then(<[u8]>::split_first) else { return };
         match (kind, record.value().map(<[u8; 32]>::try_from)) {
@@ -145,13 +146,16 @@ impl KeyCache {
                     let subject =
                         record.value().and_then(|value| value.strip_prefix(FORGOTTEN)?.try_into().ok());
                     let id = KeyId::from_bytes(id);
+                    // Mark the key as deleted. `was_known`: the cache has had it as an active key until now.
                     let was_known = matches!(
                         self.ids.insert(id, KeyStatus::Deleted(subject)),
                         Some(KeyStatus::Active(_))
                     );
+                    // Normally the subject's tombstone comes just before this record and has removed the key from
+                    // `subjects`, so that `last_removed` is this key.
                     if was_known && self.last_removed != Some(id) {
-                        // The subject's tombstone should have come just before this record, but a compaction has
-                        // removed it unread.
+                        // A compaction has removed the tombstone before it was read. The subject's name is not in this
+                        // record, so search for the entry by the id of its key.
                         self.subjects.retain(|_, (key, _)| key.id() != id);
                     }
                     self.forgotten.extend(subject);

@@ -740,10 +740,13 @@ impl<A: Aggregate> Aggregates<A> {
         states.evict(|_| false);
     }
 
-    /// Stores a snapshot if one is due. A failure is reported and not returned, because the events are already stored.
+    /// Stores a snapshot if the state has advanced by `every` events since the last one. A failure is reported and not
+    /// returned, because the events are already stored.
     fn save_snapshot_if_due(&self, scope: &Scope, cached: &mut CachedAggregate<A>) {
         let is_due = cached.state.version >= cached.snapshot_version.saturating_add(self.every);
-        // A snapshot cannot store `converted`, which the detection of repeated requests needs.
+        // `converted` is set if the state includes events that match its query only after their old kind was converted
+        // to a new one. It has their request ids, against which `check_converted` checks a repeated request. A snapshot
+        // cannot store these ids, so such a state gets none.
         if !is_due || cached.converted.is_some() {
             return;
         }

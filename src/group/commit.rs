@@ -298,8 +298,9 @@ impl Groups {
         }
     }
 
-    /// Filters out the positions of a member that are already the group's durable offsets. Those of other consumers are
-    /// written again, because they expire by the time of their last commit.
+    /// Returns the offsets that have to be written. If `by` is a member of the group, its positions that are already
+    /// the group's durable offsets are left out. Any other committer, such as a consumer that has not subscribed,
+    /// writes unchanged positions too, because its offsets expire by the time of their last commit.
     fn without_durable<'o>(
         &self,
         cell: &GroupCell,
@@ -307,11 +308,14 @@ impl Groups {
         offsets: &'o [NewOffset],
     ) -> Result<Vec<&'o NewOffset>> {
         let mut remaining: Vec<&NewOffset> = offsets.iter().collect();
+        // `is_position`: the offset is where a consumer stands. An offset that the program has named is always written.
         if matches!(by, Committer::Member(_))
             && remaining.iter().any(|new| new.is_position)
             && let Some(log) = self.log_of(&cell.id)?
         {
             let written = cell.commits.lock();
+            // The durable offset of the partition, if it is known. `instance` identifies the topic, so that the offset
+            // of a deleted topic with the same name does not count. It is `None` if the topic did not exist.
             let durable = |new: &NewOffset| written.durable(&log, &new.at, new.instance?);
             remaining.retain(|new| !new.is_position || durable(new) != Some(new.offset.offset));
         }

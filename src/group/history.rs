@@ -20,7 +20,9 @@ impl Group {
         if partitions.is_empty() {
             return Ok(true);
         }
-        // This call also waits until the group's earlier writes are committed.
+        // With `i64::MAX` any commit time counts, so `has_offsets` says whether each of the partitions has an offset
+        // now. Like every read of a group's offsets, the call first waits until the group's earlier writes are
+        // committed. So they are below the high watermark that ends the scan.
         let has_offsets = self.has_committed_before(i64::MAX, partitions)?;
         // Without a log nothing was ever committed, which fits only an `end` of 0.
         let Some(log) = self.groups.log_of(self.id())? else { return Ok(end == 0) };
@@ -31,16 +33,20 @@ impl Group {
         let options = ReadOptions { up_to: log.high_watermark(), ..ReadOptions::for_replay() };
         let mut cursor = Cursor::at(end);
         while let Some(found) = cursor.advance(&log, options)? {
-            // Damage or a reopened log may hide a change, so both count as one.
             match found {
+                // No record in these batches commits or deletes one of the offsets, so the scan goes on.
                 CursorItem::Records(records)
                     if !records.iter().filter_map(|record| record.key()).any(is_change) => {}
+                // Offsets that were deleted or compacted. The check after the loop covers what a compaction can hide.
                 CursorItem::Gap(_) => {}
+                // A change was found, or damage or a reopening of the log may hide one.
                 CursorItem::Records(_) | CursorItem::Damage(..) | CursorItem::Reopened => return Ok(false),
             }
         }
-        // No change was found. But a compaction can have removed a deletion, so without offsets the range must be
-        // uncompacted. And a restored log can end before `end`.
+        // The scan has found no change. That is proof only under two conditions. First, the log must reach `end`, which
+        // a restored log may not. Second, no compaction may have removed the tombstone of a deleted offset. That is
+        // certain if each partition has an offset (the scan would have found the commit after the deletion), or if
+        // nothing from `end` on is compacted (`sparse_below <= end`).
         Ok(end <= options.up_to && (has_offsets || log.compaction.cleaned().sparse_below <= end))
     }
 

@@ -141,10 +141,13 @@ impl Inbox {
         self
     }
 
-    /// Executes `op`. For a change of a group it first records the end of the group's commits.
+    /// Executes `op`. If `op` changes the offsets of a group, the request also carries the present end of the log of
+    /// the group's commits.
     fn call(&self, op: Op) -> Result<Answer> {
         let commits = match &op {
-            // A repeat uses this offset to detect later commits. Without it, it stays in doubt more often.
+            // If the request has to be repeated, the writer checks that the group has not committed since this offset.
+            // An error is ignored: the writer then compares the times of commits, which leaves more repeated requests
+            // in doubt.
             Op::Commit { group, .. } | Op::Advance { group, .. } | Op::DeleteGroup { group } => {
                 self.shared.store.group(group).end_of_commits().ok()
             }

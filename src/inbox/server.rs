@@ -97,19 +97,27 @@ fn start(store: &Store) -> Result<Arc<dyn InboxServer>> {
 }
 
 impl Server {
-    /// The body of the serving thread. Without a working watch it polls, more slowly the longer it has been idle.
+    /// The body of the serving thread: serves the pending requests and then waits, until the server is stopped. A
+    /// rename in the folder, by which a request arrives, ends the wait. If the system cannot report renames, the thread
+    /// polls instead.
     fn run(self: &Arc<Self>) {
+        // Only a store without threads has no `watch`, and it does not start this thread.
         let Some(watch) = &self.watch else { return };
         let mut last_work = Instant::now();
         while !self.is_stopped.load(Ordering::SeqCst) {
+            // The watch reports only the next rename, so it is renewed each time. That comes before serving, so that a
+            // request that arrives meanwhile ends the wait.
             let is_watched = watch.watch_renames(&self.dir.path).is_some();
             // After an error or a panic, the callers repeat their requests or run out of time.
             let served = catch_unwind(AssertUnwindSafe(|| self.serve()))
                 .unwrap_or_else(|_| Err(ErrorKind::Panicked { work: "served the inbox" }.into()));
             self.report("", &served);
+            // `Ok(true)` means that a request was claimed.
             if matches!(served, Ok(true)) {
                 last_work = Instant::now();
             }
+            // When polling, the pause is a quarter of the time since the last request. With a watch, `IDLE_PAUSE` is
+            // only the longest wait.
             let pause = (last_work.elapsed() / 4).clamp(Duration::from_micros(100), IDLE_PAUSE);
             watch.wait(Some(if is_watched { IDLE_PAUSE } else { pause }));
         }

@@ -271,6 +271,9 @@ impl Log {
         if !self.flush.committed_file.is_untouched() {
             self.producers.write_last_restart_point(active)?;
         }
+        // With the checksum of the listing, an open after a crash can skip the recovery of this partition. It does that
+        // only for topics that this crate has created, not for a broker's. And nothing may be left for a recovery to
+        // do: no failure, incomplete index or unfinished move of the log start (`is_whole`), and no open transaction.
         if self.is_created_here && self.is_whole() && !self.producers.has_open_transactions() {
             recovery::unchanged::note_listing(self)?;
         }

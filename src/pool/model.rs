@@ -416,11 +416,16 @@ impl Run<'_> {
         assert!(until <= latest, "rate and pauses: a thread waits until {until:?} instead of {latest:?}");
     }
 
-    /// Asserts that in any period, the calls before the last one have at most what the rate allows for that period plus
-    /// 20 ms.
+    /// Asserts that the handler was not called faster than `rate`, in records or bytes per second. For any two calls,
+    /// the amounts from the first up to but excluding the second must fit into the time between the two plus 20 ms, the
+    /// lateness that the rate limiter makes up for.
+    ///
+    /// A call is its start time, its number of records and its bytes. `amount` selects the records or the bytes.
     fn check_rate(&self, rate: Option<u64>, amount: fn(&(Duration, usize, usize)) -> usize) {
         let Some(rate) = rate else { return };
-        // The seconds of the rate that the earlier calls have taken, and the most that was left over at one of them.
+        // `used` is the time, in seconds, that the calls so far need at this rate. `spare` is the time that has passed
+        // beyond that, and `most_spare` its maximum so far. So a fall of `spare` is how far the calls since that
+        // maximum are ahead of the rate.
         let mut used = 0.0;
         let mut most_spare = f64::MIN;
         for call in &self.calls {

@@ -299,15 +299,18 @@ impl PartitionQueue {
     }
 
     /// Returns the partition's current log, ready for an append: it is enlisted in the transaction, if any, and the
-    /// sequence numbers of the sealed batches are adjusted to it. `last_log` saves the lookup. Fails if the queue is
-    /// stopped.
+    /// sequence numbers of the sealed batches are adjusted to it. `last_log` is the log of the previous append if that
+    /// is still in use, which saves the lookup. Fails if an earlier error has stopped this queue.
     fn log_to_append_to(&self, work: &mut DrainState, last_log: Option<Arc<Log>>) -> Result<Arc<Log>> {
         if let Some(stopped) = &work.stopped {
             return Err(stopped.clone());
         }
         let log = last_log.map_or_else(|| self.log(), Ok)?;
+        // `work.before` has the log and the end offset of the last batch that an earlier drain has appended. It is set
+        // only for a named producer, whose records must be stored without gaps.
         if let Some(before) = &mut work.before {
-            // If the previous log lost records, these batches would leave a gap.
+            // Fails if the partition was reopened since, and the old log has failed before it committed that batch. The
+            // batch may be lost then, and the new ones would follow a gap.
             before.forget_if_reopened(&log)?;
         }
         if let Some(slot) = &self.shared.slot {

@@ -88,28 +88,35 @@ pub fn is_date(text: &str) -> bool {
     text.trim().parse::<DateTime>().is_ok()
 }
 
-/// Parses a time, or a duration before now such as `-2h`, and returns it in milliseconds since 1970.
+/// Parses a time, or a duration before `now` such as `-2h` or `2h ago`, and returns it in milliseconds since 1970.
+/// `zone` is the user's time zone, or `None` if `TZ` names an unknown one. The error is a message for the user.
 pub fn time(text: &str, now: Timestamp, zone: Option<TimeZone>) -> Result<i64, String> {
-    // A time with the name of its zone in brackets. Without a UTC offset it can be ambiguous, which `in_zone` refuses.
+    // A time with the name of its zone in brackets, such as `2026-01-02T15:04[Europe/Berlin]`.
     if let Some((_, name)) = text.strip_suffix(']').and_then(|text| text.split_once('[')) {
         let time = text.parse::<ZonedDateTime>().map_err(|error| format!("{error}; {WITH_OFFSET}"))?;
         return match text.parse::<Timestamp>() {
+            // Only a text with a UTC offset parses as a `Timestamp`, and the offset makes it unambiguous.
             Ok(_) => Ok(time.timestamp().as_millisecond()),
+            // Without an offset, `time` is a guess if the clocks change at that time. So the date and time are parsed
+            // again as they were written, and `in_zone` refuses them in that case.
             Err(_) => in_zone(text.parse().unwrap_or(time.datetime()), time.time_zone(), name),
         };
     }
-    // A time with a UTC offset, then one in the user's zone, then a duration before now.
+    // A time with a UTC offset.
     if let Ok(time) = text.parse::<Timestamp>() {
         return Ok(time.as_millisecond());
     }
+    // A date, or a date and time, in the user's zone.
     if let Ok(time) = text.parse::<DateTime>() {
         let zone =
             zone.ok_or_else(|| format!("the time zone in TZ is not known; correct it, or {WITH_OFFSET}"))?;
         return in_zone(time, &zone, "the local time zone");
     }
+    // A duration before now.
     if text.starts_with('-') || text.ends_with("ago") {
-        // Both forms parse as a negative span, so it is added.
+        // Both `-2h` and `2h ago` parse as a negative span, so it is added.
         let before = text.parse::<Span>().map_err(|error| error.to_string())?;
+        // The zone determines the length of calendar units such as days.
         let now = ZonedDateTime::new(now, zone.unwrap_or(TimeZone::UTC));
         let time = now.checked_add(before).map_err(|error| error.to_string())?;
         return Ok(time.timestamp().as_millisecond());

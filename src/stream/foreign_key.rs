@@ -296,7 +296,11 @@ fn send_request<K2: Stored, K: Stored>(
     task.send(requests, |out| store_some(foreign.as_ref(), out), value, time)
 }
 
-/// Sends the right `row` to the task of the left row `key`. `hash` is the one from the request of that left row.
+/// Sends an answer from the right table of the join to the task of the left row with the key `key`.
+///
+/// `foreign` is the foreign key that the answer is about, and `row` the value that the right table has for it, if any.
+/// Both are `None` in the answer to a left row that has lost its foreign key. `hash` is the hash of the left row's
+/// value, as sent in its request. The receiver recognizes an outdated answer by it.
 fn send_answer<K: Stored, K2: Stored, T: Stored>(
     task: &mut Task,
     answers: TopicId,
@@ -306,7 +310,10 @@ fn send_answer<K: Stored, K2: Stored, T: Stored>(
     hash: Option<u64>,
     time: i64,
 ) -> StepResult {
+    // The answer carries only a hash of the foreign key, or `NO_KEY`. By it the receiver checks whether the left row
+    // still has this foreign key.
     let mark = key_mark(foreign)?;
+    // `true` says that the record has a value, so it is no tombstone even without `row`.
     let value = |out: &mut Vec<u8>| super::pair::write(out, mark, row, hash.as_ref()).map(|()| true);
     task.send(answers, |out| store_some(Some(key), out), value, time)
 }

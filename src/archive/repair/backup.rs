@@ -60,13 +60,18 @@ impl Backup {
         Ok(Backup { files, partitions: partitions.collect() })
     }
 
-    /// Opens a checkpoint read-only and captures it. Partitions that cannot be opened are left out.
+    /// Describes the checkpoint in `dir`, which it opens as a read-only store. The bytes of segments are read on
+    /// demand. Partitions that cannot be opened are left out.
     pub(super) fn of_checkpoint(options: &StoreOptions, dir: &Path) -> Result<Backup> {
         let store = options.clone().open_read_only(dir)?;
+        // The two defaults are empty, because this is a single capture: no earlier attempt has seen partitions change,
+        // and there is no earlier round whose files could be reused.
         let capture =
             Capture::take(&ArchivedStore::of(&store), &mut Default::default(), &RoundState::default())?;
         let partitions = capture.partitions.into_iter().map(|(id, partition)| {
             let segments = partition.segments.into_iter().filter_map(|(base, captured)| {
+                // The upgrade of the weak reference cannot fail, so no segment is left out: `capture.held` keeps all of
+                // them alive until this function returns.
                 let source = SegmentSource::Checkpoint(captured.segment.upgrade()?);
                 Some((base, BackupSegment { version: captured.version, len: captured.len, source }))
             });

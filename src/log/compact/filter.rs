@@ -140,9 +140,12 @@ impl<'r> Filter<'r> {
         self.scratch = sealed.into_buffer();
     }
 
-    /// Decides whether a batch is dropped, copied, reduced to its header, or rewritten with the records that remain.
-    /// Batches must be passed in offset order. Gives remaining tombstones and obsolete markers a delete horizon, and
-    /// updates `first_horizon`.
+    /// Decides whether a batch is dropped, copied, reduced to its header, or rewritten. Batches must be passed in
+    /// offset order.
+    ///
+    /// If `rules.change` is set, the batch is not compacted: the given records are removed from it, or its records are
+    /// encrypted with the current keys. Otherwise it is compacted. Tombstones and obsolete markers that remain then get
+    /// a delete horizon, and `counted` and `first_horizon` are updated.
     pub(super) fn filter(
         &mut self,
         batch: Unpacked<'_>,
@@ -160,12 +163,14 @@ impl<'r> Filter<'r> {
             }
             None => {}
         }
+        // From here on the batch is compacted. `marker` is the type of a control batch, if it still has its record.
         let marker = if header.is_control() {
             RecordIter::new(section).next().map(|record| marker_of(&record))
         } else {
             None
         };
-        // Obsolete are the data of an aborted transaction, and the marker of a transaction that has no data left.
+        // A batch is obsolete if it has records of an aborted transaction, or if it is the marker of a transaction
+        // whose records are all gone.
         let is_obsolete = transactions.is_obsolete(header, marker);
         let horizon_passed = header.delete_horizon().is_some_and(|horizon| horizon <= self.rules.now_ms);
         let is_own_commit = marker == Some(ControlType::Commit) && is_for_transactions(header.producer_id);
@@ -173,7 +178,9 @@ impl<'r> Filter<'r> {
         // commit marker of this crate under `drops_commits`.
         let is_dropped = is_obsolete
             && (!header.is_control() || horizon_passed || self.rules.drops_commits && is_own_commit);
-        // The header must outlive the records if it has its producer's state, or marks the end of the log.
+        // `stays_empty`: if no record remains, the batch is kept as a bare header instead of being dropped. That is
+        // needed if the header has the last state of its producer, or if it marks the end of the log (only in format
+        // 2).
         let stays_empty = self.is_last_of_producer(header)
             || header.next_offset() == self.rules.high_watermark && !header.is_legacy();
         self.counted.read += u64::from(header.count.unsigned_abs());

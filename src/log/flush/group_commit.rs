@@ -193,13 +193,16 @@ impl Log {
         Ok(true)
     }
 
-    /// Called when an append has returned 0, because of too many unsynced bytes or segments, or an overfull buffer.
-    /// Applies retention to such a buffer, and then leads a sync or waits for the current leader. The caller must hold
-    /// nothing that a leader waits for. Returns false if the deadline has passed.
+    /// Removes the reason why `Log::append` has appended no batch (its result was 0), so that the caller can try again.
+    /// Returns false if the deadline has passed. The caller must hold nothing that the leader of a sync waits for.
+    ///
+    /// If the topic is a buffer (`TopicConfig::buffer_for`) that has outgrown its size, this applies retention. Then,
+    /// in case too many bytes or segments are unsynced, it syncs the log, or waits for the thread that is syncing it.
     pub(crate) fn wait_for_sync_window(self: &Arc<Self>, deadline: Option<Instant>) -> Result<bool> {
         callback::check_outside("an append that has to wait for a sync")?;
         self.trim_if_overfull();
         let Some(_lead) = self.try_lead() else { return Ok(self.wait_for_leader(deadline)) };
+        // A sealed segment counts as unsynced until its deferred indexes are synced too.
         self.close_late_index();
         // Another thread may have synced in the meantime, so that the append fits into the window again.
         if self.flush.unsynced.bytes() <= self.config().flush_bytes && !self.must_sync_before_roll() {

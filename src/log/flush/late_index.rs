@@ -23,20 +23,26 @@ pub(super) struct LateIndex {
 }
 
 impl LateIndex {
-    /// Completes the indexes of sealed segments that were just synced. Those of the last one are deferred if it is
-    /// small and belongs to a `Disk` topic of this crate.
+    /// Completes and syncs the index files of sealed segments whose `.log` was just synced. For the last segment this
+    /// is left to maintenance if it is small and belongs to a `Disk` topic that this crate has created.
     pub(super) fn add(&self, log: &Log, sealed: &[Arc<Segment>]) {
         for segment in sealed {
-            // Only one segment can be deferred, so complete the previous one first.
+            // `self.segment` holds at most one segment, and `close` syncs the indexes of that one and takes it out. So
+            // this call makes way for the next segment.
             self.close(log);
+            // `can_wait`: the sync of this segment's indexes may be deferred. Its time index must be written now,
+            // though without a sync.
             let can_wait = log.settings.on_disk()
                 && log.is_created_here
                 && segment.written() <= LATE_BYTES_MAX
                 && segment.write_time_index().is_ok();
             *self.segment.lock() = Some(Arc::clone(segment));
             if can_wait {
+                // Schedules the maintenance that writes the store's offset files, which also calls `close` for each
+                // open log.
                 log.env.ask_for_offset_files();
             } else {
+                // Not deferred: sync the indexes of the segment that was just put in.
                 self.close(log);
             }
         }

@@ -148,7 +148,8 @@ fn check_readable(marks: &Marks) -> Result<()> {
 }
 
 impl<'c> Opening<'c> {
-    /// Reads the marks, and determines what is proven to be synced.
+    /// Reads the marks, and determines up to which offset the log is proven to be synced. For a read-only store that
+    /// returns only committed records, it also determines the offset at which the scan stops.
     pub(in crate::log) fn new(
         env: &'c LogEnv,
         topic: &'c TopicName,
@@ -158,7 +159,9 @@ impl<'c> Opening<'c> {
         pins: &Arc<Pins>,
     ) -> Result<Self> {
         let dir: Arc<Path> = env.root.join(format!("{topic}-{partition}")).into();
-        // Checked before the marks are read, because a recovery that ends meanwhile publishes a later end.
+        // `was_stale`: `logstead-committed` may lack the last commits, for example because its writer has crashed. This
+        // is checked before the marks are read: a recovery that ends in between would make an outdated end look
+        // current.
         let was_stale =
             env.has_visibility(ReadVisibility::Committed) && may_be_stale(env.storage.as_ref(), &dir)?;
         let mut events = Vec::new();
@@ -175,11 +178,15 @@ impl<'c> Opening<'c> {
             end if hints.is_created_here => end.max(marks.start).unwrap_or(0),
             end => end.unwrap_or(0),
         };
+        // Only a read-only store of committed records stops at the end in `logstead-committed`, and only if that file
+        // is current. If it may be stale, `limit` stays `None`, and the log ends where a recovery would end it.
         let has_committed_end = marks.committed.is_some() && env.has_visibility(ReadVisibility::Committed);
         let may_be_stale = has_committed_end && was_stale;
         let mut limit = None;
         if has_committed_end && !may_be_stale {
-            // The committed end that was read may be from before a crash, and so older than a compaction.
+            // `needed_to` is the end of the records that replace those which a compaction has removed. The limit must
+            // include them, although the end that was read may be from before a crash, and so older than that
+            // compaction.
             limit = Some(proven.max(marks.cleaned.needed_to));
         }
         Ok(Opening {
