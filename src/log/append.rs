@@ -1,7 +1,7 @@
 //! Appends sealed batches: checks them, gives them offsets, writes and publishes them.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::in_flight::AppendsInFlight;
 use super::journal::Copies;
@@ -409,6 +409,9 @@ impl Log {
     /// topic is a buffer. The result is 0 if retention has fallen behind the writers.
     fn count_within_buffer(&self, tail: &Tail, batches: &[Sealed]) -> usize {
         let Some(bounds) = BufferBounds::of(&tail.config) else { return batches.len() };
+        if tail.is_trimming_futile {
+            return batches.len();
+        }
         let mut bytes = self.segments.closed_bytes() + tail.active.written();
         let mut count = 0;
         for batch in batches {
@@ -435,11 +438,17 @@ impl Log {
     }
 
     /// Applies retention to a buffer that [has to be trimmed](Log::must_trim). If that frees nothing, it is not tried
-    /// again before the next roll, so a failure of retention blocks no writer.
-    pub(super) fn trim_if_overfull(&self) {
+    /// again before the next roll, so a failure of retention blocks no writer. Returns false on timeout.
+    pub(super) fn trim_if_overfull(self: &Arc<Self>, deadline: Option<Instant>) -> bool {
         let first_base = self.segments.first_base();
         if !self.must_trim(&self.writer.tail.lock()) {
-            return;
+            return true;
+        }
+        // Retention deletes only committed records. If the commit fails, retention frees nothing.
+        if let Some(first_end) = first_base.and_then(|base| self.segments.next_base(base))
+            && matches!(self.wait_committed_alone(first_end, deadline), Ok(false))
+        {
+            return false;
         }
         if let Some(store) = self.env.hooks() {
             store.apply_retention(self.topic(), self.partition);
@@ -447,6 +456,7 @@ impl Log {
         if self.segments.first_base() == first_base {
             self.writer.tail.lock().is_trimming_futile = true;
         }
+        true
     }
 
     /// Returns an error if the batches would overflow the offset range. A log from a broker can end at any offset.

@@ -627,11 +627,9 @@ impl BatchQueue for PartitionQueue {
             // The delivery returns the result of the sync.
             let _ = lead.commit();
             return match outcome {
-                // The caller calls `drive` again if its batch is not appended yet. After the sync, the log accepts more
-                // unsynced data.
-                Ok(_) => Ok(true),
-                // The thread that leads a sync cannot free space, because that may need a sync itself.
-                Err(_) => self.finish_drain(outcome, Batches::All(deadline)),
+                Ok(Drained::Done) => Ok(true),
+                // The leader of a sync can neither free space nor trim a buffer, because both may need a sync.
+                _ => self.finish_drain(outcome, Batches::All(deadline)),
             };
         }
         // Another thread is syncing. The next sync covers everything that is appended now, whichever thread

@@ -168,6 +168,15 @@ impl Log {
         self.wait_committed_by(end, deadline, |lead| lead.commit())
     }
 
+    /// Like [`Log::wait_committed`], but this thread syncs the log's own files, and waits for no frame of the journal.
+    pub(in crate::log) fn wait_committed_alone(
+        self: &Arc<Self>,
+        end: Offset,
+        deadline: Option<Instant>,
+    ) -> Result<bool> {
+        self.wait_committed_by(end, deadline, |lead| lead.commit_alone())
+    }
+
     /// Like [`Log::wait_committed`]. If this thread becomes the leader, it calls `commit`.
     pub(super) fn wait_committed_by(
         self: &Arc<Self>,
@@ -200,7 +209,9 @@ impl Log {
     /// in case too many bytes or segments are unsynced, it syncs the log, or waits for the thread that is syncing it.
     pub(crate) fn wait_for_sync_window(self: &Arc<Self>, deadline: Option<Instant>) -> Result<bool> {
         callback::check_outside("an append that has to wait for a sync")?;
-        self.trim_if_overfull();
+        if !self.trim_if_overfull(deadline) {
+            return Ok(false);
+        }
         let Some(_lead) = self.try_lead() else { return Ok(self.wait_for_leader(deadline)) };
         // A sealed segment counts as unsynced until its deferred indexes are synced too.
         self.close_late_index();

@@ -628,6 +628,8 @@ impl Store {
     /// One attempt of [`Store::delete_records`]. In a grown, compacted topic it first removes the older records of the
     /// deleted keys from the other partitions.
     fn delete_records_once(&self, topic: &str, partition: i32, before: Offset) -> Result<Offset> {
+        // A close waits for this call, so the user's clock, which may close the store, is read before.
+        let _frozen = self.shared().env.freeze_clock();
         // The reserve and the offset files are written outside of the log.
         let _running = self.shared().begin_change()?;
         let inner = self.shared().topics.get(topic)?;

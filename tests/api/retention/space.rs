@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use logstead::admin::Maintenance;
 use logstead::{
     Acks, Cleanup, Durability, ErrorKind, IsolationLevel, ManualClock, ProducerConfig, Record, SimDisk,
     Store, StoreOptions, Topic, TopicConfig,
@@ -380,7 +381,7 @@ fn records_inside_a_segment_can_be_deleted_again_and_again_on_a_full_disk() {
 #[test]
 fn a_writer_that_is_faster_than_the_deletion_does_not_overfill_a_buffer() {
     const SIZE: u64 = 2_000_000;
-    let bench = Bench::new(|options| options.maintenance(logstead::Maintenance::Threads));
+    let bench = Bench::new(|options| options.maintenance(Maintenance::Threads));
     let topic = bench.topic(TopicConfig::buffer_for("g", SIZE));
     let producer = bench.store.producer_with(ProducerConfig::default().batch_size(16 << 10)).unwrap();
     for n in 0..cases(300, 5_000) {
@@ -392,6 +393,49 @@ fn a_writer_that_is_faster_than_the_deletion_does_not_overfill_a_buffer() {
     }
     producer.flush().unwrap();
     assert_eq!(topic.partition(0).unwrap().try_log_end_offset().unwrap(), cases(300, 5_000));
+}
+
+#[test]
+fn no_kind_of_writer_overfills_a_buffer_or_waits_for_manual_maintenance() {
+    const SIZE: u64 = 1_000_000;
+    const RECORDS: i64 = 150;
+    const VALUE: [u8; 20_000] = [7; 20_000];
+    type Write = fn(&logstead::Producer, &Topic) -> logstead::Result<()>;
+    let writers: [Write; 4] = [
+        |producer, topic| producer.send(Record::to(topic).value(&VALUE)).map(drop),
+        |producer, topic| producer.send(Record::to(topic).value(&VALUE))?.wait().map(drop),
+        |_, topic| {
+            topic.partition(0)?.append([Record::to(topic).value(&VALUE)], None, Acks::Leader).map(drop)
+        },
+        |_, topic| topic.partition(0)?.append([Record::to(topic).value(&VALUE)], None, Acks::All).map(drop),
+    ];
+    let settings = [
+        (Maintenance::Threads, Durability::Disk),
+        (Maintenance::Threads, Durability::PageCache),
+        (Maintenance::Manual, Durability::Disk),
+    ];
+    for (maintenance, durability) in settings {
+        for (number, write) in writers.into_iter().enumerate() {
+            let bench = Bench::new(|options| options.maintenance(maintenance));
+            let config = TopicConfig::buffer_for("g", SIZE).durability(durability);
+            let topic = bench.store.create_topic("t", config).unwrap();
+            let producer = bench.store.producer().unwrap();
+            let is_within_size = || bench.bytes() <= SIZE / 100 * 95;
+            for _ in 0..RECORDS {
+                write(&producer, &topic).unwrap();
+                // With manual maintenance, the program decides when records are deleted.
+                let may_grow = maintenance == Maintenance::Manual;
+                assert!(may_grow || is_within_size(), "{durability:?}, writer {number}: {}", bench.bytes());
+            }
+            producer.flush().unwrap();
+            let partition = topic.partition(0).unwrap();
+            // The last append of a writer with `Acks::Leader` is not committed yet.
+            bench.store.sync().unwrap();
+            assert_eq!(partition.try_high_watermark().unwrap(), RECORDS);
+            bench.store.run_retention_now().unwrap();
+            assert!(is_within_size() && bench.bytes() >= SIZE / 5 * 4, "{}", bench.bytes());
+        }
+    }
 }
 
 fn delete(topic: &Topic, key: u64) -> logstead::Result<()> {
