@@ -66,15 +66,23 @@ impl Migration<'_> {
         &mut self.units[unit].tasks[slot].task
     }
 
-    /// Returns the stream time of a task: the greatest of its windows and joins, except those whose time all tasks
-    /// share.
+    /// Returns the time by which the rows of a task expire: the greatest of its windows and joins. A stream time that
+    /// all tasks share does not count, because a move does not change it.
     fn time_of(&mut self, number: i32) -> i64 {
         let plan = self.routes.plan;
         let mut time = UNKNOWN;
         for &id in &plan.parts[self.part].states {
             let spec = &plan.topology.states[id.0];
-            if spec.closing.is_some() && !spec.shares_time {
+            if spec.closing.is_none() {
+                continue;
+            }
+            if !spec.shares_time {
                 time = time.max(self.task(number).clock(id).now);
+            }
+            // The records of a join expire by the newest one of their side and task, also in a left or outer join,
+            // whose stream time is shared.
+            if !spec.layout.has_windows() {
+                time = time.max(self.task(number).state(id).newest_row_time);
             }
         }
         time
