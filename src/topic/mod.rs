@@ -202,7 +202,13 @@ impl TopicInner {
 
     /// Syncs everything that was appended before the call, even in a `PageCache` topic.
     pub(crate) fn sync_all(&self) -> Result<()> {
-        let logs = self.opened_logs().into_iter().map(|(_, log)| log).collect();
+        let mut logs = Vec::new();
+        // A partition that was never open has nothing to sync, so this does not wait for a first recovery.
+        for slot in self.slots().filter(|slot| slot.first_log.get().is_some()) {
+            if let PartitionState::Open(log) | PartitionState::Closed(Some(log)) = &*slot.state.read() {
+                logs.push(Arc::clone(log));
+            }
+        }
         self.env.sync_each(logs)
     }
 
