@@ -577,10 +577,14 @@ impl Store {
     /// hook or a [`GroupPositions`](crate::GroupPositions) calls this.
     pub fn run_retention_now(&self) -> Result<RetentionRun> {
         callback::check_outside("Store::run_retention_now")?;
-        self.shared().check_writable()?;
-        let run = self.shared().scheduler.cleaner.clean_all(false);
+        let shared = self.shared();
+        shared.check_writable()?;
+        let run = shared.env.retried_after_skip(|| {
+            shared.check_open()?;
+            shared.scheduler.cleaner.clean_all(false)
+        });
         // The deletion comes first, because it may free the space for this.
-        super::expire_ids(self.shared());
+        super::expire_ids(shared);
         run
     }
 
