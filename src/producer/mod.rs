@@ -277,7 +277,28 @@ impl Producer {
     pub fn wait_all(&self, sent: impl IntoIterator<Item = Result<Delivery>>) -> Result<Vec<Receipt>> {
         callback::check_outside("Producer::wait_all")?;
         self.0.shared.env.check_process()?;
-        let deliveries = sent.into_iter().collect::<Result<Vec<_>>>()?;
+        let mut deliveries = Vec::new();
+        for outcome in sent {
+            match outcome {
+                Ok(delivery) => deliveries.push(delivery),
+                Err(error) => return Err(self.first_error(deliveries, error)),
+            }
+        }
+        self.wait_for_deliveries(deliveries)
+    }
+
+    /// Returns the error of a `send_all` whose sending has ended with `refusal`. On a full disk, the `earlier` records
+    /// can fail for the same reason. So this waits for them, and closing the store does not return their error again.
+    #[cold]
+    fn first_error(&self, earlier: Vec<Delivery>, refusal: Error) -> Error {
+        if !matches!(refusal.kind(), ErrorKind::Full { .. }) {
+            return refusal;
+        }
+        self.wait_for_deliveries(earlier).err().unwrap_or(refusal)
+    }
+
+    /// Returns the receipts of these deliveries, or the first error.
+    fn wait_for_deliveries(&self, deliveries: Vec<Delivery>) -> Result<Vec<Receipt>> {
         self.commit_together();
         let mut receipts = Vec::with_capacity(deliveries.len());
         let mut deliveries = deliveries.into_iter();

@@ -279,6 +279,23 @@ fn a_close_does_not_repeat_the_error_of_send_all() {
 }
 
 #[test]
+fn a_close_does_not_repeat_the_error_of_records_before_one_that_a_full_disk_has_refused() {
+    let disk = SimDisk::new(1);
+    let store = store_with_topic(&disk, DIR);
+    let producer = store.producer().unwrap();
+    producer.send_all([to(0, "first")]).unwrap();
+    let value = "v".repeat(10_000);
+    // Another program fills the disk. The first batches are accepted and fail, and then `send` itself refuses.
+    disk.set_capacity(Some(disk.used_bytes()));
+    let mut refusals = 0;
+    let sent = (0..100).map(|_| producer.send(to(0, &value)).inspect_err(|_| refusals += 1));
+    assert!(producer.wait_all(sent).unwrap_err().is_full());
+    assert_eq!(refusals, 1);
+    disk.set_capacity(None);
+    store.close().unwrap();
+}
+
+#[test]
 fn a_close_returns_an_error_that_no_caller_has_got() {
     let disk = SimDisk::new(1);
     let store = store_with_topic(&disk, DIR);
