@@ -42,8 +42,9 @@ path = "$PWD/benches/compare.rs"
 logstead = { path = "logstead", default-features = false }
 END
   fi
-  cargo build --release --quiet --manifest-path "$dir/Cargo.toml" --target-dir "$builds/target"
-  echo "$builds/target/release/compare-$commit"
+  # In a shared target directory, cargo would take the library of one commit for that of an earlier one.
+  cargo build --release --quiet --manifest-path "$dir/Cargo.toml" --target-dir "$dir/target"
+  echo "$dir/target/release/compare-$commit"
 }
 
 # rate PROGRAM ROW: prints the operations per second of one run.
