@@ -29,8 +29,8 @@ const ROWS: [(&str, Workload); 13] = [
     ("open-after-kill", open_after_kill),
     ("send", |dir| send(dir, 1)),
     ("send-8-threads", |dir| send(dir, 8)),
-    ("send-1000-partitions", |dir| send_with_keys(dir, page_cache().partitions(1_000))),
-    ("send-to-buffer", |dir| send_with_keys(dir, buffer())),
+    ("send-1000-partitions", |_| send_to_many_partitions()),
+    ("send-to-buffer", |dir| send_with_keys(&Store::open(dir).unwrap(), buffer())),
     ("short-runs", short_runs),
     ("queue-1-sender", |dir| drain_queue(dir, 1)),
     ("queue-64-senders", |dir| drain_queue(dir, 64)),
@@ -187,8 +187,13 @@ fn send(dir: &Path, threads: u64) -> f64 {
     })
 }
 
-fn send_with_keys(dir: &Path, config: TopicConfig) -> f64 {
-    let (store, topic) = create(dir, config);
+/// The store is in memory: creating and deleting these partitions on a disk takes much longer than the row.
+fn send_to_many_partitions() -> f64 {
+    send_with_keys(&Store::in_memory().unwrap(), page_cache().partitions(1_000))
+}
+
+fn send_with_keys(store: &Store, config: TopicConfig) -> f64 {
+    let topic = store.create_topic(TOPIC, config).unwrap();
     let producer = store.producer().unwrap();
     let send_and_flush = |records: u64| {
         for key in 0..records {
