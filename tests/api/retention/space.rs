@@ -399,7 +399,7 @@ fn a_writer_that_is_faster_than_the_deletion_does_not_overfill_a_buffer() {
 fn no_kind_of_writer_overfills_a_buffer_or_waits_for_manual_maintenance() {
     const SIZE: u64 = 1_000_000;
     const RECORDS: i64 = 150;
-    const VALUE: [u8; 20_000] = [7; 20_000];
+    static VALUE: [u8; 20_000] = [7; 20_000];
     type Write = fn(&logstead::Producer, &Topic) -> logstead::Result<()>;
     let writers: [Write; 4] = [
         |producer, topic| producer.send(Record::to(topic).value(&VALUE)).map(drop),
