@@ -201,7 +201,7 @@ fn find_divergence(
     Ok(None)
 }
 
-/// What is known about the origin of archived extents.
+/// Whether archived extents are known to come from the store's partition.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Provenance {
     /// They are from a partition that the store is known to continue.

@@ -286,7 +286,7 @@ impl SerdeError {
     }
 }
 
-/// What a type has requested from [`Probe`], which returns this as its error.
+/// The kind of value that a type's `Deserialize` has asked for. [`Probe`] returns it as its error.
 #[derive(Clone, Copy, thiserror::Error)]
 #[error("a probe has no data")]
 enum ProbeResult {

@@ -136,7 +136,7 @@ impl Survey {
     }
 }
 
-/// What an erasure does with one record of a snapshot topic.
+/// The decision of an erasure about one record of a snapshot topic.
 enum Verdict {
     Erase,
     /// With the position of its last event, if it is a snapshot that names one.

@@ -33,7 +33,7 @@ pub(super) struct Counts {
     pub(super) damaged: u64,
 }
 
-/// What an idle thread does next.
+/// The next action of an idle worker thread.
 pub(super) enum Next {
     Run(Task),
     /// It waits for a change of the scheduler, at most until this time.

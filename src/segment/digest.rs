@@ -190,7 +190,7 @@ pub(crate) fn is_valid_digest(bytes: &[u8], base: Offset, log_bytes: u64) -> boo
     let Some((body, sum)) = bytes.split_last_chunk::<4>() else { return false };
     let Some((rest, count)) = body.split_last_chunk::<4>() else { return false };
     let Some((rest, len)) = rest.split_last_chunk::<8>() else { return false };
-    // What is left is the head (magic and base offset) and the entries.
+    // `rest` now consists of the head (magic and base offset) and the entries.
     let entries_bytes = rest.len().checked_sub(HEAD_BYTES);
     // The magic and the base offset, the length of the `.log`, the number of entries and the checksum must all match.
     rest.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk()) == Some(&base.to_be_bytes())
@@ -254,7 +254,7 @@ fn load(
     let map = if may_map && len > 0 { file.map(len, len)? } else { None };
     let region = match map {
         Some(map) => {
-            // A map hands out only the bytes that were published.
+            // Only published bytes of a map can be read, so publish the whole file.
             map.publish(len);
             Region::map(map, 0..len)
         }

@@ -546,7 +546,7 @@ impl Segment {
         if len == 0 {
             return Ok(Some(Region::heap(Vec::new())));
         }
-        // A map hands out only the bytes that were published, so all of them are published below.
+        // Only published bytes of a map can be read, so the whole file is published below.
         let map = if self.config.maps { file.map(len, len)? } else { None };
         if let Some(map) = map {
             map.publish(len);

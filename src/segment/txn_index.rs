@@ -119,7 +119,7 @@ pub(crate) struct InDoubtTransaction {
     pub(crate) position: u64,
 }
 
-/// What a scan of the segment's batches has found out about its transactions, besides the aborted ones.
+/// The transaction state that a scan of the segment's batches returns, in addition to the aborted transactions.
 #[derive(Debug)]
 pub(crate) struct Findings {
     /// The first offsets, producers and epochs of the transactions that are open at its end, if they are known.

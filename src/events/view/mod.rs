@@ -139,7 +139,7 @@ struct Projector {
     positions: Offset,
 }
 
-/// What a call must write to the view's topic. Each variant includes the ones before it.
+/// The data that a call must write to the view's topic. Each variant also writes the data of the earlier ones.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Storing {
     /// The changes of the events that it applies.

@@ -67,7 +67,7 @@ pub(super) struct FilterRules<'r> {
     pub(super) high_watermark: Offset,
 }
 
-/// What the filter does with a batch.
+/// The result of filtering one batch in a compaction.
 #[derive(Debug)]
 pub(super) enum FilterOutcome {
     Dropped,

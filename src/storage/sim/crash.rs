@@ -26,7 +26,8 @@ pub struct CrashPoint {
     pub(super) state: DiskState,
 }
 
-/// What a power cut does to one unsynced operation. All but the first two are for writes only.
+/// The effect of a power cut on one unsynced operation. The first two variants apply to any operation, and the others
+/// only to writes.
 #[derive(Clone, Copy, Debug)]
 enum CrashEffect {
     Keep,

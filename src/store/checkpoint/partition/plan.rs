@@ -20,7 +20,7 @@ const COMPARED_BYTES: u64 = 4_096;
 /// are written.
 const INDEX_BYTES_MAX: usize = 64 << 20;
 
-/// What a checkpoint has to do for a segment.
+/// The action that brings the checkpoint's copy of a segment up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SegmentAction {
     /// The copy is up to date.
