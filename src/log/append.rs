@@ -412,7 +412,7 @@ impl Log {
         if tail.is_trimming_futile {
             return batches.len();
         }
-        let mut bytes = self.segments.closed_bytes() + tail.active.written();
+        let mut bytes = self.size_at(tail);
         let mut count = 0;
         for batch in batches {
             bytes += batch.bytes().len() as u64;
@@ -429,7 +429,13 @@ impl Log {
     #[inline]
     fn is_trimmable(&self, tail: &Tail) -> bool {
         let Some(bounds) = BufferBounds::of(&tail.config) else { return false };
-        self.segments.closed_bytes() + tail.active.written() >= bounds.trimmable_bytes
+        self.size_at(tail) >= bounds.trimmable_bytes
+    }
+
+    /// Returns the total length of the `.log` files, without locking the list of segments.
+    #[inline]
+    fn size_at(&self, tail: &Tail) -> u64 {
+        self.segments.closed_bytes() + tail.active.written()
     }
 
     /// Returns true if an append that reaches the ceiling of a buffer has to apply retention first.
