@@ -151,7 +151,8 @@ mod tests {
 
     #[test]
     fn the_lists_of_a_long_chain_take_limited_memory() {
-        let (mut known, mut chain) = (RoundCache::default(), Vec::new());
+        let mut known = RoundCache::default();
+        let mut chain = Vec::new();
         let list: Arc<[u8]> = vec![0; LISTS_BYTES_MAX / 10].into();
         for number in 1..=100 {
             chain.push(number);

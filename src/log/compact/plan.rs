@@ -301,7 +301,9 @@ mod tests {
     #[test]
     fn max_lag_makes_a_compaction_due_whatever_the_ratio() {
         let mut closed = segments(&[0, 10, 20, 30]);
-        closed.iter_mut().for_each(|segment| segment.first_timestamp = Some(1_000));
+        for segment in &mut closed {
+            segment.first_timestamp = Some(1_000);
+        }
         let config = config().max_compaction_lag_ms(500);
         let view = CleanerView { cleaned_to: Some(30), ..view(&closed, 40) };
         assert!(!cleanable(&view, &config, 1_500).is_due(&config));
@@ -327,9 +329,14 @@ mod tests {
         assert_eq!(groups(&closed, GroupLimits { segments: 3, ..all }, 50), [0..3, 3..5]);
 
         let mut full = closed.clone();
-        full.iter_mut().for_each(|segment| segment.index_bytes = 400);
+        for segment in &mut full {
+            segment.index_bytes = 400;
+        }
         assert_eq!(groups(&full, all, 50), [0..2, 2..4, 4..5]);
-        full.iter_mut().for_each(|segment| (segment.index_bytes, segment.time_index_bytes) = (0, 600));
+        for segment in &mut full {
+            segment.index_bytes = 0;
+            segment.time_index_bytes = 600;
+        }
         assert_eq!(groups(&full, all, 50).len(), 5);
 
         const FAR: Offset = i32::MAX as Offset;
