@@ -155,7 +155,10 @@ impl Program {
 
     /// Commits and deletes on a disk that another program has filled.
     fn free(mut self) {
-        assert!(!self.send_job());
+        // Readings that expired before this start make space for some jobs, as do the extents that Btrfs frees late.
+        while self.send_job() {
+            self.check_time();
+        }
         let group = self.store.group(&format!("upload-{}", std::process::id()));
         let end = self.store.topic("jobs").unwrap().partition(0).unwrap().try_high_watermark().unwrap();
         for step in 0..400 {
