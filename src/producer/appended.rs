@@ -36,8 +36,8 @@ impl Appended {
     /// Forgets the last batch if `is_gone` is true for its log. Returns that log's error if it failed before it
     /// committed the batch.
     fn forget_if(&mut self, is_gone: impl Fn(&Arc<Log>) -> bool) -> Result<()> {
-        let before = self.0.take_if(|(log, _)| is_gone(log));
-        if let Some((log, end)) = before
+        let forgotten = self.0.take_if(|(log, _)| is_gone(log));
+        if let Some((log, end)) = forgotten
             && log.high_watermark() < end
             && let Some(failure) = log.failure()
         {

@@ -152,14 +152,14 @@ fn is_queue_full(error: &Error) -> bool {
 pub(super) struct ByTopic {
     /// By [`TopicInner::table_index`]: the first topic that had each index. Entries stay as long as the producer
     /// exists.
-    first: Table<Arc<TopicQueues>>,
-    /// By `TopicInner::index`: the topics whose entry in `first` belongs to an earlier topic.
+    by_table_index: Table<Arc<TopicQueues>>,
+    /// By `TopicInner::index`: the topics whose entry in `by_table_index` belongs to an earlier topic.
     later: RwLock<HashMap<usize, Arc<TopicQueues>>>,
 }
 
 impl Default for ByTopic {
     fn default() -> Self {
-        ByTopic { first: Table::default(), later: RwLock::ranked(Rank::LaterTopics, HashMap::new()) }
+        ByTopic { by_table_index: Table::default(), later: RwLock::ranked(Rank::LaterTopics, HashMap::new()) }
     }
 }
 
@@ -167,7 +167,10 @@ impl ByTopic {
     /// Returns the queues to a topic, if they exist and no earlier topic had the same table index.
     #[inline]
     pub(super) fn get(&self, topic: &Arc<TopicInner>) -> Option<&TopicQueues> {
-        self.first.get(topic.table_index()).filter(|queues| queues.is_of(topic)).map(|queues| &**queues)
+        self.by_table_index
+            .get(topic.table_index())
+            .filter(|queues| queues.is_of(topic))
+            .map(|queues| &**queues)
     }
 
     /// Returns the queues to a topic that [`ByTopic::get`] does not find. Creates them if necessary.
@@ -193,22 +196,24 @@ impl ByTopic {
         // used.
         let now_ms = shared.clock.now_ms();
         let new = || Arc::new(TopicQueues::new(shared, topic, now_ms));
-        let first = self.first.get_or_init(topic.table_index(), new).ok_or(ErrorKind::Closed)?;
-        if first.is_of(topic) {
-            return Ok(Arc::clone(first));
+        let first_at_index =
+            self.by_table_index.get_or_init(topic.table_index(), new).ok_or(ErrorKind::Closed)?;
+        if first_at_index.is_of(topic) {
+            return Ok(Arc::clone(first_at_index));
         }
+        // The table index belongs to an earlier topic, so the queues of this one go into the map `later`.
         let mut later = self.later.write();
         // Before the map grows, remove the entries of deleted topics.
         if later.len() == later.capacity() {
             later.retain(|_, queues| !queues.is_done());
-            let more = later.len().max(4);
-            later.reserve(more);
+            let additional = later.len().max(4);
+            later.reserve(additional);
         }
         Ok(Arc::clone(later.entry(topic.index).or_insert_with(new)))
     }
 
     pub(super) fn queues(&self) -> Vec<Arc<PartitionQueue>> {
         let later: Vec<_> = self.later.read().values().cloned().collect();
-        self.first.iter().chain(&later).flat_map(|topic| topic.queues.iter().cloned()).collect()
+        self.by_table_index.iter().chain(&later).flat_map(|topic| topic.queues.iter().cloned()).collect()
     }
 }

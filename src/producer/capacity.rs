@@ -33,17 +33,18 @@ impl Producer {
     pub async fn send_async(&self, record: Record<'_>) -> Result<Delivery> {
         let shared = &self.0.shared;
         let wait = CapacityWait::of_task(shared.config.space_wait());
-        let mut is_first = true;
+        let mut is_first_attempt = true;
         poll_fn(|cx| {
             wait.prepare_task(cx.waker());
             let full = match self.send_as(&record, Some(&wait)) {
                 Err(full) if full.is_full() => full,
                 sent => return Poll::Ready(sent),
             };
-            if !wait.park_task(cx.waker(), is_first) {
+            let is_parked = wait.park_task(cx.waker(), is_first_attempt);
+            if !is_parked {
                 return Poll::Ready(Err(full));
             }
-            is_first = false;
+            is_first_attempt = false;
             // A store that was closed before the task was parked does not wake it.
             if shared.is_closed() { Poll::Ready(Err(shared.closed_error())) } else { Poll::Pending }
         })
@@ -78,6 +79,8 @@ impl PartitionQueue {
         self.shared.append_lingering();
         let claimed = space.attempt(bytes, record.purpose, wait);
         if claimed.as_ref().is_err_and(Error::is_full) {
+            // The limit is still reached. If waiting is pointless, the sender stops being a waiter of the log and gets
+            // that error.
             self.check_may_wait(log, bytes).inspect_err(|_| wait.leave(log))?;
         }
         claimed
@@ -104,8 +107,9 @@ impl PartitionQueue {
     /// of a transaction resets the count.
     pub(super) fn count_for_transaction(&self, log: &Arc<Log>, batch: &BatchHeader) {
         if batch.is_transactional() && log.queue_bytes().is_some() {
-            let first = log.producers.first_of_transaction(batch.producer_id);
-            if first.is_ok_and(|first| first == Some(batch.base_offset)) {
+            let transaction_start = log.producers.first_of_transaction(batch.producer_id);
+            let begins_transaction = transaction_start.is_ok_and(|offset| offset == Some(batch.base_offset));
+            if begins_transaction {
                 self.transaction_bytes.store(0, Ordering::Relaxed);
             }
             let bytes = log.space().stored_bound(batch.size(), batch.count.unsigned_abs());

@@ -279,8 +279,11 @@ impl Delivery {
     fn receipt(&self, appended: Option<&AppendedBatch>, durability: Option<Durability>) -> Receipt {
         let sent_timestamp = || match self.timestamp_delta {
             FAR => {
-                let far = self.cell.far_timestamps.lock();
-                far.iter().find(|(index, _)| *index == self.index).map_or(-1, |(_, timestamp)| *timestamp)
+                let far_timestamps = self.cell.far_timestamps.lock();
+                far_timestamps
+                    .iter()
+                    .find(|(index, _)| *index == self.index)
+                    .map_or(-1, |(_, timestamp)| *timestamp)
             }
             delta => self.cell.base_timestamp + i64::from(delta),
         };

@@ -33,9 +33,9 @@ struct DrainState {
     /// If set, all batches fail with this error. See `QueueState::stopped`.
     stopped: Option<Error>,
     /// If set, the batches that are already sealed fail with this error.
-    refused: Option<Error>,
+    sealed_error: Option<Error>,
     /// The end of the last batch that was appended before this round. Set only for a producer with a name.
-    before: Option<Appended>,
+    appended_before: Option<Appended>,
     /// The log that took the last batch of this round, and the end of that batch.
     end: Option<(Arc<Log>, Offset)>,
     failed: Vec<Refused>,
@@ -53,17 +53,21 @@ impl PartitionQueue {
         Ok(done)
     }
 
-    /// Completes a drain whose `first` attempt may have left batches in the queue: waits for a sync or frees space, and
+    /// Completes a drain whose `first_attempt` may have left batches in the queue: waits for a sync or frees space, and
     /// drains again until none is left. If no space can be freed, the sealed batches fail. Returns `false` on timeout.
     /// On an error the batches stay in the queue.
     ///
     /// The calling thread must be allowed to block, and must not lead a sync.
-    pub(super) fn finish_drain(self: &Arc<Self>, first: Result<Drained>, which: Batches) -> Result<bool> {
+    pub(super) fn finish_drain(
+        self: &Arc<Self>,
+        first_attempt: Result<Drained>,
+        which: Batches,
+    ) -> Result<bool> {
         let deadline = if let Batches::All(deadline) = which { deadline } else { None };
-        let mut first = Some(first);
+        let mut first_attempt = Some(first_attempt);
         // The first call returns the result of the attempt already made, unless the disk was full and space has been
         // freed since.
-        let mut drain = || match first.take() {
+        let mut drain = || match first_attempt.take() {
             Some(Err(full)) if !self.has_more_space() => Err(full),
             Some(Ok(outcome)) => Ok(outcome),
             Some(Err(_)) | None => self.try_drain(which),
@@ -101,8 +105,10 @@ impl PartitionQueue {
             self.state.lock().refused = Some(error);
         }
         // The records of a transaction are lost only with its abort, so their errors are not kept.
-        let is_outside_transaction = |_: &Error| self.shared.slot.is_none();
-        if let Some(failure) = self.state.lock().failure.unreported().filter(is_outside_transaction) {
+        let is_in_transaction = self.shared.slot.is_some();
+        if let Some(failure) = self.state.lock().failure.unreported()
+            && !is_in_transaction
+        {
             self.shared.env.record_unreported(failure);
         }
     }
@@ -128,7 +134,7 @@ impl PartitionQueue {
             if std::mem::take(&mut state.is_ahead) {
                 self.drained.notify_all();
             }
-            let refused = state.refused.take();
+            let sealed_error = state.refused.take();
             if state.full.is_empty() && state.appender.is_empty() {
                 break Ok(Drained::Done);
             }
@@ -136,8 +142,8 @@ impl PartitionQueue {
             let mut work = DrainState {
                 appender: std::mem::take(&mut state.appender),
                 stopped: state.stopped.clone().or_else(|| self.shared.aborted()),
-                refused,
-                before: if self.is_named() { Some(state.appended.clone()) } else { None },
+                sealed_error,
+                appended_before: if self.is_named() { Some(state.appended.clone()) } else { None },
                 end: None,
                 failed: Vec::new(),
             };
@@ -155,17 +161,7 @@ impl PartitionQueue {
                 // Reuse the allocation of the emptied deque.
                 state.full = batches;
             }
-            (state.appender, state.stopped) = (work.appender, work.stopped);
-            if let Some((log, end)) = work.end {
-                if let Err(lost) = state.appended.forget_if_reopened(&log) {
-                    state.failure.note(Refused::new(lost));
-                }
-                state.appended.note(log, end);
-                state.leave_deleted();
-            }
-            for refused in work.failed {
-                state.failure.note(refused);
-            }
+            state.store_drain_results(work);
             if !matches!(outcome, Ok(Drained::Done)) {
                 break outcome;
             }
@@ -174,10 +170,11 @@ impl PartitionQueue {
             }
         };
         state.draining = false;
-        if !state.appender.is_empty() && !std::mem::replace(&mut state.listed, true) {
-            // The queue may have been removed from the list of queues with due batches while this thread held
-            // the batches.
-            // The times of zero wake the timer at once.
+        let has_sealed_batches_left = !state.appender.is_empty();
+        if has_sealed_batches_left && !state.listed {
+            // The queue was removed from the linger timer's list while this thread held the batches. Add it again;
+            // the times of zero wake the timer at once.
+            state.listed = true;
             self.shared.list(self, std::time::Duration::ZERO, std::time::Duration::ZERO);
         }
         drop(state);
@@ -208,15 +205,20 @@ impl PartitionQueue {
     ) -> Result<Drained> {
         // `log` is a `Result`. Its error is handled in the loop, where it fails the sealed batches.
         let log = self.log_to_append_to(work, last_log);
-        if let Some(refused) = work.refused.take() {
-            self.fail_sealed(&refused, work);
+        if let Some(error) = work.sealed_error.take() {
+            self.fail_sealed(&error, work);
         }
         self.seal(batches, work);
         while !work.appender.is_empty() {
             let purpose = common_purpose(work.appender.owners());
-            let append =
-                |log| Ok((log, work.appender.append(|batches| Log::append(log, batches, None, purpose))?));
-            match log.as_ref().map_err(Error::clone).and_then(append) {
+            let appended = match &log {
+                Ok(log) => work
+                    .appender
+                    .append(|batches| Log::append(log, batches, None, purpose))
+                    .map(|count| (log, count)),
+                Err(error) => Err(error.clone()),
+            };
+            match appended {
                 // No batch was appended, because the log needs a sync first.
                 Ok((_, 0)) => return Ok(Drained::NeedsSync),
                 Ok((log, count)) => {
@@ -259,7 +261,7 @@ impl PartitionQueue {
     fn fail(&self, cell: &Arc<BatchCell>, error: &Error, work: &mut DrainState) {
         let error = work.stopped.clone().unwrap_or_else(|| self.reason_for(error));
         if self.is_named() && work.stopped.is_none() {
-            work.stopped = Some(self.stopped(&error));
+            work.stopped = Some(self.stopped_error(&error));
         }
         // The commit of a transaction returns the error.
         if self.shared.slot.is_none() {
@@ -279,7 +281,7 @@ impl PartitionQueue {
     }
 
     /// Returns the error for everything that a producer with a name sends after a record that was not stored.
-    fn stopped(&self, why: &Error) -> Error {
+    fn stopped_error(&self, why: &Error) -> Error {
         let config = &self.shared.config;
         let ids = self.shared.identity.as_ref().map(|identity| identity.ids()).unwrap_or_default();
         let kind = ErrorKind::ProducerStopped {
@@ -306,12 +308,12 @@ impl PartitionQueue {
             return Err(stopped.clone());
         }
         let log = last_log.map_or_else(|| self.log(), Ok)?;
-        // `work.before` has the log and the end offset of the last batch that an earlier drain has appended. It is set
-        // only for a named producer, whose records must be stored without gaps.
-        if let Some(before) = &mut work.before {
+        // `work.appended_before` has the log and the end offset of the last batch that an earlier drain has appended.
+        // It is set only for a named producer, whose records must be stored without gaps.
+        if let Some(appended_before) = &mut work.appended_before {
             // Fails if the partition was reopened since, and the old log has failed before it committed that batch. The
             // batch may be lost then, and the new ones would follow a gap.
-            before.forget_if_reopened(&log)?;
+            appended_before.forget_if_reopened(&log)?;
         }
         if let Some(slot) = &self.shared.slot {
             slot.enlist(std::slice::from_ref(&log))?;
@@ -333,9 +335,9 @@ impl PartitionQueue {
                 self.shared.release(batch.owner.claimed_bytes);
                 continue;
             }
-            // `refused` is the owner and the error of a batch that is not sealed: the queue is stopped, or sealing has
+            // `unsealed` is the owner and the error of a batch that is not sealed: the queue is stopped, or sealing has
             // failed.
-            let refused = match work.stopped.clone() {
+            let unsealed = match work.stopped.clone() {
                 Some(stopped) => Some((batch.owner, stopped)),
                 None => {
                     let identity = self.shared.identity.as_ref();
@@ -346,7 +348,7 @@ impl PartitionQueue {
                     sealed.map(|()| work.appender.accept_last(batch.limit)).err()
                 }
             };
-            if let Some((owner, error)) = refused {
+            if let Some((owner, error)) = unsealed {
                 self.fail(&owner.cell, &error, work);
                 self.shared.release(owner.claimed_bytes);
             }
@@ -362,6 +364,24 @@ impl PartitionQueue {
         match self.acks() {
             Acks::All => log.when_committed(end, Arc::clone(cell) as Arc<dyn Completion>),
             Acks::None | Acks::Leader => cell.complete(Ok(Durability::PageCache)),
+        }
+    }
+}
+
+impl QueueState {
+    /// Takes back the sealed batches that a round of a drain has left, and records its last append and its failures.
+    fn store_drain_results(&mut self, work: DrainState) {
+        self.appender = work.appender;
+        self.stopped = work.stopped;
+        if let Some((log, end)) = work.end {
+            if let Err(lost) = self.appended.forget_if_reopened(&log) {
+                self.failure.note(Refused::new(lost));
+            }
+            self.appended.note(log, end);
+            self.leave_deleted();
+        }
+        for refused in work.failed {
+            self.failure.note(refused);
         }
     }
 }

@@ -23,22 +23,22 @@ impl Lingering {
     /// Returns the producers with lingering batches, each with the time when its first batch is due. Removes the other
     /// producers from the list.
     pub(crate) fn due(&self) -> Vec<(Arc<ProducerShared>, Duration)> {
-        // Holding references to all producers keeps their addresses in `idle` from being reused.
+        // Holding references to all producers keeps their addresses in `delisted` from being reused.
         let producers = self.0.lock().all();
         let mut due = Vec::new();
-        let mut idle = HashSet::new();
+        let mut delisted = HashSet::new();
         for producer in &producers {
             match producer.next_due() {
-                Some(at) => due.push((Arc::clone(producer), at)),
+                Some(due_at) => due.push((Arc::clone(producer), due_at)),
                 // `delist` fails if a queue was listed meanwhile, or if another thread removes the producer.
-                None if producer.delist() => drop(idle.insert(Arc::as_ptr(producer))),
+                None if producer.delist() => drop(delisted.insert(Arc::as_ptr(producer))),
                 None => {}
             }
         }
-        if !idle.is_empty() {
+        if !delisted.is_empty() {
             // Each producer is removed only once. One that was added again in the meantime is in the list
             // twice.
-            self.0.lock().retain(|producer| !idle.remove(&producer));
+            self.0.lock().retain(|producer| !delisted.remove(&producer));
         }
         due
     }
@@ -77,8 +77,8 @@ impl ProducerShared {
     /// Returns a queue with a lingering batch, which a blocked sender can append to free buffer memory. The list is
     /// rotated, so this is roughly the queue that has waited longest.
     pub(super) fn next_to_append(&self) -> Option<Arc<PartitionQueue>> {
-        let listed = self.lingering.lock().len();
-        for _ in 0..listed {
+        let queue_count = self.lingering.lock().len();
+        for _ in 0..queue_count {
             let queue = self.move_first_to_end()?;
             if queue.due().is_some() {
                 return Some(queue);
@@ -115,19 +115,21 @@ impl ProducerShared {
     /// Returns when the first batch of these queues is due. Queues without a batch are removed from the list.
     /// Their next batch adds them again and wakes the timer.
     fn due_or_delist(&self, queues: &VecDeque<Arc<PartitionQueue>>) -> Option<Duration> {
-        let mut first = None;
-        let mut empty = HashSet::new();
+        let mut earliest_due = None;
+        let mut delisted = HashSet::new();
         for queue in queues {
             match queue.due_or_delist() {
-                Linger::DueAt(due) => first = Some(first.map_or(due, |first: Duration| first.min(due))),
-                Linger::JustDelisted => drop(empty.insert(Arc::as_ptr(queue))),
+                Linger::DueAt(due) => {
+                    earliest_due = Some(earliest_due.map_or(due, |earlier: Duration| earlier.min(due)))
+                }
+                Linger::JustDelisted => drop(delisted.insert(Arc::as_ptr(queue))),
                 Linger::AlreadyDelisted => {}
             }
         }
-        if !empty.is_empty() {
+        if !delisted.is_empty() {
             // Each queue is removed only once. One that was added again in the meantime is in the list twice.
-            self.lingering.lock().retain(|queue| !empty.remove(&Arc::as_ptr(queue)));
+            self.lingering.lock().retain(|queue| !delisted.remove(&Arc::as_ptr(queue)));
         }
-        first
+        earliest_due
     }
 }

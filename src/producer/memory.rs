@@ -72,17 +72,17 @@ impl ProducerShared {
         let deadline = start + Duration::from_millis(self.config.max_block_ms);
         loop {
             // Read before the check of the memory, so that any later change is noticed.
-            let seen = *self.memory_events.lock();
+            let events_before = *self.memory_events.lock();
             if self.has_free_memory(self.buffered_bytes.load(Ordering::SeqCst), bytes) {
                 return Ok(());
             }
             // `in_time` is false once the deadline has passed. The thread sleeps only if no event has come since
-            // `seen`.
+            // `events_before`.
             let in_time = match self.next_to_append() {
                 Some(queue) => queue.drain_all(Some(deadline))?,
                 None => {
                     let mut events = self.memory_events.lock();
-                    *events != seen || self.memory_changed.wait_until(&mut events, deadline)
+                    *events != events_before || self.memory_changed.wait_until(&mut events, deadline)
                 }
             };
             if !in_time {
@@ -93,8 +93,9 @@ impl ProducerShared {
 
     /// Returns a builder for the next batch, which reuses the buffer of an earlier one if possible.
     pub(super) fn builder(&self, capacity: usize, claimed_bytes: usize) -> BatchBuilder {
-        // `spare` is a channel of reusable buffers. One that is more than twice the size of the claim is dropped.
-        match self.spare.1.try_recv() {
+        let (_, spare_buffers) = &self.spare;
+        // A spare buffer that is more than twice the size of the claim is dropped.
+        match spare_buffers.try_recv() {
             Ok(buffer) if buffer.capacity() / 2 <= claimed_bytes => BatchBuilder::from_buffer(buffer),
             _ => BatchBuilder::new(capacity),
         }
@@ -102,18 +103,19 @@ impl ProducerShared {
 
     /// Keeps the buffer of an appended batch for reuse, unless it is too large or enough buffers are kept.
     pub(super) fn recycle(&self, batch: Sealed) {
-        let used = batch.bytes().len();
+        let batch_bytes = batch.bytes().len();
         let mut buffer = batch.into_buffer();
         // The buffer's cache lines now belong to the CPU that appended the batch, so the next sender would miss on each
         // in turn. A builder fills an empty buffer with zeros first, which fetches all lines at once.
-        if used >= REFILLED_BYTES {
+        if batch_bytes >= REFILLED_BYTES {
             buffer.clear();
         }
         // Without this limit, an occasional large batch would in time make every spare buffer large.
-        let capacity_max = used.saturating_mul(16).max(REFILLED_BYTES);
+        let capacity_max = batch_bytes.saturating_mul(16).max(REFILLED_BYTES);
         if buffer.capacity() <= capacity_max.min(2 * self.config.batch_size) {
             // The channel of spare buffers is bounded. If it is full, the buffer is dropped.
-            let _ = self.spare.0.try_send(buffer);
+            let (spare_buffers, _) = &self.spare;
+            let _ = spare_buffers.try_send(buffer);
         }
     }
 }

@@ -224,19 +224,20 @@ impl Producer {
     /// Resolves the record's topic and sends the record. `task` is the wait state of an async sender, or `None` for a
     /// thread, which blocks if a queue is full.
     fn send_as(&self, record: &Record<'_>, task: Option<&CapacityWait>) -> Result<Delivery> {
-        self.0.shared.env.check_process()?;
-        // Record the first send of this clone since its last flush. Its next flush then also returns errors that other
-        // flushes have taken meanwhile.
-        self.0.shared.taken.note_send(&self.1);
-        let found;
+        let Producer(inner, first_send) = self;
+        inner.shared.env.check_process()?;
+        // If this is the first send of this clone since its last flush, record how many errors flushes have returned so
+        // far. Its next flush then also returns errors that other flushes have taken meanwhile.
+        inner.shared.taken.note_send(first_send);
+        let topic_by_name;
         let topic = match record.to {
             TopicRef::Handle(topic) => &topic.inner,
             TopicRef::Name(name) => {
-                found = self.0.topics.get(name)?;
-                &found
+                topic_by_name = inner.topics.get(name)?;
+                &topic_by_name
             }
         };
-        self.0.send(topic, record, task)
+        inner.send(topic, record, task)
     }
 
     /// Sends records and waits for all of them. Returns one receipt per record, in order.
@@ -396,25 +397,32 @@ impl Producer {
     /// Turns the `outcome` of a flush of `queues` into its result: the first timeout, failed batch or failed commit, or
     /// else an error that another flush has taken since this clone's first send.
     fn end_flush(&self, queues: &[Arc<PartitionQueue>], outcome: FlushOutcome, start: Instant) -> Result<()> {
-        let FlushOutcome { written, appended, request } = outcome;
-        // For each queue, `written` says whether its batches were appended in time, and `appended` where they end.
-        let flushed = each(queues.iter().zip(written).zip(appended).map(|((queue, written), appended)| {
-            if !written? {
-                return Err(timed_out(start));
-            }
-            // The appended batches are committed even if another one failed.
-            queue.take_failure()?;
-            // If the last batch is not committed, the sync has failed or timed out.
-            let Some((log, _)) = appended.filter(|(log, end)| log.high_watermark() < *end) else {
-                return Ok(());
-            };
-            let failure = request.failure_of(&log).or_else(|| log.failure()).cloned();
-            if failure.is_some() {
-                queue.forget_failed_log();
-            }
-            Err(failure.unwrap_or_else(|| timed_out(start)))
-        }));
-        flushed.and(self.0.shared.taken.end_flush(&self.1).map_or(Ok(()), Err))
+        let FlushOutcome { drained_in_time, appended, request } = outcome;
+        // For each queue, `drained_in_time` says whether its batches were appended in time, and `appended` where they
+        // end.
+        let flushed = each(queues.iter().zip(drained_in_time).zip(appended).map(
+            |((queue, drained_in_time), appended)| {
+                if !drained_in_time? {
+                    return Err(timed_out(start));
+                }
+                // The appended batches are committed even if another one failed.
+                queue.take_failure()?;
+                // If the last batch is not committed, the sync has failed or timed out.
+                let Some((log, end)) = appended else { return Ok(()) };
+                if log.high_watermark() >= end {
+                    return Ok(());
+                }
+                let failure = request.failure_of(&log).or_else(|| log.failure()).cloned();
+                if failure.is_some() {
+                    queue.forget_failed_log();
+                }
+                Err(failure.unwrap_or_else(|| timed_out(start)))
+            },
+        ));
+        let Producer(inner, first_send) = self;
+        let taken_by_other_flush = inner.shared.taken.end_flush(first_send);
+        flushed?;
+        taken_by_other_flush.map_or(Ok(()), Err)
     }
 
     /// Appends everything that was sent to these partitions, and waits until it is committed, with one round of syncs.
@@ -424,15 +432,16 @@ impl Producer {
         deadline: Option<Instant>,
     ) -> FlushOutcome {
         // Drain in parallel if there is much to compress. The serial drain below then only collects the results.
-        if queues.iter().map(|queue| queue.unwritten_bytes()).sum::<usize>() > SERIAL_BYTES_MAX {
+        let unwritten_bytes: usize = queues.iter().map(|queue| queue.unwritten_bytes()).sum();
+        if unwritten_bytes > SERIAL_BYTES_MAX {
             // The call below returns errors and timeouts.
             let _ = env.pool.for_each(queues.to_vec(), move |queue| queue.drain_all(deadline).map(drop));
         }
-        let written = queues.iter().map(|queue| queue.drain_all(deadline)).collect();
+        let drained_in_time = queues.iter().map(|queue| queue.drain_all(deadline)).collect();
         let appended: Vec<_> = queues.iter().map(|queue| queue.appended()).collect();
         let request = SyncRequest::committed(appended.iter().flatten().cloned());
         env.sync_together(&request, deadline);
-        FlushOutcome { written, appended, request }
+        FlushOutcome { drained_in_time, appended, request }
     }
 
     /// If records for several partitions wait for a commit, commits all of them with one round of syncs. Waiting for
@@ -499,13 +508,13 @@ impl ProducerInner {
         if bytes > shared.config.max_request_size {
             return Err(too_large(bytes, shared.config.max_request_size));
         }
-        // `others` only keeps the `Arc` of the slow path alive, so that both arms can yield a reference.
-        let others;
+        // `slow_path_queues` only keeps the `Arc` of the slow path alive, so that both arms can yield a reference.
+        let slow_path_queues;
         let queues = match self.by_topic.get(topic) {
             Some(queues) => queues,
             None => {
-                others = self.by_topic.get_or_make(shared, topic)?;
-                &*others
+                slow_path_queues = self.by_topic.get_or_make(shared, topic)?;
+                &*slow_path_queues
             }
         };
         let timestamp = record.timestamp_ms.unwrap_or_else(|| shared.clock.now_ms());
@@ -578,7 +587,8 @@ impl Drop for ProducerInner {
     fn drop(&mut self) {
         // Inside a callback this thread may be draining one of these queues, and must not wait for itself. The
         // remaining batches are then appended by that drain, by the timer, or when the store is closed.
-        if !callback::may_wait() || self.shared.env.check_process().is_err() {
+        let is_forked = || self.shared.env.check_process().is_err();
+        if !callback::may_wait() || is_forked() {
             return;
         }
         for queue in self.by_topic.queues() {
@@ -604,12 +614,12 @@ impl ProducerInner {
             let deadline = Instant::now().checked_add(Duration::from_millis(config.delivery_timeout_ms));
             // Errors of the sync are passed to the hook.
             env.sync_together(&SyncRequest::committed(ends.iter().cloned()), deadline);
-            let deadline = Instant::now() + HOOK_WAIT;
+            let hooks_deadline = Instant::now() + HOOK_WAIT;
             for (log, end) in ends {
                 // Completions run in order, so when this one has run, the hooks of all earlier batches have too.
                 let after_hooks = Arc::new(crate::sync::Oneshot::<Result<()>>::default());
                 log.when_committed(end, Arc::clone(&after_hooks) as _);
-                after_hooks.receive_until(deadline);
+                after_hooks.receive_until(hooks_deadline);
             }
         }
         hook.forget();
@@ -619,7 +629,7 @@ impl ProducerInner {
 /// The result of [`Producer::commit`], by partition.
 struct FlushOutcome {
     /// Whether everything was appended in time.
-    written: Vec<Result<bool>>,
+    drained_in_time: Vec<Result<bool>>,
     /// The log that took the last batch, and the end of that batch.
     appended: Vec<Option<(Arc<Log>, Offset)>>,
     request: Arc<SyncRequest>,

@@ -310,9 +310,12 @@ impl PartitionQueue {
         if self.shared.is_closed() {
             return Err(self.shared.closed_error());
         }
-        // The record does not fit. One that may go anywhere is left to the next partition; any other gets a new batch.
-        if !state.open.as_mut().is_some_and(|open| open.fits(record, &self.shared)) {
-            if let (Some(sticky), true) = (sticky, state.open.is_some()) {
+        let fits_open_batch = state.open.as_mut().is_some_and(|open| open.fits(record, &self.shared));
+        if !fits_open_batch {
+            // A record that may go anywhere is left to the next partition; any other gets a new batch.
+            if let Some(sticky) = sticky
+                && state.open.is_some()
+            {
                 sticky.leave(self.partition.unsigned_abs(), self.topic.partitions());
                 self.close_batch(state);
                 return Ok(None);
@@ -343,12 +346,13 @@ impl PartitionQueue {
         self.queue_open(&mut state);
         if state.is_worth_a_write(self.shared.gather_bytes) {
             self.start_drain(state);
-        } else if state.draining
-            && state.full_bytes >= AHEAD_BYTES
-            && !callback::is_inside()
-            && !std::mem::replace(&mut state.is_ahead, true)
-        {
-            // Only the first sender waits, until the draining thread takes the batches and clears `is_ahead`.
+            return;
+        }
+        let is_drain_behind = state.draining && state.full_bytes >= AHEAD_BYTES;
+        // Only the first sender waits, until the draining thread takes the batches and clears `is_ahead`. A callback
+        // must not block.
+        if is_drain_behind && !callback::is_inside() && !state.is_ahead {
+            state.is_ahead = true;
             self.drained.wait_until(&mut state, Instant::now() + AHEAD_TIME);
         }
     }
@@ -358,10 +362,8 @@ impl PartitionQueue {
     #[cold]
     fn start_drain(self: &Arc<Self>, mut state: MutexGuard<'_, QueueState>) {
         let was_asked = std::mem::take(&mut state.is_drain_queued);
-        if !was_asked
-            && self.shared.gather_bytes > 0
-            && self.shared.env.pool.start(Arc::clone(self) as Arc<dyn Task>)
-        {
+        let should_ask_pool = !was_asked && self.shared.gather_bytes > 0;
+        if should_ask_pool && self.shared.env.pool.start(Arc::clone(self) as Arc<dyn Task>) {
             state.is_drain_queued = true;
         } else {
             self.drain_now(state);
@@ -390,12 +392,12 @@ impl PartitionQueue {
         {
             return Err(stopped.clone());
         }
-        // `limit` is the topic's size limit for a stored batch, and `largest` the size before compression up to which
-        // the topic is sure to accept one. `with_header` is the size of a batch with only this record.
+        // `limit` is the topic's size limit for a stored batch, and `safe_batch_bytes` the size before compression up
+        // to which the topic is sure to accept one. `single_record_bytes` is the size of a batch with only this record.
         let limit = self.topic.batch_limit();
-        let (codec, largest) = self.topic.codec_and_largest_batch(&self.shared.config);
-        let batch_size = self.shared.config.batch_size.min(largest);
-        let with_header = record.bytes + BATCH_HEADER_BYTES;
+        let (codec, safe_batch_bytes) = self.topic.codec_and_largest_batch(&self.shared.config);
+        let batch_size = self.shared.config.batch_size.min(safe_batch_bytes);
+        let single_record_bytes = record.bytes + BATCH_HEADER_BYTES;
         // The hook is read before the check whether the producer is closed, because closing removes the hook.
         let hook = self.shared.hook.get();
         // The queue is not locked here: the first use of a partition opens it, which may require a recovery.
@@ -404,11 +406,11 @@ impl PartitionQueue {
             return Err(failure.clone());
         }
         // A record of this size fits only if it compresses well, which is tried now.
-        if with_header > largest && (self.is_named() || self.shared.config.checks_sizes) {
+        if single_record_bytes > safe_batch_bytes && (self.is_named() || self.shared.config.checks_sizes) {
             self.check_storable(&log, record, codec)?;
         }
         let capacity_claim = if log.space().is_limited() {
-            Some(self.claim_capacity(&log, with_header, record)?)
+            Some(self.claim_capacity(&log, single_record_bytes, record)?)
         } else {
             None
         };
@@ -428,7 +430,8 @@ impl PartitionQueue {
                 return Ok(Some(state));
             }
             self.queue_open(&mut state);
-            let bytes = self.shared.initial_claim(batch_size, state.last_batch_bytes).max(with_header);
+            let bytes =
+                self.shared.initial_claim(batch_size, state.last_batch_bytes).max(single_record_bytes);
             if self.shared.try_claim_memory(bytes) {
                 break (state, now, bytes);
             }
@@ -444,16 +447,21 @@ impl PartitionQueue {
         let due = now + Duration::from_millis(self.shared.config.linger_ms);
         state.open = Some(OpenBatch { builder, owner, codec, limit, batch_size, due });
         self.has_open.store(true, Ordering::Relaxed);
-        // Register the queue for the next flush and for the linger timer, unless it is registered already.
+        self.register(&mut state, now, due);
+        // A sender that waits for memory can append the new batch to free some.
+        self.shared.notify_blocked_senders();
+        Ok(Some(state))
+    }
+
+    /// Registers the queue for the next flush, and for the linger timer with a batch that is due at `due`, unless it is
+    /// registered already.
+    fn register(self: &Arc<Self>, state: &mut QueueState, now: Duration, due: Duration) {
         if !std::mem::replace(&mut state.is_unflushed, true) {
             self.shared.unflushed.lock().insert((self.topic.index, self.partition), Arc::downgrade(self));
         }
         if !std::mem::replace(&mut state.listed, true) {
             self.shared.list(self, now, due);
         }
-        // A sender that waits for memory can append the new batch to free some.
-        self.shared.notify_blocked_senders();
-        Ok(Some(state))
     }
 
     /// Moves the open batch to the end of the queue, where it is due at once.
@@ -527,13 +535,13 @@ impl PartitionQueue {
     /// next flush of every other thread that has sent records.
     pub(super) fn take_failure(&self) -> Result<()> {
         let state = &mut *self.state.lock();
-        // `kept` is an error that the flush of another thread has left for this one.
-        let kept = state.senders.remove_current();
-        let new = state.failure.take();
-        if let Some(error) = &new {
+        // The flush of another thread may have left an error for this one.
+        let left_for_this_thread = state.senders.remove_current();
+        let new_error = state.failure.take();
+        if let Some(error) = &new_error {
             state.senders.keep_for_each(error, &self.shared.taken);
         }
-        kept.or(new).map_or(Ok(()), Err)
+        left_for_this_thread.or(new_error).map_or(Ok(()), Err)
     }
 
     /// After a failed commit, forgets the last batch if the partition has a new log, so that the next flush of this
@@ -615,7 +623,8 @@ impl BatchQueue for PartitionQueue {
     fn drive(self: Arc<Self>, log: &Arc<Log>, deadline: Option<Instant>) -> Result<bool> {
         // After a recovery the partition has a new log.
         let log = if log.is_in_use() { Arc::clone(log) } else { self.log()? };
-        if self.acks() != Acks::All || !log.is_on_disk() {
+        let needs_sync = self.acks() == Acks::All && log.is_on_disk();
+        if !needs_sync {
             return self.drain_all(deadline);
         }
         if let Some(lead) = log.try_lead() {
@@ -635,8 +644,10 @@ impl BatchQueue for PartitionQueue {
         // Another thread is syncing. The next sync covers everything that is appended now, whichever thread
         // leads it. One append per sync is enough: the records of threads that arrive later collect in the
         // open batch and are appended together.
-        let sync = log.last_lead();
-        if self.appended_during.swap(sync, Ordering::Relaxed) != sync {
+        let current_sync = log.last_lead();
+        let has_appended_during_sync =
+            self.appended_during.swap(current_sync, Ordering::Relaxed) == current_sync;
+        if !has_appended_during_sync {
             return self.drain_all(deadline);
         }
         Ok(log.wait_for_leader(deadline))

@@ -43,7 +43,9 @@ impl PartitionCounts {
             return Ok(partitions);
         };
         let mut cached = self.cached.lock();
-        if let Some((_, for_keys)) = cached.filter(|(of, _)| *of == partitions) {
+        if let Some((cached_partitions, for_keys)) = *cached
+            && cached_partitions == partitions
+        {
             return Ok(for_keys);
         }
         let history = topic.history()?;
@@ -118,11 +120,11 @@ impl Producer {
         if shared.config.name.is_some() && topic.name.as_str() != OFFSETS_TOPIC {
             self.0.by_topic.get_or_make(shared, &topic)?.partition_counts.record_resumes();
         }
-        let last = log.producers.last_offset_of(&identity.ids())?;
-        if let Some(last) = last {
-            log.wait_committed(last + 1, None)?;
+        let last_offset = log.producers.last_offset_of(&identity.ids())?;
+        if let Some(last_offset) = last_offset {
+            log.wait_committed(last_offset + 1, None)?;
         }
-        Ok(last)
+        Ok(last_offset)
     }
 
     /// Returns the partition to which this producer sends records with this key, by Kafka's murmur2 hash. If
@@ -190,24 +192,25 @@ pub(crate) fn named_producers_of(topic: &TopicInner, open: &[Arc<ProducerShared>
     if read_small(env.storage.as_ref(), &env.root.join(names::FILE_NAME))?.is_none() {
         return Ok(Vec::new());
     }
-    let mut known = Vec::new();
+    let mut named_ids = Vec::new();
     let partitions = topic.partitions();
     // The open producers are checked before the logs. A producer that appends its records and is closed in
     // between is found in the log.
     for producer in open.iter().filter(|producer| producer.config.name.is_some() && producer.sends_to(topic))
     {
         if let Some(identity) = &producer.identity {
-            known.push(identity.id);
+            named_ids.push(identity.id);
         }
     }
     for partition in 0..i32::try_from(partitions).unwrap_or(i32::MAX) {
         // No producer can resume in a partition that cannot be read.
         let Ok(producers) = topic.log(partition).and_then(|log| log.producers.describe()) else { continue };
-        for (id, _) in
-            producers.iter().filter(|(id, entry)| entry.last().is_some() && env.producers.names.is_named(*id))
-        {
-            known.push(*id);
+        for (id, entry) in &producers {
+            let has_stored = entry.last().is_some();
+            if has_stored && env.producers.names.is_named(*id) {
+                named_ids.push(*id);
+            }
         }
     }
-    Ok(known)
+    Ok(named_ids)
 }

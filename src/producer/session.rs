@@ -59,11 +59,11 @@ impl IdleSessions {
     /// `IDLE_MAX` or more idle sessions, this first does the syncs that the id waits for.
     fn take_first(&self) -> Result<Option<Session>> {
         let mut queues = self.0.lock();
-        let is_full = queues.committed.len() + queues.complete.len() >= IDLE_MAX;
+        let has_too_many_idle = queues.committed.len() + queues.complete.len() >= IDLE_MAX;
         let first = queues.complete.pop_front().or_else(|| queues.committed.pop_front());
         drop(queues);
         let Some(session) = first else { return Ok(None) };
-        if is_full {
+        if has_too_many_idle {
             session.slot.sync_for_reuse()?;
         }
         match session.slot.prepare_next()? {

@@ -20,18 +20,18 @@ impl Tasks {
     pub(super) fn add(&self, record: u32, task: &Waker) {
         // Cloning and dropping a waker runs code of the async runtime, so it happens with no lock held.
         let task = task.clone();
-        let before = {
+        let replaced = {
             let mut wakers = self.wakers.lock();
-            match wakers.iter_mut().find(|(other, _)| *other == record) {
-                Some((_, before)) => Some(std::mem::replace(before, task)),
+            match wakers.iter_mut().find(|(index, _)| *index == record) {
+                Some((_, replaced)) => Some(std::mem::replace(replaced, task)),
                 None => {
                     wakers.push((record, task));
                     None
                 }
             }
         };
-        if let Some(before) = before {
-            callback::drop_user_value(before);
+        if let Some(replaced) = replaced {
+            callback::drop_user_value(replaced);
         }
         // A swap and not a store: it pairs with the read-modify-write in `any`, so that this task sees an earlier
         // outcome.

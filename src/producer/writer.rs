@@ -121,35 +121,40 @@ impl Writer {
         }
         self.partition.topic().inner.check_record(&record)?;
         let purpose = self.partition.topic().inner.purpose_of(&record);
-        let total = self.builder.bytes() + bytes;
+        let batch_bytes = self.builder.bytes() + bytes;
         let count = self.builder.count() + 1;
-        let fits = total <= self.batch_size
-            && self.capacity_claim.as_mut().is_none_or(|claim| claim.grow_to(total, count, purpose));
+        let fits = batch_bytes <= self.batch_size
+            && self.capacity_claim.as_mut().is_none_or(|claim| claim.grow_to(batch_bytes, count, purpose));
         if !fits && !self.builder.is_empty() {
             self.close_batch()?;
         }
         if self.builder.is_empty() {
-            // Once per batch, check that the store is open and read the current settings of the topic.
-            self.partition.topic().inner.env.check_process()?;
-            // Set before the log is looked up, so that a concurrent close of the store either sees this writer as
-            // unflushed or refuses the record.
-            self.set_unflushed(true);
-            if let Err(error) = self.partition.log().and_then(|log| self.claim_capacity(&log, bytes, purpose))
-            {
-                // No record was added, so this undoes `set_unflushed(true)` unless other records are waiting.
-                self.note_flushed();
-                return Err(error);
-            }
-            self.limit = self.partition.topic().inner.batch_limit();
-            let (codec, largest) = self.partition.topic().inner.codec_and_largest_batch(&self.config);
-            self.codec = codec;
-            self.batch_size = self.config.batch_size.min(largest);
+            self.begin_batch(bytes, purpose)?;
         }
         let timestamp = record.timestamp_ms.unwrap_or_else(|| self.clock.now_ms());
         if let Err(error) = self.builder.push(timestamp, record.key, record.value, record.all_headers()) {
             self.note_flushed();
             return Err(error.into());
         }
+        Ok(())
+    }
+
+    /// Prepares the empty builder for a batch whose first record has `bytes`: checks that the store is open, claims
+    /// capacity, and reads the current settings of the topic.
+    fn begin_batch(&mut self, bytes: usize, purpose: Purpose<'_>) -> Result<()> {
+        self.partition.topic().inner.env.check_process()?;
+        // Set before the log is looked up, so that a concurrent close of the store either sees this writer as
+        // unflushed or refuses the record.
+        self.set_unflushed(true);
+        if let Err(error) = self.partition.log().and_then(|log| self.claim_capacity(&log, bytes, purpose)) {
+            // No record was added, so this undoes `set_unflushed(true)` unless other records are waiting.
+            self.note_flushed();
+            return Err(error);
+        }
+        self.limit = self.partition.topic().inner.batch_limit();
+        let (codec, largest) = self.partition.topic().inner.codec_and_largest_batch(&self.config);
+        self.codec = codec;
+        self.batch_size = self.config.batch_size.min(largest);
         Ok(())
     }
 
@@ -210,10 +215,10 @@ impl Writer {
         self.append()?;
         if let (Acks::All, Some((log, end))) = (self.config.acks, self.appended.last()) {
             let committed = log.wait_committed(end, None);
-            if let (Err(_), Ok(now)) = (&committed, self.partition.log()) {
+            if let (Err(_), Ok(current_log)) = (&committed, self.partition.log()) {
                 // If the partition has a new log, forget the old one, so that the next flush does not return this error
                 // again.
-                let _ = self.appended.forget_if_reopened(&now);
+                let _ = self.appended.forget_if_reopened(&current_log);
             }
             committed?;
         }
