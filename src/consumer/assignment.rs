@@ -91,9 +91,9 @@ impl Assignment {
     /// Makes the idle partitions active that have changed.
     pub(super) fn activate_changed(&mut self) {
         let Some(subset) = &mut self.subset else { return };
-        let before = subset.indexes.len();
+        let active_before = subset.indexes.len();
         subset.flags.take(&mut subset.indexes);
-        if subset.indexes.len() > before {
+        if subset.indexes.len() > active_before {
             sort(&mut subset.indexes);
             subset.indexes.dedup();
         }
@@ -115,6 +115,7 @@ impl Assignment {
             indexes: (0..all.len()).collect(),
             flags: ChangeFlags::new(all.len()),
         });
+        // A partition that becomes idle leaves `indexes`. Its log sets its flag at the next change.
         subset.indexes.retain(|index| !all[*index].try_become_idle(&subset.flags, *index));
     }
 }

@@ -37,7 +37,7 @@ impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         if self.0.armed && self.0.topics.env.check_process().is_ok() {
             self.0.disarm();
-            self.0.end_poll(false);
+            self.0.end_poll();
         }
     }
 }

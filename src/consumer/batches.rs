@@ -56,7 +56,7 @@ impl Iterator for Batches<'_> {
                 Err(error) if matches!(error.kind(), ErrorKind::Woken | ErrorKind::Closed) => {
                     self.done = true
                 }
-                other => return Some(other),
+                polled => return Some(polled),
             }
         }
         None

@@ -87,10 +87,13 @@ impl Consumer {
         }
         let mut positions = Vec::with_capacity(self.assigned.len());
         for of_topic in self.assigned.chunk_by(|a, b| Arc::ptr_eq(&a.topic, &b.topic)) {
-            if of_topic.first().is_some_and(|first| first.is_in(&self.topics)) {
-                let position =
-                    |a: &Assigned| Some(NewOffset::position(&a.topic, a.partition, a.valid_position()?));
-                positions.extend(of_topic.iter().filter_map(position));
+            let topic_exists = of_topic.first().is_some_and(|first| first.is_in(&self.topics));
+            if topic_exists {
+                for assigned in of_topic {
+                    if let Some(position) = assigned.valid_position() {
+                        positions.push(NewOffset::position(&assigned.topic, assigned.partition, position));
+                    }
+                }
             }
         }
         positions
@@ -254,15 +257,17 @@ impl Consumer {
     ) -> Result<()> {
         self.topics.env.check_process()?;
         let member = self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
-        let advances = Vec::from_iter(self.assigned.iter().filter(|one| one.is_started).filter_map(|one| {
-            let Assigned { topic, partition, committed, .. } = one;
-            Some(Advance {
-                topic,
-                partition: *partition,
-                committed: *committed,
-                position: one.valid_position()?,
-            })
-        }));
+        let advances = Vec::from_iter(
+            self.assigned.iter().filter(|assigned| assigned.is_started).filter_map(|assigned| {
+                let Assigned { topic, partition, committed, .. } = assigned;
+                Some(Advance {
+                    topic,
+                    partition: *partition,
+                    committed: *committed,
+                    position: assigned.valid_position()?,
+                })
+            }),
+        );
         // A position must not be committed if the writer has replaced the log to which it refers.
         for advance in advances.iter().filter(|advance| advance.committed != Some(advance.position)) {
             let log = advance.topic.log(advance.partition)?;
@@ -271,14 +276,15 @@ impl Consumer {
             }
         }
         commit(&member.cell.id, &advances)?;
-        let offsets =
-            self.committed(self.assigned.iter().map(|one| (one.topic.name.as_str(), one.partition)))?;
+        let offsets = self.committed(
+            self.assigned.iter().map(|assigned| (assigned.topic.name.as_str(), assigned.partition)),
+        )?;
         for (assigned, offset) in self.assigned.all_mut().iter_mut().zip(offsets) {
             if assigned.is_started
-                && let Some(now) = offset
+                && let Some(group_offset) = offset
             {
-                assigned.committed = Some(now.offset);
-                assigned.start_at(now.offset);
+                assigned.committed = Some(group_offset.offset);
+                assigned.start_at(group_offset.offset);
             }
         }
         Ok(())

@@ -8,6 +8,7 @@
 //!   partitions that it has accepted.
 //! - The listener, the pattern and the assignor run with no lock held.
 
+use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use crate::group::{
 use crate::log::Records;
 use crate::sorted::sort;
 use crate::sync::{Arc, Notify, Ordering};
-use crate::topic::{TopicInner, Topics};
+use crate::topic::Topics;
 use crate::types::{Offset, TopicName, TopicPartition};
 
 /// A rule of the user's that selects topics by name.
@@ -33,6 +34,14 @@ enum Subscription {
     Nothing,
     Topics,
     Matching(Pattern),
+}
+
+/// When `Consumer::auto_commit` commits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum AutoCommit {
+    /// Only if the interval of automatic commits has passed.
+    IfDue,
+    Now,
 }
 
 /// The state of a consumer that belongs to a group.
@@ -68,16 +77,16 @@ impl Membership {
     pub(super) fn new(
         groups: &Arc<Groups>,
         config: &ConsumerConfig,
-        own: Option<Arc<dyn Assignor>>,
+        user_assignor: Option<Arc<dyn Assignor>>,
         notify: &Arc<Notify>,
         topics: &Topics,
     ) -> Result<Option<Box<Self>>> {
         let Some(id) = &config.group_id else { return Ok(None) };
-        let known =
+        let configured =
             config.assignment_strategies.iter().map(|strategy| NamedAssignor::new(Arc::new(*strategy)));
-        let assignors: Arc<[NamedAssignor]> = match own {
-            Some(own) => Arc::new([NamedAssignor::new(own)]),
-            None => known.collect(),
+        let assignors: Arc<[NamedAssignor]> = match user_assignor {
+            Some(user_assignor) => Arc::new([NamedAssignor::new(user_assignor)]),
+            None => configured.collect(),
         };
         let signal = Signal { notify: Arc::clone(notify), ..Signal::default() };
         Ok(Some(Box::new(Membership {
@@ -159,23 +168,26 @@ impl Membership {
     /// added later. A topic that was subscribed before keeps its earlier count. This may call the user's pattern.
     fn note_existing(&self, topics: &Topics, wanted: &Subscription, list: &[Arc<str>]) {
         let by_pattern = matches!(wanted, Subscription::Matching(_));
-        let found = if by_pattern {
+        let subscribed_topics = if by_pattern {
             topics.sorted()
         } else {
             list.iter().filter_map(|name| topics.known(name).ok()).collect()
         };
-        let were_wanted = Vec::from_iter(found.iter().map(|topic| self.wants(topic.name.as_str())));
+        let were_wanted =
+            Vec::from_iter(subscribed_topics.iter().map(|topic| self.wants(topic.name.as_str())));
         let mut existing = self.signal.existing.lock();
-        // A topic that was subscribed before and has no count did not exist then, so all its partitions are new.
-        let count = |(topic, was_wanted): (&Arc<TopicInner>, bool)| {
-            if was_wanted {
-                (topic.index, existing.partitions.get(&topic.index).copied().unwrap_or(0))
+        let mut partition_counts = HashMap::new();
+        for (topic, was_wanted) in subscribed_topics.iter().zip(were_wanted) {
+            // A topic that was subscribed before and has no count did not exist then, so all its partitions are new.
+            let count = if was_wanted {
+                existing.partitions.get(&topic.index).copied().unwrap_or(0)
             } else {
-                (topic.index, topic.partitions())
-            }
-        };
-        let partitions = found.iter().zip(were_wanted).map(count).collect();
-        (existing.partitions, existing.by_pattern) = (partitions, by_pattern);
+                topic.partitions()
+            };
+            partition_counts.insert(topic.index, count);
+        }
+        existing.partitions = partition_counts;
+        existing.by_pattern = by_pattern;
     }
 
     /// Returns an error if one of the topics that the consumer has subscribed to by name does not exist.
@@ -224,7 +236,8 @@ impl Membership {
             },
         )?;
         self.list_changed = false;
-        (self.handle, self.former) = (Some(handle.clone()), None);
+        self.handle = Some(handle.clone());
+        self.former = None;
         Ok(handle)
     }
 
@@ -232,8 +245,8 @@ impl Membership {
     /// since the last check.
     fn refresh_subscription(&mut self, topics: &Topics) {
         let version = topics.version();
-        // The comparison also stores the new version.
-        if version == std::mem::replace(&mut self.topics_seen, version) && !self.list_changed {
+        let previous_version = std::mem::replace(&mut self.topics_seen, version);
+        if version == previous_version && !self.list_changed {
             return;
         }
         if let Subscription::Matching(matches) = &self.wanted {
@@ -243,7 +256,8 @@ impl Membership {
             let list: Arc<[Arc<str>]> =
                 names.filter(|name| !name.starts_with("__") && matches(name)).collect();
             if list != self.list {
-                (self.list, self.list_changed) = (list, true);
+                self.list = list;
+                self.list_changed = true;
             }
         }
     }
@@ -341,15 +355,16 @@ impl Consumer {
     /// Replaces the subscription, and drops the partitions of `assign`. The coordinator learns of it in the next poll.
     fn set_subscription(&mut self, wanted: Subscription, list: Arc<[Arc<str>]>) -> Result<()> {
         let Some(member) = &mut self.member else { return Err(ErrorKind::NoGroup.into()) };
-        // `by_hand`: the consumer had no subscription, so its partitions come from `assign`.
-        let by_hand = !member.is_subscribed();
+        let was_assigned_by_hand = !member.is_subscribed();
         member.note_existing(&self.topics, &wanted, &list);
-        (member.wanted, member.list, member.list_changed) = (wanted, list, true);
+        member.wanted = wanted;
+        member.list = list;
+        member.list_changed = true;
         self.forget_whole_topics();
         // Remove first, so that the consumer is not registered twice.
         self.topics.changes().remove(&self.notify);
         self.topics.changes().add(&self.notify);
-        if by_hand {
+        if was_assigned_by_hand {
             self.unassign(|_| true);
         }
         Ok(())
@@ -369,34 +384,38 @@ impl Consumer {
         if !member.is_subscribed() {
             return Ok(());
         }
-        let mut outcome = Ok(());
-        // The moment before the listener runs, by which transactions are checked against the loss of the partitions.
-        let before = self.next_moment();
-        if member.handle.is_some() {
-            // An empty commit returns an error if the consumer is no longer a member.
-            outcome =
-                if self.config.enable_auto_commit { self.commit() } else { self.commit_all(&[], false) };
-            // A consumer that was removed tells its listener `lost`, and any other `revoked`.
-            outcome = match outcome {
-                Err(error) if is_membership_lost(&error) => Err(self.handle_membership_error(error)),
-                outcome => {
-                    let all = self.accepted(self.owned());
-                    outcome.and(
-                        self.call_listener(&all, |listener, consumer, all| listener.revoked(consumer, all)),
-                    )
-                }
-            };
-        }
-        self.remove_lost(before, |_| true);
+        // Transactions are checked against the loss of the partitions by this moment.
+        let before_listener = self.next_moment();
+        let outcome = if member.handle.is_some() { self.revoke_all() } else { Ok(()) };
+        self.remove_lost(before_listener, |_| true);
         if let Some(member) = &mut self.member {
             if let Some(handle) = member.handle.take() {
                 member.groups.leave(&handle);
             }
-            (member.wanted, member.list) = (Subscription::Nothing, Arc::default());
-            (member.former, member.unaccepted) = (None, Vec::new());
+            member.wanted = Subscription::Nothing;
+            member.list = Arc::default();
+            member.former = None;
+            member.unaccepted = Vec::new();
         }
         self.topics.changes().remove(&self.notify);
         outcome
+    }
+
+    /// Commits automatically, and then reports all partitions to the listener: as lost if the consumer turns out to
+    /// have been removed from the group, and as revoked if it is still a member.
+    fn revoke_all(&mut self) -> Result<()> {
+        // An empty commit returns an error if the consumer is no longer a member.
+        let committed =
+            if self.config.enable_auto_commit { self.commit() } else { self.commit_all(&[], false) };
+        match committed {
+            Err(error) if is_membership_lost(&error) => Err(self.handle_membership_error(error)),
+            committed => {
+                let all = self.accepted(self.owned());
+                let listener_result =
+                    self.call_listener(&all, |listener, consumer, all| listener.revoked(consumer, all));
+                committed.and(listener_result)
+            }
+        }
     }
 
     /// Leaves the group like [`Consumer::unsubscribe`] and returns its errors. Dropping a consumer also
@@ -448,7 +467,7 @@ impl Consumer {
         if self.config.auto_offset_reset != Some(AutoOffsetReset::Earliest) {
             // The first poll tries again, and returns the error.
             let _ = self.reconcile();
-            self.end_poll(false);
+            self.end_poll();
         }
     }
 
@@ -489,7 +508,7 @@ impl Consumer {
             return Ok(());
         }
         let joined = self.follow_group();
-        self.end_poll(false);
+        self.end_poll();
         joined
     }
 
@@ -505,13 +524,14 @@ impl Consumer {
                 Some(handle) => handle.clone(),
                 None => member.join(&self.config)?,
             };
-            let changed = member.list_changed.then(|| Arc::clone(&member.list));
+            let new_subscription = member.list_changed.then(|| Arc::clone(&member.list));
             member.list_changed = false;
-            match member.groups.heartbeat(&handle, changed) {
+            match member.groups.heartbeat(&handle, new_subscription) {
                 Ok(AssignmentChange::Nothing) if member.unaccepted.is_empty() => break,
                 Ok(AssignmentChange::Nothing) => {
                     // End the poll for the coordinator, so that `max.poll.interval.ms` applies while the listener runs.
-                    member.groups.end_poll(&handle, false);
+                    let parked = false;
+                    member.groups.end_poll(&handle, parked);
                     self.offer_partitions()?;
                 }
                 Ok(AssignmentChange::GiveBack(revoked)) => self.give_back(&handle, &revoked)?,
@@ -526,18 +546,22 @@ impl Consumer {
     /// the coordinator. The partitions are released even if the commit or the listener fails.
     fn give_back(&mut self, handle: &MemberHandle, revoked: &[AssignedPartition]) -> Result<()> {
         let partitions = self.accepted(names(revoked));
-        // The moment before the listener runs, by which transactions are checked against the loss of the partitions.
-        let before = self.next_moment();
+        // Transactions are checked against the loss of the partitions by this moment.
+        let before_listener = self.next_moment();
         let committed = if self.config.enable_auto_commit { self.commit() } else { Ok(()) };
         let listener_result =
             self.call_listener(&partitions, |listener, consumer, all| listener.revoked(consumer, all));
-        self.remove_lost(before, |assigned| {
-            revoked.iter().any(|h| h.instance == assigned.topic.index && h.partition == assigned.partition)
+        self.remove_lost(before_listener, |assigned| {
+            revoked.iter().any(|given_back| {
+                given_back.instance == assigned.topic.index && given_back.partition == assigned.partition
+            })
         });
         if let Some(member) = &mut self.member {
-            member
-                .unaccepted
-                .retain(|at| !revoked.iter().any(|h| h.topic == at.topic && h.partition == at.partition));
+            member.unaccepted.retain(|at| {
+                !revoked
+                    .iter()
+                    .any(|given_back| given_back.topic == at.topic && given_back.partition == at.partition)
+            });
             member.groups.confirm_revoked(handle, revoked);
         }
         committed.and(listener_result)
@@ -545,15 +569,15 @@ impl Consumer {
 
     /// Adds the partitions that the coordinator has assigned, and offers them to the listener.
     fn take_over(&mut self, assigned: &[AssignedPartition]) -> Result<()> {
-        for one in assigned {
+        for granted in assigned {
             // If the topic was just deleted, the group will take the partition away.
-            let Ok(topic) = self.topics.known(&one.topic) else { continue };
+            let Ok(topic) = self.topics.known(&granted.topic) else { continue };
             // The same holds if a new topic has its name now.
-            if topic.index != one.instance {
+            if topic.index != granted.instance {
                 continue;
             }
-            topic.waiters(one.partition)?.add(&self.notify);
-            self.assigned.all_mut().push(Assigned::new(topic, one.partition));
+            topic.waiters(granted.partition)?.add(&self.notify);
+            self.assigned.all_mut().push(Assigned::new(topic, granted.partition));
             self.has_unstarted = true;
         }
         if let Some(member) = &mut self.member {
@@ -584,14 +608,14 @@ impl Consumer {
         Some(self.member.as_ref()?.groups.next_moment())
     }
 
-    /// Unassigns the partitions that `which` accepts, and records their loss, so that transactions with their offsets
-    /// can be refused. `before` is the moment before the listener was called.
-    fn remove_lost(&mut self, before: Option<Moment>, which: impl Fn(&Assigned) -> bool) {
-        if let (Some(member), Some(before)) = (&self.member, before) {
-            let lost = self.assigned.iter().filter(|assigned| which(assigned)).map(Assigned::as_lost);
-            member.groups.note_losses(&member.cell, &member.signal.losses, lost.collect(), before);
+    /// Unassigns the partitions that `is_lost` accepts, and records their loss, so that transactions with their offsets
+    /// can be refused. `before_listener` is the moment before the listener was called.
+    fn remove_lost(&mut self, before_listener: Option<Moment>, is_lost: impl Fn(&Assigned) -> bool) {
+        if let (Some(member), Some(before_listener)) = (&self.member, before_listener) {
+            let lost = self.assigned.iter().filter(|assigned| is_lost(assigned)).map(Assigned::as_lost);
+            member.groups.note_losses(&member.cell, &member.signal.losses, lost.collect(), before_listener);
         }
-        self.unassign(which);
+        self.unassign(is_lost);
     }
 
     /// If `error` means that the consumer is no longer a member, calls [`RebalanceListener::lost`] and unassigns all
@@ -601,9 +625,10 @@ impl Consumer {
             return error;
         }
         let all = self.accepted(self.owned());
-        let before = self.next_moment();
+        let before_listener = self.next_moment();
         if let Some(member) = &mut self.member {
-            (member.former, member.unaccepted) = (member.handle.take(), Vec::new());
+            member.former = member.handle.take();
+            member.unaccepted = Vec::new();
             if matches!(error.kind(), ErrorKind::FencedInstance { .. }) {
                 member.fenced = Some(error.clone());
             }
@@ -611,7 +636,7 @@ impl Consumer {
         // The caller gets the reason for the loss, not the listener's error.
         let call_lost = || self.call_listener(&all, |listener, consumer, all| listener.lost(consumer, all));
         let listener_result = catch_unwind(AssertUnwindSafe(call_lost));
-        self.remove_lost(before, |_| true);
+        self.remove_lost(before_listener, |_| true);
         if let Err(panic) = listener_result {
             resume_unwind(panic);
         }
@@ -648,7 +673,7 @@ impl Consumer {
     pub(super) fn begin_poll(&mut self) -> Result<()> {
         let Some(member) = &mut self.member else { return Ok(()) };
         member.check_not_in_listener("Consumer::poll")?;
-        self.auto_commit(false)
+        self.auto_commit(AutoCommit::IfDue)
     }
 
     /// Records that a poll returns records, which the next automatic commit has to cover.
@@ -665,24 +690,25 @@ impl Consumer {
         Some((member.auto_commit_from? + interval).saturating_sub(member.groups.now()))
     }
 
-    /// Commits the positions if the interval of automatic commits has passed, or with `at_once`. The first call only
-    /// starts the interval. The current poll must not have taken records, because their positions would be committed
-    /// too.
-    pub(super) fn auto_commit(&mut self, at_once: bool) -> Result<()> {
+    /// Commits the positions, if `enable.auto.commit` is set and `when` says so. The first call only starts the
+    /// interval. The current poll must not have taken records, because their positions would be committed too.
+    pub(super) fn auto_commit(&mut self, when: AutoCommit) -> Result<()> {
         if !self.config.enable_auto_commit {
             return Ok(());
         }
         let Some(member) = &mut self.member else { return Ok(()) };
         let now = member.groups.now();
         let interval = member.groups.commit_interval(&member.cell.id, self.config.auto_commit_interval_ms);
-        // `replace` restarts the interval. If no commit is due, the second arm restores its beginning.
-        match member.auto_commit_from.replace(now) {
-            Some(at) if at + interval <= now || at_once => member.has_returned = false,
-            at => {
-                member.auto_commit_from = at.or(Some(now));
-                return Ok(());
-            }
+        let Some(interval_start) = member.auto_commit_from else {
+            member.auto_commit_from = Some(now);
+            return Ok(());
+        };
+        let is_due = interval_start + interval <= now;
+        if !is_due && when == AutoCommit::IfDue {
+            return Ok(());
         }
+        member.auto_commit_from = Some(now);
+        member.has_returned = false;
         match self.commit_async() {
             // The consumer has lost partitions. The poll finds that out itself, in its heartbeat.
             Err(error)
@@ -695,7 +721,12 @@ impl Consumer {
     }
 
     /// Tells the group that the poll has ended. `max.poll.interval.ms` starts now.
-    pub(super) fn end_poll(&self, parked: bool) {
+    pub(super) fn end_poll(&self) {
+        self.end_poll_as(false);
+    }
+
+    /// Like `end_poll`. If `parked`, an async task sleeps, and the interval starts only when the group wakes it.
+    pub(super) fn end_poll_as(&self, parked: bool) {
         if let Some(member) = &self.member
             && let Some(handle) = &member.handle
         {

@@ -36,7 +36,7 @@ pub use batches::Batches;
 pub use gaps::Gap;
 use gaps::Gaps;
 pub use listener::RebalanceListener;
-use membership::Membership;
+use membership::{AutoCommit, Membership};
 use position::Assigned;
 use whole_topics::WholeTopics;
 
@@ -113,16 +113,16 @@ impl Waker {
 }
 
 impl Consumer {
-    /// `own` is the user's assignor, which replaces the strategies of the configuration.
+    /// `assignor` is the user's assignor, which replaces the strategies of the configuration.
     pub(crate) fn new(
         config: ConsumerConfig,
         topics: &Arc<Topics>,
         groups: &Arc<Groups>,
-        own: Option<Arc<dyn Assignor>>,
+        assignor: Option<Arc<dyn Assignor>>,
         store: Arc<dyn Any + Send + Sync>,
     ) -> Result<Self> {
         let notify = Arc::default();
-        let member = Membership::new(groups, &config, own, &notify, topics)?;
+        let member = Membership::new(groups, &config, assignor, &notify, topics)?;
         Ok(Consumer {
             config,
             topics: Arc::clone(topics),
@@ -169,20 +169,20 @@ impl Consumer {
         self.forget_whole_topics();
         self.unregister_waiter();
         let key = |assigned: &Assigned| (assigned.topic.index, assigned.partition);
-        // `next` identifies the partition whose turn it is.
-        let next = self.assigned.get(self.turn).or(self.assigned.first()).map(key);
-        let mut before: HashMap<_, _> =
+        let key_in_turn = self.assigned.get(self.turn).or(self.assigned.first()).map(key);
+        let mut old_assignment: HashMap<_, _> =
             self.assigned.all_mut().drain(..).map(|assigned| (key(&assigned), assigned)).collect();
         for (topic, partition) in wanted {
             topic.waiters(partition)?.add(&self.notify);
-            let same = before.remove(&(topic.index, partition));
-            self.assigned.all_mut().push(same.unwrap_or_else(|| Assigned::new(topic, partition)));
+            let retained = old_assignment.remove(&(topic.index, partition));
+            self.assigned.all_mut().push(retained.unwrap_or_else(|| Assigned::new(topic, partition)));
         }
         self.has_unstarted = true;
         // Keep the turn with its partition, so that none starves if the program assigns the same partitions before each
         // poll.
-        let turn = self.assigned.iter().position(|assigned| Some(key(assigned)) == next);
-        (self.turn, self.is_in_turn) = (turn.unwrap_or(0), self.is_in_turn && turn.is_some());
+        let turn = self.assigned.iter().position(|assigned| Some(key(assigned)) == key_in_turn);
+        self.turn = turn.unwrap_or(0);
+        self.is_in_turn &= turn.is_some();
         Ok(())
     }
 
@@ -344,10 +344,10 @@ impl Consumer {
             return Ok(false);
         }
         // Check for added partitions last, because that reads a file in a read-only store.
-        let before = self.assigned.len();
+        let partitions_before = self.assigned.len();
         self.follow_topics()?;
         // Partitions that were just added must be read to their end too.
-        Ok(self.assigned.len() == before || self.has_read_assigned()?)
+        Ok(self.assigned.len() == partitions_before || self.has_read_assigned()?)
     }
 
     fn has_read_assigned(&mut self) -> Result<bool> {
@@ -512,7 +512,8 @@ impl Consumer {
         while matches!(next, Ok(PollAction::Step)) {
             next = self.step(&mut records, &mut caller);
         }
-        self.end_poll(matches!(next, Ok(PollAction::Park)));
+        let has_parked = matches!(next, Ok(PollAction::Park));
+        self.end_poll_as(has_parked);
         if next.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::TopicDeleted { .. })) {
             self.assigned.all_mut().iter_mut().for_each(Assigned::release_if_deleted);
         }
@@ -538,8 +539,8 @@ impl Consumer {
             self.reconcile()?;
         }
         // A consumer that the library drives also returns when a position moves without records, so note the positions.
-        let before = self.is_driven.then(|| self.sum_of_positions());
-        let found = self.gather(records)?;
+        let positions_before = self.is_driven.then(|| self.sum_of_positions());
+        let gathered = self.gather(records)?;
         let is_empty = records.is_empty();
         // Decide whether to return. If not, `until` is the end of a thread's wait, or `None` for a task.
         let until = match caller {
@@ -550,18 +551,20 @@ impl Consumer {
             }
             Caller::Thread { deadline, full_by, partitions, has_committed } => {
                 let until = if is_empty { *deadline } else { *full_by };
-                let has_skipped = is_empty && before.is_some_and(|sum| sum != self.sum_of_positions());
-                if self.is_enough(records) || has_skipped || found == Gathered::Error {
+                let has_skipped =
+                    is_empty && positions_before.is_some_and(|sum| sum != self.sum_of_positions());
+                if self.is_enough(records) || has_skipped || gathered == Gathered::Error {
                     return Ok(PollAction::Return);
                 }
                 // Commit once even if the time is up. Only once, because others may write faster than this commits.
-                let in_time = found != Gathered::Nothing
+                let may_commit = gathered != Gathered::Nothing
                     && (!std::mem::replace(has_committed, true) || Instant::now() < until);
-                if in_time && self.commit_pending(until)? {
+                if may_commit && self.commit_pending(until)? {
                     return Ok(PollAction::Step);
                 }
                 // The library polls without a timeout, so return to it when its partitions have changed.
-                if Instant::now() >= until || self.is_driven && self.assigned.len() != *partitions {
+                let has_new_assignment = self.is_driven && self.assigned.len() != *partitions;
+                if Instant::now() >= until || has_new_assignment {
                     return Ok(PollAction::Return);
                 }
                 Some(until)
@@ -569,48 +572,53 @@ impl Consumer {
         };
         let commit_in = if is_empty { self.until_auto_commit() } else { None };
         // Commit offsets if that is due. A task commits early, because nothing would wake it at the deadline.
-        if commit_in.is_some_and(|left| left.is_zero() || until.is_none()) {
-            return self.auto_commit(true).map(|()| PollAction::Step);
+        let is_task = until.is_none();
+        if commit_in.is_some_and(|left| left.is_zero() || is_task) {
+            return self.auto_commit(AutoCommit::Now).map(|()| PollAction::Step);
         }
         // Prepare to wait: from now on writers wake this consumer.
         self.arm()?;
         // A poll that has records does not assign new partitions.
-        let next_check = if is_empty { self.whole.next_check } else { None };
+        let growth_check_at = if is_empty { self.whole.next_check } else { None };
         // Check again after `arm`, so that no wake-up is lost. `until` is `None` for a task.
         match until {
             _ if self.has_news() || is_empty && self.whole.have_grown() => {}
             // Records wait for a commit, which the next step does instead of sleeping.
             Some(_) if self.pending_logs().next().is_some() => {}
-            Some(until) => {
-                // Sleep until `until`, or until the first of these: a check of the writer's files or for expired
-                // members, the automatic commit, and the check for new partitions.
-                let must_poll_files =
-                    self.assigned.active().any(|assigned| assigned.topic.needs_regular_checks());
-                let check_in = self.member.as_ref().and_then(|member| member.next_expiry_check());
-                let check_in = if must_poll_files { Some(FOLLOW_INTERVAL) } else { check_in };
-                let commit_in = commit_in.map(|left| sleep_for(left.min(MAX_TIMEOUT)));
-                let waits =
-                    check_in.map(|left| left.max(Duration::from_millis(1))).into_iter().chain(commit_in);
-                self.notify.wait_until(
-                    waits.map(|left| Instant::now() + left).chain(next_check).fold(until, Instant::min),
-                );
-            }
+            Some(until) => self.sleep(until, commit_in, growth_check_at),
             None => {
-                // A task must not block, so the maintenance syncs for it, and the watcher wakes it for the check of new
-                // partitions.
-                for log in self.pending_logs() {
-                    log.ask_for_sync_once();
-                }
-                if next_check.is_some()
-                    && let Some(watcher) = self.topics.env.watcher()
-                {
-                    watcher.remind(&self.notify);
-                }
+                self.prepare_to_park(growth_check_at);
                 return Ok(PollAction::Park);
             }
         }
         self.disarm();
         if self.topics.is_closed() { Err(ErrorKind::Closed.into()) } else { Ok(PollAction::Step) }
+    }
+
+    /// Sleeps until the consumer is woken, until `until`, or until the first of these is due: a check of the writer's
+    /// files or for expired members, the automatic commit, and the check for new partitions.
+    fn sleep(&self, until: Instant, commit_in: Option<Duration>, growth_check_at: Option<Instant>) {
+        let must_poll_files = self.assigned.active().any(|assigned| assigned.topic.needs_regular_checks());
+        let expiry_check_in = self.member.as_ref().and_then(|member| member.next_expiry_check());
+        let check_in = if must_poll_files { Some(FOLLOW_INTERVAL) } else { expiry_check_in };
+        let check_in = check_in.map(|left| left.max(Duration::from_millis(1)));
+        let commit_in = commit_in.map(|left| sleep_for(left.min(MAX_TIMEOUT)));
+        let deadlines = check_in.into_iter().chain(commit_in).map(|left| Instant::now() + left);
+        let wake_at = deadlines.chain(growth_check_at).fold(until, Instant::min);
+        self.notify.wait_until(wake_at);
+    }
+
+    /// Hands over the work that a parked task cannot do: the maintenance syncs its pending records, and the watcher
+    /// wakes it for the check for new partitions.
+    fn prepare_to_park(&self, growth_check_at: Option<Instant>) {
+        for log in self.pending_logs() {
+            log.ask_for_sync_once();
+        }
+        if growth_check_at.is_some()
+            && let Some(watcher) = self.topics.env.watcher()
+        {
+            watcher.remind(&self.notify);
+        }
     }
 
     /// Returns a number that changes when a position moves forward.
@@ -636,14 +644,13 @@ impl Consumer {
         }
         self.assigned.activate_changed();
         self.note_quiet();
-        let partitions = self.assigned.len();
-        let is_at_one_moment =
-            self.config.get_isolation_level() == IsolationLevel::ReadCommitted && partitions > 1;
+        let needs_consistent_ends =
+            self.config.get_isolation_level() == IsolationLevel::ReadCommitted && self.assigned.len() > 1;
         // Set the offset at which each partition stops in this poll. A *quiet* partition, in a read-only store, is read
         // to its end and unchanged.
-        if is_at_one_moment && self.assigned.iter().all(|assigned| assigned.is_quiet) {
+        if needs_consistent_ends && self.assigned.iter().all(|assigned| assigned.is_quiet) {
             return Ok(Gathered::Nothing);
-        } else if is_at_one_moment {
+        } else if needs_consistent_ends {
             // The ends are read after the watcher was asked, so its answer may be outdated for them.
             for number in 0..self.assigned.active_len() {
                 self.assigned.active_mut(number).is_quiet = false;
@@ -655,12 +662,20 @@ impl Consumer {
         }
         if self.is_in_turn && self.assigned.get(self.turn).is_none_or(Assigned::is_drained) {
             // A seek has discarded the rest of the fetch.
-            (self.turn, self.is_in_turn) = (self.turn + 1, false);
+            self.turn += 1;
+            self.is_in_turn = false;
         }
-        let mut found = Gathered::Nothing;
-        // `may_repeat`: `records` may already have some of the partition that is read next, so the new ones are merged
+        self.read_in_turn(records, needs_consistent_ends)
+    }
+
+    /// Visits the active partitions in turn, and adds their records until `records` is full or each was visited. With
+    /// `needs_consistent_ends`, each partition is read up to the end that was recorded for this poll.
+    fn read_in_turn(&mut self, records: &mut Records, needs_consistent_ends: bool) -> Result<Gathered> {
+        let partitions = self.assigned.len();
+        let mut gathered = Gathered::Nothing;
+        // `must_merge`: `records` may already have some of the partition that is read next, so the new ones are merged
         // with them.
-        let mut may_repeat = !records.is_empty();
+        let mut must_merge = !records.is_empty();
         let mut visits_left = partitions;
         while visits_left > 0 {
             let records_max = self.config.max_poll_records.saturating_sub(records.len());
@@ -670,10 +685,10 @@ impl Consumer {
             }
             self.turn %= partitions;
             // Skip the idle partitions up to the next active one.
-            let idle = self.assigned.idle_from(self.turn).min(visits_left);
-            if idle > 0 {
-                visits_left -= idle;
-                self.turn += idle;
+            let idle_count = self.assigned.idle_from(self.turn).min(visits_left);
+            if idle_count > 0 {
+                visits_left -= idle_count;
+                self.turn += idle_count;
                 self.is_in_turn = false;
                 continue;
             }
@@ -681,11 +696,12 @@ impl Consumer {
             visits_left -= 1;
             let is_at_end = assigned.is_at_end() || assigned.is_quiet;
             if !is_at_end {
-                found = Gathered::Something;
+                gathered = Gathered::Something;
             }
             if is_at_end || assigned.paused {
                 assigned.discard_deleted();
-                (self.turn, self.is_in_turn) = (self.turn + 1, false);
+                self.turn += 1;
+                self.is_in_turn = false;
                 continue;
             }
             let has_earlier_fetch = !assigned.is_drained();
@@ -699,19 +715,20 @@ impl Consumer {
             // The turn passes on once the partition's fetch is used up.
             self.turn += usize::from(!self.is_in_turn);
             match taken {
-                Ok(more) if may_repeat => records.extend_partition(more),
-                Ok(more) => records.extend(more),
+                Ok(fetched) if must_merge => records.extend_partition(fetched),
+                Ok(fetched) => records.extend(fetched),
                 // The group takes these partitions away, so the caller has nothing to do.
                 Err(error) if self.is_subscribed_to_deleted(&error) => break,
                 Err(error) => return Err(error),
             }
             // A fetch of an earlier poll can end before the recorded end. Then the partition gets another turn, after
             // all others.
-            if is_at_one_moment && has_earlier_fetch {
-                (visits_left, may_repeat) = (partitions, true);
+            if needs_consistent_ends && has_earlier_fetch {
+                visits_left = partitions;
+                must_merge = true;
             }
         }
-        Ok(found)
+        Ok(gathered)
     }
 
     /// Records the last stable offset of each partition, all as of one moment. So this poll returns the records of a
@@ -719,13 +736,13 @@ impl Consumer {
     fn record_ends(&mut self) {
         let Some(first) = self.assigned.first() else { return };
         let env = Arc::clone(&first.topic.env);
-        let published = env.producers.outcomes.publish_count();
+        let publishes_before = env.producers.outcomes.publish_count();
         // A partition that is read to its end keeps its position as its end, without asking the log. That is right if
         // no commit is published until the other ends are read: the markers of every published transaction are then
         // below all ends, and the records of all others are above them. If one is published meanwhile, ask every log.
         self.assigned.activate_changed();
         self.record_ends_of(&env, |assigned| !assigned.is_at_end());
-        if env.producers.outcomes.publish_count() != published {
+        if env.producers.outcomes.publish_count() != publishes_before {
             // Make all partitions active.
             self.assigned.all_mut();
             self.record_ends_of(&env, |_| true);
@@ -756,10 +773,10 @@ impl Consumer {
     /// Returns `true` if the error is caused by the deletion of a subscribed topic. The topic's partitions
     /// are then removed.
     fn is_subscribed_to_deleted(&mut self, error: &Error) -> bool {
-        self.is_groups_deleted(error) && self.drop_deleted()
+        self.is_deletion_for_subscriber(error) && self.drop_deleted()
     }
 
-    fn is_groups_deleted(&self, error: &Error) -> bool {
+    fn is_deletion_for_subscriber(&self, error: &Error) -> bool {
         let deleted = matches!(error.kind(), ErrorKind::TopicDeleted { .. });
         deleted && self.member.as_ref().is_some_and(|member| member.is_subscribed())
     }
@@ -767,23 +784,18 @@ impl Consumer {
     /// Commits records of assigned partitions that are above the high watermark. Returns `true` if new
     /// records may be readable.
     fn commit_pending(&self, deadline: Instant) -> Result<bool> {
-        let commit = |assigned: &Assigned| {
-            let log = assigned.log()?;
-            if !self.is_pending(assigned, &log) {
-                return Ok(None);
-            }
-            log.wait_committed(log.log_end(), Some(deadline)).map(Some)
-        };
-        let is_asked = |a: &&Assigned| !a.paused && !a.is_at_end() && a.is_written_here();
-        for assigned in self.assigned.active().filter(is_asked) {
-            // `Ok(None)`: this partition has nothing to commit. The first one that has decides the result, which is
-            // `false` if the deadline has passed.
-            match commit(assigned) {
-                Ok(None) => {}
-                // The group takes the partition away.
-                Err(error) if self.is_groups_deleted(&error) => {}
-                Ok(Some(outcome)) => return Ok(outcome),
-                Err(error) => return Err(error),
+        let may_have_pending = |a: &&Assigned| !a.paused && !a.is_at_end() && a.is_written_here();
+        for assigned in self.assigned.active().filter(may_have_pending) {
+            // The first partition with pending records decides the result.
+            let committed_in_time = match assigned.log() {
+                Ok(log) if !self.is_pending(assigned, &log) => continue,
+                Ok(log) => log.wait_committed(log.log_end(), Some(deadline)),
+                Err(error) => Err(error),
+            };
+            match committed_in_time {
+                // The topic was deleted, so the group takes the partition away.
+                Err(error) if self.is_deletion_for_subscriber(&error) => {}
+                committed_in_time => return committed_in_time,
             }
         }
         Ok(false)
@@ -819,26 +831,29 @@ impl Consumer {
     /// reports as unchanged. A poll need not read their files.
     fn note_quiet(&mut self) {
         let Some(watcher) = self.topics.env.watcher() else { return };
-        let quiet = watcher.quiet_logs();
+        let quiet_logs = watcher.quiet_logs();
         // The watcher replaces its set when one of these logs changes.
-        let is_same =
-            quiet.as_ref().zip(self.quiet.as_ref()).is_some_and(|(now, last)| Arc::ptr_eq(now, last));
+        let is_same_set = match (&quiet_logs, &self.quiet) {
+            (Some(current), Some(previous)) => Arc::ptr_eq(current, previous),
+            _ => false,
+        };
         for assigned in self.assigned.in_place() {
             // `quiet_end` is the log end, if the watcher lists the log as unchanged.
-            if !is_same || assigned.quiet_end.is_none() {
-                let log = quiet.as_ref().and_then(|quiet| {
-                    assigned.topic.opened_log(assigned.partition).filter(|log| quiet.contains(log))
+            if !is_same_set || assigned.quiet_end.is_none() {
+                let quiet_log = quiet_logs.as_ref().and_then(|quiet_logs| {
+                    assigned.topic.opened_log(assigned.partition).filter(|log| quiet_logs.contains(log))
                 });
-                assigned.quiet_end = log.map(|log| log.log_end());
+                assigned.quiet_end = quiet_log.map(|log| log.log_end());
             }
             assigned.is_quiet = assigned.quiet_end.is_some()
                 && assigned.is_drained()
                 && assigned.known_position() == assigned.quiet_end;
         }
-        self.quiet = quiet;
+        self.quiet = quiet_logs;
     }
 
-    /// Undoes `arm`, so that writers no longer wake this consumer.
+    /// Undoes `arm`: ends this consumer's registration as a sleeping waiter for changes of topics and for each active
+    /// partition, so that writers no longer wake it.
     fn disarm(&mut self) {
         if std::mem::take(&mut self.armed) {
             if self.member.is_some() || !self.whole.is_empty() {
@@ -901,24 +916,24 @@ impl Consumer {
         Ok(())
     }
 
-    /// Unassigns the partitions that `which` accepts. Returns `true` if there were any.
-    fn unassign(&mut self, which: impl Fn(&Assigned) -> bool) -> bool {
+    /// Unassigns the partitions that `should_remove` accepts. Returns `true` if there were any.
+    fn unassign(&mut self, should_remove: impl Fn(&Assigned) -> bool) -> bool {
         self.disarm();
-        let before = self.assigned.len();
+        let count_before = self.assigned.len();
         let turn = self.turn;
-        let mut at = 0;
+        let mut index = 0;
         self.assigned.all_mut().retain(|assigned| {
-            let is_removed = which(assigned);
-            if let (true, Ok(waiters)) = (is_removed, assigned.topic.waiters(assigned.partition)) {
+            let is_removed = should_remove(assigned);
+            if is_removed && let Ok(waiters) = assigned.topic.waiters(assigned.partition) {
                 waiters.remove(&self.notify);
             }
             // The turn stays with its partition, or goes to the next one.
-            self.turn -= usize::from(is_removed && at < turn);
-            self.is_in_turn &= !(is_removed && at == turn);
-            at += 1;
+            self.turn -= usize::from(is_removed && index < turn);
+            self.is_in_turn &= !(is_removed && index == turn);
+            index += 1;
             !is_removed
         });
-        self.assigned.len() != before
+        self.assigned.len() != count_before
     }
 
     fn unregister_waiter(&self) {

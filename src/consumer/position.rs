@@ -87,25 +87,25 @@ impl Assigned {
         self.is_started = true;
     }
 
-    /// Returns the start position of a reader that wants the oldest record, and should get all records from `owed` on.
-    /// If some of those were deleted, the reader gets a gap.
+    /// Returns the start position of a reader that wants the oldest record, and should get all records from
+    /// `wanted_from` on. If some of those were deleted, the reader gets a gap.
     pub(super) fn first_from(
         &self,
-        owed: Offset,
+        wanted_from: Offset,
         log: &Log,
         config: &ConsumerConfig,
         gaps: &mut Gaps,
     ) -> Offset {
-        let start = log.log_start();
+        let log_start = log.log_start();
         if config.auto_offset_reset.is_none() {
-            // Start at `owed` even if it is deleted. The next read then reports the gap, also in a later run.
-            return owed;
+            // Start at `wanted_from` even if it is deleted. The next read then reports the gap, also in a later run.
+            return wanted_from;
         }
         // There is a gap only if the deleted offsets may have had records.
-        if owed < start && read_up_to(log, owed, config.get_isolation_level()) < start {
-            self.record_gap(log, owed..start, gaps);
+        if wanted_from < log_start && read_up_to(log, wanted_from, config.get_isolation_level()) < log_start {
+            self.record_gap(log, wanted_from..log_start, gaps);
         }
-        start
+        log_start
     }
 
     /// Returns a shared cell to which each poll publishes the position, for the lag of the group.
@@ -138,8 +138,14 @@ impl Assigned {
     /// Returns the position if it is known. If the log was reopened since the last read and has lost records, the
     /// position is moved back to its end.
     pub(super) fn valid_position(&self) -> Option<Offset> {
-        let newer = self.read_from.as_ref().filter(|log| !log.is_in_use()).and_then(|_| self.log().ok());
-        newer.and_then(|log| self.moved_back_in(&log)).or(self.position)
+        let was_closed = self.read_from.as_ref().is_some_and(|log| !log.is_in_use());
+        if was_closed
+            && let Ok(reopened) = self.log()
+            && let Some(end) = self.moved_back_in(&reopened)
+        {
+            return Some(end);
+        }
+        self.position
     }
 
     /// Returns `true` if the topic has not been deleted.
@@ -173,7 +179,8 @@ impl Assigned {
 
     /// Discards the position. Nothing is read or committed until the committed offset is known.
     pub(super) fn await_committed(&mut self) {
-        (self.position, self.is_started) = (None, false);
+        self.position = None;
+        self.is_started = false;
         self.discard_fetched();
     }
 
@@ -224,14 +231,14 @@ impl Assigned {
     /// If `log` was reopened since the last read and then ended below the position, returns that end. The records after
     /// it are new ones that reuse the offsets.
     fn moved_back_in(&self, log: &Arc<Log>) -> Option<Offset> {
-        self.read_from.as_ref().filter(|before| !Arc::ptr_eq(before, log))?;
+        self.read_from.as_ref().filter(|previous_log| !Arc::ptr_eq(previous_log, log))?;
         let end = self.topic.env.opened.end_of(self.topic.name.as_str(), self.partition)?;
         (self.position? > end).then_some(end)
     }
 
     /// Makes the position refer to this log, which may have been reopened since the last read.
     fn follow(&mut self, log: &Arc<Log>) {
-        if self.read_from.as_ref().is_some_and(|before| Arc::ptr_eq(before, log)) {
+        if self.read_from.as_ref().is_some_and(|previous_log| Arc::ptr_eq(previous_log, log)) {
             return;
         }
         if let Some(end) = self.moved_back_in(log) {
@@ -257,7 +264,8 @@ impl Assigned {
 
     /// Discards the records that were fetched and not returned, so that they are read again.
     pub(super) fn discard_fetched(&mut self) {
-        (self.fetched, self.read_cursor) = (Records::default(), None);
+        self.fetched = Records::default();
+        self.read_cursor = None;
     }
 
     /// Returns where the records came from that were returned since the last call, if there were any.
@@ -334,7 +342,7 @@ impl Assigned {
             ..ReadOptions::max_bytes(bytes_max.min(config.max_partition_fetch_bytes))
         };
         loop {
-            let next = match log.read_on(&mut self.read_cursor, position, options) {
+            let next_position = match log.read_on(&mut self.read_cursor, position, options) {
                 Ok(records) if !records.is_empty() => {
                     self.fetched = records;
                     return Ok(());
@@ -348,10 +356,11 @@ impl Assigned {
                 }
                 Err(error) => return Err(error),
             };
-            if next == position {
+            if next_position == position {
                 return Ok(());
             }
-            (position, self.position) = (next, Some(next));
+            position = next_position;
+            self.position = Some(next_position);
         }
     }
 
@@ -365,12 +374,16 @@ impl Assigned {
         if is_deleted && read_up_to(log, position, config.get_isolation_level()) >= start {
             return Some(start);
         }
-        let reset = config.auto_offset_reset.or(is_deleted.then_some(AutoOffsetReset::Earliest));
+        let reset = match config.auto_offset_reset {
+            Some(reset) => reset,
+            None if is_deleted => AutoOffsetReset::Earliest,
+            None => AutoOffsetReset::default(),
+        };
+        let next = self.reset_offset(log, reset, config).ok()?;
         // A reset to the same position would fail again, so it counts as an error.
-        let next = self
-            .reset_offset(log, reset.unwrap_or_default(), config)
-            .ok()
-            .filter(|next| *next != position)?;
+        if next == position {
+            return None;
+        }
         if is_deleted {
             self.record_gap(log, position..next, gaps);
         }

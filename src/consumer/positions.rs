@@ -65,8 +65,8 @@ impl Consumer {
     pub fn save_positions(&mut self, file: impl AsRef<Path>) -> Result<()> {
         let (env, path) = self.positions_file(file.as_ref())?;
         let storage = env.storage.as_ref();
-        let before = read_small(storage, &path)?.unwrap_or_default();
-        if !before.is_empty() && !before.starts_with(FILE.0.as_bytes()) {
+        let old_content = read_small(storage, &path)?.unwrap_or_default();
+        if !old_content.is_empty() && !old_content.starts_with(FILE.0.as_bytes()) {
             return Err(Error::bad_file(
                 &path,
                 "it contains no positions, and is not overwritten: choose another name",
@@ -82,15 +82,16 @@ impl Consumer {
             // Save the offset and the checksum of the last record before the position, by which a restored log is
             // recognized. They are left out if it cannot be read.
             let last = records_end(&log, position, IsolationLevel::ReadUncommitted) - 1;
-            let sum = log.get(last, IsolationLevel::ReadUncommitted).ok().flatten();
-            let last = sum.map(|found| format!(" {last} {:08x}", record_sum(&found.record())));
+            let last_record = log.get(last, IsolationLevel::ReadUncommitted).ok().flatten();
+            let last_record_fields =
+                last_record.map(|found| format!(" {last} {:08x}", record_sum(&found.record())));
             let topic = &assigned.topic;
             let partition = assigned.partition;
             text += &format!(
                 "{} {} {partition} {position}{}\n",
                 topic.name,
                 id_of(topic),
-                last.unwrap_or_default()
+                last_record_fields.unwrap_or_default()
             );
         }
         replace(storage, &path, &FILE.encode(&text))
@@ -113,16 +114,7 @@ impl Consumer {
     pub fn load_positions(&mut self, file: impl AsRef<Path>) -> Result<bool> {
         let (env, path) = self.positions_file(file.as_ref())?;
         let Some(bytes) = read_small(env.storage.as_ref(), &path)? else { return Ok(false) };
-        if !bytes.starts_with(FILE.0.as_bytes()) {
-            return Err(Error::bad_file(
-                &path,
-                "it contains no positions: choose a file of Consumer::save_positions",
-            ));
-        }
-        let damaged = "the positions in it are damaged: restore or delete it, and seek to where to continue";
-        let text = check_sum(&bytes).map_err(|_| Error::bad_file(&path, damaged))?;
-        let saved = parse(text)
-            .ok_or_else(|| Error::bad_file(&path, "it contains no positions of a known version"))?;
+        let saved = decode(&bytes, &path)?;
         self.follow_topics()?;
         // Check all partitions before any position is changed.
         let mut positions = Vec::new();
@@ -130,10 +122,10 @@ impl Consumer {
             let Some((id, of_topic)) = saved.get(assigned.topic.name.as_str()) else { continue };
             // `None` for a partition that was added since, or a topic that was created again. It starts with its first
             // record.
-            let position =
+            let saved_position =
                 if *id == id_of(&assigned.topic) { of_topic.get(&assigned.partition) } else { None };
             let log = assigned.log()?;
-            if let Some((_, Some((last, sum)))) = position
+            if let Some(SavedPosition { last_record: Some((last, sum)), .. }) = saved_position
                 // A read error is not taken for a lost record: a reader must be able to continue after damage, and
                 // after a key was lost.
                 && still_has(&log, *last, &|record| record_sum(record) == *sum).is_ok_and(|has| !has)
@@ -145,11 +137,13 @@ impl Consumer {
                 );
                 return Err(Error::bad_file(&path, why));
             }
-            positions.push((assigned, log, position));
+            positions.push((assigned, log, saved_position));
         }
-        for (assigned, log, position) in positions {
-            let first = || assigned.first_from(0, &log, &self.config, &mut self.gaps);
-            let position = position.map_or_else(first, |(position, _)| *position);
+        for (assigned, log, saved_position) in positions {
+            let position = match saved_position {
+                Some(saved_position) => saved_position.offset,
+                None => assigned.first_from(0, &log, &self.config, &mut self.gaps),
+            };
             assigned.seek(position);
         }
         Ok(true)
@@ -184,8 +178,28 @@ fn id_of(topic: &TopicInner) -> String {
     topic.id().map_or_else(|| "-".to_owned(), |id| id.to_string())
 }
 
-/// For each topic its id, and for each partition the position, and the offset and the checksum of the last record.
-type Saved<'t> = HashMap<&'t str, (&'t str, HashMap<i32, (Offset, Option<(Offset, u32)>)>)>;
+/// For each topic its id, and the position in each partition.
+type Saved<'t> = HashMap<&'t str, (&'t str, HashMap<i32, SavedPosition>)>;
+
+struct SavedPosition {
+    /// The offset of the next record to read.
+    offset: Offset,
+    /// The offset and the checksum of the last record before it, if they were saved.
+    last_record: Option<(Offset, u32)>,
+}
+
+/// Checks the header and the checksum of the positions file at `path`, and parses its `bytes`.
+fn decode<'t>(bytes: &'t [u8], path: &Path) -> Result<Saved<'t>> {
+    if !bytes.starts_with(FILE.0.as_bytes()) {
+        return Err(Error::bad_file(
+            path,
+            "it contains no positions: choose a file of Consumer::save_positions",
+        ));
+    }
+    let damaged = "the positions in it are damaged: restore or delete it, and seek to where to continue";
+    let text = check_sum(bytes).map_err(|_| Error::bad_file(path, damaged))?;
+    parse(text).ok_or_else(|| Error::bad_file(path, "it contains no positions of a known version"))
+}
 
 /// Parses the lines of a positions file. Returns `None` if one is malformed or the version is unknown.
 fn parse(text: &str) -> Option<Saved<'_>> {
@@ -201,8 +215,9 @@ fn parse(text: &str) -> Option<Saved<'_>> {
             return None;
         }
         // The offset and the checksum of the last record are optional.
-        let mut last = || Some((words.next()?.parse().ok()?, u32::from_str_radix(words.next()?, 16).ok()?));
-        offsets.insert(partition, (offset, last()));
+        let mut parse_last_record =
+            || Some((words.next()?.parse().ok()?, u32::from_str_radix(words.next()?, 16).ok()?));
+        offsets.insert(partition, SavedPosition { offset, last_record: parse_last_record() });
     }
     Some(saved)
 }

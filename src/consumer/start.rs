@@ -10,7 +10,9 @@
 //! - The start is stored, however the partition was assigned. So a later run gets what was sent in between, or a gap.
 
 use super::Consumer;
-use crate::config::{AutoOffsetReset, IsolationLevel};
+use super::gaps::Gaps;
+use super::position::Assigned;
+use crate::config::{AutoOffsetReset, ConsumerConfig, IsolationLevel};
 use crate::error::Result;
 use crate::group::{GroupStart, Route};
 use crate::log::{Log, stable_ends};
@@ -29,7 +31,7 @@ impl Consumer {
     /// also stores the starts that are new.
     fn choose_starts(&mut self) -> Result<()> {
         use AutoOffsetReset::{Earliest, Latest};
-        use GroupStart::{Added, Committed, New, Noted, Open, Stored};
+        use GroupStart::{Added, Committed, New, Open, Stored};
         let config = &self.config;
         let member = self.member.as_deref();
         let reset = config.auto_offset_reset.unwrap_or_default();
@@ -39,33 +41,35 @@ impl Consumer {
         let route = member.and_then(|member| member.route()).unwrap_or(assigned_route);
         let unstarted = || self.assigned.iter().filter(|assigned| !assigned.is_started);
         let partitions: Vec<_> = unstarted().map(|assigned| (&*assigned.topic, assigned.partition)).collect();
-        // `known` is what the group knows about the start of each partition. `awaited` lists the subscribed topics that
-        // do not exist yet.
-        let known = member.map(|member| member.groups.starts_of(&member.cell, route, &partitions));
-        let awaited = match (member, &known) {
+        let stored_starts = member.map(|member| member.groups.starts_of(&member.cell, route, &partitions));
+        // `awaited` lists the subscribed topics that do not exist yet.
+        let awaited = match (member, &stored_starts) {
             (Some(member), Some(Ok(_))) if wants_added => member.awaited(&self.topics),
             _ => Default::default(),
         };
-        // Without a group nothing is known, which is `Open`. If the offsets cannot be read, each partition gets the
-        // error.
-        let known = known.unwrap_or_else(|| Ok(vec![Ok(Open); partitions.len()]));
-        let known = known.unwrap_or_else(|error| vec![Err(error); partitions.len()]);
+        let group_starts = match stored_starts {
+            Some(Ok(starts)) => starts,
+            // The group's offsets cannot be read, so each partition gets the error.
+            Some(Err(error)) => vec![Err(error); partitions.len()],
+            // Without a group, `auto.offset.reset` decides.
+            None => vec![Ok(Open); partitions.len()],
+        };
         // Read the ends for `latest` first, all as of one moment, so that no transaction is split.
-        let needs_end = |known: &Result<_>| reset == Latest && matches!(known, Ok(Open | Added));
+        let needs_end = |group_start: &Result<_>| reset == Latest && matches!(group_start, Ok(Open | Added));
         let logs = unstarted()
-            .zip(&known)
-            .map(|(assigned, known)| if needs_end(known) { assigned.log().ok() } else { None });
+            .zip(&group_starts)
+            .map(|(assigned, group_start)| if needs_end(group_start) { assigned.log().ok() } else { None });
         let ends = self.ends_at_one_moment(&logs.collect::<Vec<_>>());
         let is_held_for_group = |log: &Log| member.is_some_and(|member| log.is_held_for(&member.cell.id));
         let mut outcome = Ok(());
         let mut to_store = Vec::new();
         let unstarted = self.assigned.all_mut().iter_mut().filter(|assigned| !assigned.is_started);
-        for ((assigned, known), end) in unstarted.zip(known).zip(ends) {
+        for ((assigned, group_start), end) in unstarted.zip(group_starts).zip(ends) {
             let sought = assigned.known_position();
-            assigned.committed = if let Ok(Committed(offset)) = known { Some(offset) } else { None };
+            assigned.committed = if let Ok(Committed(offset)) = group_start { Some(offset) } else { None };
             // A committed offset decides, unless the program has sought. `New` marks a partition of which the reader
             // should get every record.
-            let (known, log) = match (known, assigned.log()) {
+            let (group_start, log) = match (group_start, assigned.log()) {
                 (Ok(Committed(_)) | Err(_), _) if sought.is_some() => {
                     assigned.is_started = true;
                     continue;
@@ -85,22 +89,10 @@ impl Consumer {
                 // The topic holds its records for this group, so the group starts at the beginning and gets a gap for
                 // deleted ones.
                 (Ok(Open), Ok(log)) if wants_added && is_held_for_group(&log) => (New, log),
-                (Ok(known), Ok(log)) => (known, log),
+                (Ok(group_start), Ok(log)) => (group_start, log),
             };
             // Choose the group's start. After a seek, the consumer itself begins at the sought offset in any case.
-            let start = match (assigned.began_at.map_or(known, Noted), reset) {
-                (Stored(at) | Noted(at), Earliest) if sought.is_none() => {
-                    Some(assigned.first_from(at, &log, config, &mut self.gaps))
-                }
-                (New, Earliest | Latest) if sought.is_none() => {
-                    Some(assigned.first_from(0, &log, config, &mut self.gaps))
-                }
-                (_, Earliest) => Some(log.log_start()),
-                (Stored(at) | Noted(at), _) => Some(at),
-                _ if sought.is_some() => sought,
-                (_, Latest) => end,
-                _ => assigned.reset_offset(&log, reset, config).ok(),
-            };
+            let start = assigned.choose_group_start(group_start, end, &log, config, &mut self.gaps);
             let Some(start) = start else { continue };
             assigned.start_at(sought.unwrap_or(start));
             assigned.began_at = Some(start);
@@ -113,7 +105,7 @@ impl Consumer {
                 member.groups.note_start(handle, &topic, partition, start);
             }
             // Store the start, unless it is stored already or lies beyond the high watermark, as after a seek.
-            if !matches!(known, Stored(_)) && start <= log.high_watermark() {
+            if !matches!(group_start, Stored(_)) && start <= log.high_watermark() {
                 to_store.push((topic, partition, start));
             }
         }
@@ -129,9 +121,12 @@ impl Consumer {
 
     /// Returns where this consumer has to stop in each log. A transaction is below all these ends or below none.
     pub(super) fn ends_of(&self, logs: Vec<Arc<Log>>) -> Result<Vec<Offset>> {
-        let known = self.ends_at_one_moment(&logs.iter().cloned().map(Some).collect::<Vec<_>>());
+        let consistent_ends = self.ends_at_one_moment(&logs.iter().cloned().map(Some).collect::<Vec<_>>());
         let level = self.config.get_isolation_level();
-        logs.iter().zip(known).map(|(log, end)| end.map_or_else(|| log.read_end(level), Ok)).collect()
+        logs.iter()
+            .zip(consistent_ends)
+            .map(|(log, end)| end.map_or_else(|| log.read_end(level), Ok))
+            .collect()
     }
 
     /// Like [`Consumer::ends_of`], with `None` where the end is not known.
@@ -141,6 +136,37 @@ impl Consumer {
                 stable_ends(&self.topics.env, logs)
             }
             level => logs.iter().map(|log| log.as_ref()?.read_end(level).ok()).collect(),
+        }
+    }
+}
+
+impl Assigned {
+    /// Returns where a group without a committed offset begins in this partition, or `None` if that cannot be
+    /// determined now. `latest_end` is the end that was read for `auto.offset.reset=latest`.
+    fn choose_group_start(
+        &self,
+        group_start: GroupStart,
+        latest_end: Option<Offset>,
+        log: &Log,
+        config: &ConsumerConfig,
+        gaps: &mut Gaps,
+    ) -> Option<Offset> {
+        use AutoOffsetReset::{Earliest, Latest};
+        use GroupStart::{New, Noted, Stored};
+        let reset = config.auto_offset_reset.unwrap_or_default();
+        // The position of a seek before the first poll.
+        let sought = self.known_position();
+        // A start that this consumer has chosen before replaces what the group knows.
+        match (self.began_at.map_or(group_start, Noted), reset) {
+            (Stored(at) | Noted(at), Earliest) if sought.is_none() => {
+                Some(self.first_from(at, log, config, gaps))
+            }
+            (New, Earliest | Latest) if sought.is_none() => Some(self.first_from(0, log, config, gaps)),
+            (_, Earliest) => Some(log.log_start()),
+            (Stored(at) | Noted(at), _) => Some(at),
+            _ if sought.is_some() => sought,
+            (_, Latest) => latest_end,
+            _ => self.reset_offset(log, reset, config).ok(),
         }
     }
 }

@@ -43,14 +43,15 @@ impl Consumer {
         let mut whole: Vec<(Arc<TopicInner>, u32)> = Vec::new();
         for name in topics {
             let topic = self.topics.get(name)?;
-            if !whole.iter().any(|(other, _)| Arc::ptr_eq(other, &topic)) {
+            if !whole.iter().any(|(listed, _)| Arc::ptr_eq(listed, &topic)) {
                 whole.push((Arc::clone(&topic), topic.partitions()));
             }
         }
         // Partitions that were added since an earlier call still begin with their first record.
         self.assign_added()?;
-        let all = whole.iter().flat_map(|(topic, count)| (0..*count as i32).map(|p| (Arc::clone(topic), p)));
-        self.replace_assignment(all.collect())?;
+        let all_partitions =
+            whole.iter().flat_map(|(topic, count)| (0..*count as i32).map(|p| (Arc::clone(topic), p)));
+        self.replace_assignment(all_partitions.collect())?;
         let next_check = self.topics.env.is_read_only().then(|| Instant::now() + TOPIC_CHECK_INTERVAL);
         self.whole = WholeTopics { topics: whole, next_check };
         self.topics.changes().add(&self.notify);
@@ -99,15 +100,15 @@ impl Consumer {
             return Ok(());
         }
         self.disarm();
-        for (topic, count) in &mut self.whole.topics {
-            while *count < topic.partitions() {
-                let partition = *count as i32;
+        for (topic, assigned_count) in &mut self.whole.topics {
+            while *assigned_count < topic.partitions() {
+                let partition = *assigned_count as i32;
                 topic.waiters(partition)?.add(&self.notify);
                 let mut added = Assigned::new(Arc::clone(topic), partition);
                 added.was_added = true;
                 self.assigned.all_mut().push(added);
                 self.has_unstarted = true;
-                *count += 1;
+                *assigned_count += 1;
             }
         }
         Ok(())
