@@ -29,6 +29,8 @@ impl Key {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Key> {
         let mut reader = Reader::new(bytes);
         Ok(match reader.number::<i16>()? {
+            // The key begins with the version of its schema: 0 and 1 are those of offsets, and 2 is that of a group's
+            // members.
             0 | 1 => Key::Offset {
                 group: reader.string()?,
                 topic: reader.string()?,
@@ -135,7 +137,9 @@ impl OffsetValue {
         let leader_epoch = if version >= 3 { reader.number::<i32>()? } else { -1 };
         let metadata = reader.string()?;
         let commit_ms = reader.number::<i64>()?;
-        let expire_ms = if version == 1 { Some(reader.number::<i64>()?).filter(|ms| *ms >= 0) } else { None };
+        // Only version 1 has an expiration time. A negative one means that none was set.
+        let stored_expire_ms = if version == 1 { Some(reader.number::<i64>()?) } else { None };
+        let expire_ms = stored_expire_ms.filter(|ms| *ms >= 0);
         reader.tags()?;
         Ok(OffsetValue { offset, leader_epoch, metadata, commit_ms, expire_ms })
     }

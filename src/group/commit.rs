@@ -129,6 +129,15 @@ struct Accepted<'o> {
     log: Arc<Log>,
 }
 
+impl Accepted<'_> {
+    /// Returns the record that commits this offset for the group of `cell`.
+    fn to_change(&self, cell: &GroupCell, commit_ms: i64) -> Change {
+        let NewOffset { at, offset, .. } = self.new;
+        let value = Some(cell.value(offset, commit_ms));
+        Change::Offset { topic: Arc::clone(&at.topic), partition: at.partition, value }
+    }
+}
+
 /// What a commit has appended.
 pub(super) struct Appended {
     /// The log and the end of the records. `None` if nothing had to be written.
@@ -138,22 +147,22 @@ pub(super) struct Appended {
 }
 
 impl Groups {
-    /// Converts offsets that the program gives by topic name. Each belongs to the topic of that name in `read`, or else
-    /// to the topic that has the name now.
+    /// Converts offsets that the program gives by topic name. Each belongs to the topic of that name in `read_topics`,
+    /// or else to the topic that has the name now.
     pub(crate) fn named<'t, O: Into<OffsetAndMetadata>>(
         &self,
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
-        read: &[Arc<TopicInner>],
+        read_topics: &[Arc<TopicInner>],
     ) -> Vec<NewOffset> {
-        let new = |(name, partition, offset): (&str, i32, O)| {
-            let known = read.iter().find(|topic| topic.name.as_str() == name).cloned();
-            let known = known.or_else(|| self.topics.known(name).ok());
-            let topic = known.as_ref().map_or_else(|| name.into(), |topic| topic.name.shared());
+        let to_new_offset = |(name, partition, offset): (&str, i32, O)| {
+            let read_topic = read_topics.iter().find(|topic| topic.name.as_str() == name).cloned();
+            let resolved = read_topic.or_else(|| self.topics.known(name).ok());
+            let topic = resolved.as_ref().map_or_else(|| name.into(), |topic| topic.name.shared());
             let at = TopicPartition { topic, partition };
-            let instance = known.map(|topic| topic.index);
+            let instance = resolved.map(|topic| topic.index);
             NewOffset { at, instance, offset: offset.into(), is_position: false, added: None }
         };
-        offsets.into_iter().map(new).collect()
+        offsets.into_iter().map(to_new_offset).collect()
     }
 
     /// Commits offsets. With `sync`, it returns when they are durable. An invalid offset does not prevent the
@@ -201,7 +210,8 @@ impl Groups {
     /// Commits offsets durably, or none if one is invalid.
     pub(super) fn commit_whole(&self, cell: &GroupCell, by: &Committer, offsets: &[NewOffset]) -> Result<()> {
         self.check_now(cell, by, &[])?;
-        self.check_offsets(cell, &Vec::from_iter(offsets)).1?;
+        let (_, all_valid) = self.check_offsets(cell, &Vec::from_iter(offsets));
+        all_valid?;
         self.commit(cell, by, offsets, true)
     }
 
@@ -219,7 +229,7 @@ impl Groups {
         // A position may be durable because another member has committed the same records. So a transaction must own
         // all its partitions, also those for which nothing has to be written.
         let must_own = if txn.is_some() { offsets } else { &[] };
-        let all = offsets;
+        let requested = offsets;
         let mut offsets = self.without_durable(cell, by, offsets)?;
         loop {
             cell.remove_reset_offsets(by, &mut offsets);
@@ -235,7 +245,7 @@ impl Groups {
             {
                 // The offset may belong to a deleted topic of this name. If the member has lost its partitions, return
                 // that error instead.
-                self.check_now(cell, by, all)?;
+                self.check_now(cell, by, requested)?;
             }
             if txn.is_some() {
                 refused.clone()?;
@@ -246,37 +256,31 @@ impl Groups {
             }
             let log = self.log_to_write(cell)?;
             // In a transaction, add the offsets log to it, and get the producer's next sequence number there.
-            let sequence = txn.map(|InTransaction { identity, enlist }| -> Result<_> {
-                enlist(&log)?;
-                Ok((*identity, log.producers.next_sequence(identity.id, identity.epoch)?))
-            });
-            let change = |Accepted { new: NewOffset { at, offset, .. }, .. }: &Accepted<'_>| Change::Offset {
-                topic: Arc::clone(&at.topic),
-                partition: at.partition,
-                value: Some(cell.value(offset, commit_ms)),
+            let sequence = match txn {
+                Some(InTransaction { identity, enlist }) => {
+                    enlist(&log)?;
+                    Some((*identity, log.producers.next_sequence(identity.id, identity.epoch)?))
+                }
+                None => None,
             };
-            let changes: Vec<Change> = accepted.iter().map(change).collect();
-            let mut batches = encode(&cell.id, &changes, commit_ms, sequence.transpose()?)?;
+            let changes: Vec<Change> =
+                accepted.iter().map(|accepted| accepted.to_change(cell, commit_ms)).collect();
+            let mut batches = encode(&cell.id, &changes, commit_ms, sequence)?;
             let (now, now_ms) = self.time();
             let mut wakeups = Wakeups::default();
             let end = writing(cell, &log, |written| {
                 // Under the lock, check that the topics and logs are still the same. Then deleting the offsets of a
                 // removed topic, and comparing offsets with the end of a reopened partition, both come after this
                 // append and see it. If they have changed, start over.
-                if !accepted.iter().all(|one| self.is_still_current(one))
-                    || cell.remove_reset_offsets(by, &mut offsets)
-                {
+                let are_current = accepted.iter().all(|accepted| self.is_still_current(accepted));
+                if !are_current || cell.remove_reset_offsets(by, &mut offsets) {
                     return Ok(None);
                 }
-                let owned = accepted.iter().map(|one| one.new).chain(must_own);
+                let owned = accepted.iter().map(|accepted| accepted.new).chain(must_own);
                 self.check_committer(cell, by, owned, (now, now_ms), &mut wakeups)?;
                 let end = written.append(&log, &changes, &mut batches)?;
-                // A forced reset makes the owners give these partitions back, and start again at the new offsets.
                 if matches!(by, Committer::Forced) {
-                    let mut state = cell.state.lock();
-                    for Accepted { new: NewOffset { at, .. }, .. } in &accepted {
-                        state.reset(&at.topic, at.partition, now, &mut wakeups);
-                    }
+                    cell.reset_owners(&accepted, now, &mut wakeups);
                 }
                 // The offsets of a transaction are undecided until it ends. Others are remembered, so that a repeated
                 // position need not be written.
@@ -332,7 +336,7 @@ impl Groups {
         let mut refused = Ok(());
         for new in offsets {
             match self.check_offset(&cell.id, new) {
-                Ok(one) => accepted.push(one),
+                Ok(valid) => accepted.push(valid),
                 Err(error) => refused = refused.and(Err(error)),
             }
         }
@@ -343,23 +347,23 @@ impl Groups {
     fn check_offset<'o>(&self, group: &str, new: &'o NewOffset) -> Result<Accepted<'o>> {
         let name = &*new.at.topic;
         let partition = new.at.partition;
-        let wanted = &new.offset;
+        let requested = &new.offset;
         let topic = self.topics.get(name)?;
         if new.instance.is_some_and(|instance| instance != topic.index) {
             return Err(ErrorKind::TopicDeleted { topic: name.to_owned() }.into());
         }
-        if wanted.metadata.len() > OFFSET_METADATA_BYTES_MAX {
+        if requested.metadata.len() > OFFSET_METADATA_BYTES_MAX {
             let group = group.to_owned();
             let topic = name.to_owned();
-            let bytes = wanted.metadata.len();
+            let bytes = requested.metadata.len();
             return Err(ErrorKind::OffsetMetadataTooLarge { group, topic, partition, bytes }.into());
         }
         let log = topic.log(partition)?;
-        if !(0..=log.log_end()).contains(&wanted.offset) {
-            return Err(log.out_of_range(wanted.offset, log.log_start()..log.log_end()));
+        if !(0..=log.log_end()).contains(&requested.offset) {
+            return Err(log.out_of_range(requested.offset, log.log_start()..log.log_end()));
         }
         // A crash must not remove records that a group has read.
-        log.wait_committed(wanted.offset, None)?;
+        log.wait_committed(requested.offset, None)?;
         Ok(Accepted { new, topic, log })
     }
 
@@ -411,7 +415,8 @@ impl Groups {
                 let was_lost_since = |new: &&NewOffset| {
                     new.added.is_some_and(|added| handle.losses.is_lost_since(&new.at, added))
                 };
-                checked.map_err(|gone| handle.error(gone))?.or_else(|| offsets.find(was_lost_since).map(name))
+                let first_not_owned = checked.map_err(|removal_reason| handle.error(removal_reason))?;
+                first_not_owned.or_else(|| offsets.find(was_lost_since).map(name))
             }
         };
         match not_owned {
@@ -422,6 +427,14 @@ impl Groups {
 }
 
 impl GroupCell {
+    /// After a forced commit, makes the owners give these partitions back, so that they start again at the new offsets.
+    fn reset_owners(&self, accepted: &[Accepted<'_>], now: Duration, wakeups: &mut Wakeups) {
+        let mut state = self.state.lock();
+        for Accepted { new: NewOffset { at, .. }, .. } in accepted {
+            state.reset(&at.topic, at.partition, now, wakeups);
+        }
+    }
+
     /// Removes the offsets of partitions that a member has to give back after a forced reset. Returns true if there
     /// were some.
     fn remove_reset_offsets(&self, by: &Committer, offsets: &mut Vec<&NewOffset>) -> bool {

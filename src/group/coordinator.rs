@@ -232,10 +232,12 @@ impl Coordinator {
         lookup_topic: TopicLookup<'_>,
         wakeups: &mut Wakeups,
     ) -> Option<MemberNo> {
-        // `before` is the static member that this consumer replaces. Its assignors do not count.
-        let before = joining.instance_id.as_ref().and_then(|instance| self.instances.get(instance)).copied();
-        let others = self.members.iter().filter(|(no, _)| Some(**no) != before).map(|(_, member)| member);
-        if common(&joining.assignors, others.map(|m| &*m.joining.assignors)).is_empty() {
+        // `replaced_no` is the static member that this consumer replaces. Its assignors do not count.
+        let replaced_no =
+            joining.instance_id.as_ref().and_then(|instance| self.instances.get(instance)).copied();
+        let other_members = self.members.iter().filter(|(no, _)| Some(**no) != replaced_no);
+        let other_assignors = other_members.map(|(_, member)| &*member.joining.assignors);
+        if common(&joining.assignors, other_assignors).is_empty() {
             return None;
         }
         let no = self.next_no;
@@ -244,11 +246,11 @@ impl Coordinator {
         if let Some(instance) = &joining.instance_id {
             self.instances.insert(Arc::clone(instance), no);
         }
-        let member = match before.and_then(|before| self.members.remove(&before)) {
+        let member = match replaced_no.and_then(|replaced_no| self.members.remove(&replaced_no)) {
             Some(old) => self.replace_static_member(old, no, id, joining, wakeups),
             None => {
                 // A new member starts a new epoch. Its own epochs are -1 until it has a target.
-                self.change();
+                self.begin_epoch();
                 Member {
                     id,
                     joining,
@@ -297,7 +299,7 @@ impl Coordinator {
         };
         // A new epoch is needed only if the subscription or the assignors differ. Otherwise the target stays valid.
         if old.joining.wanted != joining.wanted || !same_assignors {
-            self.change();
+            self.begin_epoch();
         }
         wakeups.dropped.push(Arc::clone(&old.joining.assignors));
         Member { id, joining, activity: MemberActivity::InPoll, epoch: -1, ..old }
@@ -322,20 +324,20 @@ impl Coordinator {
             && member.joining.wanted != wanted
         {
             member.joining.wanted = wanted;
-            self.change();
+            self.begin_epoch();
             self.update_slots(lookup_topic);
         }
         if self.target_epoch != self.epoch {
             // The thread that computes the target wakes the affected members.
             return Ok(if self.is_planned() { MemberStep::Nothing } else { MemberStep::Plan });
         }
+        let Some(member) = self.members.get_mut(&no) else { return Ok(MemberStep::Nothing) };
         // Compare the sizes too. A new target can name a partition that the member was just giving back. Then the
         // member has reached the epoch, and still has to take that partition again.
-        let is_behind =
-            |member: &&mut Member| member.epoch != self.epoch || member.owned.len() != member.target.len();
-        let Some(member) = self.members.get_mut(&no).filter(is_behind) else {
+        let has_reached_target = member.epoch == self.epoch && member.owned.len() == member.target.len();
+        if has_reached_target {
             return Ok(MemberStep::Nothing);
-        };
+        }
         let is_revoked = |partition_ref: &PartitionRef| {
             !member.target.contains(partition_ref) || member.reset.contains(partition_ref)
         };
@@ -349,28 +351,28 @@ impl Coordinator {
         }
         // Take the partitions of the target that are free, or were kept for this static member. The others follow when
         // their owners have given them back.
-        let mut take = Vec::new();
+        let mut taken = Vec::new();
         for partition_ref in member.target.difference(&member.owned) {
             let owner = self.slots.owner(*partition_ref);
             if owner.is_none_or(|owner| owner == no) {
                 *owner = Some(no);
-                take.push(*partition_ref);
+                taken.push(*partition_ref);
             }
         }
-        for partition_ref in &take {
+        for partition_ref in &taken {
             member.kept_for_successor.remove(partition_ref);
             member.owned.insert(*partition_ref);
         }
         if member.is_reconciled() {
             member.epoch = self.epoch;
         }
-        if take.is_empty() {
+        if taken.is_empty() {
             return Ok(MemberStep::Nothing);
         }
         // The listener runs next, so `max.poll.interval.ms` applies again.
         member.activity = MemberActivity::AtWork(now);
         self.earliest_expiry = self.earliest_expiry.min(now.saturating_add(member.joining.max_poll_interval));
-        Ok(MemberStep::Take(take))
+        Ok(MemberStep::Take(taken))
     }
 
     /// Called when a member has stopped reading these partitions.
@@ -382,12 +384,13 @@ impl Coordinator {
         wakeups: &mut Wakeups,
     ) {
         let Some(member) = self.members.get_mut(&no) else { return };
-        // This removes the partitions from `owned`, and keeps those that the member did own.
-        let partition_refs: Vec<PartitionRef> = partition_refs
-            .iter()
-            .copied()
-            .filter(|partition_ref| member.owned.remove(partition_ref))
-            .collect();
+        let mut given_back = Vec::new();
+        for partition_ref in partition_refs {
+            let was_owned = member.owned.remove(partition_ref);
+            if was_owned {
+                given_back.push(*partition_ref);
+            }
+        }
         // A forced reset is done for the partitions that were given back.
         member.reset = member
             .reset
@@ -395,7 +398,7 @@ impl Coordinator {
             .copied()
             .filter(|partition_ref| member.owned.contains(partition_ref))
             .collect();
-        self.free(&partition_refs, now, wakeups);
+        self.free(&given_back, now, wakeups);
     }
 
     /// Makes the owner of a partition give it back, because its offset was changed from outside.
@@ -406,9 +409,11 @@ impl Coordinator {
         else {
             return;
         };
-        self.members.get_mut(&no).map(|member| member.reset.insert(partition_ref));
+        if let Some(member) = self.members.get_mut(&no) {
+            member.reset.insert(partition_ref);
+        }
         // Start a new epoch, so that the member's next heartbeat compares its partitions again.
-        self.change();
+        self.begin_epoch();
         self.wake(no, now, wakeups);
     }
 
@@ -437,6 +442,8 @@ impl Coordinator {
         if member.joining.instance_id.is_none() {
             return self.remove(no, now, now_ms, wakeups);
         }
+        // A static member: its session timeout starts now, and its partitions are kept for its next consumer, which has
+        // not taken any epoch yet.
         member.activity = MemberActivity::Absent(now);
         self.earliest_expiry = self.earliest_expiry.min(now.saturating_add(member.joining.session_timeout));
         member.kept_for_successor.extend(std::mem::take(&mut member.owned));
@@ -462,16 +469,17 @@ impl Coordinator {
         if now < self.earliest_expiry {
             return;
         }
-        let due = |member: &Member| member.deadline().is_some_and(|deadline| deadline <= now);
-        let late: Vec<MemberNo> = self.members.iter().filter(|(_, m)| due(m)).map(|(no, _)| *no).collect();
-        for no in late {
+        let is_overdue = |member: &Member| member.deadline().is_some_and(|deadline| deadline <= now);
+        let overdue: Vec<MemberNo> =
+            self.members.iter().filter(|(_, m)| is_overdue(m)).map(|(no, _)| *no).collect();
+        for no in overdue {
             let Some(member) = self.members.get_mut(&no) else { continue };
             match (member.activity, &member.joining.instance_id) {
                 // A static member becomes absent when a dynamic one would be removed, and its session timeout starts
                 // then. Until that ends, the consumer may still poll.
                 (MemberActivity::AtWork(_), Some(_)) => {
                     member.activity = MemberActivity::Absent(member.deadline().unwrap_or(now));
-                    if due(member) {
+                    if is_overdue(member) {
                         self.remove(no, now, now_ms, wakeups);
                     }
                 }
@@ -494,9 +502,9 @@ impl Coordinator {
         for partition_ref in &member.target {
             *self.slots.next_owner(*partition_ref) = None;
         }
-        let held: Vec<PartitionRef> = member.held().copied().collect();
-        self.free(&held, now, wakeups);
-        self.change();
+        let to_free: Vec<PartitionRef> = member.held().copied().collect();
+        self.free(&to_free, now, wakeups);
+        self.begin_epoch();
         // The removed member has to learn of it if it sleeps, and another member has to compute a new target.
         wake(&member.joining.signal, wakeups);
         self.wake_all(now, wakeups);
@@ -548,10 +556,10 @@ impl Coordinator {
     /// Updates `slots` to the subscribed topics as they are now, and starts a new epoch if they have changed.
     fn update_slots(&mut self, lookup_topic: TopicLookup<'_>) {
         let wanted = self.wanted().into_iter().map(Arc::clone).collect::<Vec<_>>();
-        let known = self.slots.len();
+        let slots_before = self.slots.len();
         if self.slots.update(wanted.into_iter(), lookup_topic) {
-            self.note_new_partitions(known);
-            self.change();
+            self.note_new_partitions(slots_before);
+            self.begin_epoch();
         }
     }
 
@@ -562,8 +570,8 @@ impl Coordinator {
             for member in self.members.values() {
                 let existing = member.joining.signal.existing.lock();
                 if existing.by_pattern || member.joining.wanted.binary_search(&slot.name).is_ok() {
-                    let known = existing.partitions.get(&slot.instance).copied().unwrap_or(0);
-                    slot.first_new = slot.first_new.min(known);
+                    let existing_count = existing.partitions.get(&slot.instance).copied().unwrap_or(0);
+                    slot.first_new = slot.first_new.min(existing_count);
                 }
             }
         }
@@ -572,19 +580,19 @@ impl Coordinator {
     /// The topics that at least one member subscribes to.
     pub(super) fn wanted(&self) -> SortedSet<&Arc<str>> {
         let mut all = SortedSet::new();
-        let mut last: &[Arc<str>] = &[];
+        let mut previous_list: &[Arc<str>] = &[];
         // Most members of a group have the same subscription.
         for list in self.members.values().map(|member| &*member.joining.wanted) {
-            if list != last {
+            if list != previous_list {
                 all.extend(list);
-                last = list;
+                previous_list = list;
             }
         }
         all
     }
 
     /// Starts a new epoch, which makes the target outdated.
-    fn change(&mut self) {
+    fn begin_epoch(&mut self) {
         self.epoch = self.epoch.saturating_add(1);
     }
 
@@ -634,7 +642,7 @@ impl Coordinator {
 
     /// Installs the targets that were computed for the current epoch. Wakes the members that have to give back or take
     /// partitions, and frees those that static members no longer keep.
-    pub(super) fn follow(
+    pub(super) fn install_targets(
         &mut self,
         targets: Vec<(MemberNo, SortedSet<PartitionRef>)>,
         now: Duration,

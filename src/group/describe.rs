@@ -154,29 +154,8 @@ impl Coordinator {
     /// Converts the group into Kafka's record of its members. The epoch becomes the generation, and the
     /// record contains the target assignment.
     pub(super) fn value(&self, now_ms: i64) -> GroupValue {
-        let ms = |time: std::time::Duration| i32::try_from(time.as_millis()).unwrap_or(i32::MAX);
-        let member = |member: &Member| {
-            let mut by_topic: SortedMap<Arc<str>, Vec<i32>> = SortedMap::new();
-            for (topic, _, partition) in
-                member.target.iter().filter_map(|partition_ref| self.slots.name_of(*partition_ref))
-            {
-                by_topic.entry(topic).or_default().push(partition);
-            }
-            MemberValue {
-                member_id: member.id.to_string(),
-                instance_id: member.joining.instance_id.as_deref().map(str::to_owned),
-                client_id: member.joining.client_id.to_string(),
-                // Kafka's notation for an address. All consumers are in this process.
-                client_host: "/127.0.0.1".to_owned(),
-                rebalance_timeout_ms: ms(member.joining.max_poll_interval),
-                session_timeout_ms: ms(member.joining.session_timeout),
-                subscription: subscription(member.joining.wanted.iter().map(|topic| &**topic)),
-                assignment: assignment(
-                    by_topic.iter().map(|(topic, partitions)| (&**topic, partitions.clone())),
-                ),
-            }
-        };
-        let members: Vec<MemberValue> = self.members.values().map(member).collect();
+        let members: Vec<MemberValue> =
+            self.members.values().map(|member| self.member_value(member)).collect();
         let protocol = if members.is_empty() { None } else { self.assignor.as_deref() };
         GroupValue {
             protocol_type: "consumer".to_owned(),
@@ -187,6 +166,44 @@ impl Coordinator {
             state_ms: if members.is_empty() && self.state_ms >= 0 { self.state_ms } else { now_ms },
             members,
         }
+    }
+
+    /// Converts a member into Kafka's record of it, with its target as the assignment.
+    fn member_value(&self, member: &Member) -> MemberValue {
+        let ms = |time: std::time::Duration| i32::try_from(time.as_millis()).unwrap_or(i32::MAX);
+        let mut by_topic: SortedMap<Arc<str>, Vec<i32>> = SortedMap::new();
+        for (topic, _, partition) in
+            member.target.iter().filter_map(|partition_ref| self.slots.name_of(*partition_ref))
+        {
+            by_topic.entry(topic).or_default().push(partition);
+        }
+        MemberValue {
+            member_id: member.id.to_string(),
+            instance_id: member.joining.instance_id.as_deref().map(str::to_owned),
+            client_id: member.joining.client_id.to_string(),
+            // Kafka's notation for an address. All consumers are in this process.
+            client_host: "/127.0.0.1".to_owned(),
+            rebalance_timeout_ms: ms(member.joining.max_poll_interval),
+            session_timeout_ms: ms(member.joining.session_timeout),
+            subscription: subscription(member.joining.wanted.iter().map(|topic| &**topic)),
+            assignment: assignment(by_topic.iter().map(|(topic, partitions)| (&**topic, partitions.clone()))),
+        }
+    }
+
+    /// Returns the member that holds each partition, with its position if it has shared one.
+    fn owners(&self) -> SortedMap<(Arc<str>, i32), Owner> {
+        let mut owners = SortedMap::new();
+        for member in self.members.values() {
+            for partition_ref in member.held() {
+                let Some((topic, index, partition)) = self.slots.name_of(*partition_ref) else { continue };
+                let positions = member.joining.signal.positions.lock();
+                let shared_position = positions.get(&(index, partition)).map(|at| at.load(Ordering::Relaxed));
+                // A negative position is not known yet.
+                let position = shared_position.filter(|position| *position >= 0);
+                owners.insert((topic, partition), Owner { id: Arc::clone(&member.id), position });
+            }
+        }
+        owners
     }
 }
 
@@ -210,6 +227,7 @@ impl Groups {
         Ok(names.into_iter().map(|name| name.to_string()).collect())
     }
 
+    /// Returns a snapshot of the group, after removing expired members and applying the changes of topics.
     pub(super) fn describe(&self, cell: &GroupCell) -> Result<GroupDescription> {
         let version = self.topics.version();
         let mut described = self.with_state(cell, |state, _, _| {
@@ -220,6 +238,7 @@ impl Groups {
             // Return an error if damage may hide the group's records. It would otherwise just look empty.
             self.with_replay(cell, |replay| replay.check_anything_of(&cell.id))?.transpose()?;
         }
+        // The members of a group in another process, which may still be writing the store, cannot be seen from here.
         let has_writer = || may_continue(self.env.storage.as_ref(), &self.env.root);
         if self.env.is_read_only() && has_writer() {
             described.state = GroupState::Unknown;
@@ -237,27 +256,13 @@ impl Groups {
         topics: Option<&[Arc<TopicInner>]>,
         from_beginning: bool,
     ) -> Result<GroupLag> {
-        // The member that holds each partition, with its position if it has shared one.
-        let owners: SortedMap<(Arc<str>, i32), Owner> = self.with_state(cell, |state, _, _| {
-            let held = state
-                .members
-                .values()
-                .flat_map(|member| member.held().map(move |partition_ref| (member, *partition_ref)));
-            held.filter_map(|(member, partition_ref)| {
-                let (topic, index, partition) = state.slots.name_of(partition_ref)?;
-                let positions = member.joining.signal.positions.lock();
-                let position = positions.get(&(index, partition)).map(|at| at.load(Ordering::Relaxed));
-                let owner = Owner { id: Arc::clone(&member.id), position: position.filter(|at| *at >= 0) };
-                Some(((topic, partition), owner))
-            })
-            .collect()
-        });
+        let owners = self.with_state(cell, |state, _, _| state.owners());
         let mut lag = GroupLag::default();
         let partitions_of = |topic: Arc<TopicInner>| {
             let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX);
             partitions.map(move |partition| (topic.name.shared(), partition))
         };
-        // Find the partitions to list: those with an offset or an owner, and all of the topics in `whole`.
+        // Find the partitions to list: those with an offset or an owner, and all of the topics in `whole_topics`.
         let stored = self.all_stored(cell, owners.keys().cloned())?;
         let with_offsets = stored.iter().filter(|(_, stored)| stored.is_some());
         // A member that subscribes by a pattern reads a new topic from its first record.
@@ -266,7 +271,7 @@ impl Groups {
         })?;
         let topics_with_offsets: SortedSet<Arc<str>> =
             with_offsets.map(|(at, _)| Arc::clone(&at.topic)).collect();
-        let whole = match topics {
+        let whole_topics = match topics {
             Some(topics) => topics.to_vec(),
             // Members subscribe to whole topics, so they will also read the partitions that were added since.
             None if self.with_state(cell, |state, _, _| state.epoch > 0) => {
@@ -274,47 +279,54 @@ impl Groups {
             }
             None => Vec::new(),
         };
-        let all =
-            self.all_stored(cell, owners.keys().cloned().chain(whole.into_iter().flat_map(partitions_of)))?;
+        let listed_partitions = self.all_stored(
+            cell,
+            owners.keys().cloned().chain(whole_topics.into_iter().flat_map(partitions_of)),
+        )?;
         if self.env.is_read_only() {
             // The writer removes the offsets of a topic after it has deleted it. If the list of topics cannot be read,
             // the known ones count.
             let _ = topics_with_offsets.iter().try_for_each(|name| self.topics.find(name).map(drop));
         }
         // Compute the lag of each partition.
-        for (at, stored) in all {
+        for (at, stored) in listed_partitions {
             if topics.is_some_and(|topics| !topics.iter().any(|topic| topic.name.as_str() == &*at.topic)) {
                 continue;
             }
             // A deleted topic has no lag.
-            let found = self.topics.known(&at.topic).map(|inner| (inner.log(at.partition), inner));
-            let (log, inner) = match found {
+            let opened = self.topics.known(&at.topic).map(|topic| (topic.log(at.partition), topic));
+            let (log, topic) = match opened {
                 Ok((Err(error), _)) | Err(error) if matches!(error.kind(), ErrorKind::Closed) => {
                     return Err(error);
                 }
                 Ok((Err(error), _)) if matches!(error.kind(), ErrorKind::TopicDeleted { .. }) => continue,
-                Ok(found) => found,
+                Ok(opened) => opened,
                 Err(_) => continue,
             };
             let unavailable = log.as_ref().err().map(|error| error.to_string());
             let (start, end) = log.as_ref().map_or((-1, -1), |log| (log.log_start(), log.high_watermark()));
-            // A stored start is no commit, so it is used only as `first` below.
+            // A stored start is no commit, so it is used only as `new_member_start` below.
             let committed = stored.as_ref().filter(|stored| !stored.is_start()).map(|stored| stored.offset);
             let owner = owners.get(&(Arc::clone(&at.topic), at.partition));
-            let is_held = inner.config().get_hold_for().iter().any(|id| **id == *cell.id);
+            let is_held = topic.config().get_hold_for().iter().any(|id| **id == *cell.id);
             let is_read_whole = is_held
                 || topics_with_offsets.contains(&at.topic)
                 || owner.is_some()
                 || from_beginning
                 || has_pattern == Some(true);
-            let stored = if from_beginning { None } else { stored };
-            let first = stored.map_or(if is_read_whole { start } else { end }, |stored| stored.offset);
+            let new_member_start = match stored {
+                Some(stored) if !from_beginning => stored.offset,
+                _ if is_read_whole => start,
+                _ => end,
+            };
             // The lag counts from the committed offset, or else the owner's position, or else where a new member would
             // start.
-            let next = committed.or(owner.and_then(|owner| owner.position)).unwrap_or(first).max(start);
+            let next_unread =
+                committed.or(owner.and_then(|owner| owner.position)).unwrap_or(new_member_start).max(start);
             // The lag is 0 if only markers, aborted records and compacted offsets are left.
-            let is_read = |log: Arc<Log>| read_up_to(&log, next, IsolationLevel::ReadCommitted) >= end;
-            let behind = if next >= end || log.is_ok_and(is_read) { 0 } else { end.abs_diff(next) };
+            let is_read = |log: Arc<Log>| read_up_to(&log, next_unread, IsolationLevel::ReadCommitted) >= end;
+            let behind =
+                if next_unread >= end || log.is_ok_and(is_read) { 0 } else { end.abs_diff(next_unread) };
             lag.total += behind;
             lag.partitions.push(PartitionLag {
                 owner: owner.map(|owner| owner.id.to_string()),

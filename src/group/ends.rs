@@ -15,6 +15,7 @@
 //! - If the metadata lists finished records beyond that end, the list is removed in the same way.
 //! - If committed offsets cannot be read at that time, they are compared later with the same ends.
 
+use super::codec::OffsetValue;
 use super::offsets::{Change, Written};
 use super::replay::GroupOffsets;
 use super::{Groups, OFFSETS_TOPIC};
@@ -35,6 +36,18 @@ pub(super) struct MovedOffset {
 }
 
 impl MovedOffset {
+    /// Describes how the committed `value` of a group moves back to the end with which `log` was opened.
+    fn back_to_end_of(log: &OpenedLog, group: &Arc<str>, value: &OffsetValue) -> Self {
+        MovedOffset {
+            group: Arc::clone(group),
+            topic: Arc::clone(&log.topic),
+            partition: log.partition,
+            // Includes the records beyond the offset that a worker pool has listed as finished.
+            from: value.done_to(),
+            to: value.offset.min(log.end),
+        }
+    }
+
     fn report(&self) -> PartitionReport {
         let event =
             RecoveryEvent::OffsetMovedBack { group: self.group.to_string(), from: self.from, to: self.to };
@@ -90,8 +103,8 @@ impl Groups {
         let Ok(Some(topic)) = self.offsets_topic() else { return reports };
         for partition in 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX) {
             // The error is returned to the next caller that uses the partition.
-            let Ok((log, found)) = topic.open(partition) else { continue };
-            reports.extend(found);
+            let Ok((log, open_report)) = topic.open(partition) else { continue };
+            reports.extend(open_report);
             let Ok(replay) = self.replay(&log) else { continue };
             let events: Vec<RecoveryEvent> = replay.lock().damages().collect();
             reports.extend(topic.report(partition, events));
@@ -107,16 +120,16 @@ impl Groups {
         if self.env.is_read_only() || callback::is_inside() {
             return;
         }
-        // `opened` has the logs that were not checked yet, and `up_to` counts all logs that were ever opened.
-        let (opened, up_to) = self.env.opened.unchecked();
+        // `opened` has the logs that were not checked yet, and `opened_count` counts all logs that were ever opened.
+        let (opened, opened_count) = self.env.opened.unchecked();
         if opened.is_empty() && self.maintenance.lock().uncompared.is_empty() {
             return;
         }
-        self.compare(&opened, up_to);
+        self.compare(&opened, opened_count);
         // If this fails, for example on a full disk, the maintenance retries and reports it. Until then no offset of
         // the group is returned.
         let _ = self.write_moved(None);
-        self.env.opened.mark_checked(up_to);
+        self.env.opened.mark_checked(opened_count);
     }
 
     /// Reports which offsets of a partition were moved back since the last report, also by other threads.
@@ -127,16 +140,16 @@ impl Groups {
         self.maintenance.lock().unreported.extract_if(.., matches_partition).collect()
     }
 
-    /// Finds the offsets that are beyond the ends of the first `up_to` logs that were opened, and queues them for being
-    /// moved back and reported. `opened` has the last ones of these logs.
-    fn compare(&self, opened: &[OpenedLog], up_to: usize) {
+    /// Finds the offsets that are beyond the ends of the first `opened_count` logs that were opened, and queues them
+    /// for being moved back and reported. `opened` has the last ones of these logs.
+    fn compare(&self, opened: &[OpenedLog], opened_count: usize) {
         let topic = self.offsets_topic().ok().flatten();
         let partitions =
             topic.as_ref().map_or(0, |topic| i32::try_from(topic.partitions()).unwrap_or(i32::MAX));
-        self.maintenance.lock().uncompared.add(opened, up_to, partitions);
+        self.maintenance.lock().uncompared.add(opened, opened_count, partitions);
         let Some(topic) = topic else { return };
-        let again = opened.iter().any(|log| log.again);
-        if again {
+        let is_any_reopened = opened.iter().any(|log| log.again);
+        if is_any_reopened {
             // A log was reopened, and a commit that was checked against the old one may still be running. Wait for it
             // by taking each group's lock once.
             for cell in &self.known_cells() {
@@ -146,7 +159,7 @@ impl Groups {
         for partition in 0..partitions {
             let replay = topic.log_without_offset_check(partition).and_then(|log| {
                 // Such a commit may not be synced yet, and the replay reads only committed records.
-                if again && log.high_watermark() < log.log_end() {
+                if is_any_reopened && log.high_watermark() < log.log_end() {
                     log.wait_committed(log.log_end(), None)?;
                 }
                 self.replay(&log)
@@ -156,14 +169,9 @@ impl Groups {
                     // Both locks stay held, so that another thread finds either the ends or the moved offsets.
                     let replay = replay.lock();
                     let mut maintenance = self.maintenance.lock();
-                    for log in maintenance.uncompared.take(partition, up_to) {
+                    for log in maintenance.uncompared.take(partition, opened_count) {
                         for (group, value) in replay.behind(&log.topic, log.partition, log.end) {
-                            // `from` includes the records beyond the offset that a worker pool has listed as finished.
-                            let from = value.done_to();
-                            let to = value.offset.min(log.end);
-                            let group = Arc::clone(group);
-                            let topic = Arc::clone(&log.topic);
-                            let moved = MovedOffset { group, topic, partition: log.partition, from, to };
+                            let moved = MovedOffset::back_to_end_of(&log, group, value);
                             maintenance.unreported.push(moved.report());
                             maintenance.moved.push(Arc::new(moved));
                         }
@@ -171,7 +179,7 @@ impl Groups {
                 }
                 // A broker's directory may contain only some of the partitions.
                 Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => {
-                    self.maintenance.lock().uncompared.take(partition, up_to);
+                    self.maintenance.lock().uncompared.take(partition, opened_count);
                 }
                 // The next call retries, and a reader of these offsets gets the error.
                 Err(_) => {}
@@ -191,11 +199,11 @@ impl Groups {
     fn write_moved_of(&self, moved: &[Arc<MovedOffset>]) -> Result<()> {
         let Some(first) = moved.first() else { return Ok(()) };
         let decide = |group: &GroupOffsets, _: &Written| {
-            let pending = self.maintenance.lock().moved.clone();
+            let unwritten = self.maintenance.lock().moved.clone();
             let mut changes = Vec::new();
             for entry in moved {
                 // Another thread has written this one meanwhile.
-                if !pending.iter().any(|other| Arc::ptr_eq(other, entry)) {
+                if !unwritten.iter().any(|other| Arc::ptr_eq(other, entry)) {
                     continue;
                 }
                 // Move the offset only if it is still the one that was found beyond the end.

@@ -37,47 +37,49 @@ impl Default for OffsetsRetention {
 }
 
 /// Returns the offsets of a group that have expired or have a wrong commit time, and whether the group itself has
-/// expired. `wants` says whether members subscribe to a topic, and is `None` if the group has no members. `keeps` says
-/// whether the offsets in a topic are kept forever.
+/// expired. `is_subscribed` says whether members subscribe to a topic, and is `None` if the group has no members.
+/// `is_kept_forever` says whether the offsets in a topic are kept forever.
 pub(super) fn expired(
     group: &GroupOffsets,
-    wants: Option<&dyn Fn(&str) -> bool>,
-    keeps: &dyn Fn(&str) -> bool,
+    is_subscribed: Option<&dyn Fn(&str) -> bool>,
+    is_kept_forever: &dyn Fn(&str) -> bool,
     now: CheckedTime,
     retention_ms: i64,
 ) -> Expired {
-    // `listed` is the last record about the members. `empty_for` is the age of its state in milliseconds, which is used
-    // only if the group is empty.
+    // `listed` is the last record about the members. `empty_for_ms` is the age of its state in milliseconds, which is
+    // used only if the group is empty.
     let listed = group.listed.as_ref().filter(|listed| listed.has_type);
-    let empty_for = listed.and_then(|listed| now.age_ms(listed.state_ms));
+    let empty_for_ms = listed.and_then(|listed| now.age_ms(listed.state_ms));
     let mut expired = Expired::default();
-    let mut kept = group.topics.values().map(|partitions| partitions.len()).sum::<usize>();
+    let mut remaining_offsets = group.topics.values().map(|partitions| partitions.len()).sum::<usize>();
     for (topic, partition, value) in group.offsets() {
         if value.is_kept() {
             continue;
         }
-        let age = now.age_ms(value.commit_ms);
+        let age_ms = now.age_ms(value.commit_ms);
         // The first arm that fits decides. An offset stays while members subscribe to its topic, or if its age is
-        // unknown. An expiration time in its record takes precedence over `keeps` and the retention time.
-        let is_expired = match (value.expire_ms, wants) {
-            (_, Some(wants)) if wants(topic) => false,
-            _ if age.is_none() => false,
+        // unknown. An expiration time in its record takes precedence over `is_kept_forever` and the retention time.
+        let is_expired = match (value.expire_ms, is_subscribed) {
+            (_, Some(is_subscribed)) if is_subscribed(topic) => false,
+            _ if age_ms.is_none() => false,
             (Some(expire_ms), _) => now.now_ms >= expire_ms,
-            _ if keeps(topic) => false,
-            (None, Some(_)) => age >= Some(retention_ms),
+            _ if is_kept_forever(topic) => false,
+            (None, Some(_)) => age_ms >= Some(retention_ms),
             // Kafka counts from when the group became empty. An offset that was committed later, for example
             // by a reset, is younger.
-            (None, None) => age.min(empty_for.or(age)) >= Some(retention_ms),
+            (None, None) => age_ms.min(empty_for_ms.or(age_ms)) >= Some(retention_ms),
         };
         if is_expired {
             expired.offsets.push((Arc::clone(topic), partition));
-            kept -= 1;
+            remaining_offsets -= 1;
         } else if let Some(corrected) = now.corrected(value.commit_ms) {
             expired.misdated.push((Arc::clone(topic), partition, corrected));
         }
     }
     // A group that never committed an offset is removed when it has been empty for the retention time.
-    let is_over = || empty_for.is_none_or(|empty_for| empty_for >= retention_ms);
-    expired.group = wants.is_none() && kept == 0 && (!expired.offsets.is_empty() || is_over());
+    let is_empty_long_enough = || empty_for_ms.is_none_or(|empty_for_ms| empty_for_ms >= retention_ms);
+    expired.group = is_subscribed.is_none()
+        && remaining_offsets == 0
+        && (!expired.offsets.is_empty() || is_empty_long_enough());
     expired
 }

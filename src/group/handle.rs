@@ -212,13 +212,13 @@ impl Group {
     /// # Errors
     /// Returns [`ErrorKind::UnknownTopic`], [`ErrorKind::OffsetsDamaged`], or the error of opening a partition.
     pub fn unread_bytes(&self, topic: &str) -> Result<u64> {
-        let found = self.groups.topics.get(topic)?;
+        let topic_handle = self.groups.topics.get(topic)?;
         let positions = Positions(Arc::downgrade(&self.groups));
         let unread = |partition| {
-            let log = found.log(partition)?;
+            let log = topic_handle.log(partition)?;
             Ok(bytes_from(&log, positions.position(&self.id, topic, partition)?.unwrap_or(0)))
         };
-        (0..found.partitions().cast_signed()).map(unread).sum()
+        (0..topic_handle.partitions().cast_signed()).map(unread).sum()
     }
 
     /// Returns all committed offsets, by topic and partition. They are durable, and none is beyond the end of
@@ -277,23 +277,22 @@ impl Group {
         let decide = |group: &GroupOffsets| {
             let mut state = cell.state.lock();
             cell.check_empty(&state)?;
-            let at = group.topics.iter().flat_map(|(topic, partitions)| {
+            let stored_partitions = group.topics.iter().flat_map(|(topic, partitions)| {
                 partitions.keys().map(|partition| (Arc::clone(topic), *partition))
             });
-            let mut changes: Vec<Change> =
-                at.map(|(topic, partition)| Change::Offset { topic, partition, value: None }).collect();
+            let mut changes: Vec<Change> = stored_partitions
+                .map(|(topic, partition)| Change::Offset { topic, partition, value: None })
+                .collect();
             if group.listed.is_some() {
                 changes.push(Change::Members(None));
             }
-            existed.set(std::mem::take(&mut state.unwritten) || existed.get());
+            let had_unwritten_members = std::mem::take(&mut state.unwritten);
+            existed.set(had_unwritten_members || existed.get());
             cell.set_keeps_offsets(false);
             Ok(changes)
         };
-        if self.groups.rewrite(&cell, decide)? == 0 && !existed.get() {
-            Err(unknown().into())
-        } else {
-            Ok(())
-        }
+        let tombstones_written = self.groups.rewrite(&cell, decide)?;
+        if tombstones_written == 0 && !existed.get() { Err(unknown().into()) } else { Ok(()) }
     }
 }
 

@@ -20,10 +20,10 @@ impl Group {
         if partitions.is_empty() {
             return Ok(true);
         }
-        // With `i64::MAX` any commit time counts, so `has_offsets` says whether each of the partitions has an offset
-        // now. Like every read of a group's offsets, the call first waits until the group's earlier writes are
+        // With `i64::MAX` any commit time counts, so `all_have_offsets` says whether each of the partitions has an
+        // offset now. Like every read of a group's offsets, the call first waits until the group's earlier writes are
         // committed. So they are below the high watermark that ends the scan.
-        let has_offsets = self.has_committed_before(i64::MAX, partitions)?;
+        let all_have_offsets = self.has_committed_before(i64::MAX, partitions)?;
         // Without a log nothing was ever committed, which fits only an `end` of 0.
         let Some(log) = self.groups.log_of(self.id())? else { return Ok(end == 0) };
         let is_change = |key: &[u8]| {
@@ -32,8 +32,8 @@ impl Group {
         };
         let options = ReadOptions { up_to: log.high_watermark(), ..ReadOptions::for_replay() };
         let mut cursor = Cursor::at(end);
-        while let Some(found) = cursor.advance(&log, options)? {
-            match found {
+        while let Some(item) = cursor.advance(&log, options)? {
+            match item {
                 // No record in these batches commits or deletes one of the offsets, so the scan goes on.
                 CursorItem::Records(records)
                     if !records.iter().filter_map(|record| record.key()).any(is_change) => {}
@@ -47,17 +47,17 @@ impl Group {
         // a restored log may not. Second, no compaction may have removed the tombstone of a deleted offset. That is
         // certain if each partition has an offset (the scan would have found the commit after the deletion), or if
         // nothing from `end` on is compacted (`sparse_below <= end`).
-        Ok(end <= options.up_to && (has_offsets || log.compaction.cleaned().sparse_below <= end))
+        Ok(end <= options.up_to && (all_have_offsets || log.compaction.cleaned().sparse_below <= end))
     }
 
     /// Returns true if each of these partitions has an offset that was committed before this time.
     pub(crate) fn has_committed_before(&self, time_ms: i64, partitions: &[(&str, i32)]) -> Result<bool> {
-        let found = self.groups.with_replay(&*self.cell()?, |replay| {
+        let all_are_older = self.groups.with_replay(&*self.cell()?, |replay| {
             partitions.iter().all(|(topic, partition)| {
                 let value = replay.groups.get(self.id()).and_then(|group| group.offset(topic, *partition));
                 value.is_some_and(|value| value.commit_ms < time_ms)
             })
         })?;
-        Ok(found.unwrap_or(partitions.is_empty()))
+        Ok(all_are_older.unwrap_or(partitions.is_empty()))
     }
 }

@@ -82,28 +82,39 @@ impl Groups {
         lost: Vec<LostPartition>,
         before_listener: Moment,
     ) {
-        let read = lost.iter().filter(|one| one.returned_to.is_some());
-        let read: Vec<_> = read.map(|one| (&*one.at.topic, one.at.partition)).collect();
+        let with_returned_records = lost.iter().filter(|one| one.returned_to.is_some());
+        let with_returned_records: Vec<_> =
+            with_returned_records.map(|one| (&*one.at.topic, one.at.partition)).collect();
         // If an offset cannot be read, the records count as not committed.
-        let committed = if read.is_empty() { None } else { self.committed(cell, &read).ok() };
+        let committed = if with_returned_records.is_empty() {
+            None
+        } else {
+            self.committed(cell, &with_returned_records).ok()
+        };
         let mut committed = committed.into_iter().flatten();
         let mut deleted: Vec<TopicPartition> = losses.0.lock().keys().cloned().collect();
-        deleted.retain(|at| !self.topics.contains(&at.topic));
+        deleted.retain(|partition| !self.topics.contains(&partition.topic));
         let now = self.next_moment();
-        let mut all = losses.0.lock();
-        for at in &deleted {
-            all.remove(at);
+        let mut loss_by_partition = losses.0.lock();
+        for partition in &deleted {
+            loss_by_partition.remove(partition);
         }
         // `committed` has one element for each partition with `returned_to`, in the same order.
         for LostPartition { at, returned_to, began_at } in lost {
-            // Records are unfinished if they end after the committed offset, or without one after the start of reading.
-            let unfinished = returned_to.filter(|end| match committed.next() {
-                Some(Ok(done)) => done.map(|done| done.offset).or(began_at).is_none_or(|done| done < *end),
-                Some(Err(_)) | None => true,
-            });
-            let earlier = all.get(&at).and_then(|loss| loss.unfinished);
-            let unfinished = unfinished.map(|end| Unfinished { at: before_listener, end }).or(earlier);
-            all.insert(at, Loss { at: now, unfinished });
+            let mut unfinished = loss_by_partition.get(&at).and_then(|earlier| earlier.unfinished);
+            if let Some(end) = returned_to {
+                // The group has finished the records below its committed offset, or without one below the start of
+                // reading.
+                let finished_to = match committed.next() {
+                    Some(Ok(Some(committed))) => Some(committed.offset),
+                    Some(Ok(None)) => began_at,
+                    Some(Err(_)) | None => None,
+                };
+                if finished_to.is_none_or(|finished_to| finished_to < end) {
+                    unfinished = Some(Unfinished { at: before_listener, end });
+                }
+            }
+            loss_by_partition.insert(at, Loss { at: now, unfinished });
         }
     }
 }

@@ -67,20 +67,21 @@ impl Groups {
             return (false, None);
         }
         let has_offsets = self.has_offsets();
-        let mut at: Option<Duration> = None;
-        let mut due_by = |other: Duration| at = Some(at.map_or(other, |at| at.min(other)));
+        let mut first_due: Option<Duration> = None;
+        let mut due_by =
+            |time: Duration| first_due = Some(first_due.map_or(time, |earlier| earlier.min(time)));
         let mut unwritten = false;
-        let mut without_members = false;
+        let mut has_empty_group = false;
         for cell in self.known_cells() {
             let state = cell.state.lock();
             unwritten |= state.unwritten;
-            without_members |= state.is_empty();
+            has_empty_group |= state.is_empty();
             if let Some(next) = state.next_expiry_check(now) {
                 due_by(next);
             }
         }
         let maintenance = self.maintenance.lock();
-        if has_offsets && without_members {
+        if has_offsets && has_empty_group {
             // The next call of `tick` removes them from memory.
             due_by(maintenance.ticked_at + CHECK_INTERVAL);
         }
@@ -91,7 +92,8 @@ impl Groups {
         if has_offsets && self.retention.ms.is_some() {
             due_by(maintenance.checked_at + CHECK_INTERVAL);
         }
-        (at.is_some_and(|at| at <= now), at.map(|at| at.saturating_sub(now)))
+        let is_due_now = first_due.is_some_and(|time| time <= now);
+        (is_due_now, first_due.map(|time| time.saturating_sub(now)))
     }
 
     /// Removes expired members and expired offsets, retries the writes that have failed, and evicts idle groups from
@@ -101,15 +103,14 @@ impl Groups {
             return Ok(());
         }
         let now = self.env.clock.monotonic();
-        // `check`: the expiration of offsets is due.
-        let check = {
+        let is_expiry_due = {
             let mut maintenance = self.maintenance.lock();
             maintenance.ticked_at = now;
-            let check = now >= maintenance.checked_at + CHECK_INTERVAL;
-            if check {
+            let is_expiry_due = now >= maintenance.checked_at + CHECK_INTERVAL;
+            if is_expiry_due {
                 maintenance.checked_at = now;
             }
-            check
+            is_expiry_due
         };
         let cells = self.known_cells();
         for cell in &cells {
@@ -121,9 +122,14 @@ impl Groups {
         }
         self.check_opened_logs();
         let written = self.write_moved(None).and(each(cells.iter().map(|cell| self.write_members(cell))));
-        let outcome = if check { written.and(self.expire_offsets()) } else { written };
+        let outcome = if is_expiry_due { written.and(self.expire_offsets()) } else { written };
         drop(cells);
-        // Evict the idle groups that nothing refers to. The log has everything about them, so they can be loaded again.
+        self.evict_idle_groups();
+        outcome
+    }
+
+    /// Evicts the idle groups that nothing refers to. The log has everything about them, so they can be loaded again.
+    fn evict_idle_groups(&self) {
         let mut highest_evicted_no = 0;
         self.cells.lock().retain(|_, cell| {
             let is_evicted = Arc::strong_count(cell) == 1 && cell.is_idle();
@@ -132,9 +138,9 @@ impl Groups {
             }
             !is_evicted
         });
+        // Later members get higher numbers, so that no member id is used twice.
         let mut maintenance = self.maintenance.lock();
         maintenance.next_no = maintenance.next_no.max(highest_evicted_no);
-        outcome
     }
 
     /// Deletes offsets that are older than `offsets.retention.minutes`.
@@ -148,13 +154,13 @@ impl Groups {
     fn expire_group(&self, id: &Arc<str>, group: &GroupOffsets, retention_ms: i64) -> Result<()> {
         let now = self.env.checked_now();
         let had_members = group.listed.as_ref().is_some_and(|listed| listed.members > 0);
-        let keeps = |topic: &str| {
+        let never_expires_in = |topic: &str| {
             let Ok(config) = self.topics.known(topic).map(|topic| topic.config()) else { return false };
             // Without its position, a group would not find the records that are held for it.
             let is_held = config.retention.hold.groups.iter().any(|group| **group == **id);
             is_held || !self.retention.is_set
         };
-        let candidates = expired(group, None, &keeps, now, retention_ms);
+        let candidates = expired(group, None, &never_expires_in, now, retention_ms);
         if !had_members && candidates == Expired::default() {
             return Ok(());
         }
@@ -172,10 +178,12 @@ impl Groups {
             let state = cell.state.lock();
             // The marker of a subscription by pattern is stored as an offset in `__consumer_offsets`. It stays while
             // the group has members.
-            let wants = |topic: &str| state.wants(topic) || topic == OFFSETS_TOPIC && group.awaits(topic);
-            let wants: Option<&dyn Fn(&str) -> bool> = if state.is_empty() { None } else { Some(&wants) };
-            let keeps = |topic: &str| cell.keeps_offsets() || keeps(topic);
-            let expired = expired(group, wants, &keeps, now, retention_ms);
+            let is_subscribed =
+                |topic: &str| state.wants(topic) || topic == OFFSETS_TOPIC && group.awaits(topic);
+            let is_subscribed: Option<&dyn Fn(&str) -> bool> =
+                if state.is_empty() { None } else { Some(&is_subscribed) };
+            let never_expires_in = |topic: &str| cell.keeps_offsets() || never_expires_in(topic);
+            let expired = expired(group, is_subscribed, &never_expires_in, now, retention_ms);
             let mut changes = tombstones(expired.offsets);
             changes.extend(expired.misdated.into_iter().filter_map(|(topic, partition, commit_ms)| {
                 let value = group.offset(&topic, partition)?.clone();
@@ -193,7 +201,7 @@ impl Groups {
     /// Makes sure that the offsets of a group never expire: those that it commits from now on, and those that it has.
     pub(crate) fn keep_offsets(&self, cell: &GroupCell) -> Result<()> {
         cell.set_keeps_offsets(true);
-        let changes = |group: &GroupOffsets| -> Vec<Change> {
+        let non_expiring_copies = |group: &GroupOffsets| -> Vec<Change> {
             let expiring = group.offsets().filter(|(_, _, value)| !value.is_kept());
             let keep = |(topic, partition, value): (&Arc<str>, i32, &OffsetValue)| Change::Offset {
                 topic: Arc::clone(topic),
@@ -203,16 +211,18 @@ impl Groups {
             expiring.map(keep).collect()
         };
         // After damage, writing an offset again would hide that a newer one may be lost.
-        let is_due = |replay: &Replay| {
+        let needs_rewrite = |replay: &Replay| {
             let group = replay.groups.get(&cell.id);
-            group.is_some_and(|group| !changes(group).is_empty() && replay.is_certain(&cell.id, group))
+            group.is_some_and(|group| {
+                !non_expiring_copies(group).is_empty() && replay.is_certain(&cell.id, group)
+            })
         };
-        if self.with_replay(cell, is_due)? != Some(true) {
+        if self.with_replay(cell, needs_rewrite)? != Some(true) {
             return Ok(());
         }
         // Write nothing while a transaction commits offsets, because the older offset would replace its record.
         let decide = |group: &GroupOffsets, written: &Written| {
-            Ok(if written.undecided == 0 { changes(group) } else { Vec::new() })
+            Ok(if written.undecided == 0 { non_expiring_copies(group) } else { Vec::new() })
         };
         self.rewrite_as_written(cell, decide).map(drop)
     }
@@ -228,15 +238,18 @@ impl Groups {
         // Return an error if offsets cannot be read: they would come back after a recovery, so the topic must not be
         // created yet.
         let groups = self.written_groups()?;
-        let with = groups.into_iter().filter(|(_, group)| group.partitions(topic).next().is_some());
+        let groups_with_offsets =
+            groups.into_iter().filter(|(_, group)| group.partitions(topic).next().is_some());
         // Add the groups with commits that the replay lacks, because they are not synced or their transaction has not
         // ended.
         let mut cells = self.known_cells();
         cells.retain(|cell| cell.commits.lock().partitions(topic).next().is_some());
-        let ids: SortedSet<_> =
-            with.map(|(id, _)| id).chain(cells.iter().map(|cell| Arc::clone(&cell.id))).collect();
+        let ids: SortedSet<_> = groups_with_offsets
+            .map(|(id, _)| id)
+            .chain(cells.iter().map(|cell| Arc::clone(&cell.id)))
+            .collect();
         let name: Arc<str> = topic.into();
-        let all = |group: &GroupOffsets, written: &Written| {
+        let delete_offsets = |group: &GroupOffsets, written: &Written| {
             let mut partitions: SortedSet<i32> =
                 group.partitions(topic).chain(written.partitions(topic)).collect();
             // Keep the start of a group that waits for a topic of this name.
@@ -247,7 +260,7 @@ impl Groups {
         };
         each(ids.iter().map(|id| {
             self.write_moved(Some(id))?;
-            self.rewrite_as_written(&*self.cell(id)?, all).map(drop)
+            self.rewrite_as_written(&*self.cell(id)?, delete_offsets).map(drop)
         }))
     }
 }

@@ -191,18 +191,11 @@ impl Groups {
             state: Mutex::ranked(Rank::Coordinator, Coordinator::new(0)),
             keeps_offsets: AtomicBool::new(false),
         };
-        // Returns the epoch in the log's last record about the members, and whether that lists any. It also restores
-        // `keeps_offsets` from the stored offsets.
-        let listed = |replay: &replay::Replay| {
-            let group = replay.groups.get(id)?;
-            cell.set_keeps_offsets(group.offsets().any(|(_, _, value)| value.is_kept()));
-            group.listed.as_ref().map(|listed| (listed.generation, listed.members > 0))
-        };
-        let known = match self.log_of(id)? {
-            Some(log) => listed(&self.replay(&log)?.lock()),
+        let last_members = match self.log_of(id)? {
+            Some(log) => cell.restore_from(&self.replay(&log)?.lock()),
             None => None,
         };
-        if let Some((epoch, has_members)) = known {
+        if let Some((epoch, has_members)) = last_members {
             // Another program may have written any number. The clamp leaves space for increments, and excludes negative
             // numbers, which have special meanings.
             let epoch = epoch.clamp(0, i32::MAX / 2);
@@ -226,13 +219,13 @@ impl Groups {
     ) -> T {
         let mut wakeups = Wakeups::default();
         let (now, now_ms) = self.time();
-        let done = {
+        let result = {
             let mut state = cell.state.lock();
             state.expire(now, now_ms, &mut wakeups);
             work(&mut state, now, &mut wakeups)
         };
         wakeups.notify();
-        done
+        result
     }
 
     /// Returns the index and the number of partitions of the topic that has this name now.
@@ -245,17 +238,19 @@ impl Groups {
         self.check_writable()?;
         let instance = joining.instance_id.clone();
         let losses = Arc::clone(&joining.signal.losses);
-        let names: Vec<Arc<str>> = joining.assignors.iter().map(|a| Arc::clone(&a.name)).collect();
-        for name in &names {
+        let assignor_names: Vec<Arc<str>> = joining.assignors.iter().map(|a| Arc::clone(&a.name)).collect();
+        for name in &assignor_names {
             check_text("partition.assignment.strategy", name, GROUP_TEXT_BYTES_MAX)?;
         }
-        let no = self.with_state(cell, |state, now, wakeups| {
+        let joined = self.with_state(cell, |state, now, wakeups| {
             let no = state.join(joining, now, &|name| self.lookup_topic(name), wakeups)?;
             state.member(no).map(|(id, _)| (no, Arc::clone(id)))
         });
-        let Some((no, member_id)) = no else {
+        let Some((no, member_id)) = joined else {
             let group = cell.id.to_string();
-            return Err(ErrorKind::InconsistentStrategies { group, strategies: names.join(", ") }.into());
+            return Err(
+                ErrorKind::InconsistentStrategies { group, strategies: assignor_names.join(", ") }.into()
+            );
         };
         // The timer may be asleep for long and does not know the deadline of the new member.
         self.env.flush.timer.wake();
@@ -301,9 +296,9 @@ impl Groups {
                     })
                 });
             match step {
-                Ok(Some(handover)) => return Ok(handover),
+                Ok(Some(change)) => return Ok(change),
                 Ok(None) => self.plan(&handle.cell)?,
-                Err(gone) => return Err(handle.error(gone)),
+                Err(removal_reason) => return Err(handle.error(removal_reason)),
             }
         }
     }
@@ -314,10 +309,11 @@ impl Groups {
         let Some(plan) = self.with_state(cell, |state, now, wakeups| state.plan(now, wakeups)) else {
             return Ok(());
         };
+        // Dropping this guard, even if the assignor panics, lets other threads compute a target.
         let planning = Planning { groups: self, cell };
-        let answer = plan.assignor.assign(&plan.spec);
+        let proposed_target = plan.assignor.assign(&plan.spec);
         let installed =
-            self.with_state(cell, |state, now, wakeups| state.install(&plan, &answer, now, wakeups));
+            self.with_state(cell, |state, now, wakeups| state.install(&plan, &proposed_target, now, wakeups));
         drop(planning);
         match installed {
             Installed::Outdated => Ok(()),
@@ -359,13 +355,13 @@ impl Groups {
     /// log.
     pub(crate) fn leave(&self, handle: &MemberHandle) {
         let now_ms = self.env.clock.now_ms();
-        let empty = self.with_state(&handle.cell, |state, now, wakeups| {
+        let is_group_empty = self.with_state(&handle.cell, |state, now, wakeups| {
             state.leave(handle.no, now, now_ms, wakeups);
             state.is_empty()
         });
         // The session timeout of a static member starts now.
         self.env.flush.timer.wake();
-        if empty && !self.topics.is_closed() {
+        if is_group_empty && !self.topics.is_closed() {
             // A failed write is reported and retried later.
             let _ = self.write_members(&handle.cell);
         }
@@ -416,9 +412,9 @@ impl Drop for Planning<'_> {
 }
 
 impl MemberHandle {
-    fn error(&self, gone: RemovalReason) -> Error {
+    fn error(&self, removal_reason: RemovalReason) -> Error {
         let group = self.cell.id.to_string();
-        match (gone, &self.instance) {
+        match (removal_reason, &self.instance) {
             (RemovalReason::Fenced, Some(instance)) => {
                 ErrorKind::FencedInstance { group, instance_id: instance.to_string() }
             }
@@ -429,6 +425,14 @@ impl MemberHandle {
 }
 
 impl GroupCell {
+    /// Restores `keeps_offsets` from the stored offsets. Returns the epoch in the log's last record about the members,
+    /// and whether that record lists any.
+    fn restore_from(&self, replay: &replay::Replay) -> Option<(i32, bool)> {
+        let group = replay.groups.get(&*self.id)?;
+        self.set_keeps_offsets(group.offsets().any(|(_, _, value)| value.is_kept()));
+        group.listed.as_ref().map(|listed| (listed.generation, listed.members > 0))
+    }
+
     fn keeps_offsets(&self) -> bool {
         self.keeps_offsets.load(Ordering::SeqCst)
     }

@@ -143,11 +143,11 @@ impl Written {
         changes: &[Change],
         batches: &mut [Sealed],
     ) -> Result<Offset> {
-        let before = self.end_in(log);
-        let mut end = before;
+        let end_before = self.end_in(log);
+        let mut end = end_before;
         let appended = log.append_without_notifying(batches, &mut end);
         // A failed call may have appended some of the batches, so `end` decides and not the result.
-        if end != before {
+        if end != end_before {
             self.note(log, end);
             for change in changes {
                 let Change::Offset { topic, partition, value } = change else { continue };
@@ -229,12 +229,12 @@ impl Groups {
         let cell = self.cells.lock().get(group).cloned()?;
         let written = cell.commits.lock();
         let log = written.log.upgrade()?;
-        let last = written.offsets.get(at)?;
-        let end = last.as_ref().map_or(written.end, |last| last.end);
+        let last_offset = written.offsets.get(at)?;
+        let end = last_offset.as_ref().map_or(written.end, |last_offset| last_offset.end);
         if log.high_watermark() >= end {
             return None;
         }
-        Some(UnsyncedOffset { offset: last.as_ref().map(|last| last.offset), log, end })
+        Some(UnsyncedOffset { offset: last_offset.as_ref().map(|last_offset| last_offset.offset), log, end })
     }
 
     /// Returns the log that stores a group's records. Creates the offsets topic if it does not exist.
@@ -279,11 +279,12 @@ impl Groups {
                 if replay.next() < written.end_in(&log) {
                     return Ok(None);
                 }
-                let nothing = GroupOffsets::default();
-                let changes = decide(replay.groups.get(&cell.id).unwrap_or(&nothing), written)?;
+                let empty_group = GroupOffsets::default();
+                let changes = decide(replay.groups.get(&cell.id).unwrap_or(&empty_group), written)?;
                 drop(replay);
                 let mut batches = encode(&cell.id, &changes, now_ms, None)?;
-                Ok(Some((written.append(&log, &changes, &mut batches)?, changes.len())))
+                let end = written.append(&log, &changes, &mut batches)?;
+                Ok(Some((end, changes.len())))
             });
             if let Some((end, count)) = outcome? {
                 log.wait_committed(end, None)?;
@@ -297,7 +298,7 @@ impl Groups {
     pub(super) fn write_members(&self, cell: &GroupCell) -> Result<()> {
         let Some(log) = self.log_of(&cell.id)? else { return Ok(()) };
         let now_ms = self.env.clock.now_ms();
-        let written = writing(cell, &log, |written| {
+        let outcome = writing(cell, &log, |written| {
             let value = {
                 let mut state = cell.state.lock();
                 if !std::mem::take(&mut state.unwritten) {
@@ -309,11 +310,11 @@ impl Groups {
             let mut batches = encode(&cell.id, &changes, now_ms, None)?;
             written.append(&log, &changes, &mut batches).map(drop)
         });
-        self.env.failures.report(Work::Groups, format_args!("members of {}", cell.id), &written);
-        if written.is_err() {
+        self.env.failures.report(Work::Groups, format_args!("members of {}", cell.id), &outcome);
+        if outcome.is_err() {
             cell.state.lock().unwritten = true;
         }
-        written
+        outcome
     }
 
     /// Returns the replay of a log, after it has read all committed records and applied the transactions that are
@@ -321,7 +322,7 @@ impl Groups {
     pub(super) fn replay(&self, log: &Arc<Log>) -> Result<Arc<Mutex<Replay>>> {
         let new = || Arc::new(Mutex::ranked(Rank::Replay, Replay::new(log.partition())));
         let replay = Arc::clone(self.replays.lock().entry(log.partition()).or_insert_with(new));
-        let frozen = self.env.freeze_clock();
+        let frozen_clock = self.env.freeze_clock();
         // A committed transaction may not have its marker yet. A read-only store takes the outcomes from the writer's
         // decisions, and a writable one from memory.
         let decisions = self.env.decisions_around(|| {
@@ -344,7 +345,7 @@ impl Groups {
             }
             replay.is_damaged()
         };
-        drop(frozen);
+        drop(frozen_clock);
         // Damage expires when the offsets that it can have hidden would have expired.
         if is_damaged && let Some(retention_ms) = self.retention.ms {
             let now = self.env.checked_now();
@@ -361,12 +362,12 @@ impl Groups {
         cell.wait_for_transactions()?;
         let Some(log) = self.log_of(&cell.id)? else { return Ok(None) };
         self.write_moved(Some(&cell.id))?;
-        let readable = self.env.producers.outcomes.check_readable();
+        let outcomes_readable = self.env.producers.outcomes.check_readable();
         let replay = self.replay_after_own_writes(cell, &log)?;
-        if readable.is_err() && replay.lock().has_open_transactions() {
+        if outcomes_readable.is_err() && replay.lock().has_open_transactions() {
             // The outcomes cannot be read, and the open transactions may be committed. With its older offsets, the
             // group would process records twice.
-            readable?;
+            outcomes_readable?;
         }
         Ok(Some(replay))
     }
@@ -409,10 +410,10 @@ impl Groups {
         };
         let stored: Vec<Result<Option<OffsetAndMetadata>>> = {
             let replay = replay.lock();
-            let of = |(topic, partition): &(&str, i32)| {
+            let stored_offset_of = |(topic, partition): &(&str, i32)| {
                 Ok(replay.committed(&cell.id, topic, *partition)?.map(OffsetAndMetadata::of))
             };
-            partitions.iter().map(of).collect()
+            partitions.iter().map(stored_offset_of).collect()
         };
         // A read-only store cannot move offsets back, so it limits them to the log end here.
         let at_most_end =
@@ -425,14 +426,14 @@ impl Groups {
         Ok(partitions.iter().zip(stored).map(at_most_end).collect())
     }
 
-    /// Returns all stored offsets of a group, including its starts, by topic and partition. The partitions in `others`
-    /// are in the result even without an offset.
+    /// Returns all stored offsets of a group, including its starts, by topic and partition. The partitions in
+    /// `extra_partitions` are in the result even without an offset.
     pub(super) fn all_stored(
         &self,
         cell: &GroupCell,
-        others: impl IntoIterator<Item = (Arc<str>, i32)>,
+        extra_partitions: impl IntoIterator<Item = (Arc<str>, i32)>,
     ) -> Result<Vec<(TopicPartition, Option<OffsetAndMetadata>)>> {
-        let known: Option<Result<SortedSet<_>>> = self.with_replay(cell, |replay| {
+        let stored_partitions: Option<Result<SortedSet<_>>> = self.with_replay(cell, |replay| {
             replay.check_offsets_of(&cell.id)?;
             let group = replay.groups.get(&cell.id);
             // A subscription by pattern is stored as an offset in `__consumer_offsets`, and is no real one.
@@ -442,13 +443,13 @@ impl Groups {
                 .into_iter()
                 .flat_map(|group| &group.topics)
                 .filter(|(topic, _)| !is_pattern_marker(topic));
-            let known = topics.flat_map(|(topic, partitions)| {
+            let stored_partitions = topics.flat_map(|(topic, partitions)| {
                 partitions.keys().map(|partition| (Arc::clone(topic), *partition))
             });
-            Ok(known.collect())
+            Ok(stored_partitions.collect())
         })?;
-        let mut all = known.transpose()?.unwrap_or_default();
-        all.extend(others);
+        let mut all = stored_partitions.transpose()?.unwrap_or_default();
+        all.extend(extra_partitions);
         let names: Vec<(&str, i32)> = all.iter().map(|(topic, partition)| (&**topic, *partition)).collect();
         let stored = self.stored(cell, &names)?;
         let with_name =
@@ -486,22 +487,22 @@ impl GroupPositions for Positions {
     }
 }
 
-/// Encodes records about a group. `writer` is the identity of the transaction to which they belong, and its next
+/// Encodes records about a group. `transaction` is the identity of the transaction to which they belong, and its next
 /// sequence number.
 pub(super) fn encode(
     group: &str,
     changes: &[Change],
     now_ms: i64,
-    mut writer: Option<(&Identity, i32)>,
+    mut transaction: Option<(&Identity, i32)>,
 ) -> Result<Vec<Sealed>> {
     let mut batches = Vec::new();
     // About 128 bytes for each record.
     let mut builder = BatchBuilder::new(changes.len().min(1_000) * 128);
     let mut seal = |builder: &mut BatchBuilder| -> Result<Sealed> {
-        if let Some((identity, next)) = &mut writer {
-            builder.producer(identity.id, identity.epoch, *next);
+        if let Some((identity, next_sequence)) = &mut transaction {
+            builder.producer(identity.id, identity.epoch, *next_sequence);
             builder.transactional();
-            *next = increment_sequence(*next, builder.count() as i32);
+            *next_sequence = increment_sequence(*next_sequence, builder.count() as i32);
         }
         Ok(builder.seal(Compression::None, None, &mut Vec::new())?)
     };
@@ -534,16 +535,16 @@ pub(super) fn writing<T>(
     // An append reads the clock, and may let a sync go first that notifies other threads. Both can run the
     // user's code. So the clock is read before the lock is taken, and the notifications wait until it is
     // released.
-    let hold = callback::DelayedNotifications::begin();
-    let frozen = log.freeze_clock();
-    let (result, appended) = {
+    let delayed_notifications = callback::DelayedNotifications::begin();
+    let frozen_clock = log.freeze_clock();
+    let (result, has_appended) = {
         let mut written = cell.commits.lock();
-        let before = written.end_in(log);
+        let end_before = written.end_in(log);
         let result = work(&mut written);
-        (result, written.end_in(log) != before)
+        (result, written.end_in(log) != end_before)
     };
-    drop(frozen);
-    drop(hold);
-    log.notify_appended(appended);
+    drop(frozen_clock);
+    drop(delayed_notifications);
+    log.notify_appended(has_appended);
     result
 }

@@ -130,10 +130,9 @@ impl Replay {
             match self.cursor.replay(log, ReadOptions::for_replay())? {
                 Some(CursorItem::Records(records)) => {
                     // Offsets between the cursor and the first batch may be lost too.
-                    self.note_missing(
-                        log,
-                        from..records.batches().next().map_or(from, |first| first.base_offset()),
-                    );
+                    let first_base_offset =
+                        records.batches().next().map_or(from, |first| first.base_offset());
+                    self.note_missing(log, from..first_base_offset);
                     self.apply_batches(&records);
                 }
                 Some(CursorItem::Gap(offsets)) => self.note_missing(log, offsets),
@@ -194,8 +193,8 @@ impl Replay {
     ) -> impl Iterator<Item = (&Arc<str>, &OffsetValue)> {
         // Search the groups only if any has ever committed beyond `end`.
         let highest = self.highest.get(topic).and_then(|partitions| partitions.get(&partition));
-        let is_any_behind = highest.is_some_and(|highest| *highest > end);
-        let groups = is_any_behind.then_some(&self.groups);
+        let is_any_beyond_end = highest.is_some_and(|highest| *highest > end);
+        let groups = is_any_beyond_end.then_some(&self.groups);
         groups.into_iter().flatten().filter_map(move |(id, group)| {
             Some((id, group.offset(topic, partition).filter(|value| value.done_to() > end)?))
         })
@@ -214,13 +213,13 @@ impl Replay {
                 Some(ControlType::Abort) => self.pending.retain(|(id, _), _| *id != producer_id),
                 Some(_) => {}
                 None if batch.is_transactional() => {
-                    let owned = |bytes: Option<&[u8]>| bytes.map(<[u8]>::to_vec);
+                    let to_vec = |bytes: Option<&[u8]>| bytes.map(<[u8]>::to_vec);
                     let pending = self.pending.entry((producer_id, batch.producer_epoch())).or_default();
                     for record in batch.records() {
                         pending.push(UncommittedRecord {
                             at: record.offset(),
-                            key: owned(record.key()),
-                            value: owned(record.value()),
+                            key: to_vec(record.key()),
+                            value: to_vec(record.value()),
                         });
                     }
                 }
@@ -262,53 +261,63 @@ impl Replay {
     fn apply(&mut self, at: Offset, key: Option<&[u8]>, value: Option<&[u8]>) {
         match key.map(Key::decode) {
             Some(Ok(Key::Offset { group, topic, partition })) => {
-                let partitions = entry(&mut entry(&mut self.groups, &group).topics, &topic);
-                if partitions.get(&partition).is_none_or(|entry| entry.at < at) {
-                    match value {
-                        Some(value) => {
-                            let value = OffsetValue::decode(value);
-                            // An invalid value is stored too, so that reading the offset returns an error.
-                            let committed = value.as_ref().map_or(0, OffsetValue::done_to);
-                            partitions.insert(partition, OffsetEntry { at, value });
-                            let highest = self.highest.entry(topic.as_str().into()).or_default();
-                            let highest = highest.entry(partition).or_default();
-                            *highest = committed.max(*highest);
-                        }
-                        None => {
-                            partitions.remove(&partition);
-                            // Remember the deletion, so that the earlier damage does not make the missing offset an
-                            // error.
-                            if !self.damage.is_empty() {
-                                let deleted_after_damage = (group.clone(), topic.clone(), partition);
-                                self.deleted_after_damage.insert(deleted_after_damage, at);
-                            }
-                        }
-                    }
-                }
-                if partitions.is_empty() {
-                    self.group(&group).topics.remove(topic.as_str());
-                    self.drop_if_empty(&group);
-                }
+                self.apply_offset(at, &group, &topic, partition, value)
             }
-            Some(Ok(Key::Group { group })) => {
-                let known = self.group(&group);
-                if known.listed.as_ref().is_none_or(|listed| listed.at < at) {
-                    // A value that cannot be decoded is ignored; this loses no offset.
-                    let value = value.and_then(|value| GroupValue::decode(value).ok());
-                    known.listed = value.map(|value| Listed {
-                        at,
-                        generation: value.generation,
-                        state_ms: value.state_ms,
-                        has_type: !value.protocol_type.is_empty(),
-                        members: value.members.len(),
-                    });
-                }
-                self.drop_if_empty(&group);
-            }
+            Some(Ok(Key::Group { group })) => self.apply_members(at, &group, value),
             // Kinds of records that this version does not know, and keys that cannot be decoded.
             // Committed offsets are never stored under such a key.
             Some(Ok(Key::Other(_)) | Err(_)) | None => {}
         }
+    }
+
+    /// Applies the record at `at`, which commits an offset or, without a value, deletes it. A later record about the
+    /// same partition takes precedence.
+    fn apply_offset(&mut self, at: Offset, group: &str, topic: &str, partition: i32, value: Option<&[u8]>) {
+        let partitions = entry(&mut entry(&mut self.groups, group).topics, topic);
+        let is_newest = partitions.get(&partition).is_none_or(|entry| entry.at < at);
+        if is_newest {
+            match value {
+                Some(value) => {
+                    let value = OffsetValue::decode(value);
+                    let done_to = value.as_ref().map_or(0, OffsetValue::done_to);
+                    // An invalid value is stored too, so that reading the offset returns an error.
+                    partitions.insert(partition, OffsetEntry { at, value });
+                    let highest = self.highest.entry(topic.into()).or_default();
+                    let highest = highest.entry(partition).or_default();
+                    *highest = done_to.max(*highest);
+                }
+                None => {
+                    partitions.remove(&partition);
+                    // Remember the deletion, so that the earlier damage does not make the missing offset an error.
+                    if !self.damage.is_empty() {
+                        self.deleted_after_damage.insert((group.to_owned(), topic.to_owned(), partition), at);
+                    }
+                }
+            }
+        }
+        if partitions.is_empty() {
+            self.group(group).topics.remove(topic);
+            self.drop_if_empty(group);
+        }
+    }
+
+    /// Applies the record at `at`, which lists the members of a group or, without a value, deletes that list. A later
+    /// record about the members takes precedence.
+    fn apply_members(&mut self, at: Offset, group: &str, value: Option<&[u8]>) {
+        let stored = self.group(group);
+        let is_newest = stored.listed.as_ref().is_none_or(|listed| listed.at < at);
+        if is_newest {
+            // A value that cannot be decoded is ignored; this loses no offset.
+            let value = value.and_then(|value| GroupValue::decode(value).ok());
+            stored.listed = value.map(|value| Listed {
+                at,
+                generation: value.generation,
+                state_ms: value.state_ms,
+                has_type: !value.protocol_type.is_empty(),
+                members: value.members.len(),
+            });
+        }
+        self.drop_if_empty(group);
     }
 
     fn group(&mut self, id: &str) -> &mut GroupOffsets {
@@ -329,11 +338,11 @@ impl Replay {
             || self.deleted_after_damage.get(&(group.to_owned(), topic.to_owned(), partition)).copied();
         // Damage after the stored record may hide a newer one. Without a record, any damage may hide one, unless it has
         // expired or the offset was deleted after it.
-        let hides = |damage: &&Damage| match entry {
+        let may_hide_commit = |damage: &&Damage| match entry {
             Some(entry) => entry.at < damage.offsets.start,
             None => !damage.is_expired && deleted_after_damage().is_none_or(|at| at < damage.offsets.start),
         };
-        if let Some(damage) = self.damage.iter().rfind(hides) {
+        if let Some(damage) = self.damage.iter().rfind(may_hide_commit) {
             return Err(damage.error(group, topic, partition));
         }
         match entry {

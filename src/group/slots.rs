@@ -69,25 +69,22 @@ impl Slots {
     ) -> bool {
         let mut changed = false;
         for name in names {
-            let now = lookup_topic(&name);
-            let known = self.by_name.get(&name).copied();
-            // `same` is set if the slot belongs to the topic that has the name now.
-            let same = known.zip(now).and_then(|(at, (instance, partitions))| {
-                let slot = self.topics.get_mut(at).filter(|slot| slot.instance == instance)?;
-                Some((slot, partitions))
-            });
-            if let Some((slot, partitions)) = same {
-                changed |= slot.partitions != partitions;
-                slot.grow(partitions);
-                continue;
+            let current_topic = lookup_topic(&name);
+            let slot_index = self.by_name.get(&name).copied();
+            if let Some(slot) = slot_index.and_then(|index| self.topics.get_mut(index)) {
+                if let Some((instance, partitions)) = current_topic
+                    && slot.instance == instance
+                {
+                    changed |= slot.partitions != partitions;
+                    slot.grow(partitions);
+                    continue;
+                }
+                // The slot's topic was deleted. The slot stays, because members may still refer to its index.
+                slot.partitions = 0;
             }
-            changed |= known.is_some() || now.is_some();
-            // The slot of a deleted topic stays, because members may still refer to its index.
-            if let Some(deleted) = known.and_then(|at| self.topics.get_mut(at)) {
-                deleted.partitions = 0;
-            }
+            changed |= slot_index.is_some() || current_topic.is_some();
             self.by_name.remove(&name);
-            if let Some((instance, partitions)) = now {
+            if let Some((instance, partitions)) = current_topic {
                 let mut slot = TopicSlot {
                     name: Arc::clone(&name),
                     instance,

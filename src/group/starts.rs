@@ -49,6 +49,13 @@ pub(crate) enum Route {
     Pattern,
 }
 
+impl Route {
+    /// Returns `true` if the consumer subscribes, and so is a member of the group.
+    fn is_member(self) -> bool {
+        self >= Route::Names
+    }
+}
+
 impl Groups {
     /// Returns what the group knows about the start of each of these partitions: a committed offset, a start that was
     /// stored or that an earlier member chose, or else whether the group has a history in the topic.
@@ -69,21 +76,23 @@ impl Groups {
             let (Some(log), Ok(Some(stored))) = (&log, stored) else { continue };
             topics_with_history.insert(topic.index);
             // For a member, remember the stored offset, so that a commit of the same position writes nothing.
-            if route >= Route::Names {
+            if route.is_member() {
                 let at = TopicPartition { topic: topic.name.shared(), partition: *partition };
                 cell.commits.lock().remember_read(log, &at, topic.index, stored);
             }
         }
         let had_pattern = self.with_replay(cell, |replay| {
             let group = replay.groups.get(&cell.id)?;
-            for (topic, _) in partitions.chunk_by(|a, b| a.0.index == b.0.index).filter_map(<[_]>::first) {
+            for (topic, _) in
+                partitions.chunk_by(|(a, _), (b, _)| a.index == b.index).filter_map(<[_]>::first)
+            {
                 // With `assign`, a mere start in another partition does not count: programs that share a topic in this
                 // way begin its partitions independently.
-                let counts = |partition| {
+                let counts_as_history = |partition| {
                     let value = group.offset(topic.name.as_str(), partition);
                     route != Route::Partitions || value.is_none_or(|value| value.metadata != START)
                 };
-                if group.partitions(topic.name.as_str()).any(counts) {
+                if group.partitions(topic.name.as_str()).any(counts_as_history) {
                     topics_with_history.insert(topic.index);
                 }
             }
@@ -95,25 +104,26 @@ impl Groups {
         // `had_pattern` is `None` without an offsets topic, and `Some(None)` if the log does not have the group.
         let by_pattern =
             route == Route::Pattern && *slots.had_pattern.get_or_insert(had_pattern == Some(Some(true)));
-        let start =
-            |((topic, partition), stored): (&(&TopicInner, i32), Result<Option<OffsetAndMetadata>>)| {
-                let mut slot = if route >= Route::Names {
-                    slots.find_mut(topic.name.as_str(), topic.index)
-                } else {
-                    None
-                };
-                let was_read = by_pattern || topics_with_history.contains(&topic.index);
-                let was_read = slot.as_mut().map_or(was_read, |slot| *slot.was_read.get_or_insert(was_read));
-                Ok(match (stored?, slot.as_ref().and_then(|slot| slot.starts.get(partition).copied())) {
-                    (Some(stored), _) if stored.is_start() => GroupStart::Stored(stored.offset),
-                    (Some(stored), _) => GroupStart::Committed(stored.offset),
-                    (None, Some(noted)) => GroupStart::Noted(noted),
-                    _ if slot.is_some_and(|slot| *partition as u32 >= slot.first_new) => GroupStart::New,
-                    _ if was_read => GroupStart::Added,
-                    _ => GroupStart::Open,
-                })
-            };
-        Ok(partitions.iter().zip(stored).map(start).collect())
+        let mut starts = Vec::with_capacity(partitions.len());
+        for ((topic, partition), stored) in partitions.iter().zip(stored) {
+            let mut slot =
+                if route.is_member() { slots.find_mut(topic.name.as_str(), topic.index) } else { None };
+            let mut was_read = by_pattern || topics_with_history.contains(&topic.index);
+            if let Some(slot) = &mut slot {
+                was_read = *slot.was_read.get_or_insert(was_read);
+            }
+            let noted_start = slot.as_ref().and_then(|slot| slot.starts.get(partition).copied());
+            let is_new_partition = slot.is_some_and(|slot| *partition as u32 >= slot.first_new);
+            starts.push(stored.map(|stored| match (stored, noted_start) {
+                (Some(stored), _) if stored.is_start() => GroupStart::Stored(stored.offset),
+                (Some(stored), _) => GroupStart::Committed(stored.offset),
+                (None, Some(noted_start)) => GroupStart::Noted(noted_start),
+                _ if is_new_partition => GroupStart::New,
+                _ if was_read => GroupStart::Added,
+                _ => GroupStart::Open,
+            }));
+        }
+        Ok(starts)
     }
 
     /// Notes where a member begins to read a partition, unless an earlier owner has begun.
@@ -134,12 +144,13 @@ impl Groups {
     ) -> Result<()> {
         let commit_ms = self.env.clock.now_ms();
         let decide = |group: &GroupOffsets, written: &Written| {
-            if route < Route::Names {
+            if !route.is_member() {
                 cell.check_empty(&cell.state.lock())?;
             }
             // Skip the topics that were deleted or created again meanwhile.
             let starts = starts.iter().filter(|(topic, ..)| {
-                self.lookup_topic(topic.name.as_str()).is_some_and(|now| now.0 == topic.index)
+                self.lookup_topic(topic.name.as_str())
+                    .is_some_and(|(current_index, _)| current_index == topic.index)
             });
             let starts =
                 starts.map(|(topic, partition, offset)| (topic.name.shared(), *partition, *offset, START));

@@ -57,7 +57,7 @@ impl Coordinator {
         }
         let mut members: Vec<(&MemberNo, &Member)> = self.members.iter().collect();
         sort_by(&mut members, |(_, a), (_, b)| a.id.cmp(&b.id));
-        let (nos, members): (Vec<MemberNo>, Vec<&Member>) =
+        let (member_nos, members): (Vec<MemberNo>, Vec<&Member>) =
             members.into_iter().map(|(no, m)| (*no, m)).unzip();
         // `join` checked that all members have an assignor in common.
         let chosen = choose(&members)?;
@@ -65,19 +65,32 @@ impl Coordinator {
         let name = Arc::clone(&chosen.name);
         // Sorted by name.
         let topics: Vec<usize> = self.wanted().iter().filter_map(|name| self.slots.find(name)).collect();
-        // Maps the group's index of a topic to its index in `spec`.
+        let member_specs = self.member_specs(&members, &topics);
+        let topic_specs = topics.iter().filter_map(|slot| self.slots.get(*slot));
+        let topic_specs =
+            topic_specs.map(|slot| TopicSpec { name: Arc::clone(&slot.name), partitions: slot.partitions });
+        let spec = GroupSpec { topics: topic_specs.collect(), members: member_specs };
+        let plan = Plan { assignor, name, spec, epoch: self.epoch, topics, members: member_nos };
+        self.set_planning(true, now, wakeups);
+        Some(plan)
+    }
+
+    /// Describes these members for the assignor. `topics` has the group's index of each topic that the assignor sees.
+    fn member_specs(&self, members: &[&Member], topics: &[usize]) -> Vec<MemberSpec> {
+        // Maps the group's index of a topic to its index in `topics`.
         let mut index_of: Vec<Option<usize>> = vec![None; self.slots.len()];
         for (index, slot) in topics.iter().enumerate() {
             index_of[*slot] = Some(index);
         }
         let mut specs: Vec<MemberSpec> = Vec::with_capacity(members.len());
-        let mut last: Option<&Member> = None;
-        for member in members {
+        let mut previous_member: Option<&Member> = None;
+        for &member in members {
             // Most members of a group have the same subscription.
-            let same = last.filter(|last| last.joining.wanted == member.joining.wanted).and(specs.last());
-            let indexes = match same {
-                Some(spec) => spec.topics.clone(),
-                None => {
+            let has_same_subscription =
+                previous_member.is_some_and(|previous| previous.joining.wanted == member.joining.wanted);
+            let indexes = match specs.last() {
+                Some(previous_spec) if has_same_subscription => previous_spec.topics.clone(),
+                _ => {
                     let slots = member.joining.wanted.iter().filter_map(|name| self.slots.find(name));
                     slots.filter_map(|slot| index_of[slot]).collect()
                 }
@@ -96,15 +109,9 @@ impl Coordinator {
                 owned,
                 generation: member.targeted,
             });
-            last = Some(member);
+            previous_member = Some(member);
         }
-        let topic_specs = topics.iter().filter_map(|slot| self.slots.get(*slot));
-        let topic_specs =
-            topic_specs.map(|slot| TopicSpec { name: Arc::clone(&slot.name), partitions: slot.partitions });
-        let spec = GroupSpec { topics: topic_specs.collect(), members: specs };
-        let plan = Plan { assignor, name, spec, epoch: self.epoch, topics, members: nos };
-        self.set_planning(true, now, wakeups);
-        Some(plan)
+        specs
     }
 
     /// Makes the result of an assignor the target, if it is valid and the group has not changed.
@@ -127,7 +134,7 @@ impl Coordinator {
         let targets = plan.members.iter().zip(answer);
         let targets = targets.map(|(no, share)| (*no, share.iter().filter_map(to_ref).collect())).collect();
         self.assignor = Some(Arc::clone(&plan.name));
-        self.follow(targets, now, wakeups);
+        self.install_targets(targets, now, wakeups);
         Installed::Accepted
     }
 }
@@ -138,12 +145,12 @@ fn check(spec: &GroupSpec, answer: &[Vec<PartitionIndex>]) -> Result<(), String>
     if answer.len() != spec.members.len() {
         return Err(format!("it has shares for {} members instead of {}", answer.len(), spec.members.len()));
     }
-    let mut given: Vec<Vec<bool>> =
+    let mut assigned_flags: Vec<Vec<bool>> =
         spec.topics.iter().map(|topic| vec![false; topic.partitions as usize]).collect();
     for (member, share) in spec.members.iter().zip(answer) {
         for index in share {
             let name = || spec.topics.get(index.topic).map_or("?", |topic| &*topic.name);
-            let is_assigned = given.get_mut(index.topic).and_then(|topic| {
+            let is_assigned = assigned_flags.get_mut(index.topic).and_then(|topic| {
                 let partition = usize::try_from(index.partition).ok()?;
                 topic.get_mut(partition)
             });

@@ -71,15 +71,15 @@ impl TxnOffsets {
     pub(crate) fn check(&self, began: Moment) -> Result<()> {
         let GroupMetadata { groups, cell, by, taken, losses, .. } = &self.member;
         groups.check_now(cell, by, &self.offsets)?;
-        for (at, lost) in losses.unfinished_since(began.min(*taken)) {
+        for (at, unfinished) in losses.unfinished_since(began.min(*taken)) {
             let offset = self.offsets.iter().rfind(|new| new.at == at).map(|new| new.offset.offset);
             let is_repeated = match offset {
                 // The partition was lost during the transaction, which may have results of records that the next owner
                 // reads again.
-                _ if lost.at > began => self.are_positions || offset.is_some(),
+                _ if unfinished.at > began => self.are_positions || offset.is_some(),
                 // The partition was lost before the transaction began. A program may keep one `GroupMetadata` for all
                 // transactions, so refuse only if these records have been committed since.
-                Some(offset) if offset <= lost.end => {
+                Some(offset) if offset <= unfinished.end => {
                     let committed =
                         groups.committed(cell, &[(&at.topic, at.partition)])?.pop().transpose()?;
                     committed.flatten().is_some_and(|committed| offset <= committed.offset)
@@ -148,12 +148,14 @@ impl PendingOffsets {
         let cell = &self.offsets.member.cell;
         {
             let mut written = cell.commits.lock();
-            written.in_doubt_transactions.retain(|(other, _)| *other != producer_id);
+            written.in_doubt_transactions.retain(|(in_doubt_id, _)| *in_doubt_id != producer_id);
             match outcome {
                 Ok(markers) => {
                     written.undecided = written.undecided.saturating_sub(1);
                     written.pending.retain(|commit| commit.number != self.number);
-                    // The offsets count from the marker on, so later reads must wait until it is committed.
+                    // The offsets count from the marker in the offsets log on, so later reads must wait until that
+                    // marker is committed. It is the one that follows the group's last append in the same log; `end_in`
+                    // is 0 for all other logs.
                     let marker = markers
                         .iter()
                         .find(|(log, end)| written.end_in(log) > 0 && written.end_in(log) < *end);
@@ -183,8 +185,8 @@ impl GroupCell {
     /// its thread may be needed for that.
     pub(super) fn wait_for_queued(&self) {
         let mut written = self.commits.lock();
-        let next = written.next_pending;
-        while written.pending.iter().any(|commit| commit.is_queued && commit.number < next)
+        let first_later_number = written.next_pending;
+        while written.pending.iter().any(|commit| commit.is_queued && commit.number < first_later_number)
             && !callback::is_inside()
         {
             self.decided.wait(&mut written);
@@ -195,8 +197,8 @@ impl GroupCell {
     /// Returns an error if one is in doubt.
     pub(super) fn wait_for_transactions(&self) -> Result<()> {
         let mut written = self.commits.lock();
-        let next = written.next_pending;
-        while written.pending.first().is_some_and(|commit| commit.number < next) {
+        let first_later_number = written.next_pending;
+        while written.pending.first().is_some_and(|commit| commit.number < first_later_number) {
             if let Some((_, doubt)) = written.in_doubt_transactions.first() {
                 return Err(doubt.clone());
             }

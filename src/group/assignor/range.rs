@@ -19,8 +19,9 @@ pub(super) fn assign(group: &GroupSpec) -> Vec<Vec<PartitionIndex>> {
         let mut partitions = group.partitions(topic);
         let per_member = partitions.len() / members.len();
         let remainder = partitions.len() % members.len();
-        for (at, &member) in members.iter().enumerate() {
-            shares[member].extend(partitions.by_ref().take(per_member + usize::from(at < remainder)));
+        for (rank, &member) in members.iter().enumerate() {
+            let count = if rank < remainder { per_member + 1 } else { per_member };
+            shares[member].extend(partitions.by_ref().take(count));
         }
     }
     shares

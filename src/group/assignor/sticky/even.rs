@@ -21,54 +21,54 @@ pub(super) fn assign(
             shares[owner].push(*partition);
         }
     }
-    // Every member gets at least `least` partitions, and `more` members get one more.
-    let least = all.len() / shares.len();
-    let more = all.len() % shares.len();
-    let most = least + usize::from(more > 0);
-    // `with_more` counts the members that keep one more. `under` has the members below `least`, and `exact` those with
-    // exactly `least`.
-    let mut with_more = 0;
-    let mut under = Vec::new();
-    let mut exact = VecDeque::new();
+    // Every member gets at least `min_share` partitions, and each of the `extra_partitions` goes to another member.
+    let min_share = all.len() / shares.len();
+    let extra_partitions = all.len() % shares.len();
+    let max_share = min_share + usize::from(extra_partitions > 0);
+    // `members_with_extra` counts the members that keep one more. `below_min` has the members below `min_share`, and
+    // `at_min` those with exactly `min_share`.
+    let mut members_with_extra = 0;
+    let mut below_min = Vec::new();
+    let mut at_min = VecDeque::new();
     for (member, share) in shares.iter_mut().enumerate() {
-        if share.len() < least {
-            under.push(member);
+        if share.len() < min_share {
+            below_min.push(member);
             continue;
         }
         // A member keeps the partitions with the lowest numbers, across all topics.
         share.sort_unstable_by_key(|partition| (partition.partition, partition.topic));
-        if share.len() >= most && with_more < more {
-            with_more += 1;
-            share.truncate(most);
+        if share.len() >= max_share && members_with_extra < extra_partitions {
+            members_with_extra += 1;
+            share.truncate(max_share);
         } else {
-            share.truncate(least);
-            exact.push_back(member);
+            share.truncate(min_share);
+            at_min.push_back(member);
         }
     }
 
-    let mut kept = vec![false; numbers.count];
+    let mut is_kept = vec![false; numbers.count];
     for partition in shares.iter().flatten() {
-        kept[numbers.of(partition)] = true;
+        is_kept[numbers.of(partition)] = true;
     }
-    // First the members below `least` get one partition each in turn. Then members with exactly `least` get
+    // First the members below `min_share` get one partition each in turn. Then members with exactly `min_share` get
     // one more.
     let mut turn = 0;
-    for partition in all.iter().filter(|partition| !kept[numbers.of(partition)]) {
-        let member = if under.is_empty() {
-            exact.pop_front()
+    for partition in all.iter().filter(|partition| !is_kept[numbers.of(partition)]) {
+        let member = if below_min.is_empty() {
+            at_min.pop_front()
         } else {
-            turn %= under.len();
-            Some(under[turn])
+            turn %= below_min.len();
+            Some(below_min[turn])
         };
         let Some(member) = member else { break };
         shares[member].push(*partition);
-        // The member came from `exact`, and has its one more now.
-        if under.get(turn) != Some(&member) {
+        // The member came from `at_min`, and has its one more now.
+        if below_min.get(turn) != Some(&member) {
             continue;
         }
-        if shares[member].len() == least {
-            under.remove(turn);
-            exact.push_back(member);
+        if shares[member].len() == min_share {
+            below_min.remove(turn);
+            at_min.push_back(member);
         } else {
             turn += 1;
         }

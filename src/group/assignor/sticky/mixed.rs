@@ -21,14 +21,15 @@ pub(super) fn assign(
     let mut balance = Balance::new(group, numbers, owned);
     let free = balance.keep_what_is_wanted();
     balance.deal(&free);
-    let contested = |partition: &PartitionIndex| balance.subscribers[partition.topic].len() >= 2;
-    let all: Vec<PartitionIndex> = balance.order.iter().copied().filter(contested).collect();
-    let free: Vec<PartitionIndex> = free.into_iter().filter(contested).collect();
+    let is_contested = |partition: &PartitionIndex| balance.subscribers[partition.topic].len() >= 2;
+    let contested_partitions: Vec<PartitionIndex> =
+        balance.order.iter().copied().filter(is_contested).collect();
+    let free: Vec<PartitionIndex> = free.into_iter().filter(is_contested).collect();
     // First move only the partitions that were just dealt, because that takes none from its earlier owner.
     if !balance.something_is_revoked {
         balance.even_out(&free);
     }
-    balance.even_out(&all);
+    balance.even_out(&contested_partitions);
     balance.undo_swaps();
     balance.shares()
 }
@@ -121,30 +122,31 @@ impl<'g> Balance<'g> {
     /// partition can move.
     fn even_out(&mut self, partitions: &[PartitionIndex]) {
         loop {
-            let before = self.moves.count;
+            let moves_before = self.moves.count;
             // By topic: the subscribed member with the fewest partitions, and the number of moves when it was
             // found. It is valid until the next move.
-            let mut least: HashMap<usize, (usize, usize)> = HashMap::new();
+            let mut least_loaded: HashMap<usize, (usize, usize)> = HashMap::new();
             for partition in partitions {
                 let number = self.numbers.of(partition);
                 let Some(owner) = self.owner[number] else { continue };
                 let is_worth_moving = |to: usize| self.sizes[owner] > self.sizes[to] + 1;
                 // Prefer the partition's previous owner, and otherwise the subscriber with the fewest partitions.
-                let back = self.owned.before[number].filter(|&member| {
+                let previous_owner = self.owned.previous_owner[number].filter(|&member| {
                     self.group.members[member].wants(partition.topic) && is_worth_moving(member)
                 });
-                let to = back.or_else(|| {
-                    // `usize::MAX` is no number of moves, so a topic without an entry is searched.
-                    let (at, member) = least.get(&partition.topic).copied().unwrap_or((usize::MAX, 0));
-                    let member = if at == self.moves.count { member } else { self.least(partition.topic)? };
-                    least.insert(partition.topic, (self.moves.count, member));
-                    Some(member).filter(|&member| is_worth_moving(member))
+                let to = previous_owner.or_else(|| {
+                    let member = match least_loaded.get(&partition.topic) {
+                        Some(&(moves_when_found, member)) if moves_when_found == self.moves.count => member,
+                        _ => self.least(partition.topic)?,
+                    };
+                    least_loaded.insert(partition.topic, (self.moves.count, member));
+                    is_worth_moving(member).then_some(member)
                 });
                 if let Some(to) = to {
                     self.give(partition, owner, to);
                 }
             }
-            if self.moves.count == before {
+            if self.moves.count == moves_before {
                 return;
             }
         }
@@ -159,10 +161,10 @@ impl<'g> Balance<'g> {
     /// before, that one moves back instead.
     fn give(&mut self, partition: &PartitionIndex, from: usize, to: usize) {
         let number = self.numbers.of(partition);
-        let back = self.moves.to_take_back(partition.topic, number, from, to);
-        let back = back.and_then(|number| Some((number, self.owner[number]?)));
+        let opposite_move = self.moves.to_take_back(partition.topic, number, from, to);
+        let opposite_move = opposite_move.and_then(|number| Some((number, self.owner[number]?)));
         // The other partition is taken only if that move evens the load too.
-        let (number, from) = match back {
+        let (number, from) = match opposite_move {
             Some((other, owner)) if self.sizes[owner] > self.sizes[to] + 1 => (other, owner),
             _ => (number, from),
         };
@@ -176,7 +178,7 @@ impl<'g> Balance<'g> {
     /// through moves by way of other members, each keeps its own.
     fn undo_swaps(&mut self) {
         // By topic, first owner and present owner: the partitions that moved this way and have no counterpart yet.
-        let mut went: HashMap<(usize, usize, usize), Vec<usize>> = HashMap::new();
+        let mut unmatched_moves: HashMap<(usize, usize, usize), Vec<usize>> = HashMap::new();
         for partition in &self.order {
             let topic = partition.topic;
             let number = self.numbers.of(partition);
@@ -184,9 +186,12 @@ impl<'g> Balance<'g> {
             if from == to {
                 continue;
             }
-            match went.get_mut(&(topic, to, from)).and_then(Vec::pop) {
-                Some(other) => (self.owner[number], self.owner[other]) = (Some(from), Some(to)),
-                None => went.entry((topic, from, to)).or_default().push(number),
+            match unmatched_moves.get_mut(&(topic, to, from)).and_then(Vec::pop) {
+                Some(counterpart) => {
+                    self.owner[number] = Some(from);
+                    self.owner[counterpart] = Some(to);
+                }
+                None => unmatched_moves.entry((topic, from, to)).or_default().push(number),
             }
         }
     }
@@ -220,16 +225,16 @@ impl Moves {
     /// Records a move. A partition that returns to its first owner no longer counts as moved.
     fn note(&mut self, topic: usize, number: usize, from: usize, to: usize) {
         self.count += 1;
-        let before = self.by_number.remove(&number);
-        if let Some(pair) = before
+        let earlier_move = self.by_number.remove(&number);
+        if let Some(pair) = earlier_move
             && let Some(numbers) = self.by_pair.get_mut(&(topic, pair))
         {
             numbers.remove(&number);
         }
-        let first = before.map_or(from, |(first, _)| first);
-        if first != to {
-            self.by_number.insert(number, (first, to));
-            self.by_pair.entry((topic, (first, to))).or_default().insert(number);
+        let first_owner = earlier_move.map_or(from, |(first_owner, _)| first_owner);
+        if first_owner != to {
+            self.by_number.insert(number, (first_owner, to));
+            self.by_pair.entry((topic, (first_owner, to))).or_default().insert(number);
         }
     }
 }

@@ -32,17 +32,20 @@ pub(super) struct Outcome {
 pub(super) fn assign(group: &GroupSpec) -> Outcome {
     let numbers = PartitionNumbers::new(group);
     let owned = Owned::new(group, &numbers);
-    let even = group.members.windows(2).all(|pair| pair[0].topics == pair[1].topics);
-    let mut assignment =
-        if even { even::assign(group, &numbers, &owned) } else { mixed::assign(group, &numbers, &owned) };
+    let have_same_topics = group.members.windows(2).all(|pair| pair[0].topics == pair[1].topics);
+    let mut assignment = if have_same_topics {
+        even::assign(group, &numbers, &owned)
+    } else {
+        mixed::assign(group, &numbers, &owned)
+    };
     let mut transferring = Vec::new();
     for (member, share) in assignment.iter_mut().enumerate() {
         share.sort_unstable();
-        let moves = |partition: &&PartitionIndex| {
+        let changes_owner = |partition: &&PartitionIndex| {
             let number = numbers.of(partition);
             owned.claimed[number] && owned.by[number] != Some(member)
         };
-        transferring.extend(share.iter().filter(moves).copied());
+        transferring.extend(share.iter().filter(changes_owner).copied());
     }
     transferring.sort_unstable();
     Outcome { assignment, transferring }
@@ -80,7 +83,7 @@ struct Owned {
     claimed: Vec<bool>,
     /// By partition number: the owner according to the newest claim that is older than the newest generation of the
     /// group.
-    before: Vec<Option<usize>>,
+    previous_owner: Vec<Option<usize>>,
 }
 
 impl Owned {
@@ -90,10 +93,10 @@ impl Owned {
         let mut owned = Owned {
             by: vec![None; numbers.count],
             claimed: vec![false; numbers.count],
-            before: vec![None; numbers.count],
+            previous_owner: vec![None; numbers.count],
         };
-        // By partition number: the generations of the claims in `by` and `before`, and the last member that has claimed
-        // it.
+        // By partition number: the generations of the claims in `by` and `previous_owner`, and the last member that has
+        // claimed it.
         let mut generations = vec![(i32::MIN, i32::MIN); numbers.count];
         let mut last_claim = vec![usize::MAX; numbers.count];
         for (member, spec) in group.members.iter().enumerate() {
@@ -103,16 +106,18 @@ impl Owned {
                     continue; // the same member lists it twice
                 }
                 owned.claimed[number] = true;
-                let (best, best_before) = &mut generations[number];
-                match spec.generation.cmp(best) {
+                let (owner_generation, previous_generation) = &mut generations[number];
+                match spec.generation.cmp(owner_generation) {
                     std::cmp::Ordering::Greater => {
-                        (owned.by[number], *best) = (Some(member), spec.generation)
+                        owned.by[number] = Some(member);
+                        *owner_generation = spec.generation;
                     }
                     std::cmp::Ordering::Equal => owned.by[number] = None,
                     std::cmp::Ordering::Less => {}
                 }
-                if spec.generation < newest && spec.generation > *best_before {
-                    (owned.before[number], *best_before) = (Some(member), spec.generation);
+                if spec.generation < newest && spec.generation > *previous_generation {
+                    owned.previous_owner[number] = Some(member);
+                    *previous_generation = spec.generation;
                 }
             }
         }
