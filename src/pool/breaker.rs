@@ -101,7 +101,7 @@ impl CircuitBreaker {
     /// trial. `is_trial` is what [`CircuitBreaker::begin`] returned for it.
     pub(super) fn failed(&mut self, is_trial: bool, now: Duration, config: &PoolConfig) {
         self.failures = self.failures.saturating_add(1);
-        let first = Duration::from_millis(config.breaker_pause_ms);
+        let initial_pause = Duration::from_millis(config.breaker_pause_ms);
         let longest = Duration::from_millis(config.breaker_pause_max_ms);
         let pause = match self.open_until {
             Some(_) if is_trial => (self.pause * 2).min(longest),
@@ -109,7 +109,7 @@ impl CircuitBreaker {
             Some(_) => return,
             // The breaker is disabled, or there were too few failures to open it.
             None if config.breaker_failures == 0 || self.failures < config.breaker_failures => return,
-            None => first,
+            None => initial_pause,
         };
         self.pause = pause;
         self.open_until = Some(now + pause);

@@ -57,14 +57,14 @@ impl Share {
         Share { of_buffer, least }
     }
 
-    /// Returns `true` if a partition that has buffered `held` has to be paused.
-    pub(super) fn is_full(&self, held: Amount) -> bool {
-        held.reaches(self.of_buffer) && held.reaches(self.least)
+    /// Returns `true` if a partition with this amount `buffered` has to be paused.
+    pub(super) fn is_full(&self, buffered: Amount) -> bool {
+        buffered.reaches(self.of_buffer) && buffered.reaches(self.least)
     }
 
-    /// Returns `true` if a partition that has buffered `held` is low enough to be resumed. One that is not has enough
-    /// records for a batch.
-    pub(super) fn is_low(&self, held: Amount) -> bool {
-        !(held.is_over_half_of(self.of_buffer) && held.is_over_half_of(self.least))
+    /// Returns `true` if a partition with this amount `buffered` is low enough to be resumed. One that is not has
+    /// enough records for a batch.
+    pub(super) fn is_low(&self, buffered: Amount) -> bool {
+        !(buffered.is_over_half_of(self.of_buffer) && buffered.is_over_half_of(self.least))
     }
 }

@@ -153,14 +153,14 @@ impl PoolContext {
 
     /// Records the outcome of the thread's last attempt, and blocks until it can begin the next one. Returns `None`
     /// when the pool stops.
-    pub(super) fn next(&self, thread: usize, mut last: Option<(Task, Outcome)>) -> Option<Task> {
+    pub(super) fn next(&self, thread: usize, mut last_attempt: Option<(Task, Outcome)>) -> Option<Task> {
         loop {
             // Counts the changes of the clock. If it changes after `now` was read, this thread must not sleep.
-            let changes = self.watch.changes();
+            let clock_changes = self.watch.changes();
             // The clock may be the user's code, so it is read without holding the lock.
             let now = catch_unwind(AssertUnwindSafe(|| self.clock.monotonic())).unwrap_or_else(|panic| {
                 // The pool stops, and the reader must not wait for this record. The next pool gets it again.
-                if let Some((task, _)) = last.take() {
+                if let Some((task, _)) = last_attempt.take() {
                     // Its transaction may be committed, so the reader must not commit its offset.
                     self.set_error(ErrorKind::Panicked { work: "read the clock" }.into());
                     self.change(|schedule| schedule.finish(task, 0));
@@ -169,7 +169,7 @@ impl PoolContext {
                 resume_unwind(panic)
             });
             let mut state = self.state.lock();
-            if let Some((task, outcome)) = last.take() {
+            if let Some((task, outcome)) = last_attempt.take() {
                 self.end_attempt(&mut state, thread, task, outcome, now);
             }
             // `None` means that the pool stops.
@@ -181,7 +181,7 @@ impl PoolContext {
             // Sleep only if there is no task, the reader need not be woken first, and the clock has not changed.
             if let Some(Next::Wait(due)) = next
                 && !needs_reader
-                && changes == self.watch.changes()
+                && clock_changes == self.watch.changes()
             {
                 self.work
                     .wait_until(&mut state, due.and_then(|due| self.watch.deadline(due.saturating_sub(now))));
@@ -208,25 +208,27 @@ impl PoolContext {
         now: Duration,
     ) -> bool {
         state.running[thread] = None;
-        let was_open = state.scheduler.breaker.view() != BreakerState::Closed;
-        let failed = match &outcome {
+        let breaker_was_open = state.scheduler.breaker.view() != BreakerState::Closed;
+        let handler_error = match &outcome {
             Outcome::Failed(failure) => Some(self.handler_failed(&task, failure.text.clone())),
             Outcome::Handled(_) | Outcome::Released => None,
         };
         let is_released = matches!(outcome, Outcome::Released);
         // Without one of these reasons, the attempt unblocks at most one record, which this thread takes itself.
-        let unblocks_others =
-            failed.is_some() || was_open || self.config.batch_records.is_some() || task.is_suspect;
+        let unblocks_others = handler_error.is_some()
+            || breaker_was_open
+            || self.config.batch_records.is_some()
+            || task.is_suspect;
         if let Err(error) = state.scheduler.end(task, outcome, now) {
             self.set_error(error);
         }
-        let is_open = state.scheduler.breaker.view() != BreakerState::Closed;
+        let breaker_is_open = state.scheduler.breaker.view() != BreakerState::Closed;
         // The store lists a failure while the breaker is open, and the entry is cleared when it closes. A released job
         // says nothing about the handler.
-        if (was_open || is_open) && !is_released && !self.is_stopping() {
+        if (breaker_was_open || breaker_is_open) && !is_released && !self.is_stopping() {
             let advice = "the pool pauses between attempts until one succeeds, so fix the cause";
-            let outcome = match failed {
-                Some(kind) if is_open => Err(Error::with_advice(kind, advice)),
+            let outcome = match handler_error {
+                Some(kind) if breaker_is_open => Err(Error::with_advice(kind, advice)),
                 _ => Ok(()),
             };
             self.report_to_store(Activity::Breaker, &outcome);
@@ -383,26 +385,28 @@ impl PoolContext {
     /// most `timeout` on the store's clock.
     pub(super) fn drain(&self, partitions: &[TopicPartition], timeout: Option<Duration>) {
         let _unavailable = self.mark_reader_blocked();
-        let mut begun = self.start_of_wait(self.clock.monotonic());
+        let mut wait_began = self.start_of_wait(self.clock.monotonic());
         // `leave` stops handing out records of a partition, and returns how many are still being handled. It can be
         // repeated.
         let leave =
             |schedule: &mut Schedule| partitions.iter().map(|name| schedule.leave(name)).sum::<usize>();
         self.change(leave);
         loop {
-            let changes = self.watch.changes();
+            let clock_changes = self.watch.changes();
             let now = self.clock.monotonic();
             // If the pool has begun to stop meanwhile, this also starts the timeout that its later drains share.
-            begun = begun.min(self.start_of_wait(now));
-            let left = timeout.map(|timeout| timeout.saturating_sub(now.saturating_sub(begun)));
+            wait_began = wait_began.min(self.start_of_wait(now));
+            let time_left = timeout.map(|timeout| timeout.saturating_sub(now.saturating_sub(wait_began)));
             let mut state = self.state.lock();
-            if leave(&mut state.scheduler.schedule) == 0 || left == Some(Duration::ZERO) {
+            let records_in_flight = leave(&mut state.scheduler.schedule);
+            if records_in_flight == 0 || time_left == Some(Duration::ZERO) {
                 return;
             }
-            // If the clock has changed since `now` was read, `left` is computed again instead.
-            if changes == self.watch.changes() {
+            // If the clock has changed since `now` was read, `time_left` is computed again instead.
+            if clock_changes == self.watch.changes() {
                 state.watchers += 1;
-                self.moved.wait_until(&mut state, left.and_then(|left| self.watch.deadline(left)));
+                self.moved
+                    .wait_until(&mut state, time_left.and_then(|time_left| self.watch.deadline(time_left)));
                 state.watchers -= 1;
             }
         }
@@ -444,7 +448,7 @@ impl PoolContext {
             is_paused: view.paused,
         });
         let partitions = partitions.collect();
-        let why =
+        let end_reason =
             || self.signal.result().map_or_else(|error| error.to_string(), |()| "it was stopped".to_owned());
         PoolProgress {
             partitions,
@@ -458,7 +462,7 @@ impl PoolContext {
             breaker,
             in_hand,
             last_error,
-            ended: self.is_stopping().then(why),
+            ended: self.is_stopping().then(end_reason),
             missing_topics: Vec::new(),
         }
     }
@@ -489,8 +493,9 @@ impl PoolContext {
         let deadline = Instant::now().checked_add(timeout);
         let mut ends: SortedMap<TopicPartition, Offset> = Default::default();
         loop {
-            // `moves` counts the changes of the progress, so that one between this snapshot and the wait is not missed.
-            let (views, moves) = {
+            // `moves_before` counts the changes of the progress so far, so that one between this snapshot and the wait
+            // is not missed.
+            let (views, moves_before) = {
                 let state = self.state.lock();
                 if self.is_stopping() {
                     // The error that has ended the pool is preferred to `Closed`.
@@ -505,9 +510,9 @@ impl PoolContext {
                     Some(end) => *end,
                     None => *ends.entry(view.name.clone()).or_insert(self.end_of(&view.name)?),
                 };
+                let is_done = view.done.is_some_and(|done| done >= end);
                 // The pool may not have noticed yet that the topic was deleted and created again.
-                caught_up &= view.done.is_some_and(|done| done >= end)
-                    && view.topic == self.topic_checksum(&view.name);
+                caught_up &= is_done && view.topic == self.topic_checksum(&view.name);
             }
             if caught_up {
                 return Ok(true);
@@ -515,7 +520,7 @@ impl PoolContext {
             let mut state = self.state.lock();
             state.watchers += 1;
             let mut in_time = true;
-            while in_time && state.moves == moves && !self.is_stopping() {
+            while in_time && state.moves == moves_before && !self.is_stopping() {
                 in_time = self.moved.wait_until(&mut state, deadline);
             }
             state.watchers -= 1;

@@ -108,11 +108,15 @@ impl CrashNotes {
             return;
         }
         // The records of a batch extend the one range of their thread.
-        match self.running.iter_mut().find(|(other, _)| *other == thread) {
-            Some((_, range)) => (range.first, range.last) = (range.first.min(offset), range.last.max(offset)),
-            None => self
-                .running
-                .push((thread, Suspects { first: offset, last: offset, crashes: crashes.saturating_add(1) })),
+        match self.running.iter_mut().find(|(running_thread, _)| *running_thread == thread) {
+            Some((_, range)) => {
+                range.first = range.first.min(offset);
+                range.last = range.last.max(offset);
+            }
+            None => {
+                let range = Suspects { first: offset, last: offset, crashes: crashes.saturating_add(1) };
+                self.running.push((thread, range));
+            }
         }
     }
 

@@ -25,9 +25,9 @@ use crate::sorted::SortedMap;
 #[derive(Debug, Default)]
 pub(super) struct DoneAhead {
     /// The ranges of offsets that earlier pools have done, in ascending order.
-    earlier: Vec<Range<Offset>>,
+    earlier_ranges: Vec<Range<Offset>>,
     /// The exceptions from these ranges: the first offset that is not done, by the hash of a key.
-    held: SortedMap<u32, Offset>,
+    key_exceptions: SortedMap<u32, Offset>,
     /// The greatest offset that is done, and the checksum of its batch.
     last: Option<(Offset, u32)>,
     /// The checksum of the topic's id.
@@ -70,28 +70,28 @@ impl DoneAhead {
         let mut parts = word.split(';');
         let word = parts.next()?;
         let topic = parts.next().and_then(|sum| sum.parse().ok());
-        let mut held = SortedMap::default();
+        let mut key_exceptions = SortedMap::default();
         for part in parts {
             let (key, offset) = part.split_once(',')?;
-            held.insert(key.parse().ok()?, offset.parse().ok()?);
+            key_exceptions.insert(key.parse().ok()?, offset.parse().ok()?);
         }
         let numbers = word.split(',').map(|number| number.parse().ok().filter(|number| *number >= 0));
         let numbers: Vec<Offset> = numbers.collect::<Option<_>>()?;
         // The numbers are pairs: first `<last>,<sum>`, and then `<gap>,<length>` for each range.
         let ([[last, sum], ranges @ ..], []) = numbers.as_chunks() else { return None };
-        let mut earlier = Vec::new();
-        let mut end = 0;
+        let mut earlier_ranges = Vec::new();
+        let mut previous_end = 0;
         for [gap, length] in ranges {
-            let start = gap.checked_add(end)?;
-            end = start.checked_add(*length)?;
-            earlier.push(start..end);
+            let start = gap.checked_add(previous_end)?;
+            previous_end = start.checked_add(*length)?;
+            earlier_ranges.push(start..previous_end);
         }
         let sum = u32::try_from(*sum).ok()?;
         // No range may go beyond the last done offset.
-        if end - 1 > *last || !is_same_log(&LastDone { offset: *last, sum, topic }) {
+        if previous_end - 1 > *last || !is_same_log(&LastDone { offset: *last, sum, topic }) {
             return None;
         }
-        Some(DoneAhead { earlier, held, last: Some((*last, sum)), topic, stored: None })
+        Some(DoneAhead { earlier_ranges, key_exceptions, last: Some((*last, sum)), topic, stored: None })
     }
 
     /// Sets `<topic>` for the lists that are written.
@@ -105,16 +105,16 @@ impl DoneAhead {
 
     /// Returns `true` if an earlier pool has done this record. `key` returns the hash of its key.
     pub(super) fn contains(&self, offset: Offset, key: impl FnOnce() -> u32) -> bool {
-        let at = self.earlier.partition_point(|range| range.end <= offset);
-        self.earlier.get(at).is_some_and(|range| range.contains(&offset))
-            && self.held.get(&key()).is_none_or(|first| offset < *first)
+        let at = self.earlier_ranges.partition_point(|range| range.end <= offset);
+        self.earlier_ranges.get(at).is_some_and(|range| range.contains(&offset))
+            && self.key_exceptions.get(&key()).is_none_or(|first| offset < *first)
     }
 
     /// Returns how many of these offsets an earlier pool is known to have done.
     pub(super) fn count_in(&self, offsets: &Range<Offset>) -> u64 {
-        let end = self.held.values().copied().fold(offsets.end, Offset::min);
+        let end = self.key_exceptions.values().copied().fold(offsets.end, Offset::min);
         let shared = |range: &Range<Offset>| range.end.min(end) - range.start.max(offsets.start);
-        self.earlier.iter().map(|range| shared(range).max(0).unsigned_abs()).sum()
+        self.earlier_ranges.iter().map(|range| shared(range).max(0).unsigned_abs()).sum()
     }
 
     /// Notes that a record is done. `sum` is the checksum of its batch.
@@ -165,27 +165,34 @@ impl DoneAhead {
         metadata.push_str(&format!("{separator}{DONE_AHEAD}{last},{sum}"));
         let open = open.filter(|offset| read.contains(offset));
         // The ranges of earlier pools that this pool has not read yet are carried over.
-        let unread = &self.earlier[self.earlier.partition_point(|range| range.end <= read.end)..];
+        let unread =
+            &self.earlier_ranges[self.earlier_ranges.partition_point(|range| range.end <= read.end)..];
         // The suffix has the checksum of the topic, and the keys that are exceptions from the carried ranges.
         let mut suffix = format!(";{}", self.topic.map_or_else(String::new, |sum| sum.to_string()));
         if !unread.is_empty() {
-            suffix.extend(self.held.iter().map(|(key, first)| format!(";{key},{}", read.end.max(*first))));
+            suffix.extend(
+                self.key_exceptions.iter().map(|(key, first)| format!(";{key},{}", read.end.max(*first))),
+            );
         }
-        // This pool has done the ranges between its open offsets.
-        let mut start = read.start;
-        let own = open.chain([read.end]).map(|end| std::mem::replace(&mut start, end + 1)..end.min(last + 1));
+        // This pool has done the ranges between its open offsets, up to the last done one.
+        let mut range_start = read.start;
+        let done_here = open.chain([read.end]).map(|open_offset| {
+            let range = range_start..open_offset.min(last + 1);
+            range_start = open_offset + 1;
+            range
+        });
         let unread = unread.iter().map(|range| range.start.max(read.end)..range.end);
-        // The end of the previous range, from which the next gap counts.
-        let mut end = 0;
+        // Each range is written as its gap from the previous one, and its length.
+        let mut previous_end = 0;
         let mut fits = true;
-        for range in own.chain(unread).filter(|range| !range.is_empty()) {
-            let text = format!(",{},{}", range.start - end, range.end - range.start);
+        for range in done_here.chain(unread).filter(|range| !range.is_empty()) {
+            let text = format!(",{},{}", range.start - previous_end, range.end - range.start);
             if metadata.len() + text.len() + suffix.len() > bytes_max {
                 fits = false;
                 break;
             }
             metadata.push_str(&text);
-            end = range.end;
+            previous_end = range.end;
         }
         // The suffix fits if any range was written. Without a range it has no meaning.
         if metadata.len() + suffix.len() <= bytes_max {

@@ -33,7 +33,7 @@ pub(super) fn store(group: &Group, name: &TopicPartition, list: &str) -> Result<
 /// Reads the done list that `stored` refers to. Returns `None` if it no longer exists or has another checksum: it was
 /// replaced before a crash, or the offset was copied from another store.
 pub(super) fn load(group: &Group, stored: StoredDoneList) -> Result<Option<String>> {
-    let found = match group.store().topic(TOPIC).and_then(|topic| topic.partition(0)?.get(stored.offset)) {
+    let record = match group.store().topic(TOPIC).and_then(|topic| topic.partition(0)?.get(stored.offset)) {
         Err(error)
             if matches!(
                 error.kind(),
@@ -42,9 +42,9 @@ pub(super) fn load(group: &Group, stored: StoredDoneList) -> Result<Option<Strin
         {
             None
         }
-        found => found?,
+        record => record?,
     };
-    let list = found.as_ref().and_then(|found| found.record().value());
+    let list = record.as_ref().and_then(|record| record.record().value());
     Ok(list
         .filter(|list| crc32c::crc32c(list) == stored.sum)
         .map(|list| String::from_utf8_lossy(list).into_owned()))

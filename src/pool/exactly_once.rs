@@ -25,12 +25,12 @@ pub(super) fn process<E: From<Error>>(
     // In a transactional pool each queue is one partition, and its records are adjacent in `items`.
     let last_of_each_queue = items[..count].chunk_by(|a, b| a.queue == b.queue).filter_map(<[Item]>::last);
     let (member, offsets) = context.schedule(|schedule| {
-        let next = |item| (item, schedule.offset_after(item));
-        (schedule.member.clone(), Vec::from_iter(last_of_each_queue.map(next)))
+        let with_next_offset = |item| (item, schedule.offset_after(item));
+        (schedule.member.clone(), Vec::from_iter(last_of_each_queue.map(with_next_offset)))
     });
-    let offsets = offsets.into_iter().map(|(item, next)| {
+    let offsets = offsets.into_iter().map(|(item, next_offset)| {
         let record = item.record.record();
-        (record.topic(), record.partition(), next)
+        (record.topic(), record.partition(), next_offset)
     });
     txn.commit_offsets_of(&member.ok_or(ErrorKind::NoGroup).map_err(Error::from)?, offsets)?;
     txn.commit()?;

@@ -67,13 +67,15 @@ impl Handler {
         let items = &task.items;
         // The crash notes cover only the calls of the handler. A crash during the beginning or the commit of a
         // transaction is not the fault of a record.
-        let each = |handler: &dyn Fn(RecordRef<'_>) -> Handled| {
+        let call_for_records = |handler: &dyn Fn(RecordRef<'_>) -> Handled| {
             with_crash_notes(context, thread, task, &|| call_for_each(context, items, current, handler))
         };
         match self {
-            Handler::Record(handler) => each(handler),
+            Handler::Record(handler) => call_for_records(handler),
             Handler::Transactional(handler, producer) => {
-                exactly_once::process(context, producer, items, |txn| each(&|record| handler(record, txn)))
+                exactly_once::process(context, producer, items, |txn| {
+                    call_for_records(&|record| handler(record, txn))
+                })
             }
             Handler::Batch(handler) => {
                 // Sets the number that `current_attempt` returns to the handler.

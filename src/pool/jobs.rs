@@ -249,7 +249,7 @@ impl Jobs {
     /// back wherever a worker thread would block.
     fn prepare(&self, slot: usize, task: Task) -> Option<Job> {
         let context = self.context();
-        let checks = &self.0.suspect_checks;
+        let failed_checks = &self.0.suspect_checks;
         // From here on the record gets an outcome even if the user's keyring panics.
         let mut job = Job { task: Some(task), slot, turn: None, jobs: self.clone() };
         let task = job.task.as_mut()?;
@@ -275,14 +275,15 @@ impl Jobs {
         // Only one suspect is handled at a time in a store, unless the wait for that takes too long.
         if task.is_suspect {
             job.turn = context.suspects.try_take_owned();
-            // The wait is measured by the number of checks in a row.
-            if job.turn.is_none()
-                && SUSPECT_CHECK_INTERVAL * checks.fetch_add(1, Ordering::Relaxed) < SUSPECT_WAIT_MAX
-            {
-                context.put_back(slot, job.task.take()?, SUSPECT_CHECK_INTERVAL);
-                return None;
+            // The wait is measured by the number of failed checks in a row.
+            if job.turn.is_none() {
+                let waited = SUSPECT_CHECK_INTERVAL * failed_checks.fetch_add(1, Ordering::Relaxed);
+                if waited < SUSPECT_WAIT_MAX {
+                    context.put_back(slot, job.task.take()?, SUSPECT_CHECK_INTERVAL);
+                    return None;
+                }
             }
-            checks.store(0, Ordering::Relaxed);
+            failed_checks.store(0, Ordering::Relaxed);
         }
         if task.needs_note {
             commit_notes(context, |schedule| schedule.note_begin(slot, task));
@@ -318,10 +319,10 @@ impl Waiter<'_> {
                 return Some(value);
             }
             // One wait is limited to a day, so that the deadline cannot overflow.
-            let left = timeout.saturating_sub(began.elapsed()).min(Duration::from_secs(86_400));
+            let time_left = timeout.saturating_sub(began.elapsed()).min(Duration::from_secs(86_400));
             match &self.notify {
-                _ if left.is_zero() => return None,
-                Some(notify) => notify.wait_until(Instant::now() + left),
+                _ if time_left.is_zero() => return None,
+                Some(notify) => notify.wait_until(Instant::now() + time_left),
                 // The first poll had no `Notify` to register, so it is repeated with one before the first wait.
                 None => self.notify = Some(Arc::default()),
             }
@@ -455,12 +456,12 @@ impl Job {
         };
         task.count_call(None);
         // `None` means that the record is given up.
-        let next = NextAction::after(&error, None, &task, &context.config);
-        if next.is_none() && matches!(context.config.on_error, OnError::DeadLetter(_)) {
+        let retry = NextAction::after(&error, None, &task, &context.config);
+        if retry.is_none() && matches!(context.config.on_error, OnError::DeadLetter(_)) {
             return context.give_up_later(slot, task, error);
         }
         let outcome = worker::guarded(context, &mut task, move |task| {
-            let next = next.unwrap_or_else(|| worker::give_up(context, slot, task, &error));
+            let next = retry.unwrap_or_else(|| worker::give_up(context, slot, task, &error));
             Outcome::Failed(Failure::new(&error, next))
         });
         context.end_job(slot, task, outcome);

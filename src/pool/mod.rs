@@ -389,15 +389,16 @@ impl WorkerPool {
         let Some(handler) = handler.map(Arc::new) else {
             threads.spawn("logstead-pool-0", PoolContext::wake_receivers_in_time)?;
             // Sending a dead letter can block until its topic has free space, so it has a thread of its own.
-            let own = Arc::clone(&context);
-            threads.spawn("logstead-pool-1", move |_| worker::give_up_jobs(&own))?;
+            let thread_context = Arc::clone(&context);
+            threads.spawn("logstead-pool-1", move |_| worker::give_up_jobs(&thread_context))?;
             return Ok(WorkerPool { context, threads, topics });
         };
         for thread in 0..context.config.threads {
             let handler = Arc::clone(&handler);
-            let own = Arc::clone(&context);
-            threads
-                .spawn(&format!("logstead-pool-{thread}"), move |_| worker::run(&own, thread, &handler))?;
+            let thread_context = Arc::clone(&context);
+            threads.spawn(&format!("logstead-pool-{thread}"), move |_| {
+                worker::run(&thread_context, thread, &handler)
+            })?;
         }
         Ok(WorkerPool { context, threads, topics })
     }

@@ -109,30 +109,27 @@ fn case() -> impl Strategy<Value = Case> {
     let times = (20..400_u64, 0..30_u64, restarts);
     (handler, threads, batches, rates, retries, memory, faults, times).prop_map(
         |(handler, (threads, by_key, preferred), batches, rates, retries, memory, faults, times)| {
+            let (batch_records, batch_bytes, batch_wait_ms) = batches;
+            let (retries, retry_backoff_ms, breaker_failures) = retries;
+            let (buffered_records, buffered_bytes, waiting_bytes) = memory;
+            let (call_ms, poll_ms, restarts) = times;
             let by_key = by_key && handler != Handler::Transactional;
             let mut config = PoolConfig::default()
                 .threads(threads)
                 .order_by(if by_key { OrderBy::Key } else { OrderBy::Partition })
                 .prefer_topics(TOPICS[..preferred].iter().copied())
-                .batch_bytes(batches.1)
-                .batch_wait(ms(batches.2))
-                .retries(retries.0)
-                .retry_backoff_ms(retries.1)
-                .breaker_failures(retries.2)
-                .buffered_records(memory.0)
-                .buffered_bytes(memory.1)
-                .waiting_bytes(memory.2);
+                .batch_bytes(batch_bytes)
+                .batch_wait(ms(batch_wait_ms))
+                .retries(retries)
+                .retry_backoff_ms(retry_backoff_ms)
+                .breaker_failures(breaker_failures)
+                .buffered_records(buffered_records)
+                .buffered_bytes(buffered_bytes)
+                .waiting_bytes(waiting_bytes);
             let has_batches = !matches!(handler, Handler::Record | Handler::Jobs);
-            config.batch_records = if has_batches { Some(batches.0) } else { None };
+            config.batch_records = has_batches.then_some(batch_records);
             (config.records_per_second, config.bytes_per_second) = rates;
-            Case {
-                config,
-                handler,
-                faults,
-                call_time: ms(times.0),
-                poll_time: ms(times.1),
-                restarts: times.2,
-            }
+            Case { config, handler, faults, call_time: ms(call_ms), poll_time: ms(poll_ms), restarts }
         },
     )
 }
@@ -157,8 +154,9 @@ struct Run<'a> {
     scheduler: Scheduler,
     now: Duration,
     known: Vec<Vec<RecordModel>>,
-    /// How many records the reader has added in each partition, and whether that is paused.
-    read: [(usize, bool); PARTITIONS],
+    /// How many records the reader has added in each partition.
+    read_count: [usize; PARTITIONS],
+    is_paused: [bool; PARTITIONS],
     /// When the reader polls next, if it is awake, and the partition whose turn it is.
     poll_at: Option<Duration>,
     turn: usize,
@@ -192,25 +190,26 @@ impl Run<'_> {
 
     /// Returns the records that the pool holds.
     fn held(&self, partition: usize) -> impl Iterator<Item = usize> {
-        (0..self.read[partition].0).filter(move |at| !self.known[partition][*at].is_done)
+        (0..self.read_count[partition]).filter(move |at| !self.known[partition][*at].is_done)
     }
 
     /// Simulates one poll of the reader, which adds a few records of one partition.
     fn poll(&mut self) {
         let (pause, resume) = self.scheduler.schedule.pauses_and_resumes();
-        for (partition, (_, is_paused)) in self.read.iter_mut().enumerate() {
+        for (partition, is_paused) in self.is_paused.iter_mut().enumerate() {
             *is_paused = pause.contains(&name(partition)) || *is_paused && !resume.contains(&name(partition));
         }
         // The least urgent partitions come first.
         let mut turns = (1..=PARTITIONS).map(|step| (self.turn + PARTITIONS - step) % PARTITIONS);
-        let next = turns.find(|at| self.read[*at].0 < RECORDS && !self.read[*at].1);
+        let next = turns.find(|at| self.read_count[*at] < RECORDS && !self.is_paused[*at]);
         self.poll_at = next.map(|_| self.now + self.case.poll_time);
         let Some(partition) = next else { return };
-        let records = self.written[partition].iter().skip(self.read[partition].0).take(POLL_RECORDS);
-        (self.turn, self.read[partition].0) = (partition, self.read[partition].0 + records.len());
+        let records = self.written[partition].iter().skip(self.read_count[partition]).take(POLL_RECORDS);
+        self.turn = partition;
+        self.read_count[partition] += records.len();
         assert!(self.scheduler.schedule.add(&name(partition), records.cloned(), self.now));
         let preferred = 0..2 * self.case.config.preferred_topics.len();
-        let behind = Vec::from_iter(preferred.filter(|at| self.read[*at].0 < RECORDS).map(name));
+        let behind = Vec::from_iter(preferred.filter(|at| self.read_count[*at] < RECORDS).map(name));
         self.scheduler.schedule.set_behind(&behind);
         self.check_memory(partition);
     }
@@ -229,7 +228,8 @@ impl Run<'_> {
     fn check_priority(&self, rank: usize) {
         for partition in (0..PARTITIONS).filter(|partition| self.rank(*partition) < rank) {
             let has_no_backlog = self.held(partition).all(|at| self.known[partition][at].is_running);
-            for at in 0..if has_no_backlog { RECORDS } else { self.read[partition].0 } {
+            let offsets_to_check = if has_no_backlog { RECORDS } else { self.read_count[partition] };
+            for at in 0..offsets_to_check {
                 let known = &self.known[partition][at];
                 let is_new = known.calls == 0 && !known.is_running && !known.is_done && known.batch.is_none();
                 let could_begin = is_new && self.ahead_of((partition, at)).next().is_none();
@@ -280,15 +280,18 @@ impl Run<'_> {
     /// Ends an attempt: calls the simulated handler, updates the model, and passes the outcome to the scheduler.
     fn end(&mut self, call: usize, mut task: Task) {
         let ids = ids(&task);
+        // `failed` is the error, with the index of its record if the handler gets one record at a time.
         let failed = match self.case.handler {
             Handler::Batch | Handler::Jobs => {
                 ids.iter().filter_map(|id| self.call(*id)).last().map(|error| (None, error))
             }
             _ => ids.iter().enumerate().find_map(|(number, id)| Some((Some(number), self.call(*id)?))),
         };
-        if let Some((Some(last), _)) = failed {
-            (self.calls[call].1, self.calls[call].2) =
-                (last + 1, ids[..=last].iter().copied().map(bytes).sum());
+        // A handler that gets one record at a time has not got those after the one that failed.
+        if let Some((Some(failed_index), _)) = failed {
+            let (_, records, size) = &mut self.calls[call];
+            *records = failed_index + 1;
+            *size = ids[..=failed_index].iter().copied().map(bytes).sum();
         }
         let next = failed.as_ref().map(|(record, error)| {
             task.count_call(*record);
@@ -346,7 +349,8 @@ impl Run<'_> {
                 DoneAhead::read(&last.metadata, |last| is_same(last.offset, last.sum)).unwrap_or_default();
             self.scheduler.schedule.assign(&name(partition), Some(last.offset), None);
             self.scheduler.schedule.set_done_ahead(&name(partition), ahead);
-            self.read[partition] = (last.offset as usize, false);
+            self.read_count[partition] = last.offset as usize;
+            self.is_paused[partition] = false;
         }
         for known in self.known.iter_mut().flatten() {
             known.not_before = Duration::ZERO;
@@ -407,12 +411,12 @@ impl Run<'_> {
         }
         let time =
             |amount: usize, rate: Option<u64>| ms(rate.map_or(0, |rate| amount as u64 * 1_000 / rate + 1));
-        let paid =
+        let rate_allows_at =
             *began + time(*records, config.records_per_second).max(time(*bytes, config.bytes_per_second));
         let open = || self.known.iter().flatten().filter(|known| !known.is_done && !known.is_running);
-        let retry = open().filter(|known| known.batch.is_some()).map(|known| known.due).min();
-        let any = || open().map(|known| known.due).fold(self.now + config.batch_wait, Duration::max);
-        let latest = paid.max(retry.unwrap_or_else(any));
+        let first_retry_due = open().filter(|known| known.batch.is_some()).map(|known| known.due).min();
+        let all_due = || open().map(|known| known.due).fold(self.now + config.batch_wait, Duration::max);
+        let latest = rate_allows_at.max(first_retry_due.unwrap_or_else(all_due));
         assert!(until <= latest, "rate and pauses: a thread waits until {until:?} instead of {latest:?}");
     }
 
@@ -450,7 +454,8 @@ proptest! {
                 scheduler: Scheduler::new(&case.config, 1),
                 now: Duration::ZERO,
                 known: vec![vec![RecordModel::default(); RECORDS]; PARTITIONS],
-                read: Default::default(),
+                read_count: [0; PARTITIONS],
+                is_paused: [false; PARTITIONS],
                 poll_at: Some(Duration::ZERO),
                 turn: 0,
                 running: Vec::new(),

@@ -54,21 +54,21 @@ pub(super) fn tries_again(error: &HandlerError, task: &Task, config: &PoolConfig
 
 impl NextAction {
     /// Decides how the records of a failed task are tried again. Returns `None` if it has a single record, which is to
-    /// be given up. `record` is the index of the record that has failed, if that is known.
+    /// be given up. `failed_index` is the index of the record that has failed, if that is known.
     pub(super) fn after(
         error: &HandlerError,
-        record: Option<usize>,
+        failed_index: Option<usize>,
         task: &Task,
         config: &PoolConfig,
     ) -> Option<NextAction> {
         let is_batch = task.items.len() > 1;
         let pause = error.retry_wait();
         let tries_again = tries_again(error, task, config);
-        Some(match record {
-            Some(number) if is_batch && tries_again => NextAction::Isolate(number, pause),
+        Some(match failed_index {
+            Some(index) if is_batch && tries_again => NextAction::Isolate(index, pause),
             // Without a retry left, the record is still tried once alone, without a backoff: only a record that has
             // failed alone is given up.
-            Some(number) if is_batch => NextAction::Isolate(number, Some(pause.unwrap_or_default())),
+            Some(index) if is_batch => NextAction::Isolate(index, Some(pause.unwrap_or_default())),
             // A half of a split batch is split again at once. The whole batch has had its retries, and each record that
             // fails alone gets its own.
             _ if is_batch && task.first().is_split && pause.is_none() => NextAction::Split(Duration::ZERO),

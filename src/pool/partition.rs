@@ -110,11 +110,11 @@ impl PartitionState {
         let offset = item.offset;
         self.ahead.finish(offset, item.record.batch_crc());
         // Usually the oldest record finishes first, which needs no search.
-        let at = match self.added.front() {
+        let index = match self.added.front() {
             Some(first) if first.offset == offset => Ok(0),
             _ => self.added.binary_search_by_key(&offset, |record| record.offset),
         };
-        if let Some(record) = at.ok().and_then(|at| self.added.get_mut(at))
+        if let Some(record) = index.ok().and_then(|index| self.added.get_mut(index))
             && !record.is_done
         {
             record.is_done = true;

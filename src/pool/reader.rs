@@ -81,10 +81,10 @@ impl Reader {
         let committed = match commit(&self.context, &mut self.consumer, None) {
             Err(error) if is_topic_gone(error.kind()) => {
                 let store = self.context.group.store();
-                let mut existing = all;
-                existing.retain(|name| store.topic(&name.topic).is_ok());
+                let mut existing_partitions = all;
+                existing_partitions.retain(|name| store.topic(&name.topic).is_ok());
                 // A deleted topic must not prevent the commit for the other topics.
-                commit(&self.context, &mut self.consumer, Some(&existing))
+                commit(&self.context, &mut self.consumer, Some(&existing_partitions))
             }
             committed => committed,
         };
@@ -163,7 +163,7 @@ impl Reader {
 
     /// Passes the growth history of the topics of these records to the schedule. Retries after transient errors, and
     /// returns `false` if the pool stops meanwhile.
-    fn note_growths(&self, records: &Records) -> bool {
+    fn load_growth_histories(&self, records: &Records) -> bool {
         let mut topics = Vec::from_iter(records.by_partition().map(|(topic, ..)| topic));
         topics.dedup();
         // A topic is popped only when it is finished, so `continue` tries it again.
@@ -195,12 +195,19 @@ impl Reader {
             // A partition without lag is done to its end, even if the offset is before it. Deleted records count as
             // done too.
             has_released |= context.schedule(|schedule| {
-                for lag in lag.into_iter().flat_map(|lag| lag.partitions) {
-                    let done =
-                        lag.committed.map_or(0, |at| if lag.lag == 0 { at.max(lag.end_offset) } else { at });
-                    schedule.set_done_elsewhere(lag.partition, done.max(lag.log_start_offset));
+                for partition_lag in lag.into_iter().flat_map(|lag| lag.partitions) {
+                    let done_to = match partition_lag.committed {
+                        Some(committed) if partition_lag.lag == 0 => committed.max(partition_lag.end_offset),
+                        Some(committed) => committed,
+                        None => 0,
+                    };
+                    schedule.set_done_elsewhere(
+                        partition_lag.partition,
+                        done_to.max(partition_lag.log_start_offset),
+                    );
                 }
-                schedule.release_moved().0
+                let (has_released, _) = schedule.release_moved();
+                has_released
             });
         }
         if has_released {
@@ -251,26 +258,28 @@ impl Reader {
     fn enqueue(&mut self, records: &Records) -> Result<()> {
         let member = self.consumer.group_metadata()?;
         // The earlier membership is dropped after the lock is released.
-        let _earlier = self.context.schedule(|schedule| schedule.member.replace(member));
+        let _earlier_membership = self.context.schedule(|schedule| schedule.member.replace(member));
         self.commit_starts(records)?;
-        if self.context.config.order == OrderBy::Key && !self.note_growths(records) {
+        if self.context.config.order == OrderBy::Key && !self.load_growth_histories(records) {
             return Ok(());
         }
         // The time of reading is needed only for `batch_wait`.
-        let waits = !self.context.config.batch_wait.is_zero();
-        let now = if waits { self.context.clock.monotonic() } else { Duration::ZERO };
+        let batches_wait = !self.context.config.batch_wait.is_zero();
+        let now = if batches_wait { self.context.clock.monotonic() } else { Duration::ZERO };
         let config = &self.context.config;
         let positions = self.consumer.take_moved_positions();
         // The partitions of preferred topics that have more records to read. Less urgent records wait for them.
-        let behind = match config.preferred_topics.len() {
-            0 => Vec::new(),
-            last => self.consumer.partitions_with_more(|topic| config.rank_of(topic) < last),
+        let preferred_count = config.preferred_topics.len();
+        let behind = if preferred_count == 0 {
+            Vec::new()
+        } else {
+            self.consumer.partitions_with_more(|topic| config.rank_of(topic) < preferred_count)
         };
         // An origin lets a worker check whether a record has been removed from its log since this poll.
         let origins = self.consumer.take_origins();
         // The records and the partitions with a backlog are published under one lock, so that no urgent record is
         // overtaken.
-        let is_changed = self.context.advance(|schedule| {
+        let has_new_work = self.context.advance(|schedule| {
             for (name, origin) in origins {
                 schedule.set_origin(&name, origin);
             }
@@ -286,7 +295,7 @@ impl Reader {
             }
             Ok(schedule.set_behind(&behind) || !records.is_empty())
         })?;
-        if is_changed {
+        if has_new_work {
             self.context.wake_workers();
         }
         Ok(())
@@ -304,6 +313,7 @@ impl Reader {
         ignore_recoverable(committed)
     }
 
+    /// Passes the consumer's positions in these partitions to the schedule, as the offsets at which reading continues.
     fn update_positions(&mut self, partitions: Vec<TopicPartition>) {
         // If there is no position, the next poll returns the reason.
         let with_position =
@@ -389,7 +399,20 @@ fn commit(context: &PoolContext, consumer: &mut Consumer, only: Option<&[TopicPa
     };
     let mut offsets = context.schedule(|schedule| schedule.choose_offsets(which()));
     offsets.retain(|(name, _)| only.is_none_or(|only| only.contains(name)));
-    for (name, offset) in &mut offsets {
+    store_long_done_lists(context, &mut offsets);
+    commit_offsets(context, consumer, &offsets)?;
+    // Delete the stored lists that no offset refers to any more.
+    for (name, _) in offsets.iter().filter(|(_, offset)| StoredDoneList::of(&offset.metadata).is_none()) {
+        if context.schedule(|schedule| schedule.forget_stored_list(name)) {
+            context.report(Activity::DoneRecords, &done_topic::delete(&context.group, name));
+        }
+    }
+    Ok(!offsets.is_empty())
+}
+
+/// Stores the done lists that do not fit into the metadata of these offsets, and makes the metadata refer to them.
+fn store_long_done_lists(context: &PoolContext, offsets: &mut [(TopicPartition, OffsetAndMetadata)]) {
+    for (name, offset) in offsets {
         let Some(list) = context.schedule(|schedule| schedule.done_list_to_store(name, offset.offset)) else {
             continue;
         };
@@ -401,14 +424,6 @@ fn commit(context: &PoolContext, consumer: &mut Consumer, only: Option<&[TopicPa
             context.schedule(|schedule| schedule.refer_to(name, stored, offset));
         }
     }
-    commit_offsets(context, consumer, &offsets)?;
-    // Delete the stored lists that no offset refers to any more.
-    for (name, _) in offsets.iter().filter(|(_, offset)| StoredDoneList::of(&offset.metadata).is_none()) {
-        if context.schedule(|schedule| schedule.forget_stored_list(name)) {
-            context.report(Activity::DoneRecords, &done_topic::delete(&context.group, name));
-        }
-    }
-    Ok(!offsets.is_empty())
 }
 
 /// Commits these offsets, notes that in the schedule, and wakes the senders that wait for free space in a queue.
@@ -460,14 +475,15 @@ fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartiti
             ReadingStarts::AtCommitted => committed,
             ReadingStarts::AtPosition => None,
         };
-        let ahead = committed.as_ref().and_then(|committed| done_ahead(context, name, &committed.metadata));
-        let ahead = ahead.unwrap_or_default().of_topic(context.topic_checksum(name));
-        (name, committed.map(|committed| committed.offset), notes, ahead)
+        let done_list =
+            committed.as_ref().and_then(|committed| done_ahead(context, name, &committed.metadata));
+        let done_list = done_list.unwrap_or_default().of_topic(context.topic_checksum(name));
+        (name, committed.map(|committed| committed.offset), notes, done_list)
     }));
     context.change(|schedule| {
-        for (name, offset, notes, ahead) in starts {
+        for (name, offset, notes, done_list) in starts {
             schedule.assign(name, offset, notes);
-            schedule.set_done_ahead(name, ahead);
+            schedule.set_done_ahead(name, done_list);
         }
     });
 }
@@ -491,10 +507,10 @@ struct Listener(Arc<PoolContext>);
 impl RebalanceListener for Listener {
     fn assigned(&mut self, consumer: &mut Consumer, partitions: &[TopicPartition]) -> Result<()> {
         // A pattern may match the dead-letter topic only after the start.
-        if let Some(dead) = &self.0.dead_letters
-            && partitions.iter().any(|name| *name.topic == *dead.topic())
+        if let Some(dead_letters) = &self.0.dead_letters
+            && partitions.iter().any(|name| *name.topic == *dead_letters.topic())
         {
-            self.0.fail(super::reads_dead_letters(dead.topic()));
+            self.0.fail(super::reads_dead_letters(dead_letters.topic()));
         }
         assign(&self.0, consumer, partitions, ReadingStarts::AtCommitted);
         // End the current poll, so that the reader looks up where reading begins.

@@ -108,30 +108,15 @@ impl Scheduler {
         self.rate.correct(&task, task.handed);
         self.counts.failures += 1;
         self.counts.panics += u64::from(failure.panicked);
-        self.last_error = Some(failure.text);
-        let is_narrowing = matches!(failure.next, NextAction::Split(_) | NextAction::Isolate(..));
-        // The count is only compared for equality, so its low 16 bits are enough.
-        let handled = self.counts.handled as u16;
         // This is the first failure of these records in this batch.
         if task.failures() == 0 {
             for item in &mut task.items {
-                item.handled_before = handled;
+                item.handled_before = self.handled_count();
                 item.backoffs = 0;
             }
         }
-        let have_others_succeeded = task.first().handled_before != handled;
-        // A permanent error, or one that names its own pause, shows that the handler works.
-        if failure.is_expected {
-            self.breaker.succeeded();
-        } else if task.is_trial || !(is_narrowing || have_others_succeeded) {
-            // Narrowing a batch down to its bad record fails many times in a row, which is no sign of an outage.
-            // Neither are the retries of a record that was failing while others succeeded.
-            self.breaker.failed(task.is_trial, now, &self.config);
-        }
-        // The trial was a retry, which says little about other records.
-        if task.is_trial && task.failures() > 0 && matches!(failure.next, NextAction::Retry(_)) {
-            self.breaker.allow_new_record(now, &self.config);
-        }
+        self.update_breaker(&task, &failure, now);
+        self.last_error = Some(failure.text);
         let random = self.random();
         // `None` means that the error has named no pause, so the backoff doubles.
         if matches!(failure.next, NextAction::Retry(None) | NextAction::Isolate(_, None)) {
@@ -140,12 +125,12 @@ impl Scheduler {
             }
         }
         let backoff = self.config.backoff(task.first().backoffs.into(), random);
-        let after = |pause: Option<Duration>| now.saturating_add(pause.unwrap_or(backoff));
+        let retry_at = |pause: Option<Duration>| now.saturating_add(pause.unwrap_or(backoff));
         // `finish(task, 1)` marks the one record as done, and `finish(task, 0)` leaves it unfinished.
         match failure.next {
-            NextAction::Retry(pause) => self.schedule.retry(task, after(pause)),
-            NextAction::Split(pause) => self.schedule.split(task, after(Some(pause))),
-            NextAction::Isolate(number, pause) => self.schedule.isolate(task, number, after(pause)),
+            NextAction::Retry(pause) => self.schedule.retry(task, retry_at(pause)),
+            NextAction::Split(pause) => self.schedule.split(task, retry_at(Some(pause))),
+            NextAction::Isolate(number, pause) => self.schedule.isolate(task, number, retry_at(pause)),
             NextAction::Skip => {
                 self.counts.skipped += 1;
                 self.schedule.finish(task, 1);
@@ -160,6 +145,29 @@ impl Scheduler {
             }
         }
         Ok(())
+    }
+
+    /// Counts a failed attempt for the circuit breaker, if it may be a sign of an outage.
+    fn update_breaker(&mut self, task: &Task, failure: &Failure, now: Duration) {
+        let is_narrowing = matches!(failure.next, NextAction::Split(_) | NextAction::Isolate(..));
+        let have_others_succeeded = task.first().handled_before != self.handled_count();
+        // A permanent error, or one that names its own pause, shows that the handler works.
+        if failure.is_expected {
+            self.breaker.succeeded();
+        } else if task.is_trial || !(is_narrowing || have_others_succeeded) {
+            // Narrowing a batch down to its bad record fails many times in a row, which is no sign of an outage.
+            // Neither are the retries of a record that was failing while others succeeded.
+            self.breaker.failed(task.is_trial, now, &self.config);
+        }
+        // The trial was a retry, which says little about other records.
+        if task.is_trial && task.failures() > 0 && matches!(failure.next, NextAction::Retry(_)) {
+            self.breaker.allow_new_record(now, &self.config);
+        }
+    }
+
+    /// Returns the low 16 bits of the number of handled records, which are enough to notice that it has changed.
+    fn handled_count(&self) -> u16 {
+        self.counts.handled as u16
     }
 
     /// Returns a pseudorandom number from 0 up to, but not including, 1 (splitmix64).

@@ -17,7 +17,7 @@ use super::outcome::{Failure, NextAction, Outcome, tries_again};
 use super::task::Task;
 use crate::sync::TurnGuard;
 use crate::topic::internal::{Handling, Purpose, Removal};
-use crate::workers::{FailureReport, HandlerError, OnError, Stoppable};
+use crate::workers::{DeadLetters, FailureReport, HandlerError, OnError, Stoppable};
 use crate::{Error, ErrorKind, Result};
 
 /// How long a record that is suspected of a crash waits for the suspect of another pool, whose handler may hang or wait
@@ -90,12 +90,13 @@ fn handle(context: &Arc<PoolContext>, thread: usize, task: &mut Task, handler: &
     let (Failed { error, record }, kind) = if let Some(error) = check_crashes(context, thread, task) {
         (Failed { error, record: None }, FailureKind::Failed)
     } else {
-        let _turn = task.is_suspect.then(|| wait_for_other_suspects(context));
+        let _turn = if task.is_suspect { Some(wait_for_other_suspects(context)) } else { None };
         let failed = match handler.call(context, thread, task) {
             Ok(count) => return Outcome::Handled(count),
             Err(failed) => failed,
         };
-        let kind = handler.producer().map_or(FailureKind::Failed, |_| exactly_once::classify(&failed.error));
+        let is_transactional = handler.producer().is_some();
+        let kind = if is_transactional { exactly_once::classify(&failed.error) } else { FailureKind::Failed };
         (failed, kind)
     };
     let next = match kind {
@@ -115,8 +116,10 @@ fn handle(context: &Arc<PoolContext>, thread: usize, task: &mut Task, handler: &
 /// Returns an error if the record has crashed the process as often as `crash_limit` allows, and is to be given up.
 pub(super) fn check_crashes(context: &PoolContext, thread: usize, task: &Task) -> Option<HandlerError> {
     let crashes = task.first().crashes;
-    // Returns `None` if crashes are not counted, or the limit is not reached.
-    context.config.crashes_max().filter(|limit| crashes >= *limit)?;
+    let crash_limit = context.config.crashes_max()?;
+    if crashes < crash_limit {
+        return None;
+    }
     if context.config.on_error == OnError::Stop {
         // Clear the crashes of the record, so that the next pool tries it again, as after any other failure.
         context.schedule(|schedule| schedule.note_begin(thread, task));
@@ -211,30 +214,8 @@ pub(super) fn give_up(
             Err(error) => NextAction::Stop(error),
         },
         // A pool that receives records of its own dead-letter topic is about to stop.
-        (OnError::DeadLetter(_), Some(dead)) if dead.topic() != record.topic() => {
-            // The text of the error can quote the value, so it is replaced for an erased record.
-            let forgotten = record.is_erased().then(|| HandlerError::from("the record was forgotten"));
-            let failure = FailureReport { error: forgotten.as_ref().unwrap_or(error), worker };
-            // As a result of this job the letter may exceed the limit of a full queue. A wait for space ends when the
-            // pool stops.
-            let handling = Handling { ends_at_stop: true, ..context.handling(worker) };
-            let sent = dead.send_by(record, &failure, &|letter| {
-                let letter = letter.for_purpose(Purpose::ResultOf(&handling));
-                let Some(producer) = &context.exactly_once else { return dead.store(letter) };
-                // The dead letter and the offset of the record are committed together.
-                exactly_once::process(context, producer, &task.items, |txn| txn.send(letter).map(|_| 1))
-                    .map(drop)
-            });
-            match sent {
-                Ok(()) => NextAction::DeadLettered,
-                // The record is left to the next pool.
-                Err(error)
-                    if context.is_stopping() && matches!(error.kind(), ErrorKind::QueueFull { .. }) =>
-                {
-                    NextAction::Retry(None)
-                }
-                Err(error) => NextAction::Stop(error),
-            }
+        (OnError::DeadLetter(_), Some(dead_letters)) if dead_letters.topic() != record.topic() => {
+            send_dead_letter(context, dead_letters, worker, task, error)
         }
         // `OnError::Stop`, or a record of the dead-letter topic itself.
         _ => {
@@ -242,6 +223,37 @@ pub(super) fn give_up(
             let advice = error.is_permanent().then_some(AFTER_PERMANENT);
             NextAction::Stop(Error::with_cause_and_advice(kind, error.inner(), advice))
         }
+    }
+}
+
+/// Sends the one record of `task` to the dead-letter topic. The pool stops if that fails.
+fn send_dead_letter(
+    context: &Arc<PoolContext>,
+    dead_letters: &DeadLetters,
+    worker: usize,
+    task: &Task,
+    error: &HandlerError,
+) -> NextAction {
+    let record = task.first().record.record();
+    // The text of the error can quote the value, so it is replaced for an erased record.
+    let forgotten = record.is_erased().then(|| HandlerError::from("the record was forgotten"));
+    let failure = FailureReport { error: forgotten.as_ref().unwrap_or(error), worker };
+    // The letter is marked as a result of this job, so it may exceed the limit of a full queue. A wait for space ends
+    // when the pool stops.
+    let handling = Handling { ends_at_stop: true, ..context.handling(worker) };
+    let sent = dead_letters.send_by(record, &failure, &|letter| {
+        let letter = letter.for_purpose(Purpose::ResultOf(&handling));
+        let Some(producer) = &context.exactly_once else { return dead_letters.store(letter) };
+        // The dead letter and the offset of the one processed record are committed together.
+        exactly_once::process(context, producer, &task.items, |txn| txn.send(letter).map(|_| 1)).map(drop)
+    });
+    match sent {
+        Ok(()) => NextAction::DeadLettered,
+        // The record is left to the next pool.
+        Err(error) if context.is_stopping() && matches!(error.kind(), ErrorKind::QueueFull { .. }) => {
+            NextAction::Retry(None)
+        }
+        Err(error) => NextAction::Stop(error),
     }
 }
 

@@ -27,11 +27,11 @@ const ANSWER_TIME: Duration = Duration::from_millis(10);
 #[derive(Default)]
 pub(super) struct Receivers {
     /// The free slots, and the number of slots that were ever used.
-    free: Vec<usize>,
-    used: usize,
+    free_slots: Vec<usize>,
+    slots_used: usize,
     waiting: VecDeque<Arc<Notify>>,
     /// When the waiting receivers are woken, on the store's clock.
-    due: Option<Duration>,
+    wake_at: Option<Duration>,
     /// When all are woken if a record is still ready, in real time.
     answer_due: Option<Instant>,
     /// The number of the last request to the reader to read all committed records, and of the last one that it has
@@ -57,27 +57,28 @@ impl PoolContext {
             return Poll::Ready(None);
         }
         let PoolState { receivers, scheduler, .. } = &mut *state;
+        let are_slots_taken = receivers.free_slots.is_empty() && receivers.slots_used == self.config.threads;
         let next = if now < receivers.paused_until {
             Next::Wait(Some(receivers.paused_until))
-        // All slots are taken. `end_job` wakes the receivers when one is free.
-        } else if receivers.free.is_empty() && receivers.used == self.config.threads {
+        } else if are_slots_taken {
+            // `end_job` wakes the receivers when a slot is free.
             Next::Wait(None)
         } else {
             scheduler.next(now)
         };
         let received = match next {
             Next::Run(task) => {
-                let slot = receivers.free.pop().unwrap_or(receivers.used);
-                receivers.used = receivers.used.max(slot + 1);
+                let slot = receivers.free_slots.pop().unwrap_or(receivers.slots_used);
+                receivers.slots_used = receivers.slots_used.max(slot + 1);
                 state.begin_attempt(slot, &task, now);
                 Poll::Ready(Some((slot, task)))
             }
             Next::Wait(due) => {
                 receivers.add(waiter);
-                // If this wait ends earlier than the known one, the timer thread has to learn of it. That thread waits
-                // on `work`.
-                if due.is_some_and(|due| receivers.due.is_none_or(|known| due < known)) {
-                    receivers.due = due;
+                // The thread of `wake_receivers_in_time` waits on `work`, and has to learn of an earlier time.
+                let is_earlier = due.is_some_and(|due| receivers.wake_at.is_none_or(|wake_at| due < wake_at));
+                if is_earlier {
+                    receivers.wake_at = due;
                     self.work.notify_all();
                 }
                 Poll::Pending
@@ -108,14 +109,14 @@ impl PoolContext {
         let now = self.now_or_fail();
         let mut state = self.state.lock();
         // Receivers that found no free slot have not learned when the next retry is due, so all of them are woken.
-        let was_full = state.receivers.free.is_empty() && state.receivers.used == self.config.threads;
-        state.receivers.free.push(slot);
+        let was_full =
+            state.receivers.free_slots.is_empty() && state.receivers.slots_used == self.config.threads;
+        state.receivers.free_slots.push(slot);
         let unblocks_others = self.end_attempt(&mut state, slot, task, outcome, now) || was_full;
-        // How many receivers to wake: all, or one if a record is ready.
-        let count =
+        let receivers_to_wake =
             if unblocks_others { usize::MAX } else { usize::from(state.scheduler.schedule.has_ready()) };
         state.scheduler.schedule.needs_reader |= self.is_stopping();
-        self.unlock_and_wake(state, count);
+        self.unlock_and_wake(state, receivers_to_wake);
     }
 
     /// Puts back a record that cannot be handed out yet. No record is taken during the pause.
@@ -148,19 +149,20 @@ impl PoolContext {
     pub(in crate::pool) fn wake_receivers_in_time(&self) {
         loop {
             // Counts the changes of the clock. If it changes after `now` was read, this thread must not sleep.
-            let changes = self.watch.changes();
+            let clock_changes = self.watch.changes();
             let now = self.now_or_fail();
             let mut state = self.state.lock();
             if state.receivers.has_ended {
                 return;
             }
             // Pauses follow the store's clock, and the time for a woken receiver to answer is real time.
-            let is_pause_over = state.receivers.due.take_if(|due| *due <= now).is_some();
+            let is_pause_over = state.receivers.wake_at.take_if(|wake_at| *wake_at <= now).is_some();
             let is_answer_late = state.receivers.answer_due.take_if(|due| *due <= Instant::now()).is_some();
             if is_pause_over || is_answer_late && state.scheduler.schedule.has_ready() {
                 self.unlock_and_wake(state, usize::MAX);
-            } else if changes == self.watch.changes() {
-                let pause_end = state.receivers.due.and_then(|due| self.watch.deadline(due - now));
+            } else if clock_changes == self.watch.changes() {
+                let pause_end =
+                    state.receivers.wake_at.and_then(|wake_at| self.watch.deadline(wake_at - now));
                 let deadline = pause_end.into_iter().chain(state.receivers.answer_due).min();
                 self.work.wait_until(&mut state, deadline);
             }

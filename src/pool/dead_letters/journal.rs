@@ -74,7 +74,7 @@ impl Journal {
         // The names of topics have no characters that JSON escapes.
         let topic = field(entry, "topic")?.strip_prefix('"')?.split_once('"')?.0;
         let partition = number(entry, "partition")?;
-        let origin = |pair: &str| {
+        let parse_origin = |pair: &str| {
             let (offset, time) = pair.split_once(',')?;
             Some(Origin {
                 topic: topic.to_owned(),
@@ -85,7 +85,7 @@ impl Journal {
         };
         // The records are a list of `[offset,timestamp]`.
         let pairs = field(entry, "records")?.strip_prefix("[[")?.split_once("]]")?.0;
-        let origins = pairs.split("],[").map(origin).collect::<Option<_>>()?;
+        let origins = pairs.split("],[").map(parse_origin).collect::<Option<_>>()?;
         self.pending =
             Some(Pending { origins, end: number(entry, "end")?, sequence: number(entry, "sequence") });
         Some(())
@@ -109,24 +109,25 @@ impl Journal {
         Ok(())
     }
 
-    /// Appends the intent entry: `producer` is about to send the records with these `origins` to the partition `to`.
+    /// Appends the intent entry: `producer` is about to send the records with these `origins` to `destination`.
     pub(super) fn begin(
         &mut self,
         store: &Store,
         producer: &Producer,
-        to: &Partition,
+        destination: &Partition,
         origins: &[&Origin],
     ) -> Result<()> {
         let pairs = Vec::from_iter(
             origins.iter().map(|origin| format!("[{},{}]", origin.offset, origin.timestamp_ms)),
         );
-        let topic = to.topic().name();
-        let partition = to.number();
+        let topic = destination.topic().name();
+        let partition = destination.number();
         let records = pairs.join(",");
         // The id and the epoch of the named producer.
-        let identity = producer.origin().1.ok_or_else(|| Error::from(ErrorKind::Closed))?;
-        let end = to.try_log_end_offset()?;
-        let sequence = to.next_sequence(identity.id, identity.epoch)?;
+        let (_, identity) = producer.origin();
+        let identity = identity.ok_or_else(|| Error::from(ErrorKind::Closed))?;
+        let end = destination.try_log_end_offset()?;
+        let sequence = destination.next_sequence(identity.id, identity.epoch)?;
         let entry = format!(
             r#"{{"end":{end},"partition":{partition},"records":[{records}],"sequence":{sequence},"topic":"{topic}"}}"#
         );
@@ -158,18 +159,20 @@ impl Pending {
     fn stored(&self, store: &Store, producer: &Producer) -> Result<i64> {
         let Some(Origin { topic, partition, .. }) = self.origins.first() else { return Ok(0) };
         // If the producer has no record from `end` on, none was stored.
-        let Some(last) = producer.last_offset(topic, *partition)?.filter(|last| *last >= self.end) else {
+        let Some(last_offset) =
+            producer.last_offset(topic, *partition)?.filter(|last_offset| *last_offset >= self.end)
+        else {
             return Ok(0);
         };
         // The producer's entry is found by its last offset.
         let producers = store.describe_producers(topic, *partition)?;
         if let Some(first_sequence) = self.sequence
-            && let Some(state) = producers.iter().find(|state| state.last_offset == last)
+            && let Some(state) = producers.iter().find(|state| state.last_offset == last_offset)
         {
             return Ok((i64::from(state.last_sequence) - i64::from(first_sequence) + 1).max(0));
         }
         // Without sequence numbers, the offsets are counted.
-        Ok(last - self.end + 1)
+        Ok(last_offset - self.end + 1)
     }
 }
 

@@ -44,14 +44,14 @@ impl DeadLetter {
     }
 
     fn read_origin(&self) -> Option<Origin> {
-        let own_time = self.record().timestamp_ms();
+        let letter_timestamp_ms = self.record().timestamp_ms();
         Some(Origin {
             topic: self.detail("topic")?.into_owned(),
             partition: self.detail("partition")?.parse().ok()?,
             offset: self.detail("offset")?.parse().ok()?,
             timestamp_ms: match self.detail("timestamp") {
                 Some(time) => time.parse().ok()?,
-                None => own_time,
+                None => letter_timestamp_ms,
             },
         })
     }

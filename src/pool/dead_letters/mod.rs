@@ -136,7 +136,7 @@ struct Letters {
     scan: Scan,
     end: Offset,
     /// The records of the last step of the scan that were not returned yet.
-    ready: std::vec::IntoIter<SharedRecord>,
+    unreturned: std::vec::IntoIter<SharedRecord>,
     origin: ReadOrigin,
 }
 
@@ -145,13 +145,13 @@ impl Letters {
         let end = partition.last_stable_offset()?;
         let scan = partition.scan(partition.try_log_start_offset()?);
         let origin = partition.origin()?;
-        Ok(Letters { partition, scan, end, ready: Vec::new().into_iter(), origin })
+        Ok(Letters { partition, scan, end, unreturned: Vec::new().into_iter(), origin })
     }
 
     /// Returns the next letter before `end` that has not been removed from the log since it was read.
     fn take(&mut self) -> Result<Option<DeadLetter>> {
         loop {
-            for record in self.ready.by_ref() {
+            for record in self.unreturned.by_ref() {
                 let offset = record.offset();
                 if offset < self.end && self.origin.removal(record.partition(), offset)?.is_none() {
                     return Ok(Some(DeadLetter::new(record)));
@@ -162,7 +162,7 @@ impl Letters {
                 self.origin = origin;
             }
             let Some(records) = self.scan.next() else { return Ok(None) };
-            self.ready = Vec::from_iter(records?.into_shared()).into_iter();
+            self.unreturned = Vec::from_iter(records?.into_shared()).into_iter();
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::sorted::SortedMap;
 use crate::workers::{OwnedHeaders, check_destination};
 use crate::{
     Compression, Error, ErrorKind, IsolationLevel, Offset, Partition, Producer, ProducerConfig, Record,
-    Result, SharedRecord, Store, Topic,
+    Result, SharedRecord, Store, Topic, TopicConfig,
 };
 
 /// Records are sent when this many of them wait, or when they have this many bytes.
@@ -50,7 +50,7 @@ struct Original {
     origin: Origin,
     topic: Topic,
     /// The record that has the key and the value: the letter, or the original if the letter lacks a part.
-    whole: SharedRecord,
+    source: SharedRecord,
     has_key: bool,
     headers: OwnedHeaders,
     /// `None` if it gets the current time.
@@ -67,52 +67,60 @@ impl Original {
         check_destination(&topic)?;
         let partition = topic.partition(origin.partition)?;
         let config = topic.config();
-        let (whole, headers) = match letter.detail("omitted") {
+        let (source, headers) = match letter.detail("omitted") {
             None => (letter.record.clone(), letter.original_headers()),
             Some(_) => {
-                let kept = partition.try_log_start_offset()?..partition.try_high_watermark()?;
+                let readable_offsets = partition.try_log_start_offset()?..partition.try_high_watermark()?;
                 // The timestamp shows whether the record at that offset is still the same one.
-                let found = if kept.contains(&origin.offset) { partition.get(origin.offset)? } else { None };
-                let found = found.filter(|found| found.record().timestamp_ms() == origin.timestamp_ms);
-                let found = found
+                let stored = if readable_offsets.contains(&origin.offset) {
+                    partition.get(origin.offset)?
+                } else {
+                    None
+                };
+                let stored = stored.filter(|stored| stored.record().timestamp_ms() == origin.timestamp_ms);
+                let stored = stored
                     .ok_or_else(|| refuse("its dead letter lacks a part, and the original was deleted"))?;
-                let headers = OwnedHeaders::new(&Vec::from_iter(found.record().headers().iter_bytes()));
-                (found, headers)
+                let headers = OwnedHeaders::new(&Vec::from_iter(stored.record().headers().iter_bytes()));
+                (stored, headers)
             }
         };
-        let record = whole.record();
+        let record = source.record();
         // A compacted dead-letter topic gives this key to a record that has none.
         let placeholder_key = format!("{}-{}-{}", origin.topic, origin.partition, origin.offset);
-        let time = origin.timestamp_ms;
-        let now = store.clock().now_ms();
-        // Retention could delete a record with an old time before it is read.
-        let kept_for = if config.get_cleanup_policy().delete { config.get_retention() } else { None };
-        let has_expired = kept_for
-            .is_some_and(|kept| time >= 0 && i128::from(now) - i128::from(time) > kept.as_millis() as i128);
-        // -1 is Kafka's value for a record without a timestamp.
-        let keeps_time = time >= -1 && config.takes_timestamp(time, || now) && !has_expired;
+        let now_ms = store.clock().now_ms();
+        let keeps_timestamp = can_keep_timestamp(&config, origin.timestamp_ms, now_ms);
         let original = Original {
             letter: (letter.record().partition(), letter.record().offset()),
             has_key: record.key() != Some(placeholder_key.as_bytes()),
             headers,
-            timestamp_ms: keeps_time.then_some(time),
+            timestamp_ms: keeps_timestamp.then_some(origin.timestamp_ms),
             origin,
             topic,
-            whole,
+            source,
         };
         check_storable(&original.topic, original.origin.partition, &original.record())?;
         Ok(original)
     }
 
     fn record(&self) -> Record<'_> {
-        let whole = self.whole.record();
+        let source = self.source.record();
         let headers = self.headers.get();
         let mut record = Record::to(&self.topic).partition(self.origin.partition).copied_headers(headers);
-        record.key = if self.has_key { whole.key() } else { None };
-        record.value = whole.value();
+        record.key = if self.has_key { source.key() } else { None };
+        record.value = source.value();
         record.timestamp_ms = self.timestamp_ms;
         record
     }
+}
+
+/// Returns `true` if a topic with these settings accepts a record with this timestamp, and does not delete it at once.
+fn can_keep_timestamp(config: &TopicConfig, timestamp_ms: i64, now_ms: i64) -> bool {
+    let retention = if config.get_cleanup_policy().delete { config.get_retention() } else { None };
+    let age_ms = i128::from(now_ms) - i128::from(timestamp_ms);
+    let has_expired =
+        retention.is_some_and(|retention| timestamp_ms >= 0 && age_ms > retention.as_millis() as i128);
+    // -1 is Kafka's value for a record without a timestamp.
+    timestamp_ms >= -1 && config.takes_timestamp(timestamp_ms, || now_ms) && !has_expired
 }
 
 /// Collects the records of one call, and sends them in groups under the protection of the journal.
@@ -123,7 +131,7 @@ pub(super) struct Sender<'s> {
     waiting: Vec<Original>,
     waiting_bytes: usize,
     /// The origins of the waiting records.
-    taken: HashSet<Origin>,
+    waiting_origins: HashSet<Origin>,
     pub(super) report: SendBackReport,
 }
 
@@ -134,16 +142,15 @@ impl<'s> Sender<'s> {
         let config = ProducerConfig::default().driven().compression(Compression::None);
         let producer = store.producer_with(config.producer_name(journal.name()))?;
         journal.resolve_pending(store, &producer)?;
-        let (waiting, taken, report) = Default::default();
-        Ok(Sender { store, producer, journal, waiting, waiting_bytes: 0, taken, report })
+        let (waiting, waiting_origins, report) = Default::default();
+        Ok(Sender { store, producer, journal, waiting, waiting_bytes: 0, waiting_origins, report })
     }
 
     /// Queues the record of a letter, unless it was sent back before or is refused. Sends the queue when it is full.
     pub(super) fn add(&mut self, letter: &DeadLetter) -> Result<()> {
-        // The record was sent by an earlier call, or is queued for another letter of it.
-        if letter.is_sent_back() == Some(true)
-            || letter.origin().is_some_and(|origin| self.taken.contains(origin))
-        {
+        // Another letter of the same record may be waiting to be sent.
+        let is_waiting = letter.origin().is_some_and(|origin| self.waiting_origins.contains(origin));
+        if letter.is_sent_back() == Some(true) || is_waiting {
             self.report.sent_before += 1;
             return Ok(());
         }
@@ -157,15 +164,12 @@ impl<'s> Sender<'s> {
                 let Record { key, value, .. } = original.record();
                 self.waiting_bytes += original.headers.bytes()
                     + [key, value].into_iter().flatten().map(<[u8]>::len).sum::<usize>();
-                self.taken.insert(original.origin.clone());
+                self.waiting_origins.insert(original.origin.clone());
                 self.waiting.push(original);
             }
         }
-        if self.waiting.len() < WAITING_MAX && self.waiting_bytes < WAITING_BYTES_MAX {
-            Ok(())
-        } else {
-            self.send()
-        }
+        let is_full = self.waiting.len() >= WAITING_MAX || self.waiting_bytes >= WAITING_BYTES_MAX;
+        if is_full { self.send() } else { Ok(()) }
     }
 
     /// Sends the queued records, one partition at a time, each between an intent and a result in the journal.
@@ -178,16 +182,16 @@ impl<'s> Sender<'s> {
                 .push(original);
         }
         for ((topic, partition), mut originals) in by_partition {
-            let to = self.store.topic(topic)?.partition(partition)?;
+            let destination = self.store.topic(topic)?.partition(partition)?;
             if originals[0].topic.config().get_cleanup_policy().compact {
                 // This takes the outdated records out of `originals`.
-                refuse_outdated(&to, &mut originals, &mut self.report.refused);
+                refuse_outdated(&destination, &mut originals, &mut self.report.refused);
                 if originals.is_empty() {
                     continue;
                 }
             }
             let origins = Vec::from_iter(originals.iter().map(|original| &original.origin));
-            self.journal.begin(self.store, &self.producer, &to, &origins)?;
+            self.journal.begin(self.store, &self.producer, &destination, &origins)?;
             for original in &originals {
                 self.producer.send(original.record())?;
             }
@@ -197,7 +201,7 @@ impl<'s> Sender<'s> {
             self.report.sent += originals.len() as u64;
         }
         self.waiting.clear();
-        self.taken.clear();
+        self.waiting_origins.clear();
         self.waiting_bytes = 0;
         Ok(())
     }
@@ -205,13 +209,18 @@ impl<'s> Sender<'s> {
 
 /// Moves the records to `refused` that are not the last ones of their keys in a compacted partition. They would replace
 /// a newer value, or bring a deleted key back.
-fn refuse_outdated(to: &Partition, originals: &mut Vec<&Original>, refused: &mut Vec<RefusedLetter>) {
-    let lasts = last_offsets(to, originals);
+fn refuse_outdated(
+    destination: &Partition,
+    originals: &mut Vec<&Original>,
+    refused: &mut Vec<RefusedLetter>,
+) {
+    let last_by_key = last_offsets(destination, originals);
     originals.retain(|original| {
         // A record stays if it is the last one of its key. If the partition could not be read, all are refused.
-        let error = match &lasts {
-            Ok(lasts)
-                if original.record().key.and_then(|key| lasts.get(key)) == Some(&original.origin.offset) =>
+        let error = match &last_by_key {
+            Ok(last_by_key)
+                if original.record().key.and_then(|key| last_by_key.get(key))
+                    == Some(&original.origin.offset) =>
             {
                 return true;
             }
@@ -230,23 +239,23 @@ fn refuse_outdated(to: &Partition, originals: &mut Vec<&Original>, refused: &mut
 /// Returns the offset of the last record for the key of each original. Records of open transactions count too.
 fn last_offsets<'o>(partition: &Partition, originals: &[&'o Original]) -> Result<HashMap<&'o [u8], Offset>> {
     let keys = HashSet::<&[u8]>::from_iter(originals.iter().filter_map(|original| original.record().key));
-    let mut lasts = HashMap::new();
-    let first = originals.iter().map(|original| original.origin.offset).min().unwrap_or_default();
-    let mut from = first.max(partition.try_log_start_offset()?);
+    let mut last_by_key = HashMap::new();
+    let lowest_offset = originals.iter().map(|original| original.origin.offset).min().unwrap_or_default();
+    let mut from = lowest_offset.max(partition.try_log_start_offset()?);
     // The first pass reads the committed records, and the second one all records from the last stable offset on.
     for level in [IsolationLevel::ReadCommitted, IsolationLevel::ReadUncommitted] {
         partition.wait_committed(partition.try_log_end_offset()?, None)?;
-        let stable = partition.last_stable_offset()?;
+        let last_stable_offset = partition.last_stable_offset()?;
         for records in
             partition.clone().isolation_level(level).scan(from.min(partition.try_high_watermark()?))
         {
             for record in &records? {
                 if let Some(key) = record.key().and_then(|key| keys.get(key)) {
-                    lasts.insert(*key, record.offset());
+                    last_by_key.insert(*key, record.offset());
                 }
             }
         }
-        from = from.max(stable);
+        from = from.max(last_stable_offset);
     }
-    Ok(lasts)
+    Ok(last_by_key)
 }

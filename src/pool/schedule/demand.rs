@@ -27,21 +27,22 @@ impl Schedule {
         let ready = &self.ranks[self.config.rank_of(&name.topic)].ready;
         let by_key = self.config.order == OrderBy::Key;
         // A partition without unfinished records always wants more. Otherwise none are wanted while the handler fails.
-        let has_use = match self.batch_due.filter(|due| now < *due) {
+        let is_useful = match self.batch_due.filter(|due| now < *due) {
             _ if progress.open == 0 => true,
             _ if is_failing => false,
             // An incomplete batch waits, and these records could join it. They are fetched if it is nearly due, or if
             // they may fill it.
             Some(due) if ready.iter().any(|id| by_key || id.assignment == assignment) => {
-                // The other partitions may have as many.
-                due - now <= FILL_TIME
-                    || count.saturating_mul(self.partitions.len() as u64) >= self.batch_vacancies as u64
+                let is_nearly_due = due - now <= FILL_TIME;
+                // The other partitions may have as many unsynced records.
+                let expected_records = count.saturating_mul(self.partitions.len() as u64);
+                is_nearly_due || expected_records >= self.batch_vacancies as u64
             }
             // No batch waits for them. Only records of other keys could begin, and are needed only if none is ready.
             _ => by_key && ready.is_empty(),
         };
-        self.has_declined_sync |= !has_use;
-        has_use
+        self.has_declined_sync |= !is_useful;
+        is_useful
     }
 
     /// Wakes the reader if a sync was declined, so that it asks again. Call it when a thread has found nothing to do,

@@ -186,7 +186,7 @@ impl Schedule {
         let rank = self.config.rank_of(&name.topic);
         let history = self.moved.histories.get(&name.topic).cloned();
         // The queue of the previous record, which saves a lookup if the next one belongs to it too.
-        let mut last: Option<(QueueId, &mut RecordQueue)> = None;
+        let mut previous_queue: Option<(QueueId, &mut RecordQueue)> = None;
         for shared in records {
             let record = shared.record();
             let offset = record.offset();
@@ -195,25 +195,25 @@ impl Schedule {
                 OrderBy::Partition => 0,
                 OrderBy::Key => record.key().map_or(offset as u64, hash),
             };
-            // The empty record that ends an erasure is not for handlers, and `ahead` has the records that an earlier
-            // pool has done.
-            if record.marks_erasure()
-                || progress.ahead.contains(offset, || record.key().map_or(offset as u64, hash) as u32)
-            {
+            let is_done_earlier =
+                || progress.ahead.contains(offset, || record.key().map_or(offset as u64, hash) as u32);
+            // The empty record that ends an erasure is not for handlers.
+            if record.marks_erasure() || is_done_earlier() {
                 continue;
             }
             let id = QueueId { assignment, key, rank };
             let crashes = progress.notes.as_ref().map_or(0, |notes| notes.crashes_of(offset));
             // A suspect of a crash gets a part number of its own, so that it is handled alone.
-            self.last_number += u64::from(crashes > 0);
+            let is_suspect = crashes > 0;
+            self.last_number += u64::from(is_suspect);
             let bytes = record.key().map_or(0, <[u8]>::len) + record.value().map_or(0, <[u8]>::len);
             let mut item = Item {
                 offset,
                 queue: id,
                 bytes,
                 memory: bytes + record.headers().stored_len(),
-                time: if crashes > 0 { Duration::ZERO } else { now },
-                part: if crashes > 0 { self.last_number } else { NO_PART },
+                time: if is_suspect { Duration::ZERO } else { now },
+                part: if is_suspect { self.last_number } else { NO_PART },
                 attempts: crashes,
                 failures: 0,
                 backoffs: 0,
@@ -230,8 +230,8 @@ impl Schedule {
                 self.moved.withheld.entry(id).or_default().push_back(item);
                 continue;
             }
-            let queue = match last {
-                Some((same, queue)) if same == id => queue,
+            let queue = match previous_queue {
+                Some((previous_id, queue)) if previous_id == id => queue,
                 _ => self.queues.entry(id).or_insert_with(|| {
                     self.ranks[rank].ready.push_back(id);
                     let items = self.spare_queues.pop().unwrap_or_else(|| VecDeque::with_capacity(1));
@@ -243,7 +243,7 @@ impl Schedule {
                 set_aside(&mut item, progress, &mut self.aside_bytes, &self.config);
             }
             queue.items.push_back(item);
-            last = Some((id, queue));
+            previous_queue = Some((id, queue));
         }
         true
     }
@@ -278,8 +278,8 @@ impl Schedule {
     pub(super) fn finish(&mut self, mut task: Task, count: usize) {
         if count < task.items.len() {
             // The queue of the last done record. `advance_queue` makes it ready below, so `requeue` must not.
-            let last = count.checked_sub(1).map(|last| task.items[last].queue);
-            self.requeue(task.items.drain(count..), last);
+            let last_done_queue = count.checked_sub(1).map(|index| task.items[index].queue);
+            self.requeue(task.items.drain(count..), last_done_queue);
         }
         for items in task.items.chunk_by(|a, b| a.queue == b.queue) {
             self.advance_queue(items[0].queue);
@@ -347,16 +347,16 @@ impl Schedule {
         self.finish(task, 0);
     }
 
-    /// Ends a failed task, and returns its records to their queues. The one with the index `number` has failed, and is
+    /// Ends a failed task, and returns its records to their queues. The one at `failed_index` has failed, and is
     /// tried alone from `due` on.
-    pub(super) fn isolate(&mut self, mut task: Task, number: usize, due: Duration) {
+    pub(super) fn isolate(&mut self, mut task: Task, failed_index: usize, due: Duration) {
         for item in &mut task.items {
             item.part = NO_PART;
             item.time = Duration::ZERO;
             item.failures = 0;
             item.is_split = false;
         }
-        if let Some(item) = task.items.get_mut(number) {
+        if let Some(item) = task.items.get_mut(failed_index) {
             item.part = self.next_number();
             item.time = due;
             item.failures = 1;
@@ -364,15 +364,16 @@ impl Schedule {
         self.finish(task, 0);
     }
 
-    /// Returns records to the front of their queues, and puts these queues first among the ready ones. The queue `busy`
-    /// is left out, because the caller makes it ready.
-    fn requeue(&mut self, items: impl DoubleEndedIterator<Item = Item>, busy: Option<QueueId>) {
+    /// Returns records to the front of their queues, and puts these queues first among the ready ones. The
+    /// `advanced_queue` is left out, because the caller makes it ready.
+    fn requeue(&mut self, items: impl DoubleEndedIterator<Item = Item>, advanced_queue: Option<QueueId>) {
         for item in items.rev() {
             let id = item.queue;
-            let Some((item, queue)) = self.take_back(item).zip(self.queues.get_mut(&id)) else { continue };
+            let Some(item) = self.take_back(item) else { continue };
+            let Some(queue) = self.queues.get_mut(&id) else { continue };
             queue.items.push_front(item);
             let ready = &mut self.ranks[id.rank].ready;
-            if busy != Some(id) && ready.front() != Some(&id) {
+            if advanced_queue != Some(id) && ready.front() != Some(&id) {
                 ready.push_front(id);
             }
         }
@@ -405,18 +406,16 @@ impl Schedule {
         self.ranks[rank].waiting.insert((due, number), items);
     }
 
-    /// Sets the waiting records `first` of a queue aside, and those behind them, as far as `waiting_bytes` allows. That
+    /// Sets the `waiting` records of a queue aside, and those behind them, as far as `waiting_bytes` allows. That
     /// frees the buffer for other keys.
-    fn hold_up(&mut self, first: &mut [Item]) {
-        let id = first[0].queue;
-        let Some((queue, progress)) = self.queues.get_mut(&id).zip(self.partitions.get_mut(&id.assignment))
-        else {
-            return;
-        };
+    fn hold_up(&mut self, waiting: &mut [Item]) {
+        let id = waiting[0].queue;
+        let Some(queue) = self.queues.get_mut(&id) else { return };
+        let Some(progress) = self.partitions.get_mut(&id.assignment) else { return };
         queue.is_held_up = true;
         // The records at the back of the queue that are not set aside yet.
         let following = queue.items.iter_mut().rev().take_while(|item| !item.is_aside);
-        for item in first.iter_mut().filter(|item| !item.is_aside).chain(following) {
+        for item in waiting.iter_mut().filter(|item| !item.is_aside).chain(following) {
             if !set_aside(item, progress, &mut self.aside_bytes, &self.config) {
                 break;
             }
@@ -496,15 +495,20 @@ impl Schedule {
     }
 }
 
-/// Sets a record aside, so that it counts for `waiting_bytes` instead of the buffer. `used` has the bytes that are set
-/// aside. Returns `false`, and changes nothing, if the record does not fit.
-fn set_aside(item: &mut Item, progress: &mut PartitionState, used: &mut usize, config: &PoolConfig) -> bool {
-    let fits = item.waiting_bytes() <= config.waiting_bytes - *used;
+/// Sets a record aside, so that it counts for `waiting_bytes` instead of the buffer. `aside_bytes` has the bytes that
+/// are set aside. Returns `false`, and changes nothing, if the record does not fit.
+fn set_aside(
+    item: &mut Item,
+    progress: &mut PartitionState,
+    aside_bytes: &mut usize,
+    config: &PoolConfig,
+) -> bool {
+    let fits = item.waiting_bytes() <= config.waiting_bytes - *aside_bytes;
     if fits {
         progress.buffered.remove(item);
         item.record = item.record.detached();
         item.is_aside = true;
-        *used += item.waiting_bytes();
+        *aside_bytes += item.waiting_bytes();
     }
     fits
 }

@@ -39,10 +39,12 @@ impl Schedule {
     /// all records from before the last growth are done.
     pub(in crate::pool) fn set_history(&mut self, topic: &str, history: Arc<History>) {
         let last_growth = history.periods.iter().rev().find_map(|period| period.ends.as_ref());
-        if last_growth.is_none_or(|ends| self.moved.withheld.is_empty() && self.is_done_up_to(topic, ends)) {
-            self.moved.histories.remove(topic);
-        } else {
+        let needs_history =
+            last_growth.is_some_and(|ends| self.has_withheld() || !self.is_done_up_to(topic, ends));
+        if needs_history {
             self.moved.histories.insert(topic.into(), history);
+        } else {
+            self.moved.histories.remove(topic);
         }
     }
 
@@ -67,51 +69,59 @@ impl Schedule {
         // In each withheld queue, find the first record that still has to wait. The `count` records before it are
         // released.
         for (id, items) in &self.moved.withheld {
-            let awaited = items.iter().enumerate().find_map(|(at, item)| Some((at, self.awaited_by(item)?)));
-            let count = awaited.as_ref().map_or(items.len(), |(at, _)| *at);
+            let first_waiting =
+                items.iter().enumerate().find_map(|(at, item)| Some((at, self.awaited_by(item)?)));
+            let count = first_waiting.as_ref().map_or(items.len(), |(at, _)| *at);
             if count > 0 {
                 released.push((items[0].offset, *id, count));
             }
-            if let Some((_, old)) = awaited
-                && !self.assigned.contains_key(&old)
+            if let Some((_, old_partition)) = first_waiting
+                && !self.assigned.contains_key(&old_partition)
             {
-                topics.insert(old.topic);
+                topics.insert(old_partition.topic);
             }
         }
         // The map has no order, so the queues are released by the offsets of their first records.
         crate::sorted::sort(&mut released);
         for &(_, id, count) in &released {
-            let Some(mut items) = self.moved.withheld.remove(&id) else { continue };
-            let queue = self.queues.entry(id).or_insert_with(|| {
-                self.ranks[id.rank].ready.push_back(id);
-                RecordQueue::default()
-            });
-            for mut item in items.drain(..count) {
-                if queue.is_held_up
-                    && let Some(progress) = self.partitions.get_mut(&id.assignment)
-                {
-                    super::set_aside(&mut item, progress, &mut self.aside_bytes, &self.config);
-                }
-                queue.items.push_back(item);
-            }
-            if !items.is_empty() {
-                self.moved.withheld.insert(id, items);
-            }
+            self.release_withheld(id, count);
         }
         (!released.is_empty(), topics)
+    }
+
+    /// Moves the first `count` withheld records of a key to its queue, and creates that as a ready one if necessary.
+    fn release_withheld(&mut self, id: QueueId, count: usize) {
+        let Some(mut items) = self.moved.withheld.remove(&id) else { return };
+        let queue = self.queues.entry(id).or_insert_with(|| {
+            self.ranks[id.rank].ready.push_back(id);
+            RecordQueue::default()
+        });
+        for mut item in items.drain(..count) {
+            // A record behind one that waits for a retry counts for `waiting_bytes` if it fits.
+            if queue.is_held_up
+                && let Some(progress) = self.partitions.get_mut(&id.assignment)
+            {
+                super::set_aside(&mut item, progress, &mut self.aside_bytes, &self.config);
+            }
+            queue.items.push_back(item);
+        }
+        if !items.is_empty() {
+            self.moved.withheld.insert(id, items);
+        }
     }
 
     /// Returns a partition that may have an earlier record of the same key which is not done.
     fn awaited_by(&self, item: &Item) -> Option<TopicPartition> {
         let topic = &self.partitions.get(&item.queue.assignment)?.name.topic;
         self.moved.histories.get(topic)?.earlier_ends(item.record.record()).find_map(|(partition, end)| {
-            let old = TopicPartition { topic: Arc::clone(topic), partition };
+            let old_partition = TopicPartition { topic: Arc::clone(topic), partition };
             // The record waits unless the old partition is done up to the growth, or this pool has that partition and
             // has done the records of this key there.
             let is_key_done =
                 |&assignment: &u64| self.is_queue_done_up_to(QueueId { assignment, ..item.queue }, end);
-            let is_awaited = self.done_in(&old) < end && !self.assigned.get(&old).is_some_and(is_key_done);
-            is_awaited.then_some(old)
+            let is_awaited = self.done_in(&old_partition) < end
+                && !self.assigned.get(&old_partition).is_some_and(is_key_done);
+            is_awaited.then_some(old_partition)
         })
     }
 

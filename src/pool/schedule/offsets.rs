@@ -149,14 +149,16 @@ impl Schedule {
         task: &Task,
         change: impl Fn(&mut CrashNotes, &Item) -> bool,
     ) -> Vec<(TopicPartition, OffsetAndMetadata)> {
-        let mut changed = Vec::new();
+        let mut changed_assignments = Vec::new();
         for item in &task.items {
             let notes = self.partitions.get_mut(&item.queue.assignment).and_then(|p| p.notes.as_mut());
-            if notes.is_some_and(|notes| change(notes, item)) && !changed.contains(&item.queue.assignment) {
-                changed.push(item.queue.assignment);
+            if notes.is_some_and(|notes| change(notes, item))
+                && !changed_assignments.contains(&item.queue.assignment)
+            {
+                changed_assignments.push(item.queue.assignment);
             }
         }
-        let changed = changed.iter().filter_map(|assignment| self.partitions.get(assignment));
+        let changed = changed_assignments.iter().filter_map(|assignment| self.partitions.get(assignment));
         changed
             .filter_map(|progress| Some((progress.name.clone(), progress.with_note(progress.done()?))))
             .collect()
@@ -172,16 +174,18 @@ impl Schedule {
 /// Returns the offset of a partition with its metadata, if `which` allows a commit and there is anything new to commit.
 fn offset_to_commit(progress: &PartitionState, which: Commit) -> Option<(TopicPartition, OffsetAndMetadata)> {
     // A partition that is given back in order withdraws its crash note.
-    let ends_note = progress.leaving && progress.notes.as_ref().is_some_and(CrashNotes::is_written);
+    let withdraws_crash_note =
+        progress.leaving && progress.notes.as_ref().is_some_and(CrashNotes::is_written);
     let is_allowed = match which {
         Commit::All => true,
         Commit::Idle => progress.open == 0,
-        Commit::IdleOrLeft => progress.open == 0 || ends_note && progress.in_flight == 0,
+        Commit::IdleOrLeft => progress.open == 0 || withdraws_crash_note && progress.in_flight == 0,
     };
     let done = progress.done()?;
-    // Records were done since the last commit, so the done list may have changed even if the offset has not.
-    let has_finished = progress.finished.now != progress.finished.committed;
-    let has_new_notes = ends_note || (progress.leaving || has_finished) && progress.ahead.has_any_from(done);
-    let is_due = is_allowed && (has_new_notes || progress.committed != Some(done));
+    // After records were done, the done list may have changed even if the offset has not.
+    let has_finished_records = progress.finished.now != progress.finished.committed;
+    let has_new_done_list = (progress.leaving || has_finished_records) && progress.ahead.has_any_from(done);
+    let has_new_metadata = withdraws_crash_note || has_new_done_list;
+    let is_due = is_allowed && (has_new_metadata || progress.committed != Some(done));
     is_due.then(|| (progress.name.clone(), progress.with_note(done)))
 }

@@ -34,24 +34,28 @@ impl Schedule {
         while !self.has_suspect {
             // Choose the most urgent rank that has new records, or is about to get some.
             let has_new = |rank: &usize| !self.ranks[*rank].ready.is_empty() || self.is_being_read(*rank);
-            let last = self.ranks.len() - 1;
-            let rank = (0..last).find(has_new).unwrap_or(last);
+            let last_rank = self.ranks.len() - 1;
+            let rank = (0..last_rank).find(has_new).unwrap_or(last_rank);
             // The circuit breaker is open, so this task is its trial.
             if choice != Choice::Any {
                 self.prefer_newest(rank);
             }
-            let mut new = self.batch(rank);
+            let mut new_batch = self.batch(rank);
             // An incomplete batch waits for more records.
-            if new.as_ref().is_some_and(|new| now < new.due) && !self.would_be_overtaken(rank, now) {
-                self.batch_vacancies = self.limits.records - new.as_ref().map_or(0, |new| new.count);
-                self.batch_due = new.take().map(|new| new.due);
+            if let Some(Batch { count, due }) = new_batch
+                && now < due
+                && !self.would_be_overtaken(rank, now)
+            {
+                self.batch_vacancies = self.limits.records - count;
+                self.batch_due = Some(due);
+                new_batch = None;
             }
             // The retry that has been due longest, in this rank or a more urgent one.
             let retry = (0..=rank).filter_map(|rank| Some((self.due_retry(rank, now)?, rank))).min();
             // `has_retried` makes retries and new records take turns.
             let may_retry = match choice {
-                Choice::Any => new.is_none() || !self.has_retried,
-                Choice::NewFirst => new.is_none(),
+                Choice::Any => new_batch.is_none() || !self.has_retried,
+                Choice::NewFirst => new_batch.is_none(),
                 Choice::OnlyNew => false,
             };
             if may_retry && let Some((key, rank)) = retry {
@@ -59,25 +63,25 @@ impl Schedule {
                 let items = self.ranks[rank].waiting.remove(&key)?;
                 return Some(self.begin(items));
             }
-            let count = new?.count;
+            let count = new_batch?.count;
             let first = self.ready_queues(rank).next()?.next()?;
             // A suspect of a crash waits until all other tasks have ended.
             if first.crashes > 0 && self.tasks > 0 {
                 return None;
             }
             let part = first.part;
-            let time = first.time;
+            let not_before = first.time;
             let items = self.take_ready(rank, count, part);
             // No key is ready any more, so the reader may have to force a sync for more records.
             if self.config.order == OrderBy::Key && self.ranks[rank].ready.is_empty() {
                 self.want_more();
             }
-            if part == NO_PART || time <= now {
+            if part == NO_PART || not_before <= now {
                 self.has_retried = false;
                 return Some(self.begin(items));
             }
             // The records are a part of a failed batch, and their pause has not ended.
-            self.hold(items, time);
+            self.hold(items, not_before);
         }
         None
     }
@@ -137,10 +141,10 @@ impl Schedule {
         let part = self.ready_queues(rank).next()?.next()?.part;
         let mut count = 0;
         let mut bytes = 0_usize;
-        let mut oldest = Duration::MAX;
+        let mut oldest_read_at = Duration::MAX;
         let mut can_grow = part == NO_PART;
         for queue in self.ready_queues(rank) {
-            let before = count;
+            let count_before = count;
             for item in queue {
                 if item.part != part {
                     can_grow = false;
@@ -151,13 +155,13 @@ impl Schedule {
                     return at_once(count);
                 }
                 count += 1;
-                oldest = oldest.min(item.time);
+                oldest_read_at = oldest_read_at.min(item.time);
                 if count == self.limits.records || bytes >= self.limits.bytes {
                     return at_once(count);
                 }
             }
             // This queue begins with another part.
-            if count == before {
+            if count == count_before {
                 break;
             }
         }
@@ -165,12 +169,12 @@ impl Schedule {
         let is_still_read = |assignment| {
             self.partitions.get(assignment).is_some_and(|progress| self.share.is_low(progress.buffered))
         };
-        let waits = can_grow
+        let waits_for_more = can_grow
             && !self.has_tight_queue
             && !self.config.batch_wait.is_zero()
             && self.ranks[rank].ready.iter().all(|id| is_still_read(&id.assignment));
-        if waits {
-            Some(Batch { count, due: oldest.saturating_add(self.config.batch_wait) })
+        if waits_for_more {
+            Some(Batch { count, due: oldest_read_at.saturating_add(self.config.batch_wait) })
         } else {
             at_once(count)
         }
